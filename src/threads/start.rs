@@ -68,6 +68,8 @@ pub fn start(
     let (shared, endings) = Shared::new(me, addr, identity.cluster, keyring);
     shared.history.restore(&directory.history());
     let seed = u64::from_le_bytes(random()?);
+    // Before anything asks for the lanes. That would start one for each core.
+    start_lanes(arguments.lanes());
     let images = loader.images_at_once();
     let node = new_node(&shared, recovered, held, (seed, images), arguments.join);
     let (now, wall) = (shared.clock.now(), shared.clock.wall());
@@ -87,7 +89,6 @@ pub fn start(
         shared: shared.clone(),
         core_requests: core_requests.clone(),
     };
-    start_lanes(arguments.lanes());
     let networks = Networks::default();
     let devices = Devices {
         log: start_log(journal, &blobs, &shared, &results)?,

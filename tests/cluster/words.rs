@@ -22,7 +22,7 @@ fn photographs_have_everyday_words_or_ones_own() {
     }
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new(dir.path());
-    let options = ["--join", "--http", "127.0.0.1:0"];
+    let options = ["--join", "--http", "127.0.0.1:0", "--threads", "1"];
     cluster.start_with("n1", &options).unwrap();
     cluster.wait_for_members(1);
     let photographs = root.join("data/photographs").display().to_string();
@@ -34,6 +34,11 @@ fn photographs_have_everyday_words_or_ones_own() {
     };
     let everyday = labels(&["classify"]);
     assert_eq!(everyday[1..], ["cat", "coffee", "rocket"]);
+    let threads = format!("/proc/{}/task", cluster.nodes["n1"].child.id());
+    let threads = std::fs::read_dir(threads).unwrap().flatten();
+    let names = threads.filter_map(|it| std::fs::read_to_string(it.path().join("comm")).ok());
+    let lanes: Vec<String> = names.filter(|name| name.starts_with("lane")).collect();
+    assert_eq!(lanes, ["lane-0\n"]);
     let looks = cluster.json("n1", &["stats"])["images_classified"].take();
 
     let own = labels(&["classify", "--labels", "Katze, rocket, castle"]);

@@ -26,6 +26,8 @@ use crate::error::first_line;
 const LIBRARY: &str = "libonnxruntime.so";
 /// The sessions of a network may take this share of the free memory.
 const MEMORY_SHARE: u64 = 2;
+/// Sessions that start at the same time.
+const STARTING_MAX: usize = 4;
 /// Images that a session computes together, at most.
 const TOGETHER: usize = 8;
 /// The name of the output with the numbers before the last layer.
@@ -153,15 +155,7 @@ impl Sessions {
         };
         onnx::pack(file, &mut { refuse }).map_err(anyhow::Error::msg)?;
         let description = onnx::describe(file).map_err(anyhow::Error::msg)?;
-        let before = own_memory();
-        let mut wide = start_session(file, lanes())?;
-        let each = own_memory().saturating_sub(before).max(file.len() as u64);
-        let room = free_memory().map_or(u64::MAX, |free| free / MEMORY_SHARE / each);
-        let copies = lanes().min(room as usize);
-        let sessions = (0..copies).into_par_iter().with_max_len(1);
-        let sessions = sessions.filter(|_| copies > 1);
-        let sessions = sessions.map(|_| start_session(file, lanes() / copies));
-        let sessions: Vec<Session> = sessions.collect::<Result<_>>()?;
+        let (mut wide, narrow) = start_sessions(file)?;
         let is_single = check_input(wide.inputs(), input)?;
         let mut random = Rng::new(2);
         let images: Vec<f32> = (0..2 * input.len())
@@ -173,7 +167,10 @@ impl Sessions {
         let takes_batches = together.is_some();
         let answers = match together {
             Some(answers) => answers,
-            None => [run(first)?, run(second)?].concat(),
+            None => match run(first)? {
+                answers if is_distribution(&answers[0]) => [answers, run(second)?].concat(),
+                answers => answers,
+            },
         };
         let gives_probabilities =
             description.gives_probabilities || answers.iter().all(|it| is_distribution(it));
@@ -183,11 +180,36 @@ impl Sessions {
         );
         Ok(Sessions {
             wide: Mutex::new(wide),
-            narrow: sessions.into_iter().map(Mutex::new).collect(),
+            narrow: narrow.into_iter().map(Mutex::new).collect(),
             takes_batches,
             gives_probabilities,
         })
     }
+}
+
+/// Returns a session with the threads of all lanes, and as many narrow ones as the free memory allows.
+fn start_sessions(file: &[u8]) -> Result<(Session, Vec<Session>)> {
+    let before = own_memory();
+    let wide = start_session(file, lanes())?;
+    // While a session starts, it holds the weights twice.
+    let each = own_memory()
+        .saturating_sub(before)
+        .max(2 * file.len() as u64);
+    release_freed_memory();
+    let room = free_memory().map_or(u64::MAX, |free| free / MEMORY_SHARE / each);
+    let (copies, mut narrow) = (lanes().min(room as usize), Vec::new());
+    while copies > 1 && narrow.len() < copies {
+        let next = (narrow.len()..copies.min(narrow.len() + STARTING_MAX)).into_par_iter();
+        let next = next.map(|_| start_session(file, lanes() / copies));
+        narrow.extend(next.collect::<Result<Vec<_>>>()?);
+        release_freed_memory();
+    }
+    Ok((wide, narrow))
+}
+
+fn release_freed_memory() {
+    // SAFETY: any thread may call it at any time.
+    unsafe { libc::malloc_trim(0) };
 }
 
 /// The memory of this process, in bytes. 0 if the system does not tell.

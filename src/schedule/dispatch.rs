@@ -242,7 +242,9 @@ fn task_size(job: &Job, node: &NodeId, known: &WorkerRecord) -> usize {
         .map_or(1, |status| status.images.max(1));
     let of_one = expected_time(&job.profiles, node, 1);
     let in_time = of_one.map_or(0, |one| TASK_TIME.as_nanos() / one.as_nanos().max(1));
-    let size = in_time.max(side_by_side.into()).min(job.batch.into());
+    // Whole rounds, so that no lane is idle during the last one.
+    let rounds = (in_time / u128::from(side_by_side)).max(1);
+    let size = (rounds * u128::from(side_by_side)).min(job.batch.into());
     size as usize
 }
 

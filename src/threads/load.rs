@@ -10,6 +10,7 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, Sender};
 use parking_lot::Mutex;
 
+use super::memory::free_memory;
 use super::priority::Priority;
 use super::reader::Reader;
 use crate::models::accuracy::accuracy;
@@ -172,16 +173,6 @@ impl LoadThread {
         });
         computed.ok()
     }
-}
-
-/// The memory that new work can use, in bytes, where the system tells it.
-pub fn free_memory() -> Option<u64> {
-    let system = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let line = system
-        .lines()
-        .find(|line| line.starts_with("MemAvailable"))?;
-    let kilobytes: u64 = line.split_whitespace().nth(1)?.parse().ok()?;
-    Some(kilobytes << 10)
 }
 
 #[cfg(test)]

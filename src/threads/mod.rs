@@ -80,6 +80,7 @@ mod infer;
 mod introducer;
 mod load;
 mod membership_driver;
+mod memory;
 mod names;
 mod node_driver;
 mod node_service;
@@ -118,7 +119,8 @@ use wake::Waker;
 
 pub use address::outside;
 pub use introducer::start_introducer;
-pub use load::{Network, NetworkLoader, free_memory};
+pub use load::{Network, NetworkLoader};
+pub use memory::free_memory;
 pub use sockets::{BindError, Bound, bind, listen_everywhere};
 pub use start::{own_address, replace_identity, start};
 

@@ -1,0 +1,82 @@
+//! How much memory new work can use. A container or a service may have less than its machine.
+
+use std::path::Path;
+
+/// For each version of control groups: its name in `/proc/self/cgroup`, its folder, the file with the limit, and the line of
+/// `memory.stat` with the memory that the kernel cannot take back.
+const GROUPS: [[&str; 4]; 2] = [
+    ["", "sys/fs/cgroup", "memory.max", "anon "],
+    [
+        "memory",
+        "sys/fs/cgroup/memory",
+        "memory.limit_in_bytes",
+        "total_rss ",
+    ],
+];
+
+/// In bytes. `None` if the system does not tell.
+pub fn free_memory() -> Option<u64> {
+    free_below(Path::new("/"))
+}
+
+fn free_below(root: &Path) -> Option<u64> {
+    let mut free = number(&root.join("proc/meminfo"), "MemAvailable:")? << 10;
+    let own = std::fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+    for [name, top, limit, used] in GROUPS {
+        let mut groups = own
+            .lines()
+            .filter_map(|line| line.split_once(&format!(":{name}:/")));
+        let groups = groups
+            .next()
+            .into_iter()
+            .flat_map(|(_, group)| Path::new(group).ancestors());
+        for folder in groups.map(|group| root.join(top).join(group)) {
+            let limit = number(&folder.join(limit), "").unwrap_or(u64::MAX);
+            let used = number(&folder.join("memory.stat"), used).unwrap_or(0);
+            free = free.min(limit.saturating_sub(used));
+        }
+    }
+    Some(free)
+}
+
+/// The number on the line of `file` that begins with `start`.
+fn number(file: &Path, start: &str) -> Option<u64> {
+    let text = std::fs::read_to_string(file).ok()?;
+    let rest = text.lines().find_map(|line| line.strip_prefix(start))?;
+    rest.split_whitespace().next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_smallest_limit_counts() {
+        let root = tempfile::tempdir().unwrap();
+        for (file, text, free) in [
+            (
+                "proc/meminfo",
+                "MemTotal: 99 kB\nMemAvailable:  8 kB\n",
+                8192,
+            ),
+            ("proc/self/cgroup", "4:memory:/old\n0::/slice/node\n", 8192),
+            ("sys/fs/cgroup/slice/node/memory.max", "max\n", 8192),
+            ("sys/fs/cgroup/slice/memory.max", "5000\n", 5000),
+            (
+                "sys/fs/cgroup/slice/memory.stat",
+                "file 9\nanon 1000\n",
+                4000,
+            ),
+            (
+                "sys/fs/cgroup/memory/old/memory.limit_in_bytes",
+                "3000\n",
+                3000,
+            ),
+        ] {
+            let path = root.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+            assert_eq!(free_below(root.path()), Some(free), "{file}");
+        }
+    }
+}

@@ -89,7 +89,7 @@ bench-models: libtorch models ## inference speed, compared with plain tch, or wi
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models -- $(MODEL)
 
-bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (many photographs lenet resnet50), NODES=, BATCHES=, ROUNDS=
+bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (many photographs words first-question second-question lenet resnet50), NODES=, BATCHES=, ROUNDS=
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs -- $(PARTS)
 
 bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files sparse small repair beside), ROUNDS=

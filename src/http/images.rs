@@ -19,10 +19,9 @@ use crate::console::images::answers::Answers;
 use crate::console::images::files::{self, Image};
 use crate::console::images::labels::{self, EASE, Labels, Word};
 use crate::console::images::{learn, rows};
-use crate::console::networks::{self, WORDS};
-use crate::models::layer::{Layer, Matrix};
+use crate::console::networks::{self, FEATURES, WORDS};
+use crate::models::layer::Layer;
 use crate::models::manifest::{self, NOT_SURE};
-use crate::models::outputs::unpack_features;
 use crate::models::prepare::{Format, ImageError};
 use crate::types::Digest;
 use crate::wire::client::PublishedModel;
@@ -242,8 +241,8 @@ impl Images {
             None => networks::find(&mut client, WORDS),
         };
         let base = base.map_err(failed)?;
-        let samples =
-            samples(&self.outcomes(&base.model, learned.into_iter().chain(&lesson.images))?);
+        let outcomes = self.outcomes(&base.model, learned.into_iter().chain(&lesson.images))?;
+        let samples = labels::samples(&outcomes, FEATURES);
         let rows: Vec<usize> = (0..images).collect();
         let (learned, others) = rows.split_at(classes.len());
         let names = learn::read_names(&mut client, &base, &labels, samples.columns);
@@ -288,20 +287,6 @@ impl Images {
             return Err((409, json!({ "error": why, "missing": missing })));
         }
         Ok(outcomes)
-    }
-}
-
-/// A row of features for each image.
-fn samples(outcomes: &[Outcome]) -> Matrix {
-    let numbers = outcomes.iter().map(|outcome| match outcome {
-        Outcome::Features(numbers) => unpack_features(numbers),
-        _ => unpack_features(&[]),
-    });
-    let numbers: Vec<f32> = numbers.flatten().collect();
-    Matrix {
-        rows: outcomes.len(),
-        columns: numbers.len() / outcomes.len().max(1),
-        numbers,
     }
 }
 

@@ -24,6 +24,12 @@ pub const MANIFEST_BYTES_MAX: u64 = 32 << 20;
 pub const NOT_SURE: &str = "not sure";
 /// A further label fits a photograph if its probability is not this many times smaller than that of the best one.
 const FITTING_SHARES: f32 = 10.0;
+/// The labels of a short list are rivals. In a longer one, several often mean nearly the same.
+const RIVALS_MAX: usize = 20;
+/// The best label needs this many times the probability of a rival. That halves the wrong labels of flowers.
+const LEAD: f32 = 3.0;
+/// A label with this many times the probability of [`NOT_SURE`] needs no lead: a photograph can show a dog and a beach.
+const CLEAR_SHARES: f32 = 50.0;
 const INPUT_SIDE_MAX: u32 = 4096;
 const LABELS_MAX: usize = 100_000;
 const LABEL_LENGTH_MAX: usize = 200;
@@ -423,15 +429,28 @@ impl Manifest {
             Ok((label, share))
         });
         let mut named: Vec<_> = named.collect::<Result<_, _>>()?;
-        if let Some(end) = named.iter().position(|(label, _)| label == NOT_SURE) {
-            named.truncate(end.max(1));
-        }
-        if self.labels.last().is_some_and(|it| it == NOT_SURE) {
-            // A daisy is also a little like a dahlia.
-            let least = named[0].1 / FITTING_SHARES;
-            named.retain(|(_, share)| *share >= least);
+        if self.knows_none() {
+            self.keep_fitting(&mut named, shares[shares.len() - 1]);
         }
         Ok(named)
+    }
+
+    /// Whether the network can say that no label fits.
+    pub fn knows_none(&self) -> bool {
+        self.labels.last().is_some_and(|it| it == NOT_SURE)
+    }
+
+    /// Removes the labels that do not fit. `none` is the share of [`NOT_SURE`].
+    fn keep_fitting(&self, ranked: &mut Vec<(String, f32)>, none: f32) {
+        let (best, second) = (ranked[0].1, ranked.get(1).filter(|it| it.0 != NOT_SURE));
+        let is_close = second.is_some_and(|(_, share)| best < LEAD * share);
+        if is_close && self.labels.len() <= RIVALS_MAX && best < CLEAR_SHARES * none {
+            *ranked = vec![(NOT_SURE.into(), none)];
+        }
+        // A daisy is also a little like a dahlia.
+        let fits =
+            |(label, share): &&(String, f32)| label != NOT_SURE && *share >= best / FITTING_SHARES;
+        ranked.truncate(ranked.iter().take_while(fits).count().max(1));
     }
 
     /// Whether the layer takes the roots of the features, with their signs: so people have taught networks until version 0.1.

@@ -14,7 +14,7 @@ pub fn pack_features(features: &[f32]) -> Vec<u8> {
 /// What [`pack_features`] was given.
 pub fn unpack_features(bytes: &[u8]) -> impl Iterator<Item = f32> {
     let (numbers, _) = bytes.as_chunks();
-    let unpack = |number: &[u8; 2]| f32::from(i16::from_le_bytes(*number)) / FEATURE_SCALE;
+    let unpack = |number: &[u8; 2]| f32::from(i16::from_le_bytes(*number)) * FEATURE_SCALE.recip();
     numbers.iter().map(unpack)
 }
 
@@ -31,7 +31,10 @@ pub fn softmax(logits: &mut [f32]) {
 /// The numbers of the best labels with their probabilities, best first, at most [`RANKING_MAX`]. Of equal ones, the
 /// first comes first. `None` if a probability is not finite.
 pub fn rank(probabilities: &[f32]) -> Option<Vec<(usize, f32)>> {
-    if !probabilities.iter().all(|share| share.is_finite()) {
+    if probabilities
+        .iter()
+        .fold(false, |is_odd, share| is_odd | !share.is_finite())
+    {
         return None;
     }
     let mut best: Vec<(usize, f32)> = Vec::with_capacity(RANKING_MAX + 1);

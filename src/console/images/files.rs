@@ -1,5 +1,6 @@
 //! Finds the images under the paths that the user gave, and reads them on several threads.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -13,7 +14,7 @@ use crossbeam_channel::{Receiver, bounded};
 use image::DynamicImage;
 use image::codecs::jpeg::JpegEncoder;
 use parking_lot::Mutex;
-use walkdir::WalkDir;
+use walkdir::{DirEntry, WalkDir};
 
 use super::heif;
 use super::sorted::RECORD;
@@ -86,13 +87,8 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
             ErrorKind::NotFound => refuse("there is no such file or folder"),
             _ => refuse(&error.to_string()),
         })?;
-        let walk = WalkDir::new(start).follow_links(true).sort_by(|a, b| {
-            let (a, b) = (
-                a.file_name().to_string_lossy(),
-                b.file_name().to_string_lossy(),
-            );
-            compare_natural(&a, &b)
-        });
+        let walk = WalkDir::new(start).follow_links(true);
+        let walk = walk.sort_by(|a, b| compare_natural(&name(a), &name(b)));
         let walk = walk.into_iter().filter_entry(|entry| {
             let is_sidecar = entry.path().extension() == Some(OsStr::new("xmp"));
             if entry.depth() > 0 && (is_sidecar || entry.file_name() == RECORD) {
@@ -120,7 +116,7 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
                 Ok(rest) if rest != Path::new("") => root.join(rest),
                 _ => root.clone(),
             };
-            if known.insert(whole.clone()) {
+            if paths.len() == 1 || known.insert(whole.clone()) {
                 let found = Found {
                     path,
                     whole,
@@ -139,6 +135,16 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
         ));
     }
     Ok(all)
+}
+
+/// As [`DirEntry::file_name`], which is too slow to sort large folders.
+fn name(entry: &DirEntry) -> Cow<'_, str> {
+    let mut parts = entry
+        .path()
+        .as_os_str()
+        .as_encoded_bytes()
+        .rsplit(|byte| *byte == b'/');
+    String::from_utf8_lossy(parts.next().unwrap_or_default())
 }
 
 /// Whether a program made this file or folder, and the photographs in it are not to be used: hidden ones, previews, wastebaskets

@@ -119,7 +119,7 @@ impl Labels {
         words: Vec<Word>,
         ease: f32,
     ) -> Result<Labels, ClientError> {
-        let own = self.0.layer.as_ref().filter(|_| self.knows_none());
+        let own = self.0.layer.as_ref().filter(|_| self.0.knows_none());
         let own = own.ok_or_else(|| {
             let name = &model.model.name;
             ClientError::Other(format!("{name} cannot read words: use it without --labels"))
@@ -157,11 +157,6 @@ impl Labels {
         })
     }
 
-    /// Whether the network can say that no label fits.
-    fn knows_none(&self) -> bool {
-        self.0.labels.last().is_some_and(|it| it == NOT_SURE)
-    }
-
     /// What the cluster is to find out about each photograph.
     pub fn wanted(&self) -> Wanted {
         match self.0.layer {
@@ -176,20 +171,7 @@ impl Labels {
             return outcomes.into_iter().map(ranking).collect();
         };
         let blocks = outcomes.par_chunks(BLOCK).flat_map_iter(|outcomes| {
-            let columns = layer.weights.columns;
-            let numbers = outcomes.iter().flat_map(|outcome| {
-                let numbers: &[u8] = match outcome {
-                    Outcome::Features(numbers) => numbers,
-                    _ => &[],
-                };
-                let numbers = unpack_features(numbers).chain(std::iter::repeat(0.0));
-                numbers.take(columns)
-            });
-            let samples = Matrix {
-                rows: outcomes.len(),
-                columns,
-                numbers: numbers.collect(),
-            };
+            let samples = samples(outcomes, layer.weights.columns);
             let shares = layer.probabilities(&samples);
             let ranked = outcomes
                 .iter()
@@ -205,10 +187,22 @@ impl Labels {
 
     /// Those of the labels that are good keywords: all that fit, if the network knows when none does.
     pub fn keywords<'a>(&self, ranked: &'a [(String, f32)]) -> Vec<&'a str> {
-        let most = if self.knows_none() { ranked.len() } else { 1 };
+        let most = if self.0.knows_none() { ranked.len() } else { 1 };
         let labels = ranked.iter().take(most).map(|(label, _)| &label[..]);
         labels.filter(|it| *it != NOT_SURE).collect()
     }
+}
+
+/// A row with so many columns for each photograph. One without features gets zeros.
+pub fn samples(outcomes: &[Outcome], columns: usize) -> Matrix {
+    let mut samples = Matrix::zeros(outcomes.len(), columns);
+    for (row, outcome) in samples.numbers.chunks_mut(columns.max(1)).zip(outcomes) {
+        if let Outcome::Features(numbers) = outcome {
+            let places = row.iter_mut().zip(unpack_features(numbers));
+            places.for_each(|(place, number)| *place = number);
+        }
+    }
+    samples
 }
 
 /// What an answer says if the cluster has given the labels.
@@ -289,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_that_fit_less_than_not_sure_are_left_out() {
+    fn weak_labels_and_close_rivals_are_not_sure() {
         let text = r#"
             name = "net"
             architecture = "onnx"
@@ -303,13 +297,23 @@ mod tests {
         let labels = labels.with(rows.map(|(label, row)| (label.into(), row)).into(), 3.0);
         let outcome = |numbers: [f32; 2]| Outcome::Features(pack_features(&numbers));
         let error = Outcome::Error("bad".into());
-        let ranked = labels.rank(vec![outcome([0.9, 0.8]), error, outcome([0.1, 0.2])]);
+        let ranked = labels.rank(vec![
+            outcome([0.9, 0.8]),
+            error,
+            outcome([0.1, 0.2]),
+            outcome([0.5, 0.45]),
+            outcome([0.5, 0.35]),
+        ]);
         let words = |ranked: &Ranked| {
             let ranked = ranked.as_ref().map_err(Clone::clone)?;
             Ok(labels.keywords(ranked).join(" "))
         };
         let words: Vec<Result<String, String>> = ranked.iter().map(words).collect();
-        assert_eq!(words, [Ok("a b".into()), Err("bad".into()), Ok("".into())]);
+        let expected = [Ok("a b"), Err("bad"), Ok(""), Ok(""), Ok("a b")];
+        assert_eq!(
+            words,
+            expected.map(|it| it.map(String::from).map_err(String::from))
+        );
         assert_eq!(ranked[2].as_ref().map(|it| &it[0].0[..]), Ok(NOT_SURE));
     }
 }

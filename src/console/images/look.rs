@@ -42,16 +42,22 @@ impl<'a> Look<'a> {
         title: String,
     ) -> Result<Look<'a>, ClientError> {
         let files: Arc<[Found]> = files.into();
-        let answers = Answers::open(model, wanted);
-        let known = Records::open("files");
         let now = SystemTime::now();
         let identify = |file: &Found| identity(&file.whole, now);
-        let identities: Vec<_> = files.par_iter().map(identify).collect();
+        let (answers, (known, identities)) = rayon::join(
+            || Answers::open(model, wanted),
+            || {
+                (
+                    Records::open("files"),
+                    Vec::from_par_iter(files.par_iter().map(identify)),
+                )
+            },
+        );
         let image = |identity: &Option<Digest>| {
             let image = Digest(known.get(identity.as_ref()?)?.try_into().ok()?);
             answers.has(&image).then_some(Read::Image(image))
         };
-        let read: Vec<Option<Read>> = identities.iter().map(image).collect();
+        let read: Vec<Option<Read>> = identities.par_iter().map(image).collect();
         let bar = progress::files(files.len() as u64, "look");
         let left = (0..files.len()).filter(|index| read[*index].is_none());
         let left: Vec<usize> = left.collect();

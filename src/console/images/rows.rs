@@ -22,6 +22,9 @@ use crate::wire::schedule::Model;
 /// Bytes that tell who has written a file.
 const START_MAX: u64 = 100;
 
+/// Bytes of a usual row. Longer ones take a little more time.
+const LINE_BYTES: usize = 256;
+
 /// A row for programs, with the `top` best labels.
 pub fn row_json(file: Option<String>, row: &Ranked, top: usize, model: &Model) -> Value {
     let (labels, error) = split(row);
@@ -258,7 +261,9 @@ fn writable(path: &str, starts: &[&str]) -> Result<AtomicFile, ClientError> {
 
 /// A line of CSV. Paths need not be UTF-8.
 fn to_csv<T: AsRef<[u8]>>(fields: impl IntoIterator<Item = T>) -> Vec<u8> {
-    let mut writer = csv::Writer::from_writer(Vec::new());
+    let mut writer = csv::WriterBuilder::new()
+        .buffer_capacity(LINE_BYTES)
+        .from_writer(Vec::new());
     writer
         .write_record(fields)
         .expect("memory takes everything");

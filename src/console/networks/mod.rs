@@ -40,6 +40,8 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 const SILENT_POLLS: usize = 250;
 /// The network that knows everyday words, and any others. Its numbers also tell classes of one's own apart.
 pub const WORDS: &str = "siglip";
+/// How many numbers it has for a photograph, and for a text.
+pub const FEATURES: usize = 768;
 /// A faster one, with the 1,000 labels of ImageNet.
 pub const PHOTO: &str = "photo";
 

@@ -3,6 +3,7 @@
 //! `PARTS` selects from:
 //! - `lenet`, `resnet50`: jobs against our own engine on one thread for each core;
 //! - `photographs`: `classify` against a script with Pillow and ONNX Runtime;
+//! - `words`: how often labels in words are right; `first-question`, `second-question`: how long they take;
 //! - `many`: a million inputs, and a thousand jobs at once.
 //!
 //! `NODES` (1), `BATCHES` and `ROUNDS` (5) set the size of the comparisons. Both sides read,
@@ -18,6 +19,7 @@ mod flowers;
 mod many;
 mod photographs;
 mod plain;
+mod words;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -28,6 +30,7 @@ use dlc::models::mnist::Split;
 use dlc::wire::client::{JobStats, ReadRequest, Reply};
 use flowers::write_flowers;
 use networks::engine;
+use photographs::Script;
 use plain::Plain;
 use test_support::figures::{number, numbers, verdict};
 use test_support::{Cluster, wait_until};
@@ -78,13 +81,21 @@ fn main() {
     if wanted("many") {
         many::measure(dir.path());
     }
-    if wanted("photographs") {
-        match std::env::var_os("PEERS_PYTHON").filter(|path| !path.is_empty()) {
-            Some(python) => photographs::measure(dir.path(), &python),
-            None => {
-                println!("photographs: SKIPPED, PEERS_PYTHON names no Python with ONNX Runtime")
-            }
-        }
+    if wanted("photographs")
+        && let Some(script) = Script::find()
+    {
+        photographs::measure(dir.path(), &script);
+    }
+    if wanted("words") {
+        words::judge(dir.path());
+    }
+    if wanted("first-question")
+        && let Some(script) = Script::find()
+    {
+        words::time_first_question(dir.path(), &script);
+    }
+    if wanted("second-question") {
+        words::time_second_question(dir.path());
     }
     if wanted("lenet") && write_digits(&files, Split::Training, LENET.count).is_some() {
         compare(&LENET, dir.path());

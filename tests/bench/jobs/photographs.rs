@@ -1,6 +1,6 @@
 //! `classify` on one node, against a script that classifies the same photographs with the same network.
 
-use std::ffi::OsStr;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -11,7 +11,7 @@ use test_support::{Cluster, enlarged, photographs, root};
 const LARGE: usize = 80;
 
 /// Measures from the command to the end of the table. Both sides take turns.
-pub fn measure(dir: &Path, python: &OsStr) {
+pub fn measure(dir: &Path, script: &Script) {
     let small = photographs(500);
     if small.is_empty() {
         return println!("photographs: SKIPPED, data/flowers is missing; `make data` fetches it");
@@ -38,10 +38,10 @@ pub fn measure(dir: &Path, python: &OsStr) {
             // The answers are not computed again while this exists.
             let _ = std::fs::remove_dir_all(cluster.dir.join("cache"));
             let begun = Instant::now();
-            cluster.ok("n1", &["classify", what]);
+            cluster.ok("n1", &["classify", "--model", "photo", what]);
             let ours = begun.elapsed().as_secs_f64();
             let begun = Instant::now();
-            run_script(python, &folder);
+            script.run("photo.onnx", 260, 292, &folder);
             let theirs = begun.elapsed().as_secs_f64();
             println!("  {ours:.1} {theirs:.1}");
             ours / theirs
@@ -51,13 +51,28 @@ pub fn measure(dir: &Path, python: &OsStr) {
     }
 }
 
-fn run_script(python: &OsStr, folder: &Path) {
-    let status = Command::new(python)
-        .arg(root().join("tests/bench/jobs/plain_classify.py"))
-        .arg(root().join("models/photo.onnx"))
-        .args(["260", "292"])
-        .arg(folder)
-        .stdout(Stdio::null())
-        .status();
-    assert!(status.expect("started").success());
+/// `plain_classify.py`, and the Python that runs it.
+pub struct Script(OsString);
+
+impl Script {
+    /// Says so if there is no Python with ONNX Runtime.
+    pub fn find() -> Option<Script> {
+        let python = std::env::var_os("PEERS_PYTHON").filter(|path| !path.is_empty());
+        if python.is_none() {
+            println!("SKIPPED: PEERS_PYTHON names no Python with ONNX Runtime");
+        }
+        python.map(Script)
+    }
+
+    /// Scales the shorter side of each photograph to `resize` pixels, and gives `side` of them to the network.
+    pub fn run(&self, network: &str, side: u32, resize: u32, folder: &Path) {
+        let status = Command::new(&self.0)
+            .arg(root().join("tests/bench/jobs/plain_classify.py"))
+            .arg(root().join("models").join(network))
+            .args([side.to_string(), resize.to_string()])
+            .arg(folder)
+            .stdout(Stdio::null())
+            .status();
+        assert!(status.expect("started").success());
+    }
 }

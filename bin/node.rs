@@ -11,6 +11,7 @@ use std::sync::LazyLock;
 use anyhow::Context as _;
 use clap::Parser;
 use dlc::config::{HttpOption, NodeArguments};
+use dlc::console::client::Client;
 use dlc::console::{atomic_file, stdin, terminal};
 use dlc::threads::{Running, Stopper};
 use dlc::types::NodeId;
@@ -93,8 +94,9 @@ fn start_web(arguments: &NodeArguments, keyring: Keyring, running: &Running) {
         Some(HttpOption::At(addr)) => Some(addr),
         None => None,
     };
-    let (addr, photos) = (running.addr(), arguments.photos.clone());
-    let web = LazyLock::new(move || http::start(at, addr, keyring, photos));
+    let client = Client::inside(running.addr(), keyring, running.handle.clone());
+    let photos = arguments.photos.clone();
+    let web = LazyLock::new(move || http::start(at, client, photos));
     if arguments.while_locked.is_none() {
         match &*web {
             Ok(web) => eprintln!("dashboard {}", web.dashboard(running.outside())),

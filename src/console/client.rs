@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::store::upload::ATTEMPTS_MAX;
 use crate::types::{NameError, RequestId};
-use crate::wire::client::{ChangeRequest, NodeRequest, Refusal, Reply, Request, Role};
+use crate::wire::client::{ChangeRequest, Handle, NodeRequest, Refusal, Reply, Request, Role};
 use crate::wire::peer::Purpose;
 use crate::wire::secure::{Channel, Keyring};
 use crate::wire::{Dialer, WireError, dial, read_message, write_message};
@@ -81,6 +81,8 @@ pub struct Client {
     /// To the nodes that hold files.
     dialer: Dialer,
     channel: Option<Channel>,
+    /// Takes the place of the channel in the node's own process.
+    handle: Option<Handle>,
     /// To a member that reaches the coordinator, if the node of this client does not.
     detour: Option<Box<Client>>,
     /// Random, so that no two clients share request ids.
@@ -98,9 +100,19 @@ impl Client {
             addr,
             dialer: Dialer::new(keyring, Some(addr)),
             channel: None,
+            handle: None,
             detour: None,
             id: u128::from_le_bytes(id),
             sequence: 0,
+        }
+    }
+
+    /// A client in the process of its node.
+    pub fn inside(addr: SocketAddr, keyring: Keyring, handle: Handle) -> Client {
+        let handle = Some(handle);
+        Client {
+            handle,
+            ..Client::new(addr, keyring)
         }
     }
 
@@ -181,6 +193,9 @@ impl Client {
     }
 
     fn request_here(&mut self, request: &Request) -> Result<Reply, ClientError> {
+        if let Some(handle) = &self.handle {
+            return accepted(handle(request.clone()));
+        }
         // The node may have been restarted, or has a new key. Further replies to an earlier request only come
         // on its own connection, so `next_reply` keeps that.
         self.channel.take_if(|channel| channel.is_closed());
@@ -211,8 +226,7 @@ impl Client {
             .and_then(|()| wait_for_reply(channel, addr))
             .and_then(|()| read_message(channel));
         match reply {
-            Ok(Reply::Refused(refusal)) => Err(refusal.into()),
-            Ok(reply) => Ok(reply),
+            Ok(reply) => accepted(reply),
             Err(error) => {
                 self.channel = None;
                 Err(ClientError::ConnectionLost {
@@ -226,6 +240,24 @@ impl Client {
     /// The error for a reply of the wrong kind.
     pub fn unexpected(&self) -> ClientError {
         ClientError::UnexpectedReply { addr: self.addr }
+    }
+}
+
+/// Another client of the same node, with requests of its own.
+impl Clone for Client {
+    fn clone(&self) -> Client {
+        let handle = self.handle.clone();
+        Client {
+            handle,
+            ..Client::new(self.addr, self.keyring().clone())
+        }
+    }
+}
+
+fn accepted(reply: Reply) -> Result<Reply, ClientError> {
+    match reply {
+        Reply::Refused(refusal) => Err(refusal.into()),
+        reply => Ok(reply),
     }
 }
 

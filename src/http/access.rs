@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use super::server::{Method, Request, Response};
+use super::message::{Method, Request, Response};
 use crate::wire::secure::Keyring;
 
 const CONTEXT: &str = "dlc 2026-12 token of the dashboard";

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use walkdir::{DirEntry, WalkDir};
 
 use super::images::{self, EXAMPLES_MAX, Refused, refuse};
-use super::server::Response;
+use super::message::Response;
 use crate::console::images::files::{self, is_of_a_program, is_photograph};
 use crate::models::prepare::FILE_BYTES_MAX;
 

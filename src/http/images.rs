@@ -4,7 +4,6 @@
 //! to `train`, which proposes names for all others. `find` searches them.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -12,7 +11,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::folders::{self, Folders};
-use super::server::{Request, Response};
+use super::message::{Request, Response};
 use super::sessions::{self, Sessions};
 use crate::console::client::{Client, ClientError};
 use crate::console::images::answers::Answers;
@@ -26,7 +25,6 @@ use crate::models::prepare::{Format, ImageError};
 use crate::types::Digest;
 use crate::wire::client::PublishedModel;
 use crate::wire::schedule::{Model, Outcome, RANKING_MAX, Wanted};
-use crate::wire::secure::Keyring;
 
 /// Images of a lesson.
 pub const EXAMPLES_MAX: usize = 100_000;
@@ -39,8 +37,7 @@ const LESSON_MAX: usize = 1_000_000;
 pub type Refused = (u16, Value);
 
 pub struct Images {
-    node: SocketAddr,
-    keyring: Keyring,
+    client: Client,
     sessions: Arc<Sessions>,
     examples: Mutex<Option<Examples>>,
     folders: Folders,
@@ -76,12 +73,11 @@ struct Search {
 }
 
 impl Images {
-    pub fn new(node: SocketAddr, keyring: Keyring, folders: Folders) -> Images {
+    pub fn new(client: Client, folders: Folders) -> Images {
         Images {
             folders,
-            node,
-            sessions: Sessions::new(node, keyring.clone()),
-            keyring,
+            sessions: Sessions::new(client.clone()),
+            client,
             examples: Mutex::default(),
             lesson: Mutex::default(),
         }
@@ -159,7 +155,7 @@ impl Images {
         if images.len() > EXAMPLES_MAX {
             return Err(refuse(413, "these are too many images for one search"));
         }
-        let mut client = Client::new(self.node, self.keyring.clone());
+        let mut client = self.client.clone();
         let network = networks::find(&mut client, WORDS).map_err(failed)?.model;
         let outcomes = self.outcomes(&network, &images)?;
         let labels = self.replace_labels(&network, vec![Word::new(&text)], EASE)?;
@@ -181,7 +177,7 @@ impl Images {
         words: Vec<Word>,
         ease: f32,
     ) -> Result<Labels, Refused> {
-        let mut client = Client::new(self.node, self.keyring.clone());
+        let mut client = self.client.clone();
         let mut examples = self.examples.lock();
         let known = self.known(&mut examples, network)?;
         let replaced = known
@@ -198,7 +194,7 @@ impl Images {
         let known = match examples.take().filter(|it| it.network.model == *network) {
             Some(known) => known,
             None => {
-                let mut client = Client::new(self.node, self.keyring.clone());
+                let mut client = self.client.clone();
                 let found = networks::find(&mut client, WORDS).map_err(failed)?;
                 Examples {
                     labels: Labels::of(&mut client, &found).map_err(failed)?,
@@ -235,7 +231,7 @@ impl Images {
                 "these are too many images or labels for a page: use `dlc train NAME FOLDER`",
             ));
         }
-        let mut client = Client::new(self.node, self.keyring.clone());
+        let mut client = self.client.clone();
         let base = match &lesson.name {
             Some(name) => learn::find_base(&mut client, name),
             None => networks::find(&mut client, WORDS),

@@ -1,15 +1,17 @@
 //! The web server of a node: the dashboard, `/metrics`, `/healthz` and `/api`.
 //!
-//! It is a client of its own node, like the console, so it needs no access to the node's state. Answers are kept for a
+//! It is a client of its own node, which it asks through a [`Handle`](crate::wire::client::Handle). Answers are kept for a
 //! second: many open dashboards cost the cluster as much as one.
 
 mod access;
 mod folders;
 mod images;
+mod message;
 mod metrics;
 mod pages;
 mod server;
 mod sessions;
+mod slots;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -19,14 +21,16 @@ use std::sync::Arc;
 use access::Access;
 use folders::Folders;
 use images::Images;
+use message::Method;
 use pages::Pages;
 use parking_lot::Mutex;
 use rcgen::CertifiedKey;
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
-use server::Door;
+use server::{Listener, Site};
 
 use crate::config::host_name;
+use crate::console::client::Client;
 use crate::threads::listen_everywhere;
 use crate::wire::secure::{Keyring, tls_provider};
 
@@ -43,24 +47,19 @@ const MORE_PORTS: u16 = 100;
 /// A running web server.
 pub struct Web {
     keyring: Keyring,
-    pages: Arc<(Pages, Images)>,
+    site: Site,
     /// Where it always listens.
     addr: SocketAddr,
-    _door: Door,
+    _listener: Listener,
     /// While other machines may use it: where, with HTTPS.
-    open: Mutex<Option<(SocketAddr, Door)>>,
+    open: Mutex<Option<(SocketAddr, Listener)>>,
 }
 
-/// Starts the server of the node at `node`. Without the address `at`, it is for this machine only. People may use the
+/// Starts the server of the node of `client`. Without the address `at`, it is for this machine only. People may use the
 /// photographs in the folders `photos`.
 ///
 /// *Errors*: name the address that cannot be used.
-pub fn start(
-    at: Option<SocketAddr>,
-    node: SocketAddr,
-    keyring: Keyring,
-    photos: Vec<PathBuf>,
-) -> Result<Web, String> {
+pub fn start(at: Option<SocketAddr>, client: Client, photos: Vec<PathBuf>) -> Result<Web, String> {
     let bound = match at {
         Some(addr) if addr.ip().is_unspecified() => listen_everywhere(addr.port()),
         Some(addr) => TcpListener::bind(addr),
@@ -71,17 +70,23 @@ pub fn start(
         format!("the dashboard cannot listen at {addr}: {error}: give another address with --http, or --http off")
     })?;
     let addr = listener.local_addr().map_err(|error| error.to_string())?;
-    let pages = Pages::new(node, keyring.clone());
-    let images = Images::new(node, keyring.clone(), Folders(photos));
-    let pages = Arc::new((pages, images));
+    let keyring = client.keyring().clone();
+    let (pages, images) = (
+        Pages::new(client.clone()),
+        Images::new(client, Folders(photos)),
+    );
+    let site: Site = Arc::new(move |request, body| match request.method {
+        Method::Get | Method::Head => pages.answer(&request.path),
+        Method::Post => images.answer(request, body),
+    });
     let access = Access::new(addr.ip(), false, keyring.clone());
-    let door = server::start(listener, None, access, pages.clone())
+    let listener = server::start(listener, None, access, site.clone())
         .map_err(|error| format!("the dashboard cannot start: {error}"))?;
     Ok(Web {
         keyring,
-        pages,
+        site,
         addr,
-        _door: door,
+        _listener: listener,
         open: Mutex::default(),
     })
 }
@@ -112,7 +117,7 @@ impl Web {
         let mut open = self.open.lock();
         // The certificate names the address, which may have changed.
         if open.as_ref().map(|(addr, _)| addr.ip()) != outside {
-            // Dropping the door closes it.
+            // Dropping the listener closes it.
             *open = None;
             if let Some(ip) = outside {
                 let listener = listen(OPEN_PORT, listen_everywhere).map_err(|error| {
@@ -121,9 +126,9 @@ impl Web {
                 let addr = listener.local_addr().map_err(|error| error.to_string())?;
                 let access = Access::new(ip, true, self.keyring.clone());
                 let tls = Some(Arc::new(certify(ip)?));
-                let door = server::start(listener, tls, access, self.pages.clone())
+                let listener = server::start(listener, tls, access, self.site.clone())
                     .map_err(|error| error.to_string())?;
-                *open = Some((SocketAddr::new(ip, addr.port()), door));
+                *open = Some((SocketAddr::new(ip, addr.port()), listener));
             }
         }
         let elsewhere = open

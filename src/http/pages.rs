@@ -1,7 +1,6 @@
 //! What each path shows.
 
-use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,13 +9,13 @@ use clap::error::ErrorKind;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::metrics::{self, Figures};
-use super::server::Response;
+use super::message::Response;
+use super::metrics;
 use crate::console::client::{Client, ClientError, ask};
 use crate::console::command::Command;
 use crate::console::{Caller, run};
+use crate::types::MemberState;
 use crate::wire::client::{ConnectionRequest, NodeRequest, Refusal, Reply, Role};
-use crate::wire::secure::Keyring;
 
 const HTML: &str = "text/html; charset=utf-8";
 const DASHBOARD: &str = concat!(
@@ -44,17 +43,15 @@ const ROWS_MAX: u32 = 10_000;
 type Kept = Arc<Mutex<Option<(Instant, Response)>>>;
 
 pub struct Pages {
-    node: SocketAddr,
-    keyring: Keyring,
+    client: Client,
     answers: Mutex<HashMap<Vec<String>, Kept>>,
     stored: Mutex<Option<(Instant, u64)>>,
 }
 
 impl Pages {
-    pub fn new(node: SocketAddr, keyring: Keyring) -> Pages {
+    pub fn new(client: Client) -> Pages {
         Pages {
-            node,
-            keyring,
+            client,
             answers: Mutex::default(),
             stored: Mutex::default(),
         }
@@ -96,7 +93,7 @@ impl Pages {
         {
             return response.clone();
         }
-        let response = make(&mut Client::new(self.node, self.keyring.clone()));
+        let response = make(&mut self.client.clone());
         *kept = Some((Instant::now(), response.clone()));
         response
     }
@@ -111,36 +108,43 @@ impl Pages {
         }
     }
 
-    fn figures(&self, client: &mut Client) -> Result<Figures, ClientError> {
-        let stats = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
+    /// The counters of `stats`, and the other figures of [`metrics`].
+    fn figures(&self, client: &mut Client) -> Result<BTreeMap<String, u64>, ClientError> {
+        let mut figures = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
         let members = match ask!(client.request(NodeRequest::Members), Reply::Members) {
             Err(ClientError::Refused(Refusal::NotJoined | Refusal::Joining(_))) => Vec::new(),
             members => members?,
         };
-        let id = match client.request(NodeRequest::Identity)? {
-            Reply::Identity(id) => Some(id),
-            _ => None,
-        };
-        let own = members
-            .iter()
-            .find(|member| Some(&member.id) == id.as_ref());
-        let is_coordinator = own.is_some_and(|own| own.role == Role::Coordinator);
+        let id = client.request(NodeRequest::Identity)?;
+        let coordinator = members.iter().find(|it| it.role == Role::Coordinator);
+        let count = |state| members.iter().filter(|it| it.state == state).count() as u64;
+        let others = [
+            ("one", 1),
+            ("stored", self.stored(client)?),
+            ("alive", count(MemberState::Alive)),
+            ("suspect", count(MemberState::Suspect)),
+            ("has_coordinator", coordinator.is_some().into()),
+            (
+                "is_coordinator",
+                coordinator
+                    .is_some_and(|it| id == Reply::Identity(it.id.clone()))
+                    .into(),
+            ),
+        ];
+        figures.extend(others.map(|(name, figure)| (name.into(), figure)));
+        Ok(figures)
+    }
+
+    /// Bytes of the files on the node's disk.
+    fn stored(&self, client: &mut Client) -> Result<u64, ClientError> {
         let mut stored = self.stored.lock();
-        let stored = match *stored {
-            Some((at, bytes)) if at.elapsed() < STORED_FRESH => bytes,
-            _ => {
-                let files = ask!(client.request(NodeRequest::Holdings), Reply::Holdings)?;
-                let bytes = files.iter().map(|(_, blob)| blob.bytes).sum();
-                *stored = Some((Instant::now(), bytes));
-                bytes
-            }
-        };
-        Ok(Figures {
-            stats,
-            stored,
-            members,
-            is_coordinator,
-        })
+        if let Some((_, bytes)) = stored.filter(|(at, _)| at.elapsed() < STORED_FRESH) {
+            return Ok(bytes);
+        }
+        let files = ask!(client.request(NodeRequest::Holdings), Reply::Holdings)?;
+        let bytes = files.iter().map(|(_, blob)| blob.bytes).sum();
+        *stored = Some((Instant::now(), bytes));
+        Ok(bytes)
     }
 }
 

@@ -1,7 +1,6 @@
 //! Images of many requests, which share the cluster's tasks.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,7 +14,6 @@ use crate::console::networks;
 use crate::types::Digest;
 use crate::wire::client::Refusal;
 use crate::wire::schedule::{Model, Outcome, Wanted};
-use crate::wire::secure::Keyring;
 
 /// For how long requests join a session. The next one finds out whether the network has been replaced.
 const SESSION_TIME: Duration = Duration::from_secs(60);
@@ -25,8 +23,7 @@ const IMAGES_MAX: usize = 8;
 const ANSWER_TIME: Duration = Duration::from_secs(120);
 
 pub struct Sessions {
-    node: SocketAddr,
-    keyring: Keyring,
+    client: Client,
     /// The one that takes images, for each network.
     open: Mutex<BTreeMap<Key, Arc<Session>>>,
 }
@@ -121,10 +118,9 @@ impl Session {
 }
 
 impl Sessions {
-    pub fn new(node: SocketAddr, keyring: Keyring) -> Arc<Sessions> {
+    pub fn new(client: Client) -> Arc<Sessions> {
         Arc::new(Sessions {
-            node,
-            keyring,
+            client,
             open: Mutex::default(),
         })
     }
@@ -200,7 +196,7 @@ impl Sessions {
         session: &Arc<Session>,
         images: Receiver<(usize, Content)>,
     ) -> Result<(), ClientError> {
-        let mut client = Client::new(self.node, self.keyring.clone());
+        let mut client = self.client.clone();
         let model_found = networks::find(&mut client, &key.0)?.model;
         let order = Order {
             model: model_found.key(),

@@ -140,9 +140,9 @@ impl Drop for OpenConnection {
 pub(super) fn start<S: Service>(
     listener: TcpListener,
     shared: &Arc<Shared>,
-    service: S,
+    service: Arc<S>,
 ) -> Result<(), String> {
-    let (own, service) = (shared.clone(), Arc::new(service));
+    let own = shared.clone();
     shared
         .supervisor
         .spawn("connections", move || run(listener, own, service))

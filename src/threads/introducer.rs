@@ -114,8 +114,9 @@ pub fn start_introducer(bound: Bound, keyring: Keyring) -> Result<Running, Start
     };
     start_keys(&shared, stopped)?;
     shared.supervisor.spawn("ping", move || thread.run())?;
-    connections::start(bound.listener, &shared, service)?;
+    connections::start(bound.listener, &shared, Arc::new(service))?;
     Ok(Running {
+        handle: Arc::new(|_| Reply::Refused(Refusal::NotJoined)),
         addr: bound.addr,
         shared,
         endings,

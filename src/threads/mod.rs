@@ -108,6 +108,7 @@ use crate::console::interrupt;
 use crate::disk::DiskError;
 use crate::types::{ClusterId, NodeId, Server};
 use crate::wire::WireError;
+use crate::wire::client::Handle;
 use crate::wire::secure::Keyring;
 use clock::Clock;
 use connections::Connections;
@@ -212,6 +213,8 @@ impl From<String> for StartError {
 
 /// A running node or introducer. Dropping it stops its threads.
 pub struct Running {
+    /// For clients in this process. An introducer refuses everything.
+    pub handle: Handle,
     shared: Arc<Shared>,
     endings: Receiver<Ending>,
     addr: SocketAddr,

@@ -182,26 +182,27 @@ impl NodeService {
             if !(is_leave && std::mem::replace(&mut was_told_to_leave, true)) {
                 self.note(connection.from, &request);
             }
-            let reply = match request {
-                Request::Connection(request) => Some(self.answer_here(connection, request)?),
-                Request::Node(_) | Request::Upload(_) | Request::Read(_) | Request::Change(..) => {
-                    let ended = request.ended_uploads();
-                    let reply = self.ask_core(connection, request);
-                    if let Some(Reply::Placements(placements)) = &reply {
-                        begun.extend(placements.iter().map(|placement| placement.blob));
-                    }
-                    if let Some(Reply::Located(_) | Reply::Submitted(_) | Reply::Done) = &reply {
-                        begun.retain(|blob| !ended.contains(blob));
-                    }
-                    reply
-                }
+            let ended = request.ended_uploads();
+            let Some(reply) = self.reply(Some(connection), request)? else {
+                return Ok(());
             };
-            match reply {
-                Some(reply) => answer(connection, &reply)?,
-                None => return Ok(()),
+            match &reply {
+                Reply::Placements(placements) => begun.extend(placements.iter().map(|it| it.blob)),
+                Reply::Located(_) | Reply::Submitted(_) | Reply::Done => {
+                    begun.retain(|blob| !ended.contains(blob));
+                }
+                _ => {}
             }
+            answer(connection, &reply)?;
         }
         Ok(())
+    }
+
+    /// Answers a client in this process.
+    pub(super) fn handle(&self, request: Request) -> Reply {
+        self.note(*self.shared.announced.read(), &request);
+        let reply = self.reply(None, request).ok().flatten();
+        reply.unwrap_or(Reply::Refused(Refusal::Stopping))
     }
 
     /// Remembers the request of `client`, and tells the other members, if they may want to know.
@@ -220,12 +221,16 @@ impl NodeService {
         }
     }
 
-    fn answer_here(
+    /// `None` if the client closes its connection first.
+    fn reply(
         &self,
-        connection: &mut Connection,
-        request: ConnectionRequest,
-    ) -> Result<Reply, WireError> {
-        Ok(match request {
+        connection: Option<&mut Connection>,
+        request: Request,
+    ) -> Result<Option<Reply>, WireError> {
+        let Request::Connection(request) = request else {
+            return Ok(self.ask_core(connection.as_deref(), request));
+        };
+        Ok(Some(match request {
             ConnectionRequest::Stats => self.stats(),
             ConnectionRequest::Why(name) => {
                 Reply::Events(self.shared.history.lines(name.as_deref()))
@@ -246,7 +251,7 @@ impl NodeService {
             ConnectionRequest::Verify => self.verify(connection)?,
             ConnectionRequest::ReadLocalModel { file, offset } => self.models.read(&file, offset),
             ConnectionRequest::Encode(texts) => self.encode(&texts),
-        })
+        }))
     }
 
     fn encode(&self, texts: &[String]) -> Reply {
@@ -273,7 +278,7 @@ impl NodeService {
     }
 
     /// Checks all copies on this disk, and sends the client the progress.
-    fn verify(&self, connection: &mut Connection) -> Result<Reply, WireError> {
+    fn verify(&self, mut connection: Option<&mut Connection>) -> Result<Reply, WireError> {
         let mut verified = Verified::default();
         let clock = self.shared.clock;
         let mut last_progress = clock.now();
@@ -286,7 +291,9 @@ impl NodeService {
                 // `check` tells the core if the copy is lost.
                 let _ = self.copies.check(blob, |_| {
                     self.shared.fail_if_stopping()?;
-                    if last_progress + PROGRESS_INTERVAL <= clock.now() {
+                    if let Some(connection) = &mut connection
+                        && last_progress + PROGRESS_INTERVAL <= clock.now()
+                    {
                         last_progress = clock.now();
                         answer(connection, &Reply::Verifying(folder.into()))?;
                     }
@@ -304,7 +311,7 @@ impl NodeService {
     }
 
     /// Waits for the core's reply. Returns `None` if the client closes its connection first.
-    fn ask_core(&self, connection: &Connection, request: Request) -> Option<Reply> {
+    fn ask_core(&self, connection: Option<&Connection>, request: Request) -> Option<Reply> {
         let (reply, replies) = bounded(1);
         let request = CoreRequest::Request { request, reply };
         if let Err(error) = self.core_requests.send_timeout(request, SEND_TIMEOUT) {
@@ -325,7 +332,9 @@ impl NodeService {
                 // While the process stops, it has ended the reading side itself, and the reply may
                 // still come.
                 Err(RecvTimeoutError::Timeout) => {
-                    if !self.shared.supervisor.is_stopping() && connection.channel.is_closed() {
+                    if !self.shared.supervisor.is_stopping()
+                        && connection.is_some_and(|it| it.channel.is_closed())
+                    {
                         return None;
                     }
                 }
@@ -335,7 +344,7 @@ impl NodeService {
 
     /// Connects a client to another member.
     fn relay(&self, connection: &mut Connection, addr: SocketAddr) -> Result<(), WireError> {
-        let members = self.ask_core(connection, NodeRequest::Members.into());
+        let members = self.ask_core(Some(connection), NodeRequest::Members.into());
         let is_member = |members: &[MemberInfo]| members.iter().any(|it| it.addr == addr);
         if !matches!(&members, Some(Reply::Members(members)) if is_member(members)) {
             return Ok(());

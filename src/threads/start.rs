@@ -135,7 +135,7 @@ pub fn start(
     };
     let driver = NodeDriver::new(node, shared.clone(), inputs, devices);
     shared.supervisor.spawn("node", move || driver.run())?;
-    let service = NodeService {
+    let service = Arc::new(NodeService {
         shared: shared.clone(),
         ping: ping.clone(),
         messages,
@@ -144,9 +144,10 @@ pub fn start(
         uploads: Uploads::default(),
         copies,
         models: LocalModels(arguments.models.clone()),
-    };
-    connections::start(bound.listener, &shared, service)?;
+    });
+    connections::start(bound.listener, &shared, service.clone())?;
     Ok(Running {
+        handle: Arc::new(move |request| service.handle(request)),
         addr: bound.addr,
         shared,
         endings,

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,9 @@ use crate::types::{
     Blob, BlobId, Digest, DiskState, FileName, Incarnation, Index, JobId, Member, MemberState,
     NodeId, RequestId, Server, Term, Version,
 };
+
+/// Answers the requests of a client in the node's own process, which needs no connection.
+pub type Handle = Arc<dyn Fn(Request) -> Reply + Send + Sync>;
 
 /// One command to a node. The node forwards the last three groups to the coordinator, and repeats them every
 /// second until it gets an answer.

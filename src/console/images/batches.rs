@@ -169,7 +169,7 @@ impl<'a> Computation<'a> {
         let (events, received) = bounded(EVENTS_MAX);
         let (ended, ends) = bounded(IMAGES_MIN.len());
         let uploader = Uploader {
-            client: Client::new(client.addr(), client.keyring().clone()),
+            client: client.clone(),
             nodes: nodes.clone(),
             order: order.clone(),
             known,

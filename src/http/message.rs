@@ -1,0 +1,178 @@
+//! HTTP requests and answers.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use serde_json::Value;
+
+const HEAD_MAX: usize = 8 << 10;
+const HEADERS_MAX: usize = 64;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Method {
+    Get,
+    /// Only the headers are wanted.
+    Head,
+    Post,
+}
+
+pub struct Request {
+    pub method: Method,
+    /// The segments of the path, without their escapes.
+    pub path: Vec<String>,
+    pub query: BTreeMap<String, String>,
+    pub host: Option<String>,
+    /// The site whose page makes a browser send this.
+    pub origin: Option<String>,
+    /// Whether the browser says that another site asks.
+    pub is_cross_site: bool,
+    /// From the query, or from the header `Authorization`.
+    pub token: Option<String>,
+    /// Bytes of the body.
+    pub length: Option<u64>,
+    /// The client sends the body only when it is asked to.
+    pub waits: bool,
+}
+
+#[derive(Clone)]
+pub struct Response {
+    pub status: u16,
+    pub kind: &'static str,
+    pub body: Arc<[u8]>,
+}
+
+impl Response {
+    pub fn new(status: u16, kind: &'static str, body: impl Into<Vec<u8>>) -> Response {
+        let body = body.into().into();
+        Response { status, kind, body }
+    }
+
+    pub fn json(status: u16, json: &Value) -> Response {
+        Response::new(status, "application/json", json.to_string())
+    }
+
+    pub fn text(status: u16, text: &str) -> Response {
+        Response::new(status, "text/plain; charset=utf-8", text)
+    }
+
+    /// What comes before the body.
+    pub fn head(&self) -> String {
+        let Response { status, kind, body } = self;
+        let reason = match status {
+            200 => "OK",
+            400 => "Bad Request",
+            401 => "Unauthorized",
+            403 => "Forbidden",
+            404 => "Not Found",
+            405 => "Method Not Allowed",
+            408 => "Request Timeout",
+            409 => "Conflict",
+            411 => "Length Required",
+            413 => "Content Too Large",
+            431 => "Request Header Fields Too Large",
+            _ => "Service Unavailable",
+        };
+        // The page has its style and its script in itself, and may load nothing else. Its address may hold the token.
+        format!(
+            "HTTP/1.1 {status} {reason}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\nConnection: close\r\n\
+         Cache-Control: no-store\r\nReferrer-Policy: no-referrer\r\nX-Content-Type-Options: nosniff\r\n\
+         Content-Security-Policy: default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; \
+         connect-src 'self'; img-src data: blob:; frame-ancestors 'none'\r\n\r\n",
+            body.len()
+        )
+    }
+}
+
+/// Reads the head of a request, and the first bytes of its body. The inner error is the answer to a bad one.
+pub fn read_head(stream: &mut impl Read) -> io::Result<(Result<Request, Response>, Vec<u8>)> {
+    let mut head = Vec::new();
+    let mut buffer = [0; 2048];
+    loop {
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut request = httparse::Request::new(&mut headers);
+        let refusal = match request.parse(&head) {
+            Ok(httparse::Status::Complete(end)) => {
+                return Ok((understand(&request), head[end..].to_vec()));
+            }
+            Ok(httparse::Status::Partial) if head.len() < HEAD_MAX => None,
+            Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => {
+                Some(Response::text(431, "the request is too long\n"))
+            }
+            Err(_) => Some(Response::text(400, "this is not an HTTP request\n")),
+        };
+        if let Some(refusal) = refusal {
+            return Ok((Err(refusal), Vec::new()));
+        }
+        match stream.read(&mut buffer)? {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            count => head.extend_from_slice(&buffer[..count]),
+        }
+    }
+}
+
+fn understand(request: &httparse::Request) -> Result<Request, Response> {
+    let method = match request.method {
+        Some("GET") => Method::Get,
+        Some("HEAD") => Method::Head,
+        Some("POST") => Method::Post,
+        _ => return Err(Response::text(405, "use GET or POST\n")),
+    };
+    let header = |name: &str| {
+        let mut headers = request.headers.iter();
+        let header = headers.find(|header| header.name.eq_ignore_ascii_case(name))?;
+        String::from_utf8(header.value.to_vec()).ok()
+    };
+    let target = request.path.unwrap_or_default();
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+    let query: BTreeMap<String, String> = pairs
+        .map(|(name, value)| (name.into(), unescape(value)))
+        .collect();
+    let bearer = || Some(header("authorization")?.strip_prefix("Bearer ")?.into());
+    let segments = path.split('/').filter(|segment| !segment.is_empty());
+    Ok(Request {
+        method,
+        path: segments.map(unescape).collect(),
+        host: header("host"),
+        origin: header("origin"),
+        is_cross_site: header("sec-fetch-site").is_some_and(|site| site == "cross-site"),
+        token: query.get("token").cloned().or_else(bearer),
+        query,
+        length: header("content-length").and_then(|length| length.parse().ok()),
+        waits: header("expect").is_some(),
+    })
+}
+
+/// Replaces `%2F` and the like by the bytes that they stand for.
+fn unescape(segment: &str) -> String {
+    let mut bytes = Vec::with_capacity(segment.len());
+    let mut rest = segment.as_bytes();
+    while let [first, others @ ..] = rest {
+        let escaped = others.get(..2).filter(|_| *first == b'%');
+        let escaped = escaped.filter(|digits| digits.iter().all(u8::is_ascii_hexdigit));
+        let digits = escaped.and_then(|digits| std::str::from_utf8(digits).ok());
+        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        bytes.push(byte.unwrap_or(*first));
+        rest = if byte.is_some() { &others[2..] } else { others };
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn escapes_stand_for_bytes() {
+        for (segment, expected) in [
+            ("a%20b", "a b"),
+            ("d%C3%BCne%2F1.png", "düne/1.png"),
+            ("100%", "100%"),
+            ("%zz%4%+4", "%zz%4%+4"),
+            ("%FF", "\u{fffd}"),
+        ] {
+            assert_eq!(unescape(segment), expected);
+        }
+    }
+}

@@ -49,6 +49,8 @@ fn photographs_have_everyday_words_or_ones_own() {
     assert_eq!(translated[1..], ["Tier", "Getränk", "not sure"]);
     let found = rows(&cluster, &["find", "a rocket at night", &photographs]);
     assert_eq!(found[0].0, "rocket.jpg");
+    // The cat is a little like a dog, but more like a sentence that names nothing.
+    assert_eq!(rows(&cluster, &["find", "dog", &photographs]), []);
     let cat = format!("{photographs}/chelsea.png");
     let alike = rows(&cluster, &["find", "--like", &cat, &photographs]);
     assert!(alike.is_empty(), "{alike:?}");

@@ -23,7 +23,7 @@ const TOGETHER: usize = 4096;
 /// The arguments of `classify`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Order {
-    /// Your own words for labels, as in "rose, tulip", or a file NAME.txt with a label on each line [default: 250 everyday words]
+    /// Your own words for labels, as in "rose, tulip", or a file NAME.txt with a label on each line [default: 300 everyday words]
     #[arg(long, conflicts_with = "model")]
     pub labels: Option<String>,
     /// A published network, a file NAME.onnx, or OWNER/NAME on Hugging Face. `photo` is fast, and knows 1,000 kinds of things

@@ -84,6 +84,9 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
             why: why.into(),
         };
         std::fs::metadata(start).map_err(|error| match error.kind() {
+            ErrorKind::NotFound if paths.len() > 1 => {
+                refuse("there is no such file or folder. Words that belong together need quotes")
+            }
             ErrorKind::NotFound => refuse("there is no such file or folder"),
             _ => refuse(&error.to_string()),
         })?;

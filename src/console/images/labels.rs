@@ -19,7 +19,7 @@ use crate::wire::schedule::{Outcome, Wanted};
 
 const WORDS_MAX: usize = 1_000;
 /// A search shows the best photographs first, so it may show some that hardly fit. Broad words such as "building" need that.
-pub const EASE: f32 = 3.0;
+pub const EASE: f32 = 2.0;
 /// Photographs are alike if the cosine between their numbers is larger than this.
 const ALIKE: f32 = 0.8;
 /// How fast the confidence rises with the cosine.
@@ -95,7 +95,10 @@ pub fn parse_words(list: &str) -> Result<Vec<Word>, ClientError> {
 
 /// The words between the commas.
 pub fn list(list: &str) -> Vec<Word> {
-    let words = list.split(',').map(str::trim).filter(|it| !it.is_empty());
+    let words = list
+        .split([',', ';', '，', '、'])
+        .map(str::trim)
+        .filter(|it| !it.is_empty());
     words.map(Word::new).collect()
 }
 
@@ -111,12 +114,13 @@ impl Labels {
     }
 
     /// These words in place of those that the network `model` has. They fit a photograph if it is as near to their texts as it
-    /// must be to those of the others, or less by `ease`.
+    /// must be to those of the others, or less by `ease`. They must also fit better than a sentence that names nothing. Otherwise
+    /// a search for an animal that no photograph shows may find a person.
     pub fn replace(
         &self,
         client: &mut Client,
         model: &PublishedModel,
-        words: Vec<Word>,
+        mut words: Vec<Word>,
         ease: f32,
     ) -> Result<Labels, ClientError> {
         let own = self.0.layer.as_ref().filter(|_| self.0.knows_none());
@@ -127,6 +131,10 @@ impl Labels {
         let squares = own.weights.row(0).iter().map(|it| it * it);
         let (scale, limit) = (squares.sum::<f32>().sqrt(), own.biases.last());
         let limit = limit.copied().unwrap_or_default();
+        words.push(Word {
+            label: NOT_SURE.into(),
+            ..Word::new("")
+        });
         let texts: Vec<String> = words.iter().flat_map(|word| word.texts.clone()).collect();
         let mut texts = encode(client, model, &texts)?.into_iter();
         let rows = words.into_iter().map(|word| {
@@ -267,7 +275,7 @@ mod tests {
             label: label.into(),
             texts: texts.iter().map(|it| it.to_string()).collect(),
         };
-        let words = parse_words("rose, a = b ,").expect("valid");
+        let words = parse_words("rose，a = b ;,").expect("valid");
         assert_eq!(words, [word("rose", &["rose"]), word("a = b", &["a = b"])]);
         let folder = tempfile::tempdir().expect("created");
         let path = folder.path().join("words.TXT").display().to_string();

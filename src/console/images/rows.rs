@@ -247,7 +247,8 @@ fn writable(path: &str, starts: &[&str]) -> Result<AtomicFile, ClientError> {
     let known = record(path).and_then(|record| std::fs::read_to_string(record).ok());
     let is_changed = known.is_some() && known != digest(path);
     if start.is_empty() || is_own && !is_changed {
-        return AtomicFile::new(path);
+        // Its folder may be missing.
+        return AtomicFile::new(path).and_then(|target| target.create().map(|_| target));
     }
     let why = match is_own {
         true => "has changed since `classify` wrote it: name another file, or remove it",

@@ -76,6 +76,6 @@ provide() {
 }
 
 need_python
-provide siglip 815 0b5b4f22e5b039e1a953c30ccb3eae6e735bd70bda58a044b2468c6e2ee22d8a siglip-text.onnx siglip-text.tokens
+provide siglip 815 9d669c8a4b6497775f053d98885cc798212f53800ab0f918ea2a9d61f9c37885 siglip-text.onnx siglip-text.tokens
 provide photo 23 6acd15ed8bd2e1319394ec2020d278f79683e2d1febc4f71efffe79b37dc1694
 provide dinov2 88 7140acd7efd60f9feb0deaad1c93efbe19dd4f5bb8d4fa5d56028e1e38c6038b

@@ -10,6 +10,7 @@ them.
 import json
 import sys
 from array import array
+from base64 import b64encode
 from pathlib import Path
 
 from graph import BYTES, FLOATS, INTEGERS, Tensors, Transformer, value
@@ -175,13 +176,9 @@ class Texts(Half):
 def everyday(path):
     """The part of the manifest with the labels, and with the layer that finds them."""
     words = Tensors(path)
-    weights = ",\n".join(str(shorten(row)) for row in rows(*words.read("words")))
-    biases = shorten(words.read("biases")[1])
-    return f"labels = {words.header['__metadata__']['labels']}\n[layer]\nweights = [\n{weights}\n]\nbiases = {biases}\n"
-
-
-def shorten(numbers):
-    return [float(f"{number:.4g}") for number in numbers]
+    weights = "".join(f'"{b64encode(row.tobytes()).decode()}",\n' for row in rows(*words.read("words")))
+    biases = list(words.read("biases")[1])
+    return f"labels = {words.header['__metadata__']['labels']}\n[layer]\nweights = [\n{weights}]\nbiases = {biases}\n"
 
 
 if __name__ == "__main__":

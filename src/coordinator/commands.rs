@@ -354,13 +354,11 @@ fn send_retry(ctx: &mut Context, (server, token): ReplyTo) {
     ctx.send(server, PeerMessage::Retry { token });
 }
 
-/// Two images for each of the `most` that a node computes at once, or one if the job is too small to keep all `nodes` busy
-/// with that.
+/// Up to four images for each of the `most` that a node computes at once, because lanes wait for each other at the end of a task.
+/// Fewer if the job is too small to keep all `nodes` busy with that.
 fn batch_for(images: usize, (nodes, most): (usize, u16)) -> u32 {
-    let most = u32::from(most);
-    let is_small = images < 2 * most as usize * nodes;
-    let batch = if is_small { most } else { 2 * most };
-    batch.clamp(1, BATCH_MAX)
+    let rounds = 1 + images / (2 * usize::from(most) * nodes).max(1);
+    (rounds.min(4) as u32 * u32::from(most)).clamp(1, BATCH_MAX)
 }
 
 fn check_range(what: &str, value: u32, most: u32) -> Result<(), Refusal> {
@@ -380,7 +378,7 @@ mod tests {
     #[test]
     fn the_tasks_of_a_small_job_are_smaller() {
         assert_eq!((batch_for(24, (6, 2)), batch_for(23, (6, 2))), (4, 2));
-        assert_eq!(batch_for(5, (0, 0)), 1);
+        assert_eq!((batch_for(999, (6, 2)), batch_for(5, (0, 0))), (8, 1));
         assert_eq!(batch_for(1 << 20, (1, 60_000)), BATCH_MAX);
     }
 }

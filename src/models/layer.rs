@@ -2,6 +2,7 @@
 //!
 //! *Source* of the training: Nesterov, "Introductory Lectures on Convex Optimization", 2004, section 2.2.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
 
 use super::outputs::softmax;
@@ -19,11 +20,55 @@ const DEVIATION_MIN: f32 = 1e-3;
 
 /// Row by row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(try_from = "Vec<Vec<f32>>", into = "Vec<Vec<f32>>")]
+#[serde(try_from = "Vec<Row>", into = "Vec<Row>")]
 pub struct Matrix {
     pub rows: usize,
     pub columns: usize,
     pub numbers: Vec<f32>,
+}
+
+/// A row in a manifest.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Row {
+    /// Little-endian 32-bit floats in Base64. As text, the numbers of the everyday words would delay each command.
+    Packed(String),
+    /// Earlier versions have written these.
+    Numbers(Vec<f32>),
+}
+
+impl TryFrom<Vec<Row>> for Matrix {
+    type Error = &'static str;
+
+    fn try_from(rows: Vec<Row>) -> Result<Matrix, &'static str> {
+        let unpack = |row| match row {
+            Row::Numbers(numbers) => Ok(numbers),
+            Row::Packed(text) => {
+                let bytes = BASE64_STANDARD
+                    .decode(text)
+                    .or(Err("a row is not Base64"))?;
+                Ok(bytes
+                    .as_chunks()
+                    .0
+                    .iter()
+                    .map(|it| f32::from_le_bytes(*it))
+                    .collect())
+            }
+        };
+        rows.into_iter()
+            .map(unpack)
+            .collect::<Result<Vec<Vec<f32>>, Self::Error>>()?
+            .try_into()
+    }
+}
+
+impl From<Matrix> for Vec<Row> {
+    fn from(matrix: Matrix) -> Vec<Row> {
+        let bytes = |row| Vec::from_iter(matrix.row(row).iter().flat_map(|it| it.to_le_bytes()));
+        (0..matrix.rows)
+            .map(|row| Row::Packed(BASE64_STANDARD.encode(bytes(row))))
+            .collect()
+    }
 }
 
 impl TryFrom<Vec<Vec<f32>>> for Matrix {
@@ -295,6 +340,16 @@ fn largest_eigenvalue(samples: &Matrix, weights: &[f32]) -> f32 {
 mod tests {
     use super::*;
     use crate::types::Rng;
+
+    #[test]
+    fn rows_are_numbers_or_packed() {
+        let old: Layer =
+            toml::from_str("weights = [[1.5, -2], [0, 1e-3]]\nbiases = [0, 0]").unwrap();
+        assert_eq!(old.weights.numbers, [1.5, -2.0, 0.0, 1e-3]);
+        let new = toml::to_string(&old).unwrap();
+        assert!(new.contains("AADAPwAAAMA="), "{new}");
+        assert_eq!(toml::from_str(&new), Ok(old));
+    }
 
     #[test]
     fn it_finds_the_features_that_tell_the_classes_apart() {

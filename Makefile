@@ -58,7 +58,8 @@ models: ## downloads the networks that are not included (930 MB) if possible, an
 
 # The tests on real processes mostly wait.
 test cluster-test: export RUST_TEST_THREADS := $(shell echo $$((2 * $$(nproc))))
-test: dist data ## runs all tests that need no special hardware
+test: dist data ## runs all tests that need no special hardware; with ALL_TESTS=1 a skipped test fails
+	@missing=$$(.make/missing-packages.sh); test -z "$$missing" || echo "some tests will be skipped; to run them: apt-get install $$missing" >&2
 	$(CARGO) test $(FLAGS) --no-fail-fast
 
 cluster-test: dist data ## runs the tests on real processes: start, join, put, get, infer, kill, restart

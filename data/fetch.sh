@@ -8,7 +8,7 @@
 #                              copied from the folder $FLOWERS if it is set,
 #                              otherwise the official archive
 #   fetch.sh flowers-if-there  the same, but a failed download is not an error,
-#                              because the demo can draw synthetic flowers
+#                              because the demo and the tests can draw flowers
 #   fetch.sh photographs       a cat, a coffee, a rocket … for the demo, from the
 #                              Python package scikit-image. Their photographers
 #                              gave up all rights. A failed download is not an error
@@ -193,7 +193,7 @@ flowers-if-there)
     set -e
     rm -rf flowers-new.*
     [ $status = 0 ] || [ -z "${FLOWERS:-}" ] || exit $status
-    [ $status = 0 ] || say "flowers: not available. The demo draws synthetic flowers instead, and tests that need photographs are skipped"
+    [ $status = 0 ] || say "flowers: not available. The demo and the tests draw synthetic flowers instead"
     ;;
 *) fail "unknown data set '${1:-}'" "usage: data/fetch.sh mnist|flowers|flowers-if-there|photographs" ;;
 esac

@@ -70,7 +70,7 @@ fn numbers(path: &Path) -> Vec<f32> {
 fn preprocessed_images_are_close_to_those_of_torchvision() {
     let photographs = test_support::photographs(PHOTOGRAPHS);
     if photographs.is_empty() {
-        skipped("no photographs; run `make data-flowers`, or set FLOWERS to their folder");
+        skipped("REFERENCE_PYTHON needs photographs; run `make data-flowers`, or set FLOWERS");
         return;
     }
     let Some(python) = std::env::var_os("REFERENCE_PYTHON") else {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use dlc::models::mnist::Split;
-use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};
+use test_support::{Cluster, TIMEOUT, dlc_command, wait_until, write_examples};
 
 use crate::digits::write_digits;
 
@@ -143,32 +143,18 @@ fn a_killed_client_and_a_killed_node_cost_almost_nothing() {
     });
 }
 
-/// Copies the first photographs of a kind of flower to a folder for this class.
-fn copy_examples(flowers: &Path, kind: &str, count: usize, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    let files = std::fs::read_dir(flowers.join(kind)).unwrap().flatten();
-    let mut paths: Vec<_> = files.map(|entry| entry.path()).collect();
-    paths.sort();
-    for path in paths.iter().take(count) {
-        std::fs::copy(path, to.join(path.file_name().unwrap())).unwrap();
-    }
-}
-
 #[test]
 fn a_folder_of_examples_becomes_a_network() {
-    let Some(flowers) = test_support::flowers() else {
-        return test_support::skipped("there are no photographs; `make data-flowers` fetches some");
-    };
     if !test_support::root().join("models/siglip.toml").exists() {
         return test_support::skipped("models/siglip.toml is missing; `make models` fetches it");
     }
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     let cluster = Cluster::with_nodes(dir.path(), 2);
-    copy_examples(&flowers, "sunflowers", 10, &at("my flowers/big yellow"));
+    write_examples("sunflowers", 10, &at("my flowers/big yellow"));
     let alone = cluster.refused("n1", &["train", "mine", "my flowers"]);
     assert!(alone.contains("at least 2"), "{alone}");
-    copy_examples(&flowers, "roses", 10, &at("my flowers/red"));
+    write_examples("roses", 10, &at("my flowers/red"));
     std::fs::write(at("my flowers/red/notes.txt"), "smell good").unwrap();
     let taken = cluster.refused("n1", &["train", "photo", "my flowers"]);
     assert!(taken.contains("another one"), "{taken}");
@@ -176,7 +162,7 @@ fn a_folder_of_examples_becomes_a_network() {
     assert_eq!(trained["labels"], serde_json::json!(["big yellow", "red"]));
     assert_eq!(trained["images"], 20);
     assert!(trained["accuracy"].as_f64().unwrap() > 0.8, "{trained}");
-    copy_examples(&flowers, "roses", 30, &at("new"));
+    write_examples("roses", 30, &at("new"));
     let rows = cluster.ok("n2", &["classify", "--model", "mine", "new"]);
     let right = rows.lines().filter(|row| row.contains(",red,")).count();
     assert!(right >= 28, "{rows}");

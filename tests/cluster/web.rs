@@ -8,7 +8,7 @@ use std::process::Command;
 use dlc::models::mnist::Split;
 use serde_json::Value;
 use test_support::namespaces::{self, inside, run_in_hub};
-use test_support::{Browser, Cluster, Process, TIMEOUT, executable, wait_until};
+use test_support::{Browser, Cluster, Process, TIMEOUT, executable, wait_until, write_examples};
 
 use crate::digits::write_digits;
 
@@ -289,11 +289,8 @@ fn a_node_shows_photographs_of_the_allowed_folders() {
 /// What a page does with which somebody teaches the cluster two kinds of flowers.
 #[test]
 fn a_few_named_images_give_proposals_for_the_others() {
-    let root = test_support::root();
-    let kinds = ["daisy", "tulips"];
-    let folders = kinds.map(|kind| root.join("data/flowers").join(kind));
-    if !folders[0].exists() || !root.join("models/siglip.onnx").exists() {
-        return test_support::skipped("data/flowers or models/siglip.onnx is missing");
+    if !test_support::root().join("models/siglip.onnx").exists() {
+        return test_support::skipped("models/siglip.onnx is missing; `make models` fetches it");
     }
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new(dir.path());
@@ -308,15 +305,14 @@ fn a_few_named_images_give_proposals_for_the_others() {
         let (status, json) = send(addr, format!("/api/{path}?token={token}"), "", body);
         (status, json)
     };
-    let images = folders.each_ref().map(|folder| {
-        let mut files: Vec<_> = std::fs::read_dir(folder).unwrap().flatten().collect();
-        files.sort_by_key(|file| file.file_name());
-        let add = |file: &std::fs::DirEntry| {
-            let (status, json) = post("examples", &std::fs::read(file.path()).unwrap());
+    let images = ["daisy", "tulips"].map(|kind| {
+        let add = |file| {
+            let (status, json) = post("examples", &std::fs::read(file).unwrap());
             assert_eq!(status, 200, "{json}");
             json["image"].as_str().unwrap().to_string()
         };
-        files.iter().take(20).map(add).collect::<Vec<String>>()
+        let files = write_examples(kind, 20, &dir.path().join(kind));
+        files.iter().map(add).collect::<Vec<String>>()
     });
     let [daisies, tulips] = &images;
     let lesson = |count: usize, name: Option<&str>| {
@@ -335,8 +331,7 @@ fn a_few_named_images_give_proposals_for_the_others() {
         .enumerate()
         .filter(|(n, label)| *label == ["daisy", "tulip"][n / 15]);
     assert!(right.count() >= 26, "{taught}");
-    let photograph = folders[0].display().to_string();
-    let rows = cluster.ok("n1", &["classify", "--model", "flowers", &photograph]);
+    let rows = cluster.ok("n1", &["classify", "--model", "flowers", "daisy"]);
     assert!(rows.matches(",daisy,").count() > rows.lines().count() / 2);
 
     assert_eq!(lesson(2, None).0, 200);
@@ -353,25 +348,13 @@ fn a_few_named_images_give_proposals_for_the_others() {
 /// On the page, somebody names five photographs of each kind.
 #[test]
 fn a_page_sorts_photographs_after_a_few_have_names() {
-    let root = test_support::root();
-    let kinds = ["daisy", "dandelion", "roses", "sunflowers", "tulips"];
-    let flowers = root.join("data/flowers");
-    if !flowers.join(kinds[0]).exists() || !root.join("models/siglip.onnx").exists() {
-        return test_support::skipped("data/flowers or models/siglip.onnx is missing");
+    if !test_support::root().join("models/siglip.onnx").exists() {
+        return test_support::skipped("models/siglip.onnx is missing; `make models` fetches it");
     }
     let dir = tempfile::tempdir().unwrap();
-    let mut photographs = Vec::new();
-    for kind in kinds {
-        let mut files: Vec<_> = std::fs::read_dir(flowers.join(kind))
-            .unwrap()
-            .flatten()
-            .collect();
-        files.sort_by_key(|file| file.file_name());
-        for (number, file) in files.iter().take(20).enumerate() {
-            photographs.push(dir.path().join(format!("{number}-{kind}.jpg")));
-            std::fs::copy(file.path(), photographs.last().unwrap()).unwrap();
-        }
-    }
+    let kinds = ["daisy", "dandelion", "roses", "sunflowers", "tulips"];
+    let examples = |kind| write_examples(kind, 20, dir.path());
+    let photographs = kinds.map(examples).concat();
     let mut cluster = Cluster::new(dir.path());
     cluster
         .start_with("n1", &["--join", "--http", "127.0.0.1:0"])

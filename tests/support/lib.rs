@@ -35,12 +35,25 @@ pub(crate) fn key_file(dir: &Path) -> PathBuf {
 pub use browser::Browser;
 pub use cluster::{Cluster, Failure, Output, dlc, dlc_command, introducer_command, node_names};
 pub use disk::{Disk, Frozen};
-pub use photographs::{enlarged, flowers, photographs};
+pub use photographs::{enlarged, flowers, photographs, write_examples};
 pub use process::{Process, TIMEOUT, executable, root, wait_until};
 pub use strangers::Strangers;
 pub use terminal::Terminal;
 
+/// `ALL_TESTS=1` allows a skip whose reason names one of these: a machine may have no IPv6, and the
+/// comparisons with Python need gigabytes of packages.
+const OPTIONAL: [&str; 2] = ["IPv6", "REFERENCE_PYTHON"];
+
 /// Says that a test is skipped. Cargo hides what tests print, unless they fail; it does not hide this.
+///
+/// # Panics
+/// With `ALL_TESTS=1`, unless `why` names something in [`OPTIONAL`].
 pub fn skipped(why: &str) {
+    let is_required = std::env::var_os("ALL_TESTS").is_some_and(|value| value == "1");
+    let is_optional = OPTIONAL.iter().any(|word| why.contains(word));
+    assert!(
+        is_optional || !is_required,
+        "ALL_TESTS=1 forbids to skip this test: {why}"
+    );
     writeln!(std::io::stderr(), "SKIPPED: {why}").expect("there is an error output");
 }

@@ -6,6 +6,7 @@ use jpeg_encoder::{ColorType, Encoder};
 use scaling::{FilterType, Image, ResizeAlg};
 
 use crate::root;
+use crate::synthetic_flowers::draw_flower;
 
 /// The folder with photographs, one subfolder for each class: `$FLOWERS`, `data/flowers` or the developers' own.
 pub fn flowers() -> Option<PathBuf> {
@@ -13,6 +14,31 @@ pub fn flowers() -> Option<PathBuf> {
     let usual = ["data/flowers", "../shared/data/flowers"].map(|folder| root().join(folder));
     let mut folders = named.into_iter().chain(usual);
     folders.find(|folder| folder.is_dir())
+}
+
+/// Writes `count` pictures of one kind of flower into `dir`, as `0-KIND.jpg`, `1-KIND.jpg` …, and returns their paths.
+/// They are photographs if this machine has some, and drawings otherwise.
+pub fn write_examples(kind: &str, count: usize, dir: &Path) -> Vec<PathBuf> {
+    let pictures: Vec<Vec<u8>> = match flowers() {
+        Some(folder) => {
+            let files = std::fs::read_dir(folder.join(kind)).expect("a kind of flower");
+            let mut paths: Vec<PathBuf> = files.flatten().map(|file| file.path()).collect();
+            paths.sort();
+            let read = |path| std::fs::read(path).expect("a photograph");
+            paths[..count].iter().map(read).collect()
+        }
+        None => {
+            let drawings = (0..).map(draw_flower).filter(|(name, _)| *name == kind);
+            drawings.take(count).map(|(_, bytes)| bytes).collect()
+        }
+    };
+    std::fs::create_dir_all(dir).expect("a folder");
+    let write = |(number, bytes)| {
+        let path = dir.join(format!("{number}-{kind}.jpg"));
+        std::fs::write(&path, bytes).expect("written");
+        path
+    };
+    pictures.iter().enumerate().map(write).collect()
 }
 
 /// About `count` photographs, spread over all classes. Empty if there is no folder with some.

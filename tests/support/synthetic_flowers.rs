@@ -1,4 +1,4 @@
-//! Draws simple flowers, so that the demo runs without the flowers data set.
+//! Draws simple flowers, so that the demo and the tests run without the flowers data set.
 //!
 //! There are five kinds with the same names as in the data set. The drawings are always
 //! the same. Accuracy on them says nothing about a network, and the committed networks

@@ -274,7 +274,7 @@ fn too_little_room_is_noticed_before_the_first_copy() {
     // It takes no room itself.
     large.set_len(1 << 43).expect("it has holes");
     if copies::shares_blocks(&photographs.at("b.jpg"), photographs.0.path()) {
-        return;
+        return test_support::skipped("copies take no room on this file system");
     }
     let error = photographs
         .sort(&[("", "rose")], false)

@@ -16,20 +16,14 @@ use crate::wire::datagram::{
 };
 
 /// Whether this member can connect to a node that wants to join.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Check {
     /// Identifies the process.
     joined: WallTime,
     /// When the check began or ended.
     at: Time,
-    result: CheckResult,
-}
-
-#[derive(Clone, Copy, Debug)]
-enum CheckResult {
-    Running,
-    Reached { gets_datagrams: bool },
-    Unreachable,
+    /// See [`Membership::check`].
+    result: Result<bool, WaitReason>,
 }
 
 impl Membership {
@@ -187,17 +181,13 @@ impl Membership {
         self.checks
             .retain(|_, check| now.since(check.at) < config::CHECK_LIFETIME);
         match self.checks.get(&addr) {
-            Some(check) if check.joined == member.joined => match check.result {
-                CheckResult::Running => Err(WaitReason::Connecting(addr)),
-                CheckResult::Reached { gets_datagrams } => Ok(gets_datagrams),
-                CheckResult::Unreachable => Err(WaitReason::Unreachable(addr)),
-            },
+            Some(check) if check.joined == member.joined => check.result.clone(),
             None if self.checks.len() >= config::CHECKS_MAX => Err(WaitReason::Busy),
             _ => {
                 let check = Check {
                     joined: member.joined,
                     at: now,
-                    result: CheckResult::Running,
+                    result: Err(WaitReason::Connecting(addr)),
                 };
                 self.checks.insert(addr, check);
                 let request = MembershipRequest::Probe {
@@ -220,10 +210,8 @@ impl Membership {
         if let Some(check) = self.checks.get_mut(&addr) {
             check.at = now;
             check.result = match result {
-                Ok(MembershipReply::Present { gets_datagrams, .. }) => {
-                    CheckResult::Reached { gets_datagrams }
-                }
-                _ => CheckResult::Unreachable,
+                Ok(MembershipReply::Present { gets_datagrams, .. }) => Ok(gets_datagrams),
+                _ => Err(WaitReason::Unreachable(addr)),
             };
         }
     }

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::members::Record;
-use super::{DIFFERING_VIEWS_MAX, ExchangePurpose, Membership, PendingExchange, config};
+use super::{DIFFERING_VIEWS_MAX, ExchangePurpose, Membership, config};
 use crate::types::{Member, MemberState, NodeId, SUCCESSORS, Time};
 use crate::wire::datagram::{MembershipRequest, Message, ViewDigest};
 
@@ -47,33 +47,21 @@ impl Membership {
         } else {
             now
         };
-        match self.differing_views.get_mut(&sender.node) {
-            Some(differing) => {
-                differing.digest = digest;
-                differing.addr = from;
-            }
-            None if room => {
-                let differing = DifferingView {
-                    since,
-                    digest,
-                    addr: from,
-                };
-                self.differing_views.insert(sender.node.clone(), differing);
-            }
-            None => {}
+        let known = self.differing_views.get(&sender.node).map(|it| it.since);
+        if room || known.is_some() {
+            let (since, addr) = (known.unwrap_or(since), from);
+            let differing = DifferingView {
+                since,
+                digest,
+                addr,
+            };
+            self.differing_views.insert(sender.node.clone(), differing);
         }
     }
 
     pub(super) fn sync_due(&self) -> Option<Time> {
-        let mut pending = self.exchanges.values();
-        if pending.any(|pending| matches!(pending.purpose, ExchangePurpose::Sync)) {
-            return None;
-        }
-        let since = self
-            .differing_views
-            .values()
-            .map(|differing| differing.since);
-        since.min().map(|since| since + config::SYNC_AFTER)
+        let since = self.differing_views.values().map(|it| it.since).min()?;
+        (!self.is_exchanging(ExchangePurpose::Sync)).then(|| since + config::SYNC_AFTER)
     }
 
     /// Exchanges everything with the member whose view has differed longest. Runs one exchange at a
@@ -99,9 +87,8 @@ impl Membership {
 
     /// Exchanges everything with the member at `addr`, unless another exchange runs.
     pub(super) fn synchronise_with(&mut self, now: Time, addr: SocketAddr) {
-        let mut pending = self.exchanges.values();
-        let is_sync = |pending: &PendingExchange| matches!(pending.purpose, ExchangePurpose::Sync);
-        let Some(cluster) = self.cluster.filter(|_| !pending.any(is_sync)) else {
+        let is_running = self.is_exchanging(ExchangePurpose::Sync);
+        let Some(cluster) = self.cluster.filter(|_| !is_running) else {
             return;
         };
         self.stats.syncs += 1;

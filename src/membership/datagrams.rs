@@ -71,10 +71,8 @@ impl Membership {
             Message::Ack { sequence, digest } => {
                 let digest = digest.unwrap_or_else(|| self.members.digest());
                 self.compare_digest(now, from, sender, digest);
-                let mut actions = Vec::new();
-                self.detector
-                    .handle_answer(now, &sender.server(), sequence, &mut actions);
-                self.run_probe_actions(now, actions);
+                self.detector.handle_answer(now, &sender.server(), sequence);
+                self.run_probe_actions(now);
             }
             Message::PingReq {
                 sequence,
@@ -92,10 +90,8 @@ impl Membership {
                 }
             }
             Message::Answered { sequence, target } => {
-                let mut actions = Vec::new();
-                self.detector
-                    .handle_answer(now, &target, sequence, &mut actions);
-                self.run_probe_actions(now, actions);
+                self.detector.handle_answer(now, &target, sequence);
+                self.run_probe_actions(now);
             }
             Message::News => {}
             // These are for introducers.

@@ -141,12 +141,19 @@ pub struct Detector {
     /// The last two members that this node received a datagram from, newest first. Two are enough
     /// to tell when it last received one from anybody but a given member.
     heard: [Option<(NodeId, Time)>; 2],
+    /// What the caller must do, oldest first.
+    actions: Vec<Action>,
     counts: ProbeCounts,
     /// Oldest first.
     round_trips: VecDeque<Duration>,
 }
 
 impl Detector {
+    /// What the caller must do after the `handle_*` calls so far.
+    pub fn take_actions(&mut self) -> Vec<Action> {
+        std::mem::take(&mut self.actions)
+    }
+
     pub fn counts(&self) -> ProbeCounts {
         let mut sorted: Vec<Duration> = self.round_trips.iter().copied().collect();
         sorted.sort();
@@ -167,8 +174,7 @@ impl Detector {
     /// while they had no monitor.
     pub fn monitor(&mut self, now: Time, successors: &[Server], rng: &mut Rng) {
         for server in successors {
-            let known = self.watches.get_mut(&server.node);
-            if let Some(watch) = known.filter(|watch| watch.server == *server) {
+            if let Some(watch) = watch_of(&mut self.watches, server) {
                 if !watch.monitored {
                     watch.monitored = true;
                     watch.next_probe = now;
@@ -197,11 +203,7 @@ impl Detector {
         connect: bool,
         requester: Option<(NodeId, SocketAddr, u64)>,
     ) {
-        let requested = self
-            .watches
-            .values()
-            .filter(|watch| !watch.monitored)
-            .count();
+        let requested = self.watches.len() - self.monitored().count();
         let known = self.watches.get(&server.node);
         if known.is_none_or(|watch| watch.server != *server) {
             if known.is_none() && requested >= config::REQUESTED_PROBES_MAX {
@@ -213,17 +215,11 @@ impl Detector {
             self.watches.insert(server.node.clone(), watch);
         }
         let sequence = next_sequence(&mut self.sequence);
-        let health = self.health;
-        let Some(watch) = self.watches.get_mut(&server.node) else {
-            return;
-        };
-        let monitored = watch.monitored;
-        if watch.probe.is_none() {
+        let watch = watch_of(&mut self.watches, server).expect("inserted above");
+        let probe = watch.probe.get_or_insert_with(|| {
             self.counts.probes += 1;
-        }
-        let probe = watch
-            .probe
-            .get_or_insert_with(|| Probe::new(now, sequence, monitored, health));
+            Probe::new(now, sequence, watch.monitored, self.health)
+        });
         if connect && !probe.urgent {
             // A new sequence number, because the target may have answered an earlier ping before it
             // died.
@@ -249,15 +245,8 @@ impl Detector {
     }
 
     /// `server` answered probe `sequence` directly, through a helper, or over TCP.
-    pub fn handle_answer(
-        &mut self,
-        now: Time,
-        server: &Server,
-        sequence: u64,
-        actions: &mut Vec<Action>,
-    ) {
-        let watch = self.watches.get_mut(&server.node);
-        let Some(watch) = watch.filter(|watch| watch.server == *server) else {
+    pub fn handle_answer(&mut self, now: Time, server: &Server, sequence: u64) {
+        let Some(watch) = watch_of(&mut self.watches, server) else {
             return;
         };
         let Some(probe) = watch.probe.take_if(|it| it.sequence == sequence) else {
@@ -280,7 +269,7 @@ impl Detector {
             self.round_trips.push_back(span);
         }
         for (requester, (addr, sequence)) in probe.requesters {
-            actions.push(Action::Answered {
+            self.actions.push(Action::Answered {
                 requester,
                 addr,
                 sequence,
@@ -292,19 +281,11 @@ impl Detector {
 
     /// The host of `server` refused the TCP connection of probe `sequence`, or another process
     /// answered there. After the second refusal the process counts as gone.
-    pub fn handle_refusal(
-        &mut self,
-        now: Time,
-        server: &Server,
-        sequence: u64,
-        actions: &mut Vec<Action>,
-    ) {
-        let watch = self.watches.get_mut(&server.node);
-        let Some(watch) = watch.filter(|watch| watch.server == *server) else {
+    pub fn handle_refusal(&mut self, now: Time, server: &Server, sequence: u64) {
+        let Some(watch) = watch_of(&mut self.watches, server) else {
             return;
         };
-        let probe = watch.probe.as_mut();
-        let Some(probe) = probe.filter(|probe| probe.sequence == sequence) else {
+        let Some(probe) = watch.probe.as_mut().filter(|it| it.sequence == sequence) else {
             return;
         };
         probe.refused += 1;
@@ -313,15 +294,7 @@ impl Detector {
             return;
         }
         self.counts.missed += 1;
-        watch.missed_at = Some(now);
-        watch.refused = true;
-        watch.probe = None;
-        watch.next_probe = now + config::RETRY_INTERVAL;
-        actions.push(Action::Missed {
-            target: server.node.clone(),
-            miss: Miss::Refused,
-            accuse: true,
-        });
+        self.actions.push(watch.fail(now, Miss::Refused));
     }
 
     /// When `node` last answered a probe of this node, if that is still known.
@@ -371,12 +344,7 @@ impl Detector {
 
     /// Runs everything that is due. `has_other_members`: the view contains members besides this
     /// node and the target.
-    pub fn handle_timeout(
-        &mut self,
-        now: Time,
-        has_other_members: bool,
-        actions: &mut Vec<Action>,
-    ) {
+    pub fn handle_timeout(&mut self, now: Time, has_other_members: bool) {
         let due: Vec<NodeId> = self
             .watches
             .iter()
@@ -384,7 +352,7 @@ impl Detector {
             .map(|(node, _)| node.clone())
             .collect();
         for node in due {
-            self.advance(now, &node, has_other_members, actions);
+            self.advance(now, &node, has_other_members);
         }
         self.drop_idle_watches(now);
     }
@@ -393,13 +361,7 @@ impl Detector {
         self.watches.values().map(Watch::due).min()
     }
 
-    fn advance(
-        &mut self,
-        now: Time,
-        node: &NodeId,
-        has_other_members: bool,
-        actions: &mut Vec<Action>,
-    ) {
+    fn advance(&mut self, now: Time, node: &NodeId, has_other_members: bool) {
         let last_heard = self.last_heard_except(node);
         let Some(watch) = self.watches.get_mut(node) else {
             return;
@@ -420,18 +382,9 @@ impl Detector {
                 self.health = (self.health + 1).min(config::HEALTH_MAX);
             } else {
                 self.counts.missed += 1;
-                actions.push(Action::Missed {
-                    target: node.clone(),
-                    miss: Miss::Silent {
-                        span: now.since(probe.started),
-                        pings: probe.rounds,
-                    },
-                    accuse: watch.monitored,
-                });
-                watch.missed_at = Some(now);
-                watch.refused = false;
-                watch.probe = None;
-                watch.next_probe = now;
+                let (span, pings) = (now.since(probe.started), probe.rounds);
+                self.actions
+                    .push(watch.fail(now, Miss::Silent { span, pings }));
                 return;
             }
         }
@@ -439,11 +392,11 @@ impl Detector {
             if probe.rounds == 1 {
                 self.counts.retried += 1;
             }
-            probe.send_ping(now, node, watch.monitored, actions);
+            probe.send_ping(now, node, watch.monitored, &mut self.actions);
         }
         if probe.connect_at <= now {
             probe.connect_at = now + config::CONNECT_INTERVAL;
-            actions.push(Action::Connect {
+            self.actions.push(Action::Connect {
                 target: watch.server.clone(),
                 sequence: probe.sequence,
             });
@@ -466,6 +419,11 @@ impl Detector {
     }
 }
 
+/// `None` also if the watch is of another server with the same name.
+fn watch_of<'a>(watches: &'a mut BTreeMap<NodeId, Watch>, of: &Server) -> Option<&'a mut Watch> {
+    watches.get_mut(&of.node).filter(|it| it.server == *of)
+}
+
 fn next_sequence(last: &mut u64) -> u64 {
     *last = *last % SEQUENCE_MAX + 1;
     *last
@@ -482,6 +440,22 @@ impl Watch {
             missed_at: None,
             refused: false,
             answered_at: None,
+        }
+    }
+
+    /// Ends the probe without an answer.
+    fn fail(&mut self, now: Time, miss: Miss) -> Action {
+        self.probe = None;
+        self.missed_at = Some(now);
+        self.refused = miss == Miss::Refused;
+        self.next_probe = match miss {
+            Miss::Refused => now + config::RETRY_INTERVAL,
+            Miss::Silent { .. } => now,
+        };
+        Action::Missed {
+            target: self.server.node.clone(),
+            miss,
+            accuse: self.refused || self.monitored,
         }
     }
 

@@ -33,6 +33,19 @@ pub enum RemovalReason {
     Reported,
 }
 
+impl RemovalReason {
+    fn text(&self, by: &NodeId) -> String {
+        match self {
+            RemovalReason::Agreement(accusers) => {
+                let names: Vec<&str> = accusers.iter().map(NodeId::as_str).collect();
+                format!("{} got no answer", names.join(" and "))
+            }
+            RemovalReason::Expired => "it did not refute the suspicion in time".into(),
+            RemovalReason::Reported => format!("{by} reported the failure"),
+        }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EventKind {
     Joined,
@@ -70,49 +83,27 @@ pub struct Event {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Event { member, by, .. } = self;
-        match &self.kind {
-            EventKind::Joined => write!(f, "{member} joined")?,
+        let what = match &self.kind {
+            EventKind::Joined => format!("{member} joined"),
             EventKind::TookOver(old) => {
-                write!(
-                    f,
-                    "{member} joined and took over the name from the process at {old}"
-                )?;
+                format!("{member} joined and took over the name from the process at {old}")
             }
-            EventKind::Missed(Miss::Silent { span, pings }) => write!(
-                f,
-                "{by} got no answer from {member}: {pings} pings in {} ms",
-                span.as_millis()
-            )?,
+            EventKind::Missed(Miss::Silent { span, pings }) => {
+                let millis = span.as_millis();
+                format!("{by} got no answer from {member}: {pings} pings in {millis} ms")
+            }
             EventKind::Missed(Miss::Refused) => {
-                write!(f, "{by} could not reach {member}: connection refused twice")?;
+                format!("{by} could not reach {member}: connection refused twice")
             }
-            EventKind::Suspected => write!(f, "{by} suspects {member}")?,
-            EventKind::Refuted => write!(f, "{member} refuted the suspicion")?,
-            EventKind::Returned => write!(f, "{member} was removed and came back")?,
-            EventKind::Removed(RemovalReason::Agreement(accusers)) => {
-                let names: Vec<&str> = accusers.iter().map(NodeId::as_str).collect();
-                write!(
-                    f,
-                    "{member} was removed: {} got no answer",
-                    names.join(" and ")
-                )?;
-            }
-            EventKind::Removed(RemovalReason::Expired) => {
-                write!(
-                    f,
-                    "{member} was removed: it did not refute the suspicion in time"
-                )?;
-            }
-            EventKind::Removed(RemovalReason::Reported) => {
-                write!(f, "{member} was removed: {by} reported the failure")?
-            }
-            EventKind::Left => write!(f, "{member} left")?,
-            EventKind::Moved(addr) => write!(f, "{member} has the new address {addr}")?,
-            EventKind::Paused(span) => {
-                write!(f, "{member} was paused for {} ms", span.as_millis())?;
-            }
-            EventKind::Evicted => write!(f, "{member} ended: a newer process took over its name")?,
-        }
-        write!(f, " (incarnation {})", self.incarnation.0)
+            EventKind::Suspected => format!("{by} suspects {member}"),
+            EventKind::Refuted => format!("{member} refuted the suspicion"),
+            EventKind::Returned => format!("{member} was removed and came back"),
+            EventKind::Removed(reason) => format!("{member} was removed: {}", reason.text(by)),
+            EventKind::Left => format!("{member} left"),
+            EventKind::Moved(addr) => format!("{member} has the new address {addr}"),
+            EventKind::Paused(span) => format!("{member} was paused for {} ms", span.as_millis()),
+            EventKind::Evicted => format!("{member} ended: a newer process took over its name"),
+        };
+        write!(f, "{what} (incarnation {})", self.incarnation.0)
     }
 }

@@ -10,7 +10,7 @@
 //!
 //! Source: SWIM, section 4.1 (infection-style dissemination by piggybacking).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::config::PIGGYBACK_MAX;
 use crate::types::{NodeId, Time};
@@ -28,8 +28,6 @@ struct Queued {
 #[derive(Clone, Debug, Default)]
 pub struct Gossip {
     queue: BTreeMap<NodeId, Queued>,
-    /// The keys of `queue`, those sent least often first.
-    by_sent: BTreeSet<(u32, NodeId)>,
 }
 
 impl Gossip {
@@ -41,42 +39,25 @@ impl Gossip {
             since: now,
             sent: 0,
         };
-        if let Some(old) = self.queue.insert(node.clone(), new) {
-            self.by_sent.remove(&(old.sent, node.clone()));
-        }
-        self.by_sent.insert((0, node));
+        self.queue.insert(node, new);
     }
 
     /// Drops updates that were queued before `since`. Such updates exist if that many members joined
     /// or failed at once that the datagrams had no room. Members that missed them notice by the
     /// digest of their views.
     pub fn expire(&mut self, since: Time) {
-        self.queue.retain(|node, queued| {
-            let kept = queued.since >= since;
-            if !kept {
-                self.by_sent.remove(&(queued.sent, node.clone()));
-            }
-            kept
-        });
-    }
-
-    pub fn len(&self) -> usize {
-        self.queue.len()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.queue.is_empty()
+        self.queue.retain(|_, queued| queued.since >= since);
     }
 
     /// Adds as many updates to `datagram` as fit, those sent least often first.
     pub fn piggyback(&mut self, datagram: &mut MemberDatagram) {
         // One byte says that the datagram is from a member.
         let mut size = 1 + datagram_size(datagram);
-        let mut taken = Vec::new();
-        for (sent, node) in &self.by_sent {
-            let update = &self.queue[node].update;
+        let mut waiting: Vec<&mut Queued> = self.queue.values_mut().collect();
+        waiting.sort_by_key(|queued| queued.sent);
+        for Queued { update, sent, .. } in waiting {
             let mut others = datagram.updates.iter();
-            if others.any(|other| other.member.node == *node) {
+            if others.any(|other| other.member.node == update.member.node) {
                 continue;
             }
             size += datagram_size(update);
@@ -84,16 +65,8 @@ impl Gossip {
                 break;
             }
             datagram.updates.push(update.clone());
-            taken.push((*sent, node.clone()));
+            *sent += 1;
         }
-        for (sent, node) in taken {
-            self.by_sent.remove(&(sent, node.clone()));
-            if sent + 1 >= PIGGYBACK_MAX {
-                self.queue.remove(&node);
-            } else if let Some(queued) = self.queue.get_mut(&node) {
-                queued.sent += 1;
-                self.by_sent.insert((sent + 1, node));
-            }
-        }
+        self.queue.retain(|_, queued| queued.sent < PIGGYBACK_MAX);
     }
 }

@@ -11,10 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
 use super::evidence::EventKind;
-use super::{
-    ExchangeError, ExchangePurpose, INCARNATION_MAX, Membership, Output, PendingExchange, Phase,
-    config,
-};
+use super::{ExchangeError, ExchangePurpose, INCARNATION_MAX, Membership, Output, Phase, config};
 use crate::types::{ClusterId, Incarnation, MemberState, Time};
 use crate::wire::datagram::{
     JoinRefusal, JoinRequest, MembershipReply, MembershipRequest, Message, Update, WaitReason,
@@ -161,8 +158,7 @@ impl Membership {
 
     /// Asks the next contact, unless it is too early for that.
     pub(super) fn advance_join(&mut self, now: Time) {
-        let is_join = |pending: &PendingExchange| matches!(pending.purpose, ExchangePurpose::Join);
-        let is_asking = self.exchanges.values().any(is_join);
+        let is_asking = self.is_exchanging(ExchangePurpose::Join);
         if is_asking || self.joining.saving_cluster || self.joining.next_at > now {
             return;
         }
@@ -347,9 +343,8 @@ impl Membership {
         });
         let own = Update::own(&self.me);
         self.members.merge(now, own.clone());
-        self.gossip.push(now, own.clone());
-        let me = self.me.clone();
-        self.record(now, &me, me.node.clone(), EventKind::Joined);
+        self.gossip.push(now, own);
+        self.record_own(now, EventKind::Joined);
         let recorded = self.events.len();
         self.apply_updates(now, updates);
         // The others had joined before.
@@ -359,8 +354,7 @@ impl Membership {
         if !self.is_member() {
             return;
         }
-        let own = Update::own(&self.me);
-        self.broadcast(&own);
+        self.broadcast(&Update::own(&self.me));
         self.announce(now);
     }
 
@@ -378,8 +372,7 @@ impl Membership {
         }
         *rounds += 1;
         *next_at = now + config::LEAVE_INTERVAL;
-        let own = Update::own(&self.me);
-        self.broadcast(&own);
+        self.broadcast(&Update::own(&self.me));
         let addr = self.me.addr;
         self.tell_introducers(&Message::Leave { addr });
     }

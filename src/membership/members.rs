@@ -133,13 +133,9 @@ impl Members {
                 self.digest = self.digest.wrapping_sub(fingerprint(&old.member));
             }
             self.tombstones.remove(&(old.since, node.clone()));
-            if old.member.storage != member.storage {
-                self.tags.remove(&Tag::of(&old.member.server()));
-                self.tags.insert(Tag::of(&member.server()), node.clone());
-            }
-        } else {
-            self.tags.insert(Tag::of(&member.server()), node.clone());
+            self.tags.remove(&Tag::of(&old.member.server()));
         }
+        self.tags.insert(Tag::of(&member.server()), node.clone());
         let state = member.state;
         let place = (ring_position(node.as_str()), node.clone());
         self.suspects.remove(&node);

@@ -17,8 +17,7 @@
 //!
 //! **How updates travel.** A change is broadcast once, and repeated on pings and acks ([`gossip`]).
 //! Two members whose views stay different exchange everything they believe (`convergence`). All
-//! nodes resolve conflicting updates alike, because updates are totally ordered ([`members`]). In
-//! the steady state, pings and acks have a brief form (`datagrams`).
+//! nodes resolve conflicting updates alike, because updates are totally ordered ([`members`]).
 //!
 //! **Conditions.** A member tells the others when its disk is full or hangs, and when it is about to leave. It raises its
 //! incarnation for that, as for a refutation, so that the news replaces what they believe. It does not wait for its disk.
@@ -167,7 +166,7 @@ enum Phase {
     Ended,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum ExchangePurpose {
     Join,
     /// Finds out whether a new node can be reached.
@@ -293,8 +292,7 @@ impl Membership {
         match self.phase {
             Phase::Member => {
                 self.raise_incarnation(now, self.me.incarnation);
-                let me = self.me.clone();
-                self.record(now, &me, me.node.clone(), EventKind::Moved(addr));
+                self.record_own(now, EventKind::Moved(addr));
                 self.announce(now);
             }
             Phase::Joining => {
@@ -463,15 +461,10 @@ impl Membership {
             Phase::Member => {
                 let suspects = self.members.suspects();
                 let suspicion = suspects.map(|record| self.suspicion_expiry(record)).min();
-                [
-                    Some(self.next_announce.min(self.next_reconnect)),
-                    self.detector.poll_timeout(),
-                    suspicion,
-                    self.sync_due(),
-                ]
-                .into_iter()
-                .flatten()
-                .min()
+                let periodic = Some(self.next_announce.min(self.next_reconnect));
+                let probes = self.detector.poll_timeout();
+                let timers = [periodic, probes, suspicion, self.sync_due()];
+                timers.into_iter().flatten().min()
             }
         };
         exchange.into_iter().chain(phase).min()
@@ -559,8 +552,7 @@ impl Membership {
             self.detector.handle_pause(now);
             self.members.postpone_suspicions(late);
             self.differing_views.clear();
-            let me = self.me.clone();
-            self.record(now, &me, me.node.clone(), EventKind::Paused(late));
+            self.record_own(now, EventKind::Paused(late));
         }
     }
 
@@ -581,6 +573,10 @@ impl Membership {
         };
         self.exchanges.insert(id, pending);
         self.outputs.push_back(Output::Exchange { id, to, request });
+    }
+
+    fn is_exchanging(&self, purpose: ExchangePurpose) -> bool {
+        self.exchanges.values().any(|it| it.purpose == purpose)
     }
 
     fn expire_exchanges(&mut self, now: Time) {
@@ -610,6 +606,11 @@ impl Membership {
             by,
             kind,
         });
+    }
+
+    /// Records an event of this node itself.
+    fn record_own(&mut self, now: Time, kind: EventKind) {
+        self.record(now, &self.me.clone(), self.me.node.clone(), kind);
     }
 
     /// Must run at the end of each input.

@@ -13,14 +13,12 @@ use crate::wire::datagram::{MembershipReply, MembershipRequest, Message};
 impl Membership {
     pub(super) fn run_detector(&mut self, now: Time) {
         let has_other_members = self.members.alive_count() > 2;
-        let mut actions = Vec::new();
-        self.detector
-            .handle_timeout(now, has_other_members, &mut actions);
-        self.run_probe_actions(now, actions);
+        self.detector.handle_timeout(now, has_other_members);
+        self.run_probe_actions(now);
     }
 
-    pub(super) fn run_probe_actions(&mut self, now: Time, actions: Vec<Action>) {
-        for action in actions {
+    pub(super) fn run_probe_actions(&mut self, now: Time) {
+        for action in self.detector.take_actions() {
             match action {
                 Action::Ping { target, sequence } => self.ping(&target, sequence),
                 Action::AskHelpers {
@@ -48,7 +46,7 @@ impl Membership {
         }
     }
 
-    pub(super) fn ask_helpers(
+    fn ask_helpers(
         &mut self,
         now: Time,
         target: &NodeId,
@@ -81,7 +79,7 @@ impl Membership {
         }
     }
 
-    pub(super) fn connect(&mut self, now: Time, target: Server, sequence: u64) {
+    fn connect(&mut self, now: Time, target: Server, sequence: u64) {
         let Some(member) = self.members.live(&target.node) else {
             return;
         };
@@ -91,12 +89,8 @@ impl Membership {
             joined: member.joined,
             is_new: false,
         };
-        self.exchange(
-            now,
-            addr,
-            request,
-            ExchangePurpose::Probe { target, sequence },
-        );
+        let purpose = ExchangePurpose::Probe { target, sequence };
+        self.exchange(now, addr, request, purpose);
     }
 
     /// The result of a probe over TCP.
@@ -108,22 +102,20 @@ impl Membership {
         sequence: u64,
         result: Result<MembershipReply, ExchangeError>,
     ) {
-        let mut actions = Vec::new();
-        let detector = &mut self.detector;
         match result {
             Ok(MembershipReply::Present { digest, .. }) => {
-                detector.record_heard(now, &target.node);
-                detector.handle_answer(now, target, sequence, &mut actions);
+                self.detector.record_heard(now, &target.node);
+                self.detector.handle_answer(now, target, sequence);
                 // If no datagrams arrive from there, this is how the two views become equal.
                 if let Some(member) = self.members.live(&target.node).cloned() {
                     self.compare_digest(now, addr, &member, digest);
                 }
             }
             Ok(_) | Err(ExchangeError::Refused) => {
-                detector.handle_refusal(now, target, sequence, &mut actions);
+                self.detector.handle_refusal(now, target, sequence);
             }
             Err(ExchangeError::Unreachable | ExchangeError::TimedOut) => {}
         }
-        self.run_probe_actions(now, actions);
+        self.run_probe_actions(now);
     }
 }

@@ -8,8 +8,7 @@ use super::members::supersedes;
 use super::*;
 use crate::types::{DiskState, StorageId, ring_position};
 use crate::wire::datagram::{
-    Address, DATAGRAM_PAYLOAD, JoinRequest, MemberDatagram, Message, Tag, Update, ViewDigest,
-    WaitReason,
+    Address, DATAGRAM_PAYLOAD, JoinRequest, MemberDatagram, Message, Tag, Update, WaitReason,
 };
 use crate::wire::{datagram_size, encode_datagram};
 
@@ -41,8 +40,16 @@ fn member(text: &str, storage: u128, incarnation: u64, state: MemberState) -> Me
     }
 }
 
+fn alive(text: &str) -> Member {
+    member(text, 1, 1, MemberState::Alive)
+}
+
+fn failed(text: &str) -> Member {
+    member(text, 1, 1, MemberState::Failed)
+}
+
 fn server(text: &str) -> Server {
-    member(text, 1, 1, MemberState::Alive).server()
+    alive(text).server()
 }
 
 /// A node with the name `own` that begins to join. `first_permits`: the first introducer has an address.
@@ -90,6 +97,26 @@ fn datagram(core: &Membership, from: &Member, message: Message, updates: Vec<Upd
     })
 }
 
+/// A datagram of the member `a` without updates. Without `to`, it is for an introducer.
+fn bare(cluster: ClusterId, to: Option<&NodeId>, message: Message) -> MemberDatagram {
+    MemberDatagram {
+        to: Address::of(cluster, to),
+        from: Tag::of(&server("a")),
+        incarnation: Incarnation(1),
+        message,
+        updates: Vec::new(),
+    }
+}
+
+/// The request of a node that belongs to `cluster`, or to none yet.
+fn join(node: &str, cluster: Option<u128>) -> MembershipRequest {
+    MembershipRequest::Join(JoinRequest {
+        member: alive(node),
+        cluster: cluster.map(ClusterId),
+        first: true,
+    })
+}
+
 /// Sends `updates` to `core`.
 fn send_updates(core: &mut Membership, now: Time, updates: Vec<Update>) {
     let sender = member("sender", 99, 1, MemberState::Alive);
@@ -122,69 +149,49 @@ fn updates_are_totally_ordered_as_in_swim() {
     }
     // Another disk under the same name: the higher incarnation wins in any state. With equal
     // incarnations, the storage id decides.
-    assert!(supersedes(
-        &member("a", 9, 1, Left),
-        &member("a", 1, 2, Alive)
-    ));
-    assert!(supersedes(
-        &member("a", 1, 1, Left),
-        &member("a", 2, 1, Alive)
-    ));
-    assert!(!supersedes(
-        &member("a", 2, 1, Alive),
-        &member("a", 1, 1, Left)
-    ));
+    let alive = member("a", 2, 1, Alive);
+    assert!(supersedes(&alive, &member("a", 1, 2, Left)));
+    let left = member("a", 1, 1, Left);
+    assert!(supersedes(&left, &alive) && !supersedes(&alive, &left));
 }
 
 #[test]
 fn a_removed_member_cannot_remove_others() {
     let now = Time(1);
     let mut core = single_member(now);
-    let (sender, other) = (
-        member("deaf", 1, 1, MemberState::Alive),
-        member("well", 2, 1, MemberState::Alive),
-    );
-    send_updates(
-        &mut core,
-        now,
-        vec![Update::own(&sender), Update::own(&other)],
-    );
-    let report_failure = |core: &mut Membership, about: &Member| {
-        let removal = Member {
-            state: MemberState::Failed,
-            ..about.clone()
-        };
-        let updates = vec![Update {
-            member: removal,
-            by: sender.node.clone(),
-        }];
-        let datagram = datagram(core, &sender, Message::News, updates);
+    let returned = member("deaf", 1, 2, MemberState::Alive);
+    for (sender, is_believed) in [(failed("deaf"), false), (returned, true)] {
+        let known = vec![Update::own(&sender), Update::own(&alive("well"))];
+        send_updates(&mut core, now, known);
+        let removal = vec![Update::own(&failed("well"))];
+        let datagram = datagram(&core, &sender, Message::News, removal);
         core.handle_datagram(now, addr(1), datagram);
-        core.view().members.len()
+        assert_eq!(core.view().failed.contains(&name("well")), is_believed);
+    }
+}
+
+#[test]
+fn foreign_and_impossible_input_is_counted_and_changes_nothing() {
+    let now = Time(1);
+    let mut core = single_member(now);
+    let own = core.cluster().expect("a member");
+    let stranger = alive("stranger");
+    for (cluster, to) in [(ClusterId(5), "own"), (own, "other")] {
+        let mut news = bare(cluster, Some(&name(to)), Message::News);
+        news.updates.push(Update::own(&stranger));
+        core.handle_datagram(now, addr(1), Datagram::Member(news));
+    }
+    assert_eq!(core.stats().wrong_destination, 2);
+    let too_high = member("stranger", 1, u64::MAX, MemberState::Alive);
+    send_updates(&mut core, now, vec![Update::own(&too_high)]);
+    assert_eq!(core.stats().invalid, 1);
+    let reply = core.handle_request(now, join("stranger", Some(5)));
+    let served = JoinRefusal::WrongCluster {
+        own: ClusterId(5),
+        served: own,
     };
-    send_updates(
-        &mut core,
-        now,
-        vec![Update::own(&Member {
-            state: MemberState::Failed,
-            ..sender.clone()
-        })],
-    );
-    assert_eq!(
-        report_failure(&mut core, &other),
-        2,
-        "a removed member is ignored"
-    );
-    let back = Member {
-        incarnation: Incarnation(2),
-        ..sender.clone()
-    };
-    send_updates(&mut core, now, vec![Update::own(&back)]);
-    assert_eq!(
-        report_failure(&mut core, &other),
-        2,
-        "after its return it is believed"
-    );
+    assert_eq!(reply, MembershipReply::Refused(served));
+    assert_eq!(core.view().members.len(), 1);
 }
 
 /// How far `to` comes after `from` on the ring.
@@ -197,7 +204,7 @@ fn the_ring_goes_once_round_from_any_name() {
     let mut members = Members::default();
     let names: Vec<NodeId> = (0..7).map(|index| name(&format!("n{index}"))).collect();
     for node in &names {
-        let alive = member(node.as_str(), 1, 1, MemberState::Alive);
+        let alive = alive(node.as_str());
         assert!(members.merge(Time(0), Update::own(&alive)));
     }
     for from in names.iter().chain([&name("somebody-else")]) {
@@ -212,40 +219,23 @@ fn the_ring_goes_once_round_from_any_name() {
 fn datagrams_stay_small_among_a_thousand_members_with_long_names() {
     let now = Time(0);
     let mut core = single_member(now);
-    let long = |index: usize| name(&format!("{index:0>63}"));
-    let updates = |state| {
-        (0..1000)
-            .map(|index| Update {
-                member: Member {
-                    node: long(index),
-                    storage: StorageId(u128::MAX - index as u128),
-                    incarnation: Incarnation((1 << 61) + index as u64),
-                    addr: format!(
-                        "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:{}",
-                        60000 - index
-                    )
-                    .parse()
-                    .unwrap(),
-                    joined: WallTime(u64::MAX),
-                    ..member("a", 1, 1, state)
-                },
-                by: long(index),
-            })
-            .collect()
+    let update = |index: u16| {
+        let mut member = alive(&format!("{index:0>63}"));
+        member.storage = StorageId(u128::MAX - u128::from(index));
+        member.incarnation = Incarnation(1 << 61);
+        member.addr = SocketAddr::from(([0xffff; 8], 60_000 - index));
+        member.joined = WallTime(u64::MAX);
+        Update::own(&member)
     };
-    send_updates(&mut core, now, updates(MemberState::Alive));
+    send_updates(&mut core, now, (0..1000).map(update).collect());
     assert_eq!(core.view().members.len(), 1001);
     let mut largest = 0;
     let mut carried = 0;
     for _ in 0..200 {
-        while let Some(output) = core.poll_output() {
-            if let Output::Transmit { datagram, .. } = output {
-                let size = encode_datagram(&datagram).unwrap().len();
-                largest = largest.max(size);
-                if let Datagram::Member(datagram) = datagram {
-                    carried += datagram.updates.len();
-                }
-            }
+        for datagram in sent(&mut core) {
+            carried += datagram.updates.len();
+            let bytes = encode_datagram(&Datagram::Member(datagram)).unwrap();
+            largest = largest.max(bytes.len());
         }
         let now = core.poll_timeout().unwrap();
         core.handle_timeout(now);
@@ -275,23 +265,6 @@ fn members_tombstones_and_events_are_bounded() {
     core.check_invariants();
 }
 
-/// Asks an introducer at this time about a cluster for `node`, which belongs to `cluster`.
-fn ask(
-    introducer: &mut Introducer,
-    milliseconds: u64,
-    node: &str,
-    cluster: Option<ClusterId>,
-    is_local: bool,
-) -> MembershipReply {
-    let request = JoinRequest {
-        member: member(node, 1, 1, MemberState::Alive),
-        cluster,
-        first: true,
-    };
-    let now = Time(0) + millis(milliseconds);
-    introducer.handle_request(now, MembershipRequest::Join(request), is_local)
-}
-
 #[test]
 fn an_introducer_lets_only_one_node_on_its_machine_form_a_cluster() {
     let mut introducer = Introducer::new(1, Time(0));
@@ -306,79 +279,62 @@ fn an_introducer_lets_only_one_node_on_its_machine_form_a_cluster() {
         // "a" never formed the cluster, so the permission expires.
         (33_300, "b", true, MembershipReply::Form),
     ] {
-        let got = ask(&mut introducer, milliseconds, node, None, is_local);
+        let now = Time(0) + millis(milliseconds);
+        let got = introducer.handle_request(now, join(node, None), is_local);
         assert_eq!(got, reply, "{node} after {milliseconds} ms");
     }
 }
 
-/// A member of `cluster` announces itself to an introducer, or leaves.
-fn tell(introducer: &mut Introducer, seconds: u64, cluster: u128, message: Message) {
-    let datagram = Datagram::Member(MemberDatagram {
-        to: Address::of(ClusterId(cluster), None),
-        from: Tag::of(&server("a")),
-        incarnation: Incarnation(1),
-        message,
-        updates: Vec::new(),
-    });
-    introducer.handle_datagram(Time(0) + secs(seconds), addr(50), datagram);
+/// A member of `cluster` sends a message to an introducer, a second after its start.
+fn tell(introducer: &mut Introducer, cluster: u128, message: Message) {
+    let datagram = Datagram::Member(bare(ClusterId(cluster), None, message));
+    introducer.handle_datagram(Time(0) + secs(1), addr(50), datagram);
 }
 
-fn announcement(index: u8, digest: u8) -> Message {
-    Message::Announce {
-        addr: addr(index),
-        digest: [digest; 8],
+#[test]
+fn an_introducer_answers_by_the_members_that_it_knows() {
+    let mut introducer = Introducer::new(1, Time(0));
+    for (cluster, index, digest) in [(5, 2, 0), (5, 3, 0), (6, 4, 0), (5, 5, 1)] {
+        assert_eq!(
+            introducer.poll_output(),
+            None,
+            "equal views need no meeting"
+        );
+        let (addr, digest) = (addr(index), [digest; 8]);
+        tell(&mut introducer, cluster, Message::Announce { addr, digest });
     }
-}
-
-#[test]
-fn an_introducer_names_live_members_of_the_right_cluster() {
-    let mut introducer = Introducer::new(1, Time(0));
-    tell(&mut introducer, 1, 5, announcement(2, 0));
-    tell(&mut introducer, 1, 5, announcement(3, 0));
-    tell(&mut introducer, 1, 6, announcement(4, 0));
-    let mut named = |milliseconds, cluster: Option<u128>| match ask(
-        &mut introducer,
-        milliseconds,
-        "new",
-        cluster.map(ClusterId),
-        true,
-    ) {
-        MembershipReply::Members(mut members) => {
-            members.sort();
-            members
+    let meetings = [2, 3].map(|other| Some((addr(50), Datagram::Meet(addr(other)))));
+    assert!(meetings.contains(&introducer.poll_output()));
+    let members = |all: &[u8]| MembershipReply::Members(all.iter().copied().map(addr).collect());
+    let silent = WaitReason::MembersSilent { last: addr(5) };
+    for (seconds, cluster, expected) in [
+        // A new node gets the larger cluster.
+        (2, None, members(&[2, 3, 5])),
+        (2, Some(6), members(&[4])),
+        // The members of another cluster tell the node what is wrong.
+        (2, Some(7), members(&[2, 3, 5])),
+        // A node of a silent cluster can go on alone. A new node must not replace that cluster.
+        (7, Some(5), members(&[])),
+        (7, None, MembershipReply::Wait(silent)),
+    ] {
+        let now = Time(0) + secs(seconds);
+        let mut reply = introducer.handle_request(now, join("new", cluster), true);
+        if let MembershipReply::Members(named) = &mut reply {
+            named.sort();
         }
-        other => panic!("expected members, got {other:?}"),
-    };
-    assert_eq!(named(2_000, None), [addr(2), addr(3)], "the larger cluster");
-    assert_eq!(named(2_000, Some(6)), [addr(4)]);
-    // The members of another cluster tell the node what is wrong.
-    assert_eq!(named(2_000, Some(7)), [addr(2), addr(3)]);
-    // A node of a silent cluster can go on alone.
-    assert_eq!(named(7_000, Some(5)), []);
+        assert_eq!(reply, expected, "{cluster:?} after {seconds} s");
+    }
+    for addr in (2..=5).map(addr) {
+        tell(&mut introducer, 5, Message::Leave { addr });
+    }
+    let reply = introducer.handle_request(Time(0) + secs(8), join("new", None), true);
+    assert_eq!(reply, MembershipReply::Form, "all members have left");
 }
 
-#[test]
-fn a_silent_cluster_is_only_replaced_if_its_members_left() {
-    let mut introducer = Introducer::new(1, Time(0));
-    tell(&mut introducer, 1, 5, announcement(2, 0));
-    let silent = WaitReason::MembersSilent { last: addr(2) };
-    let reply = ask(&mut introducer, 9_000, "new", None, true);
-    assert_eq!(reply, MembershipReply::Wait(silent));
-    tell(&mut introducer, 9, 5, Message::Leave { addr: addr(2) });
-    let reply = ask(&mut introducer, 9_100, "new", None, true);
-    assert_eq!(reply, MembershipReply::Form);
-}
-
-#[test]
-fn an_introducer_brings_members_with_different_views_together() {
-    let mut introducer = Introducer::new(1, Time(0));
-    tell(&mut introducer, 1, 5, announcement(2, 0));
-    tell(&mut introducer, 1, 5, announcement(3, 0));
-    tell(&mut introducer, 1, 6, announcement(4, 1));
-    assert_eq!(introducer.poll_output(), None);
-    tell(&mut introducer, 2, 6, announcement(5, 0));
-    let meet = Some((addr(50), Datagram::Meet(addr(4))));
-    assert_eq!(introducer.poll_output(), meet);
+/// What `detector` does at `now`.
+fn due(detector: &mut Detector, now: Time) -> Vec<Action> {
+    detector.handle_timeout(now, true);
+    detector.take_actions()
 }
 
 /// Otherwise two monitors of one member would ask each other thousands of times a second.
@@ -390,11 +346,8 @@ fn a_requested_probe_asks_no_further_helpers() {
         let now = Time(0) + secs(7);
         detector.monitor(now, std::slice::from_ref(&target), &mut Rng::new(1));
         detector.probe_now(now, &target, true, requester);
-        let mut actions = Vec::new();
-        detector.handle_timeout(now, true, &mut actions);
-        actions
-            .iter()
-            .any(|it| matches!(it, Action::AskHelpers { .. }))
+        let mut actions = due(&mut detector, now).into_iter();
+        actions.any(|it| matches!(it, Action::AskHelpers { .. }))
     };
     assert!(asks(None), "this node's own connection was closed");
     assert!(!asks(Some((name("other"), addr(1), 5))));
@@ -403,25 +356,14 @@ fn a_requested_probe_asks_no_further_helpers() {
 #[test]
 fn new_successors_are_probed_at_once() {
     let now = Time(0) + secs(7);
-    let mut rng = Rng::new(1);
-    let mut detector = Detector::default();
-    let mut actions = Vec::new();
-    detector.monitor(now, &[server("a")], &mut rng);
-    detector.handle_timeout(now, true, &mut actions);
-    detector.handle_answer(now, &server("a"), 1, &mut actions);
-    assert!(
-        detector.poll_timeout() > Some(now),
-        "the second ping is later"
-    );
-    actions.clear();
-    detector.monitor(now, &[server("a"), server("b")], &mut rng);
-    assert_eq!(detector.poll_timeout(), Some(now));
-    detector.handle_timeout(now, true, &mut actions);
-    let expected = Action::Ping {
-        target: name("b"),
-        sequence: 2,
-    };
-    assert_eq!(actions, [expected]);
+    let (mut detector, mut rng) = (Detector::default(), Rng::new(1));
+    let successors = [server("a"), server("b")];
+    for (sequence, new) in (1..).zip(&successors) {
+        detector.monitor(now, &successors[..sequence as usize], &mut rng);
+        let target = new.node.clone();
+        assert_eq!(due(&mut detector, now), [Action::Ping { target, sequence }]);
+        detector.handle_answer(now, new, sequence);
+    }
 }
 
 /// Otherwise the traffic would grow with the age of the cluster.
@@ -432,13 +374,12 @@ fn the_number_of_a_probe_always_takes_one_byte() {
     detector.monitor(Time(0), std::slice::from_ref(&target), &mut Rng::new(1));
     for second in 0..1000 {
         let now = Time(0) + secs(second);
-        let mut actions = Vec::new();
-        detector.handle_timeout(now, true, &mut actions);
+        let actions = due(&mut detector, now);
         let [Action::Ping { sequence, .. }] = actions[..] else {
             panic!("expected one ping, got {actions:?}");
         };
         assert_eq!(datagram_size(&sequence), 1);
-        detector.handle_answer(now, &target, sequence, &mut actions);
+        detector.handle_answer(now, &target, sequence);
     }
 }
 
@@ -448,58 +389,33 @@ fn only_a_second_refused_connection_counts_as_a_failure() {
     let mut detector = Detector::default();
     let target = server("a");
     detector.probe_now(now, &target, true, None);
-    let mut actions = Vec::new();
-    detector.handle_timeout(now, true, &mut actions);
-    let connects = |actions: &[Action]| {
-        let connect = |action: &&Action| matches!(action, Action::Connect { .. });
-        actions.iter().filter(connect).count()
+    let connect = Action::Connect {
+        target: target.clone(),
+        sequence: 1,
     };
-    assert_eq!(connects(&actions), 1, "TCP is tried at once");
-    actions.clear();
-    detector.handle_refusal(now, &target, 1, &mut actions);
-    assert_eq!(actions, []);
-    detector.handle_refusal(now, &target, 99, &mut actions);
-    assert_eq!(actions, [], "the result of another probe is ignored");
-    detector.handle_timeout(now + millis(50), true, &mut actions);
-    assert_eq!(connects(&actions), 1, "TCP is tried a second time");
-    actions.clear();
-    detector.handle_refusal(now + millis(51), &target, 1, &mut actions);
+    assert!(due(&mut detector, now).contains(&connect), "at once");
+    detector.handle_refusal(now, &target, 1);
+    // The result of another probe is ignored.
+    detector.handle_refusal(now, &target, 99);
+    assert_eq!(due(&mut detector, now + millis(50)), [connect]);
+    detector.handle_refusal(now + millis(51), &target, 1);
     let expected = Action::Missed {
         target: name("a"),
         miss: Miss::Refused,
         accuse: true,
     };
-    assert_eq!(actions, [expected]);
+    assert_eq!(detector.take_actions(), [expected]);
 }
 
-#[test]
-fn an_answer_from_another_disk_does_not_count() {
-    let now = Time(0) + secs(7);
-    let mut detector = Detector::default();
-    let target = server("a");
-    let other = Server {
-        storage: StorageId(2),
-        ..target.clone()
-    };
-    detector.probe_now(now, &target, false, None);
-    let mut actions = Vec::new();
-    detector.handle_answer(now, &other, 1, &mut actions);
-    assert_eq!(detector.answered_at(&target.node), None);
-    detector.handle_answer(now, &target, 1, &mut actions);
-    assert_eq!(detector.answered_at(&target.node), Some(now));
-}
-
-/// Otherwise the new server's answers would not count, and it would be accused.
+/// The probe must end, because the new server's answers do not count for it. Otherwise that server would be accused.
 #[test]
 fn a_probe_ends_when_another_server_takes_the_name() {
     let now = Time(0) + secs(7);
     let mut detector = Detector::default();
-    let old = server("a");
-    let new = Server {
-        storage: StorageId(2),
-        ..old.clone()
-    };
+    let (old, new) = (server("a"), member("a", 2, 1, MemberState::Alive).server());
     detector.probe_now(now, &old, false, None);
+    detector.handle_answer(now, &new, 1);
+    assert_eq!(detector.answered_at(&old.node), None);
     detector.handle_new_incarnation(now, &old);
     assert_eq!(detector.poll_timeout(), Some(now), "the probe starts again");
     detector.handle_new_incarnation(now, &new);
@@ -510,7 +426,7 @@ fn a_probe_ends_when_another_server_takes_the_name() {
 fn a_new_condition_is_broadcast_once_with_a_higher_incarnation() {
     let now = Time(0) + secs(1);
     let mut core = single_member(now);
-    let other = member("a", 1, 1, MemberState::Alive);
+    let other = alive("a");
     send_updates(&mut core, now, vec![Update::own(&other)]);
     while core.poll_output().is_some() {}
     let before = core.me().clone();
@@ -522,9 +438,7 @@ fn a_new_condition_is_broadcast_once_with_a_higher_incarnation() {
     core.handle_condition(now, leaving);
     let news = core.view().members[&before.node].clone();
     assert!(news.condition == leaving && supersedes(&before, &news));
-    let outputs = std::iter::from_fn(|| core.poll_output());
-    let sent = outputs.filter(|output| matches!(output, Output::Transmit { .. }));
-    assert_eq!(sent.count(), 1);
+    assert_eq!(sent(&mut core).len(), 1);
 }
 
 #[test]
@@ -535,30 +449,26 @@ fn a_new_successor_is_pinged_in_the_same_step_as_the_removal() {
     order.sort_by_key(|node| distance(&core.me.node, node));
     // In ring order, so that the last one is not a successor before the removal.
     for node in &order {
-        let alive = member(node.as_str(), 1, 1, MemberState::Alive);
+        let alive = alive(node.as_str());
         send_updates(&mut core, now, vec![Update::own(&alive)]);
     }
     while core.poll_output().is_some() {}
-    let failed = member(order[1].as_str(), 1, 1, MemberState::Failed);
+    let failed = failed(order[1].as_str());
     send_updates(&mut core, now, vec![Update::own(&failed)]);
-    let mut pinged = Vec::new();
-    while let Some(output) = core.poll_output() {
-        if let Output::Transmit { datagram, .. } = output
-            && let Datagram::Member(datagram) = datagram
-            && matches!(datagram.message, Message::Ping { .. })
-        {
-            pinged.push(datagram.to);
-        }
-    }
+    let mut pinged = sent(&mut core);
+    pinged.retain(|it| matches!(it.message, Message::Ping { .. }));
     let last = Address::of(core.cluster().unwrap(), Some(&order[3]));
-    assert!(pinged.contains(&last), "{pinged:?} lacks {last:?}");
+    assert!(pinged.iter().any(|it| it.to == last), "{pinged:?}");
 }
 
 /// The datagrams that `core` has sent since the last call.
-fn sent(core: &mut Membership) -> Vec<Datagram> {
+fn sent(core: &mut Membership) -> Vec<MemberDatagram> {
     std::iter::from_fn(|| core.poll_output())
         .filter_map(|output| match output {
-            Output::Transmit { datagram, .. } => Some(datagram),
+            Output::Transmit {
+                datagram: Datagram::Member(datagram),
+                ..
+            } => Some(datagram),
             _ => None,
         })
         .collect()
@@ -568,7 +478,7 @@ fn sent(core: &mut Membership) -> Vec<Datagram> {
 fn a_ping_gets_a_short_ack_and_an_unknown_sender_an_exchange() {
     let now = Time(0) + secs(1);
     let mut core = single_member(now);
-    let alive = member("a", 1, 1, MemberState::Alive);
+    let alive = alive("a");
     let own = vec![Update::own(&alive)];
     let introduction = datagram(&core, &alive, Message::News, own);
     core.handle_datagram(now, addr(1), introduction);
@@ -588,22 +498,15 @@ fn a_ping_gets_a_short_ack_and_an_unknown_sender_an_exchange() {
         core.handle_datagram(now, addr(1), ping);
         sent(&mut core).pop().expect("an answer")
     };
-    let is_ack = |answer: &Datagram, expected: Option<ViewDigest>| {
-        matches!(answer, Datagram::Member(MemberDatagram { message: Message::Ack { sequence: 7, digest }, .. })
-            if *digest == expected)
+    let ack = |digest| Message::Ack {
+        sequence: 7,
+        digest,
     };
     let same = answer(digest);
-    assert!(is_ack(&same, None) && encode_datagram(&same).unwrap().len() <= 24);
+    assert_eq!(same.message, ack(None));
+    assert!(encode_datagram(&Datagram::Member(same)).unwrap().len() <= 24);
     // Another digest is answered with this node's digest.
-    assert!(is_ack(&answer([0; 8]), Some(digest)));
-    // A ping for another member gets no answer.
-    let mut misdirected = ping(&core, &alive, digest);
-    if let Datagram::Member(datagram) = &mut misdirected {
-        datagram.to = Address::of(core.cluster().unwrap(), Some(&name("b")));
-    }
-    core.handle_datagram(now, addr(1), misdirected);
-    assert_eq!(sent(&mut core), []);
-    assert_eq!(core.stats().wrong_destination, 1);
+    assert_eq!(answer([0; 8]).message, ack(Some(digest)));
     // A process with another disk is unknown, although it uses the same name.
     let stranger = member("a", 2, 1, MemberState::Alive);
     let ping = ping(&core, &stranger, digest);
@@ -619,15 +522,9 @@ fn a_ping_gets_a_short_ack_and_an_unknown_sender_an_exchange() {
 #[test]
 fn updates_are_piggybacked_a_limited_number_of_times() {
     let mut gossip = Gossip::default();
-    let update = |text: &str| Update::own(&member(text, 1, 1, MemberState::Alive));
+    let update = |text: &str| Update::own(&alive(text));
     let carried = |gossip: &mut Gossip| {
-        let mut datagram = MemberDatagram {
-            to: Address::of(ClusterId(1), Some(&name("own"))),
-            from: Tag::of(&server("sender")),
-            incarnation: Incarnation(1),
-            message: Message::News,
-            updates: Vec::new(),
-        };
+        let mut datagram = bare(ClusterId(1), None, Message::News);
         gossip.piggyback(&mut datagram);
         datagram.updates.len()
     };
@@ -639,7 +536,7 @@ fn updates_are_piggybacked_a_limited_number_of_times() {
     gossip.push(Time(0) + secs(5), update("c"));
     gossip.push(Time(0) + secs(6), update("d"));
     gossip.expire(Time(0) + secs(6));
-    assert_eq!(gossip.len(), 1, "only d is recent enough");
+    assert_eq!(carried(&mut gossip), 1, "only d is recent enough");
 }
 
 #[test]
@@ -650,7 +547,7 @@ fn a_suspicion_that_expires_early_is_not_taken_for_a_pause() {
         member: member(text, 1, 1, MemberState::Suspect),
         by: name(by),
     };
-    let alive = ["b", "c"].map(|text| Update::own(&member(text, 1, 1, MemberState::Alive)));
+    let alive = ["b", "c"].map(|text| Update::own(&alive(text)));
     send_updates(&mut core, start, alive.to_vec());
     send_updates(&mut core, start, vec![suspect("b", "c")]);
     let run = |core: &mut Membership, end: Time| {
@@ -691,7 +588,7 @@ fn without_the_first_introducer_no_join_request_may_form_a_cluster() {
 fn a_removal_is_only_told_to_those_who_may_not_know_it() {
     let now = Time(0);
     let mut core = single_member(now);
-    let failed = member("old", 1, 1, MemberState::Failed);
+    let failed = failed("old");
     send_updates(&mut core, now, vec![Update::own(&failed)]);
     assert!(core.view().failed.contains(&failed.node));
     let mut is_told = |updates| {
@@ -706,7 +603,7 @@ fn a_removal_is_only_told_to_those_who_may_not_know_it() {
         }
     };
     assert!(!is_told(Vec::new()));
-    let missed_it = member("old", 1, 1, MemberState::Alive);
+    let missed_it = alive("old");
     assert!(is_told(vec![Update::own(&missed_it)]));
 }
 
@@ -716,7 +613,7 @@ fn events_have_the_right_time_after_the_clock_was_corrected() {
     let mut core = single_member(now);
     let process = core.me().process_id();
     core.set_wall(now, WallTime(1_000_000));
-    let alive = member("a", 1, 1, MemberState::Alive);
+    let alive = alive("a");
     send_updates(&mut core, now + secs(1), vec![Update::own(&alive)]);
     let last = core.take_events().pop_back().expect("an event");
     assert_eq!(last.at, WallTime(1_001_000));

@@ -6,7 +6,6 @@
 
 use std::net::SocketAddr;
 
-use dlc::membership::Output;
 use dlc::types::Rng;
 
 use crate::harness::{Cluster, ProcessState, Trace, millis, secs};
@@ -127,15 +126,7 @@ fn differences(cluster: &Cluster) -> String {
         let seen: Vec<String> = view
             .map(|m| format!("{}#{}{:?}", m.node, m.incarnation.0, m.state))
             .collect();
-        let refused = process
-            .outcome
-            .iter()
-            .rev()
-            .find_map(|output| match output {
-                Output::JoinRefused { reason } => Some(reason.to_string()),
-                Output::Evicted { reason } => Some(reason.to_string()),
-                _ => None,
-            });
+        let refused = cluster.refusal(*addr);
         let me = &process.core.me().node;
         format!(
             "\n{me} at {addr} ({:?}, {:?}, {refused:?}) sees {}",

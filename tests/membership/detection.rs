@@ -18,13 +18,12 @@ fn silent_failures_are_known_to_all_in_five_seconds_and_usually_in_three() {
             spans.push(span.expect("known to all in time"));
             cluster.run(secs(10));
             assert!(cluster.agreed(10 - count));
-            let is_victim = |node| {
-                victims
-                    .iter()
-                    .any(|addr| cluster.core(*addr).me().node == node)
-            };
-            let removed = cluster.lives_removed();
-            assert!(removed.into_iter().all(|(node, _)| is_victim(node)));
+            let victims: Vec<_> = victims
+                .iter()
+                .map(|it| &cluster.core(*it).me().node)
+                .collect();
+            let removals = cluster.removals();
+            assert!(removals.iter().all(|it| victims.contains(&&it.node)));
         }
         spans.sort();
         println!(

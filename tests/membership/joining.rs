@@ -8,20 +8,6 @@ use dlc::wire::datagram::{Address, Datagram, MemberDatagram, Message, Tag};
 use crate::harness::*;
 
 #[test]
-fn ten_nodes_join_and_one_forms_the_cluster() {
-    let cluster = Cluster::formed(1, 10);
-    let formed = cluster.nodes.values().filter(|process| {
-        let mut outcome = process.outcome.iter();
-        outcome.any(|output| matches!(output, Output::Enter { begins: true, .. }))
-    });
-    assert_eq!(formed.count(), 1, "exactly one node forms the cluster");
-    let mut ids: Vec<_> = cluster.nodes.values().map(|p| p.core.cluster()).collect();
-    ids.dedup();
-    assert_eq!(ids.len(), 1, "one cluster");
-    assert!(cluster.now < Time(0) + secs(10));
-}
-
-#[test]
 fn a_join_waits_with_a_message_while_no_introducer_is_up() {
     let mut cluster = Cluster::new(2);
     cluster.start_introducer(0);
@@ -39,33 +25,55 @@ fn a_join_waits_with_a_message_while_no_introducer_is_up() {
     assert!(cluster.run_until(secs(4), |cluster| cluster.agreed(1)));
 }
 
+/// Something that happens to a cluster.
+type Event = fn(&mut Cluster);
+
 #[test]
-fn a_restarted_node_replaces_its_old_life_at_once() {
-    let mut cluster = Cluster::formed(700, 5);
-    let addr = Cluster::addr(1);
-    let old = cluster.core(addr).me().clone();
-    cluster.crash(addr);
-    cluster.run(millis(20));
-    cluster.restart(addr, false);
-    assert!(cluster.run_until(secs(2), |cluster| cluster.agreed(5)));
-    let new = cluster.core(addr).me().clone();
-    assert!(new.incarnation > old.incarnation);
-    assert_eq!(new.storage, old.storage);
-    // Late updates about the old process must not matter.
-    cluster.run(secs(10));
-    assert!(cluster.agreed(5));
+fn a_restarted_node_returns_whatever_became_of_the_introducer() {
+    // How long the node is down, in milliseconds, and how many seconds its return may take.
+    let cases: [(Event, u64, u64); 3] = [
+        (|_| {}, 20, 2),
+        (|cluster| cluster.stop_introducer(0), 10_000, 5),
+        (restart_introducer_in_another_cluster, 2_000, 5),
+    ];
+    for (seed, (event, down, limit)) in (700..).zip(cases) {
+        let mut cluster = Cluster::formed(seed, 5);
+        event(&mut cluster);
+        cluster.run(secs(3));
+        cluster.crash(Cluster::addr(1));
+        cluster.run(millis(down));
+        cluster.restart(Cluster::addr(1), false);
+        let has_returned = cluster.run_until(secs(limit), |cluster| cluster.agreed(5));
+        // Late updates about the old process must not matter.
+        cluster.run(secs(10));
+        assert!(has_returned && cluster.agreed(5), "seed {seed}");
+    }
 }
 
 #[test]
-fn a_restarted_node_finds_former_members_without_an_introducer() {
-    let mut cluster = Cluster::formed(710, 5);
-    cluster.stop_introducer(0);
-    let addr = Cluster::addr(1);
-    cluster.silence(addr);
-    cluster.run(secs(10));
-    assert!(cluster.agreed(4));
-    cluster.restart(addr, false);
-    assert!(cluster.run_until(secs(5), |cluster| cluster.agreed(5)));
+fn a_new_node_finds_the_cluster_whatever_became_of_the_introducer() {
+    let wiped: Event = |cluster| cluster.start_introducer(0);
+    let known_to_one_member: Event = |cluster| {
+        let others: Vec<_> = (1..5).map(Cluster::addr).collect();
+        let introducer = Cluster::introducer_addr(0);
+        cluster.partition(&others, &[introducer]);
+        cluster.start_introducer(0);
+        cluster.run(millis(1600));
+    };
+    // The members know only the address where it ran before.
+    let moved: Event = |cluster| {
+        cluster.stop_introducer(0);
+        cluster.run(secs(20));
+        cluster.start_introducer(2);
+    };
+    let cases = [(wiped, 5), (known_to_one_member, 4), (moved, 10)];
+    for (seed, (event, limit)) in (760..).zip(cases) {
+        let mut cluster = Cluster::formed(seed, 5);
+        event(&mut cluster);
+        cluster.start_node(7);
+        let has_joined = cluster.run_until(secs(limit), |cluster| cluster.agreed(6));
+        assert!(has_joined && cluster.removals().is_empty(), "seed {seed}");
+    }
 }
 
 /// The first introducer restarts, and knows a member of another cluster.
@@ -102,40 +110,6 @@ fn an_introducer_that_asks_to_wait_outweighs_one_of_another_cluster() {
 }
 
 #[test]
-fn former_members_let_a_node_in_whose_introducer_serves_another_cluster() {
-    let mut cluster = Cluster::formed(715, 4);
-    restart_introducer_in_another_cluster(&mut cluster);
-    cluster.run(secs(3));
-    let addr = Cluster::addr(1);
-    cluster.crash(addr);
-    cluster.run(secs(2));
-    assert!(cluster.agreed(3));
-    cluster.restart(addr, false);
-    assert!(cluster.run_until(secs(5), |cluster| cluster.agreed(4)));
-}
-
-#[test]
-fn the_whole_cluster_restarts_into_the_same_cluster() {
-    let mut cluster = Cluster::formed(720, 5);
-    let id = cluster.core(Cluster::addr(0)).cluster();
-    for addr in cluster.running() {
-        cluster.crash(addr);
-    }
-    cluster.stop_introducer(0);
-    cluster.run(secs(20));
-    cluster.start_introducer(0);
-    for index in 0..5 {
-        cluster.restart(Cluster::addr(index), false);
-    }
-    assert!(cluster.run_until(secs(15), |cluster| cluster.agreed(5)));
-    for process in cluster.nodes.values() {
-        assert_eq!(process.core.cluster(), id);
-        let formed = |o: &Output| matches!(o, Output::Enter { .. });
-        assert!(!process.outcome.iter().any(formed));
-    }
-}
-
-#[test]
 fn leaving_is_not_a_failure() {
     let mut cluster = Cluster::formed(750, 6);
     let leaver = Cluster::addr(4);
@@ -150,32 +124,6 @@ fn leaving_is_not_a_failure() {
     // The node may join again.
     cluster.restart(leaver, false);
     assert!(cluster.run_until(secs(3), |cluster| cluster.agreed(6)));
-}
-
-#[test]
-fn an_introducer_may_be_wiped_at_any_time() {
-    let mut cluster = Cluster::formed(760, 5);
-    let id = cluster.core(Cluster::addr(0)).cluster();
-    cluster.start_introducer(0);
-    let newcomer = cluster.start_node(7);
-    assert!(cluster.run_until(secs(5), |cluster| cluster.agreed(6)));
-    assert_eq!(cluster.core(newcomer).cluster(), id);
-    assert_eq!(cluster.removals(), Vec::<&ViewChange>::new());
-}
-
-#[test]
-fn a_new_node_learns_from_a_member_what_its_introducer_does_not_know() {
-    let mut cluster = Cluster::formed(765, 5);
-    // Only node 0 can reach the restarted introducer, so only node 0 learns of the new node from
-    // it.
-    for index in 1..5 {
-        let link = (Cluster::addr(index), Cluster::introducer_addr(0));
-        cluster.cut.insert(link);
-    }
-    cluster.start_introducer(0);
-    cluster.run(millis(1600));
-    cluster.start_node(7);
-    assert!(cluster.run_until(secs(4), |cluster| cluster.agreed(6)));
 }
 
 #[test]
@@ -233,19 +181,6 @@ fn members_find_each_other_although_their_introducer_serves_a_new_cluster() {
         let core = cluster.core(Cluster::addr(index));
         assert_eq!((core.cluster(), core.view().members.len()), (id, 4));
     }
-}
-
-/// The members know only the address where it ran before.
-#[test]
-fn an_introducer_that_moved_to_another_member_leads_new_nodes_to_the_same_cluster() {
-    let mut cluster = Cluster::formed(785, 4);
-    let id = cluster.id();
-    cluster.stop_introducer(0);
-    cluster.run(secs(20));
-    cluster.start_introducer(2);
-    let newcomer = cluster.start_node(7);
-    assert!(cluster.run_until(secs(10), |cluster| cluster.agreed(5)));
-    assert_eq!(cluster.core(newcomer).cluster(), id);
 }
 
 #[test]

@@ -1,28 +1,53 @@
-//! Each name belongs to one process, and each cluster only admits its own members.
+//! Each name belongs to one process.
 
 use std::net::SocketAddr;
 
 use dlc::membership::*;
 use dlc::types::*;
-use dlc::wire::datagram::{
-    Address, Datagram, JoinRefusal, JoinRequest, MemberDatagram, MembershipReply,
-    MembershipRequest, Message, Tag, Update,
-};
+use dlc::wire::datagram::JoinRefusal;
 
 use crate::harness::*;
 
 #[test]
-fn a_name_in_use_is_refused_and_a_silent_holder_replaced() {
+fn a_live_holder_keeps_its_name() {
+    // Whether the newcomer is a copy, whether an introducer runs, and the holder's pause in milliseconds.
+    let cases = [(false, true, 0), (true, true, 0), (false, false, 0)];
+    let paused = [(false, true, 950); 10];
+    for (seed, (copies, has_introducer, pause)) in (0..).zip([&paused[..], &cases].concat()) {
+        let mut cluster = Cluster::formed(3_000 + seed, 4);
+        cluster.run(millis(seed * 97));
+        let (holder, twin) = (Cluster::addr(2), Cluster::addr(9));
+        let before = cluster.core(holder).me().clone();
+        let mut identity = new_identity(
+            "n2",
+            if copies {
+                before.storage
+            } else {
+                StorageId(77)
+            },
+        );
+        if !has_introducer {
+            cluster.stop_introducer(0);
+            identity.members = cluster.running();
+        }
+        cluster.pause(holder, millis(pause));
+        cluster.boot(identity, twin);
+        cluster.run(secs(8));
+        let named = match cluster.refusal(twin) {
+            Some(JoinRefusal::Copy { holder, .. }) if copies => holder,
+            Some(JoinRefusal::NameInUse { holder, .. }) if !copies => holder,
+            other => panic!("seed {seed}: {other:?}"),
+        };
+        assert!(*named == holder && cluster.agreed(4), "seed {seed}");
+        assert_eq!(cluster.core(holder).me(), &before, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_silent_holder_is_replaced_and_ends_when_it_resumes() {
     let mut cluster = Cluster::formed(730, 4);
-    let twin = cluster.start_named(9, "n2", StorageId(77));
-    cluster.run(secs(3));
     let holder = Cluster::addr(2);
-    assert!(cluster.emitted(twin, |output| matches!(
-        output,
-        Output::JoinRefused { reason: JoinRefusal::NameInUse { holder: at, .. } } if *at == holder
-    )));
-    assert!(cluster.agreed(4), "the holder remains a member");
-    // The same name again, while the holder is silent but not yet removed.
+    // The holder is silent, but not yet removed.
     cluster.silence(holder);
     cluster.run(millis(200));
     let twin = cluster.start_named(8, "n2", StorageId(78));
@@ -35,41 +60,9 @@ fn a_name_in_use_is_refused_and_a_silent_holder_replaced() {
     assert!(cluster.agreed(4));
 }
 
-#[test]
-fn a_holder_that_is_paused_for_less_than_a_second_keeps_its_name() {
-    for seed in 0..10 {
-        let mut cluster = Cluster::formed(3_000 + seed, 4);
-        cluster.run(millis(seed * 97));
-        let holder = Cluster::addr(2);
-        cluster.pause(holder, millis(950));
-        let twin = cluster.start_named(9, "n2", StorageId(77));
-        cluster.run(secs(5));
-        let refused = |output: &Output| matches!(output, Output::JoinRefused { .. });
-        assert!(cluster.emitted(twin, refused), "seed {seed}");
-        assert!(cluster.agreed(4), "seed {seed}");
-        assert!(!cluster.emitted(holder, |output| matches!(output, Output::Evicted { .. })));
-    }
-}
-
 /// Whether the node at `addr` was told that its data directory is a copy.
 fn is_copy(cluster: &Cluster, addr: SocketAddr) -> bool {
-    cluster.emitted(addr, |output| match output {
-        Output::JoinRefused { reason } | Output::Evicted { reason } => {
-            matches!(reason, JoinRefusal::Copy { .. })
-        }
-        _ => false,
-    })
-}
-
-#[test]
-fn a_copied_data_directory_does_not_take_the_place_of_the_original() {
-    let mut cluster = Cluster::formed(735, 4);
-    let original = cluster.core(Cluster::addr(2)).me().clone();
-    let copy = cluster.start_named(9, "n2", original.storage);
-    cluster.run(secs(5));
-    assert!(is_copy(&cluster, copy));
-    assert!(cluster.agreed(4));
-    assert_eq!(cluster.core(Cluster::addr(2)).me(), &original);
+    matches!(cluster.refusal(addr), Some(JoinRefusal::Copy { .. }))
 }
 
 #[test]
@@ -116,87 +109,17 @@ fn machines_with_one_host_name_get_numbers_even_at_the_same_moment() {
         for index in 0..6 {
             cluster.start_named(index, "vm", StorageId(index as u128 + 1));
         }
-        let joined = |cluster: &Cluster| cluster.agreed(6);
         for _ in 0..1_500 {
             cluster.run(millis(10));
             for index in 0..6 {
-                let outcome = cluster.node(Cluster::addr(index)).outcome.pop();
-                let (Some(Output::JoinRefused { reason }) | Some(Output::Evicted { reason })) =
-                    outcome
-                else {
-                    continue;
-                };
-                let JoinRefusal::NameInUse { free, .. } = reason else {
-                    panic!("{reason}");
-                };
-                // The driver starts the process again under this name.
-                let storage = StorageId(index as u128 + 1);
-                cluster.start_named(index, free.as_str(), storage);
+                // The driver starts the process again under the free name.
+                if let Some(JoinRefusal::NameInUse { free, .. }) =
+                    cluster.refusal(Cluster::addr(index)).cloned()
+                {
+                    cluster.start_named(index, free.as_str(), StorageId(index as u128 + 1));
+                }
             }
         }
-        assert!(joined(&cluster), "seed {seed}");
-        let view = &cluster.core(Cluster::addr(0)).view().members;
-        let names: Vec<&str> = view.keys().map(NodeId::as_str).collect();
-        assert_eq!(names.len(), 6, "{names:?}");
+        assert!(cluster.agreed(6), "seed {seed}");
     }
-}
-
-#[test]
-fn former_members_guard_names_like_an_introducer() {
-    let mut cluster = Cluster::formed(740, 4);
-    cluster.stop_introducer(0);
-    let identity = Identity {
-        node: name("n2"),
-        storage: StorageId(77),
-        incarnation: Incarnation(1),
-        cluster: None,
-        members: cluster.running(),
-    };
-    let twin = cluster.boot(identity, Cluster::addr(9));
-    cluster.run(secs(8));
-    let refused = |output: &Output| matches!(output, Output::JoinRefused { .. });
-    assert!(cluster.emitted(twin, refused));
-    assert!(cluster.agreed(4));
-}
-
-#[test]
-fn another_clusters_disk_and_datagrams_are_refused() {
-    let mut cluster = Cluster::formed(800, 3);
-    let other = Cluster::formed(801, 1);
-    let mut stranger = other.nodes[&Cluster::addr(0)].core.me().clone();
-    stranger.node = name("stranger");
-    let request = |cluster| {
-        MembershipRequest::Join(JoinRequest {
-            member: stranger.clone(),
-            cluster,
-            first: true,
-        })
-    };
-    let (now, foreign) = (cluster.now, Some(ClusterId(5)));
-    let core = &mut cluster.node(Cluster::addr(0)).core;
-    let reply = core.handle_request(now, request(foreign));
-    assert!(matches!(
-        reply,
-        MembershipReply::Refused(JoinRefusal::WrongCluster { .. })
-    ));
-    let (own, me) = (core.cluster().expect("a member"), core.me().node.clone());
-    let mut datagram = MemberDatagram {
-        to: Address::of(ClusterId(5), Some(&me)),
-        from: Tag::of(&stranger.server()),
-        incarnation: stranger.incarnation,
-        message: Message::News,
-        updates: vec![Update::own(&stranger)],
-    };
-    let before = core.stats();
-    core.handle_datagram(now, Cluster::addr(9), Datagram::Member(datagram.clone()));
-    assert_eq!(core.stats().wrong_destination, before.wrong_destination + 1);
-    datagram.to = Address::of(own, Some(&name("n1")));
-    core.handle_datagram(now, Cluster::addr(9), Datagram::Member(datagram.clone()));
-    assert_eq!(core.stats().wrong_destination, before.wrong_destination + 2);
-    assert_eq!(core.view().members.len(), 3);
-    datagram.to = Address::of(own, Some(&me));
-    datagram.updates[0].member.incarnation = Incarnation(u64::MAX);
-    core.handle_datagram(now, Cluster::addr(9), Datagram::Member(datagram));
-    assert_eq!(core.stats().invalid, before.invalid + 1);
-    assert_eq!(core.view().members.len(), 3);
 }

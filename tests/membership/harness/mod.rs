@@ -7,7 +7,7 @@
 mod network;
 mod observers;
 
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -17,9 +17,10 @@ use dlc::types::{
     ClusterId, Identity, Incarnation, Member, MemberState, NodeId, Rng, StorageId, Time, WallTime,
     ring_position,
 };
+use dlc::wire::datagram::JoinRefusal;
 use dlc::wire::secure::{Key, Keyring, Sessions};
 
-use network::{NetworkEvent, ScheduledEvent};
+use network::NetworkEvent;
 pub use observers::ViewChange;
 
 pub const fn millis(count: u64) -> Duration {
@@ -32,6 +33,17 @@ pub fn secs(count: u64) -> Duration {
 
 pub fn name(text: &str) -> NodeId {
     NodeId::new(text).expect("valid name")
+}
+
+/// The identity of a new data directory.
+pub fn new_identity(node: &str, storage: StorageId) -> Identity {
+    Identity {
+        node: name(node),
+        storage,
+        incarnation: Incarnation(1),
+        cluster: None,
+        members: Vec::new(),
+    }
 }
 
 /// Two members have a control connection after they have been in each other's view for this long.
@@ -53,8 +65,8 @@ pub struct Process {
     pub paused_until: Time,
     /// All outputs except datagrams, requests and changed views.
     pub outcome: Vec<Output>,
-    /// The members that it saw last, with their incarnation and since when.
-    view: BTreeMap<NodeId, (Incarnation, Time)>,
+    /// The members that it saw last, and since when.
+    view: BTreeMap<NodeId, Time>,
     sessions: Sessions,
     boot: u64,
     persisted: Identity,
@@ -107,7 +119,8 @@ pub struct Cluster {
     /// Encode and encrypt each datagram, to count and check its size.
     pub metered: bool,
     pub trace: Trace,
-    queue: BinaryHeap<ScheduledEvent>,
+    /// By time, and then in the order of scheduling.
+    queue: BTreeMap<(Time, u64), Box<NetworkEvent>>,
     order: u64,
     rng: Rng,
     seed: u64,
@@ -131,7 +144,7 @@ impl Cluster {
             bytes_sent: 0,
             metered: true,
             trace: Trace(false),
-            queue: BinaryHeap::new(),
+            queue: BTreeMap::new(),
             order: 0,
             rng: Rng::new(seed ^ 0x6e65_7477),
             seed,
@@ -193,14 +206,7 @@ impl Cluster {
     }
 
     pub fn start_named(&mut self, index: usize, node: &str, storage: StorageId) -> SocketAddr {
-        let identity = Identity {
-            node: name(node),
-            storage,
-            incarnation: Incarnation(1),
-            cluster: None,
-            members: Vec::new(),
-        };
-        self.boot(identity, Self::addr(index))
+        self.boot(new_identity(node, storage), Self::addr(index))
     }
 
     /// Starts a node on a data directory with this identity.
@@ -241,10 +247,7 @@ impl Cluster {
         identity.members = process.core.member_addrs();
         identity.incarnation.0 += 1;
         if wiped {
-            identity.storage = StorageId(identity.storage.0 + 1);
-            identity.incarnation = Incarnation(1);
-            identity.cluster = None;
-            identity.members.clear();
+            identity = new_identity(identity.node.as_str(), StorageId(identity.storage.0 + 1));
         }
         self.boot(identity, new);
     }
@@ -271,7 +274,7 @@ impl Cluster {
         let node = self.nodes[&addr].core.me().node.clone();
         let others: Vec<SocketAddr> = self.nodes.keys().copied().collect();
         for to in others {
-            let since = self.nodes[&to].view.get(&node).map(|(_, since)| *since);
+            let since = self.nodes[&to].view.get(&node).copied();
             let age = self.now.since(since.unwrap_or(self.now));
             if !self.cut.contains(&(addr, to)) {
                 let node = node.clone();
@@ -364,6 +367,15 @@ impl Cluster {
     /// Whether node `addr` has produced an output that `wanted` accepts.
     pub fn emitted(&self, addr: SocketAddr, wanted: impl Fn(&Output) -> bool) -> bool {
         self.nodes[&addr].outcome.iter().any(wanted)
+    }
+
+    /// Why the process at `addr` was refused or evicted, if it was.
+    pub fn refusal(&self, addr: SocketAddr) -> Option<&JoinRefusal> {
+        let mut outcome = self.nodes[&addr].outcome.iter().rev();
+        outcome.find_map(|output| match output {
+            Output::JoinRefused { reason } | Output::Evicted { reason } => Some(reason),
+            _ => None,
+        })
     }
 
     /// The id of the cluster that the nodes belong to.

@@ -6,7 +6,6 @@
 //! reply are one segment each, repeated after 200 and 600 ms. An exchange without a reply 1 s after
 //! the handshake fails. Leaves out: congestion, and messages of several segments.
 
-use std::cmp::Ordering;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -52,39 +51,6 @@ pub(super) enum NetworkEvent {
     Wake(SocketAddr),
 }
 
-/// An event with its time. The earliest is the greatest, because a `BinaryHeap` pops the greatest.
-pub(super) struct ScheduledEvent {
-    at: Time,
-    order: u64,
-    event: Box<NetworkEvent>,
-}
-
-impl ScheduledEvent {
-    fn place(&self) -> (Time, u64) {
-        (self.at, self.order)
-    }
-}
-
-impl Ord for ScheduledEvent {
-    fn cmp(&self, other: &ScheduledEvent) -> Ordering {
-        other.place().cmp(&self.place())
-    }
-}
-
-impl PartialOrd for ScheduledEvent {
-    fn partial_cmp(&self, other: &ScheduledEvent) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for ScheduledEvent {
-    fn eq(&self, other: &ScheduledEvent) -> bool {
-        self.place() == other.place()
-    }
-}
-
-impl Eq for ScheduledEvent {}
-
 impl Cluster {
     pub(super) fn schedule_after(&mut self, delay: Duration, event: NetworkEvent) {
         self.schedule(self.now + delay, event);
@@ -92,19 +58,15 @@ impl Cluster {
 
     fn schedule(&mut self, at: Time, event: NetworkEvent) {
         self.order += 1;
-        self.queue.push(ScheduledEvent {
-            at,
-            order: self.order,
-            event: Box::new(event),
-        });
+        self.queue.insert((at, self.order), Box::new(event));
     }
 
     /// Runs the next event. Returns false if none is due until `end`.
     pub(super) fn step(&mut self, end: Time) -> bool {
-        if self.queue.peek().is_none_or(|next| next.at > end) {
+        let Some(next) = self.queue.first_entry().filter(|it| it.key().0 <= end) else {
             return false;
-        }
-        let ScheduledEvent { at, event, .. } = self.queue.pop().expect("peek found it");
+        };
+        let ((at, _), event) = next.remove_entry();
         self.now = self.now.max(at);
         self.events_at_now = match self.events_at_now {
             (time, count) if time == self.now => (time, count + 1),

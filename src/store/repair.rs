@@ -191,9 +191,8 @@ impl Repair {
                 continue;
             };
             self.copied.add(now.millis(), record.blob.bytes);
-            let proposed = self.proposed.entry(*blob).or_default();
+            let proposed = self.propose(now, *blob);
             proposed.add.insert(from.clone());
-            proposed.deadline = now + CHANGE_TIME;
             let named = record.replicas.iter().chain(&proposed.add);
             let mut named: BTreeSet<&Server> = named.collect();
             named.retain(|server| !proposed.remove.contains(server));
@@ -241,9 +240,7 @@ impl Repair {
                 self.unchecked.insert(*blob);
                 continue;
             }
-            let proposed = self.proposed.entry(*blob).or_default();
-            proposed.remove.insert(from.clone());
-            proposed.deadline = now + CHANGE_TIME;
+            self.propose(now, *blob).remove.insert(from.clone());
             self.unchecked.insert(*blob);
             changes.push(ReplicaChange {
                 blob: *blob,
@@ -252,6 +249,13 @@ impl Repair {
             });
         }
         changes
+    }
+
+    /// The pending change of `blob`, for the caller to extend. Its deadline starts again.
+    fn propose(&mut self, now: Time, blob: BlobId) -> &mut Proposed {
+        let proposed = self.proposed.entry(blob).or_default();
+        proposed.deadline = now + CHANGE_TIME;
+        proposed
     }
 
     /// Returns which of these unlisted copies on `from` can be deleted. There must be enough
@@ -432,9 +436,8 @@ impl Repair {
         let stay = ring.targets(name, [], |server| holders.contains(&server), count);
         let goes = |server: &&&Server| !stay.iter().any(|target| target.server() == ***server);
         let remove: Vec<Server> = holders.iter().filter(goes).copied().cloned().collect();
-        let proposed = self.proposed.entry(record.blob.id).or_default();
+        let proposed = self.propose(now, record.blob.id);
         proposed.remove.extend(remove.iter().cloned());
-        proposed.deadline = now + CHANGE_TIME;
         ReplicaChange {
             blob: record.blob.id,
             add: Vec::new(),

@@ -16,7 +16,7 @@ use crate::types::{
     Blob, BlobId, Condition, Digest, FileName, Incarnation, Member, MemberState, NodeId, Server,
     StorageId, Term, View, WallTime,
 };
-use crate::wire::store::{CatalogCommand, UploadedFile};
+use crate::wire::store::{CatalogCommand, ReplicaChange, UploadedFile};
 
 /// No member at all.
 pub static NOBODY: BTreeSet<Server> = BTreeSet::new();
@@ -124,4 +124,12 @@ pub fn upload(text: &str, blob: BlobId, replicas: &[u64]) -> UploadedFile {
 
 pub fn put(text: &str, blob: BlobId, replicas: &[u64]) -> CatalogCommand {
     CatalogCommand::Put(vec![upload(text, blob, replicas)])
+}
+
+pub fn change(blob: BlobId, add: &[u64], remove: &[u64]) -> CatalogCommand {
+    CatalogCommand::Replicas(vec![ReplicaChange {
+        blob,
+        add: servers(add),
+        remove: servers(remove),
+    }])
 }

@@ -4,18 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use super::{blob, name, put, server, servers};
+use super::{blob, change, name, put, server};
 use crate::store::Catalog;
 use crate::types::{BlobId, Server, Version};
-use crate::wire::store::{CatalogCommand, ReplicaChange};
-
-fn change(blob: BlobId, add: &[u64], remove: &[u64]) -> CatalogCommand {
-    CatalogCommand::Replicas(vec![ReplicaChange {
-        blob,
-        add: servers(add),
-        remove: servers(remove),
-    }])
-}
+use crate::wire::store::CatalogCommand;
 
 /// `rebuild` adds newer blobs to the catalog. It must not bring a deleted file back.
 #[test]
@@ -73,24 +65,6 @@ fn keep_limits_the_versions_of_each_file() {
     assert_eq!(kept(&catalog), [5, 4, 3]);
     catalog.unpin(&[blob(1, 1)]);
     assert_eq!(catalog.record(&blob(1, 1)), None);
-}
-
-#[test]
-fn replica_changes_reach_known_blobs_only() {
-    let mut catalog = Catalog::new();
-    catalog.apply(&put("a", blob(1, 0), &[1, 2]));
-    let before = catalog.revision();
-    catalog.apply(&change(blob(9, 9), &[1], &[]));
-    catalog.apply(&change(blob(1, 0), &[1], &[7]));
-    assert_eq!(catalog.revision(), before, "nothing changed");
-    catalog.apply(&change(blob(1, 0), &[3], &[2]));
-    assert!(catalog.lists(&blob(1, 0), &server(3)) && !catalog.lists(&blob(1, 0), &server(2)));
-    assert_eq!(catalog.held_by(&server(3)).count(), 1);
-    assert_eq!(catalog.held_by(&server(2)).count(), 0);
-    catalog.apply(&change(blob(1, 0), &[], &[1, 3]));
-    let record = catalog.newest(&name("a")).expect("listed as lost");
-    assert!(record.replicas.is_empty());
-    catalog.check_invariants();
 }
 
 #[test]
@@ -156,6 +130,9 @@ fn changes_are_remembered_up_to_a_bound() {
     let then = catalog.revision();
     catalog.apply(&put("b", blob(1, 1), &[1]));
     catalog.apply(&change(blob(1, 0), &[2], &[]));
+    // These two change nothing.
+    catalog.apply(&change(blob(9, 9), &[1], &[]));
+    catalog.apply(&change(blob(1, 0), &[1], &[7]));
     let changed: Vec<BlobId> = catalog.changed_since(then).expect("recent").collect();
     assert_eq!(changed, [blob(1, 1), blob(1, 0)]);
     for i in 0..10_000 {
@@ -279,6 +256,10 @@ proptest! {
                 prop_assert_eq!((record.blob.name.as_str(), record.version.0), (file.as_str(), *version));
                 prop_assert_eq!((record.deleted, record.pins), (*deleted, *pins));
                 prop_assert!(record.replicas.iter().eq(holders));
+            }
+            for holder in (0..5).map(server) {
+                let held = model.rows.iter().filter(|row| row.3.contains(&holder));
+                prop_assert_eq!(catalog.held_by(&holder).count(), held.count());
             }
             for file in NAMES {
                 let listed = model.rows.iter().rev().filter(|row| row.0 == file && !row.4);

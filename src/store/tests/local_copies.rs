@@ -1,10 +1,10 @@
 //! What a node keeps, fetches, reports and deletes.
 
-use super::{blob, content, name, put, server, servers};
+use super::{blob, change, content, name, put, server};
 use crate::store::local_copies::{FETCHES_MAX, MISSING_MAX};
 use crate::store::{Catalog, LocalCopies};
 use crate::types::BlobId;
-use crate::wire::store::{CatalogCommand, Located, ReplicaChange};
+use crate::wire::store::{CatalogCommand, Located};
 
 const ME: u64 = 1;
 
@@ -43,34 +43,6 @@ fn located(blob: BlobId) -> Located {
         blob: content("f", blob),
         sources: Vec::new(),
     }
-}
-
-fn change(blob: BlobId, add: &[u64], remove: &[u64]) -> CatalogCommand {
-    CatalogCommand::Replicas(vec![ReplicaChange {
-        blob,
-        add: servers(add),
-        remove: servers(remove),
-    }])
-}
-
-const OTHER: CatalogCommand = CatalogCommand::Replicas(Vec::new());
-
-#[test]
-fn a_deleted_file_is_removed_at_once_and_a_pinned_one_with_its_pin() {
-    let mut node = Node::new(&[]);
-    for id in [blob(2, 0), blob(2, 1)] {
-        node.replica.handle_stored(id);
-    }
-    node.apply(&put("a", blob(2, 0), &[ME]));
-    node.apply(&put("b", blob(2, 1), &[ME]));
-    node.catalog.pin(&[blob(2, 1)]);
-    assert_eq!(
-        node.apply(&CatalogCommand::Delete(vec![name("a")])),
-        [blob(2, 0)]
-    );
-    assert_eq!(node.apply(&CatalogCommand::Delete(vec![name("b")])), []);
-    node.catalog.unpin(&[blob(2, 1)]);
-    assert_eq!(node.apply(&OTHER), [blob(2, 1)]);
 }
 
 #[test]
@@ -195,18 +167,6 @@ fn missing_copies_are_reported_in_turn() {
     assert_eq!(node.apply(&change(blob(2, 0), &[], &[ME])), []);
     assert_eq!(node.apply(&change(blob(2, 0), &[ME], &[])), []);
     assert!(node.replica.holds(&blob(2, 0)));
-}
-
-#[test]
-fn a_corrupt_copy_counts_as_missing() {
-    let mut node = Node::new(&[]);
-    node.replica.handle_stored(blob(2, 0));
-    node.apply(&put("a", blob(2, 0), &[ME, 2]));
-    assert!(node.replica.handle_corrupt(blob(2, 0)));
-    assert!(!node.replica.handle_corrupt(blob(2, 0)));
-    assert_eq!(node.replica.missing(), [blob(2, 0)]);
-    node.apply(&change(blob(2, 0), &[], &[ME]));
-    assert_eq!(node.replica.missing(), []);
 }
 
 /// A batch of fetches is reported as a whole, so a reader may find a corrupt copy before that.

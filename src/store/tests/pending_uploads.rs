@@ -1,4 +1,4 @@
-use super::{blob, candidates, content, name, server, servers, view};
+use super::{blob, candidates, content, first_targets, name, server, servers, view};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -52,31 +52,34 @@ fn ids_are_of_the_term_and_never_repeat() {
 }
 
 #[test]
+fn the_chain_begins_at_the_clients_node_and_ends_with_a_spare() {
+    let live = [0, 1, 2, 3, 4, 5];
+    let mut chain = first_targets("a", &view(1, &live, &[]), 5);
+    chain[..4].rotate_right(1);
+    let client = chain[0].storage.0 as u64;
+    let live = [&[client], &live[..]].concat();
+    let placement = begin(&mut PendingUploads::new(Term(1)), "a", &live);
+    assert_eq!((placement.targets, placement.copies), (chain, 4));
+}
+
+#[test]
 fn invalid_and_excess_uploads_are_refused() {
     let mut uploads = PendingUploads::new(Term(1));
-    let live = view(1, &[1, 2], &[]);
-    let names = vec![name("a"), name("007.csv")];
-    let reserved = begin_all(&mut uploads, names, &question(1), &live);
+    let mut begin = |names, live: &[u64]| {
+        let begun = begin_all(&mut uploads, names, &question(1), &view(1, live, &[]));
+        begun.map(|placements| placements.len())
+    };
+    let reserved = begin(vec![name("a"), name("007.csv")], &[1]);
     assert_eq!(reserved, Err(Refusal::Reserved(name("007.csv"))));
-    assert!(uploads.is_empty(), "nothing of a refused batch begins");
-    let many = vec![name("a"); PUT_FILES_MAX + 1];
-    assert!(matches!(
-        begin_all(&mut uploads, many, &question(1), &live),
-        Err(Refusal::BadArgument(_))
-    ));
-    let nobody = view(1, &[], &[]);
-    assert_eq!(
-        begin_all(&mut uploads, vec![name("a")], &question(1), &nobody),
-        Err(Refusal::Busy)
-    );
+    let files = |count| vec![name("a"); count];
+    let too_many = begin(files(PUT_FILES_MAX + 1), &[1]);
+    assert!(matches!(too_many, Err(Refusal::BadArgument(_))));
+    assert_eq!(begin(files(1), &[]), Err(Refusal::Busy));
+    // Nothing of a refused batch has begun, so the table has all its room.
     for _ in 0..PENDING_MAX / PUT_FILES_MAX {
-        let batch = vec![name("a"); PUT_FILES_MAX];
-        assert!(begin_all(&mut uploads, batch, &question(1), &live).is_ok());
+        assert_eq!(begin(files(PUT_FILES_MAX), &[1]), Ok(PUT_FILES_MAX));
     }
-    assert_eq!(
-        begin_all(&mut uploads, vec![name("a")], &question(1), &live),
-        Err(Refusal::Busy)
-    );
+    assert_eq!(begin(files(1), &[1]), Err(Refusal::Busy));
 }
 
 #[test]
@@ -161,11 +164,8 @@ fn idle_uploads_expire_but_not_those_in_the_log() {
     assert_eq!(uploads.poll_timeout(), None);
     let idle = begin(&mut uploads, "a", &[0]).blob;
     let proposed = begin(&mut uploads, "c", &[0]).blob;
-    assert!(
-        uploads
-            .commit(NOW, &commit("c", proposed, &[server(0)]))
-            .is_ok()
-    );
+    let files = commit("c", proposed, &[server(0)]);
+    assert_eq!(uploads.commit(NOW, &files), Ok(()));
     uploads.abort(&[proposed]);
     assert!(uploads.has(&proposed), "it may be named already");
     let due = NOW + UPLOAD_MAX;
@@ -184,11 +184,8 @@ fn an_upload_is_abandoned_when_the_node_of_its_client_is_gone() {
     let gone = begin(&mut uploads, "a", &[1, 0]).blob;
     let proposed = begin(&mut uploads, "b", &[1, 0]).blob;
     let stays = begin(&mut uploads, "c", &[0, 1]).blob;
-    assert!(
-        uploads
-            .commit(NOW, &commit("b", proposed, &[server(0)]))
-            .is_ok()
-    );
+    let files = commit("b", proposed, &[server(0)]);
+    assert_eq!(uploads.commit(NOW, &files), Ok(()));
     uploads.handle_view(&view(2, &[0, 1], &[]));
     assert_eq!(uploads.len(), 3);
     let mut restarted = view(3, &[0, 1], &[]);

@@ -1,552 +1,312 @@
-//! The repair planner, with a catalog.
+//! Decisions of the repair planner that the simulator cannot judge: order, pace and rare reports.
+//! The simulator checks the result: the number of copies, their machines, and that no surplus stays.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use super::{blob, first_targets, name, put, server, servers, upload, view, view_of_machines};
 use crate::store::repair::{TARGET_BLOBS_MAX, TARGET_BYTES_MAX};
 use crate::store::{Catalog, Repair, RepairOutput};
-use crate::types::{BlobId, Condition, DiskState, Member, REPLICAS, Server, Time, View};
-use crate::wire::store::{CatalogCommand, Located, ReplicaChange};
+use crate::types::{BlobId, Condition, DiskState, Term, Time, View};
+use crate::wire::store::{CatalogCommand, ReplicaChange};
 
-const NOW: Time = Time(1_000_000_000);
+const FIRST: BlobId = BlobId {
+    term: Term(1),
+    counter: 0,
+};
 
-fn pulls(outputs: &[RepairOutput]) -> BTreeMap<Server, Vec<Located>> {
-    let pull = |output: &RepairOutput| match output {
-        RepairOutput::Pull { to, blobs } => Some((to.clone(), blobs.clone())),
-        RepairOutput::Change(_) => None,
-    };
-    outputs.iter().filter_map(pull).collect()
+/// The planner with its inputs. Members are known by their numbers.
+#[derive(Default)]
+struct Leader {
+    repair: Repair,
+    catalog: Catalog,
+    view: View,
+    now: Time,
 }
 
-fn changes(outputs: &[RepairOutput]) -> Vec<ReplicaChange> {
-    let change = |output: &RepairOutput| match output {
-        RepairOutput::Change(changes) => changes.clone(),
-        RepairOutput::Pull { .. } => Vec::new(),
-    };
-    outputs.iter().flat_map(change).collect()
+#[derive(Default)]
+struct Plan {
+    /// The blobs that each member must copy.
+    orders: BTreeMap<u64, Vec<BlobId>>,
+    changes: Vec<ReplicaChange>,
 }
 
-/// The condition of a member changes, and the next view shows it.
-fn change(view: &mut View, number: u64, change: impl Fn(&mut Condition)) {
-    view.number += 1;
-    let member = view.members.get_mut(&server(number).node);
-    change(&mut member.expect("live").condition);
-}
-
-fn apply(catalog: &mut Catalog, changes: Vec<ReplicaChange>) {
-    catalog.apply(&CatalogCommand::Replicas(changes));
-}
-
-#[test]
-fn lost_copies_are_made_again_fewest_first() {
-    let mut catalog = Catalog::new();
-    catalog.apply(&put("three", blob(1, 0), &[0, 1, 2, 9]));
-    catalog.apply(&put("one", blob(1, 1), &[0, 7, 8, 9]));
-    catalog.apply(&put("none", blob(1, 2), &[7, 8, 9]));
-    catalog.apply(&put("four", blob(1, 3), &[0, 1, 2, 3]));
-    let live = view(1, &[0, 1, 2, 3, 4], &[2]);
-    let mut repair = Repair::default();
-    let outputs = repair.plan(NOW, &catalog, &live);
-    let pulls = pulls(&outputs);
-    let ordered = |id| -> BTreeSet<Server> {
-        let got = pulls
-            .iter()
-            .filter(|(_, blobs)| blobs.iter().any(|l| l.blob.id == id));
-        got.map(|(to, _)| to.clone()).collect()
-    };
-    assert_eq!(
-        ordered(blob(1, 1)),
-        servers(&[1, 3, 4]).into_iter().collect(),
-        "a suspect only at need"
-    );
-    assert_eq!(ordered(blob(1, 0)).len(), 1);
-    assert!(ordered(blob(1, 2)).is_empty() && ordered(blob(1, 3)).is_empty());
-    for located in pulls.values().flatten() {
-        let sources: Vec<Server> = located.sources.iter().map(Member::server).collect();
-        let expected: &[u64] = if located.blob.id == blob(1, 0) {
-            &[0, 1, 2]
-        } else {
-            &[0]
+impl Leader {
+    /// `holders` has the holders of the blobs 1-0, 1-1 …, which are versions of the file `a`.
+    fn new(holders: &[&[u64]], live: &[u64]) -> Leader {
+        let mut leader = Leader {
+            view: view(1, live, &[]),
+            ..Leader::default()
         };
-        assert_eq!(sources, servers(expected), "live holders");
+        for (counter, holders) in (0..).zip(holders) {
+            leader.catalog.apply(&put("a", blob(1, counter), holders));
+        }
+        leader
     }
-    let first = pulls.values().map(|blobs| blobs[0].blob.id);
-    assert!(
-        first.filter(|id| *id == blob(1, 1)).count() == 3,
-        "fewest copies first"
-    );
-    repair.check_invariants();
-    assert_eq!(repair.plan(NOW, &catalog, &live), [], "nothing changed");
+
+    /// Plans until nothing more is due at once.
+    fn plan(&mut self) -> Plan {
+        let mut plan = Plan::default();
+        for _ in 0..100 {
+            for output in self.repair.plan(self.now, &self.catalog, &self.view) {
+                match output {
+                    RepairOutput::Pull { to, blobs } => {
+                        let orders = plan.orders.entry(to.storage.0 as u64).or_default();
+                        orders.extend(blobs.iter().map(|it| it.blob.id));
+                    }
+                    RepairOutput::Change(changes) => plan.changes.extend(changes),
+                }
+            }
+            self.repair.check_invariants();
+            if self.repair.poll_timeout() != Some(Time(0)) {
+                return plan;
+            }
+        }
+        panic!("the planner never rests");
+    }
+
+    /// The members that get orders. The catalog must need no change.
+    fn targets(&mut self) -> Vec<u64> {
+        let plan = self.plan();
+        assert_eq!(plan.changes, []);
+        plan.orders.into_keys().collect()
+    }
+
+    /// Advances to the planner's next deadline. Returns how many seconds that is.
+    fn wait(&mut self) -> u64 {
+        assert!(self.targets().is_empty(), "it did not wait");
+        let before = self.now;
+        self.now = self.repair.poll_timeout().expect("a deadline");
+        self.now.since(before).as_secs()
+    }
+
+    fn stored(&mut self, from: u64, blobs: &[BlobId]) -> Vec<ReplicaChange> {
+        let Leader { repair, now, .. } = self;
+        repair.handle_stored(*now, &server(from), blobs, &self.catalog, &self.view)
+    }
+
+    fn missing(&mut self, from: u64, blobs: &[BlobId]) -> Vec<ReplicaChange> {
+        let Leader { repair, now, .. } = self;
+        repair.handle_missing(*now, &server(from), blobs, &self.catalog, &self.view)
+    }
+
+    fn apply(&mut self, changes: Vec<ReplicaChange>) {
+        self.catalog.apply(&CatalogCommand::Replicas(changes));
+    }
+
+    /// A member reports copies, and the catalog lists them.
+    fn copy(&mut self, from: u64, blobs: &[BlobId]) {
+        let changes = self.stored(from, blobs);
+        self.apply(changes);
+    }
+
+    /// The condition of a member, in a new view.
+    fn condition(&mut self, number: u64) -> &mut Condition {
+        self.view.number += 1;
+        let member = self.view.members.get_mut(&server(number).node);
+        &mut member.expect("live").condition
+    }
 }
 
-/// Two of the copies are on machine 0, and a member on machine 4 joins.
 #[test]
-fn a_copy_moves_to_a_machine_that_has_none_and_then_everything_rests() {
-    let mut catalog = Catalog::new();
-    let id = blob(1, 0);
-    catalog.apply(&put("a", id, &[0, 1, 2, 3]));
-    let before = [(0, 0), (1, 0), (2, 2), (3, 3), (6, 0)];
-    let mut repair = Repair::default();
-    assert_eq!(
-        repair.plan(NOW, &catalog, &view_of_machines(1, &before)),
-        []
-    );
-    let live = view_of_machines(2, &[&before[..], &[(4, 4), (5, 4)]].concat());
-    assert_eq!(repair.under_replicated(&catalog, &live).count(), 0);
-    let ordered = pulls(&repair.plan(NOW, &catalog, &live));
-    let (to, blobs) = ordered.first_key_value().expect("an order");
-    assert!(ordered.len() == 1 && blobs.len() == 1);
-    assert!([server(4), server(5)].contains(to), "{to:?}");
-    let change = repair.handle_stored(NOW, to, &[id], &catalog, &live);
-    apply(&mut catalog, change);
-    let thin = changes(&repair.plan(NOW, &catalog, &live));
-    let removed = &thin[0].remove;
-    assert!(
-        *removed == servers(&[0]) || *removed == servers(&[1]),
-        "{removed:?}"
-    );
-    apply(&mut catalog, thin);
-    assert_eq!(repair.plan(NOW, &catalog, &live), []);
-    repair.check_invariants();
+fn the_first_plan_orders_only_missing_copies() {
+    let cases: [(&[u64], &[u64], &[u64], &str); 6] = [
+        (&[0, 1, 2, 9], &[0, 1, 2, 3], &[3], "one holder is dead"),
+        (&[0, 9], &[0, 1, 2, 3, 4], &[1, 3, 4], "2 is suspect"),
+        (&[7, 8, 9], &[0, 1, 2, 3], &[], "there is no source"),
+        (&[0, 1, 2, 3], &[0, 1, 2, 3, 4], &[], "4 has joined"),
+        (&[0, 1], &[0, 1, 2], &[2], "only a suspect is left"),
+        (&[0, 1, 7, 8, 9], &[0, 1], &[], "the dead may return"),
+    ];
+    for (holders, live, targets, case) in cases {
+        let mut leader = Leader::new(&[holders], live);
+        leader.view = view(1, live, &[2]);
+        assert_eq!(leader.targets(), targets, "{case}");
+        assert!(leader.targets().is_empty(), "{case}: nothing changed");
+    }
+}
+
+#[test]
+fn blobs_with_the_fewest_copies_come_first() {
+    let mut leader = Leader::new(&[&[0, 1, 2], &[0]], &[0, 1, 2, 3]);
+    assert_eq!(leader.plan().orders[&3], [blob(1, 1), FIRST]);
 }
 
 /// A holder returns while its replacement is on the way, to a machine that has a copy.
 #[test]
 fn a_late_order_moves_no_other_copy() {
-    let mut catalog = Catalog::new();
-    catalog.apply(&put("a", blob(1, 0), &[0, 1, 2, 3]));
+    let mut leader = Leader::new(&[&[0, 1, 2, 3]], &[]);
     let before = [(1, 1), (2, 2), (3, 3), (5, 3)];
-    let mut repair = Repair::default();
-    let ordered = pulls(&repair.plan(NOW, &catalog, &view_of_machines(1, &before)));
-    assert!(ordered.contains_key(&server(5)));
-    let live = view_of_machines(2, &[&before[..], &[(0, 0), (7, 7)]].concat());
-    assert_eq!(repair.plan(NOW, &catalog, &live), []);
+    leader.view = view_of_machines(1, &before);
+    assert_eq!(leader.targets(), [5]);
+    leader.view = view_of_machines(2, &[&before[..], &[(0, 0), (7, 7)]].concat());
+    assert!(leader.targets().is_empty());
 }
 
 #[test]
-fn a_leaving_member_hands_over_its_copies_and_still_serves_reads() {
-    let mut catalog = Catalog::new();
-    catalog.apply(&put("a", blob(1, 0), &[0, 1, 2, 3]));
-    catalog.apply(&put("alone", blob(1, 1), &[0]));
-    let mut live = view(1, &[0, 1, 2, 3, 4], &[]);
-    let mut repair = Repair::default();
-    let _ = repair.plan(NOW, &catalog, &live);
-    assert_eq!(repair.under_replicated(&catalog, &live).count(), 1);
-    change(&mut live, 0, |it| it.is_leaving = true);
-    assert_eq!(repair.under_replicated(&catalog, &live).count(), 2);
-    let ordered = pulls(&repair.plan(NOW, &catalog, &live));
-    let to_spare = &ordered[&server(4)];
-    assert!(to_spare.iter().any(|it| it.blob.id == blob(1, 0)));
-    let sources = &to_spare[0].sources;
-    assert!(sources.iter().any(|source| source.server() == server(0)));
-    assert!(!ordered.contains_key(&server(0)), "nothing goes to it");
-    let stored = repair.handle_stored(NOW, &server(4), &[blob(1, 0)], &catalog, &live);
-    apply(&mut catalog, stored);
-    assert_eq!(
-        changes(&repair.plan(NOW, &catalog, &live)),
-        [],
-        "the fifth copy is not surplus while a holder leaves"
-    );
-    change(&mut live, 0, |it| it.is_leaving = false);
-    let thin = changes(&repair.plan(NOW, &catalog, &live));
-    assert_eq!(thin.len(), 1, "{thin:?}");
-    repair.check_invariants();
+fn a_leaving_member_is_a_source_but_no_target_and_no_holder() {
+    let mut leader = Leader::new(&[&[0, 1, 2, 3], &[0]], &[0, 1, 2, 3, 4]);
+    leader.condition(0).is_leaving = true;
+    let under = leader
+        .repair
+        .under_replicated(&leader.catalog, &leader.view);
+    assert_eq!(under.count(), 2);
+    assert_eq!(leader.targets(), [1, 2, 3, 4]);
+    leader.copy(4, &[FIRST]);
+    assert_eq!(leader.plan().changes, [], "the fifth copy is no surplus");
+    leader.condition(0).is_leaving = false;
+    assert_eq!(leader.plan().changes.len(), 1);
 }
 
 #[test]
-fn only_ordered_copies_count_and_a_dead_holder_makes_room() {
-    let mut catalog = Catalog::new();
-    catalog.apply(&put("a", blob(1, 0), &[0, 1, 2, 9]));
-    let live = view(1, &[0, 1, 2, 3], &[]);
-    let mut repair = Repair::default();
-    let id = blob(1, 0);
-    let early = repair.handle_stored(NOW, &server(3), &[id], &catalog, &live);
-    assert_eq!(early, [], "not ordered");
-    let _ = repair.plan(NOW, &catalog, &live);
-    let change = repair.handle_stored(NOW, &server(3), &[id], &catalog, &live);
-    let expected = ReplicaChange {
-        blob: id,
-        add: servers(&[3]),
-        remove: servers(&[9]),
-    };
-    assert_eq!(change, [expected]);
-    assert_eq!(
-        repair.handle_stored(NOW, &server(3), &[id], &catalog, &live),
-        [],
-        "once"
-    );
-    assert_eq!(
-        repair.plan(NOW, &catalog, &live),
-        [],
-        "not again while it is proposed"
-    );
-    apply(&mut catalog, change);
-    assert_eq!(repair.plan(NOW, &catalog, &live), []);
-    assert_eq!(repair.poll_timeout(), None, "nothing is left to do");
-    repair.check_invariants();
+fn an_ordered_copy_replaces_a_dead_one_and_is_proposed_until_it_is_listed() {
+    let mut leader = Leader::new(&[&[0, 1, 2, 9]], &[0, 1, 2, 3]);
+    assert_eq!(leader.stored(3, &[FIRST]), [], "not ordered");
+    leader.plan();
+    let changes = leader.stored(3, &[FIRST]);
+    assert_eq!(changes[0].add, servers(&[3]));
+    assert_eq!(changes[0].remove, servers(&[9]));
+    assert_eq!(leader.stored(3, &[FIRST]), [], "once");
+    leader.wait();
+    let again = leader.plan();
+    assert!(again.changes == changes && again.orders.is_empty());
+    leader.apply(changes);
+    assert!(leader.targets().is_empty());
+    assert_eq!(leader.repair.poll_timeout(), None, "nothing is left to do");
+    let mut leader = Leader::new(&[&[0, 1]], &[2]);
+    assert_eq!(leader.stored(2, &[FIRST]).len(), 1, "the last copy counts");
 }
 
 #[test]
-fn a_change_that_does_not_show_is_proposed_again() {
-    let mut catalog = Catalog::new();
-    catalog.apply(&put("a", blob(1, 0), &[0, 1, 2]));
-    let live = view(1, &[0, 1, 2, 3], &[]);
-    let mut repair = Repair::default();
-    let _ = repair.plan(NOW, &catalog, &live);
-    let change = repair.handle_stored(NOW, &server(3), &[blob(1, 0)], &catalog, &live);
-    assert_eq!(repair.plan(NOW, &catalog, &live), []);
-    let due = repair.poll_timeout().expect("a deadline");
-    assert!(due > NOW);
-    let outputs = repair.plan(due, &catalog, &live);
-    assert_eq!(changes(&outputs), change);
-    assert!(pulls(&outputs).is_empty());
-}
-
-#[test]
-fn surplus_copies_go_but_never_below_four_live() {
-    let mut catalog = Catalog::new();
-    let id = blob(1, 0);
-    catalog.apply(&put("a", id, &[0, 1, 2, 3, 4, 5, 9]));
-    let live = view(1, &[0, 1, 2, 3, 4, 5], &[]);
-    let mut repair = Repair::default();
-    let thin = changes(&repair.plan(NOW, &catalog, &live));
-    assert_eq!((thin.len(), thin[0].remove.len()), (1, 2));
-    let ring = first_targets("a", &live, REPLICAS);
-    assert!(
-        ring.iter().all(|t| !thin[0].remove.contains(&t.server())),
-        "the first of the ring stay"
-    );
-    // Before the removal is in the log, one of the four turns out to be missing: three would be
-    // left.
-    let kept = &ring[0].server();
-    let lost = repair.handle_missing(NOW, kept, &[id], &catalog, &live);
-    assert_eq!(lost.len(), 1);
-    assert_eq!(
-        changes(&repair.plan(NOW, &catalog, &live)),
-        [],
-        "and no more of the others"
-    );
-    apply(&mut catalog, thin);
-    apply(&mut catalog, lost);
-    let outputs = repair.plan(NOW, &catalog, &live);
-    assert_eq!(pulls(&outputs).len(), 1, "back to four");
-    let small = view(2, &[0, 1, 2], &[]);
-    let mut repair = Repair::default();
-    assert_eq!(
-        changes(&repair.plan(NOW, &catalog, &small)),
-        [],
-        "dead copies may come back"
-    );
+fn surplus_copies_go_in_ring_order_after_those_of_suspects_but_never_below_four() {
+    let all = [0, 1, 2, 3, 4];
+    let mut leader = Leader::new(&[&all], &all);
+    let ring = first_targets("a", &leader.view, 5);
+    let surplus = leader.plan().changes;
+    assert_eq!(surplus[0].remove, [ring[4].server()]);
+    // One of the four turns out to be missing before the removal is in the log.
+    let first = ring[0].storage.0 as u64;
+    let lost = leader.missing(first, &[FIRST]);
+    assert_eq!(leader.plan().changes, []);
+    leader.apply([surplus, lost].concat());
+    assert_eq!(leader.targets().len(), 1, "back to four");
+    let mut leader = Leader::new(&[&all], &all);
+    leader.view = view(1, &all, &[first]);
+    assert_eq!(leader.plan().changes[0].remove, [server(first)]);
 }
 
 #[test]
 fn a_copy_is_released_only_where_there_are_enough_and_nothing_names_it() {
-    let id = blob(1, 0);
-    let mut catalog = Catalog::new();
-    catalog.apply(&put("a", id, &[0, 1, 2, 3]));
-    let (full, less) = (view(1, &[0, 1, 2, 3, 4, 5], &[]), view(2, &[0, 1, 2], &[]));
-    let mut repair = Repair::default();
-    let _ = repair.plan(NOW, &catalog, &full);
-    let releasable = |repair: &Repair, from, catalog: &Catalog, view: &View| {
-        repair.releasable(&server(from), &[id, blob(9, 9)], catalog, view)
+    let is_released = |it: &Leader, from| {
+        let (from, asked) = (server(from), [FIRST, blob(9, 9)]);
+        it.repair.releasable(&from, &asked, &it.catalog, &it.view) == [FIRST]
     };
-    assert_eq!(releasable(&repair, 4, &catalog, &full), [id]);
-    assert_eq!(releasable(&repair, 3, &catalog, &full), [], "named");
-    let mut short = Catalog::new();
-    short.apply(&put("a", id, &[0, 1, 2]));
-    assert_eq!(releasable(&repair, 4, &short, &full), [], "too few others");
-    assert_eq!(
-        releasable(&repair, 4, &short, &less),
-        [id],
-        "as many as can be"
-    );
-    // A copy stays while it is ordered, and until the catalog lists it.
-    let mut repair = Repair::default();
-    let ordered = pulls(&repair.plan(NOW, &short, &full));
-    let to = ordered.keys().next().expect("somebody").clone();
-    assert_eq!(repair.releasable(&to, &[id], &catalog, &full), []);
-    let proposed = repair.handle_stored(NOW, &to, &[id], &short, &full);
-    assert_eq!(proposed.len(), 1);
-    assert_eq!(repair.releasable(&to, &[id], &catalog, &full), []);
-}
-
-#[test]
-fn a_copy_that_nobody_ordered_is_named_if_all_others_are_gone() {
-    let id = blob(1, 0);
-    let mut catalog = Catalog::new();
-    catalog.apply(&put("a", id, &[0, 1]));
-    let stored = |live: &[u64]| {
-        let (mut repair, live) = (Repair::default(), view(1, live, &[]));
-        let changes = repair.handle_stored(NOW, &server(2), &[id], &catalog, &live);
-        changes.len()
-    };
-    assert_eq!(stored(&[1, 2]), 0);
-    assert_eq!(stored(&[2]), 1);
-}
-
-#[test]
-fn suspects_are_the_first_surplus() {
-    let mut catalog = Catalog::new();
-    catalog.apply(&put("a", blob(1, 0), &[0, 1, 2, 3, 4]));
     let all = [0, 1, 2, 3, 4];
-    let first = &first_targets("a", &view(1, &all, &[]), 1)[0].server();
-    let suspect: Vec<u64> = all.into_iter().filter(|n| server(*n) == *first).collect();
-    let thin = Repair::default().plan(NOW, &catalog, &view(1, &all, &suspect));
-    assert_eq!(changes(&thin)[0].remove.iter().collect::<Vec<_>>(), [first]);
-}
-
-#[test]
-fn a_join_moves_nothing_that_has_its_copies() {
-    let mut catalog = Catalog::new();
-    for i in 0..50 {
-        catalog.apply(&put(&format!("f{i}"), blob(1, i), &[0, 1, 2, 3]));
-    }
-    let mut repair = Repair::default();
-    assert_eq!(repair.plan(NOW, &catalog, &view(1, &[0, 1, 2, 3], &[])), []);
-    assert_eq!(
-        repair.plan(NOW, &catalog, &view(2, &[0, 1, 2, 3, 4, 5], &[])),
-        []
-    );
-    let mut few = Catalog::new();
-    few.apply(&put("a", blob(1, 0), &[0, 1]));
-    assert_eq!(
-        Repair::default().plan(NOW, &few, &view(1, &[0, 1], &[])),
-        []
-    );
-    let outputs = Repair::default().plan(NOW, &few, &view(2, &[0, 1, 2], &[]));
-    assert_eq!(pulls(&outputs).into_keys().collect::<Vec<_>>(), [server(2)]);
+    let full = Leader::new(&[&[0, 1, 2, 3]], &all);
+    assert!(is_released(&full, 4) && !is_released(&full, 3));
+    assert!(is_released(&Leader::new(&[&[0, 1]], &[0, 1]), 4));
+    let mut short = Leader::new(&[&[0, 1, 2]], &[0, 1, 2, 4]);
+    assert!(!is_released(&short, 4), "too few others");
+    assert_eq!(short.targets(), [4]);
+    (short.catalog, short.view) = (full.catalog, full.view);
+    assert!(!is_released(&short, 4), "it is ordered");
+    assert_eq!(short.stored(4, &[FIRST]).len(), 1);
+    assert!(!is_released(&short, 4), "it is about to be listed");
 }
 
 #[test]
 fn orders_are_bounded_by_blobs_and_by_bytes() {
-    let live = view(1, &[0, 1], &[]);
-    let mut catalog = Catalog::new();
-    for i in 0..200 {
-        catalog.apply(&put("a", blob(1, i), &[0]));
-    }
-    let mut repair = Repair::default();
-    let first = pulls(&repair.plan(NOW, &catalog, &live));
-    assert_eq!(first[&server(1)].len(), TARGET_BLOBS_MAX);
-    let done: Vec<BlobId> = first[&server(1)].iter().map(|l| l.blob.id).collect();
-    let (few, others) = done[..TARGET_BLOBS_MAX / 2].split_at(10);
-    let change = repair.handle_stored(NOW, &server(1), few, &catalog, &live);
-    apply(&mut catalog, change);
-    let next = pulls(&repair.plan(NOW, &catalog, &live));
-    assert!(next.is_empty(), "not for a few");
-    let change = repair.handle_stored(NOW, &server(1), others, &catalog, &live);
-    apply(&mut catalog, change);
-    let next = pulls(&repair.plan(NOW, &catalog, &live));
-    let reported = few.len() + others.len();
-    assert_eq!(next[&server(1)].len(), reported, "as many as were reported");
-    repair.check_invariants();
+    let mut leader = Leader::new(&[&[0][..]; 200], &[0, 1]);
+    let first = &leader.plan().orders[&1];
+    assert_eq!(first.len(), TARGET_BLOBS_MAX);
+    leader.copy(1, &first[..10]);
+    assert!(leader.targets().is_empty(), "not for a few");
+    leader.copy(1, &first[10..TARGET_BLOBS_MAX / 2]);
+    assert_eq!(leader.plan().orders[&1].len(), TARGET_BLOBS_MAX / 2);
 
-    let mut catalog = Catalog::new();
-    let mut big = upload("big", blob(1, 0), &[0]);
-    big.blob.bytes = 10 * TARGET_BYTES_MAX;
-    let mut half = upload("half", blob(1, 1), &[0]);
-    half.blob.bytes = TARGET_BYTES_MAX / 2 + 1;
-    let mut other = half.clone();
-    other.blob.id = blob(1, 2);
-    catalog.apply(&CatalogCommand::Put(vec![big, half, other]));
-    let mut repair = Repair::default();
-    for expected in [blob(1, 0), blob(1, 1), blob(1, 2)] {
-        let pull = pulls(&repair.plan(NOW, &catalog, &live));
-        let ids: Vec<BlobId> = pull[&server(1)].iter().map(|l| l.blob.id).collect();
-        assert_eq!(ids, [expected], "one at a time");
-        repair.check_invariants();
-        let change = repair.handle_stored(NOW, &server(1), &ids, &catalog, &live);
-        apply(&mut catalog, change);
+    let mut leader = Leader::new(&[], &[0, 1]);
+    for (counter, tenths) in [(0, 100), (1, 6), (2, 6)] {
+        let mut file = upload("a", blob(1, counter), &[0]);
+        file.blob.bytes = TARGET_BYTES_MAX / 10 * tenths;
+        leader.catalog.apply(&CatalogCommand::Put(vec![file]));
+    }
+    for id in [0, 1, 2].map(|counter| blob(1, counter)) {
+        assert_eq!(leader.plan().orders[&1], [id], "one at a time");
+        leader.copy(1, &[id]);
     }
 }
 
 #[test]
-fn a_silent_member_loses_its_orders_to_another() {
-    let mut catalog = Catalog::new();
-    catalog.apply(&put("a", blob(1, 0), &[0, 1, 2]));
-    let live = view(1, &[0, 1, 2, 3, 4], &[]);
-    let mut repair = Repair::default();
-    let (first, _) = pulls(&repair.plan(NOW, &catalog, &live))
-        .pop_first()
-        .expect("ordered");
-    let due = repair.poll_timeout().expect("a deadline");
-    let (second, _) = pulls(&repair.plan(due, &catalog, &live))
-        .pop_first()
-        .expect("ordered");
-    assert_ne!(first, second);
-    // A member that is gone loses its orders at once.
-    let gone: Vec<u64> = (0..5).filter(|n| server(*n) != second).collect();
-    let third = pulls(&repair.plan(due, &catalog, &view(2, &gone, &[])));
-    assert_eq!(
-        third.into_keys().collect::<Vec<_>>(),
-        [first],
-        "nobody else is left"
-    );
-    repair.check_invariants();
+fn a_silent_or_dead_member_loses_its_orders_to_another() {
+    let mut leader = Leader::new(&[&[0, 1, 2]], &[0, 1, 2, 3, 4]);
+    let first = leader.targets()[0];
+    leader.wait();
+    assert_ne!(leader.targets()[0], first);
+    leader.view = view(2, &[0, 1, 2, first], &[]);
+    assert_eq!(leader.targets(), [first], "at once");
 }
 
 #[test]
-fn a_copy_that_cannot_be_made_is_tried_ever_more_rarely() {
-    let mut catalog = Catalog::new();
-    let id = blob(1, 0);
-    catalog.apply(&put("a", id, &[0]));
-    let live = view(1, &[0, 1], &[]);
-    let mut repair = Repair::default();
-    let (mut now, mut waits) = (NOW, Vec::new());
-    for _ in 0..4 {
-        let pull = pulls(&repair.plan(now, &catalog, &live));
-        assert_eq!(pull.len(), 1, "at {now} after {waits:?}");
-        assert_eq!(
-            repair.handle_missing(now, &server(1), &[id], &catalog, &live),
-            []
-        );
-        assert_eq!(repair.plan(now, &catalog, &live), []);
-        let due = repair.poll_timeout().expect("a next try");
-        waits.push(due.since(now));
-        now = due;
-    }
-    assert_eq!(waits, [1, 2, 4, 8].map(Duration::from_secs));
-}
-
-#[test]
-fn every_member_is_tried_before_one_that_failed_is_asked_again() {
-    let mut catalog = Catalog::new();
-    let id = blob(1, 0);
-    catalog.apply(&put("large", id, &[0, 1, 2, 9]));
-    let live = view(1, &[0, 1, 2, 3, 4, 5], &[]);
-    let mut repair = Repair::default();
-    let (mut now, mut asked) = (NOW, Vec::new());
-    for _ in 0..6 {
-        let (to, _) = pulls(&repair.plan(now, &catalog, &live))
-            .pop_first()
-            .expect("ordered");
-        let change = repair.handle_missing(now, &to, &[id], &catalog, &live);
-        assert_eq!(
-            (change, repair.plan(now, &catalog, &live)),
-            (vec![], vec![])
-        );
-        asked.push(to);
-        now = repair.poll_timeout().expect("a next try");
-    }
+fn a_failed_copy_is_retried_with_backoff_at_each_member_in_turn() {
+    let mut leader = Leader::new(&[&[0, 1, 2, 9]], &[0, 1, 2, 3, 4, 5]);
+    let mut fail = || {
+        let target = leader.targets()[0];
+        assert_eq!(leader.missing(target, &[FIRST]), []);
+        (target, leader.wait())
+    };
+    let (asked, waits): (Vec<u64>, Vec<u64>) = (0..6).map(|_| fail()).unzip();
+    assert_eq!(waits[..4], [1, 2, 4, 8]);
     for round in asked.chunks(3) {
-        let round: BTreeSet<Server> = round.iter().cloned().collect();
-        assert_eq!(round, servers(&[3, 4, 5]).into_iter().collect());
+        assert_eq!(BTreeSet::from_iter(round), [&3, &4, &5].into());
+    }
+}
+
+#[test]
+fn one_failed_copy_does_not_order_the_others_twice() {
+    let mut leader = Leader::new(&[&[0]], &[0, 1, 2, 3]);
+    assert_eq!(leader.targets(), [1, 2, 3]);
+    for failed in 1..=3 {
+        assert_eq!(leader.missing(failed, &[FIRST]), []);
+        leader.wait();
+        assert_eq!(leader.targets(), [failed]);
     }
 }
 
 #[test]
 fn files_that_no_member_can_take_hold_up_no_others() {
-    let mut catalog = Catalog::new();
-    for i in 0..3_000 {
-        catalog.apply(&put(&format!("f{i}"), blob(1, i), &[0, 1, 2]));
-    }
-    let newer = blob(2, 0);
-    catalog.apply(&put("newer", newer, &[0, 1, 3]));
-    let mut live = view(1, &[0, 1, 2, 3], &[]);
-    change(&mut live, 3, |it| it.disk = DiskState::Full);
-    let mut repair = Repair::default();
-    let plan = |repair: &mut Repair, live: &View| -> BTreeMap<Server, Vec<Located>> {
-        let mut all = BTreeMap::new();
-        for _ in 0..100 {
-            all.extend(pulls(&repair.plan(NOW, &catalog, live)));
-            if repair.poll_timeout() != Some(Time(0)) {
-                return all;
-            }
-        }
-        panic!("the planner never rests");
-    };
-    let ordered = plan(&mut repair, &live);
-    assert_eq!(ordered.keys().collect::<Vec<_>>(), [&server(2)]);
-    assert_eq!(ordered[&server(2)][0].blob.id, newer);
-    repair.handle_unreachable([server(3)].into());
-    change(&mut live, 3, |it| it.disk = DiskState::Ok);
-    assert!(!plan(&mut repair, &live).contains_key(&server(3)));
-    repair.handle_unreachable(BTreeSet::new());
-    let ordered = plan(&mut repair, &live);
-    assert_eq!(ordered[&server(3)].len(), TARGET_BLOBS_MAX, "it has room");
-    repair.check_invariants();
-}
-
-#[test]
-fn one_failed_copy_does_not_order_the_others_twice() {
-    let mut catalog = Catalog::new();
-    let id = blob(1, 0);
-    catalog.apply(&put("a", id, &[0]));
-    let live = view(1, &[0, 1, 2, 3], &[]);
-    let mut repair = Repair::default();
-    let ordered: Vec<Server> = pulls(&repair.plan(NOW, &catalog, &live))
-        .into_keys()
-        .collect();
-    assert_eq!(ordered.len(), 3);
-    let mut now = NOW;
-    for failed in &ordered {
-        let change = repair.handle_missing(now, failed, &[id], &catalog, &live);
-        assert_eq!(
-            (change, repair.plan(now, &catalog, &live)),
-            (vec![], vec![])
-        );
-        now = repair.poll_timeout().expect("a next try");
-        let again = pulls(&repair.plan(now, &catalog, &live)).into_keys();
-        assert!(
-            again.eq([failed.clone()]),
-            "{failed:?} failed, the others are fetching"
-        );
-        repair.check_invariants();
-    }
+    let mut leader = Leader::new(&[&[0, 1, 2][..]; 3_000], &[0, 1, 2, 3]);
+    leader.catalog.apply(&put("newer", blob(2, 0), &[0, 1, 3]));
+    leader.condition(3).disk = DiskState::Full;
+    assert_eq!(leader.plan().orders, [(2, vec![blob(2, 0)])].into());
+    leader.repair.handle_unreachable([server(3)].into());
+    leader.condition(3).disk = DiskState::Ok;
+    assert!(leader.targets().is_empty());
+    leader.repair.handle_unreachable(BTreeSet::new());
+    assert_eq!(leader.plan().orders[&3].len(), TARGET_BLOBS_MAX);
 }
 
 #[test]
 fn a_lost_copy_is_removed_unless_it_is_the_last() {
-    let mut catalog = Catalog::new();
-    let id = blob(1, 0);
-    catalog.apply(&put("a", id, &[0, 1, 9]));
-    let live = view(1, &[0, 1], &[]);
-    let mut repair = Repair::default();
-    let change = repair.handle_missing(NOW, &server(0), &[id, blob(5, 5)], &catalog, &live);
-    assert_eq!((change.len(), &change[0].remove), (1, &servers(&[0])));
-    assert_eq!(
-        repair.handle_missing(NOW, &server(0), &[id], &catalog, &live),
-        [],
-        "once"
-    );
-    let last = repair.handle_missing(NOW, &server(1), &[id], &catalog, &live);
-    assert_eq!(last, [], "the last live copy stays named");
-    assert_eq!(
-        repair.plan(NOW, &catalog, &live),
-        [],
-        "and nothing is copied from it"
-    );
-    apply(&mut catalog, change);
-    assert_eq!(repair.plan(NOW, &catalog, &live), []);
-    let due = repair.poll_timeout().expect("the doubt ends");
-    assert_eq!(
-        pulls(&repair.plan(due, &catalog, &live)).len(),
-        1,
-        "the report may have been outdated"
-    );
+    let mut leader = Leader::new(&[&[0, 1, 9]], &[0, 1]);
+    let changes = leader.missing(0, &[FIRST, blob(5, 5)]);
+    assert_eq!((changes.len(), &changes[0].remove), (1, &servers(&[0])));
+    assert_eq!(leader.missing(0, &[FIRST]), [], "once");
+    assert_eq!(leader.missing(1, &[FIRST]), [], "the last live copy stays");
+    assert!(leader.targets().is_empty(), "nothing is copied from it");
+    leader.apply(changes);
+    leader.wait();
+    assert_eq!(leader.targets(), [0], "the report may have been outdated");
 }
 
 #[test]
 fn pinned_blobs_of_deleted_files_are_repaired_and_forgotten_ones_are_not() {
-    let mut catalog = Catalog::new();
-    catalog.apply(&put("a", blob(1, 0), &[0]));
-    catalog.apply(&put("b", blob(1, 1), &[0]));
-    catalog.pin(&[blob(1, 0)]);
-    let live = view(1, &[0, 1], &[]);
-    let mut repair = Repair::default();
-    assert_eq!(
-        pulls(&repair.plan(NOW, &catalog, &live))[&server(1)].len(),
-        2
-    );
-    catalog.apply(&CatalogCommand::Delete(vec![name("a")]));
-    catalog.apply(&CatalogCommand::Delete(vec![name("b")]));
-    let _ = repair.plan(NOW, &catalog, &live);
-    assert_eq!(repair.in_flight(), 1);
-    let both = [blob(1, 0), blob(1, 1)];
-    let change = repair.handle_stored(NOW, &server(1), &both, &catalog, &live);
-    assert_eq!(
-        change.iter().map(|c| c.blob).collect::<Vec<_>>(),
-        [blob(1, 0)]
-    );
-    repair.check_invariants();
+    let mut leader = Leader::new(&[&[0], &[0]], &[0, 1]);
+    leader.catalog.pin(&[FIRST]);
+    let both = &leader.plan().orders[&1];
+    assert_eq!(both.len(), 2);
+    let delete = CatalogCommand::Delete(vec![name("a")]);
+    leader.catalog.apply(&delete);
+    leader.plan();
+    assert_eq!(leader.repair.in_flight(), 1);
+    let changes = leader.stored(1, both);
+    assert_eq!((changes.len(), changes[0].blob), (1, FIRST));
 }

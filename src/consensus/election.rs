@@ -302,9 +302,7 @@ impl Consensus {
     pub(super) fn handle_vote_reply(&mut self, now: Time, from: Server, term: Term, granted: bool) {
         if term > self.term {
             self.enter_term(now, term);
-            return;
-        }
-        if term == self.term && granted {
+        } else if term == self.term && granted {
             self.count_vote(now, from);
         }
     }

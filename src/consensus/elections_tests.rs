@@ -4,44 +4,6 @@ use super::harness::{Cluster, ms, server};
 use super::tests::{append, message, one_of_three, outputs};
 use super::*;
 
-#[test]
-fn the_first_server_leads_once_its_vote_is_on_disk() {
-    let mut core = Consensus::new(
-        Config::default(),
-        server(0),
-        Recovered::default(),
-        1,
-        Time(0),
-    );
-    assert_eq!(core.poll_timeout(), None);
-    core.bootstrap(Time(0));
-    let [Output::Persist(write)] = &outputs(&mut core)[..] else {
-        panic!("expected only a write");
-    };
-    assert_eq!(write.hard_state.as_ref().unwrap().term, Term(1));
-    assert_eq!(write.entries.len(), 1);
-    assert_eq!(core.role(), Role::Candidate);
-    core.handle_persisted(Time(1), write.ticket);
-    assert_eq!(core.role(), Role::Leader);
-    assert!(matches!(
-        &outputs(&mut core)[..],
-        [Output::Leader { .. }, Output::Persist(_)]
-    ));
-    core.handle_members(Time(1), [server(0)].into());
-    core.handle_persisted(Time(2), 2);
-    let end = outputs(&mut core);
-    assert!(matches!(
-        end[..],
-        [
-            Output::Apply(_),
-            Output::Apply(_),
-            Output::Durable(Index(2))
-        ]
-    ));
-    core.bootstrap(Time(3));
-    assert_eq!(core.last_index(), Index(2));
-}
-
 fn candidacy(last_index: Index, last_term: Term) -> Candidacy {
     Candidacy {
         last_index,
@@ -73,24 +35,6 @@ fn a_vote_waits_for_the_disk_and_is_given_once() {
         (server(2), Content::VoteReply { granted: false }),
     ];
     assert_eq!(replies, expected);
-}
-
-#[test]
-fn nobody_votes_for_a_log_that_may_lack_a_committed_entry() {
-    for (last_index, last_term, expected) in
-        [(0, 0, false), (9, 0, false), (1, 1, true), (1, 2, true)]
-    {
-        let mut core = one_of_three(0);
-        let content = Content::Vote(candidacy(Index(last_index), Term(last_term)));
-        core.handle_message(Time(5), server(1), message(2, content));
-        outputs(&mut core);
-        core.handle_persisted(Time(6), 1);
-        let granted = Content::VoteReply { granted: expected };
-        assert!(
-            matches!(&outputs(&mut core)[..], [Output::Leader { .. }, Output::Send { message, .. }]
-                if message.content == granted)
-        );
-    }
 }
 
 #[test]

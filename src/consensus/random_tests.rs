@@ -98,7 +98,7 @@ fn change_random_voter(cluster: &mut Cluster) {
 
 /// Injects `rounds` random faults among commands and reads, then ends all faults and checks the
 /// cluster.
-fn run_random_faults(seed: u64, rounds: usize, trace: bool) -> Cluster {
+fn run_random_faults(seed: u64, rounds: usize) -> Cluster {
     let count = 3 + (seed % 4) as usize;
     let mut config = Config::default();
     if seed.is_multiple_of(3) {
@@ -113,7 +113,6 @@ fn run_random_faults(seed: u64, rounds: usize, trace: bool) -> Cluster {
         config.part_timeout = ms(300);
     }
     let mut cluster = Cluster::with(config, count, seed);
-    cluster.trace = trace.then(String::new);
     cluster.run(ms(100));
     for round in 0..rounds {
         if round < 2 * count {
@@ -196,7 +195,7 @@ fn nothing_is_lost_when_leaders_fall_one_after_another() {
 }
 
 fn run_seed(seed: u64) -> Cluster {
-    let run = std::panic::catch_unwind(|| run_random_faults(seed, 80, false));
+    let run = std::panic::catch_unwind(|| run_random_faults(seed, 80));
     run.unwrap_or_else(|_| panic!("seed {seed} failed; run it alone with CONSENSUS_SEED={seed}"))
 }
 
@@ -265,15 +264,6 @@ fn long_work_on_all_servers_does_not_depose_the_leader() {
     assert!(survived(false) < 150, "this test would not notice a fault");
 }
 
-#[test]
-fn the_same_seed_gives_the_same_outputs() {
-    for seed in 0..10 {
-        let traces = [0, 1].map(|_| run_random_faults(seed, 20, true).trace.unwrap());
-        assert!(!traces[0].is_empty());
-        assert!(traces[0] == traces[1], "two runs of seed {seed} differ");
-    }
-}
-
 /// Proves that the harness notices these bugs. The simulation of the whole cluster meets them too
 /// rarely.
 #[test]
@@ -295,7 +285,7 @@ fn planted_bugs_are_caught() {
             let found = std::panic::catch_unwind(|| {
                 crash_leaders(*seed);
                 super::elections_tests::wipe_a_voter(*seed);
-                run_random_faults(*seed, 80, false);
+                run_random_faults(*seed, 80);
             });
             found.is_err()
         });

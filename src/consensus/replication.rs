@@ -150,11 +150,7 @@ impl Consensus {
             progress.transfer = None;
         }
         progress.next = Index(progress.next.0.max(verified.0 + 1));
-        while progress
-            .in_flight
-            .pop_front_if(|sent| *sent <= verified)
-            .is_some()
-        {}
+        progress.in_flight.retain(|sent| *sent > verified);
         self.advance_commit(now);
     }
 
@@ -167,10 +163,9 @@ impl Consensus {
         hint: (Index, Term),
         round: u64,
     ) {
-        if !self.record_reply(now, from, term, round) {
-            return;
-        }
-        let Some(progress) = self.leader_state.peers.get_mut(from) else {
+        let bound = hint.0.min(Index(previous_index.0.saturating_sub(1)));
+        let candidate = bound.min(self.log.last_at_most(bound, hint.1).0);
+        let Some(progress) = self.record_reply(now, from, term, round) else {
             return;
         };
         if previous_index == Index(0) {
@@ -182,35 +177,28 @@ impl Consensus {
         if previous_index <= progress.matched || previous_index >= progress.next {
             return;
         }
-        let bound = hint.0.min(Index(previous_index.0 - 1));
-        let candidate = if bound < self.log.offset() {
-            bound
-        } else {
-            self.log.last_at_most(bound, hint.1).0
-        };
         progress.probe(candidate);
     }
 
-    /// Records a reply. Returns false if it is not one to this leader in this term.
+    /// Records a reply, and returns the progress of its sender. `None` if it is not a reply to this
+    /// leader in this term.
     pub(super) fn record_reply(
         &mut self,
         now: Time,
         from: &Server,
         term: Term,
         round: u64,
-    ) -> bool {
+    ) -> Option<&mut Progress> {
         if !self.accept_reply(now, term) {
-            return false;
+            return None;
         }
         if round > self.round {
             self.dropped += 1;
-            return false;
+            return None;
         }
-        let progress = self.leader_state.peers.get_mut(from);
-        progress.is_some_and(|progress| {
-            progress.record_reply(now, round);
-            true
-        })
+        let progress = self.leader_state.peers.get_mut(from)?;
+        progress.record_reply(now, round);
+        Some(progress)
     }
 
     /// Whether a reply of `term` is for this server as the leader. A newer term ends its leadership.

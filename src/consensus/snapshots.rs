@@ -101,13 +101,10 @@ impl Consensus {
         offset: u64,
         round: u64,
     ) {
-        if !self.record_reply(now, from, term, round) {
-            return;
-        }
-        let Some(progress) = self.leader_state.peers.get_mut(from) else {
+        let timeout = self.config.part_timeout;
+        let Some(progress) = self.record_reply(now, from, term, round) else {
             return;
         };
-        let timeout = self.config.part_timeout;
         if let Some(transfer) = &mut progress.transfer
             && transfer.snapshot.index == index
             && transfer.snapshot.state.len() as u64 >= offset

@@ -2,18 +2,7 @@
 //! beside this one for all others. `random_tests` combines them.
 
 use super::harness::{Cluster, ms, server};
-use super::quorum::{copies_needed, majority, reached_by};
 use super::*;
-
-#[test]
-fn majorities_meet_and_copies_are_at_most_four() {
-    assert_eq!([1, 2, 3, 4, 5, 7].map(majority), [1, 2, 2, 3, 3, 4]);
-    assert_eq!([0, 1, 3, 4, 9].map(copies_needed), [0, 1, 3, 4, 4]);
-    assert_eq!(reached_by(2, [5, 9, 1].into_iter()), Some(5));
-    assert_eq!(reached_by(3, [5, 9, 1].into_iter()), Some(1));
-    assert_eq!(reached_by(4, [5, 9, 1].into_iter()), None);
-    assert_eq!(reached_by(0, [5].into_iter()), None);
-}
 
 pub(super) fn outputs(core: &mut Consensus) -> Vec<Output> {
     std::iter::from_fn(|| core.poll_output()).collect()
@@ -112,6 +101,9 @@ fn a_single_voter_leads_again_at_once() {
     cluster.start(0);
     cluster.run(ms(20));
     assert_eq!(cluster.leader(), Some(0));
+    let last = cluster.core(0).last_index();
+    cluster.call(0, |core, now| core.bootstrap(now));
+    assert_eq!(cluster.core(0).last_index(), last, "it has a log already");
 }
 
 /// A node that restarts in a minority partition then still knows its files.

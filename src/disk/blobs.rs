@@ -87,8 +87,7 @@ impl Blobs {
     /// Tries the copies again that could not be read. If a whole disk was out of reach for a while, they are good.
     fn restore_unreadable(&self) -> Result<(), DiskError> {
         for file in entries(&self.unreadable)? {
-            let name = file.file_name().and_then(|name| name.to_str());
-            let Some(blob) = name.and_then(parse_blob) else {
+            let Some(blob) = blob_of(&file) else {
                 continue;
             };
             self.create_folder(blob)?;
@@ -302,12 +301,11 @@ impl Blobs {
 
     /// Moves a file out of the way, so that another copy can take its place. Returns the error to report.
     fn set_aside(&self, file: &Path, folder: &Path) -> DiskError {
-        let name = file.file_name().unwrap_or_default();
-        let path = folder.join(name);
+        let path = folder.join(file.file_name().unwrap_or_default());
         if let Err(error) = fs::rename(file, &path) {
             return io_error("move a damaged file to", &path)(error);
         }
-        match name.to_str().and_then(parse_blob) {
+        match blob_of(file) {
             Some(blob) => DiskError::Corrupt { blob, path },
             None => DiskError::Damaged {
                 path,
@@ -339,18 +337,10 @@ impl Blobs {
     ///
     /// *Errors*: `NoBlob` if there is no such file.
     fn open_file(&self, path: &Path) -> Result<(File, Blob), DiskError> {
-        let file = match File::open(path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let name = path.file_name().and_then(|name| name.to_str());
-                let blob = name.and_then(parse_blob).unwrap_or(BlobId {
-                    term: Term(0),
-                    counter: 0,
-                });
-                return Err(DiskError::NoBlob(blob));
-            }
-            Err(error) => return Err(io_error("open", path)(error)),
-        };
+        let file = File::open(path).map_err(|cause| match blob_of(path) {
+            Some(blob) if cause.kind() == io::ErrorKind::NotFound => DiskError::NoBlob(blob),
+            _ => io_error("open", path)(cause),
+        })?;
         let size = file.metadata().map_err(io_error("read", path))?.len();
         let trailer = self.check_trailer(path, &file, size)?;
         Ok((file, trailer))
@@ -387,9 +377,9 @@ fn folder_name(number: u64) -> String {
     format!("{number:02x}")
 }
 
-/// Reads `TERM-COUNTER`.
-fn parse_blob(name: &str) -> Option<BlobId> {
-    let (term, counter) = name.split_once('-')?;
+/// The blob that the file name `TERM-COUNTER` stands for.
+fn blob_of(file: &Path) -> Option<BlobId> {
+    let (term, counter) = file.file_name()?.to_str()?.split_once('-')?;
     Some(BlobId {
         term: Term(term.parse().ok()?),
         counter: counter.parse().ok()?,
@@ -412,13 +402,7 @@ fn read_trailer(file: &File, size: u64) -> io::Result<Option<Blob>> {
         return Ok(None);
     }
     file.read_exact_at(&mut footer, size - FOOTER)?;
-    let [crc, length] = [0, 4].map(|at| {
-        u32::from_le_bytes(
-            footer[at..at + 4]
-                .try_into()
-                .expect("four bytes of sixteen"),
-        )
-    });
+    let [crc, length] = [0, 1].map(|word| u32::from_le_bytes(footer.as_chunks().0[word]));
     let length = u64::from(length);
     if footer[8..] != MAGIC || length > TRAILER_MAX || length + FOOTER > size {
         return Ok(None);
@@ -444,12 +428,6 @@ fn encode_trailer(trailer: &Blob) -> Vec<u8> {
 /// A temporary file. It is deleted on drop, unless it was renamed: then its old name is not used again.
 #[derive(Debug)]
 struct TemporaryFile(PathBuf);
-
-impl TemporaryFile {
-    fn rename(self, to: &Path) -> Result<(), DiskError> {
-        fs::rename(&self.0, to).map_err(io_error("rename to", to))
-    }
-}
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
@@ -544,30 +522,12 @@ impl BlobWriter<'_> {
         Ok(())
     }
 
-    /// The digest of what was written.
-    fn digest(&self) -> Digest {
-        Digest(*self.hasher.finalize().as_bytes())
-    }
-
     /// Makes the blob durable and returns its digest.
     pub fn finish(self) -> Result<Digest, DiskError> {
         let mut batch = self.reservation.blobs.batch()?;
         let digest = batch.add(self)?;
         batch.finish()?;
         Ok(digest)
-    }
-
-    fn write_trailer(&mut self) -> Result<Digest, DiskError> {
-        let trailer = Blob {
-            id: self.blob,
-            name: self.name.clone(),
-            bytes: self.bytes,
-            digest: self.digest(),
-        };
-        self.file
-            .write_all(&encode_trailer(&trailer))
-            .map_err(io_error("write", &self.temporary.0))?;
-        Ok(trailer.digest)
     }
 }
 
@@ -593,38 +553,32 @@ pub struct BlobBatch<'a> {
     blobs: &'a Blobs,
     /// A sync only reports errors that came after its file was opened.
     folder: File,
-    written: Vec<Written>,
-}
-
-#[derive(Debug)]
-struct Written {
-    temporary: TemporaryFile,
-    blob: BlobId,
-    bytes: u64,
-    digest: Digest,
+    written: Vec<(TemporaryFile, Blob)>,
 }
 
 impl<'a> BlobBatch<'a> {
     /// Adds a blob whose content is complete, and returns its digest. It is not durable before
     /// `finish`.
     pub fn add(&mut self, mut writer: BlobWriter<'a>) -> Result<Digest, DiskError> {
-        let digest = writer.write_trailer()?;
-        self.written.push(Written {
-            temporary: writer.temporary,
-            blob: writer.blob,
+        let digest = Digest(*writer.hasher.finalize().as_bytes());
+        let trailer = Blob {
+            id: writer.blob,
+            name: writer.name,
             bytes: writer.bytes,
             digest,
-        });
+        };
+        let written = writer.file.write_all(&encode_trailer(&trailer));
+        written.map_err(io_error("write", &writer.temporary.0))?;
+        self.written.push((writer.temporary, trailer));
         Ok(digest)
     }
 
     /// Makes all blobs durable. After an error none of them counts as stored.
     pub fn finish(self) -> Result<(), DiskError> {
-        let is_small = |new: &Written| new.bytes < WRITE_BACK_BYTES;
-        let are_many = self.written.iter().filter(|new| is_small(new)).count() > 1;
-        for new in &self.written {
+        let is_small = |new: &Blob| new.bytes < WRITE_BACK_BYTES;
+        let are_many = self.written.iter().filter(|(_, new)| is_small(new)).count() > 1;
+        for (TemporaryFile(path), new) in &self.written {
             if !(are_many && is_small(new)) {
-                let path = &new.temporary.0;
                 let synced = File::open(path).and_then(|file| file.sync_all());
                 synced.map_err(io_error("sync", path))?;
             }
@@ -638,12 +592,13 @@ impl<'a> BlobBatch<'a> {
             sync_all()?;
         }
         let mut folders = BTreeSet::new();
-        for new in self.written {
-            if !self.blobs.holds_same(new.blob, new.digest)? {
-                self.blobs.create_folder(new.blob)?;
-                new.temporary.rename(&self.blobs.path(new.blob))?;
+        for (temporary, new) in self.written {
+            if !self.blobs.holds_same(new.id, new.digest)? {
+                self.blobs.create_folder(new.id)?;
+                let path = self.blobs.path(new.id);
+                fs::rename(&temporary.0, &path).map_err(io_error("rename to", &path))?;
             }
-            folders.insert(new.blob.counter % FOLDERS);
+            folders.insert(new.id.counter % FOLDERS);
         }
         if are_many {
             return sync_all();
@@ -687,19 +642,13 @@ impl BlobReader<'_> {
         if self.left == 0 && self.trailer.bytes > 0 {
             return Ok(0);
         }
-        let limit = buffer
-            .len()
-            .min(usize::try_from(self.left).unwrap_or(usize::MAX));
+        let count = self.left.min(buffer.len() as u64) as usize;
         let path = self.blobs.path(self.trailer.id);
-        let mut count = 0;
-        while count < limit {
-            match self.file.read(&mut buffer[count..limit]) {
-                Ok(0) => return Err(self.blobs.quarantine(&path)),
-                Ok(more) => count += more,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(cause) => return Err(self.blobs.read_error(&path, cause)),
-            }
-        }
+        let read = self.file.read_exact(&mut buffer[..count]);
+        read.map_err(|cause| match cause.kind() {
+            io::ErrorKind::UnexpectedEof => self.blobs.quarantine(&path),
+            _ => self.blobs.read_error(&path, cause),
+        })?;
         self.left -= count as u64;
         if let Some(hasher) = &mut self.hasher {
             hasher.update(&buffer[..count]);

@@ -35,8 +35,6 @@ use crate::wire::consensus::{Entry, HardState};
 const HEADER: [u8; 8] = *b"DLCLOG01";
 const MAGIC: [u8; 4] = *b"\x01fr\x02";
 const FRAME_HEADER: usize = 12;
-/// A buffer that has grown beyond this is freed after the write, in bytes.
-const BUFFER_MAX: usize = 4 << 20;
 /// Disk space that is allocated beyond the end of the log, in bytes. The log can still be written
 /// when other programs have filled the disk.
 const PREALLOCATED_BYTES: u64 = 16 << 20;
@@ -63,7 +61,6 @@ pub struct Journal {
     end: u64,
     /// Size of the state in the newest snapshot.
     state_bytes: u64,
-    buffer: Vec<u8>,
     /// A write has failed, so the content of the file is unknown.
     failed: bool,
 }
@@ -116,7 +113,6 @@ impl Journal {
             file,
             end: end as u64,
             state_bytes: state_bytes(&recovered.snapshot),
-            buffer: Vec::new(),
             failed: false,
         };
         journal.preallocate();
@@ -138,16 +134,20 @@ impl Journal {
             Some(_) => HEADER.len() as u64,
             None => self.end,
         };
-        self.encode_frame(write, end)?;
+        let frame = encode_frame(write, end).ok_or_else(|| DiskError::Damaged {
+            path: self.path.clone(),
+            problem: "a write of more than 4 GiB does not fit into the log: restart this node"
+                .into(),
+        })?;
         let written = match write.snapshot {
-            Some(_) => write_replacement(&self.path, &[&HEADER, &self.buffer]).map(Some),
-            None => self.write_frame(end).map(|()| None),
+            Some(_) => write_replacement(&self.path, &[&HEADER, &frame]).map(Some),
+            None => self.write_frame(&frame, end).map(|()| None),
         };
         let replacement = written.inspect_err(|error| {
             // A partial frame is harmless: the next write replaces it, or the next start cuts it off.
             self.failed = !error.is_full();
         })?;
-        self.end = end + self.buffer.len() as u64;
+        self.end = end + frame.len() as u64;
         let has_passed_step = end / PREALLOCATION_STEP != self.end / PREALLOCATION_STEP;
         if let Some(file) = replacement {
             install_replacement(&self.path)?;
@@ -158,47 +158,12 @@ impl Journal {
             self.preallocate();
         }
         self.failed = false;
-        if self.buffer.capacity() > BUFFER_MAX {
-            self.buffer = Vec::new();
-        }
         Ok(())
     }
 
-    /// Encodes `write` into the buffer, as the frame at `offset`.
-    fn encode_frame(&mut self, write: &LogWrite, offset: u64) -> Result<(), DiskError> {
-        self.buffer.clear();
-        self.buffer.resize(FRAME_HEADER, 0);
-        if let Some(snapshot) = &write.snapshot {
-            self.push_record(&Record::Snapshot(snapshot.clone()));
-        }
-        if let Some(state) = &write.hard_state {
-            self.push_record(&Record::HardState(state.clone()));
-        }
-        if let Some(index) = write.truncate_from {
-            self.push_record(&Record::Truncate(index));
-        }
-        for entry in &write.entries {
-            self.push_record(&Record::Entry(entry.clone()));
-        }
-        if let Some(index) = write.commit {
-            self.push_record(&Record::Commit(index));
-        }
-        let payload = &self.buffer[FRAME_HEADER..];
-        let length = u32::try_from(payload.len()).map_err(|_| DiskError::Damaged {
-            path: self.path.clone(),
-            problem: "a write of more than 4 GiB does not fit into the log: restart this node"
-                .into(),
-        })?;
-        let crc = checksum(offset, payload);
-        self.buffer[..4].copy_from_slice(&MAGIC);
-        self.buffer[4..8].copy_from_slice(&length.to_le_bytes());
-        self.buffer[8..12].copy_from_slice(&crc.to_le_bytes());
-        Ok(())
-    }
-
-    fn write_frame(&self, offset: u64) -> Result<(), DiskError> {
+    fn write_frame(&self, frame: &[u8], offset: u64) -> Result<(), DiskError> {
         self.file
-            .write_all_at(&self.buffer, offset)
+            .write_all_at(frame, offset)
             .map_err(io_error("write", &self.path))?;
         self.file.sync_data().map_err(io_error("sync", &self.path))
     }
@@ -220,18 +185,6 @@ impl Journal {
     /// is written beside the old.
     pub fn reserve(&self) -> u64 {
         FREE_BYTES_MIN + 5 * self.state_bytes
-    }
-
-    /// Size of the log in bytes.
-    pub fn bytes(&self) -> u64 {
-        self.end
-    }
-
-    fn push_record(&mut self, record: &Record) {
-        let bytes = crate::wire::encode(record);
-        self.buffer
-            .extend_from_slice(&(bytes.len() as u32).to_le_bytes());
-        self.buffer.extend_from_slice(&bytes);
     }
 }
 
@@ -279,6 +232,26 @@ fn damaged(path: &Path, offset: usize, problem: &str) -> DiskError {
         path: path.into(),
         problem: format!("damaged at byte {offset} ({problem}): {DAMAGED_LOG_ADVICE}"),
     }
+}
+
+/// `write` as the frame at `offset`. `None` if it is too long for a frame.
+fn encode_frame(write: &LogWrite, offset: u64) -> Option<Vec<u8>> {
+    let records = (write.snapshot.iter().cloned().map(Record::Snapshot))
+        .chain(write.hard_state.clone().map(Record::HardState))
+        .chain(write.truncate_from.map(Record::Truncate))
+        .chain(write.entries.iter().cloned().map(Record::Entry))
+        .chain(write.commit.map(Record::Commit));
+    let mut frame = vec![0; FRAME_HEADER];
+    for record in records {
+        let bytes = crate::wire::encode(&record);
+        frame.extend((bytes.len() as u32).to_le_bytes());
+        frame.extend(bytes);
+    }
+    let (header, payload) = frame.split_at_mut(FRAME_HEADER);
+    let length = u32::try_from(payload.len()).ok()?.to_le_bytes();
+    let crc = checksum(offset, payload).to_le_bytes();
+    header.copy_from_slice([MAGIC, length, crc].as_flattened());
+    Some(frame)
 }
 
 /// The payload of the frame at `offset` of the log `bytes`. `None` if no whole frame starts there.

@@ -25,14 +25,21 @@ fn state(term: u64) -> HardState {
     }
 }
 
-/// Writes of several kinds, each with what is recovered after it.
-fn steps() -> Vec<(LogWrite, Recovered)> {
-    let write = |hard_state, truncate_from: Option<u64>, entries| LogWrite {
+fn write(
+    hard_state: Option<HardState>,
+    truncate_from: Option<u64>,
+    entries: Vec<Entry>,
+) -> LogWrite {
+    LogWrite {
         hard_state,
         truncate_from: truncate_from.map(Index),
         entries,
         ..LogWrite::default()
-    };
+    }
+}
+
+/// Writes of several kinds, each with what is recovered after it.
+fn steps() -> Vec<(LogWrite, Recovered)> {
     let all = |hard_state, entries| Recovered {
         hard_state,
         snapshot: None,
@@ -69,10 +76,10 @@ fn open(at: &Path) -> (Journal, Recovered) {
 fn write_steps(at: &Path) -> Vec<u64> {
     let (mut journal, recovered) = open(at);
     assert_eq!(recovered, Recovered::default());
-    let mut lengths = vec![journal.bytes()];
+    let mut lengths = vec![journal.end];
     for (write, _) in steps() {
         journal.append(&write).expect("appended");
-        lengths.push(journal.bytes());
+        lengths.push(journal.end);
     }
     lengths
 }
@@ -82,24 +89,13 @@ fn folder() -> tempfile::TempDir {
 }
 
 #[test]
-fn what_was_appended_comes_back_and_can_be_appended_to() {
-    let at = folder();
-    for (number, (write, wanted)) in steps().into_iter().enumerate() {
-        let (mut journal, _) = open(at.path());
-        journal.append(&write).expect("appended");
-        drop(journal);
-        assert_eq!(open(at.path()).1, wanted, "after write {number}");
-    }
-}
-
-#[test]
 fn a_log_cut_at_any_byte_gives_back_the_whole_writes_before_it() {
     let at = folder();
     let lengths = write_steps(at.path());
     let path = at.path().join("log");
     let whole = fs::read(&path).expect("read");
     assert_eq!(*lengths.last().expect("some"), whole.len() as u64);
-    for length in HEADER.len()..whole.len() {
+    for length in HEADER.len()..=whole.len() {
         fs::write(&path, &whole[..length]).expect("written");
         let writes = lengths.iter().filter(|l| **l <= length as u64).count() - 1;
         let wanted = match writes {
@@ -108,15 +104,12 @@ fn a_log_cut_at_any_byte_gives_back_the_whole_writes_before_it() {
         };
         let (mut journal, recovered) = open(at.path());
         assert_eq!(recovered, wanted, "cut at {length}");
-        assert_eq!(journal.bytes(), lengths[writes]);
+        assert_eq!(journal.end, lengths[writes]);
         let next = Recovered {
             hard_state: state(9),
             ..wanted
         };
-        let write = LogWrite {
-            hard_state: Some(state(9)),
-            ..LogWrite::default()
-        };
+        let write = write(Some(state(9)), None, Vec::new());
         journal.append(&write).expect("appended after a torn end");
         drop(journal);
         assert_eq!(open(at.path()).1, next, "cut at {length}, then appended");
@@ -164,10 +157,7 @@ fn damage_before_the_last_write_is_an_error_with_its_offset() {
 fn entries_with_a_gap_are_an_error() {
     let at = folder();
     let (mut journal, _) = open(at.path());
-    let write = LogWrite {
-        entries: vec![entry(1, 2)],
-        ..LogWrite::default()
-    };
+    let write = write(None, None, vec![entry(1, 2)]);
     journal.append(&write).expect("appended");
     let error = Journal::open(at.path()).expect_err("a gap").to_string();
     assert!(error.contains("entry 2 where 1 was due"), "{error}");

@@ -102,19 +102,10 @@ fn the_content_of_a_blob_id_never_changes() {
     let (blobs, _) = blobs(at.path());
     store(&blobs, blob(1), b"first");
     store(&blobs, blob(1), b"first");
-    let again = |finish: &dyn Fn(BlobWriter) -> Result<(), DiskError>| {
-        let mut writer = blobs.create(blob(1), &name("b"), 5).expect("created");
-        writer.write(b"other").expect("written");
-        finish(writer).expect_err("refused").to_string()
-    };
-    let one = again(&|writer| writer.finish().map(drop));
-    assert!(one.contains("another content"), "{one}");
-    let many = again(&|writer| {
-        let mut batch = blobs.batch().expect("opened");
-        batch.add(writer)?;
-        batch.finish()
-    });
-    assert!(many.contains("another content"), "{many}");
+    let mut writer = blobs.create(blob(1), &name("b"), 5).expect("created");
+    writer.write(b"other").expect("written");
+    let error = writer.finish().expect_err("refused").to_string();
+    assert!(error.contains("another content"), "{error}");
     assert_eq!(blobs.read(blob(1)).expect("read"), b"first");
     assert_eq!(count(at.path().join("incoming")), 0);
 }

@@ -23,11 +23,13 @@ use super::manifest::{Filter, Input, Manifest, Resize};
 mod decode;
 mod jpeg;
 mod orientation;
+mod pixels;
 mod raw;
 
-use decode::from_pixels;
-pub use decode::{Format, decode, put_on_white};
+pub use decode::{Format, decode};
 pub use orientation::tiff_value;
+use pixels::from_pixels;
+pub use pixels::put_on_white;
 pub use raw::{end, preview, segments};
 
 /// Raised whenever some file gives other pixels, so that answers that were kept are computed again.
@@ -123,13 +125,8 @@ pub fn prepare_into(
 ) -> Result<(), ImageError> {
     let image = crop(bytes, &manifest.input)?;
     let channels = image.color().channel_count();
-    append_planes(
-        image.as_bytes(),
-        channels,
-        &manifest.mean,
-        &manifest.std,
-        numbers,
-    );
+    let Manifest { mean, std, .. } = manifest;
+    append_planes(image.as_bytes(), channels, mean, std, numbers);
     Ok(())
 }
 
@@ -372,21 +369,12 @@ fn scale(
     if !matches!(filter, Filter::Bicubic | Filter::Lanczos) {
         return scale(image, columns, rows, size);
     }
+    let (width, height) = (image.width(), image.height());
     if is_transposed {
-        let first = scale(
-            image,
-            Span::all(image.width()),
-            rows,
-            (image.width(), size.1),
-        )?;
+        let first = scale(image, Span::all(width), rows, (width, size.1))?;
         return scale(&first, columns, Span::all(size.1), size);
     }
-    let first = scale(
-        image,
-        columns,
-        Span::all(image.height()),
-        (size.0, image.height()),
-    )?;
+    let first = scale(image, columns, Span::all(height), (size.0, height))?;
     scale(&first, Span::all(size.0), rows, size)
 }
 

@@ -20,11 +20,14 @@ fn manifest(channels: u32, height: u32, width: u32, resize: u32) -> Manifest {
     Manifest::parse(text.as_bytes(), "net.toml").expect("valid")
 }
 
-fn png(image: impl Into<DynamicImage>) -> Vec<u8> {
+fn encode(image: &DynamicImage, format: ImageFormat) -> Vec<u8> {
     let mut bytes = Cursor::new(Vec::new());
-    let written = image.into().write_to(&mut bytes, ImageFormat::Png);
-    written.expect("encoded");
+    image.write_to(&mut bytes, format).expect("encoded");
     bytes.into_inner()
+}
+
+fn png(image: impl Into<DynamicImage>) -> Vec<u8> {
+    encode(&image.into(), ImageFormat::Png)
 }
 
 fn gradient(width: u32, height: u32) -> RgbImage {
@@ -77,28 +80,31 @@ fn a_grey_image_of_the_right_size_is_not_scaled() {
     assert_eq!(numbers, expected);
 }
 
-#[test]
-fn colours_become_planes_in_the_order_red_green_blue() {
-    let image = RgbImage::from_pixel(4, 4, Rgb([10, 20, 30]));
-    let numbers = prepare(&png(image), &manifest(3, 4, 4, 4)).expect("accepted");
-    for (plane, byte) in numbers.chunks(16).zip([10, 20, 30]) {
-        assert_eq!(plane, [value(byte); 16]);
-    }
+/// Asserts that `file`, which has one colour, gives these values to a network with as many channels.
+#[track_caller]
+fn assert_flat(file: &[u8], values: &[u8]) {
+    let numbers = prepare(file, &manifest(values.len() as u32, 4, 4, 4));
+    let planes = values.iter().flat_map(|byte| [value(*byte); 16]);
+    assert_eq!(numbers, Ok(planes.collect()));
 }
 
 #[test]
-fn colour_is_turned_to_grey_and_grey_to_colour_and_white_is_behind_both() {
-    let colour = RgbImage::from_pixel(28, 28, Rgb([200, 200, 200]));
-    let numbers = prepare(&png(colour), &manifest(1, 28, 28, 28)).expect("accepted");
-    assert_eq!(numbers, [value(200); 784]);
-    let grey = GrayImage::from_pixel(8, 8, Luma([50]));
-    let numbers = prepare(&png(grey), &manifest(3, 8, 8, 8)).expect("accepted");
-    assert_eq!(numbers, [value(50); 192]);
+fn every_kind_of_pixel_becomes_the_planes_of_the_network() {
+    let colour = |pixel| png(RgbImage::from_pixel(4, 4, Rgb(pixel)));
+    assert_flat(&colour([10, 20, 30]), &[10, 20, 30]);
+    assert_flat(&colour([200; 3]), &[200]);
+    assert_flat(&png(GrayImage::from_pixel(4, 4, Luma([50]))), &[50; 3]);
+    // White is behind transparent pixels.
     for (alpha, expected) in [(0, 255), (51, 214), (255, 50)] {
-        let image = RgbaImage::from_pixel(8, 8, Rgba([50, 50, 50, alpha]));
-        let numbers = prepare(&png(image), &manifest(3, 8, 8, 8)).expect("accepted");
-        assert_eq!(numbers, [value(expected); 192]);
+        let image = RgbaImage::from_pixel(4, 4, Rgba([50, 50, 50, alpha]));
+        assert_flat(&png(image), &[expected; 3]);
     }
+    // Sixteen bits lose the lower eight.
+    let deep = image::ImageBuffer::from_pixel(4, 4, Rgb([0x12ff_u16, 0x8000, 0xfffe]));
+    assert_flat(&png(deep), &[0x12, 0x80, 0xff]);
+    let grey = image::ImageBuffer::from_pixel(4, 4, Luma([0x43ff_u16]));
+    assert_flat(&png(grey.clone()), &[0x43]);
+    assert_flat(&encode(&grey.into(), ImageFormat::Tiff), &[0x43]);
 }
 
 #[test]
@@ -140,13 +146,6 @@ fn every_truncation_is_refused() {
     let png = png(gradient(200, 150));
     let half = prepare(&png[..png.len() / 2], &manifest).expect_err("half a picture");
     assert_eq!(half, ImageError::Truncated("PNG"));
-}
-
-#[test]
-fn bytes_after_the_end_of_the_picture_do_no_harm() {
-    let mut jpeg = jpeg(&gradient(40, 30).into());
-    jpeg.extend(b"\r\n\r\n");
-    assert!(prepare(&jpeg, &manifest(3, 8, 8, 8)).is_ok());
 }
 
 /// An asymmetric image with fine and coarse detail.
@@ -248,19 +247,11 @@ fn scaling_only_the_centre_gives_the_same_pixels_as_scaling_everything() {
         let image = DynamicImage::from(textured(width, height));
         let manifest = manifest(3, 20, 23, 28);
         let (scaled_width, scaled_height) = scaled_size(width, height, 28);
-        let all = |length: u32| Span {
-            from: 0.0,
-            length: length.into(),
-        };
-        let size = (scaled_width, scaled_height);
-        let whole = scale(
-            &image,
-            [all(width), all(height)],
-            size,
-            false,
-            Filter::Bilinear,
-        )
-        .expect("scaled");
+        let (all, size) = (
+            [width, height].map(Span::all),
+            (scaled_width, scaled_height),
+        );
+        let whole = scale(&image, all, size, false, Filter::Bilinear).expect("scaled");
         let (left, top) = (margin(scaled_width, 23), margin(scaled_height, 20));
         let expected = whole.crop_imm(left, top, 23, 20).into_rgb8();
         let numbers = prepare(&png(image), &manifest).expect("accepted");
@@ -298,18 +289,6 @@ fn grey_matches_the_luma_of_a_jpeg() {
 }
 
 #[test]
-fn sixteen_bits_a_channel_lose_the_lower_eight() {
-    let deep = image::ImageBuffer::from_pixel(8, 8, Rgb([0x12ff_u16, 0x8000, 0xfffe]));
-    let numbers = prepare(&png(deep), &manifest(3, 8, 8, 8)).expect("accepted");
-    for (plane, byte) in numbers.chunks(64).zip([0x12, 0x80, 0xff]) {
-        assert_eq!(plane, [value(byte); 64]);
-    }
-    let grey = image::ImageBuffer::from_pixel(8, 8, Luma([0x4321_u16]));
-    let numbers = prepare(&png(grey), &manifest(1, 8, 8, 8)).expect("accepted");
-    assert_eq!(numbers, [value(0x43); 64]);
-}
-
-#[test]
 fn palettes_are_applied_and_the_first_picture_of_an_animation_is_taken() {
     let palette = [
         forge::png_header(4, 4, 8, 3, false),
@@ -317,10 +296,7 @@ fn palettes_are_applied_and_the_first_picture_of_an_animation_is_taken() {
         forge::chunk(b"tRNS", &[0, 255]),
         forge::chunk(b"IDAT", &forge::deflated(&[0, 1, 1, 1, 1].repeat(4))),
     ];
-    let numbers = prepare(&forge::png(&palette), &manifest(3, 4, 4, 4)).expect("accepted");
-    for (plane, byte) in numbers.chunks(16).zip([70, 80, 90]) {
-        assert_eq!(plane, [value(byte); 16]);
-    }
+    assert_flat(&forge::png(&palette), &[70, 80, 90]);
     let mut control = [0; 26];
     (control[7], control[11]) = (4, 4);
     let later = forge::deflated(&[0, 200, 200, 200, 200].repeat(4));
@@ -331,8 +307,7 @@ fn palettes_are_applied_and_the_first_picture_of_an_animation_is_taken() {
         forge::chunk(b"fcTL", &control),
         forge::chunk(b"fdAT", &[&[0, 0, 0, 1], &later[..]].concat()),
     ];
-    let numbers = prepare(&forge::png(&animation), &manifest(1, 4, 4, 4)).expect("accepted");
-    assert_eq!(numbers, [value(9); 16]);
+    assert_flat(&forge::png(&animation), &[9]);
 }
 
 #[test]
@@ -431,17 +406,11 @@ fn gif_bmp_and_tiff_files_give_the_pixels_that_they_were_made_of() {
         Rgb([(x / 8 * 60) as u8, (y / 6 * 90) as u8, 200])
     }));
     for format in [ImageFormat::Gif, ImageFormat::Bmp, ImageFormat::Tiff] {
-        let mut file = Cursor::new(Vec::new());
-        image.write_to(&mut file, format).expect("encoded");
-        let decoded = decode(file.get_ref()).expect("accepted").into_rgb8();
+        let decoded = decode(&encode(&image, format))
+            .expect("accepted")
+            .into_rgb8();
         assert_eq!(decoded, image.to_rgb8(), "{format:?}");
     }
-    let deep = image::ImageBuffer::from_pixel(3, 2, Luma([0x43ff_u16]));
-    let mut file = Cursor::new(Vec::new());
-    let written = DynamicImage::from(deep).write_to(&mut file, ImageFormat::Tiff);
-    written.expect("encoded");
-    let decoded = decode(file.get_ref()).expect("accepted");
-    assert_eq!(decoded.as_bytes(), [0x43; 6]);
 }
 
 /// JPEG files that phones and editors write, and that are not quite as the standard wants them.
@@ -457,7 +426,8 @@ fn odd_jpegs_give_the_pixels_of_ordinary_ones() {
     stray.splice(tables..tables, *b"\0\xe1\0\x06AAAA");
     let mut endless = plain[..plain.len() - 2].to_vec();
     endless.extend(b"\0\0\x01\x0a\x0e\0\0\0Image_UTC_Data, and more of the phone");
-    for (name, file) in [("stray bytes", stray), ("no end", endless)] {
+    let longer = [&plain[..], b"\r\n\r\n"].concat();
+    for (name, file) in [("stray", stray), ("no end", endless), ("longer", longer)] {
         assert_eq!(decode(&file).as_ref(), Ok(&expected), "{name}");
     }
     // One scan for each channel, and any of them may have the most pixels.

@@ -12,13 +12,13 @@ use std::io::{Cursor, ErrorKind};
 use std::panic::catch_unwind;
 
 use image::error::ImageError as Failure;
-use image::metadata::Orientation;
-use image::{DynamicImage, ImageBuffer, ImageFormat, ImageReader, Limits};
+use image::{DynamicImage, ImageFormat, ImageReader, Limits};
 use image_webp::WebPDecoder;
 use png::{DecodingError, Transformations};
 
 use super::orientation::{in_png_text, in_tiff};
-use super::{DECODED_BYTES_MAX, ImageError, Turn, check_size, damaged, jpeg, raw};
+use super::pixels::{Decoded, from_pixels, put_on_white};
+use super::{DECODED_BYTES_MAX, ImageError, check_size, damaged, jpeg, raw};
 use crate::models::manifest::Input;
 
 /// Memory of the PNG decoder besides the pixels: a row or two, and chunks.
@@ -32,17 +32,6 @@ pub fn decode(bytes: &[u8]) -> Result<DynamicImage, ImageError> {
     let mut decoded = decode_as_stored(bytes, None)?;
     decoded.image.apply_orientation(decoded.orientation);
     Ok(decoded.image)
-}
-
-/// The pixels as they are stored.
-pub(super) struct Decoded {
-    pub image: DynamicImage,
-    /// Width and height in the file. The image may be smaller.
-    pub size: (u32, u32),
-    /// What turns the pixels upright.
-    pub orientation: Orientation,
-    /// Must be kept as long as the image.
-    pub turn: Turn,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -150,26 +139,6 @@ pub(super) fn decode_as_stored(bytes: &[u8], input: Option<&Input>) -> Result<De
     Ok(decoded)
 }
 
-/// Lets white shine through transparent pixels.
-pub fn put_on_white(image: &mut DynamicImage) {
-    fn blend<const N: usize>(pixels: &mut [u8]) {
-        for pixel in pixels.as_chunks_mut::<N>().0 {
-            let alpha = u32::from(pixel[N - 1]);
-            if alpha < 255 {
-                let on_white =
-                    |value: u8| (u32::from(value) * alpha + 255 * (255 - alpha) + 127) / 255;
-                let colours = pixel[..N - 1].iter_mut();
-                colours.for_each(|value| *value = on_white(*value) as u8);
-            }
-        }
-    }
-    match image {
-        DynamicImage::ImageLumaA8(image) => blend::<2>(image),
-        DynamicImage::ImageRgba8(image) => blend::<4>(image),
-        _ => {}
-    }
-}
-
 /// The last chunk of a PNG file may be missing, but the decoder wants it.
 fn decode_png(bytes: &[u8]) -> Result<Decoded, ImageError> {
     const LAST_CHUNK: &[u8] = b"\0\0\0\0IEND\xae\x42\x60\x82";
@@ -206,12 +175,7 @@ fn decode_complete_png(bytes: &[u8]) -> Result<Decoded, ImageError> {
         Some(exif) => in_tiff(exif),
         None => in_png_text(reader.info()),
     };
-    Ok(Decoded {
-        image,
-        size: (width, height),
-        orientation,
-        turn,
-    })
+    Ok(Decoded::whole(image, orientation, turn))
 }
 
 fn decode_webp(bytes: &[u8]) -> Result<Decoded, ImageError> {
@@ -227,12 +191,8 @@ fn decode_webp(bytes: &[u8]) -> Result<Decoded, ImageError> {
     let channels = if decoder.has_alpha() { 4 } else { 3 };
     let image = from_pixels(channels, (width, height), pixels);
     let image = image.ok_or_else(|| damaged("WebP", "it has too few pixels"))?;
-    Ok(Decoded {
-        image,
-        size: (width, height),
-        orientation: in_tiff(&exif.unwrap_or_default()),
-        turn,
-    })
+    let orientation = in_tiff(&exif.unwrap_or_default());
+    Ok(Decoded::whole(image, orientation, turn))
 }
 
 fn decode_other(
@@ -259,12 +219,7 @@ fn decode_other(
         Err(Failure::Limits(_)) => return Err(ImageError::TooLarge { width, height }),
         decoded => decoded.map_err(refuse)?,
     };
-    Ok(Decoded {
-        image: to_bytes(image),
-        size: (width, height),
-        orientation: in_tiff(bytes),
-        turn,
-    })
+    Ok(Decoded::whole(to_bytes(image), in_tiff(bytes), turn))
 }
 
 /// Leaves the higher byte of each channel.
@@ -292,21 +247,6 @@ fn webp_refusal(error: image_webp::DecodingError) -> ImageError {
             ImageError::Truncated("WebP")
         }
         error => damaged("WebP", &error.to_string()),
-    }
-}
-
-/// The image with these interleaved pixels of 1 to 4 channels: grey, grey and alpha, colour, or
-/// colour and alpha. `None` if there are too few pixels.
-pub(super) fn from_pixels(
-    channels: u8,
-    (width, height): (u32, u32),
-    pixels: Vec<u8>,
-) -> Option<DynamicImage> {
-    match channels {
-        1 => ImageBuffer::from_raw(width, height, pixels).map(DynamicImage::ImageLuma8),
-        2 => ImageBuffer::from_raw(width, height, pixels).map(DynamicImage::ImageLumaA8),
-        3 => ImageBuffer::from_raw(width, height, pixels).map(DynamicImage::ImageRgb8),
-        _ => ImageBuffer::from_raw(width, height, pixels).map(DynamicImage::ImageRgba8),
     }
 }
 

@@ -4,7 +4,6 @@
 //! and phones write. What it only warns about is accepted, unless pixels are missing or wrong: such a file is refused
 //! instead of being partly grey.
 
-use std::any::Any;
 use std::ffi::{CStr, c_char, c_int, c_long, c_uint, c_ulong, c_void};
 use std::mem::size_of;
 use std::panic::resume_unwind;
@@ -13,8 +12,8 @@ use std::sync::LazyLock;
 
 use image::metadata::Orientation;
 
-use super::decode::{Decoded, from_pixels};
 use super::orientation::in_tiff;
+use super::pixels::{Decoded, from_pixels};
 use super::{ImageError, PIXELS_MAX, check_size, damaged, rows_needed, side_min};
 use crate::models::manifest::Input;
 
@@ -287,7 +286,7 @@ fn to_rgb(pixels: &[u8]) -> Vec<u8> {
 
 /// Leaves the library by unwinding, which `decode_as_stored` catches.
 fn refuse(error: ImageError) -> ! {
-    resume_unwind(Box::new(error) as Box<dyn Any + Send>)
+    resume_unwind(Box::new(error))
 }
 
 fn message(state: &mut Decompress) -> String {

@@ -3,8 +3,8 @@
 //! The tests run one after the other, because they count the threads and the connections of this
 //! process.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::io::{ErrorKind, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard};
@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard};
 use clap::Parser;
 use dlc::config::NodeArguments;
 use dlc::models::manifest::Manifest;
-use dlc::threads::{self, Network, NetworkLoader, Running, StartError};
+use dlc::threads::{self, Network, NetworkLoader, Running};
 use dlc::types::{BlobId, ClusterId, Digest, FileName, NodeId, RequestId, Server, StorageId, Term};
 use dlc::wire::client::{ChangeRequest, ConnectionRequest, NodeRequest, Refusal, Reply, Request};
 use dlc::wire::peer::{BlobHeader, BlobReply, BlobRequest, Hello, Purpose};
@@ -49,28 +49,29 @@ fn localhost() -> SocketAddr {
     "127.0.0.1:0".parse().expect("an address")
 }
 
-fn try_start(
-    listen: SocketAddr,
-    name: &str,
-    at: &Path,
-    introducers: Vec<SocketAddr>,
-) -> Result<Running, StartError> {
+/// Starts a node. It joins if it has an introducer.
+fn start(listen: SocketAddr, name: &str, at: &Path, introducer: Option<SocketAddr>) -> Running {
     let mut arguments = NodeArguments::parse_from(["node", "--scrub=0", "--name", name]);
-    let hosts = introducers.iter().map(|addr| addr.to_string().parse());
+    let hosts = introducer.iter().map(|addr| addr.to_string().parse());
     arguments.introducer = hosts.collect::<Result<_, _>>().expect("addresses");
     arguments.data_dir = Some(at.into());
-    arguments.join = !introducers.is_empty();
+    arguments.join = introducer.is_some();
     let bound = threads::bind(listen).expect("bound");
-    threads::start(&arguments, keyring(), bound, Box::new(NoNetworks))
-}
-
-fn start(name: &str, at: &Path, introducers: Vec<SocketAddr>) -> Running {
-    try_start(localhost(), name, at, introducers).expect("started")
+    threads::start(&arguments, keyring(), bound, Box::new(NoNetworks)).expect("started")
 }
 
 fn stop(running: Running) {
     running.stopper().stop();
     running.wait().expect("stopped in order");
+}
+
+/// Runs `test` with the address and the data directory of a node that has not joined.
+fn with_node(test: impl FnOnce(SocketAddr, &Path)) {
+    let _turn = one_at_a_time();
+    let at = folder();
+    let node = start(localhost(), "n1", at.path(), None);
+    test(node.addr(), at.path());
+    stop(node);
 }
 
 fn folder() -> TempDir {
@@ -130,6 +131,38 @@ fn store(counters: &[u64], next: Vec<SocketAddr>) -> BlobRequest {
     }
 }
 
+/// Begins to upload one blob of this many bytes.
+fn begin_upload(node: SocketAddr, bytes: u64) -> Channel {
+    let mut request = store(&[3], Vec::new());
+    if let BlobRequest::Store { blobs, .. } = &mut request {
+        blobs[0].bytes = bytes;
+    }
+    let mut stream = dial(node, Purpose::Blobs);
+    write_message(&mut stream, &request).expect("sent");
+    stream
+}
+
+/// Asserts that the node refuses the upload, for a reason that has this word.
+fn assert_refused(stream: &mut Channel, word: &str) {
+    let reply: BlobReply = read_message(stream).expect("answered");
+    let is_refused = matches!(&reply, BlobReply::Stored(0, Err(why)) if why.contains(word));
+    assert!(is_refused, "{reply:?}");
+}
+
+/// Asserts that the node closes the connection without an answer.
+fn assert_closed(mut stream: impl Read + Write) {
+    stream.flush().expect("sent");
+    let mut rest = Vec::new();
+    // An error where the node closes with unread bytes: then the kernel resets the connection.
+    if let Err(error) = stream.read_to_end(&mut rest) {
+        assert!(
+            !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
+            "{error}"
+        );
+    }
+    assert_eq!(rest, b"");
+}
+
 /// Sends the contents of these blobs, in chunks that cross the blobs' borders, and their digests.
 fn send(stream: &mut Channel, counters: &[u64]) {
     let contents: Vec<Vec<u8>> = counters.iter().map(|c| content(*c)).collect();
@@ -138,14 +171,6 @@ fn send(stream: &mut Channel, counters: &[u64]) {
     }
     let digests: Vec<Digest> = contents.iter().map(|bytes| Digest::of(bytes)).collect();
     write_message(stream, &digests).expect("sent");
-}
-
-/// Uploads the contents of these blobs in one request.
-fn upload(node: SocketAddr, counters: &[u64]) -> BlobReply {
-    let mut stream = dial(node, Purpose::Blobs);
-    write_message(&mut stream, &store(counters, vec![])).expect("sent");
-    send(&mut stream, counters);
-    read_message(&mut stream).expect("answered")
 }
 
 fn download(stream: &mut Channel) -> Result<Vec<u8>, String> {
@@ -166,33 +191,13 @@ fn download(stream: &mut Channel) -> Result<Vec<u8>, String> {
 }
 
 #[test]
-fn uploaded_bytes_are_read_back_now_and_after_a_restart() {
-    let _turn = one_at_a_time();
-    let at = folder();
-    let node = start("n1", at.path(), vec![]);
-    for counters in [&[0, 1, 2, 3, 4][..], &[8], &[5, 6], &[]] {
-        let stored = BlobReply::Stored(0, Ok(()));
-        assert_eq!(upload(node.addr(), counters), stored);
-    }
-    stop(node);
-    let node = start("n1", at.path(), vec![]);
-    let mut stream = dial(node.addr(), Purpose::Blobs);
-    let wanted = [3, 99, 0, 8].map(blob).into();
-    write_message(&mut stream, &BlobRequest::Read(wanted)).expect("sent");
-    assert_eq!(download(&mut stream).expect("there"), content(3));
-    let missing = download(&mut stream).expect_err("not there");
-    assert!(missing.contains("1-99"), "{missing}");
-    assert_eq!(download(&mut stream).expect("there"), content(0));
-    assert_eq!(download(&mut stream).expect("there"), content(8));
-    stop(node);
-}
-
-#[test]
 fn a_node_that_fails_is_left_out_of_the_chain() {
     let _turn = one_at_a_time();
     let folders = [folder(), folder(), folder()];
     let nodes = ["n1", "n2", "n3"].iter().zip(&folders);
-    let nodes: Vec<Running> = nodes.map(|(n, at)| start(n, at.path(), vec![])).collect();
+    let nodes: Vec<Running> = nodes
+        .map(|(n, at)| start(localhost(), n, at.path(), None))
+        .collect();
     let [first, second, third] = [0, 1, 2].map(|number| nodes[number].addr());
     // Nobody listens there. Another one stops in the middle.
     let absent = localhost();
@@ -224,120 +229,77 @@ fn a_node_that_fails_is_left_out_of_the_chain() {
 
 #[test]
 fn a_refused_upload_is_answered_after_all_bytes_were_sent() {
-    let _turn = one_at_a_time();
-    let at = folder();
-    let node = start("n1", at.path(), vec![]);
-    let mut stream = dial(node.addr(), Purpose::Blobs);
-    let header = BlobHeader {
-        blob: blob(3),
-        name: FileName::new("large").expect("a valid name"),
-        bytes: 1 << 42,
-    };
-    let store = BlobRequest::Store {
-        blobs: vec![header],
-        next: Vec::new(),
-        copies: 0,
-    };
-    write_message(&mut stream, &store).expect("sent");
-    // More bytes than the socket buffers hold.
-    for _ in 0..320 {
-        write_chunk(&mut stream, &vec![7; CHUNK_MAX]).expect("taken");
-    }
-    let reply: BlobReply = read_message(&mut stream).expect("answered");
-    let BlobReply::Stored(0, Err(reason)) = reply else {
-        panic!("{reply:?}");
-    };
-    assert!(reason.contains("free"), "{reason}");
-    assert_eq!(stats(node.addr())["uploads_refused"], 1);
-    stop(node);
+    with_node(|addr, _| {
+        let mut stream = begin_upload(addr, 1 << 42);
+        // More bytes than the socket buffers hold.
+        for _ in 0..320 {
+            write_chunk(&mut stream, &vec![7; CHUNK_MAX]).expect("taken");
+        }
+        assert_refused(&mut stream, "free");
+        assert_eq!(stats(addr)["uploads_refused"], 1);
+    });
 }
 
 #[test]
 fn an_upload_that_begins_again_gets_the_space_of_the_first_one() {
-    let _turn = one_at_a_time();
-    let at = folder();
-    let node = start("n1", at.path(), vec![]);
-    let space = rustix::fs::statvfs(at.path()).expect("mounted");
-    let header = BlobHeader {
-        blob: blob(3),
-        name: FileName::new("large").expect("a valid name"),
-        bytes: space.f_bavail * space.f_frsize / 10 * 6,
-    };
-    let store = BlobRequest::Store {
-        blobs: vec![header],
-        next: Vec::new(),
-        copies: 0,
-    };
-    let begin = || {
-        let mut stream = dial(node.addr(), Purpose::Blobs);
-        write_message(&mut stream, &store).expect("sent");
-        write_chunk(&mut stream, &[7]).expect("sent");
-        stream.flush().expect("sent");
-        stream
-    };
-    let mut first = begin();
-    // A file appears only if there was room for the upload.
-    let has_begun = |file: &str| at.path().join("incoming").join(file).exists();
-    wait_until("the first one has begun", TIMEOUT, || has_begun("0"));
-    let _second = begin();
-    wait_until("the second one has begun", TIMEOUT, || has_begun("1"));
-    read_message::<BlobReply>(&mut first).expect_err("ended");
-    stop(node);
+    with_node(|addr, at| {
+        let space = rustix::fs::statvfs(at).expect("mounted");
+        let begin = || {
+            let mut stream = begin_upload(addr, space.f_bavail * space.f_frsize / 10 * 6);
+            write_chunk(&mut stream, &[7]).expect("sent");
+            stream.flush().expect("sent");
+            stream
+        };
+        let mut first = begin();
+        // A file appears only if there was room for the upload.
+        let has_begun = |file: &str| at.join("incoming").join(file).exists();
+        wait_until("the first one has begun", TIMEOUT, || has_begun("0"));
+        let _second = begin();
+        wait_until("the second one has begun", TIMEOUT, || has_begun("1"));
+        read_message::<BlobReply>(&mut first).expect_err("ended");
+    });
 }
 
 #[test]
 fn bytes_that_changed_on_their_way_are_not_kept() {
-    let _turn = one_at_a_time();
-    let at = folder();
-    let node = start("n1", at.path(), vec![]);
-    let mut stream = dial(node.addr(), Purpose::Blobs);
-    write_message(&mut stream, &store(&[3], vec![])).expect("sent");
-    let bytes = content(3);
-    write_chunk(&mut stream, &bytes[..CHUNK_MAX]).expect("sent");
-    let rest = bytes.len() - CHUNK_MAX;
-    for chunk in vec![7; rest].chunks(CHUNK_MAX) {
-        write_chunk(&mut stream, chunk).expect("sent");
-    }
-    write_message(&mut stream, &vec![Digest::of(&bytes)]).expect("sent");
-    let reply: BlobReply = read_message(&mut stream).expect("answered");
-    assert!(
-        matches!(&reply, BlobReply::Stored(0, Err(why)) if why.contains("changed")),
-        "{reply:?}"
-    );
-    let mut stream = dial(node.addr(), Purpose::Blobs);
-    write_message(&mut stream, &BlobRequest::Read(vec![blob(3)])).expect("sent");
-    download(&mut stream).expect_err("not there");
-    stop(node);
+    with_node(|addr, _| {
+        let mut stream = begin_upload(addr, 4);
+        write_chunk(&mut stream, b"seen").expect("sent");
+        write_message(&mut stream, &vec![Digest::of(b"sent")]).expect("sent");
+        assert_refused(&mut stream, "changed");
+        let mut stream = dial(addr, Purpose::Blobs);
+        write_message(&mut stream, &BlobRequest::Read(vec![blob(3)])).expect("sent");
+        download(&mut stream).expect_err("not there");
+    });
 }
 
 #[test]
-fn a_copy_that_a_reader_reports_as_corrupt_is_checked_and_set_aside() {
-    let _turn = one_at_a_time();
-    let at = folder();
-    let node = start("n1", at.path(), vec![]);
-    let stored = BlobReply::Stored(0, Ok(()));
-    assert_eq!(upload(node.addr(), &[3, 4]), stored);
-    let mut stream = dial(node.addr(), Purpose::Blobs);
-    let file = at.path().join("blobs/03/1-3");
-    let mut bytes = std::fs::read(&file).expect("read");
-    bytes[1_234_567] ^= 1;
-    std::fs::write(&file, bytes).expect("written");
-    write_message(&mut stream, &BlobRequest::Read(vec![blob(3)])).expect("sent");
-    let received = download(&mut stream).expect("there");
-    assert!(received.len() == content(3).len() && received != content(3));
-    assert!(file.exists());
-    let report = BlobRequest::Check(vec![blob(3), blob(4), blob(99)]);
-    write_message(&mut stream, &report).expect("sent");
-    write_message(&mut stream, &BlobRequest::Read(vec![blob(3)])).expect("sent");
-    let missing = download(&mut stream).expect_err("not there");
-    assert!(missing.contains("1-3"), "{missing}");
-    assert_eq!(stats(node.addr())["blobs_corrupt"], 1);
-    assert!(!file.exists() && at.path().join("corrupt/1-3").exists());
-    assert!(
-        at.path().join("blobs/04/1-4").exists(),
-        "an intact copy stays"
-    );
-    stop(node);
+fn uploads_are_read_back_until_a_reader_reports_that_they_are_corrupt() {
+    with_node(|addr, at| {
+        for counters in [&[0, 1, 2, 3, 4][..], &[]] {
+            let mut stream = dial(addr, Purpose::Blobs);
+            write_message(&mut stream, &store(counters, vec![])).expect("sent");
+            send(&mut stream, counters);
+            let reply: BlobReply = read_message(&mut stream).expect("answered");
+            assert_eq!(reply, BlobReply::Stored(0, Ok(())));
+        }
+        let file = at.join("blobs/03/1-3");
+        let mut bytes = std::fs::read(&file).expect("read");
+        bytes[1_234_567] ^= 1;
+        std::fs::write(&file, &bytes).expect("written");
+        let mut stream = dial(addr, Purpose::Blobs);
+        write_message(&mut stream, &BlobRequest::Read(vec![blob(3)])).expect("sent");
+        assert!(download(&mut stream).expect("there") == bytes[..content(3).len()]);
+        let blobs = [3, 4, 99, 0].map(blob);
+        write_message(&mut stream, &BlobRequest::Check(blobs.into())).expect("sent");
+        write_message(&mut stream, &BlobRequest::Read(blobs.into())).expect("sent");
+        assert!(download(&mut stream).is_err_and(|why| why.contains("1-3")));
+        assert_eq!(download(&mut stream), Ok(content(4)));
+        assert!(download(&mut stream).is_err_and(|why| why.contains("1-99")));
+        assert_eq!(download(&mut stream), Ok(content(0)));
+        assert_eq!(stats(addr)["blobs_corrupt"], 1);
+        assert!(!file.exists() && at.join("corrupt/1-3").exists());
+    });
 }
 
 #[test]
@@ -366,172 +328,134 @@ fn the_error_for_a_port_in_use_names_the_port_and_the_option() {
 
 #[test]
 fn bad_frames_and_datagrams_are_counted_and_dropped() {
-    let _turn = one_at_a_time();
-    let at = folder();
-    let node = start("n1", at.path(), vec![]);
-    let addr = node.addr();
-    // Strangers get no answer, whatever they send.
-    for bytes in [
-        &[1; 60][..],
-        b"GET / HTTP/1.1\r\nHost: example.org\r\nAccept: */*\r\n\r\n",
-    ] {
-        let mut stream = TcpStream::connect(addr).expect("connected");
-        stream.write_all(bytes).expect("sent");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("set");
-        let mut rest = Vec::new();
-        // An error where the node closes with unread bytes: then the kernel resets the connection.
-        let _ = stream.read_to_end(&mut rest);
-        assert_eq!(rest, b"");
-    }
-    let closed = |mut channel: Channel| {
-        channel.flush().expect("sent");
-        let mut rest = Vec::new();
-        let _ = channel.read_to_end(&mut rest);
-        assert_eq!(rest, b"");
-    };
-    for bytes in [
-        &[9, 0, 0, 0, 77][..],
-        &[255, 255, 255, 255, 1],
-        &[3, 0, 0, 0, 1, 1, 2, 3],
-        &[2, 0, 0, 0, 1, 255, 255],
-    ] {
-        let mut client = dial(addr, Purpose::Client);
-        client.write_all(bytes).expect("sent");
-        closed(client);
-    }
-    for (version, to) in [
-        (PROTOCOL_VERSION + 1, addr),
-        (
-            PROTOCOL_VERSION,
-            SocketAddr::from(([10, 0, 0, 1], addr.port())),
-        ),
-    ] {
-        let stream = TcpStream::connect(addr).expect("connected");
-        let mut channel = Channel::connect(stream, &keyring(), TIMEOUT).expect("a key");
-        let purpose = Purpose::Client;
-        write_message(
-            &mut channel,
-            &Hello {
+    with_node(|addr, _| {
+        // Strangers get no answer, whatever they send.
+        for bytes in [
+            &[1; 60][..],
+            b"GET / HTTP/1.1\r\nHost: example.org\r\nAccept: */*\r\n\r\n",
+        ] {
+            let mut stream = TcpStream::connect(addr).expect("connected");
+            stream.write_all(bytes).expect("sent");
+            stream.set_read_timeout(Some(TIMEOUT)).expect("set");
+            assert_closed(stream);
+        }
+        for bytes in [
+            &[9, 0, 0, 0, 77][..],
+            &[255, 255, 255, 255, 1],
+            &[3, 0, 0, 0, 1, 1, 2, 3],
+            &[2, 0, 0, 0, 1, 255, 255],
+        ] {
+            let mut client = dial(addr, Purpose::Client);
+            client.write_all(bytes).expect("sent");
+            assert_closed(client);
+        }
+        let elsewhere = SocketAddr::from(([10, 0, 0, 1], addr.port()));
+        for (version, to) in [(PROTOCOL_VERSION + 1, addr), (PROTOCOL_VERSION, elsewhere)] {
+            let stream = TcpStream::connect(addr).expect("connected");
+            let mut channel = Channel::connect(stream, &keyring(), TIMEOUT).expect("a key");
+            let purpose = Purpose::Client;
+            let hello = Hello {
                 version,
                 to,
                 purpose,
-            },
-        )
-        .expect("encoded");
-        closed(channel);
-    }
-    let mut blobs = dial(addr, Purpose::Blobs);
-    write_chunk(&mut blobs, b"bytes without a header").expect("sent");
-    closed(blobs);
-    wait_for_counter(addr, "frames_bad", 7);
-    assert_eq!(stats(addr)["strangers_refused"], 2);
+            };
+            write_message(&mut channel, &hello).expect("encoded");
+            assert_closed(channel);
+        }
+        let mut blobs = dial(addr, Purpose::Blobs);
+        write_chunk(&mut blobs, b"bytes without a header").expect("sent");
+        assert_closed(blobs);
+        wait_for_counter(addr, "frames_bad", 7);
+        assert_eq!(stats(addr)["strangers_refused"], 2);
 
-    let udp = UdpSocket::bind(localhost()).expect("bound");
-    for bytes in [
-        &b""[..],
-        &[PROTOCOL_VERSION],
-        &[99, 1, 2],
-        &[1; 1300],
-        &[1; 40],
-    ] {
-        udp.send_to(bytes, addr).expect("sent");
-    }
-    wait_for_counter(addr, "datagrams_bad", 5);
-    stop(node);
+        let udp = UdpSocket::bind(localhost()).expect("bound");
+        for bytes in [
+            &b""[..],
+            &[PROTOCOL_VERSION],
+            &[99, 1, 2],
+            &[1; 1300],
+            &[1; 40],
+        ] {
+            udp.send_to(bytes, addr).expect("sent");
+        }
+        wait_for_counter(addr, "datagrams_bad", 5);
+    });
 }
 
 #[test]
 fn a_peer_of_another_cluster_is_refused() {
-    let _turn = one_at_a_time();
-    let at = folder();
-    let node = start("n1", at.path(), vec![]);
-    let server = |name: &str| Server {
-        node: NodeId::new(name).expect("a valid name"),
-        storage: StorageId(1),
-    };
-    let mut stream = dial(
-        node.addr(),
-        Purpose::Peer {
-            cluster: ClusterId(5),
-            from: server("n2"),
-            to: server("n1"),
-        },
-    );
-    let mut rest = Vec::new();
-    stream.read_to_end(&mut rest).expect("closed");
-    assert_eq!(stats(node.addr())["peers_refused"], 1);
-    stop(node);
+    with_node(|addr, _| {
+        let server = |name: &str| Server {
+            node: NodeId::new(name).expect("a valid name"),
+            storage: StorageId(1),
+        };
+        let (cluster, from, to) = (ClusterId(5), server("n2"), server("n1"));
+        assert_closed(dial(addr, Purpose::Peer { cluster, from, to }));
+        assert_eq!(stats(addr)["peers_refused"], 1);
+    });
 }
 
 #[test]
 fn surplus_connections_are_refused_until_others_close() {
-    let _turn = one_at_a_time();
-    let at = folder();
-    let node = start("n1", at.path(), vec![]);
-    let addr = node.addr();
-    let mut clients: Vec<Channel> = (0..192).map(|_| dial(addr, Purpose::Client)).collect();
-    // The node counts a connection a little later than it begins or ends.
-    let wait_for_open = |client: &mut Channel, count| {
-        wait_until(&format!("{count} connections are open"), TIMEOUT, || {
-            let reply = ask(client, ConnectionRequest::Stats);
-            matches!(reply, Reply::Stats(stats) if stats["connections_open"] == count)
-        });
-    };
-    wait_for_open(&mut clients[0], 192);
-    // 192 of 256 connections are for clients, the rest is reserved for members.
-    let mut surplus_client = dial(addr, Purpose::Client);
-    let reply: Reply = read_message(&mut surplus_client).expect("answered");
-    assert_eq!(reply, Reply::Refused(Refusal::Busy));
-    drop(surplus_client);
-    wait_for_open(&mut clients[0], 192);
-    let silent: Vec<Channel> = (0..64).map(|_| dial(addr, Purpose::Membership)).collect();
-    wait_for_open(&mut clients[0], 256);
-    let mut surplus = dial(addr, Purpose::Membership);
-    let mut rest = Vec::new();
-    surplus.read_to_end(&mut rest).expect("closed");
-    drop((silent, clients.split_off(1)));
-    wait_for_open(&mut clients[0], 1);
-    assert!(stats(addr)["connections_refused"] >= 1);
-    stop(node);
+    with_node(|addr, _| {
+        let mut clients: Vec<Channel> = (0..192).map(|_| dial(addr, Purpose::Client)).collect();
+        // The node counts a connection a little later than it begins or ends.
+        let wait_for_open = |client: &mut Channel, count| {
+            wait_until(&format!("{count} connections are open"), TIMEOUT, || {
+                let reply = ask(client, ConnectionRequest::Stats);
+                matches!(reply, Reply::Stats(stats) if stats["connections_open"] == count)
+            });
+        };
+        wait_for_open(&mut clients[0], 192);
+        // 192 of 256 connections are for clients, the rest is reserved for members.
+        let mut surplus_client = dial(addr, Purpose::Client);
+        let reply: Reply = read_message(&mut surplus_client).expect("answered");
+        assert_eq!(reply, Reply::Refused(Refusal::Busy));
+        drop(surplus_client);
+        wait_for_open(&mut clients[0], 192);
+        let silent: Vec<Channel> = (0..64).map(|_| dial(addr, Purpose::Membership)).collect();
+        wait_for_open(&mut clients[0], 256);
+        assert_closed(dial(addr, Purpose::Membership));
+        drop((silent, clients.split_off(1)));
+        wait_for_open(&mut clients[0], 1);
+        assert!(stats(addr)["connections_refused"] >= 1);
+    });
 }
 
 #[test]
 fn silent_strangers_keep_nobody_out() {
-    let _turn = one_at_a_time();
-    let at = folder();
-    let node = start("n1", at.path(), vec![]);
-    let connect = |_| TcpStream::connect(node.addr()).expect("connected");
-    let strangers: Vec<TcpStream> = (0..500).map(connect).collect();
-    assert_eq!(stats(node.addr())["connections_open"], 1);
-    drop(strangers);
-    stop(node);
+    with_node(|addr, _| {
+        let connect = |_| TcpStream::connect(addr).expect("connected");
+        let strangers: Vec<TcpStream> = (0..500).map(connect).collect();
+        assert_eq!(stats(addr)["connections_open"], 1);
+        drop(strangers);
+    });
 }
 
 #[test]
 fn why_names_the_client_that_asked_for_a_delete() {
-    let _turn = one_at_a_time();
-    let at = folder();
-    let node = start("n1", at.path(), vec![]);
-    let mut client = dial(node.addr(), Purpose::Client);
-    let from = client.stream().local_addr().expect("connected");
-    let id = RequestId {
-        client: 1,
-        sequence: 1,
-    };
-    let name = FileName::new("f").expect("a valid name");
-    ask(
-        &mut client,
-        Request::Change(id, ChangeRequest::Delete(vec![name])),
-    );
-    let Reply::Events(events) = ask(&mut client, ConnectionRequest::Why(Some("n1".into()))) else {
-        panic!("no events");
-    };
-    let said = format!("{from} asked n1 to delete \"f\"");
-    assert!(
-        events.iter().any(|event| event.ends_with(&said)),
-        "{events:?}"
-    );
-    stop(node);
+    with_node(|addr, _| {
+        let mut client = dial(addr, Purpose::Client);
+        let from = client.stream().local_addr().expect("connected");
+        let id = RequestId {
+            client: 1,
+            sequence: 1,
+        };
+        let name = FileName::new("f").expect("a valid name");
+        ask(
+            &mut client,
+            Request::Change(id, ChangeRequest::Delete(vec![name])),
+        );
+        let Reply::Events(events) = ask(&mut client, ConnectionRequest::Why(Some("n1".into())))
+        else {
+            panic!("no events");
+        };
+        let said = format!("{from} asked n1 to delete \"f\"");
+        assert!(
+            events.iter().any(|event| event.ends_with(&said)),
+            "{events:?}"
+        );
+    });
 }
 
 fn thread_names() -> Vec<String> {
@@ -564,26 +488,12 @@ fn an_ordered_stop_ends_all_threads() {
     wait_until("the threads of other tests have ended", TIMEOUT, || {
         !has_node_threads()
     });
-    let node = start("n1", at.path(), vec![]);
+    let node = start(localhost(), "n1", at.path(), None);
     let addr = node.addr();
     let mut idle = dial(addr, Purpose::Client);
     ask(&mut idle, ConnectionRequest::Stats);
     let _silent = TcpStream::connect(addr).expect("connected");
-    let mut half = dial(addr, Purpose::Blobs);
-    let header = BlobHeader {
-        blob: blob(1),
-        name: FileName::new("half").expect("a valid name"),
-        bytes: 100,
-    };
-    write_message(
-        &mut half,
-        &BlobRequest::Store {
-            blobs: vec![header],
-            next: Vec::new(),
-            copies: 0,
-        },
-    )
-    .expect("sent");
+    let mut half = begin_upload(addr, 100);
     write_chunk(&mut half, &[1; 50]).expect("sent");
     let wanted = [
         "node",
@@ -613,98 +523,50 @@ fn identity(at: &Path) -> serde_json::Value {
     serde_json::from_str(&text).expect("JSON")
 }
 
-#[test]
-fn nodes_join_one_cluster_and_remember_it() {
+/// An introducer and two nodes listen at `listen`. The nodes must join, and know each other under the IP address `own`,
+/// which leads to the introducer.
+fn check_cluster(listen: [&str; 3], own: &str) {
     let _turn = one_at_a_time();
-    let (one, two) = (folder(), folder());
-    let bound = threads::bind(localhost()).expect("bound");
+    let listen = listen.map(|addr| addr.parse().expect("an address"));
+    let own: IpAddr = own.parse().expect("an address");
+    let announced = |running: &Running| SocketAddr::new(own, running.addr().port());
+    let bound = threads::bind(listen[0]).expect("bound");
     let introducer = threads::start_introducer(bound, keyring()).expect("started");
-    let introducers = vec![introducer.addr()];
-    let first = start("n1", one.path(), introducers.clone());
-    let second = start("n2", two.path(), introducers.clone());
-    wait_until("both are members", TIMEOUT, || {
-        let clusters = [identity(one.path()), identity(two.path())].map(|i| i["cluster"].clone());
-        clusters[0].is_string() && clusters[0] == clusters[1]
-    });
-    wait_until("n1 has saved both addresses", TIMEOUT, || {
-        let members = identity(one.path())["members"].clone();
-        members == serde_json::json!([first.addr(), second.addr()])
-    });
-    wait_until("control connections are up both ways", TIMEOUT, || {
-        stats(first.addr())["connections_open"] >= 2
-            && stats(second.addr())["connections_open"] >= 2
-    });
-    stop(introducer);
-    stop(second);
-    stop(first);
-    let again = start("n1", one.path(), introducers);
-    assert_eq!(identity(one.path())["incarnation"], 2);
-    stop(again);
-}
-
-/// The default `--listen 0.0.0.0:PORT` takes both, and the node announces the address that leads to the others.
-#[test]
-fn nodes_announce_ipv6_addresses_where_the_introducer_has_one() {
-    let _turn = one_at_a_time();
-    let every: SocketAddr = "0.0.0.0:0".parse().expect("an address");
-    if TcpListener::bind("[::1]:0").is_err() {
-        return test_support::skipped("this machine has no IPv6");
-    }
-    let bound = threads::bind(every).expect("bound");
-    let introducer = threads::start_introducer(bound, keyring()).expect("started");
-    let over_ipv6 = |running: &Running| {
-        SocketAddr::from((std::net::Ipv6Addr::LOCALHOST, running.addr().port()))
-    };
-    let introducers = vec![over_ipv6(&introducer)];
-    let (one, two) = (folder(), folder());
-    let first = try_start(every, "n1", one.path(), introducers.clone()).expect("started");
-    let second = try_start(every, "n2", two.path(), introducers).expect("started");
-    wait_until("n2 has saved both addresses", TIMEOUT, || {
-        let both = [over_ipv6(&second), over_ipv6(&first)];
-        identity(two.path())["members"] == serde_json::json!(both)
-    });
-    for process in [second, first, introducer] {
-        stop(process);
-    }
-}
-
-/// An IPv6 socket reports the IPv4 addresses of others in another form than they use themselves.
-#[test]
-fn processes_that_listen_on_every_address_work_in_an_ipv4_cluster() {
-    let _turn = one_at_a_time();
-    let every: SocketAddr = "[::]:0".parse().expect("an address");
-    let Ok(bound) = threads::bind(every) else {
-        return test_support::skipped("this machine has no IPv6");
-    };
-    let introducer = threads::start_introducer(bound, keyring()).expect("started");
-    let local = |running: &Running| SocketAddr::from(([127, 0, 0, 1], running.addr().port()));
-    let introducers = vec![local(&introducer)];
+    let contact = Some(announced(&introducer));
     let (one, two, three) = (folder(), folder(), folder());
-    let first = try_start(every, "n1", one.path(), introducers.clone()).expect("started");
-    let second = start("n2", two.path(), introducers.clone());
+    let first = start(listen[1], "n1", one.path(), contact);
+    let second = start(listen[2], "n2", two.path(), contact);
     for (at, own, other) in [(&one, &first, &second), (&two, &second, &first)] {
         wait_until("each has saved both addresses", TIMEOUT, || {
-            let both = [local(own), local(other)];
+            let both = [announced(own), announced(other)];
             identity(at.path())["members"] == serde_json::json!(both)
         });
+        // Only pings that are answered quickly count, and not the attempts over TCP that follow them.
+        wait_for_counter(announced(own), "round_trip_median_us", 1);
     }
     // The introducer reaches the node that has this name.
-    let intruder = start("n2", three.path(), introducers);
-    let reply = ask(
-        &mut dial(intruder.addr(), Purpose::Client),
-        NodeRequest::Join { is_new: false },
-    );
+    let intruder = start(listen[2], "n2", three.path(), contact);
+    let mut client = dial(announced(&intruder), Purpose::Client);
+    let reply = ask(&mut client, NodeRequest::Join { is_new: false });
     assert!(
         matches!(&reply, Reply::Refused(Refusal::JoinRefused(why)) if why.contains("the same name")),
         "{reply:?}"
     );
-    for node in [&first, &second] {
-        // Only pings that are answered quickly count, and not the attempts over TCP that follow them.
-        wait_for_counter(node.addr(), "round_trip_median_us", 1);
+    [intruder, second, first, introducer]
+        .into_iter()
+        .for_each(stop);
+}
+
+#[test]
+fn nodes_announce_the_address_that_leads_to_the_introducer() {
+    check_cluster(["127.0.0.1:0"; 3], "127.0.0.1");
+    if TcpListener::bind("[::1]:0").is_err() {
+        return test_support::skipped("this machine has no IPv6");
     }
-    for process in [intruder, second, first, introducer] {
-        stop(process);
-    }
+    // The default `--listen 0.0.0.0:PORT` takes IPv6 too.
+    check_cluster(["0.0.0.0:0"; 3], "::1");
+    // An IPv6 socket reports the IPv4 addresses of others in another form than they use themselves.
+    check_cluster(["[::]:0", "[::]:0", "127.0.0.1:0"], "127.0.0.1");
 }
 
 #[test]

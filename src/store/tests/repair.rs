@@ -109,7 +109,8 @@ impl Leader {
 
 #[test]
 fn the_first_plan_orders_only_missing_copies() {
-    let cases: [(&[u64], &[u64], &[u64], &str); 6] = [
+    type Members = &'static [u64];
+    let cases: [(Members, Members, Members, &str); 6] = [
         (&[0, 1, 2, 9], &[0, 1, 2, 3], &[3], "one holder is dead"),
         (&[0, 9], &[0, 1, 2, 3, 4], &[1, 3, 4], "2 is suspect"),
         (&[7, 8, 9], &[0, 1, 2, 3], &[], "there is no source"),

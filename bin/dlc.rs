@@ -20,7 +20,6 @@ use dlc::console::{Answer, Caller, atomic_file, interrupt, members, run, stdin};
 use dlc::wire::peer::Purpose;
 use dlc::wire::secure::{KeyError, Keyring};
 use dlc::wire::{WireError, dial};
-use serde_json::{Value, json};
 
 /// For a node on this machine to answer.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,11 +50,7 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if let Command::Help { text } = &arguments.command {
         // Needs neither a key nor a node.
-        if arguments.json {
-            return written(print_json(&json!({ "help": text })));
-        } else {
-            return written(print(text));
-        }
+        return end(run::help(text), arguments.json);
     }
     // Removes incomplete downloads. The nodes end an incomplete upload by themselves.
     let interrupted = |_| {
@@ -68,10 +63,10 @@ fn main() -> ExitCode {
     if let Err(error) = interrupt::on_signals(interrupted) {
         return fail(1, &format!("cannot handle signals: {error}"));
     }
-    if let Command::Classify(order) = &arguments.command
-        && order.keywords == Some(Place::Remove)
+    if let Command::Classify(classify) = &arguments.command
+        && classify.keywords == Some(Place::Remove)
     {
-        return end(keywords::remove(&order.output.paths), arguments.json);
+        return end(keywords::remove(&classify.output.paths), arguments.json);
     }
     let started = Instant::now();
     let (mut client, node) = match connect(&arguments) {
@@ -96,16 +91,10 @@ fn main() -> ExitCode {
         Some(_) if is_page => members::serve_page(&mut client, &mut caller),
         _ => run::run(&mut client, &arguments.command, &mut caller),
     };
-    let result = result.map_err(|error| match error {
-        ClientError::NoNode { .. }
-        | ClientError::KeyRefused { .. }
-        | ClientError::ConnectionLost { .. }
-            if node.is_some() =>
-        {
-            ClientError::NodeEnded
-        }
-        error => error,
-    });
+    if node.is_some() && result.as_ref().is_err_and(ClientError::is_node_gone) {
+        let why = "the node for this command has ended, perhaps because memory was short: run the same command again to continue";
+        return fail(1, why);
+    }
     if node.is_some() && !is_page && !matches!(result, Err(ClientError::Interrupted)) {
         recommend_a_second_machine(started.elapsed());
     }
@@ -116,7 +105,7 @@ fn main() -> ExitCode {
 fn end(result: Result<Answer, ClientError>, wants_json: bool) -> ExitCode {
     match result {
         Ok(answer) if answer.json.is_null() => ExitCode::SUCCESS,
-        Ok(answer) if wants_json => written(print_json(&answer.json)),
+        Ok(answer) if wants_json => written(writeln!(std::io::stdout(), "{}", answer.json)),
         Ok(answer) => written(print(&answer.text)),
         Err(error @ (ClientError::NoNode { .. } | ClientError::KeyRefused { .. })) => {
             fail(2, &error.to_string())
@@ -144,10 +133,6 @@ fn confirm(text: &str) -> bool {
     eprint!("{}\nyes or no> ", plain(text));
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).is_ok() && stdin::is_yes(&answer)
-}
-
-fn print_json(json: &Value) -> std::io::Result<()> {
-    writeln!(std::io::stdout(), "{json}")
 }
 
 fn fail(status: u8, why: &str) -> ExitCode {

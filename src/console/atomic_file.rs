@@ -55,10 +55,7 @@ impl AtomicFile {
     /// Does not check the folder: `create` does.
     pub(super) fn new(local: impl AsRef<Path>) -> Result<AtomicFile, ClientError> {
         let path = local.as_ref();
-        let error = |why: &str| ClientError::Local {
-            path: format!("{path:?}"),
-            why: why.into(),
-        };
+        let error = |why: &str| ClientError::Other(format!("{path:?}: {why}"));
         if path.is_dir() || path.as_os_str().as_bytes().ends_with(b"/") {
             return Err(error("is a folder: name a file in it"));
         }
@@ -107,10 +104,7 @@ impl AtomicFile {
             ErrorKind::StorageFull => ": free some space, or name a file on another disk",
             _ => "",
         };
-        ClientError::Local {
-            path: self.local.clone(),
-            why: format!("{error}{advice}"),
-        }
+        ClientError::local(&self.local, format!("{error}{advice}"))
     }
 
     /// Creates the temporary file.

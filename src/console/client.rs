@@ -2,9 +2,10 @@
 //!
 //! Decides: how long to wait for a reply, and what to say when the node does not answer.
 
+use std::fmt::Display;
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use crate::store::upload::ATTEMPTS_MAX;
@@ -39,9 +40,6 @@ pub enum ClientError {
     ConnectionLost { addr: SocketAddr, why: String },
     #[error("{0}")]
     Refused(#[from] Refusal),
-    /// A file on the client's machine cannot be read or written.
-    #[error("{path}: {why}")]
-    Local { path: String, why: String },
     #[error(
         "the node at {addr} sent a reply that does not fit the request: run the same version \
          on both"
@@ -61,13 +59,24 @@ pub enum ClientError {
     OnlyHere(u64),
     #[error("interrupted: run the same command again to continue")]
     Interrupted,
-    /// `dlc` had started it for this command.
-    #[error(
-        "the node for this command has ended, perhaps because memory was short: run the same command again to continue"
-    )]
-    NodeEnded,
     #[error("{0}")]
     Other(String),
+}
+
+impl ClientError {
+    /// Something is wrong with a file or folder on the client's machine.
+    pub fn local(path: impl AsRef<Path>, why: impl Display) -> ClientError {
+        ClientError::Other(format!("{}: {why}", path.as_ref().display()))
+    }
+
+    /// Whether the node does not answer. A node that dies during the handshake seems to refuse the key.
+    pub fn is_node_gone(&self) -> bool {
+        use ClientError::{ConnectionLost, KeyRefused, NoNode};
+        matches!(
+            self,
+            NoNode { .. } | KeyRefused { .. } | ConnectionLost { .. }
+        )
+    }
 }
 
 impl From<NameError> for ClientError {

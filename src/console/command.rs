@@ -115,10 +115,10 @@ pub enum Command {
     },
     /// Print a row for each image under the paths
     #[command(after_help = "Example: classify --out table.csv ~/photos")]
-    Classify(classify::Order),
+    Classify(classify::ClassifyArguments),
     /// Print the photographs that show what a text says
     #[command(after_help = "Example: find 'a dog on a beach' ~/photos")]
-    Find(find::Order),
+    Find(find::FindArguments),
     /// List all jobs
     JobInfo,
     /// Show times, rates and nodes of all jobs
@@ -401,7 +401,7 @@ mod tests {
             local: "-b".into(),
         };
         assert_eq!(parse("get -a --stale -b"), get);
-        let classify = Command::Classify(classify::Order {
+        let classify = Command::Classify(classify::ClassifyArguments {
             labels: None,
             model: Some("lenet".into()),
             top: 3,

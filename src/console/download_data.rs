@@ -55,22 +55,17 @@ fn download_page(
     let local = |located: &Located| local_path(dataset, folder, &located.blob.name);
     let paths: Vec<PathBuf> = files.iter().map(local).collect::<Result<_, _>>()?;
     if let Some(link) = paths.iter().find(|path| path.is_symlink()) {
-        return Err(ClientError::Local {
-            path: link.display().to_string(),
-            why: "is a link, and would lead out of the folder: remove it, or name another folder"
-                .into(),
-        });
+        let why = "is a link, and would lead out of the folder: remove it, or name another folder";
+        return Err(ClientError::local(link, why));
     }
     if !folder.is_dir() {
-        std::fs::create_dir(folder).map_err(|error| ClientError::Local {
-            path: folder.display().to_string(),
-            why: format!("cannot create the folder: {error}"),
-        })?;
+        let failed =
+            |error| ClientError::local(folder, format!("cannot create the folder: {error}"));
+        std::fs::create_dir(folder).map_err(failed)?;
     }
     let dialer = client.dialer().clone();
     let read = |(files, paths): (&[Located], &[PathBuf])| {
-        let mut local = LocalFiles::new(paths.iter().map(|path| path.display().to_string()))?;
-        local.complete = Some(bar.clone());
+        let mut local = LocalFiles::new(paths, Some(bar.clone()))?;
         Ok(Reader::new(dialer.clone(), None).read(files, &mut local))
     };
     // Small files cost more time here than on their way.

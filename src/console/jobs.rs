@@ -140,7 +140,9 @@ pub fn tail(client: &mut Client, job: JobId, count: u32) -> Result<Answer, Clien
 fn read_last_rows(client: &mut Client, job: JobId, count: usize) -> Result<Vec<Row>, ClientError> {
     let name = FileName::of_job(job);
     let failed = |why: String| ClientError::Other(format!("cannot read {name}: {why}"));
-    let content = transfer::read(client, &name)?;
+    let newest = transfer::locate(client, &name, 1)?.pop();
+    let (_, file) = newest.ok_or_else(|| client.unexpected())?;
+    let content = transfer::read(client, &file)?;
     let mut reader = csv::Reader::from_reader(&content[..]);
     let mut rows = VecDeque::new();
     for record in reader.records() {

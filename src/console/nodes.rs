@@ -29,12 +29,7 @@ impl Nodes {
     ) -> Result<T, ClientError> {
         loop {
             let error = match action(client) {
-                // A node that dies during the handshake seems to refuse the key.
-                Err(
-                    error @ (ClientError::NoNode { .. }
-                    | ClientError::ConnectionLost { .. }
-                    | ClientError::KeyRefused { .. }),
-                ) => error,
+                Err(error) if error.is_node_gone() => error,
                 result => return result,
             };
             let addr = self.others.pop().ok_or(error)?;

@@ -2,18 +2,15 @@
 
 use indicatif::{HumanDuration, ProgressBar, ProgressFinish, ProgressState, ProgressStyle};
 
+const LARGE_BYTES: u64 = 8 << 20;
+
 fn bar(length: u64, action: &'static str, template: &str) -> ProgressBar {
     // Also if the command ends early.
     let bar = ProgressBar::new(length).with_finish(ProgressFinish::AndClear);
-    let bar = bar.with_message(action);
-    match ProgressStyle::with_template(template) {
-        Ok(style) => bar.with_style(
-            style
-                .with_key("rate", write_rate)
-                .with_key("left", write_left),
-        ),
-        Err(_) => bar,
-    }
+    let style = ProgressStyle::with_template(template).expect("a valid template");
+    let style = style.with_key("rate", write_rate);
+    let style = style.with_key("left", write_left);
+    bar.with_message(action).with_style(style)
 }
 
 /// `indicatif` itself would write four decimals.
@@ -54,4 +51,12 @@ pub fn steps(count: u64, action: &'static str) -> ProgressBar {
 pub fn bytes(length: u64, action: &'static str) -> ProgressBar {
     let template = "{msg} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec}{left}";
     bar(length, action, template)
+}
+
+/// The same for a file that takes long enough to need a bar. A smaller file gets a hidden one.
+pub fn large_file(length: u64, action: &'static str) -> ProgressBar {
+    match length {
+        ..LARGE_BYTES => ProgressBar::hidden(),
+        _ => bytes(length, action),
+    }
 }

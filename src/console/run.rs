@@ -11,6 +11,7 @@ use super::{
     Answer, Caller, answer, data_sets, download_data, files, fsck, jobs, members, networks,
     rebuild, upload_data,
 };
+use crate::types::FileName;
 use crate::wire::schedule::JobControl;
 
 /// Runs `command` on the node of `client`. Local paths are on the machine of this process.
@@ -34,19 +35,12 @@ pub fn run(
         Command::GetVersions { sdfs, count, local } => {
             files::get_versions(client, sdfs, *count, local)
         }
-        Command::Delete {
-            dataset: true,
-            sdfs,
-        } => data_sets::delete(client, sdfs.as_str()),
+        Command::Delete { dataset, sdfs } if *dataset => data_sets::delete(client, sdfs.as_str()),
         Command::Delete { sdfs, .. } => files::delete(client, sdfs),
-        Command::Ls { sdfs: None, .. } => data_sets::list(client, ""),
-        Command::Ls {
-            dataset: true,
-            sdfs: Some(name),
-        } => data_sets::list(client, name.as_str()),
-        Command::Ls {
-            sdfs: Some(name), ..
-        } => files::list_replicas(client, name),
+        Command::Ls { dataset, sdfs } => match sdfs {
+            Some(name) if !dataset => files::list_replicas(client, name),
+            _ => data_sets::list(client, sdfs.as_ref().map_or("", FileName::as_str)),
+        },
         Command::Store => files::store(client),
         Command::KeepVersions { retention } => files::keep_versions(client, *retention),
         Command::Under => files::under_replicated(client),
@@ -73,8 +67,8 @@ pub fn run(
             batch,
             weight,
         } => jobs::infer(client, model, dataset, *batch, *weight),
-        Command::Classify(order) => classify(client, order, caller),
-        Command::Find(order) => find(client, order, caller),
+        Command::Classify(arguments) => classify(client, arguments, caller),
+        Command::Find(arguments) => find(client, arguments, caller),
         Command::JobInfo => jobs::job_info(client),
         Command::JobStats => jobs::job_stats(client),
         Command::Tail { job, rows } => jobs::tail(client, *job, *rows),
@@ -84,6 +78,10 @@ pub fn run(
         Command::Cancel { job } => jobs::control(client, *job, JobControl::Cancel),
         Command::Weight { job, weight } => jobs::control(client, *job, JobControl::Weight(*weight)),
 
-        Command::Help { text } => answer(text, json!({ "help": text })),
+        Command::Help { text } => help(text),
     }
+}
+
+pub fn help(text: &str) -> Result<Answer, ClientError> {
+    answer(text, json!({ "help": text }))
 }

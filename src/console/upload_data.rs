@@ -6,6 +6,8 @@
 //! the new names. Jobs over the data set compute their accuracy from it.
 
 use std::collections::HashMap;
+use std::fs::File;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use indicatif::ProgressBar;
@@ -47,13 +49,8 @@ pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<Ans
     let labels_name = FileName::of_labels(dataset)?;
     let labelled = match read_labels(Path::new(folder), dataset, &files, count) {
         Ok(None) => 0,
-        Ok(Some((_, 0))) => {
-            text += "; labels.csv beside them is not used: it names none of these files";
-            0
-        }
         Ok(Some((table, labelled))) => {
-            let file = (labels_name.clone(), table.into());
-            transfer::put(client, vec![file], None)?;
+            transfer::put_one(client, table.into(), &labels_name)?;
             text += &format!(", labels of {labelled} of them");
             labelled
         }
@@ -84,26 +81,18 @@ fn split_folder(dataset: &str) -> (&str, &str) {
 
 /// Returns the files of the data set in `folder`, in natural order. There is at least one.
 fn find_files(folder: &Path, dataset: &str) -> Result<Vec<PathBuf>, ClientError> {
-    let local = |why: String| ClientError::Local {
-        path: folder.display().to_string(),
-        why,
-    };
+    let local = |why: String| ClientError::local(folder, why);
     let entries = std::fs::read_dir(folder).map_err(|error| {
         local(format!(
             "cannot list the folder: {error}; give DIR/{dataset} with an existing folder"
         ))
     })?;
     let pattern = Pattern::new(dataset);
-    let mut names: Vec<String> = Vec::new();
-    for entry in entries {
-        let entry = entry.map_err(|error| local(error.to_string()))?;
-        let Ok(name) = entry.file_name().into_string() else {
-            continue;
-        };
-        if pattern.matches(&name) && entry.path().is_file() {
-            names.push(name);
-        }
-    }
+    let entries = entries.collect::<Result<Vec<_>, _>>();
+    let entries = entries.map_err(|error| local(error.to_string()))?;
+    let names = entries.iter().flat_map(|it| it.file_name().into_string());
+    let is_wanted = |name: &String| pattern.matches(name) && folder.join(name).is_file();
+    let mut names: Vec<String> = names.filter(is_wanted).collect();
     names.sort_by(|a, b| compare_natural(a, b));
     if names.is_empty() {
         let (stem, extension) = (pattern.stem(), pattern.extension());
@@ -146,7 +135,8 @@ fn upload_files(
         batch.push((FileName::new(&name)?, content));
         if batch.len() == PUT_FILES_MAX || bytes >= BATCH_BYTES || named.peek().is_none() {
             let uploaded = batch.len() as u64;
-            let versions = transfer::put(client, std::mem::take(&mut batch), None)?;
+            let versions =
+                transfer::put(client, std::mem::take(&mut batch), &ProgressBar::hidden())?;
             let newer = versions.iter().filter(|(it, _)| *it > Version(0));
             replaced += newer.count();
             bar.inc(uploaded);
@@ -164,9 +154,9 @@ fn read_labels(
     files: &[PathBuf],
     count: u64,
 ) -> Result<Option<(Vec<u8>, u64)>, String> {
-    let mut reader = match csv::Reader::from_path(folder.join("labels.csv")) {
-        Err(error) if is_missing(&error) => return Ok(None),
-        reader => reader.map_err(|error| error.to_string())?,
+    let mut reader = match File::open(folder.join("labels.csv")) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        file => csv::Reader::from_reader(file.map_err(|error| error.to_string())?),
     };
     let mut labels: HashMap<String, String> = HashMap::new();
     for row in reader.deserialize() {
@@ -185,15 +175,11 @@ fn read_labels(
             labelled += 1;
         }
     }
+    if labelled == 0 {
+        return Err("it names none of these files".into());
+    }
     let table = writer.into_inner().map_err(|error| error.to_string())?;
     Ok(Some((table, labelled)))
-}
-
-fn is_missing(error: &csv::Error) -> bool {
-    match error.kind() {
-        csv::ErrorKind::Io(error) => error.kind() == std::io::ErrorKind::NotFound,
-        _ => false,
-    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -256,7 +242,7 @@ mod tests {
             .unwrap();
         let expected = "file,label\na0.png,zero\na1.png,one\na2.png,zero\n";
         assert_eq!((text, count), (expected.as_bytes().to_vec(), 3));
-        assert_eq!(table("file,label\n").unwrap().unwrap().1, 0);
+        assert!(table("file,label\n").unwrap_err().contains("none"));
         let refused = table("file,label\na1.png,one\na1.png,two\n").unwrap_err();
         assert_eq!(refused, r#""a1.png" has two labels, "one" and "two""#);
         assert!(

@@ -4,18 +4,14 @@
 //! would read the rows.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use super::Coordinator;
 use crate::node::context::Context;
 use crate::planted::{self, Bug};
 use crate::types::{JobId, Time};
+use crate::wire::client::SILENCE_MAX;
 use crate::wire::peer::Change;
 use crate::wire::schedule::{JobCommand, JobControl};
-
-/// A client that has not asked for rows for this long is gone. It asks several times a second, but may have
-/// to find another node first.
-pub const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// For each attended job, when it is cancelled unless its client asks again.
 #[derive(Default)]

@@ -17,7 +17,7 @@
 //! coordinator reads the log, the applied state and the view from its node's [`Context`], and
 //! proposes and sends through it.
 
-pub mod attended;
+mod attended;
 mod commands;
 mod queries;
 mod result_files;

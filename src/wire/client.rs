@@ -239,6 +239,10 @@ pub const LOCATED_MAX: usize = 1_000;
 /// Maximum number of files in one `PutBegin`, `PutCommit`, `Classify` or `Adopt`.
 pub const PUT_FILES_MAX: usize = 1_000;
 
+/// The client of an attended job is gone if it has not asked for rows for this long. It asks several times a second, but may have
+/// to find another node first.
+pub const SILENCE_MAX: Duration = Duration::from_secs(15);
+
 /// A row of `list_mem`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberInfo {
@@ -493,20 +497,23 @@ impl Row {
 
     /// The row as a line of the result file, with its line break (RFC 4180 quoting).
     pub fn to_csv(&self) -> String {
-        let file = quoted(self.file.as_str());
-        match self.outcome.label() {
-            Ok((label, confidence)) => format!("{file},{},{confidence:.6},\n", quoted(label)),
-            Err(error) => format!("{file},,,{}\n", quoted(error)),
-        }
+        let (label, confidence, error) = match self.outcome.label() {
+            Ok((label, confidence)) => (label, format!("{confidence:.6}"), ""),
+            Err(error) => ("", String::new(), error),
+        };
+        let line = csv_line([self.file.as_str(), label, &confidence, error]);
+        String::from_utf8(line).expect("all fields are text")
     }
 }
 
-fn quoted(field: &str) -> String {
-    if field.contains([',', '"', '\n', '\r']) {
-        format!("\"{}\"", field.replace('"', "\"\""))
-    } else {
-        field.into()
-    }
+/// A line of CSV with its line break. The fields are bytes, because paths need not be UTF-8.
+pub fn csv_line<T: AsRef<[u8]>>(fields: impl IntoIterator<Item = T>) -> Vec<u8> {
+    let mut builder = csv::WriterBuilder::new();
+    // The usual buffer is far longer than a row.
+    let mut writer = builder.buffer_capacity(256).from_writer(Vec::new());
+    let written = writer.write_record(fields);
+    written.expect("memory takes everything");
+    writer.into_inner().expect("memory takes everything")
 }
 
 /// A node's answer.

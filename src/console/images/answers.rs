@@ -24,6 +24,7 @@ const HEADER: usize = 36;
 const DATE_STEP: Duration = Duration::from_secs(2);
 
 /// Records with a key, in a file to which they are only ever appended.
+#[derive(Default)]
 pub struct Records {
     /// `None` if nothing can be kept.
     file: Option<File>,
@@ -47,11 +48,7 @@ impl Records {
             notice(&format!(
                 "{why}: the next run will compute everything again"
             ));
-            Records {
-                file: None,
-                bytes: Vec::new(),
-                places: HashMap::new(),
-            }
+            Records::default()
         })
     }
 
@@ -61,11 +58,7 @@ impl Records {
         let mut file = options.create(true).read(true).append(true).open(path)?;
         // Another run may be writing.
         file.lock()?;
-        let mut records = Records {
-            file: None,
-            bytes: Vec::new(),
-            places: HashMap::new(),
-        };
+        let mut records = Records::default();
         file.read_to_end(&mut records.bytes)?;
         let whole = records.find(0);
         if whole < records.bytes.len() {

@@ -12,9 +12,9 @@ use super::files::{Content, Image};
 use crate::console::client::{Client, ClientError, ask};
 use crate::console::nodes::Nodes;
 use crate::console::transfer;
-use crate::coordinator::attended::SILENCE_MAX;
+use crate::store::upload::Purpose;
 use crate::types::{Digest, FileName, JobId};
-use crate::wire::client::{ChangeRequest, PUT_FILES_MAX, ReadRequest, Refusal, Reply};
+use crate::wire::client::{ChangeRequest, PUT_FILES_MAX, ReadRequest, Refusal, Reply, SILENCE_MAX};
 use crate::wire::schedule::{Outcome, Wanted};
 
 /// Images that a job has at least, unless there are no more, for each number of jobs that run already. The first rows come soon,
@@ -28,18 +28,9 @@ const BYTES_MAX: usize = 64 << 20;
 const POLL_PERIOD: Duration = Duration::from_millis(40);
 const EVENTS_MAX: usize = 1024;
 
-/// What a row needs to know about its file.
-pub enum Read {
-    Image(Digest),
-    /// An image that gets an error row, with this reason.
-    Bad(String),
-    /// No image, and why.
-    Other(String),
-}
-
 enum Event {
     /// The file with this index was read.
-    Read(usize, Read),
+    Read(usize, Content<Digest>),
     Submitted(Batch),
     Failed(ClientError),
 }
@@ -77,15 +68,18 @@ impl Batch {
         };
         let files: Vec<_> = images.iter().map(describe).collect();
         let names = files.iter().map(|(name, _)| name.clone()).collect();
-        let job = nodes.run(client, |client| {
-            transfer::submit(
-                client,
-                files.clone(),
-                &order.model,
-                order.wanted,
-                &order.title,
-            )
-        })?;
+        let Order {
+            model,
+            title,
+            wanted,
+        } = order.clone();
+        let purpose = Purpose::Classify {
+            model,
+            wanted,
+            title,
+        };
+        let submit = |client: &mut Client| transfer::submit(client, files.clone(), purpose.clone());
+        let job = nodes.run(client, submit)?;
         Ok(Batch { job, names, images })
     }
 
@@ -140,7 +134,7 @@ impl Batch {
 #[derive(Default)]
 pub struct News {
     /// Files that were read, by their indexes.
-    pub read: Vec<(usize, Read)>,
+    pub read: Vec<(usize, Content<Digest>)>,
     pub rows: Vec<(Digest, Outcome)>,
 }
 
@@ -173,6 +167,8 @@ impl<'a> Computation<'a> {
             nodes: nodes.clone(),
             order: order.clone(),
             known,
+            images: BTreeMap::new(),
+            bytes: 0,
             events,
         };
         std::thread::spawn(move || uploader.run(contents, ends));
@@ -250,66 +246,59 @@ struct Uploader {
     order: Order,
     /// Images that have an answer or are on their way to one.
     known: HashSet<Digest>,
+    /// The images of the next job, and their size.
+    images: BTreeMap<FileName, Image>,
+    bytes: usize,
     events: Sender<Event>,
 }
 
 impl Uploader {
-    /// Takes the files as they are read, and the `ends` of jobs.
-    fn run(mut self, contents: Receiver<(usize, Content)>, ends: Receiver<()>) {
-        let (mut images, mut bytes) = (BTreeMap::new(), 0);
+    /// Takes the files as they are read, and the `ends` of jobs. `None` if the command has ended early.
+    fn run(mut self, contents: Receiver<(usize, Content)>, ends: Receiver<()>) -> Option<()> {
         let (mut running, mut is_last) = (0, false);
-        loop {
-            let is_full = images.len() >= PUT_FILES_MAX || bytes >= BYTES_MAX;
-            let wanted = IMAGES_MIN.get(running);
-            let is_enough =
-                wanted.is_some_and(|wanted| is_last || is_full || images.len() >= *wanted);
-            let event = if images.is_empty() && is_last {
-                return;
-            } else if is_enough && !images.is_empty() {
-                (bytes, running) = (0, running + 1);
-                let images = std::mem::take(&mut images);
+        while !(is_last && self.images.is_empty()) {
+            let is_full = self.images.len() >= PUT_FILES_MAX || self.bytes >= BYTES_MAX;
+            let is_closed = is_full || is_last;
+            let is_enough = |wanted: &usize| is_closed || self.images.len() >= *wanted;
+            if IMAGES_MIN.get(running).is_some_and(is_enough) {
+                (self.bytes, running) = (0, running + 1);
+                let images = std::mem::take(&mut self.images);
                 let batch = Batch::submit(&mut self.client, &mut self.nodes, &self.order, images);
-                batch.map_or_else(Event::Failed, Event::Submitted)
-            } else {
-                let more = if is_full || is_last {
-                    never()
-                } else {
-                    contents.clone()
-                };
-                select! {
-                    recv(more) -> read => match read {
-                        Ok((index, content)) => {
-                            let read = match content {
-                                Content::Image(image) => {
-                                    let digest = image.digest;
-                                    if self.known.insert(digest) {
-                                        bytes += image.bytes.len();
-                                        images.insert(image.name.clone(), image);
-                                    }
-                                    Read::Image(digest)
-                                }
-                                Content::Bad(why) => Read::Bad(why),
-                                Content::Other(why) => Read::Other(why),
-                            };
-                            Event::Read(index, read)
-                        }
-                        Err(_) => {
-                            is_last = true;
-                            continue;
-                        }
-                    },
-                    recv(ends) -> end => match end {
-                        Ok(()) => {
-                            running -= 1;
-                            continue;
-                        }
-                        Err(_) => return,
-                    },
-                }
-            };
-            if self.events.send(event).is_err() {
-                return;
+                let event = batch.map_or_else(Event::Failed, Event::Submitted);
+                self.events.send(event).ok()?;
+                continue;
             }
+            let more = if is_closed { never() } else { contents.clone() };
+            select! {
+                recv(more) -> read => match read {
+                    Ok((index, content)) => {
+                        let event = Event::Read(index, self.gather(content));
+                        self.events.send(event).ok()?;
+                    }
+                    Err(_) => is_last = true,
+                },
+                recv(ends) -> end => {
+                    end.ok()?;
+                    running -= 1;
+                }
+            }
+        }
+        Some(())
+    }
+
+    /// Keeps an image for the next job, unless it is known.
+    fn gather(&mut self, content: Content) -> Content<Digest> {
+        match content {
+            Content::Image(image) => {
+                let digest = image.digest;
+                if self.known.insert(digest) {
+                    self.bytes += image.bytes.len();
+                    self.images.insert(image.name.clone(), image);
+                }
+                Content::Image(digest)
+            }
+            Content::Bad(why) => Content::Bad(why),
+            Content::Other(why) => Content::Other(why),
         }
     }
 }

@@ -22,7 +22,7 @@ const TOGETHER: usize = 4096;
 
 /// The arguments of `classify`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-pub struct Order {
+pub struct ClassifyArguments {
     /// Your own words for labels, as in "rose, tulip", or a file NAME.txt with a label on each line [default: 250 everyday words]
     #[arg(long, conflicts_with = "model")]
     pub labels: Option<String>,
@@ -45,25 +45,29 @@ pub struct Order {
 
 pub fn classify(
     client: &mut Client,
-    order: &Order,
+    arguments: &ClassifyArguments,
     caller: &mut Caller,
 ) -> Result<Answer, ClientError> {
-    let paths = &order.output.paths;
-    if order.keywords == Some(Place::Remove) {
+    let paths = &arguments.output.paths;
+    if arguments.keywords == Some(Place::Remove) {
         return keywords::remove(paths);
     }
-    let words = order.labels.as_deref().map(labels::parse_words);
-    let (words, results) = (words.transpose()?, Results::open(&order.output)?);
+    let words = arguments.labels.as_deref().map(labels::parse_words);
+    let (words, results) = (words.transpose()?, Results::open(&arguments.output)?);
     let files = files::find(paths)?;
-    let model = find_model(client, order)?;
+    let model = find_model(client, arguments)?;
     let mut labels = Labels::of(client, &model)?;
     if let Some(words) = words {
         labels = labels.replace(client, &model, words, 0.0)?;
     }
     let look = Look::start(client, &model, labels.wanted(), files, files::title(paths))?;
     // From the first line on, other nodes can take over.
-    let options = (order.top, order.provenance, order.keywords.is_some());
-    let rows = Rows::new(&order.output, options, &model.model, caller)?;
+    let options = (
+        arguments.top,
+        arguments.provenance,
+        arguments.keywords.is_some(),
+    );
+    let rows = Rows::new(&arguments.output, options, &model.model, caller)?;
     let mut run = Run {
         look,
         labels,
@@ -71,21 +75,24 @@ pub fn classify(
         skipped: 0,
         failed: 0,
         rows,
-        keywords: order.keywords.map(|place| Keywords::new(place, paths)),
+        keywords: arguments.keywords.map(|place| Keywords::new(place, paths)),
     };
     run.print()?;
     while run.ranked.len() < run.look.files.len() {
         run.look.wait()?;
         run.print()?;
     }
-    run.finish(results, &model.model.name, order)
+    run.finish(results, &model.model.name, arguments)
 }
 
 /// The network that the user wants. Without the one for words, `photo` gives the labels.
-fn find_model(client: &mut Client, order: &Order) -> Result<PublishedModel, ClientError> {
-    match networks::find(client, order.model.as_deref().unwrap_or(WORDS)) {
+fn find_model(
+    client: &mut Client,
+    arguments: &ClassifyArguments,
+) -> Result<PublishedModel, ClientError> {
+    match networks::find(client, arguments.model.as_deref().unwrap_or(WORDS)) {
         Err(ClientError::Refused(Refusal::UnknownModel { .. }))
-            if order.model.is_none() && order.labels.is_none() =>
+            if arguments.model.is_none() && arguments.labels.is_none() =>
         {
             terminal::notice(&format!(
                 "this node has no network {WORDS}, which knows everyday words: `{PHOTO}` gives the labels, which may sound odd. \
@@ -166,14 +173,18 @@ impl Run<'_, '_, '_> {
             let notices = notices.join("\n");
             self.look.bar.suspend(|| terminal::notice(&notices));
         }
-        if lines.is_empty() {
-            Ok(())
-        } else {
-            self.look.bar.suspend(|| self.rows.write(&lines))
+        if !lines.is_empty() {
+            self.look.bar.suspend(|| self.rows.write(&lines))?;
         }
+        Ok(())
     }
 
-    fn finish(self, results: Results, model: &str, order: &Order) -> Result<Answer, ClientError> {
+    fn finish(
+        self,
+        results: Results,
+        model: &str,
+        arguments: &ClassifyArguments,
+    ) -> Result<Answer, ClientError> {
         self.look.bar.finish_and_clear();
         if let more @ 1.. = self.skipped.saturating_sub(SKIPPED_MAX) {
             terminal::notice(&format!("skipped {more} more files that are no images"));
@@ -186,10 +197,8 @@ impl Run<'_, '_, '_> {
         });
         let shown: Vec<Shown> = shown.collect();
         if shown.is_empty() {
-            return Err(ClientError::Local {
-                path: files::title(&order.output.paths),
-                why: "there are no images".into(),
-            });
+            let paths = files::title(&arguments.output.paths);
+            return Err(ClientError::local(paths, "there are no images"));
         }
         let answer = self.rows.finish(shown.len())?;
         // The sidecars have their keywords now.

@@ -4,7 +4,6 @@
 //! others.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use unicode_normalization::UnicodeNormalization as _;
@@ -16,6 +15,7 @@ use crate::console::terminal::notice;
 /// With fewer images, a class cannot be learned.
 const IMAGES_MIN: usize = 5;
 
+#[derive(Default)]
 pub struct Examples {
     /// In alphabetical order.
     pub classes: Vec<String>,
@@ -46,7 +46,7 @@ pub fn find(folder: &Path) -> Result<Examples, ClientError> {
         let key = name.to_lowercase();
         if name.contains(char::is_control) {
             let why = "has a line break in its name: rename it";
-            return Err(refuse(&path, why.into()));
+            return Err(ClientError::local(&path, why));
         }
         match files::find(&[path]) {
             Ok(found) => {
@@ -62,13 +62,9 @@ pub fn find(folder: &Path) -> Result<Examples, ClientError> {
             "has {} subfolders with images, and at least 2 are needed: make one for each class",
             classes.len()
         );
-        return Err(refuse(folder, why));
+        return Err(ClientError::local(folder, why));
     }
-    let mut examples = Examples {
-        classes: Vec::new(),
-        files: Vec::new(),
-        places: Vec::new(),
-    };
+    let mut examples = Examples::default();
     for (class, (name, files)) in classes.into_values().enumerate() {
         examples.classes.push(name);
         for (file, is_test) in files {
@@ -89,17 +85,14 @@ pub fn check_counts(
     places: &[Place],
 ) -> Result<(), ClientError> {
     for (class, name) in classes.iter().enumerate() {
-        let learned = Place {
-            class,
-            is_test: false,
-        };
-        let count = places.iter().filter(|place| **place == learned).count();
+        let is_learned = |place: &&Place| place.class == class && !place.is_test;
+        let count = places.iter().filter(is_learned).count();
         if count < IMAGES_MIN {
             let why = format!(
                 "the class {name:?} has {count} images to learn from, and at least {IMAGES_MIN} are needed: add some, \
                  or remove its folder"
             );
-            return Err(refuse(folder, why));
+            return Err(ClientError::local(folder, why));
         }
     }
     Ok(())
@@ -168,7 +161,7 @@ fn is_for_judging(path: &Path) -> Option<bool> {
 
 /// What people put into a folder as folders.
 fn subfolders(folder: &Path) -> Result<Vec<PathBuf>, ClientError> {
-    let entries = std::fs::read_dir(folder).map_err(|error| refuse(folder, error.to_string()))?;
+    let entries = std::fs::read_dir(folder).map_err(|error| ClientError::local(folder, error))?;
     let paths = entries.flatten().map(|entry| entry.path());
     let is_wanted = |path: &PathBuf| path.is_dir() && !is_of_a_program(path, true);
     let mut paths: Vec<PathBuf> = paths.filter(is_wanted).collect();
@@ -177,13 +170,8 @@ fn subfolders(folder: &Path) -> Result<Vec<PathBuf>, ClientError> {
 }
 
 fn name_of(path: &Path) -> String {
-    let name: &OsStr = path.file_name().unwrap_or_default();
+    let name = path.file_name().unwrap_or_default();
     name.to_string_lossy().into_owned()
-}
-
-fn refuse(path: &Path, why: String) -> ClientError {
-    let path = path.display().to_string();
-    ClientError::Local { path, why }
 }
 
 #[cfg(test)]

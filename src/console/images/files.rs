@@ -48,9 +48,10 @@ pub struct Image {
     pub bytes: Arc<Vec<u8>>,
 }
 
-/// What a file turned out to be.
-pub enum Content {
-    Image(Image),
+/// What a file turned out to be. Once an image is on its way to the cluster, its [`Digest`] stands for it.
+#[derive(Clone)]
+pub enum Content<I = Image> {
+    Image(I),
     /// An image that cannot be classified, and why.
     Bad(String),
     /// No image, and why.
@@ -63,14 +64,7 @@ pub struct Found {
     /// The same from the root on.
     pub whole: PathBuf,
     /// Why there is no image, if the walk has noticed that.
-    problem: Option<Problem>,
-}
-
-enum Problem {
-    /// There may be images that cannot be read.
-    Unreadable(String),
-    /// There is nothing to read.
-    Nothing(String),
+    problem: Option<Content>,
 }
 
 /// All files under `paths`, each one once. Folders are in natural order. Says what it leaves out.
@@ -79,10 +73,7 @@ enum Problem {
 pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
     let (mut known, mut all, mut left_out) = (HashSet::new(), Vec::new(), 0);
     for start in paths {
-        let refuse = |why: &str| ClientError::Local {
-            path: start.display().to_string(),
-            why: why.into(),
-        };
+        let refuse = |why: &str| ClientError::local(start, why);
         std::fs::metadata(start).map_err(|error| match error.kind() {
             ErrorKind::NotFound => refuse("there is no such file or folder"),
             _ => refuse(&error.to_string()),
@@ -117,12 +108,11 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
                 _ => root.clone(),
             };
             if paths.len() == 1 || known.insert(whole.clone()) {
-                let found = Found {
+                all.push(Found {
                     path,
                     whole,
                     problem,
-                };
-                all.push(found);
+                });
             }
         }
         if is_empty {
@@ -164,14 +154,14 @@ pub fn is_of_a_program(path: &Path, is_folder: bool) -> bool {
     is_known || is_hidden || is_folder && path.join(RECORD).exists()
 }
 
-fn describe(error: &walkdir::Error) -> Problem {
+fn describe(error: &walkdir::Error) -> Content {
     match (error.loop_ancestor(), error.io_error()) {
-        (Some(ancestor), _) => Problem::Nothing(format!("it leads back to {}", ancestor.display())),
+        (Some(ancestor), _) => Content::Other(format!("it leads back to {}", ancestor.display())),
         (_, Some(error)) if error.kind() == ErrorKind::NotFound => {
-            Problem::Nothing("it leads nowhere".into())
+            Content::Other("it leads nowhere".into())
         }
-        (_, Some(error)) => Problem::Unreadable(unreadable(error)),
-        _ => Problem::Unreadable(error.to_string()),
+        (_, Some(error)) => Content::Bad(unreadable(error)),
+        _ => Content::Bad(error.to_string()),
     }
 }
 
@@ -187,16 +177,11 @@ pub fn read_all(files: &Arc<[Found]>, indexes: Vec<usize>) -> Receiver<(usize, C
     for _ in 0..threads.min(READERS_MAX) {
         let (files, contents, next) = (files.clone(), contents.clone(), next.clone());
         std::thread::spawn(move || {
-            loop {
-                let (next, indexes) = &*next;
-                let Some(index) = indexes.get(next.fetch_add(1, Ordering::Relaxed)) else {
-                    return;
-                };
-                if contents.send((*index, read(&files[*index]))).is_err() {
-                    // The command has ended early.
-                    return;
-                }
-            }
+            let (next, indexes) = &*next;
+            // Sending fails if the command has ended early.
+            while let Some(index) = indexes.get(next.fetch_add(1, Ordering::Relaxed))
+                && contents.send((*index, read(&files[*index]))).is_ok()
+            {}
         });
     }
     read_contents
@@ -204,11 +189,8 @@ pub fn read_all(files: &Arc<[Found]>, indexes: Vec<usize>) -> Receiver<(usize, C
 
 /// Reads one file.
 pub fn read(file: &Found) -> Content {
-    match &file.problem {
-        Some(Problem::Unreadable(why)) => Content::Bad(why.clone()),
-        Some(Problem::Nothing(why)) => Content::Other(why.clone()),
-        None => read_file(&file.path).unwrap_or_else(|error| Content::Bad(unreadable(&error))),
-    }
+    let read = || read_file(&file.path).unwrap_or_else(|error| Content::Bad(unreadable(&error)));
+    file.problem.clone().unwrap_or_else(read)
 }
 
 /// What people call these paths together.
@@ -287,12 +269,10 @@ fn convert(format: Format, bytes: &[u8]) -> Result<Option<Vec<u8>>, String> {
             put_on_white(&mut image);
             Ok(Some(to_jpeg(image, QUALITY)))
         }
-        Format::Raw => match preview(bytes) {
-            None => {
-                Err("this raw file has no preview: convert it to JPEG, and run this again".into())
-            }
-            preview => Ok(preview),
-        },
+        Format::Raw => {
+            let why = "this raw file has no preview: convert it to JPEG, and run this again";
+            Ok(Some(preview(bytes).ok_or(why)?))
+        }
         Format::Tiff if let Some(preview) = preview(bytes) => Ok(Some(preview)),
         _ if bytes.len() as u64 > FILE_BYTES_MAX => {
             let image = decode(bytes).map_err(|error| error.to_string())?;
@@ -316,14 +296,11 @@ pub fn small_copy(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, Image
 
 /// The whole image as a JPEG file whose longer side has at most `side` pixels.
 pub fn whole_copy(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageError> {
-    let image = decode(image)?;
-    let is_small = image.width().max(image.height()) <= side;
-    let copy = if is_small {
-        image
-    } else {
-        image.thumbnail(side, side)
-    };
-    Ok(to_jpeg(copy, quality))
+    let mut image = decode(image)?;
+    if image.width().max(image.height()) > side {
+        image = image.thumbnail(side, side);
+    }
+    Ok(to_jpeg(image, quality))
 }
 
 fn to_jpeg(image: DynamicImage, quality: u8) -> Vec<u8> {

@@ -22,7 +22,7 @@ use crate::wire::schedule::{Outcome, Wanted};
 #[command(
     override_usage = "find [OPTIONS] <TEXT> <PATH>...\n       find [OPTIONS] --like <IMAGE> <PATH>..."
 )]
-pub struct Order {
+pub struct FindArguments {
     /// Find photographs that look like this one, in place of a text
     #[arg(long, value_name = "IMAGE")]
     pub like: Option<PathBuf>,
@@ -35,11 +35,11 @@ pub struct Order {
 
 pub fn find(
     client: &mut Client,
-    order: &Order,
+    arguments: &FindArguments,
     caller: &mut Caller,
 ) -> Result<Answer, ClientError> {
-    let mut output = order.output.clone();
-    let text = match &order.like {
+    let mut output = arguments.output.clone();
+    let text = match &arguments.like {
         Some(image) => files::readable(image),
         None => files::readable(&output.paths.remove(0)),
     };
@@ -51,7 +51,7 @@ pub fn find(
     let files = files::find(&output.paths)?;
     let model = networks::find(client, WORDS)?;
     let labels = Labels::of(client, &model)?;
-    let (labels, known) = match &order.like {
+    let (labels, known) = match &arguments.like {
         Some(image) => {
             let (digest, numbers) = look_at(client, &model, image)?;
             (labels.like(text.clone(), &numbers), Some(digest))
@@ -81,7 +81,7 @@ pub fn find(
     });
     let mut fitting: Vec<_> = fitting.collect();
     fitting.sort_by(|a, b| b.0.1.total_cmp(&a.0.1));
-    fitting.truncate(order.top as usize);
+    fitting.truncate(arguments.top as usize);
     let mut rows = Rows::new(&output, (1, false, false), &model.model, caller)?;
     for (best, index) in &fitting {
         let line = rows.line(&look.files[*index].path, &Ok(vec![best.clone()]));
@@ -93,7 +93,7 @@ pub fn find(
     });
     let shown: Vec<Shown> = shown.collect();
     if shown.is_empty() {
-        terminal::notice(&match order.like {
+        terminal::notice(&match arguments.like {
             Some(_) => format!("no other photograph looks like {text}"),
             None => format!("no photograph fits {text:?}: try other words"),
         });
@@ -113,28 +113,18 @@ fn look_at(
     model: &PublishedModel,
     image: &PathBuf,
 ) -> Result<(Digest, Vec<u8>), ClientError> {
+    let title = files::readable(image);
     if image.is_dir() {
-        return Err(ClientError::Local {
-            path: files::readable(image),
-            why: "is a folder: name one photograph after --like".into(),
-        });
+        let why = "is a folder: name one photograph after --like";
+        return Err(ClientError::local(title, why));
     }
     let files = files::find(std::slice::from_ref(image))?;
-    let mut look = Look::start(
-        client,
-        model,
-        Wanted::Features,
-        files,
-        files::readable(image),
-    )?;
+    let mut look = Look::start(client, model, Wanted::Features, files, title.clone())?;
     look.finish()?;
     let why = match look.seen(0) {
         Ok((Some(digest), Outcome::Features(numbers))) => return Ok((digest, numbers)),
         Ok((_, outcome)) => outcome.label().err().unwrap_or("it has no answer").into(),
         Err(why) => String::from(why),
     };
-    Err(ClientError::Local {
-        path: files::readable(image),
-        why,
-    })
+    Err(ClientError::local(title, why))
 }

@@ -58,22 +58,19 @@ impl Word {
 /// The words that a user means: a list, or a file with a word on each line. There, `Hund = dog, puppy` has what people see first,
 /// and then what the network gets.
 pub fn parse_words(list: &str) -> Result<Vec<Word>, ClientError> {
-    let refuse = |why: String| ClientError::Local {
-        path: list.into(),
-        why,
-    };
-    let is_file = Path::new(list)
+    let (path, refuse) = (Path::new(list), |why: &str| ClientError::local(list, why));
+    let is_file = path
         .extension()
         .is_some_and(|it| it.eq_ignore_ascii_case("txt"));
-    if !is_file && Path::new(list).is_file() {
+    if !is_file && path.is_file() {
         return Err(refuse(
-            "is a file, but its name does not end in .txt: rename it".into(),
+            "is a file, but its name does not end in .txt: rename it",
         ));
     }
     let mut words: Vec<Word> = if is_file {
-        let text = std::fs::read(list).map_err(|error| refuse(error.to_string()))?;
+        let text = std::fs::read(list).map_err(|error| refuse(&error.to_string()))?;
         let text = String::from_utf8(text)
-            .map_err(|_| refuse("has letters in an old form: save it as UTF-8".into()))?;
+            .map_err(|_| refuse("has letters in an old form: save it as UTF-8"))?;
         let lines = text.trim_start_matches('\u{feff}').lines();
         let words = lines.map(|line| {
             let (label, texts) = line.split_once('=').unwrap_or((line, line));
@@ -88,7 +85,7 @@ pub fn parse_words(list: &str) -> Result<Vec<Word>, ClientError> {
         let count = words.len();
         let why =
             format!("has {count} labels: name 1 to {WORDS_MAX}, as in --labels \"rose, tulip\"");
-        return Err(refuse(why));
+        return Err(refuse(&why));
     }
     Ok(words)
 }

@@ -14,7 +14,7 @@ use super::labels;
 use super::look::Look;
 use super::report::{Image, Report};
 use crate::console::client::{Client, ClientError};
-use crate::console::networks::{self, WORDS, kept};
+use crate::console::networks::{self, WORDS, local_manifests};
 use crate::console::{Answer, answer, terminal};
 use crate::models::layer::{Layer, Matrix};
 use crate::models::manifest::Manifest;
@@ -115,15 +115,8 @@ pub fn publish(
         layer: Some(layer),
         ..networks::read_manifest(client, &base)?
     };
-    let weights = base.weights;
-    let new = networks::New {
-        manifest: manifest.clone(),
-        weights,
-        source,
-        is_new: false,
-    };
-    networks::publish(client, new)?;
-    kept::keep(&manifest);
+    networks::publish(client, &manifest, base.weights, source, false)?;
+    local_manifests::keep(&manifest);
     Ok(())
 }
 
@@ -134,27 +127,21 @@ fn collect_samples(look: &Look, places: &[Place], classes: &[String]) -> (Vec<Im
     let (mut images, mut numbers) = (Vec::new(), Vec::new());
     for (index, place) in places.iter().copied().enumerate() {
         let path = &look.files[index].path;
-        let used = look
-            .seen(index)
-            .map_err(String::from)
-            .and_then(|(image, outcome)| {
+        let why = match look.seen(index) {
+            Ok((image, Outcome::Features(features))) => {
                 let class = *class_of.entry(image).or_insert(place.class);
-                match outcome {
-                    Outcome::Features(_) if class != place.class => {
-                        Err(format!("the same image is in {}", classes[class]))
-                    }
-                    Outcome::Features(features) => Ok(features),
-                    other => Err(other.label().err().unwrap_or("it has no features").into()),
+                if class == place.class {
+                    numbers.extend(unpack_features(&features));
+                    let path = path.clone();
+                    images.push(Image { path, place });
+                    continue;
                 }
-            });
-        match used {
-            Ok(features) => {
-                numbers.extend(unpack_features(&features));
-                let path = path.clone();
-                images.push(Image { path, place });
+                format!("the same image is in {}", classes[class])
             }
-            Err(why) => terminal::notice(&format!("skipped {}: {why}", path.display())),
-        }
+            Ok((_, other)) => other.label().err().unwrap_or("it has no features").into(),
+            Err(why) => why.into(),
+        };
+        terminal::notice(&format!("skipped {}: {why}", path.display()));
     }
     let samples = Matrix {
         rows: images.len(),

@@ -8,8 +8,8 @@ use indicatif::ProgressBar;
 use rayon::prelude::*;
 
 use super::answers::{Answers, Records, identity};
-use super::batches::{self, Computation, Read};
-use super::files::{self, Found};
+use super::batches::{self, Computation};
+use super::files::{self, Content, Found};
 use crate::console::client::{Client, ClientError};
 use crate::console::interrupt::Interruptible;
 use crate::console::progress;
@@ -22,7 +22,7 @@ pub struct Look<'a> {
     pub answers: Answers,
     pub bar: ProgressBar,
     /// What the files are, as far as that is known.
-    read: Vec<Option<Read>>,
+    read: Vec<Option<Content<Digest>>>,
     /// The image of each file that has not changed since.
     known: Records,
     /// By the indexes of the files.
@@ -55,9 +55,9 @@ impl<'a> Look<'a> {
         );
         let image = |identity: &Option<Digest>| {
             let image = Digest(known.get(identity.as_ref()?)?.try_into().ok()?);
-            answers.has(&image).then_some(Read::Image(image))
+            answers.has(&image).then_some(Content::Image(image))
         };
-        let read: Vec<Option<Read>> = identities.par_iter().map(image).collect();
+        let read: Vec<Option<Content<Digest>>> = identities.par_iter().map(image).collect();
         let bar = progress::files(files.len() as u64, "look");
         let left = (0..files.len()).filter(|index| read[*index].is_none());
         let left: Vec<usize> = left.collect();
@@ -98,9 +98,9 @@ impl<'a> Look<'a> {
         self.answers.add(news.rows);
         let mut known = Vec::new();
         for (index, read) in news.read {
-            let is_waiting = matches!(&read, Read::Image(image) if !self.answers.has(image));
+            let is_waiting = matches!(&read, Content::Image(image) if !self.answers.has(image));
             self.bar.inc(u64::from(!is_waiting));
-            if let (Some(identity), Read::Image(image)) = (self.identities[index], &read) {
+            if let (Some(identity), Content::Image(image)) = (self.identities[index], &read) {
                 known.push((identity, image.0.to_vec()));
             }
             self.read[index] = Some(read);
@@ -123,7 +123,7 @@ impl<'a> Look<'a> {
     /// Whether everything is known about the file with this index.
     pub fn has(&self, index: usize) -> bool {
         match self.read.get(index) {
-            Some(Some(Read::Image(image))) => self.answers.has(image),
+            Some(Some(Content::Image(image))) => self.answers.has(image),
             read => matches!(read, Some(Some(_))),
         }
     }
@@ -132,9 +132,9 @@ impl<'a> Look<'a> {
     /// everything is known about it.
     pub fn seen(&self, index: usize) -> Result<(Option<Digest>, Outcome), &str> {
         match self.read[index].as_ref().expect("it was read") {
-            Read::Other(why) => Err(why),
-            Read::Bad(why) => Ok((None, Outcome::Error(why.clone()))),
-            Read::Image(image) => {
+            Content::Other(why) => Err(why),
+            Content::Bad(why) => Ok((None, Outcome::Error(why.clone()))),
+            Content::Image(image) => {
                 let answer = self.answers.get(image);
                 let broken = || Outcome::Error("its kept answer is broken".into());
                 Ok((Some(*image), answer.unwrap_or_else(broken)))

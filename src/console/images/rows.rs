@@ -17,13 +17,11 @@ use crate::console::client::ClientError;
 use crate::console::interrupt::Interruptible;
 use crate::console::{Answer, Caller, answer, terminal};
 use crate::types::Digest;
+use crate::wire::client::csv_line;
 use crate::wire::schedule::Model;
 
 /// Bytes that tell who has written a file.
 const START_MAX: u64 = 100;
-
-/// Bytes of a usual row. Longer ones take a little more time.
-const LINE_BYTES: usize = 256;
 
 /// A row for programs, with the `top` best labels.
 pub fn row_json(file: Option<String>, row: &Ranked, top: usize, model: &Model) -> Value {
@@ -85,10 +83,8 @@ impl Results {
         if let Some(path) = report
             && output.out.as_deref() == report
         {
-            return Err(ClientError::Local {
-                path: path.into(),
-                why: "is for the rows and for the report: name two files".into(),
-            });
+            let why = "is for the rows and for the report: name two files";
+            return Err(ClientError::local(path, why));
         }
         let report = report.map(|path| writable(path, &[page::START]));
         Ok(Results {
@@ -155,7 +151,7 @@ impl<'a, 'b> Rows<'a, 'b> {
             let provenance = ["model", "digest"].into_iter().filter(|_| has_provenance);
             let header = ["file", "label", "confidence", "error"].map(String::from);
             let header = header.into_iter().chain(more);
-            rows.write(&to_csv(header.chain(provenance.map(String::from))))?;
+            rows.write(&csv_line(header.chain(provenance.map(String::from))))?;
         }
         Ok(rows)
     }
@@ -181,7 +177,7 @@ impl<'a, 'b> Rows<'a, 'b> {
                 let digest = self.model.digest.to_string();
                 fields.extend([self.model.name.clone().into_bytes(), digest.into_bytes()]);
             }
-            to_csv(fields)
+            csv_line(fields)
         }
     }
 
@@ -195,11 +191,7 @@ impl<'a, 'b> Rows<'a, 'b> {
                     self.is_unread = true;
                     self.has_other_use.then_some(()).ok_or(ClientError::Unread)
                 }
-                Err(error) => Err(ClientError::Local {
-                    path: "standard output".into(),
-                    why: error.to_string(),
-                }),
-                Ok(()) => Ok(()),
+                result => result.map_err(|error| ClientError::local("standard output", error)),
             },
         }
     }
@@ -253,21 +245,7 @@ fn writable(path: &str, starts: &[&str]) -> Result<AtomicFile, ClientError> {
         true => "has changed since `classify` wrote it: name another file, or remove it",
         false => "exists, and `classify` has not written it: name another file, or remove it",
     };
-    Err(ClientError::Local {
-        path: path.into(),
-        why: why.into(),
-    })
-}
-
-/// A line of CSV. Paths need not be UTF-8.
-fn to_csv<T: AsRef<[u8]>>(fields: impl IntoIterator<Item = T>) -> Vec<u8> {
-    let mut writer = csv::WriterBuilder::new()
-        .buffer_capacity(LINE_BYTES)
-        .from_writer(Vec::new());
-    writer
-        .write_record(fields)
-        .expect("memory takes everything");
-    writer.into_inner().expect("memory takes everything")
+    Err(ClientError::local(path, why))
 }
 
 #[cfg(test)]

@@ -61,10 +61,7 @@ pub struct Sorted {
 impl Sorted {
     /// Prepares `folder` for the images under `paths`.
     pub fn open(folder: &Path, paths: &[PathBuf], has_links: bool) -> Result<Sorted, ClientError> {
-        let refuse = |why: &str| ClientError::Local {
-            path: folder.display().to_string(),
-            why: why.into(),
-        };
+        let refuse = |why: &str| ClientError::local(folder, why);
         let failed = |error: io::Error| refuse(&error.to_string());
         make_folder(folder).map_err(failed)?;
         let real = folder.canonicalize().map_err(failed)?;
@@ -341,8 +338,7 @@ impl Sorted {
     }
 
     fn refuse(&self, why: String) -> ClientError {
-        let path = self.shown.clone();
-        ClientError::Local { path, why }
+        ClientError::local(&self.shown, why)
     }
 
     fn save(&self) -> Result<(), ClientError> {

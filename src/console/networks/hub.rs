@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
+use crossbeam_channel::bounded;
 use indicatif::ProgressBar;
 use tempfile::TempDir;
 use ureq::http::StatusCode;
@@ -49,9 +49,6 @@ impl fmt::Display for Repository<'_> {
     }
 }
 
-/// The parts of a file as they arrive; none if there is no such file. An error is the last one.
-type Parts = Sender<Result<Vec<u8>, String>>;
-
 impl<'a> Repository<'a> {
     /// `None` if `text` names no repository.
     pub fn parse(text: &'a str) -> Option<Repository<'a>> {
@@ -70,15 +67,14 @@ impl<'a> Repository<'a> {
     }
 
     fn error(&self, why: String) -> ClientError {
-        let path = self.to_string();
-        ClientError::Local { path, why }
+        ClientError::local(self.to_string(), why)
     }
 
     /// Downloads the network and what stands beside it to a new folder. Returns that, and the path of the network.
     pub fn download(&self) -> Result<(TempDir, PathBuf), ClientError> {
         let Repository { owner, name, .. } = self;
         let interruptible = Interruptible::begin();
-        let local = |error| self.error(format!("cannot be stored on this machine: {error}"));
+        let local = |error| self.error(unstored(error));
         let folder = TempDir::new().map_err(local)?;
         // The network gets this name if another one has its own.
         let files = folder.path().join(format!("{owner}-{name}"));
@@ -111,46 +107,36 @@ impl<'a> Repository<'a> {
             self.owner, self.name
         );
         let bar = progress::bytes(0, "download");
-        let (parts, received) = bounded(2);
-        let shown = bar.clone();
+        let (sender, ended) = bounded(1);
+        let (path, shown) = (path.to_path_buf(), bar.clone());
         // A read can take for ever, and nothing interrupts it.
-        std::thread::spawn(move || {
-            if let Err(why) = read(&endpoint, &url, &shown, &parts) {
-                let _ = parts.send(Err(why));
+        std::thread::spawn(move || sender.send(save(&endpoint, &url, &path, &shown)));
+        let (mut bytes, mut heard) = (0, Instant::now());
+        let result = loop {
+            if let Ok(result) = ended.recv_timeout(POLL_PERIOD) {
+                break result;
+            } else if bar.position() > bytes {
+                (bytes, heard) = (bar.position(), Instant::now());
             }
-        });
-        let (mut file, mut last) = (None, Instant::now());
-        loop {
-            interruptible.check()?;
-            match received.recv_timeout(POLL_PERIOD) {
-                Ok(part) => {
-                    let part = part.map_err(|why| self.error(why))?;
-                    let write = |file: Option<File>| -> std::io::Result<File> {
-                        let mut file = file.map_or_else(|| File::create(path), Ok)?;
-                        file.write_all(&part).map(|()| file)
-                    };
-                    let failed =
-                        |error| self.error(format!("cannot be stored on this machine: {error}"));
-                    file = Some(write(file).map_err(failed)?);
-                    last = Instant::now();
-                    bar.inc(part.len() as u64);
-                }
-                Err(RecvTimeoutError::Disconnected) => return Ok(file.is_some()),
-                Err(RecvTimeoutError::Timeout) if last.elapsed() < TIMEOUT => {}
-                Err(RecvTimeoutError::Timeout) => {
-                    let why = format!(
-                        "nothing has arrived for {} s: run the same command again",
-                        TIMEOUT.as_secs()
-                    );
-                    return Err(self.error(why));
-                }
+            if heard.elapsed() > TIMEOUT || interruptible.check().is_err() {
+                let seconds = TIMEOUT.as_secs();
+                break Err(format!(
+                    "nothing has arrived for {seconds} s: run the same command again"
+                ));
             }
-        }
+        };
+        bar.finish_and_clear();
+        interruptible.check()?;
+        result.map_err(|why| self.error(why))
     }
 }
 
-/// Sends the parts of the file at `url`.
-fn read(endpoint: &str, url: &str, bar: &ProgressBar, parts: &Parts) -> Result<(), String> {
+fn unstored(error: std::io::Error) -> String {
+    format!("cannot be stored on this machine: {error}")
+}
+
+/// Writes the file at `url` to `path`, unless somebody finishes `bar` first. Returns whether there is such a file.
+fn save(endpoint: &str, url: &str, path: &Path, bar: &ProgressBar) -> Result<bool, String> {
     let mut request = agent().get(url);
     if let Ok(token) = std::env::var("HF_TOKEN") {
         request = request.header("Authorization", format!("Bearer {token}"));
@@ -161,7 +147,7 @@ fn read(endpoint: &str, url: &str, bar: &ProgressBar, parts: &Parts) -> Result<(
     let reason = response.headers().get("x-error-code");
     match (response.status(), reason.map(|reason| reason.as_bytes())) {
         (StatusCode::OK, _) => {}
-        (StatusCode::NOT_FOUND, None | Some(b"EntryNotFound")) => return Ok(()),
+        (StatusCode::NOT_FOUND, None | Some(b"EntryNotFound")) => return Ok(false),
         (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND, _) => {
             return Err(format!(
                 "does not exist at {endpoint}, or is private: check the name and the revision, or set HF_TOKEN"
@@ -171,21 +157,16 @@ fn read(endpoint: &str, url: &str, bar: &ProgressBar, parts: &Parts) -> Result<(
     }
     let mut body = response.into_body();
     bar.set_length(body.content_length().unwrap_or(0));
-    let mut reader = body.as_reader();
-    // Also an empty file is there.
-    let mut part = Vec::new();
-    // Fails when the user has interrupted the download.
-    while parts.send(Ok(part)).is_ok() {
-        part = vec![0; PART_BYTES];
-        let count = reader.read(&mut part);
-        let count =
-            count.map_err(|error| format!("was cut off: {error}. Run the same command again"))?;
-        if count == 0 {
-            break;
-        }
-        part.truncate(count);
+    let mut file = File::create(path).map_err(unstored)?;
+    let (mut reader, mut part) = (body.as_reader(), vec![0; PART_BYTES]);
+    let cut = |error| format!("was cut off: {error}. Run the same command again");
+    while !bar.is_finished()
+        && let count @ 1.. = reader.read(&mut part).map_err(cut)?
+    {
+        file.write_all(&part[..count]).map_err(unstored)?;
+        bar.inc(count as u64);
     }
-    Ok(())
+    Ok(true)
 }
 
 fn agent() -> ureq::Agent {

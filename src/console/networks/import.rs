@@ -6,8 +6,8 @@ use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Component, Path};
 
-use super::settings::Settings;
-use super::{New, PHOTO, check_name, publish, published, store, train};
+use super::preprocessor::Preprocessor;
+use super::{PHOTO, check_name, publish, published, store, train};
 use crate::console::client::{Client, ClientError};
 use crate::console::terminal;
 use crate::models::manifest::{Architecture, Manifest};
@@ -28,10 +28,7 @@ pub fn import(
     path: &Path,
     shown: &str,
 ) -> Result<PublishedModel, ClientError> {
-    let local = |why: String| ClientError::Local {
-        path: shown.into(),
-        why,
-    };
+    let local = |why: String| ClientError::local(shown, why);
     let file = read(path, 0, None).map_err(local)?;
     let folder = path.parent().unwrap_or(Path::new(""));
     let packed = onnx::pack(&file, &mut |external| read_external(folder, &external));
@@ -58,15 +55,9 @@ pub fn import(
             None => break,
         }
     }
-    let name = manifest.name.clone();
-    let target = FileName::new(&format!("models/{}", manifest.weights))?;
-    let new = New {
-        manifest,
-        weights: store(client, &target, file, weights)?,
-        source: shown.into(),
-        is_new: true,
-    };
-    let published = publish(client, new);
+    let name = &manifest.name;
+    let weights = store(client, &manifest.weights, file)?;
+    let published = publish(client, &manifest, weights, shown.into(), true);
     match &published {
         Ok(_) => terminal::notice(&format!("{shown} is published as {name}: {note}")),
         // Somebody has taken the name meanwhile.
@@ -84,10 +75,10 @@ pub fn import(
 /// The manifest of a network without its name and its weights, and what a user should know of it.
 fn describe(client: &mut Client, file: &[u8], folder: &Path) -> Result<(Manifest, String), String> {
     let description = onnx::describe(file)?;
-    let settings = Settings::read(folder)?;
-    let input = settings.input(&description.input)?;
-    let [mean, std] = settings.normalisation(input.channels);
-    let (labels, labelled) = match (settings.labels()?, description.labels) {
+    let preprocessor = Preprocessor::read(folder)?;
+    let input = preprocessor.input(&description.input)?;
+    let [mean, std] = preprocessor.normalisation(input.channels);
+    let (labels, labelled) = match (preprocessor.labels()?, description.labels) {
         (Some(labels), _) => (labels, "the labels of its configuration"),
         (None, Some(1000)) => match train::read_manifest(client, PHOTO) {
             Ok(photo) => (photo.labels, "the labels of ImageNet"),
@@ -98,7 +89,7 @@ fn describe(client: &mut Client, file: &[u8], folder: &Path) -> Result<(Manifest
             "numbers as labels, because no config.json beside it has `id2label`",
         ),
     };
-    let note = format!("{}, {labelled}", settings.note(&input));
+    let note = format!("{}, {labelled}", preprocessor.note(&input));
     let manifest = Manifest {
         name: String::new(),
         architecture: Architecture::Onnx,
@@ -141,21 +132,16 @@ fn names(path: &Path) -> impl Iterator<Item = String> {
 
 /// Reads a part of a file.
 fn read(path: &Path, offset: u64, length: Option<u64>) -> Result<Vec<u8>, String> {
-    let read = || {
-        let mut file = File::open(path)?;
-        let all = file.metadata()?.len();
-        file.seek(SeekFrom::Start(offset))?;
-        let length = length.unwrap_or(all.saturating_sub(offset));
-        let mut bytes = Vec::new();
-        if length <= FILE_BYTES_MAX {
-            file.take(length).read_to_end(&mut bytes)?;
-        }
-        Ok::<_, std::io::Error>((length, bytes))
-    };
-    let (length, bytes) = read().map_err(|error| format!("cannot be read ({error})"))?;
+    let failed = |error| format!("cannot be read ({error})");
+    let mut file = File::open(path).map_err(failed)?;
+    let all = file.metadata().map_err(failed)?.len();
+    let length = length.unwrap_or(all.saturating_sub(offset));
     if length > FILE_BYTES_MAX {
         return Err(too_large(length));
     }
+    let mut bytes = Vec::new();
+    file.seek(SeekFrom::Start(offset)).map_err(failed)?;
+    file.take(length).read_to_end(&mut bytes).map_err(failed)?;
     if bytes.len() as u64 != length {
         return Err("is shorter than the network says: copy it again".into());
     }

@@ -4,14 +4,14 @@
 //! |---|---|
 //! | [`import`] | publishes a user's ONNX file |
 //! | [`hub`] | downloads one from Hugging Face |
-//! | [`settings`] | reads what the files beside it say |
-//! | [`kept`] | keeps the networks that this user has trained |
+//! | [`preprocessor`] | reads what the files beside it say |
+//! | [`local_manifests`] | keeps the networks that this user has trained |
 //! | [`train`] | `train`: publishes the networks in the model directory of a node |
 
 mod hub;
 pub mod import;
-pub mod kept;
-mod settings;
+pub mod local_manifests;
+mod preprocessor;
 pub mod train;
 
 use std::collections::BTreeSet;
@@ -84,26 +84,21 @@ pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientErr
         let (_folder, path) = repository.download()?;
         return import::import(client, &path, &repository.to_string());
     }
-    if let Some(kept) = kept::publish_kept(client, name)? {
+    if let Some(kept) = local_manifests::publish(client, name)? {
         return Ok(kept);
     }
+    if let Some(published) = train::publish_local(client, Some(name))?.0.pop() {
+        return Ok(published);
+    }
+    if path.exists() {
+        let why =
+            "is no ONNX file: export the network with `torch.onnx.export` to a file NAME.onnx";
+        return Err(ClientError::local(path, why));
+    }
     let known = models.into_iter().map(|it| it.model.name);
-    let known: BTreeSet<String> = known.chain(kept::names()).collect();
-    let known = known.into_iter().collect();
-    let (mut published, _) = train::publish_local(client, Some(name))?;
-    let model = name.into();
-    let unknown = || {
-        if path.exists() {
-            ClientError::Local {
-            path: path.display().to_string(),
-            why: "is no ONNX file: export the network with `torch.onnx.export` to a file NAME.onnx"
-                .into(),
-        }
-        } else {
-            Refusal::UnknownModel { model, known }.into()
-        }
-    };
-    published.pop().ok_or_else(unknown)
+    let known: BTreeSet<String> = known.chain(local_manifests::names()).collect();
+    let (model, known) = (name.into(), known.into_iter().collect());
+    Err(Refusal::UnknownModel { model, known }.into())
 }
 
 pub fn read_manifest(
@@ -111,7 +106,7 @@ pub fn read_manifest(
     network: &PublishedModel,
 ) -> Result<Manifest, ClientError> {
     let name = network.manifest.blob.name.as_str();
-    let manifest = Manifest::parse(&transfer::read_version(client, &network.manifest)?, name);
+    let manifest = Manifest::parse(&transfer::read(client, &network.manifest)?, name);
     manifest.map_err(|error| ClientError::Other(error.to_string()))
 }
 
@@ -126,23 +121,10 @@ pub fn check_name(name: &str) -> Result<(), String> {
     }
 }
 
-/// A network whose weights are in SDFS.
-pub struct New {
-    pub manifest: Manifest,
-    pub weights: Located,
-    /// See [`Model::source`].
-    pub source: String,
-    /// Whether it may not replace another network.
-    pub is_new: bool,
-}
-
-/// Stores `bytes` as a file, unless it has a recent version with the same content.
-pub fn store(
-    client: &mut Client,
-    name: &FileName,
-    bytes: Vec<u8>,
-    digest: Digest,
-) -> Result<Located, ClientError> {
+/// Stores `bytes` as the file `models/NAME`, unless that has a recent version with the same content.
+fn store(client: &mut Client, name: &str, bytes: Vec<u8>) -> Result<Located, ClientError> {
+    let name = &FileName::new(&format!("models/{name}"))?;
+    let digest = Digest::of(&bytes);
     let versions = transfer::locate(client, name, VERSIONS).unwrap_or_default();
     let mut files = versions.into_iter().map(|(_, file)| file);
     if let Some(found) = files.find(|file| file.blob.digest == digest) {
@@ -152,25 +134,30 @@ pub fn store(
     transfer::put_one(client, content, name).map(|(_, file)| file)
 }
 
-/// Has this client's node try a network, and publishes it if it works.
-pub fn publish(client: &mut Client, new: New) -> Result<PublishedModel, ClientError> {
-    let name = &new.manifest.name;
-    let bytes = new.manifest.to_bytes();
-    let digest = Digest::of(&bytes);
-    let file = FileName::new(&format!("models/{name}.toml"))?;
+/// Has this client's node try a network whose `weights` are in SDFS, and publishes it if it works. `source` tells people where it
+/// comes from. A network that `is_new` may not replace another one.
+pub fn publish(
+    client: &mut Client,
+    manifest: &Manifest,
+    weights: Located,
+    source: String,
+    is_new: bool,
+) -> Result<PublishedModel, ClientError> {
+    let name = &manifest.name;
+    let stored = store(client, &format!("{name}.toml"), manifest.to_bytes())?;
     let files = ModelFiles {
         name: name.clone(),
-        digest: Model::digest_of(digest, new.weights.blob.digest),
-        manifest: store(client, &file, bytes, digest)?,
-        weights: new.weights,
+        digest: Model::digest_of(stored.blob.digest, weights.blob.digest),
+        manifest: stored,
+        weights,
     };
     let model = Model {
         name: name.clone(),
-        manifest: (file, files.manifest.blob.id),
+        manifest: (files.manifest.blob.name.clone(), files.manifest.blob.id),
         weights: (files.weights.blob.name.clone(), files.weights.blob.id),
         digest: files.digest,
-        source: new.source,
-        labels: new.manifest.labels.len() as u32,
+        source,
+        labels: manifest.labels.len() as u32,
     };
     let trial = NodeRequest::TryModel(Box::new(files.clone()));
     let mut polls = 0;
@@ -183,7 +170,6 @@ pub fn publish(client: &mut Client, new: New) -> Result<PublishedModel, ClientEr
         }
         std::thread::sleep(POLL_PERIOD);
     }
-    let is_new = new.is_new;
     let publish = |model| ChangeRequest::Publish { model, is_new };
     let version = ask!(client.change(publish(model.clone())), Reply::Published)?;
     Ok(PublishedModel {
@@ -208,7 +194,9 @@ pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
         ]
     });
     let is_published = |name: &String| models.iter().any(|it| it.model.name == *name);
-    let kept = kept::names().into_iter().filter(|name| !is_published(name));
+    let kept = local_manifests::names()
+        .into_iter()
+        .filter(|name| !is_published(name));
     let kept = kept.map(|name| {
         let source = "you have trained it: its first use publishes it".into();
         vec![name, String::new(), String::new(), String::new(), source]
@@ -226,12 +214,10 @@ pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
 
 /// `models remove`.
 pub fn remove(client: &mut Client, name: &str) -> Result<Answer, ClientError> {
-    let was_kept = kept::forget(name);
+    let was_kept = local_manifests::forget(name);
     match client.change(ChangeRequest::RemoveModel(name.into())) {
         Err(ClientError::Refused(Refusal::UnknownModel { .. })) if was_kept => {}
-        Ok(Reply::Done) => {}
-        Ok(_) => return Err(client.unexpected()),
-        Err(error) => return Err(error),
+        result => drop(result?),
     }
     answer(
         format!("{name} is removed. Jobs that have begun go on"),

@@ -2,11 +2,10 @@
 
 use serde_json::json;
 
-use super::{New, publish, store};
+use super::{publish, store};
 use crate::console::client::{Client, ClientError, ask};
 use crate::console::{Answer, answer};
 use crate::models::manifest::{self, Manifest};
-use crate::types::{Digest, FileName};
 use crate::wire::client::{ConnectionRequest, LocalModel, PublishedModel, Reply};
 
 /// Publishes the model `only` (a name or an alias), or all models.
@@ -35,10 +34,8 @@ type Outcome = (Vec<PublishedModel>, Vec<(String, String)>);
 
 /// As [`train`].
 pub fn publish_local(client: &mut Client, only: Option<&str>) -> Result<Outcome, ClientError> {
-    let models = ask!(
-        client.request(ConnectionRequest::LocalModels),
-        Reply::LocalModels
-    )?;
+    let request = ConnectionRequest::LocalModels;
+    let models = ask!(client.request(request), Reply::LocalModels)?;
     let (mut published, mut skipped) = (Vec::new(), Vec::new());
     let only = only.map(manifest::resolve_alias);
     for LocalModel { name, problem } in models {
@@ -47,16 +44,10 @@ pub fn publish_local(client: &mut Client, only: Option<&str>) -> Result<Outcome,
             Some(problem) => skipped.push((name, problem)),
             None => {
                 let manifest = read_manifest(client, &name)?;
-                let file = FileName::new(&format!("models/{}", manifest.weights))?;
                 let weights = read_local(client, &manifest.weights)?;
-                let digest = Digest::of(&weights);
-                let new = New {
-                    manifest,
-                    weights: store(client, &file, weights, digest)?,
-                    source: "the model directory of a node".into(),
-                    is_new: false,
-                };
-                published.push(publish(client, new)?);
+                let weights = store(client, &manifest.weights, weights)?;
+                let source = "the model directory of a node".into();
+                published.push(publish(client, &manifest, weights, source, false)?);
             }
         }
     }

@@ -2,11 +2,11 @@
 
 use std::fs::File;
 use std::io::Write;
+use std::path::Path;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
 
-use super::BAR_BYTES;
 use crate::console::atomic_file::AtomicFile;
 use crate::console::client::{Client, ClientError};
 use crate::console::progress;
@@ -40,45 +40,6 @@ pub fn get(
     stale: bool,
     path: impl Fn(Version) -> String,
 ) -> Result<Downloaded, ClientError> {
-    let open = |versions: &[Version]| LocalFiles::new(versions.iter().copied().map(&path));
-    let (downloaded, files) = read_versions(client, name, newest, stale, open)?;
-    let files = files.iter().flat_map(|files| &files.targets);
-    files.into_iter().try_for_each(AtomicFile::commit)?;
-    Ok(downloaded)
-}
-
-/// Reads the newest version of a file into memory.
-pub fn read(client: &mut Client, name: &FileName) -> Result<Vec<u8>, ClientError> {
-    let (_, contents) = read_versions(client, name, 1, false, |_| Ok(vec![Vec::new()]))?;
-    let content = contents.and_then(|mut contents| contents.pop());
-    content.ok_or_else(|| client.unexpected())
-}
-
-/// Reads a version into memory, also if the file was deleted meanwhile.
-pub fn read_version(client: &mut Client, file: &Located) -> Result<Vec<u8>, ClientError> {
-    let mut content = vec![Vec::new()];
-    let mut reader = Reader::new(client.dialer().clone(), None);
-    let results = reader.read(std::slice::from_ref(file), &mut content);
-    match results.into_iter().find_map(Result::err) {
-        None => Ok(content.concat()),
-        Some(_) => {
-            let name = &file.blob.name;
-            let why = format!(
-                "no live node has a good copy of {name:?}: start the others, and try again"
-            );
-            Err(ClientError::Other(why))
-        }
-    }
-}
-
-/// Reads versions into the sink that `open` makes for them.
-fn read_versions<S: Sink>(
-    client: &mut Client,
-    name: &FileName,
-    newest: u64,
-    stale: bool,
-    open: impl Fn(&[Version]) -> Result<S, ClientError>,
-) -> Result<(Downloaded, Option<S>), ClientError> {
     let mut reader = Reader::new(client.dialer().clone(), None);
     let mut locates = 0;
     loop {
@@ -94,26 +55,37 @@ fn read_versions<S: Sink>(
         };
         let versions = match client.request(request) {
             Ok(Reply::Located(versions)) => versions,
-            Ok(Reply::LocatedJob { job, inputs }) => {
-                return Ok((Downloaded::Job { job, inputs }, None));
-            }
+            Ok(Reply::LocatedJob { job, inputs }) => return Ok(Downloaded::Job { job, inputs }),
             Ok(_) => return Err(client.unexpected()),
             Err(ClientError::Refused(Refusal::Busy)) if locates < LOCATES_MAX => continue,
             Err(error) => return Err(error),
         };
         let (numbers, files): (Vec<Version>, Vec<Located>) = versions.iter().cloned().unzip();
-        let mut sink = open(&numbers)?;
-        let results = reader.read(&files, &mut sink).into_iter();
-        let mut failed = results
-            .zip(&versions)
-            .filter_map(|(it, file)| Some((it.err()?, file)));
+        let mut local = LocalFiles::new(numbers.into_iter().map(&path), None)?;
+        let results = reader.read(&files, &mut local).into_iter().zip(&versions);
+        let mut failed = results.filter_map(|(it, file)| Some((it.err()?, file)));
         match failed.next() {
-            None => return Ok((Downloaded::Versions(versions), Some(sink))),
+            None => {
+                local.targets.iter().try_for_each(AtomicFile::commit)?;
+                return Ok(Downloaded::Versions(versions));
+            }
             Some((PullError::Sink(why), _)) => return Err(ClientError::Other(why)),
             Some(_) if locates < LOCATES_MAX => {}
             Some((error, (version, file))) => return Err(unreadable(&error, *version, file)),
         }
     }
+}
+
+/// Reads a version into memory, also if the file was deleted meanwhile.
+pub fn read(client: &mut Client, file: &Located) -> Result<Vec<u8>, ClientError> {
+    let mut content = vec![Vec::new()];
+    let mut reader = Reader::new(client.dialer().clone(), None);
+    if reader.read(std::slice::from_ref(file), &mut content)[0].is_ok() {
+        return Ok(content.concat());
+    }
+    let name = &file.blob.name;
+    let why = format!("no live node has a good copy of {name:?}: start the others, and try again");
+    Err(ClientError::Other(why))
 }
 
 fn unreadable(error: &PullError, version: Version, file: &Located) -> ClientError {
@@ -139,20 +111,22 @@ pub struct LocalFiles {
     /// One for each blob.
     targets: Vec<AtomicFile>,
     /// Counts the files that are complete. With it, each one appears at once. Otherwise the caller commits them.
-    pub complete: Option<ProgressBar>,
+    complete: Option<ProgressBar>,
     open: Option<File>,
-    bar: Option<ProgressBar>,
+    bar: ProgressBar,
 }
 
 impl LocalFiles {
-    pub fn new(paths: impl Iterator<Item = String>) -> Result<LocalFiles, ClientError> {
+    pub fn new(
+        paths: impl IntoIterator<Item: AsRef<Path>>,
+        complete: Option<ProgressBar>,
+    ) -> Result<LocalFiles, ClientError> {
+        let targets = paths.into_iter().map(AtomicFile::new);
         Ok(LocalFiles {
-            targets: paths
-                .map(|path| AtomicFile::new(&path))
-                .collect::<Result<_, _>>()?,
-            complete: None,
+            targets: targets.collect::<Result<_, _>>()?,
+            complete,
             open: None,
-            bar: None,
+            bar: ProgressBar::hidden(),
         })
     }
 }
@@ -161,7 +135,7 @@ impl Sink for LocalFiles {
     fn begin(&mut self, number: usize, bytes: u64) -> Result<(), String> {
         let created = self.targets[number].create();
         self.open = Some(created.map_err(|error| error.to_string())?);
-        self.bar = (bytes >= BAR_BYTES).then(|| progress::bytes(bytes, "download"));
+        self.bar = progress::large_file(bytes, "download");
         Ok(())
     }
 
@@ -169,14 +143,13 @@ impl Sink for LocalFiles {
         let file = self.open.as_mut().expect("begun");
         let written = file.write_all(bytes);
         written.map_err(|error| self.targets[number].error(error).to_string())?;
-        if let Some(bar) = &self.bar {
-            bar.inc(bytes.len() as u64);
-        }
+        self.bar.inc(bytes.len() as u64);
         Ok(())
     }
 
     fn end(&mut self, number: usize) -> Result<(), String> {
-        (self.open, self.bar) = (None, None);
+        self.open = None;
+        self.bar.finish_and_clear();
         if let Some(complete) = &self.complete {
             let committed = self.targets[number].commit();
             committed.map_err(|error| error.to_string())?;

@@ -7,16 +7,13 @@
 mod download;
 mod upload;
 
-pub use download::{Downloaded, LocalFiles, get, read, read_version};
+pub use download::{Downloaded, LocalFiles, get, read};
 pub use upload::{Content, put, put_one, submit};
 
 use super::client::{Client, ClientError, ask};
 use crate::types::{FileName, Version};
 use crate::wire::client::{ReadRequest, Reply};
 use crate::wire::store::Located;
-
-/// Files of at least this size get a progress bar.
-const BAR_BYTES: u64 = 8 << 20;
 
 /// Where the `newest` versions of a file are, newest first.
 pub fn locate(

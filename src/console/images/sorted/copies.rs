@@ -1,7 +1,7 @@
 //! Makes copies and links that appear complete or not at all, and replace nothing by accident.
 
-use std::fs::{File, FileTimes};
-use std::io::{self, Read as _};
+use std::fs::{File, FileTimes, read};
+use std::io;
 use std::os::unix::fs::{MetadataExt as _, chown, fchown, symlink};
 use std::path::Path;
 
@@ -83,17 +83,12 @@ pub fn is_linked(a: &Path, b: &Path) -> io::Result<bool> {
 
 /// Whether both files have the same picture. Other programs may have changed the notes in one of them.
 pub fn is_same_picture(a: &Path, b: &Path) -> io::Result<bool> {
-    let (a, b) = (std::fs::read(a)?, std::fs::read(b)?);
+    let (a, b) = (read(a)?, read(b)?);
     Ok(pixels(&a) == pixels(&b))
 }
 
 /// Whether both files have the same content.
 pub fn is_same(a: &Path, b: &Path) -> io::Result<bool> {
-    let read = |path| -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        File::open(path)?.read_to_end(&mut bytes)?;
-        Ok(bytes)
-    };
     let is_possible = a.metadata()?.len() == b.metadata()?.len();
     Ok(is_possible && (is_linked(a, b)? || read(a)? == read(b)?))
 }

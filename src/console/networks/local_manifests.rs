@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use super::{New, TAUGHT, find, publish};
+use super::{TAUGHT, find};
 use crate::config;
 use crate::console::client::{Client, ClientError};
 use crate::console::terminal::notice;
@@ -14,24 +14,26 @@ fn folder() -> Option<PathBuf> {
     Some(config::user_folder("XDG_DATA_HOME", ".local/share")?.join("dlc/networks"))
 }
 
+fn file(name: &str) -> Option<PathBuf> {
+    Some(folder()?.join(format!("{name}.toml")))
+}
+
 pub fn keep(manifest: &Manifest) {
-    let write = |folder: PathBuf| {
-        std::fs::create_dir_all(&folder)?;
-        let file = folder.join(format!("{}.toml", manifest.name));
+    let write = |file: PathBuf| {
+        std::fs::create_dir_all(file.with_file_name(""))?;
         std::fs::write(file, manifest.to_bytes())
     };
-    if let Some(Err(error)) = folder().map(write) {
+    let name = &manifest.name;
+    if let Some(Err(error)) = file(name).map(write) {
         notice(&format!(
-            "{} works, but is not kept on this machine: {error}",
-            manifest.name
+            "{name} works, but is not kept on this machine: {error}"
         ));
     }
 }
 
 /// Returns whether there was one.
 pub fn forget(name: &str) -> bool {
-    let file = folder().map(|folder| folder.join(format!("{name}.toml")));
-    file.is_some_and(|file| std::fs::remove_file(file).is_ok())
+    file(name).is_some_and(|file| std::fs::remove_file(file).is_ok())
 }
 
 pub fn names() -> Vec<String> {
@@ -43,31 +45,19 @@ pub fn names() -> Vec<String> {
 }
 
 /// Publishes the network `name` if this user has trained it.
-pub fn publish_kept(
-    client: &mut Client,
-    name: &str,
-) -> Result<Option<PublishedModel>, ClientError> {
-    let file = folder().map(|folder| folder.join(format!("{name}.toml")));
-    let Some((file, bytes)) = file.and_then(|file| Some((file.clone(), std::fs::read(file).ok()?)))
-    else {
+pub fn publish(client: &mut Client, name: &str) -> Result<Option<PublishedModel>, ClientError> {
+    let file = file(name).unwrap_or_default();
+    let Ok(bytes) = std::fs::read(&file) else {
         return Ok(None);
     };
-    let file = file.display().to_string();
-    let refuse = |why: String| ClientError::Local {
-        path: file.clone(),
-        why: format!("{why}: train {name} again"),
-    };
-    let manifest = Manifest::parse(&bytes, &file).map_err(|error| refuse(error.to_string()))?;
+    let refuse = |why: String| ClientError::local(&file, format!("{why}: train {name} again"));
+    let manifest = Manifest::parse(&bytes, &file.to_string_lossy());
+    let manifest = manifest.map_err(|error| refuse(error.to_string()))?;
     let base = manifest.weights.trim_end_matches(".onnx");
     let weights = find(client, base)?.weights;
     if manifest.digest.as_ref() != Some(&weights.blob.digest.to_string()) {
         return Err(refuse(format!("it was made for another {base}")));
     }
-    let new = New {
-        manifest,
-        weights,
-        source: format!("{TAUGHT}earlier"),
-        is_new: false,
-    };
-    publish(client, new).map(Some)
+    let source = format!("{TAUGHT}earlier");
+    super::publish(client, &manifest, weights, source, false).map(Some)
 }

@@ -16,15 +16,15 @@ const CROP: f64 = 0.875;
 const MEAN: [f32; 3] = [0.485, 0.456, 0.406];
 const STD: [f32; 3] = [0.229, 0.224, 0.225];
 
-pub struct Settings {
+pub struct Preprocessor {
     /// `preprocessor_config.json`, or `pretrained_cfg` in timm's `config.json`. `Null` if there is neither.
     images: Value,
     config: Value,
 }
 
-impl Settings {
+impl Preprocessor {
     /// Reads the files in the folder of a network, or beside the folder if that is called `onnx`.
-    pub fn read(folder: &Path) -> Result<Settings, String> {
+    pub fn read(folder: &Path) -> Result<Preprocessor, String> {
         let outer = folder.parent().filter(|_| folder.ends_with("onnx"));
         let read = |name: &str| {
             for folder in [Some(folder), outer].into_iter().flatten() {
@@ -47,7 +47,7 @@ impl Settings {
         if images.is_null() {
             images = config["pretrained_cfg"].clone();
         }
-        Ok(Settings { images, config })
+        Ok(Preprocessor { images, config })
     }
 
     /// `graph` has the sides of the network's input, as far as they are fixed. They win over the settings.
@@ -191,8 +191,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn settings(images: Value, config: Value) -> Settings {
-        Settings { images, config }
+    fn settings(images: Value, config: Value) -> Preprocessor {
+        Preprocessor { images, config }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use super::client::{Client, ClientError, ask};
+use super::files::describe_versions;
 use super::{Answer, answer, progress, tables};
 use crate::store::names::compare_natural;
 use crate::types::{FileName, Version};
@@ -31,27 +32,17 @@ pub fn for_each_page(
 pub fn list(client: &mut Client, dataset: &str) -> Result<Answer, ClientError> {
     let mut files = Vec::new();
     for_each_page(client, dataset, |_, page| {
-        files.extend(
-            page.into_iter()
-                .map(|(version, file)| (file.blob, version.0)),
-        );
+        files.extend(page.into_iter().map(|(version, it)| (version, it.blob)));
         Ok(())
     })?;
-    files.sort_by(|(a, _), (b, _)| compare_natural(a.name.as_str(), b.name.as_str()));
-    let rows = files.iter().map(|(blob, version)| {
-        vec![
-            blob.name.to_string(),
-            version.to_string(),
-            blob.bytes.to_string(),
-        ]
-    });
-    let json = files.iter().map(
-        |(blob, version)| json!({ "file": blob.name, "version": version, "bytes": blob.bytes }),
-    );
-    answer(
-        tables::table(&["SDFS File Names", "Version", "Bytes"], rows),
-        json!({ "files": json.collect::<Vec<_>>() }),
-    )
+    files.sort_by(|(_, a), (_, b)| compare_natural(a.name.as_str(), b.name.as_str()));
+    let files = describe_versions(&files);
+    let columns = [
+        ("SDFS File Names", "file"),
+        ("Version", "version"),
+        ("Bytes", "bytes"),
+    ];
+    answer(tables::of(&files, &columns), json!({ "files": files }))
 }
 
 /// Deletes the labels of the data set too: they say nothing about other files with the same names.
@@ -72,9 +63,6 @@ pub fn delete(client: &mut Client, dataset: &str) -> Result<Answer, ClientError>
         Ok(())
     })?;
     let deleted = bar.position();
-    bar.finish_and_clear();
-    answer(
-        format!("{deleted} files deleted successfully"),
-        json!({ "dataset": dataset, "deleted": deleted }),
-    )
+    let json = json!({ "dataset": dataset, "deleted": deleted });
+    answer(format!("{deleted} files deleted successfully"), json)
 }

@@ -3,31 +3,38 @@
 //! Leaves to others: how the bytes travel (`transfer`).
 
 use indicatif::DecimalBytes;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::client::{Client, ClientError, ask};
 use super::command::Retention;
 use super::members::cannot_connect;
 use super::transfer::{self, Downloaded};
 use super::{Answer, answer, jobs, tables};
-use crate::types::{FileName, Member};
+use crate::types::{Blob, FileName, Member, Version};
 use crate::wire::client::{ChangeRequest, NodeRequest, ReadRequest, Reply, UnderReplicated};
 
 pub fn put(client: &mut Client, local: &str, name: &FileName) -> Result<Answer, ClientError> {
     let content = transfer::Content::file(local.as_ref())?;
     let (version, file) = transfer::put_one(client, content, name)?;
-    let (bytes, digest) = (file.blob.bytes, file.blob.digest.to_string());
     let replicas: Vec<String> = file.sources.iter().map(Member::process_id).collect();
-    let text = format!(
-        "File uploaded successfully\nversion {}, {bytes} bytes, blake3 {digest}, on {}",
-        version.0,
-        replicas.join(", ")
+    let (bytes, digest, holders) = (file.blob.bytes, file.blob.digest, replicas.join(", "));
+    let receipt = format!(
+        "version {}, {bytes} bytes, blake3 {digest}, on {holders}",
+        version.0
     );
-    let json = json!({
-        "file": name.as_str(), "version": version.0, "bytes": bytes, "digest": digest,
-        "replicas": replicas,
-    });
-    answer(text, json)
+    let mut json = describe_transfer(version, &file.blob);
+    json["replicas"] = json!(replicas);
+    answer(format!("File uploaded successfully\n{receipt}"), json)
+}
+
+fn describe_transfer(version: Version, blob: &Blob) -> Value {
+    json!({ "file": blob.name, "version": version, "bytes": blob.bytes, "digest": blob.digest.to_string() })
+}
+
+/// The rows of `ls` and `store`.
+pub fn describe_versions(versions: &[(Version, Blob)]) -> Vec<Value> {
+    let row = |(version, blob): &(Version, Blob)| json!({ "file": blob.name, "version": version, "bytes": blob.bytes });
+    versions.iter().map(row).collect()
 }
 
 pub fn get(
@@ -36,29 +43,21 @@ pub fn get(
     local: &str,
     stale: bool,
 ) -> Result<Answer, ClientError> {
-    let (version, located) = match transfer::get(client, name, 1, stale, |_| local.into())? {
-        Downloaded::Versions(versions) => versions
-            .into_iter()
-            .next()
-            .ok_or_else(|| client.unexpected())?,
-        Downloaded::Job { job, inputs } => {
-            return match jobs::download_rows(client, name, job, inputs, local)? {
-                Some(answer) => Ok(answer),
-                // The job has just ended, so its result file exists now.
-                None => get(client, name, local, stale),
-            };
+    match transfer::get(client, name, 1, stale, |_| local.into())? {
+        Downloaded::Versions(versions) => {
+            let (version, file) = versions.first().ok_or_else(|| client.unexpected())?;
+            let mut text = "File downloaded successfully".to_string();
+            if stale {
+                text += " (a newer version may exist)";
+            }
+            answer(text, describe_transfer(*version, &file.blob))
         }
-    };
-    let text = if stale {
-        "File downloaded successfully (a newer version may exist)"
-    } else {
-        "File downloaded successfully"
-    };
-    let json = json!({
-        "file": name.as_str(), "version": version.0, "bytes": located.blob.bytes,
-        "digest": located.blob.digest.to_string(),
-    });
-    answer(text, json)
+        Downloaded::Job { job, inputs } => {
+            let rows = jobs::download_rows(client, name, job, inputs, local)?;
+            // Without rows the job has just ended, so its result file exists now.
+            rows.map_or_else(|| get(client, name, local, stale), Ok)
+        }
+    }
 }
 
 pub fn get_versions(
@@ -87,18 +86,14 @@ pub fn get_versions(
             "digest": located.blob.digest.to_string(), "path": path,
         }));
     }
-    answer(text, json!({ "file": name.as_str(), "versions": rows }))
+    answer(text, json!({ "file": name, "versions": rows }))
 }
 
 pub fn delete(client: &mut Client, name: &FileName) -> Result<Answer, ClientError> {
-    let versions = ask!(
-        client.change(ChangeRequest::Delete(vec![name.clone()])),
-        Reply::Deleted
-    )?;
-    answer(
-        "File deleted successfully",
-        json!({ "file": name.as_str(), "versions": versions }),
-    )
+    let delete = ChangeRequest::Delete(vec![name.clone()]);
+    let versions = ask!(client.change(delete), Reply::Deleted)?;
+    let json = json!({ "file": name, "versions": versions });
+    answer("File deleted successfully", json)
 }
 
 pub fn list_replicas(client: &mut Client, name: &FileName) -> Result<Answer, ClientError> {
@@ -106,23 +101,16 @@ pub fn list_replicas(client: &mut Client, name: &FileName) -> Result<Answer, Cli
     let mut newest = ask!(client.request(replicas), Reply::Located)?;
     let (version, file) = newest.pop().ok_or_else(|| client.unexpected())?;
     let ids: Vec<String> = file.sources.iter().map(Member::process_id).collect();
-    answer(
-        tables::process_ids(&ids),
-        json!({ "file": name.as_str(), "version": version.0, "replicas": ids }),
-    )
+    let json = json!({ "file": name, "version": version, "replicas": ids });
+    answer(tables::process_ids(&ids), json)
 }
 
 pub fn store(client: &mut Client) -> Result<Answer, ClientError> {
     let holdings = ask!(client.request(NodeRequest::Holdings), Reply::Holdings)?;
     let rows = holdings.iter();
     let rows = rows.map(|(version, blob)| vec![tables::versioned(blob.name.as_str(), *version)]);
-    let json = holdings.iter().map(
-        |(version, blob)| json!({ "file": blob.name, "version": version, "bytes": blob.bytes }),
-    );
-    answer(
-        tables::table(&["SDFS File Names"], rows),
-        json!({ "files": json.collect::<Vec<_>>() }),
-    )
+    let json = json!({ "files": describe_versions(&holdings) });
+    answer(tables::table(&["SDFS File Names"], rows), json)
 }
 
 /// Changes how many versions are kept, or shows it where `retention` is `None`.
@@ -132,11 +120,8 @@ pub fn keep_versions(
 ) -> Result<Answer, ClientError> {
     let newest = match retention {
         None => ask!(client.request(ReadRequest::Kept), Reply::Kept)?,
-        Some(Retention(newest)) => newest,
+        Some(Retention(newest)) => client.change(ChangeRequest::Keep(newest)).map(|_| newest)?,
     };
-    if retention.is_some() && client.change(ChangeRequest::Keep(newest))? != Reply::Done {
-        return Err(client.unexpected());
-    }
     let text = match newest {
         Some(count) => format!("Versions kept of each file: the newest {count}"),
         None => "Versions kept of each file: all".into(),

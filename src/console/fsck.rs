@@ -21,88 +21,60 @@ pub fn fsck(client: &mut Client) -> Result<Answer, ClientError> {
     let keyring = client.keyring().clone();
     let counted = in_parallel(addresses, |addr| {
         let mut client = Client::new(addr, keyring.clone());
-        let held = ask!(
-            client.request(NodeRequest::FolderCopies(0)),
-            Reply::FolderCopies
-        )?;
-        Ok((client, held.lost))
+        let request = NodeRequest::FolderCopies(0);
+        let held = ask!(client.request(request), Reply::FolderCopies)?;
+        Ok::<_, ClientError>((client, held.lost))
     });
     let results = in_parallel(counted, |counted| {
         let (mut client, before) = counted?;
-        let verified = verify(&mut client, &bar)?;
-        Ok((verified, verified.lost.saturating_sub(before)))
+        let mut verified = verify(&mut client, &bar)?;
+        verified.lost = verified.lost.saturating_sub(before);
+        Ok::<_, ClientError>(verified)
     });
     bar.finish_and_clear();
     let request = ReadRequest::UnderReplicated;
     let under = ask!(client.request(request), Reply::UnderReplicated)?;
-    let (mut sum, mut corrupt) = (Verified::default(), 0);
+    let sum = |part: fn(&Verified) -> u64| results.iter().flatten().map(part).sum::<u64>();
+    let (checked, bytes) = (sum(|it| it.copies), sum(|it| it.bytes));
+    let (corrupt, orphaned) = (sum(|it| it.lost), sum(|it| it.orphaned));
+    let (under, size) = (under.total, DecimalBytes(bytes));
+    let mut text = format!(
+        "{checked} copies checked, {size}\nunder-replicated versions: {under}\ncorrupt copies: {corrupt}\norphaned copies: {orphaned}"
+    );
     let mut unchecked = Vec::new();
-    let mut errors = String::new();
-    for (member, result) in members.iter().zip(results) {
-        match result {
-            Ok((verified, lost)) => {
-                corrupt += lost;
-                sum.copies += verified.copies;
-                sum.bytes += verified.bytes;
-                sum.orphaned += verified.orphaned;
-            }
-            Err(error) => {
-                errors += &format!("\n{} was not checked: {error}", member.name);
-                unchecked.push(member.name.as_str());
-            }
+    for (member, result) in members.iter().zip(&results) {
+        if let Err(error) = result {
+            text += &format!("\n{} was not checked: {error}", member.name);
+            unchecked.push(&member.name);
         }
     }
-    answer(
-        format!(
-            "{} copies checked, {}\nunder-replicated versions: {}\ncorrupt copies: {corrupt}\n\
-             orphaned copies: {}{errors}",
-            sum.copies,
-            DecimalBytes(sum.bytes),
-            under.total,
-            sum.orphaned,
-        ),
-        json!({
-            "under": under.total, "corrupt": corrupt, "orphaned": sum.orphaned,
-            "checked": sum.copies, "bytes": sum.bytes, "unchecked": unchecked,
-        }),
-    )
+    let json = json!({
+        "under": under, "corrupt": corrupt, "orphaned": orphaned, "checked": checked, "bytes": bytes, "unchecked": unchecked,
+    });
+    answer(text, json)
 }
 
 /// Runs `check` on each of `items` in a thread of its own, and returns the results in order.
-fn in_parallel<I: Send, T: Send>(
-    items: Vec<I>,
-    check: impl Fn(I) -> Result<T, ClientError> + Sync,
-) -> Vec<Result<T, ClientError>> {
-    let check = &check;
+fn in_parallel<I: Send, T: Send>(items: Vec<I>, check: impl Fn(I) -> T + Sync) -> Vec<T> {
     std::thread::scope(|scope| {
-        let threads = items
-            .into_iter()
-            .map(|item| scope.spawn(move || check(item)));
+        let start = |item| scope.spawn(|| check(item));
         // Starts all threads before the first one is waited for.
-        let threads: Vec<_> = threads.collect();
-        let panicked = |_| Err(ClientError::Other("the check of a node panicked".into()));
-        let results = threads.into_iter();
-        results
-            .map(|thread| thread.join().unwrap_or_else(panicked))
-            .collect()
+        let threads: Vec<_> = items.into_iter().map(start).collect();
+        let results = threads.into_iter().map(|thread| thread.join());
+        results.map(|it| it.expect("no check panics")).collect()
     })
 }
 
 fn verify(client: &mut Client, bar: &ProgressBar) -> Result<Verified, ClientError> {
     let mut done = 0;
     let mut reply = client.request(ConnectionRequest::Verify)?;
-    loop {
-        match reply {
-            Reply::Verifying(folders) => {
-                bar.inc(folders.saturating_sub(done));
-                done = folders;
-            }
-            Reply::Verified(verified) => {
-                bar.inc(u64::from(SURVEY_FOLDERS).saturating_sub(done));
-                return Ok(verified);
-            }
-            _ => return Err(client.unexpected()),
-        }
-        reply = client.next_reply()?;
+    while let Reply::Verifying(folders) = reply {
+        bar.inc(folders.saturating_sub(done));
+        (done, reply) = (folders, client.next_reply()?);
+    }
+    bar.inc(u64::from(SURVEY_FOLDERS).saturating_sub(done));
+    match reply {
+        Reply::Verified(verified) => Ok(verified),
+        _ => Err(client.unexpected()),
     }
 }

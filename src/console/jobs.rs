@@ -6,13 +6,33 @@
 use std::collections::VecDeque;
 use std::io::IsTerminal;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::client::{Client, ClientError, ask};
 use super::{Answer, answer, atomic_file, networks, tables, transfer};
 use crate::types::{Digest, FileName, JobId};
-use crate::wire::client::{ChangeRequest, ROWS_MAX, ReadRequest, Reply, Row};
+use crate::wire::client::{ChangeRequest, JobInfo, JobStats, ROWS_MAX, ReadRequest, Reply, Row};
 use crate::wire::schedule::{Accuracy, JobControl, Outcome};
+
+const INFO_COLUMNS: [(&str, &str); 5] = [
+    ("Job ID", "job"),
+    ("Job Type", "type"),
+    ("Job Status", "status"),
+    ("Batch_size", "batch_size"),
+    ("Dataset", "dataset"),
+];
+const STATS_COLUMNS: [(&str, &str); 10] = [
+    ("Job ID", "job"),
+    ("Count", "count"),
+    ("mean", "mean"),
+    ("std", "std"),
+    ("25%", "p25"),
+    ("75%", "p75"),
+    ("99%", "p99"),
+    ("10_sec_rate", "rate_10s"),
+    ("total_rate", "rate_total"),
+    ("assigned_nodes", "assigned_nodes"),
+];
 
 pub fn infer(
     client: &mut Client,
@@ -50,30 +70,37 @@ pub fn control(
     let status = ask!(client.change(change), Reply::Status)?;
     let text = match control {
         JobControl::Weight(weight) => format!("job {job} has weight {weight}"),
-        _ => format!("job {job} is {}", status.as_str()),
+        _ => format!("job {job} is {}", tables::cell(&status)),
     };
-    answer(text, json!({ "job": job.0, "status": status.as_str() }))
+    answer(text, json!({ "job": job, "status": status }))
 }
 
 pub fn job_info(client: &mut Client) -> Result<Answer, ClientError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
-    let rows = jobs.iter().map(|job| {
+    let describe = |(job, _): &(JobInfo, JobStats)| {
         json!({
-            "job": job.job.0, "type": job.model, "status": job.status.as_str(),
-            "batch_size": job.batch, "dataset": job.dataset, "digest": job.digest.to_string(),
-            "accuracy": job.accuracy.map(Accuracy::share),
-            "labelled": job.accuracy.map(|accuracy| accuracy.labelled),
+            "job": job.job, "type": job.model, "status": job.status, "batch_size": job.batch,
+            "dataset": job.dataset, "digest": job.digest.to_string(),
+            "accuracy": job.accuracy.map(Accuracy::share), "labelled": job.accuracy.map(|it| it.labelled),
         })
-    });
-    answer(
-        tables::jobs(&jobs),
-        json!({ "jobs": rows.collect::<Vec<_>>() }),
-    )
+    };
+    let mut rows: Vec<Value> = jobs.iter().map(describe).collect();
+    let json = json!({ "jobs": rows });
+    for row in &mut rows {
+        let percent = |share| format!("{:.2} %", share * 100.0);
+        row["accuracy"] = json!(row["accuracy"].as_f64().map(percent));
+    }
+    let mut columns = INFO_COLUMNS.to_vec();
+    if jobs.iter().any(|(job, _)| job.accuracy.is_some()) {
+        columns.push(("Accuracy", "accuracy"));
+    }
+    answer(tables::of(&rows, &columns), json)
 }
 
 pub fn job_stats(client: &mut Client) -> Result<Answer, ClientError> {
-    let jobs = ask!(client.request(ReadRequest::JobStats), Reply::JobStats)?;
-    answer(tables::job_stats(&jobs), json!({ "jobs": jobs }))
+    let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
+    let jobs: Vec<JobStats> = jobs.into_iter().map(|(_, stats)| stats).collect();
+    answer(tables::of(&jobs, &STATS_COLUMNS), json!({ "jobs": jobs }))
 }
 
 /// Writes the rows so far of a running job to the file `local`. Returns `None` if the job has
@@ -87,11 +114,8 @@ pub fn download_rows(
 ) -> Result<Option<Answer>, ClientError> {
     let mut text = String::from(Row::CSV_HEADER);
     for from in (0..inputs).step_by(ROWS_MAX as usize) {
-        match client.request(ReadRequest::Rows {
-            job,
-            from,
-            count: ROWS_MAX,
-        })? {
+        let count = ROWS_MAX;
+        match client.request(ReadRequest::Rows { job, from, count })? {
             Reply::Rows(rows) => rows.iter().for_each(|row| text.push_str(&row.to_csv())),
             Reply::RowsFiled => return Ok(None),
             _ => return Err(client.unexpected()),
@@ -100,7 +124,7 @@ pub fn download_rows(
     let digest = Digest::of(text.as_bytes());
     atomic_file::write(local, text.as_bytes())?;
     let json = json!({
-        "file": name.as_str(), "version": null, "bytes": text.len(), "digest": digest.to_string(),
+        "file": name, "version": null, "bytes": text.len(), "digest": digest.to_string(),
     });
     let text = format!("File downloaded successfully (the rows that job {job} has now)");
     answer(text, json).map(Some)
@@ -123,16 +147,12 @@ pub fn tail(client: &mut Client, job: JobId, count: u32) -> Result<Answer, Clien
             "These are only the newest {ROWS_MAX} rows: `get {job}.csv LOCAL` fetches all rows so far"
         );
     }
-    let json_rows = rows.iter().map(|row| match row.outcome.label() {
-        Ok((label, confidence)) => {
-            json!({ "file": row.file.as_str(), "label": label, "confidence": confidence, "error": null })
-        }
-        Err(error) => {
-            json!({ "file": row.file.as_str(), "label": null, "confidence": null, "error": error })
-        }
-    });
-    let json_rows: Vec<_> = json_rows.collect();
-    let json = json!({ "rows": json_rows, "may_lack_rows": may_lack_rows });
+    let describe = |Row { file, outcome }: &Row| {
+        let (label, confidence) = outcome.label().ok().unzip();
+        json!({ "file": file, "label": label, "confidence": confidence, "error": outcome.label().err() })
+    };
+    let rows: Vec<Value> = rows.iter().map(describe).collect();
+    let json = json!({ "rows": rows, "may_lack_rows": may_lack_rows });
     answer(text.trim_end(), json)
 }
 

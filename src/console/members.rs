@@ -1,6 +1,5 @@
 //! The commands about the members and the node itself.
 
-use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -16,10 +15,8 @@ use crate::wire::client::{ConnectionRequest, MemberInfo, NodeRequest, Refusal, R
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 
 pub fn join(client: &mut Client, is_new: bool) -> Result<Answer, ClientError> {
-    let id = ask!(
-        client.request(NodeRequest::Join { is_new }),
-        Reply::Identity
-    )?;
+    let join = NodeRequest::Join { is_new };
+    let id = ask!(client.request(join), Reply::Identity)?;
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let deaf = members.iter().find(|member| !member.gets_datagrams);
     let notice = deaf.map_or_else(String::new, |own| format!("\n{}", no_datagrams(own)));
@@ -99,11 +96,9 @@ pub fn list_self(client: &mut Client) -> Result<Answer, ClientError> {
 pub fn list_members(client: &mut Client) -> Result<Answer, ClientError> {
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let mut text = tables::process_ids(members.iter().map(|member| &member.id));
-    // The same words as in the JSON.
-    let word = |value: &dyn Debug| format!("{value:?}").to_lowercase();
     for member in &members {
         let (name, addr, incarnation) = (&member.name, member.addr, member.incarnation.0);
-        let (state, role) = (word(&member.state), word(&member.role));
+        let (state, role) = (tables::cell(&member.state), tables::cell(&member.role));
         text += &format!("\n{name} at {addr}: {state}, incarnation {incarnation}, {role}");
         if member.disk != DiskState::Ok {
             text += &format!("; its disk {}", member.disk);
@@ -115,8 +110,7 @@ pub fn list_members(client: &mut Client) -> Result<Answer, ClientError> {
             text += &format!("; {}", no_datagrams(member));
         }
     }
-    let is_coordinator = |member: &MemberInfo| member.role == Role::Coordinator;
-    if !members.iter().any(is_coordinator) {
+    if !members.iter().any(|it| it.role == Role::Coordinator) {
         text += "\nNo coordinator is known: only `get --stale` works";
     }
     answer(text, json!({ "members": members }))
@@ -139,15 +133,12 @@ pub fn cannot_connect(from: &str, name: &NodeId, addr: SocketAddr) -> String {
 }
 
 pub fn why(client: &mut Client, node: &str) -> Result<Answer, ClientError> {
-    let events = ask!(
-        client.request(ConnectionRequest::Why(Some(node.into()))),
-        Reply::Events
-    )?;
-    let mut text = if events.is_empty() {
-        without_events(client, node)?
-    } else {
-        events.join("\n")
-    };
+    let request = ConnectionRequest::Why(Some(node.into()));
+    let events = ask!(client.request(request), Reply::Events)?;
+    let mut text = events.join("\n");
+    if events.is_empty() {
+        text = without_events(client, node)?;
+    }
     if let Ok(Reply::Identity(id)) = client.request(NodeRequest::Identity)
         && id.split(':').next() == Some(node)
     {
@@ -172,8 +163,7 @@ fn without_events(client: &mut Client, node: &str) -> Result<String, ClientError
 
 pub fn stats(client: &mut Client) -> Result<Answer, ClientError> {
     let stats = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
-    let rows = stats
-        .iter()
-        .map(|(name, value)| vec![name.clone(), value.to_string()]);
+    let row = |(name, value): (&String, &u64)| vec![name.clone(), value.to_string()];
+    let rows = stats.iter().map(row);
     answer(tables::table(&["Counter", "Value"], rows), json!(stats))
 }

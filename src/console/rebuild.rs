@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use super::client::{Client, ClientError};
+use super::client::{Client, ClientError, ask};
 use super::{Answer, answer};
 use crate::types::{Blob, BlobId};
 use crate::wire::client::{
@@ -46,36 +46,23 @@ pub fn rebuild(
     survivors = find_survivors(client)?;
     chosen = choose(&survivors)?;
     let target = &mut survivors[chosen].client;
-    match target.request(NodeRequest::ForceNewCluster)? {
-        Reply::Done => {}
-        _ => return Err(target.unexpected()),
-    }
+    target.request(NodeRequest::ForceNewCluster)?;
     // The empty list ends the rebuild.
     for files in lost.chunks(PUT_FILES_MAX).chain([&[][..]]) {
-        match target.change(ChangeRequest::Adopt(files.to_vec()))? {
-            Reply::Done => {}
-            _ => return Err(target.unexpected()),
-        }
+        target.change(ChangeRequest::Adopt(files.to_vec()))?;
     }
     let files = log_state(target)?.files;
-    answer(
-        format!("Catalog rebuilt: {files} files"),
-        json!({ "files": files }),
-    )
+    let text = format!("Catalog rebuilt: {files} files");
+    answer(text, json!({ "files": files }))
 }
 
 fn log_state(client: &mut Client) -> Result<LogState, ClientError> {
-    match client.request(NodeRequest::LogState)? {
-        Reply::LogState(log) => Ok(log),
-        _ => Err(client.unexpected()),
-    }
+    ask!(client.request(NodeRequest::LogState), Reply::LogState)
 }
 
 /// Connects to all live members.
 fn find_survivors(client: &mut Client) -> Result<Vec<Survivor>, ClientError> {
-    let Reply::Members(members) = client.request(NodeRequest::Members)? else {
-        return Err(client.unexpected());
-    };
+    let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let mut survivors = Vec::new();
     for member in members {
         let mut client = Client::new(member.addr, client.keyring().clone());
@@ -107,13 +94,10 @@ fn choose(survivors: &[Survivor]) -> Result<usize, ClientError> {
         let coordinator = survivors.iter().position(may_continue);
         return coordinator.ok_or(Refusal::HasQuorum.into());
     }
-    let indexes = 0..survivors.len();
-    let most_complete = indexes.max_by_key(|&index| {
-        let log = &survivors[index].log;
-        (log.last_term, log.last_index)
-    });
-    most_complete
-        .ok_or_else(|| ClientError::Other("this node knows no member, not even itself".into()))
+    let logs = survivors.iter().map(|it| &it.log).enumerate();
+    let most_complete = logs.max_by_key(|(_, log)| (log.last_term, log.last_index));
+    let nobody = || ClientError::Other("this node knows no member, not even itself".into());
+    Ok(most_complete.ok_or_else(nobody)?.0)
 }
 
 /// Finds the uploads on the nodes' disks that are newer than `newest`, the last one in the
@@ -125,9 +109,8 @@ fn find_lost_uploads(
     let mut lost: BTreeMap<BlobId, UploadedFile> = BTreeMap::new();
     for Survivor { client, .. } in survivors {
         for folder in 0..SURVEY_FOLDERS {
-            let Reply::Survey(server, found) =
-                client.request(ConnectionRequest::Survey(folder as u8))?
-            else {
+            let survey = ConnectionRequest::Survey(folder as u8);
+            let Reply::Survey(server, found) = client.request(survey)? else {
                 return Err(client.unexpected());
             };
             let is_lost = |it: &Blob| Some(it.id) > newest && it.name.input().is_none();

@@ -25,6 +25,13 @@ const EVENTS_PRINTED: usize = 5;
 /// How many of the jobs that have ended are printed.
 const ENDED_PRINTED: usize = 3;
 
+const MEMBER_COLUMNS: [(&str, &str); 4] = [
+    ("Node", "name"),
+    ("Address", "addr"),
+    ("State", "state"),
+    ("Role", "role"),
+];
+
 /// Shows the state once, or again and again if `is_watched` and stdout is a terminal.
 pub fn status(
     client: &mut Client,
@@ -42,10 +49,8 @@ pub fn status(
             Ok(state) => state.describe(),
             Err(error) => error.to_string(),
         };
-        if screen
-            .show(&format!("{text}\n\nCtrl-C ends this."))
-            .is_err()
-        {
+        let text = format!("{text}\n\nCtrl-C ends this.");
+        if screen.show(&text).is_err() {
             break;
         }
         std::thread::sleep(PERIOD);
@@ -75,9 +80,7 @@ impl State {
         let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
         let mut events = ask!(client.request(ConnectionRequest::Why(None)), Reply::Events)?;
         events.drain(..events.len().saturating_sub(EVENTS));
-        let has_coordinator = members
-            .iter()
-            .any(|member| member.role == Role::Coordinator);
+        let has_coordinator = members.iter().any(|it| it.role == Role::Coordinator);
         let cluster = has_coordinator.then(|| Cluster::ask(client));
         Ok(State {
             node: id.split(':').next().unwrap_or_default().into(),
@@ -88,10 +91,7 @@ impl State {
     }
 
     fn answer(&self) -> Result<Answer, ClientError> {
-        let coordinator = self
-            .members
-            .iter()
-            .find(|member| member.role == Role::Coordinator);
+        let coordinator = self.members.iter().find(|it| it.role == Role::Coordinator);
         let files = self.cluster.as_ref().map(|Cluster { files, .. }| {
             json!({
                 "count": files.versions, "bytes": files.stored, "under": files.total,
@@ -102,7 +102,7 @@ impl State {
         let jobs = jobs.map(|(info, stats)| {
             json!({
                 "job": info.job, "type": info.model, "dataset": info.dataset,
-                "status": info.status.as_str(), "batch_size": info.batch, "weight": info.weight,
+                "status": info.status, "batch_size": info.batch, "weight": info.weight,
                 "count": stats.count, "total": stats.total, "errors": stats.errors,
                 "rate_10s": stats.rate_10s, "rate_total": stats.rate_total,
                 "eta_s": seconds_left(info, stats), "assigned_nodes": stats.assigned_nodes,
@@ -118,23 +118,7 @@ impl State {
     }
 
     fn describe(&self) -> String {
-        let members = self.members.iter().map(|member| {
-            let word = |value: String| value.to_lowercase();
-            let (state, role) = (
-                word(format!("{:?}", member.state)),
-                word(format!("{:?}", member.role)),
-            );
-            vec![
-                member.name.to_string(),
-                member.addr.to_string(),
-                state,
-                role,
-            ]
-        });
-        let mut parts = vec![tables::table(
-            &["Node", "Address", "State", "Role"],
-            members,
-        )];
+        let mut parts = vec![tables::of(&self.members, &MEMBER_COLUMNS)];
         let unreachable = self.members.iter().filter(|member| !member.reachable);
         parts.extend(unreachable.map(|it| cannot_connect(&self.node, &it.name, it.addr)));
         match &self.cluster {
@@ -157,20 +141,12 @@ impl State {
 
 impl Cluster {
     fn ask(client: &mut Client) -> Result<Cluster, ClientError> {
-        let files = ask!(
-            client.request(ReadRequest::UnderReplicated),
-            Reply::UnderReplicated
-        )?;
-        let infos = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
-        let stats = ask!(client.request(ReadRequest::JobStats), Reply::JobStats)?;
-        let late = ask!(client.request(ReadRequest::LateNodes), Reply::LateNodes)?;
-        // A job may have begun or been forgotten between the two answers.
-        let pair = |info: JobInfo| {
-            let stats = stats.iter().find(|stats| stats.job == info.job)?;
-            Some((info, stats.clone()))
-        };
-        let jobs = infos.into_iter().filter_map(pair).collect();
-        Ok(Cluster { files, jobs, late })
+        let under = ReadRequest::UnderReplicated;
+        Ok(Cluster {
+            files: ask!(client.request(under), Reply::UnderReplicated)?,
+            jobs: ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?,
+            late: ask!(client.request(ReadRequest::LateNodes), Reply::LateNodes)?,
+        })
     }
 
     fn describe_late_nodes(&self) -> String {
@@ -199,38 +175,31 @@ impl Cluster {
     }
 
     fn describe_jobs(&self) -> String {
-        let has_ended = |job: &&(JobInfo, JobStats)| {
-            matches!(job.0.status, JobStatus::Completed | JobStatus::Cancelled)
-        };
-        let (ended, open): (Vec<_>, Vec<_>) = self.jobs.iter().partition(has_ended);
+        if self.jobs.is_empty() {
+            return String::new();
+        }
+        let (ended, open): (Vec<_>, Vec<_>) =
+            self.jobs.iter().partition(|job| job.0.status.has_ended());
         let hidden = ended.len().saturating_sub(ENDED_PRINTED);
         let rows = ended[hidden..].iter().chain(&open).map(|(info, stats)| {
             let rate = match info.status {
-                JobStatus::Completed | JobStatus::Cancelled => stats.rate_total,
+                status if status.has_ended() => stats.rate_total,
                 _ => stats.rate_10s,
             };
+            let done = 100.0 * stats.count as f64 / stats.total.max(1) as f64;
             let left = seconds_left(info, stats)
                 .map(|seconds| HumanDuration(Duration::from_secs(seconds)).to_string());
             vec![
                 info.job.to_string(),
                 info.model.clone(),
-                info.status.as_str().into(),
-                format!(
-                    "{:.0} %",
-                    100.0 * stats.count as f64 / stats.total.max(1) as f64
-                ),
+                tables::cell(&info.status),
+                format!("{done:.0} %"),
                 format!("{rate:.1}"),
                 left.unwrap_or_default(),
             ]
         });
-        if self.jobs.is_empty() {
-            String::new()
-        } else {
-            tables::table(
-                &["Job", "Network", "Status", "Done", "Images/s", "Time left"],
-                rows,
-            )
-        }
+        let titles = ["Job", "Network", "Status", "Done", "Images/s", "Time left"];
+        tables::table(&titles, rows)
     }
 }
 

@@ -1,12 +1,14 @@
 //! The tables that commands print. Their layout is part of the outside contract.
+//!
+//! A command describes each row once, as the object that `--json` prints. Its table shows some fields of these objects.
 
 use prettytable::format::{Alignment, consts::FORMAT_NO_LINESEP_WITH_TITLE};
 use prettytable::{Cell, Row, Table};
+use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::terminal;
 use crate::types::Version;
-use crate::wire::client::{JobInfo, JobStats};
-use crate::wire::schedule::Accuracy;
 
 /// Columns of a cell in a turned table, where the text has blanks to break it at.
 const TURNED_CELL: usize = 24;
@@ -17,6 +19,32 @@ pub fn table(titles: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> St
     let mut lines = vec![titles.iter().map(|title| title.to_string()).collect()];
     lines.extend(rows);
     fit(&lines, terminal::width())
+}
+
+/// The [`table`] of a list of objects. Each column has a title, and the name of the field that it shows.
+pub fn of(objects: &impl Serialize, columns: &[(&str, &str)]) -> String {
+    let (titles, fields): (Vec<&str>, Vec<&str>) = columns.iter().copied().unzip();
+    let row = |object: &Value| fields.iter().map(|field| cell(&object[field])).collect();
+    table(
+        &titles,
+        json!(objects).as_array().into_iter().flatten().map(row),
+    )
+}
+
+/// A value as tables and sentences show it. A name is the same word as in `--json`.
+pub fn cell(value: &impl Serialize) -> String {
+    match json!(value) {
+        Value::Null => String::new(),
+        Value::String(text) => text,
+        Value::Number(number) if number.is_f64() => {
+            format!("{:.6}", number.as_f64().unwrap_or_default())
+        }
+        Value::Array(items) => {
+            let items: Vec<String> = items.iter().map(|it| format!("'{}'", cell(it))).collect();
+            format!("[{}]", items.join(", "))
+        }
+        other => other.to_string(),
+    }
 }
 
 fn fit(lines: &[Vec<String>], width: Option<usize>) -> String {
@@ -73,79 +101,13 @@ pub fn process_ids<'a>(ids: impl IntoIterator<Item = &'a String>) -> String {
     table(&["Process IDs"], ids.into_iter().map(|id| vec![id.clone()]))
 }
 
-/// The table of `job_info`. It has a column for the accuracy only if a job has one.
-pub fn jobs(jobs: &[JobInfo]) -> String {
-    let has_accuracy = jobs.iter().any(|job| job.accuracy.is_some());
-    let row = |job: &JobInfo| {
-        let mut cells = vec![
-            job.job.to_string(),
-            job.model.clone(),
-            job.status.as_str().into(),
-            job.batch.to_string(),
-            job.dataset.clone(),
-        ];
-        if has_accuracy {
-            let share = job.accuracy.and_then(Accuracy::share);
-            cells.push(share.map_or(String::new(), |share| format!("{:.2} %", share * 100.0)));
-        }
-        cells
-    };
-    let mut titles = vec!["Job ID", "Job Type", "Job Status", "Batch_size", "Dataset"];
-    if has_accuracy {
-        titles.push("Accuracy");
-    }
-    table(&titles, jobs.iter().map(row))
-}
-
-pub fn job_stats(jobs: &[JobStats]) -> String {
-    let titles = [
-        "Job ID",
-        "Count",
-        "mean",
-        "std",
-        "25%",
-        "75%",
-        "99%",
-        "10_sec_rate",
-        "total_rate",
-        "assigned_nodes",
-    ];
-    let row = |job: &JobStats| {
-        let nodes: Vec<String> = job
-            .assigned_nodes
-            .iter()
-            .map(|node| format!("'{node}'"))
-            .collect();
-        let mut cells = vec![job.job.to_string(), job.count.to_string()];
-        let numbers = [
-            job.mean,
-            job.std,
-            job.p25,
-            job.p75,
-            job.p99,
-            job.rate_10s,
-            job.rate_total,
-        ];
-        cells.extend(numbers.iter().map(|number| format!("{number:.6}")));
-        cells.push(format!("[{}]", nodes.join(", ")));
-        cells
-    };
-    table(&titles, jobs.iter().map(row))
-}
-
 /// Puts `_vK` before the extension of the file name in `name`.
 pub fn versioned(name: &str, version: Version) -> String {
     let base = name.rfind('/').map_or(0, |slash| slash + 1);
     // A leading dot starts a hidden file's name, not an extension.
-    match name[base..].rfind('.').filter(|dot| *dot > 0) {
-        Some(dot) => format!(
-            "{}_v{}{}",
-            &name[..base + dot],
-            version.0,
-            &name[base + dot..]
-        ),
-        None => format!("{name}_v{}", version.0),
-    }
+    let dot = name[base..].rfind('.').filter(|dot| *dot > 0);
+    let (stem, extension) = name.split_at(dot.map_or(name.len(), |dot| base + dot));
+    format!("{stem}_v{}{extension}", version.0)
 }
 
 #[cfg(test)]
@@ -166,6 +128,15 @@ mod tests {
 | fa22-cs425-1903:23:04:20 |
 +--------------------------+";
         assert_eq!(shown, expected);
+    }
+
+    #[test]
+    fn a_table_shows_the_fields_of_objects() {
+        let jobs = json!([{ "job": 7, "mean": 2.0, "nodes": ["n1", "n2"], "state": "alive", "hidden": 1 }]);
+        let columns = ["job", "mean", "nodes", "state", "none"].map(|field| (field, field));
+        let shown = of(&jobs, &columns);
+        let row = shown.lines().nth(3).unwrap();
+        assert_eq!(row, "|  7  | 2.000000 | ['n1', 'n2'] | alive |      |");
     }
 
     #[test]

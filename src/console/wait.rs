@@ -11,7 +11,7 @@ use super::nodes::Nodes;
 use super::terminal::notice;
 use super::{Answer, answer, progress};
 use crate::types::{FileName, JobId};
-use crate::wire::client::{JobProgress, JobStatus, ReadRequest, Refusal, Reply};
+use crate::wire::client::{JobStats, JobStatus, ReadRequest, Refusal, Reply};
 
 const PERIOD: Duration = Duration::from_millis(500);
 
@@ -22,46 +22,38 @@ const PERIOD: Duration = Duration::from_millis(500);
 pub fn wait(client: &mut Client, job: JobId) -> Result<Answer, ClientError> {
     let interruptible = Interruptible::begin();
     let mut nodes = Nodes::find(client)?;
-    let mut ask = || {
-        nodes.run(client, |client| {
-            ask!(client.request(ReadRequest::Progress(job)), Reply::Progress)
-        })
+    let progress = |client: &mut Client| {
+        let mut jobs = ask!(client.request(ReadRequest::Progress(job)), Reply::Jobs)?;
+        let (info, stats) = jobs.pop().ok_or_else(|| client.unexpected())?;
+        Ok((info.status, stats))
     };
-    let mut state = ask()?;
-    if has_ended(&state) {
-        return describe(&state);
-    }
+    let (mut status, mut stats) = nodes.run(client, progress)?;
     let mut was_paused = false;
-    let bar = progress::files(state.total, "classifying");
-    progress::begin_at(&bar, state.count);
-    while !has_ended(&state) {
-        let is_paused = state.status == JobStatus::Paused;
-        if is_paused && !std::mem::replace(&mut was_paused, is_paused) {
+    let bar = progress::files(stats.total, "classifying");
+    progress::begin_at(&bar, stats.count);
+    while !status.has_ended() {
+        if status == JobStatus::Paused && !std::mem::replace(&mut was_paused, true) {
             bar.suspend(|| notice(&format!("job {job} is paused: `resume {job}` continues it")));
         }
         interruptible.check()?;
         std::thread::sleep(PERIOD);
-        match ask() {
+        match nodes.run(client, progress) {
             Err(ClientError::Refused(Refusal::NoQuorum(_))) => bar.set_message("no coordinator"),
             answer => {
-                state = answer?;
+                (status, stats) = answer?;
                 bar.set_message("classifying");
-                bar.set_position(state.count);
+                bar.set_position(stats.count);
             }
         }
     }
     bar.finish_and_clear();
-    describe(&state)
+    describe(status, &stats)
 }
 
-fn has_ended(state: &JobProgress) -> bool {
-    matches!(state.status, JobStatus::Completed | JobStatus::Cancelled)
-}
-
-fn describe(ended: &JobProgress) -> Result<Answer, ClientError> {
+fn describe(status: JobStatus, ended: &JobStats) -> Result<Answer, ClientError> {
     let (job, count, total) = (ended.job, HumanCount(ended.count), HumanCount(ended.total));
     let file = FileName::of_job(job);
-    if ended.status == JobStatus::Cancelled {
+    if status == JobStatus::Cancelled {
         let why = format!("job {job} was cancelled: {file} has {count} of {total} rows");
         return Err(ClientError::Other(why));
     }
@@ -71,8 +63,7 @@ fn describe(ended: &JobProgress) -> Result<Answer, ClientError> {
     };
     let text =
         format!("Job {job} has ended: `get {file} LOCAL` downloads its {count} rows{errors}");
-    let json = json!({
-        "job": job.0, "status": ended.status.as_str(), "count": ended.count, "errors": ended.errors,
-    });
+    let json =
+        json!({ "job": job, "status": status, "count": ended.count, "errors": ended.errors });
     answer(text, json)
 }

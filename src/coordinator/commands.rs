@@ -18,7 +18,7 @@ use crate::wire::client::{
     ChangeRequest, LOCATED_MAX, PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest,
 };
 use crate::wire::peer::{Change, PeerMessage};
-use crate::wire::schedule::{JobCommand, JobControl, LoadFailure, Model};
+use crate::wire::schedule::{JobCommand, JobControl};
 use crate::wire::store::{CatalogCommand, UploadedFile};
 
 /// Maximum number of commands that wait for their answers. Beyond that, the forwarding node must send the command
@@ -133,7 +133,7 @@ impl Coordinator {
             } else if self.new_files.contains_key(&Commit::Upload(id)) {
                 // Its client has waited for a second. Large copies take longer than it waits for an answer.
                 waiters.retain(|waiter| *waiter != to);
-                answer(ctx, to, Reply::Copying);
+                answer(ctx, to, Reply::Pending);
             }
             return;
         }
@@ -266,16 +266,6 @@ impl Coordinator {
         self.uploads.commit(ctx.now, request.uploads())
     }
 
-    /// Why no node can run this network, where every live node has refused it.
-    pub(super) fn unloadable(&self, ctx: &Context, model: &Model) -> Option<String> {
-        let failures = self.scheduler.load_failures(model);
-        let refused = failures.iter();
-        let refused = refused.filter(|(_, failure)| matches!(failure, LoadFailure::Refused(_)));
-        let (node, failure) = failures.first()?;
-        let is_hopeless = refused.count() == ctx.view.members.len();
-        is_hopeless.then(|| format!("{node}: {}", failure.reason()))
-    }
-
     /// The change of this request was applied by entry `index`.
     pub(super) fn handle_outcome(
         &mut self,
@@ -336,7 +326,7 @@ impl Coordinator {
                     self.attended.handle_question(ctx.now, job);
                 }
                 let reply = self.read(ctx, &request);
-                answer(ctx, to, reply);
+                answer(ctx, to, reply.unwrap_or_else(Reply::Refused));
             } else {
                 send_retry(ctx, to);
             }

@@ -3,66 +3,68 @@
 use super::Coordinator;
 use crate::node::context::Context;
 use crate::node::state::Applied;
-use crate::schedule::jobs::{Job, Jobs};
+use crate::schedule::jobs::Job;
 use crate::types::{FileName, JobId};
 use crate::wire::client::{
-    ChangeRequest, JobProgress, JobStats, JobStatus, LOCATED_MAX, PublishedModel, ROWS_MAX,
+    ChangeRequest, JobInfo, JobStats, JobStatus, LOCATED_MAX, PublishedModel, ROWS_MAX,
     ReadRequest, Refusal, Reply, Row, UNDER_MAX, UnderReplicated, UnderReplicatedFile,
 };
+use crate::wire::schedule::LoadFailure;
 use crate::wire::store::{Located, UploadedFile};
 
 impl Coordinator {
     /// The answer to a read. Call it only after the leadership was confirmed.
-    pub(super) fn read(&self, ctx: &Context, request: &ReadRequest) -> Reply {
+    pub(super) fn read(&self, ctx: &Context, request: &ReadRequest) -> Result<Reply, Refusal> {
         let (catalog, jobs) = (&ctx.state.catalog, &ctx.state.jobs);
-        match request {
+        let job = |id: &JobId| jobs.job(*id).ok_or(Refusal::UnknownJob(*id));
+        let rows = |job: &Job, rows: Option<Vec<Row>>| match job.completed {
+            Some(_) => Reply::RowsFiled,
+            None => Reply::Rows(rows.unwrap_or_default()),
+        };
+        Ok(match request {
             ReadRequest::Locate { name, newest } => ctx.locate(name, *newest),
             ReadRequest::LocateData { dataset, after } => locate_data(ctx, dataset, after.as_ref()),
-            ReadRequest::Replicas(name) => match catalog.newest(name) {
-                Some(record) => Reply::Located(vec![ctx.located_version(record)]),
-                None => Reply::Refused(Refusal::NotFound(name.clone())),
-            },
+            ReadRequest::Replicas(name) => {
+                let record = catalog.newest(name).ok_or(Refusal::NotFound(name.clone()));
+                Reply::Located(vec![ctx.located_version(record?)])
+            }
             ReadRequest::UnderReplicated => Reply::UnderReplicated(self.under_replicated(ctx)),
             ReadRequest::Kept => Reply::Kept(catalog.kept()),
             ReadRequest::Models => Reply::Models(published_models(ctx)),
-            ReadRequest::Jobs => Reply::Jobs(jobs.infos(&|job| self.scheduler.started(job))),
+            ReadRequest::Jobs => self.describe_jobs(ctx, None),
             ReadRequest::LateNodes => Reply::LateNodes(self.scheduler.late_nodes(ctx.now)),
-            ReadRequest::JobStats => Reply::JobStats(self.job_stats(ctx)),
-            ReadRequest::Rows { job, from, count } => {
-                if let Some(refusal) = self.hopeless(ctx, *job) {
-                    return Reply::Refused(refusal);
-                }
-                let rows = |jobs: &Jobs| jobs.rows(*job, *from, (*count).min(ROWS_MAX));
-                read_rows(jobs, *job, rows)
+            ReadRequest::Rows {
+                job: id,
+                from,
+                count,
+            } => {
+                self.check_network(ctx, job(id)?)?;
+                rows(job(id)?, jobs.rows(*id, *from, ROWS_MAX.min(*count)))
             }
-            ReadRequest::Tail { job, count } => {
-                let rows = |jobs: &Jobs| jobs.tail(*job, (*count).min(ROWS_MAX));
-                read_rows(jobs, *job, rows)
+            ReadRequest::Tail { job: id, count } => {
+                rows(job(id)?, jobs.tail(*id, ROWS_MAX.min(*count)))
             }
-            ReadRequest::Progress(job) => match (jobs.job(*job), self.hopeless(ctx, *job)) {
-                (None, _) => Reply::Refused(Refusal::UnknownJob(*job)),
-                (_, Some(refusal)) => Reply::Refused(refusal),
-                (Some(found), None) => Reply::Progress(JobProgress {
-                    job: found.id,
-                    status: found.status(self.scheduler.started(found.id)),
-                    total: found.total,
-                    count: found.counted,
-                    errors: found.errors,
-                }),
-            },
-        }
+            ReadRequest::Progress(id) => {
+                self.check_network(ctx, job(id)?)?;
+                self.describe_jobs(ctx, Some(*id))
+            }
+        })
     }
 
-    /// Why a job will not go on: no node can run its network.
-    fn hopeless(&self, ctx: &Context, job: JobId) -> Option<Refusal> {
-        let job = ctx.state.jobs.job(job)?;
+    /// Fails if a job will not go on, because every live node has refused its network.
+    fn check_network(&self, ctx: &Context, job: &Job) -> Result<(), Refusal> {
         let status = job.status(self.scheduler.started(job.id));
-        if !matches!(status, JobStatus::Queued | JobStatus::InProgress) || job.counted == job.total
-        {
-            return None;
+        let is_waiting =
+            matches!(status, JobStatus::Queued | JobStatus::InProgress) && job.counted < job.total;
+        let mut failures = self.scheduler.load_failures(&job.model);
+        failures.retain(|(_, failure)| matches!(failure, LoadFailure::Refused(_)));
+        match failures.first() {
+            Some((node, failure)) if is_waiting && failures.len() == ctx.view.members.len() => {
+                let why = format!("{node}: {}", failure.reason());
+                Err(Refusal::ModelNotLoaded(job.model.name.clone(), why))
+            }
+            _ => Ok(()),
         }
-        let why = self.unloadable(ctx, &job.model)?;
-        Some(Refusal::ModelNotLoaded(job.model.name.clone(), why))
     }
 
     fn under_replicated(&self, ctx: &Context) -> UnderReplicated {
@@ -100,14 +102,18 @@ impl Coordinator {
         under
     }
 
-    fn job_stats(&self, ctx: &Context) -> Vec<JobStats> {
-        let stats = |job: &Job| {
-            let nodes = self.scheduler.assigned_recently(job.id, ctx.now);
-            let stats = job.stats(ctx.uptime(), nodes);
-            let served = self.scheduler.served(job.id).unwrap_or(stats.count);
-            JobStats { served, ..stats }
+    /// All jobs, or `only` one.
+    fn describe_jobs(&self, ctx: &Context, only: Option<JobId>) -> Reply {
+        let jobs = &ctx.state.jobs;
+        let describe = |info: JobInfo| {
+            let nodes = self.scheduler.assigned_recently(info.job, ctx.now);
+            let stats = jobs.job(info.job)?.stats(ctx.uptime(), nodes);
+            let served = self.scheduler.served(info.job).unwrap_or(stats.count);
+            Some((info, JobStats { served, ..stats }))
         };
-        ctx.state.jobs.jobs().map(stats).collect()
+        let infos = jobs.infos(&|job| self.scheduler.started(job)).into_iter();
+        let infos = infos.filter(|info| only.is_none_or(|job| job == info.job));
+        Reply::Jobs(infos.filter_map(describe).collect())
     }
 
     /// The answer to a change that was applied.
@@ -173,13 +179,5 @@ fn locate_data(ctx: &Context, dataset: &str, after: Option<&FileName>) -> Reply 
         Reply::Refused(Refusal::EmptyDataset(dataset.into()))
     } else {
         Reply::Located(located)
-    }
-}
-
-fn read_rows(jobs: &Jobs, job: JobId, read: impl Fn(&Jobs) -> Option<Vec<Row>>) -> Reply {
-    match jobs.job(job) {
-        None => Reply::Refused(Refusal::UnknownJob(job)),
-        Some(found) if found.completed.is_some() => Reply::RowsFiled,
-        Some(_) => Reply::Rows(read(jobs).unwrap_or_default()),
     }
 }

@@ -75,7 +75,7 @@ impl Networks {
             return Reply::Refused(Refusal::Busy);
         }
         self.trials.push((files, now));
-        Reply::Trying
+        Reply::Pending
     }
 
     /// The network to load now, and all networks that must stay loaded. The answer comes with
@@ -217,11 +217,11 @@ mod tests {
             (reply, begun.is_some())
         };
         let refused = Err(LoadFailure::Refused("it never answers".into()));
-        assert_eq!(attempt(now, refused), (Reply::Trying, true));
+        assert_eq!(attempt(now, refused), (Reply::Pending, true));
         let reply = Reply::Refused(Refusal::Failed("it never answers".into()));
         assert_eq!(attempt(now, Ok(Route::Onnx)), (reply, false));
         let later = now + RETRY;
-        assert_eq!(attempt(later, Ok(Route::Onnx)), (Reply::Trying, true));
+        assert_eq!(attempt(later, Ok(Route::Onnx)), (Reply::Pending, true));
         assert_eq!(attempt(later, Ok(Route::Onnx)), (Reply::Done, false));
     }
 

@@ -151,7 +151,7 @@ impl Upload {
             {
                 self.start_transfers(placements);
             }
-            (Step::Commit, Reply::Copying) => {}
+            (Step::Commit, Reply::Pending) => {}
             (Step::Commit, Reply::Located(versions)) if versions.len() == self.files.len() => {
                 self.finish(Ok(Uploaded::Files(versions)));
             }

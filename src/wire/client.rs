@@ -41,10 +41,7 @@ impl Request {
                 change.uploads().iter().map(|file| file.blob.id).collect()
             }
             Request::Upload(UploadRequest::PutAbort(blobs)) => blobs.clone(),
-            Request::Upload(UploadRequest::PutBegin { .. })
-            | Request::Connection(_)
-            | Request::Node(_)
-            | Request::Read(_) => Vec::new(),
+            _ => Vec::new(),
         }
     }
 }
@@ -93,7 +90,7 @@ pub enum NodeRequest {
     LogState,
     /// Continue with this node's log, without the voters that are permanently lost.
     ForceNewCluster,
-    /// Load a model that is not published yet, to see whether it works. `Done` if it does, `Trying` if the client must
+    /// Load a model that is not published yet, to see whether it works. `Done` if it does, `Pending` if the client must
     /// ask again.
     TryModel(Box<ModelFiles>),
     /// The copies in one of the folders of this node's disk, as its state machine knows them;
@@ -116,10 +113,7 @@ pub enum UploadRequest {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ReadRequest {
     /// Where the `newest` versions of a file can be read; newest first.
-    Locate {
-        name: FileName,
-        newest: u64,
-    },
+    Locate { name: FileName, newest: u64 },
     /// Where the newest versions of the files of a data set can be read: the first
     /// [`LOCATED_MAX`] after the name `after`, in the order of their names' bytes. Result files count, and
     /// an empty name means all files.
@@ -135,8 +129,8 @@ pub enum ReadRequest {
     Kept,
     /// The published models.
     Models,
+    /// All jobs.
     Jobs,
-    JobStats,
     /// The nodes that should have finished their task long ago.
     LateNodes,
     /// Result rows of a job in the order of its inputs. Inputs without a row are left out.
@@ -148,11 +142,8 @@ pub enum ReadRequest {
         count: u32,
     },
     /// The newest result rows of a job in the order of their commits, at most [`ROWS_MAX`].
-    Tail {
-        job: JobId,
-        count: u32,
-    },
-    /// How far a job is.
+    Tail { job: JobId, count: u32 },
+    /// One job. Refused if the job cannot go on, because no node can run its network.
     Progress(JobId),
 }
 
@@ -347,8 +338,8 @@ pub struct Verified {
     pub orphaned: u64,
 }
 
-/// How much of the cluster's log a node has. The greater one has more.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// How much of the cluster's log a node has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogState {
     pub last_term: Term,
     pub last_index: Index,
@@ -382,6 +373,7 @@ pub struct PublishedModel {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum JobStatus {
     /// No task has been assigned yet.
     Queued,
@@ -395,15 +387,8 @@ pub enum JobStatus {
 }
 
 impl JobStatus {
-    /// As the tables and JSON show it.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            JobStatus::Queued => "QUEUED",
-            JobStatus::InProgress => "IN_PROGRESS",
-            JobStatus::Paused => "PAUSED",
-            JobStatus::Completed => "COMPLETED",
-            JobStatus::Cancelled => "CANCELLED",
-        }
+    pub fn has_ended(self) -> bool {
+        matches!(self, JobStatus::Completed | JobStatus::Cancelled)
     }
 }
 
@@ -450,19 +435,6 @@ pub struct JobStats {
     pub rate_total: f64,
     /// Nodes that got one of its tasks in the last 10 s. Empty after the job has ended.
     pub assigned_nodes: Vec<NodeId>,
-}
-
-/// How far a job is.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct JobProgress {
-    pub job: JobId,
-    pub status: JobStatus,
-    /// Inputs of the job.
-    pub total: u64,
-    /// Finished queries, error rows included.
-    pub count: u64,
-    /// Error rows.
-    pub errors: u64,
 }
 
 /// Sums over the tasks of one job on one node. Times are in nanoseconds.
@@ -565,30 +537,31 @@ pub enum Reply {
     },
     /// To `PutBegin`, in the order of the names.
     Placements(Vec<Placement>),
-    /// To `PutCommit` and `Classify`: copies are still being made, ask again.
-    Copying,
+    /// Not yet, ask again. To `PutCommit` and `Classify`: copies are still being made. To `TryModel`: the model is still loading.
+    Pending,
     /// To `Delete`: how many versions there were.
     Deleted(u64),
     Models(Vec<PublishedModel>),
-    Trying,
     /// To `Publish`: the version.
     Published(u64),
     Submitted(JobId),
     /// To `Control`: the job's new status.
     Status(JobStatus),
-    Jobs(Vec<JobInfo>),
-    JobStats(Vec<JobStats>),
+    /// To `Jobs` and `Progress`.
+    Jobs(Vec<(JobInfo, JobStats)>),
     /// With the time that they have had their task.
     LateNodes(Vec<(NodeId, Duration)>),
     /// To `Rows` and `Tail`.
     Rows(Vec<Row>),
     /// To `Rows` and `Tail` of a job that has ended: its result file has the rows.
     RowsFiled,
-    Progress(JobProgress),
     Refused(Refusal),
 }
 
 /// Why a command was not carried out. Nothing was changed, unless the variant says so.
+///
+/// Snapshots on disk contain refusals, as the outcomes of requests, and know each variant by its position. So a new variant comes
+/// last, and none can be removed without a new format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     #[error("this node has not joined a cluster yet: type `join` first")]
@@ -686,7 +659,7 @@ fn list<T: ToString>(items: &[T]) -> String {
 }
 
 /// The items in brackets after `title`, or nothing if there are none.
-pub fn in_brackets<T: ToString>(title: &str, items: &[T]) -> String {
+fn in_brackets<T: ToString>(title: &str, items: &[T]) -> String {
     if items.is_empty() {
         String::new()
     } else {

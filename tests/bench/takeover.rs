@@ -175,8 +175,8 @@ fn keep_jobs_running(cluster: &Cluster, node: &str, jobs: &mut u64) {
 
 /// Finished queries of each job.
 fn counts(client: &mut Client) -> Option<Vec<u64>> {
-    match client.request(ReadRequest::JobStats) {
-        Ok(Reply::JobStats(jobs)) => Some(jobs.iter().map(|job| job.count).collect()),
+    match client.request(ReadRequest::Jobs) {
+        Ok(Reply::Jobs(jobs)) => Some(jobs.iter().map(|(_, job)| job.count).collect()),
         _ => None,
     }
 }

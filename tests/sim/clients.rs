@@ -264,6 +264,7 @@ impl Sim {
             let Some(Reply::Jobs(jobs)) = reply else {
                 return;
             };
+            let jobs: Vec<_> = jobs.into_iter().map(|(info, _)| info).collect();
             let newest = jobs.iter().map(|job| Version(job.job.0)).max();
             let response = newest.map_or(Response::NotFound, |it| Response::Found(it, None));
             sim.clients.submissions.end(read, began, sim.now, response);
@@ -292,12 +293,12 @@ impl Sim {
         self.begin("job_stats");
         let counts = self.clients.counts.clone();
         let before = self.clients.controls.clone();
-        self.ask(host, ReadRequest::JobStats, move |sim, reply| {
-            let Some(Reply::JobStats(jobs)) = reply else {
+        self.ask(host, ReadRequest::Jobs, move |sim, reply| {
+            let Some(Reply::Jobs(jobs)) = reply else {
                 return;
             };
             sim.succeed("job_stats");
-            for stats in jobs {
+            for (_, stats) in jobs {
                 if let Some(what) = sim.clients.controls.wrong_stats(&before, &stats) {
                     return sim.violate("P7", what);
                 }

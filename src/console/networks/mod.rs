@@ -161,7 +161,7 @@ pub fn publish(
     };
     let trial = NodeRequest::TryModel(Box::new(files.clone()));
     let mut polls = 0;
-    while let Reply::Trying = client.request(trial.clone())? {
+    while let Reply::Pending = client.request(trial.clone())? {
         polls += 1;
         if polls == SILENT_POLLS {
             terminal::notice(&format!(

@@ -153,9 +153,10 @@ fn run_jobs(cluster: &Cluster, workload: &Workload, batch: usize) -> f64 {
     wait_until("every input has its row", TIMEOUT, || {
         std::thread::sleep(POLL_INTERVAL);
         elapsed = start.elapsed();
-        match client.request(ReadRequest::JobStats) {
-            Ok(Reply::JobStats(jobs)) => {
-                let mine = jobs.iter().filter(|job| submitted.contains(&job.job.0));
+        match client.request(ReadRequest::Jobs) {
+            Ok(Reply::Jobs(jobs)) => {
+                let jobs = jobs.iter().map(|(_, stats)| stats);
+                let mine = jobs.filter(|job| submitted.contains(&job.job.0));
                 let is_done = |job: &JobStats| job.errors == 0 && job.count == job.total;
                 mine.filter(|job| is_done(job)).count() == submitted.len()
             }

@@ -83,10 +83,10 @@ fn missing_copies(client: &mut Client) -> u64 {
 
 /// Finished queries and inputs of all jobs.
 fn progress(client: &mut Client) -> (u64, u64) {
-    match client.request(ReadRequest::JobStats) {
-        Ok(Reply::JobStats(jobs)) => jobs
-            .iter()
-            .fold((0, 0), |sum, job| (sum.0 + job.count, sum.1 + job.total)),
+    match client.request(ReadRequest::Jobs) {
+        Ok(Reply::Jobs(jobs)) => jobs.iter().fold((0, 0), |sum, (_, job)| {
+            (sum.0 + job.count, sum.1 + job.total)
+        }),
         other => panic!("{other:?}"),
     }
 }

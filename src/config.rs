@@ -181,9 +181,9 @@ pub struct IntroducerArguments {
     /// Address to listen on, with the same port for TCP and UDP; port 0 takes a free one
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6000", value_parser = address)]
     pub listen: SocketAddr,
-    /// Not used yet: an introducer learns everything from the members
-    #[arg(long, value_name = "DIR", default_value = "run/introducer")]
-    pub data_dir: PathBuf,
+    /// Ignored: an introducer stores nothing, and learns everything from the members
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
     #[command(flatten)]
     pub key: KeyArgument,
 }
@@ -333,7 +333,6 @@ mod tests {
         assert!(!arguments.join);
         let introducer = IntroducerArguments::try_parse_from(["introducer"]).expect("valid");
         assert_eq!(introducer.listen.to_string(), "127.0.0.1:6000");
-        assert_eq!(introducer.data_dir, Path::new("run/introducer"));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use super::transfer::{self, LocalFiles};
 use super::{Answer, answer, progress};
 use crate::store::names::Pattern;
 use crate::types::FileName;
-use crate::wire::pull::{PullError, Reader};
+use crate::wire::pull::{PullError, Puller};
 use crate::wire::store::Located;
 
 /// Creates the folder if it is missing, but not its parents.
@@ -66,7 +66,7 @@ fn download_page(
     let dialer = client.dialer().clone();
     let read = |(files, paths): (&[Located], &[PathBuf])| {
         let mut local = LocalFiles::new(paths, Some(bar.clone()))?;
-        Ok(Reader::new(dialer.clone(), None).read(files, &mut local))
+        Ok(Puller::new(dialer.clone(), None).read(files, &mut local))
     };
     // Small files cost more time here than on their way.
     let part = files.len().div_ceil(rayon::current_num_threads());

@@ -137,21 +137,17 @@ impl Coordinator {
             }
             return;
         }
-        if !request.uploads().is_empty() {
-            return match self.admit_uploads(ctx, &request) {
-                Ok(()) => {
-                    let files = NewFiles::new(request.uploads().to_vec());
-                    self.new_files.insert(Commit::Upload(id), files);
-                    self.commands.changes.insert(id, (request, vec![to]));
-                }
-                Err(refusal) => answer(ctx, to, Reply::Refused(refusal)),
-            };
-        }
-        match self.admit(ctx, &request, Vec::new()) {
-            Ok(change) => {
-                self.commands.changes.insert(id, (request, vec![to]));
-                ctx.propose(Some(id), change);
-            }
+        let accepted = if request.uploads().is_empty() {
+            let change = self.admit(ctx, &request, Vec::new());
+            change.map(|change| ctx.propose(Some(id), change))
+        } else {
+            self.admit_uploads(ctx, &request).map(|()| {
+                let files = NewFiles::new(request.uploads().to_vec());
+                self.new_files.insert(Commit::Upload(id), files);
+            })
+        };
+        match accepted {
+            Ok(()) => drop(self.commands.changes.insert(id, (request, vec![to]))),
             Err(refusal) => answer(ctx, to, Reply::Refused(refusal)),
         }
     }

@@ -185,7 +185,10 @@ impl Coordinator {
         for (commit, progress) in new_files.map(advance).collect::<Vec<_>>() {
             let files = match progress {
                 Progress::Copying(orders) => {
-                    self.order_copies(ctx, orders);
+                    self.touch_disks(ctx);
+                    for (to, blobs) in orders {
+                        self.order_copies(ctx, to, blobs);
+                    }
                     continue;
                 }
                 Progress::Complete(files) => Ok(files),
@@ -205,21 +208,19 @@ impl Coordinator {
         }
     }
 
-    fn order_copies(&mut self, ctx: &mut Context, orders: BTreeMap<Server, Vec<Located>>) {
-        self.touch_disks(ctx);
+    fn order_copies(&self, ctx: &mut Context, to: Server, blobs: Vec<Located>) {
         let term = self.term;
-        for (server, blobs) in orders {
-            ctx.send(
-                server,
-                PeerMessage::Store(StoreMessage::Pull { term, blobs }),
-            );
-        }
+        ctx.send(to, PeerMessage::Store(StoreMessage::Pull { term, blobs }));
     }
 
     /// A member's report about the copies on its disk.
     pub fn handle_store_report(&mut self, ctx: &mut Context, from: Server, report: StoreMessage) {
         match report {
-            StoreMessage::Stored(blobs) => self.handle_stored(ctx, &from, blobs),
+            StoreMessage::Stored(blobs) => {
+                let new_files = self.new_files.values_mut();
+                new_files.for_each(|files| files.handle_stored(&from, &blobs));
+                self.list_copies(ctx, &from, &blobs);
+            }
             StoreMessage::Missing(blobs) => {
                 self.result_files.handle_missing(&blobs);
                 let new_files = self.new_files.values_mut();
@@ -238,7 +239,7 @@ impl Coordinator {
             StoreMessage::Unlisted { question, blobs } => {
                 self.handle_unlisted(ctx, from, question, &blobs)
             }
-            StoreMessage::Overruled(files) => self.adopt(ctx, &from, files),
+            StoreMessage::Discarded(files) => self.adopt(ctx, &from, files),
             // Orders, which only nodes carry out.
             StoreMessage::Pull { .. }
             | StoreMessage::Release { .. }
@@ -246,12 +247,11 @@ impl Coordinator {
         }
     }
 
-    fn handle_stored(&mut self, ctx: &mut Context, from: &Server, blobs: Vec<BlobId>) {
-        let new_files = self.new_files.values_mut();
-        new_files.for_each(|files| files.handle_stored(from, &blobs));
+    /// Has the catalog list those of the copies on `from` that are wanted.
+    fn list_copies(&mut self, ctx: &mut Context, from: &Server, blobs: &[BlobId]) {
         let (catalog, view) = (&ctx.state.catalog, &ctx.view);
         let repair = &mut self.repair;
-        let changes = repair.handle_stored(ctx.now, from, &blobs, catalog, view);
+        let changes = repair.handle_stored(ctx.now, from, blobs, catalog, view);
         self.propose_replicas(ctx, changes);
     }
 
@@ -288,10 +288,7 @@ impl Coordinator {
         let mut released: Vec<BlobId> = blobs.iter().copied().filter(unneeded).collect();
         // An entry that is not applied yet may still list another copy.
         if self.replicas_changed <= ctx.state.applied {
-            let (catalog, view) = (&ctx.state.catalog, &ctx.view);
-            let repair = &mut self.repair;
-            let found = repair.handle_stored(ctx.now, &from, blobs, catalog, view);
-            self.propose_replicas(ctx, found);
+            self.list_copies(ctx, &from, blobs);
             let (catalog, view) = (&ctx.state.catalog, &ctx.view);
             released.extend(self.repair.releasable(&from, blobs, catalog, view));
         }
@@ -371,13 +368,10 @@ impl Coordinator {
     }
 
     fn repair(&mut self, ctx: &mut Context) {
-        let term = self.term;
         for output in self.repair.plan(ctx.now, &ctx.state.catalog, &ctx.view) {
             match output {
                 RepairOutput::Pull { .. } if planted::is(Bug::NoRepair) => {}
-                RepairOutput::Pull { to, blobs } => {
-                    ctx.send(to, PeerMessage::Store(StoreMessage::Pull { term, blobs }));
-                }
+                RepairOutput::Pull { to, blobs } => self.order_copies(ctx, to, blobs),
                 RepairOutput::Change(changes) => self.propose_replicas(ctx, changes),
             }
         }

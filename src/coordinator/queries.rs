@@ -162,11 +162,7 @@ fn published_models(ctx: &Context) -> Vec<PublishedModel> {
 fn locate_new(ctx: &Context, file: &UploadedFile) -> Located {
     let record = ctx.state.catalog.record(&file.blob.id);
     let replicas = record.map_or(&file.replicas, |record| &record.replicas);
-    let live = replicas.iter().filter_map(|server| ctx.view.server(server));
-    Located {
-        blob: file.blob.clone(),
-        sources: live.cloned().collect(),
-    }
+    ctx.located_at(&file.blob, replicas)
 }
 
 fn locate_data(ctx: &Context, dataset: &str, after: Option<&FileName>) -> Reply {

@@ -29,7 +29,8 @@ pub fn next(
     if staying == 0 {
         return None;
     }
-    let size = largest_odd(staying.min(VOTERS_MAX));
+    let most = staying.min(VOTERS_MAX);
+    let size = most - usize::from(most.is_multiple_of(2));
     // How many other voters run on the machine of this server.
     let neighbours = |server: &Server| {
         let others = voters.iter().filter(stays).filter(|it| *it != server);
@@ -65,14 +66,6 @@ pub fn next(
         .iter()
         .filter(|server| live.contains_key(*server) && caught_up(server));
     (left.count() * 2 > changed.len()).then_some(changed)
-}
-
-fn largest_odd(number: usize) -> usize {
-    if number.is_multiple_of(2) {
-        number - 1
-    } else {
-        number
-    }
 }
 
 #[cfg(test)]

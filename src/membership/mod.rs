@@ -17,8 +17,7 @@
 //!
 //! **How updates travel.** A change is broadcast once, and repeated on pings and acks ([`gossip`]).
 //! Two members whose views stay different exchange everything they believe (`convergence`). All
-//! nodes resolve conflicting updates alike, because updates are totally ordered ([`members`]). In
-//! the steady state, pings and acks have a brief form (`datagrams`).
+//! nodes resolve conflicting updates alike, because updates are totally ordered ([`members`]).
 //!
 //! **Conditions.** A member tells the others when its disk is full or hangs, and when it is about to leave. It raises its
 //! incarnation for that, as for a refutation, so that the news replaces what they believe. It does not wait for its disk.

@@ -2,17 +2,18 @@
 //! sees them, and the way to send messages.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::io::{Output, RequestToken};
 use super::state::State;
 use crate::consensus::Consensus;
 use crate::store::catalog::VersionRecord;
-use crate::types::{FileName, RequestId, Server, Time, Version, View, WallTime};
+use crate::types::{Blob, FileName, RequestId, Server, Time, Version, View, WallTime};
 use crate::wire::client::{Refusal, Reply};
 use crate::wire::peer::{Change, LogCommand, PeerMessage};
 use crate::wire::schedule::{Model, ModelFiles};
-use crate::wire::store::Located;
+use crate::wire::store::{Located, StoreMessage};
 
 pub struct Context {
     pub me: Server,
@@ -45,13 +46,19 @@ impl Context {
     /// Proposes a change to the log. Fails silently where this node has just lost the leadership:
     /// then the consensus core announces that.
     pub fn propose(&mut self, request: Option<RequestId>, change: Change) {
+        let command = self.command(request, change);
+        let _ = self.consensus.propose(self.now, command);
+    }
+
+    /// A change as the log has it.
+    pub(super) fn command(&self, request: Option<RequestId>, change: Change) -> Arc<[u8]> {
         let uptime = self.uptime();
-        let command = LogCommand {
+        LogCommand {
             request,
             uptime,
             change,
-        };
-        let _ = self.consensus.propose(self.now, command.encode());
+        }
+        .encode()
     }
 
     pub fn send(&mut self, to: Server, message: PeerMessage) {
@@ -62,30 +69,28 @@ impl Context {
         }
     }
 
-    pub(super) fn send_to_leader(&mut self, message: PeerMessage) {
+    /// Tells the coordinator something about the copies on this disk, if there is a coordinator.
+    pub(super) fn report(&mut self, report: StoreMessage) {
         if let Some(leader) = self.consensus.leader().cloned() {
-            self.send(leader, message);
+            self.send(leader, PeerMessage::Store(report));
         }
     }
 
     /// Answers a client of this node.
-    pub(super) fn reply(&mut self, token: RequestToken, mut reply: Reply) {
-        // The client reads from this node if it can.
-        if let Reply::Located(files) = &mut reply {
-            for (_, file) in files {
-                file.sources
-                    .sort_by_key(|source| source.server() != self.me);
-            }
-        }
+    pub(super) fn reply(&mut self, token: RequestToken, reply: Reply) {
         self.outputs.push_back(Output::Reply { token, reply });
     }
 
     /// A blob and its live holders.
     pub fn located(&self, record: &VersionRecord) -> Located {
-        let servers = record.replicas.iter();
-        let live = servers.filter_map(|server| self.view.server(server));
+        self.located_at(&record.blob, &record.replicas)
+    }
+
+    /// A blob, and those of its `holders` that are live.
+    pub fn located_at(&self, blob: &Blob, holders: &[Server]) -> Located {
+        let live = holders.iter().filter_map(|server| self.view.server(server));
         Located {
-            blob: record.blob.clone(),
+            blob: blob.clone(),
             sources: live.cloned().collect(),
         }
     }

@@ -10,7 +10,6 @@ use super::io::Output;
 use super::state::State;
 use crate::schedule::jobs::Job;
 use crate::types::{Blob, BlobId, FileName, JobId, Server, Term};
-use crate::wire::peer::PeerMessage;
 use crate::wire::store::{Located, StoreMessage};
 
 /// Time between two reports of copies that are missing or not in the catalog.
@@ -48,7 +47,7 @@ impl Node {
             | StoreMessage::Missing(_)
             | StoreMessage::Written(_)
             | StoreMessage::Unlisted { .. }
-            | StoreMessage::Overruled(_) => {
+            | StoreMessage::Discarded(_) => {
                 self.as_leader(|coordinator, ctx| {
                     coordinator.handle_store_report(ctx, from, message)
                 });
@@ -60,8 +59,7 @@ impl Node {
     pub(super) fn handle_fetched(&mut self, results: Vec<(BlobId, bool)>) {
         let report = self.copies.handle_fetched(results);
         if !report.stored.is_empty() {
-            let stored = StoreMessage::Stored(report.stored);
-            self.ctx.send_to_leader(PeerMessage::Store(stored));
+            self.ctx.report(StoreMessage::Stored(report.stored));
         }
         self.report_missing(report.missing);
         self.remove(report.unwanted);
@@ -69,13 +67,12 @@ impl Node {
 
     pub(super) fn report_missing(&mut self, blobs: Vec<BlobId>) {
         if !blobs.is_empty() {
-            let missing = StoreMessage::Missing(blobs);
-            self.ctx.send_to_leader(PeerMessage::Store(missing));
+            self.ctx.report(StoreMessage::Missing(blobs));
         }
     }
 
     pub(super) fn has_copies_to_report(&self) -> bool {
-        self.copies.lost() > 0 || self.copies.has_unlisted() || !self.overruled.is_empty()
+        self.copies.lost() > 0 || self.copies.has_unlisted() || !self.discarded.is_empty()
     }
 
     /// Reports the copies that should be here and are missing, and asks the coordinator whether
@@ -85,9 +82,9 @@ impl Node {
             return;
         }
         self.report_at = self.ctx.now + REPORT_PERIOD;
-        if !self.overruled.is_empty() {
+        if !self.discarded.is_empty() {
             // Until the catalog has their files, the coordinator would have the copies deleted.
-            return self.report_overruled();
+            return self.report_discarded();
         }
         let missing = self.copies.missing();
         self.report_missing(missing);
@@ -95,8 +92,7 @@ impl Node {
         let question = self.question;
         let blobs = self.copies.ask_of_unlisted(question);
         if !blobs.is_empty() {
-            let unlisted = StoreMessage::Unlisted { question, blobs };
-            self.ctx.send_to_leader(PeerMessage::Store(unlisted));
+            self.ctx.report(StoreMessage::Unlisted { question, blobs });
         }
     }
 
@@ -129,8 +125,7 @@ impl Node {
         match result {
             Ok(written) => {
                 self.copies.handle_stored(blob);
-                let written = StoreMessage::Written(written);
-                self.ctx.send_to_leader(PeerMessage::Store(written));
+                self.ctx.report(StoreMessage::Written(written));
             }
             Err(why) => {
                 log::error!(

@@ -68,15 +68,13 @@ impl Gateway {
             return false;
         }
         self.next = self.next.wrapping_add(1);
-        self.pending.insert(
-            self.next,
-            Pending {
-                client,
-                request,
-                since: now,
-                send_at: now,
-            },
-        );
+        let pending = Pending {
+            client,
+            request,
+            since: now,
+            send_at: now,
+        };
+        self.pending.insert(self.next, pending);
         true
     }
 

@@ -13,29 +13,18 @@ use crate::wire::client::{Refusal, Reply};
 /// How long a client waits for `join`. The node keeps trying after that.
 const PATIENCE: Duration = Duration::from_secs(10);
 
+#[derive(Default)]
 pub(super) struct Joining {
     /// This node as a member, once it has joined.
     pub(super) member: Option<Member>,
     /// What the join waits for, if it takes long.
     pub(super) status: Option<String>,
-    /// Whether datagrams arrive that this node has not asked for.
-    pub(super) gets_datagrams: bool,
+    /// Only those datagrams arrive that this node has asked for.
+    pub(super) lacks_datagrams: bool,
     /// The cluster that this node joins as soon as its log is ready.
     cluster: Option<ClusterId>,
     /// The clients that wait, and until when.
     clients: Vec<(RequestToken, Time)>,
-}
-
-impl Default for Joining {
-    fn default() -> Joining {
-        Joining {
-            member: None,
-            status: None,
-            gets_datagrams: true,
-            cluster: None,
-            clients: Vec::new(),
-        }
-    }
 }
 
 impl Joining {

@@ -10,10 +10,10 @@
 //! | `requests` | the entry point for clients' commands |
 //! | `gateway` | forwards commands to the coordinator, and returns the answers |
 //! | `copies` | carries out the coordinator's orders about files |
-//! | `overruled` | keeps the files of a log that `rebuild` has replaced |
+//! | `discarded` | keeps the files of a log that `rebuild` has replaced |
 //! | [`state`] | applies the entries of the log |
 //! | `joining`, `leaving` | how this node becomes a member, and how it leaves |
-//! | [`disks`] | tells the members when this node's disk is full or hangs, and knows who cannot be reached |
+//! | `condition` | tells the members when this node's disk is full or hangs, and knows who cannot be reached |
 //! | [`io`] | what the node and its driver tell each other |
 //! | [`context`] | what the node and its coordinator share |
 //!
@@ -23,14 +23,14 @@
 //! Contract: any number of [`Node::handle`] calls, then [`Node::poll_output`] until it is `None`,
 //! then [`Node::poll_timeout`]. All proposals of such a turn share one log write.
 
+mod condition;
 pub mod context;
 mod copies;
-mod disks;
+mod discarded;
 mod gateway;
 pub mod io;
 mod joining;
 mod leaving;
-mod overruled;
 mod requests;
 pub mod state;
 #[cfg(test)]
@@ -74,7 +74,7 @@ pub struct Node {
     /// Copies that were found to be corrupt or gone since the start.
     lost_copies: u64,
     /// The files of a discarded log which the catalog may never have had.
-    overruled: Vec<(Version, Located)>,
+    discarded: Vec<(Version, Located)>,
     /// See [`NodeEvent::DiskFull`].
     disk_full: bool,
     /// See [`Start::snapshot_bytes`].
@@ -126,7 +126,7 @@ impl Node {
             report_at: now,
             question: seeds.next_u64(),
             lost_copies: 0,
-            overruled: Vec::new(),
+            discarded: Vec::new(),
             disk_full: false,
             snapshot_bytes: start.snapshot_bytes,
             ctx: Context {
@@ -153,7 +153,7 @@ impl Node {
         match input {
             NodeEvent::Enter { cluster, begins } => self.handle_enter(cluster, begins),
             NodeEvent::Joined { member, .. } => self.handle_joined(member),
-            NodeEvent::Datagrams(arrive) => self.joining.gets_datagrams = arrive,
+            NodeEvent::Datagrams(arrive) => self.joining.lacks_datagrams = !arrive,
             NodeEvent::JoinWaits(status) => self.joining.status = Some(status),
             NodeEvent::JoinRefused(reason) => self.handle_join_refused(reason),
             NodeEvent::View(view) => self.handle_view(view),
@@ -439,7 +439,7 @@ impl Node {
         let former = std::mem::replace(&mut self.ctx.state, restore(snapshot));
         self.ctx.applied = self.ctx.now;
         if snapshot.index.0 == 0 {
-            self.keep_overruled(&former.catalog);
+            self.keep_discarded(&former.catalog);
         }
         self.copies.handle_restored();
         self.remove_deleted();

@@ -8,7 +8,7 @@ use crate::types::{Blob, Member, Version};
 use crate::wire::client::{
     FolderCopies, LogState, MemberInfo, NodeRequest, Refusal, Reply, Request, Role, SURVEY_FOLDERS,
 };
-use crate::wire::peer::{Change, LogCommand};
+use crate::wire::peer::Change;
 use crate::wire::store::CatalogCommand;
 
 impl Node {
@@ -71,7 +71,7 @@ impl Node {
                 role,
                 disk: member.condition.disk,
                 reachable: !self.ctx.unreachable.contains(&server),
-                gets_datagrams: self.joining.gets_datagrams || server != self.ctx.me,
+                gets_datagrams: !self.joining.lacks_datagrams || server != self.ctx.me,
             }
         };
         self.ctx.view.members.values().map(info).collect()
@@ -106,13 +106,8 @@ impl Node {
             let refusal = Reply::Refused(Refusal::HasQuorum);
             return self.ctx.reply(token, refusal);
         } else {
-            let command = LogCommand {
-                request: None,
-                uptime: self.ctx.uptime(),
-                change: rebuilding,
-            };
-            let consensus = &mut self.ctx.consensus;
-            consensus.rebuild(self.ctx.now, command.encode());
+            let command = self.ctx.command(None, rebuilding);
+            self.ctx.consensus.rebuild(self.ctx.now, command);
         }
         self.rebuilding.push(token);
     }

@@ -44,10 +44,9 @@ pub enum Applied {
 impl Applied {
     /// What it counts towards [`OUTCOMES_MAX`].
     fn weight(&self) -> usize {
-        if let Applied::Put(files) = self {
-            files.len().max(1)
-        } else {
-            1
+        match self {
+            Applied::Put(files) => files.len().max(1),
+            _ => 1,
         }
     }
 }
@@ -92,16 +91,10 @@ impl State {
             return None;
         };
         // All members run the same version. An entry that one of them cannot read is skipped by all.
-        let command: LogCommand = match crate::wire::decode(bytes) {
-            Ok(command) => command,
-            Err(error) => {
-                log::error!(
-                    "log entry {} cannot be read and is skipped: {error}",
-                    entry.index.0
-                );
-                return None;
-            }
-        };
+        let index = entry.index.0;
+        let skip =
+            |error: &_| log::error!("log entry {index} cannot be read and is skipped: {error}");
+        let command: LogCommand = crate::wire::decode(bytes).inspect_err(skip).ok()?;
         self.jobs.uptime = self.jobs.uptime.max(command.uptime);
         if let Some((_, outcome)) = command.request.and_then(|id| self.outcome(&id)) {
             return Some((command.request, outcome.clone()));
@@ -112,11 +105,12 @@ impl State {
         );
         let outcome = match command.change {
             _ if self.is_rebuilding && command.request.is_some() && !is_by_rebuild => {
-                Applied::Refused(rebuild_refusal())
+                Err(rebuild_refusal())
             }
             Change::Catalog(change) => self.apply_catalog(&change),
             Change::Job(change) => self.apply_job(change),
         };
+        let outcome = outcome.unwrap_or_else(Applied::Refused);
         if let Some(id) = command.request {
             self.remember(id, entry.index, outcome.clone());
         }
@@ -134,37 +128,30 @@ impl State {
         self.order.push_back(id);
         self.outcomes.insert(id, (index, outcome));
         while self.weight > OUTCOMES_MAX && self.order.len() > 1 {
-            if let Some((_, outcome)) = self
-                .order
-                .pop_front()
-                .and_then(|id| self.outcomes.remove(&id))
-            {
-                self.weight -= outcome.weight();
-            }
+            let oldest = self.order.pop_front();
+            let forgotten = oldest.and_then(|id| self.outcomes.remove(&id));
+            self.weight -= forgotten.map_or(0, |(_, outcome)| outcome.weight());
         }
     }
 
-    fn apply_catalog(&mut self, change: &CatalogCommand) -> Applied {
+    fn apply_catalog(&mut self, change: &CatalogCommand) -> Result<Applied, Refusal> {
         if let CatalogCommand::Delete(names) = change
             && let Some(job) = self.writer_of(names)
         {
-            return Applied::Refused(Refusal::JobRuns(job));
+            return Err(Refusal::JobRuns(job));
         }
         let versions = self.catalog.apply(change);
         match change {
             CatalogCommand::Put(uploads) => {
-                let files = uploads.iter().zip(versions);
-                let files =
-                    files.map(|(file, version)| (file.blob.name.clone(), file.blob.id, version));
-                return Applied::Put(files.collect());
+                let blobs = uploads.iter().map(|file| &file.blob).zip(versions);
+                let files = blobs.map(|(blob, version)| (blob.name.clone(), blob.id, version));
+                return Ok(Applied::Put(files.collect()));
             }
-            CatalogCommand::Delete(names) if versions.is_empty() => {
-                let name = names.first().cloned();
-                return name.map_or(Applied::Done, |name| {
-                    Applied::Refused(Refusal::NotFound(name))
-                });
-            }
-            CatalogCommand::Delete(_) => return Applied::Deleted(versions.len() as u64),
+            CatalogCommand::Delete(names) => match (versions.len(), names.first()) {
+                (0, Some(name)) => return Err(Refusal::NotFound(name.clone())),
+                (0, None) => {}
+                (count, _) => return Ok(Applied::Deleted(count as u64)),
+            },
             CatalogCommand::Adopt(files) => {
                 // New jobs must not take the numbers of lost jobs whose result files are adopted.
                 for job in files.iter().filter_map(|file| file.blob.name.job()) {
@@ -175,7 +162,7 @@ impl State {
             CatalogCommand::Rebuilt => self.is_rebuilding = false,
             CatalogCommand::Replicas(_) | CatalogCommand::Keep(_) => {}
         }
-        Applied::Done
+        Ok(Applied::Done)
     }
 
     /// The unfinished job to which one of these result files belongs.
@@ -184,16 +171,15 @@ impl State {
         jobs.find(|job| self.jobs.unfinished().any(|it| it.id == *job))
     }
 
-    fn apply_job(&mut self, change: JobCommand) -> Applied {
+    fn apply_job(&mut self, change: JobCommand) -> Result<Applied, Refusal> {
         match change {
-            JobCommand::Publish { model, is_new } => self.publish(model, is_new),
+            JobCommand::Publish { model, is_new } => return self.publish(model, is_new),
             JobCommand::Remove(name) => {
                 let before = self.jobs.model_blobs();
                 if !self.jobs.remove(&name) {
-                    return Applied::Refused(self.unknown_model(&name));
+                    return Err(self.unknown_model(&name));
                 }
                 self.pin_models(&before);
-                Applied::Done
             }
             JobCommand::Submit {
                 model,
@@ -201,12 +187,14 @@ impl State {
                 batch,
                 weight,
                 at,
-            } => self.submit(&model, |state, model| {
-                let inputs = state.find_inputs(&dataset)?;
-                Ok(state
+            } => {
+                let model = self.model_for_job(&model)?;
+                let inputs = self.find_inputs(&dataset)?;
+                let job = self
                     .jobs
-                    .submit(&model, &dataset, batch, weight, at, inputs))
-            }),
+                    .submit(&model, &dataset, batch, weight, at, inputs);
+                return Ok(Applied::Submitted(job));
+            }
             JobCommand::Attend {
                 model,
                 wanted,
@@ -214,26 +202,25 @@ impl State {
                 inputs,
                 batch,
                 at,
-            } => self.submit(&model.0, |state, published| {
+            } => {
+                let published = self.model_for_job(&model.0)?;
                 if published.digest != model.1 {
                     return Err(Refusal::ModelReplaced(published.name));
                 }
-                state.check_room_for(inputs.len())?;
-                let inputs = state.catalog.put_inputs(&inputs).into();
-                let job = state.jobs.submit(&published, &title, batch, 1, at, inputs);
-                state.jobs.attend(job, wanted);
-                Ok(job)
-            }),
+                self.check_room_for(inputs.len())?;
+                let inputs = self.catalog.put_inputs(&inputs).into();
+                let job = self.jobs.submit(&published, &title, batch, 1, at, inputs);
+                self.jobs.attend(job, wanted);
+                return Ok(Applied::Submitted(job));
+            }
             JobCommand::Finished(tasks) => {
                 for task in &tasks {
                     self.jobs.finish(task);
                 }
-                Applied::Done
             }
-            JobCommand::Control { job, control } => match self.jobs.control(job, control) {
-                Ok(status) => Applied::Controlled(status),
-                Err(refusal) => Applied::Refused(refusal),
-            },
+            JobCommand::Control { job, control } => {
+                return self.jobs.control(job, control).map(Applied::Controlled);
+            }
             JobCommand::Completed { job, at, accuracy } => {
                 let blobs: Vec<BlobId> = self.jobs.pinned_blobs(job).collect();
                 let models = self.jobs.model_blobs();
@@ -241,30 +228,29 @@ impl State {
                     self.catalog.unpin(&blobs);
                     self.pin_models(&models);
                 }
-                Applied::Done
             }
         }
+        Ok(Applied::Done)
     }
 
-    fn publish(&mut self, model: Model, is_new: bool) -> Applied {
+    fn publish(&mut self, model: Model, is_new: bool) -> Result<Applied, Refusal> {
         let known = self.jobs.model(&model.name).filter(|_| is_new);
         if known.is_some_and(|known| known.model.digest != model.digest) {
-            return Applied::Refused(Refusal::ModelReplaced(model.name));
+            return Err(Refusal::ModelReplaced(model.name));
         }
-        let files = [&model.manifest, &model.weights];
-        let gone = |(_, blob): &&&(FileName, BlobId)| self.catalog.record(blob).is_none();
-        if let Some((name, _)) = files.iter().find(gone) {
-            return Applied::Refused(Refusal::NotFound(name.clone()));
+        for (name, blob) in [&model.manifest, &model.weights] {
+            if self.catalog.record(blob).is_none() {
+                return Err(Refusal::NotFound(name.clone()));
+            }
         }
         let before = self.jobs.model_blobs();
         let Some(version) = self.jobs.publish(model) else {
-            let why = format!(
+            return Err(Refusal::BadArgument(format!(
                 "{MODELS_MAX} networks are published, which is the limit: remove one with `models remove NAME`"
-            );
-            return Applied::Refused(Refusal::BadArgument(why));
+            )));
         };
         self.pin_models(&before);
-        Applied::Published(version)
+        Ok(Applied::Published(version))
     }
 
     /// Pins the files of networks that nodes may load now, but not `before`, and unpins the others.
@@ -277,44 +263,42 @@ impl State {
         self.catalog.unpin(&gone);
     }
 
-    pub fn unknown_model(&self, model: &str) -> Refusal {
-        let known = self
-            .jobs
-            .models()
-            .map(|published| published.model.name.clone())
-            .collect();
-        Refusal::UnknownModel {
-            model: model.into(),
-            known,
-        }
+    fn unknown_model(&self, model: &str) -> Refusal {
+        let known = self.jobs.models().map(|it| it.model.name.clone());
+        let (model, known) = (model.into(), known.collect());
+        Refusal::UnknownModel { model, known }
     }
 
-    /// Starts a job with the network that `model` means, unless something speaks against it.
-    fn submit(
-        &mut self,
-        model: &str,
-        start: impl FnOnce(&mut State, Model) -> Result<JobId, Refusal>,
-    ) -> Applied {
-        let Some(published) = self.jobs.model(model).map(|it| it.model.clone()) else {
-            return Applied::Refused(self.unknown_model(model));
-        };
-        if !self.jobs.has_room() {
-            return Applied::Refused(too_many_jobs());
+    /// The network that `model` means, if another job may start.
+    fn model_for_job(&self, model: &str) -> Result<Model, Refusal> {
+        match self.jobs.model(model) {
+            None => Err(self.unknown_model(model)),
+            Some(published) if self.jobs.has_room() => Ok(published.model.clone()),
+            Some(_) => Err(Refusal::BadArgument(format!(
+                "{UNFINISHED_MAX} jobs have not ended yet, which is the limit: wait for one to end"
+            ))),
         }
-        start(self, published).map_or_else(Applied::Refused, Applied::Submitted)
     }
 
     fn check_room_for(&self, inputs: usize) -> Result<(), Refusal> {
         if self.jobs.has_room_for(inputs as u64) {
-            Ok(())
-        } else {
-            Err(too_many_inputs(inputs))
+            return Ok(());
         }
+        Err(Refusal::BadArgument(format!(
+            "with these {inputs} inputs the jobs that have not ended would have more than \
+             {UNFINISHED_INPUTS_MAX}, which is the limit: wait for one to end"
+        )))
     }
 
-    /// The files in `dataset` as the inputs of a job.
+    /// The newest versions of the files in `dataset` as the inputs of a job, in natural order of their names.
     fn find_inputs(&mut self, dataset: &str) -> Result<Arc<[Blob]>, Refusal> {
-        let blobs = self.files_of(dataset)?;
+        let blobs = self.catalog.matching(dataset);
+        let (count, most) = (blobs.len() as u64, INPUTS_MAX as u64);
+        if count == 0 {
+            return Err(Refusal::EmptyDataset(dataset.into()));
+        } else if count > most {
+            return Err(Refusal::DatasetTooLarge(dataset.into(), count, most));
+        }
         self.check_room_for(blobs.len())?;
         // The first job over a file list pins its blobs. The last job to finish unpins them.
         Ok(match self.jobs.shared_inputs(&blobs) {
@@ -322,41 +306,12 @@ impl State {
             None => self.catalog.pin(&blobs).into(),
         })
     }
-
-    /// The newest versions of the files in `dataset`, in natural order of their names.
-    fn files_of(&self, dataset: &str) -> Result<Vec<BlobId>, Refusal> {
-        let found = self.catalog.matching(dataset);
-        if found.is_empty() {
-            return Err(Refusal::EmptyDataset(dataset.into()));
-        }
-        if found.len() > INPUTS_MAX {
-            return Err(Refusal::DatasetTooLarge(
-                dataset.into(),
-                found.len() as u64,
-                INPUTS_MAX as u64,
-            ));
-        }
-        Ok(found)
-    }
 }
 
 pub fn rebuild_refusal() -> Refusal {
     let why = "`rebuild` has not added all files to the catalog yet: wait until it ends, or run it again if \
                it was interrupted";
     Refusal::Failed(why.into())
-}
-
-fn too_many_jobs() -> Refusal {
-    Refusal::BadArgument(format!(
-        "{UNFINISHED_MAX} jobs have not ended yet, which is the limit: wait for one to end"
-    ))
-}
-
-fn too_many_inputs(count: usize) -> Refusal {
-    Refusal::BadArgument(format!(
-        "with these {count} inputs the jobs that have not ended would have more than \
-         {UNFINISHED_INPUTS_MAX}, which is the limit: wait for one to end"
-    ))
 }
 
 #[cfg(test)]
@@ -388,7 +343,9 @@ mod tests {
         let weights = (name("m.safetensors"), blob(1, 101));
         state.jobs.publish(model(manifest, weights));
         for counter in 0..FILES {
-            state.apply_catalog(&put(&format!("x{counter}.png"), blob(1, counter), &[]));
+            state
+                .apply_catalog(&put(&format!("x{counter}.png"), blob(1, counter), &[]))
+                .unwrap();
         }
         state
     }
@@ -402,16 +359,20 @@ mod tests {
             at: WallTime(0),
         });
         match outcome {
-            Applied::Submitted(job) => job,
+            Ok(Applied::Submitted(job)) => job,
             other => panic!("{other:?}"),
         }
     }
 
     fn end(state: &mut State, job: JobId) {
         let control = JobControl::Cancel;
-        state.apply_job(JobCommand::Control { job, control });
+        state
+            .apply_job(JobCommand::Control { job, control })
+            .unwrap();
         let (at, accuracy) = (WallTime(0), None);
-        state.apply_job(JobCommand::Completed { job, at, accuracy });
+        state
+            .apply_job(JobCommand::Completed { job, at, accuracy })
+            .unwrap();
     }
 
     #[test]
@@ -420,7 +381,9 @@ mod tests {
         let jobs = [(); 3].map(|()| submit(&mut state));
         for counter in 0..FILES {
             let name = name(&format!("x{counter}.png"));
-            state.apply_catalog(&CatalogCommand::Delete(vec![name]));
+            state
+                .apply_catalog(&CatalogCommand::Delete(vec![name]))
+                .unwrap();
         }
         let known = |state: &State| state.catalog.records().count() as u64;
         // The jobs end in another order than they began, and a snapshot is restored in between.
@@ -439,16 +402,16 @@ mod tests {
         let job = submit(&mut state);
         let file = FileName::of_job(job);
         let delete = CatalogCommand::Delete(vec![file.clone()]);
-        let refused = Applied::Refused(Refusal::JobRuns(job));
+        let refused = Err(Refusal::JobRuns(job));
         assert_eq!(state.apply_catalog(&delete), refused);
         let result = |counter| put(file.as_str(), blob(1, counter), &[]);
-        state.apply_catalog(&result(50));
+        state.apply_catalog(&result(50)).unwrap();
         assert_eq!(state.apply_catalog(&delete), refused, "it is not complete");
         end(&mut state, job);
-        assert_eq!(state.apply_catalog(&delete), Applied::Deleted(1));
+        assert_eq!(state.apply_catalog(&delete), Ok(Applied::Deleted(1)));
         // Another coordinator has made the file too.
-        state.apply_catalog(&result(51));
-        let gone = Applied::Refused(Refusal::NotFound(file));
+        state.apply_catalog(&result(51)).unwrap();
+        let gone = Err(Refusal::NotFound(file));
         assert_eq!(state.apply_catalog(&delete), gone);
     }
 
@@ -474,11 +437,15 @@ mod tests {
     #[test]
     fn a_network_keeps_its_files_for_as_long_as_it_may_be_loaded() {
         let mut state = stocked();
-        state.apply_catalog(&CatalogCommand::Keep(Some(1)));
+        state.apply_catalog(&CatalogCommand::Keep(Some(1))).unwrap();
         // One more version of each of its files, and a publication.
         let publish = |state: &mut State, first: u64| {
-            state.apply_catalog(&put("m.toml", blob(1, first), &[]));
-            state.apply_catalog(&put("m.pt", blob(1, first + 1), &[]));
+            state
+                .apply_catalog(&put("m.toml", blob(1, first), &[]))
+                .unwrap();
+            state
+                .apply_catalog(&put("m.pt", blob(1, first + 1), &[]))
+                .unwrap();
             let manifest = (name("m.toml"), blob(1, first));
             let weights = (name("m.pt"), blob(1, first + 1));
             let (model, is_new) = (model(manifest, weights), false);
@@ -488,11 +455,11 @@ mod tests {
             let records = [first, first + 1].map(|counter| state.catalog.record(&blob(1, counter)));
             records.iter().all(|record| record.is_some())
         };
-        assert!(matches!(publish(&mut state, 10), Applied::Published(1)));
+        assert!(matches!(publish(&mut state, 10), Ok(Applied::Published(1))));
         let job = submit(&mut state);
         for (first, version) in [(20, 2), (30, 3)] {
             let published = publish(&mut state, first);
-            assert!(matches!(published, Applied::Published(number) if number == version));
+            assert!(matches!(published, Ok(Applied::Published(number)) if number == version));
         }
         assert!(is_known(&state, 10), "a job needs it");
         assert!(!is_known(&state, 20));
@@ -501,20 +468,22 @@ mod tests {
         assert!(!is_known(&state, 10));
         assert!(is_known(&state, 30));
         // One more version of its files does not matter, until it is removed.
-        state.apply_catalog(&put("m.toml", blob(1, 50), &[]));
+        state
+            .apply_catalog(&put("m.toml", blob(1, 50), &[]))
+            .unwrap();
         let publish = |model, is_new| JobCommand::Publish { model, is_new };
         let other = model((name("m.toml"), blob(1, 50)), (name("m.pt"), blob(1, 31)));
         let taken = state.apply_job(publish(other, true));
-        assert!(matches!(taken, Applied::Refused(Refusal::ModelReplaced(_))));
+        assert!(matches!(taken, Err(Refusal::ModelReplaced(_))));
         assert!(is_known(&state, 30));
         assert!(matches!(
             state.apply_job(JobCommand::Remove("m".into())),
-            Applied::Done
+            Ok(Applied::Done)
         ));
         assert!(!is_known(&state, 30));
         let gone = model((name("m.toml"), blob(1, 20)), (name("m.pt"), blob(1, 21)));
         let refused = state.apply_job(publish(gone, false));
-        assert!(matches!(refused, Applied::Refused(Refusal::NotFound(_))));
+        assert!(matches!(refused, Err(Refusal::NotFound(_))));
     }
 
     #[test]

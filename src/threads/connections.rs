@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 use super::Shared;
 use super::counters::count;
 use super::greetings::Greetings;
-use crate::types::Time;
 use crate::wire::peer::{Hello, Purpose};
 use crate::wire::secure::{Channel, Key, Keyring};
 use crate::wire::{PROTOCOL_VERSION, WireError, canonical, read_message};
@@ -24,8 +23,6 @@ use crate::wire::{PROTOCOL_VERSION, WireError, canonical, read_message};
 pub(super) const CONNECTIONS_MAX: usize = 256;
 /// For each read within a frame, and for each write.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same warning is logged at most this often.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause before the next `accept` after an error, for example when no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -56,28 +53,15 @@ impl Connection {
 pub(super) struct Connections {
     /// By their numbers, with the keys that their handshakes used.
     open: Mutex<BTreeMap<usize, (Arc<TcpStream>, Key)>>,
-    /// When each of the warnings was logged last.
-    warned: Mutex<BTreeMap<&'static str, Time>>,
+}
+
+fn warn(shared: &Shared, from: SocketAddr, what: &'static str) {
+    if shared.may_warn(what) {
+        log::warn!("connection from {from} refused: {what} (`stats` counts them)");
+    }
 }
 
 impl Connections {
-    /// Whether to log the warning `what`. It is not logged again for a while.
-    fn may_warn(&self, now: Time, what: &'static str) -> bool {
-        let mut warned = self.warned.lock();
-        let last = warned.get(what);
-        let is_due = last.is_none_or(|last| *last + WARNING_INTERVAL <= now);
-        if is_due {
-            warned.insert(what, now);
-        }
-        is_due
-    }
-
-    fn warn(&self, now: Time, from: SocketAddr, what: &'static str) {
-        if self.may_warn(now, what) {
-            log::warn!("connection from {from} refused: {what} (`stats` counts them)");
-        }
-    }
-
     /// Returns the number of the new connection, or `None` if too many are open.
     fn add(&self, stream: &Arc<TcpStream>, key: &Key) -> Option<usize> {
         let mut open = self.open.lock();
@@ -168,7 +152,7 @@ fn run<S: Service>(
         });
         // The caller has gone, or a resource is short for a moment, for example threads.
         if let Err(error) = started {
-            if shared.connections.may_warn(shared.clock.now(), "accept") {
+            if shared.may_warn("accept") {
                 log::warn!("cannot serve a connection: {error}");
             }
             std::thread::sleep(ACCEPT_PAUSE);
@@ -208,7 +192,7 @@ fn report(error: &WireError, from: SocketAddr, shared: &Shared) {
         WireError::Stranger => {
             count(&shared.counters.strangers_refused);
             let what = "it does not have the cluster key of this process";
-            shared.connections.warn(shared.clock.now(), from, what);
+            warn(shared, from, what);
         }
         error => {
             count(&shared.counters.frames_bad);
@@ -227,7 +211,7 @@ fn serve(
     let Some(open) = OpenConnection::new(shared, channel.stream(), channel.key()) else {
         count(&shared.counters.connections_refused);
         let what = "too many connections are open, so close some clients";
-        shared.connections.warn(shared.clock.now(), from, what);
+        warn(shared, from, what);
         return Ok(());
     };
     // The thread that ended connections a moment ago may have missed this one.

@@ -1,6 +1,6 @@
 //! Threads `dial-N`: make membership's requests over TCP, and report the replies to `ping`.
 
-use std::io::{self, Write};
+use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::types::Time;
 use crate::wire::datagram::{MembershipReply, MembershipRequest, WaitReason};
 use crate::wire::peer::Purpose;
 use crate::wire::secure::{Keyring, Opened, Sessions};
-use crate::wire::{DATAGRAM_MAX, WireError, datagrams_to, dial, read_message, write_message};
+use crate::wire::{DATAGRAM_MAX, WireError, datagrams_to, dial, read_message, send_message};
 
 /// Number of threads: this many hosts may be unreachable at once before they delay other requests.
 pub(super) const DIALLERS: usize = 4;
@@ -48,8 +48,7 @@ pub(super) fn exchange(
     let ask = || -> Result<MembershipReply, WireError> {
         let purpose = Purpose::Membership;
         let mut channel = dial(to, purpose, keyring, CONNECT_TIMEOUT, REPLY_TIMEOUT)?;
-        write_message(&mut channel, request)?;
-        channel.flush()?;
+        send_message(&mut channel, request)?;
         read_message(&mut channel)
     };
     match (ask(), request) {

@@ -49,38 +49,20 @@ pub(super) enum DiskCommand {
     Members(Vec<SocketAddr>),
 }
 
-/// Logs once when writes begin to wait for room on a full disk, and once when they succeed again.
-struct FullDiskLog {
-    /// What is written.
+/// Returns whether `what` was written. False means that the disk is full.
+///
+/// *Errors*: any other error of the disk.
+fn is_written(
+    shared: &Shared,
     what: &'static str,
-    is_waiting: bool,
-}
-
-impl FullDiskLog {
-    fn new(what: &'static str) -> FullDiskLog {
-        FullDiskLog {
-            what,
-            is_waiting: false,
-        }
+    result: Result<(), DiskError>,
+) -> Result<bool, String> {
+    match &result {
+        Err(error) if !error.is_full() => return Err(error.to_string()),
+        Err(error) if shared.may_warn(what) => log::error!("{error}. The {what} waits for room"),
+        _ => {}
     }
-
-    /// Returns whether `result` is a success. False means that the disk is full.
-    ///
-    /// *Errors*: any other error of the disk.
-    fn is_written(&mut self, result: Result<(), DiskError>) -> Result<bool, String> {
-        let is_full = match &result {
-            Ok(()) => false,
-            Err(error) if error.is_full() => true,
-            Err(error) => return Err(error.to_string()),
-        };
-        if is_full != std::mem::replace(&mut self.is_waiting, is_full) {
-            match result {
-                Ok(()) => log::info!("the disk has room again, and the {} is written", self.what),
-                Err(error) => log::error!("{error}. The {} waits for room", self.what),
-            }
-        }
-        Ok(!is_full)
-    }
+    Ok(result.is_ok())
 }
 
 /// Runs the thread `log` until its channel closes.
@@ -91,10 +73,9 @@ pub(super) fn run_log(
     shared: &Shared,
     results: Sender<NodeEvent>,
 ) -> Result<(), String> {
-    let mut full_disk = FullDiskLog::new("log");
     blobs.set_reserve(journal.reserve());
     for mut write in writes {
-        while !full_disk.is_written(append(&mut journal, &mut write))? {
+        while !is_written(shared, "log", append(&mut journal, &mut write))? {
             if shared.supervisor.is_stopping() {
                 return Ok(());
             }
@@ -132,7 +113,6 @@ pub(super) fn run_disk(
     results: Sender<NodeEvent>,
     ping: PingHandle,
 ) -> Result<(), String> {
-    let mut full_disk = FullDiskLog::new("node's identity");
     // Membership waits until this id is on disk.
     let mut unsaved_cluster = None;
     let mut was_full = false;
@@ -140,7 +120,7 @@ pub(super) fn run_disk(
         if let Some(history) = shared.history.take_unsaved() {
             directory.set_history(history);
         }
-        if full_disk.is_written(directory.save())?
+        if is_written(shared, "node's identity", directory.save())?
             && let Some(cluster) = unsaved_cluster.take()
         {
             ping.send(PingCommand::Entered(cluster), ENTERED_TIMEOUT);
@@ -182,7 +162,7 @@ pub(super) fn run_disk(
     if let Some(history) = shared.history.take_unsaved() {
         directory.set_history(history);
     }
-    full_disk.is_written(directory.save()).map(|_| ())
+    is_written(shared, "node's identity", directory.save()).map(|_| ())
 }
 
 fn is_full(blobs: &Blobs, was_full: bool) -> bool {

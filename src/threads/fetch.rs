@@ -12,7 +12,7 @@ use super::throttle::Throttle;
 use crate::disk::{BlobBatch, BlobWriter, Blobs, DiskError};
 use crate::node::io::NodeEvent;
 use crate::wire::Dialer;
-use crate::wire::pull::{PullError, Reader, Sink};
+use crate::wire::pull::{PullError, PullSink, Puller};
 use crate::wire::store::Located;
 
 /// Number of threads for repairs, and for new files.
@@ -61,7 +61,7 @@ fn copy(
         batch: blobs.batch()?,
     };
     let mut copied = Vec::with_capacity(new.len());
-    let mut reader = Reader::new(
+    let mut reader = Puller::new(
         Dialer::new(shared.keyring.clone(), None),
         Some(shared.me.clone()),
     );
@@ -85,7 +85,7 @@ struct NewCopies<'a> {
     batch: BlobBatch<'a>,
 }
 
-impl Sink for NewCopies<'_> {
+impl PullSink for NewCopies<'_> {
     fn begin(&mut self, number: usize, bytes: u64) -> Result<(), String> {
         // An unfinished copy of it gives its space back first.
         self.writer = None;

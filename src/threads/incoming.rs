@@ -14,7 +14,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::disk::{BlobBatch, BlobWriter, Blobs, DiskError};
 use crate::types::{BlobId, Digest};
 use crate::wire::peer::BlobHeader;
-use crate::wire::push::{Sink, Source};
+use crate::wire::push::{PushSink, Source};
 use crate::wire::secure::Channel;
 use crate::wire::{CHUNK_MAX, Frame, WireError, read_frame_into, read_message};
 
@@ -209,7 +209,7 @@ pub(super) struct Ended;
 impl Source for Incoming<'_> {
     type Error = Ended;
 
-    fn read(&self, sink: &mut Sink) -> Result<Result<Vec<Digest>, WireError>, Ended> {
+    fn read(&self, sink: &mut PushSink) -> Result<Result<Vec<Digest>, WireError>, Ended> {
         let (mut start, mut buffer) = (0, Vec::new());
         for (number, header) in self.headers.iter().enumerate() {
             let (mut position, mut file) = (0, None);

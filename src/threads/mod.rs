@@ -96,17 +96,18 @@ mod supervisor;
 mod throttle;
 mod wake;
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use crate::console::interrupt;
 use crate::disk::DiskError;
-use crate::types::{ClusterId, NodeId, Server};
+use crate::types::{ClusterId, NodeId, Server, Time};
 use crate::wire::WireError;
 use crate::wire::secure::Keyring;
 use clock::Clock;
@@ -126,6 +127,8 @@ pub use start::{own_address, replace_identity, start};
 
 /// How often the file of the cluster key is read again.
 const KEY_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a warning is repeated while its cause lasts.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Time for connections to finish the reply that they are sending.
 const CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for all other threads to end.
@@ -148,6 +151,8 @@ pub(crate) struct Shared {
     keyring: Keyring,
     page: OnceLock<Page>,
     encoder: OnceLock<Encoder>,
+    /// When each of the warnings was logged last.
+    warned: Mutex<BTreeMap<&'static str, Time>>,
 }
 
 /// Opens the web server to other machines, which reach this one at the given address, or closes it. Returns its address here, and
@@ -181,8 +186,20 @@ impl Shared {
             keyring,
             page: OnceLock::new(),
             encoder: OnceLock::new(),
+            warned: Mutex::default(),
         };
         (Arc::new(shared), endings)
+    }
+
+    /// Whether to log the warning `what`. It is not logged again for a while.
+    fn may_warn(&self, what: &'static str) -> bool {
+        let (now, mut warned) = (self.clock.now(), self.warned.lock());
+        let last = warned.get(what);
+        let is_due = last.is_none_or(|last| *last + WARNING_INTERVAL <= now);
+        if is_due {
+            warned.insert(what, now);
+        }
+        is_due
     }
 
     fn fail_if_stopping(&self) -> Result<(), WireError> {
@@ -331,10 +348,8 @@ impl Drop for Running {
 fn start_keys(shared: &Arc<Shared>, stop: Receiver<()>) -> Result<(), String> {
     let own = shared.clone();
     shared.supervisor.spawn("keys", move || {
-        let mut known_error = String::new();
         while stop.recv_timeout(KEY_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             match own.keyring.reload() {
-                Ok(false) => known_error.clear(),
                 Ok(true) => {
                     log::info!(
                         "the cluster keys in {} have changed",
@@ -342,11 +357,10 @@ fn start_keys(shared: &Arc<Shared>, stop: Receiver<()>) -> Result<(), String> {
                     );
                     own.connections.end_removed_keys(&own.keyring);
                 }
-                Err(error) if error.to_string() == known_error => {}
-                Err(error) => {
-                    known_error = error.to_string();
+                Err(error) if own.may_warn("keys") => {
                     log::warn!("the cluster keys stay as they are: {error}");
                 }
+                Ok(false) | Err(_) => {}
             }
         }
         Ok(())

@@ -34,7 +34,7 @@ use crate::wire::push::{News, push};
 use crate::wire::schedule::TEXT_MAX;
 use crate::wire::{
     CHUNK_MAX, CONNECT_TIMEOUT, Dialer, Frame, WireError, decode, read_frame, read_message,
-    set_options, write_chunk, write_message,
+    send_message, set_options, write_chunk, write_message,
 };
 
 /// Connections that only other members may use, so that clients cannot keep them out.
@@ -100,8 +100,7 @@ pub(super) fn answer<T: serde::Serialize>(
     connection: &mut Connection,
     reply: &T,
 ) -> Result<(), WireError> {
-    write_message(&mut connection.channel, reply)?;
-    Ok(connection.channel.flush()?)
+    send_message(&mut connection.channel, reply)
 }
 
 /// Passes a request to the membership core. `None` if the core has no reply in time.

@@ -3,12 +3,12 @@
 use super::copies::CopyChecker;
 use crate::disk::DiskError;
 use crate::wire::Dialer;
-use crate::wire::pull::{self, PullError};
+use crate::wire::pull::{PullError, Puller};
 use crate::wire::store::Located;
 
 pub(super) struct Reader {
     pub(super) copies: CopyChecker,
-    others: pull::Reader,
+    others: Puller,
 }
 
 impl Reader {
@@ -16,7 +16,7 @@ impl Reader {
         let (keyring, me) = (copies.shared.keyring.clone(), copies.shared.me.clone());
         Reader {
             copies: copies.clone(),
-            others: pull::Reader::new(Dialer::new(keyring, None), Some(me)),
+            others: Puller::new(Dialer::new(keyring, None), Some(me)),
         }
     }
 

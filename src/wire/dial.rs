@@ -1,7 +1,7 @@
 //! Opens TCP connections and sets their options.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use socket2::TcpKeepalive;
 
 use super::peer::{Hello, Purpose};
 use super::secure::{Channel, Keyring};
-use super::{PROTOCOL_VERSION, WireError, read_message, write_message};
+use super::{PROTOCOL_VERSION, WireError, read_message, send_message};
 
 // An idle connection to a host that is gone ends after 10 s and three probes, 3 s apart.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
@@ -57,16 +57,12 @@ fn greet(
     stream.set_write_timeout(Some(timeout))?;
     let mut channel = Channel::connect(stream, keyring, handshake_timeout)?;
     channel.stream().set_read_timeout(Some(timeout))?;
-    let version = PROTOCOL_VERSION;
-    write_message(
-        &mut channel,
-        &Hello {
-            version,
-            to,
-            purpose,
-        },
-    )?;
-    channel.flush()?;
+    let hello = Hello {
+        version: PROTOCOL_VERSION,
+        to,
+        purpose,
+    };
+    send_message(&mut channel, &hello)?;
     Ok(channel)
 }
 

@@ -77,13 +77,11 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 
 /// Fails if bytes are left over after the value.
 fn decode_with<T: DeserializeOwned>(bytes: &[u8], codec: impl Config) -> Result<T, WireError> {
-    match bincode::serde::decode_from_slice(bytes, codec) {
-        Ok((value, used)) if used == bytes.len() => Ok(value),
-        Ok((_, used)) => Err(WireError::Malformed(format!(
-            "{} bytes left over",
-            bytes.len() - used
-        ))),
-        Err(error) => Err(WireError::Malformed(error.to_string())),
+    let decoded = bincode::serde::decode_from_slice(bytes, codec);
+    let (value, used) = decoded.map_err(|error| WireError::Malformed(error.to_string()))?;
+    match bytes.len() - used {
+        0 => Ok(value),
+        left => Err(WireError::Malformed(format!("{left} bytes left over"))),
     }
 }
 
@@ -134,23 +132,19 @@ fn write_frame(to: &mut impl Write, kind: u8, payload: &[u8]) -> Result<(), Wire
     let mut header = [0; HEADER_BYTES];
     header[..4].copy_from_slice(&(payload.len() as u32).to_le_bytes());
     header[4] = kind;
-    // Nagle's algorithm is off, so two writes would be two packets. A copy of a small payload is
-    // cheaper.
-    if payload.len() <= 4096 {
-        let mut joined = Vec::with_capacity(HEADER_BYTES + payload.len());
-        joined.extend_from_slice(&header);
-        joined.extend_from_slice(payload);
-        to.write_all(&joined)?;
-    } else {
-        to.write_all(&header)?;
-        to.write_all(payload)?;
-    }
-    Ok(())
+    to.write_all(&header)?;
+    Ok(to.write_all(payload)?)
 }
 
 /// Writes `message` as one frame. The caller flushes.
 pub fn write_message<T: Serialize>(to: &mut impl Write, message: &T) -> Result<(), WireError> {
     write_frame(to, KIND_MESSAGE, &encode(message))
+}
+
+/// Writes `message` as one frame, and flushes.
+pub fn send_message<T: Serialize>(to: &mut impl Write, message: &T) -> Result<(), WireError> {
+    write_message(to, message)?;
+    Ok(to.flush()?)
 }
 
 /// Writes bytes of a file, at most [`CHUNK_MAX`], as one frame. The caller flushes.

@@ -38,5 +38,5 @@ pub use dial::{
 pub use frame::{
     CHUNK_MAX, FRAME_MAX, Frame, PROTOCOL_VERSION, WireError, datagram_size, decode,
     decode_datagram, decode_large, encode, encode_datagram, read_frame, read_frame_into,
-    read_message, write_chunk, write_message,
+    read_message, send_message, write_chunk, write_message,
 };

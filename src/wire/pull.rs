@@ -4,14 +4,13 @@
 //! whose bytes had a wrong digest is asked to check its copy.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::peer::{BlobReply, BlobRequest};
 use super::secure::Channel;
 use super::store::Located;
-use super::{Dialer, Frame, WireError, read_frame, read_message, write_message};
+use super::{Dialer, Frame, WireError, read_frame, read_message, send_message};
 use crate::types::{Member, MemberState, Server};
 
 /// How many holders of a blob are tried.
@@ -19,7 +18,7 @@ pub const ATTEMPTS: usize = 4;
 /// Maximum number of blobs to ask for in one request.
 const BLOBS_IN_REQUEST: usize = 64;
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// Connections that a [`Reader`] keeps open.
+/// Connections that a [`Puller`] keeps open.
 const CONNECTIONS_MAX: usize = 8;
 
 /// Groups the blobs with these numbers in `wants` by the node to ask in this attempt, from 0. It is never `me`. Blobs for
@@ -47,7 +46,7 @@ pub fn by_source(
 }
 
 /// Where the bytes of blobs go. After an error, nothing more is read.
-pub trait Sink {
+pub trait PullSink {
     /// Makes an empty place for the blob with this number, which has so many bytes. Is called again if the blob begins again
     /// at another node.
     fn begin(&mut self, number: usize, bytes: u64) -> Result<(), String>;
@@ -57,7 +56,7 @@ pub trait Sink {
 }
 
 /// Keeps the contents in memory.
-impl Sink for Vec<Vec<u8>> {
+impl PullSink for Vec<Vec<u8>> {
     fn begin(&mut self, number: usize, _: u64) -> Result<(), String> {
         self[number].clear();
         Ok(())
@@ -86,7 +85,7 @@ pub enum PullError {
     Sink(String),
 }
 
-pub struct Reader {
+pub struct Puller {
     dialer: Dialer,
     /// This node, which is never asked.
     me: Option<Server>,
@@ -94,9 +93,9 @@ pub struct Reader {
     open: Vec<(SocketAddr, Channel)>,
 }
 
-impl Reader {
-    pub fn new(dialer: Dialer, me: Option<Server>) -> Reader {
-        Reader {
+impl Puller {
+    pub fn new(dialer: Dialer, me: Option<Server>) -> Puller {
+        Puller {
             dialer,
             me,
             open: Vec::new(),
@@ -104,7 +103,11 @@ impl Reader {
     }
 
     /// Reads `wants`, each from one holder after another. Returns for each whether `sink` has it.
-    pub fn read(&mut self, wants: &[Located], sink: &mut impl Sink) -> Vec<Result<(), PullError>> {
+    pub fn read(
+        &mut self,
+        wants: &[Located],
+        sink: &mut impl PullSink,
+    ) -> Vec<Result<(), PullError>> {
         let mut results = vec![Err(PullError::NoSource); wants.len()];
         for attempt in 0..ATTEMPTS {
             let open = (0..wants.len()).filter(|number| results[*number].is_err());
@@ -117,10 +120,9 @@ impl Reader {
                         }
                     }
                 }
-                let mut failed = results
-                    .iter()
-                    .filter(|it| matches!(it, Err(PullError::Sink(_))));
-                if let Some(refused) = failed.next().cloned() {
+                let is_refused =
+                    |it: &&Result<(), PullError>| matches!(it, Err(PullError::Sink(_)));
+                if let Some(refused) = results.iter().find(is_refused).cloned() {
                     let unread = results.iter_mut().filter(|it| it.is_err());
                     unread.for_each(|it| *it = refused.clone());
                     return results;
@@ -136,14 +138,14 @@ impl Reader {
         addr: SocketAddr,
         mut group: &[usize],
         wants: &[Located],
-        sink: &mut impl Sink,
+        sink: &mut impl PullSink,
         results: &mut [Result<(), PullError>],
     ) -> Result<(), WireError> {
         while !group.is_empty() {
             let mut channel = self.connect(addr)?;
             let part = &group[..group.len().min(BLOBS_IN_REQUEST)];
             let blobs = part.iter().map(|number| wants[*number].blob.id);
-            send(&mut channel, &BlobRequest::Read(blobs.collect()))?;
+            send_message(&mut channel, &BlobRequest::Read(blobs.collect()))?;
             let mut is_usable = true;
             for number in part {
                 results[*number] = receive(&mut channel, &wants[*number], *number, sink)?;
@@ -176,17 +178,12 @@ impl Reader {
     }
 }
 
-pub fn send(channel: &mut Channel, request: &BlobRequest) -> Result<(), WireError> {
-    write_message(channel, request)?;
-    Ok(channel.flush()?)
-}
-
 /// Reads the next blob of a request. The outer error means that the connection cannot be used any more.
 fn receive(
     channel: &mut Channel,
     want: &Located,
     number: usize,
-    sink: &mut impl Sink,
+    sink: &mut impl PullSink,
 ) -> Result<Result<(), PullError>, WireError> {
     let different = || WireError::Malformed("other bytes than the file has".into());
     match read_message(channel)? {
@@ -211,7 +208,7 @@ fn receive(
         }
     }
     if *hasher.finalize().as_bytes() != want.blob.digest.0 {
-        send(channel, &BlobRequest::Check(vec![want.blob.id]))?;
+        send_message(channel, &BlobRequest::Check(vec![want.blob.id]))?;
         return Ok(Err(PullError::Corrupt));
     }
     Ok(sink.end(number).map_err(PullError::Sink))

@@ -12,7 +12,7 @@ use socket2::SockRef;
 
 use super::peer::{BlobHeader, BlobReply, BlobRequest};
 use super::secure::Channel;
-use super::{CHUNK_MAX, Dialer, WireError, read_message, write_chunk, write_message};
+use super::{CHUNK_MAX, Dialer, WireError, read_message, send_message, write_chunk};
 use crate::planted::{self, Bug};
 use crate::types::Digest;
 
@@ -99,10 +99,10 @@ pub trait Source {
     type Error;
 
     /// Gives all bytes to `sink`, from the first one on, and returns the digest of each blob. The inner error is that of `sink`.
-    fn read(&self, sink: &mut Sink) -> Result<Result<Vec<Digest>, WireError>, Self::Error>;
+    fn read(&self, sink: &mut PushSink) -> Result<Result<Vec<Digest>, WireError>, Self::Error>;
 }
 
-pub type Sink<'a> = dyn FnMut(&[u8]) -> Result<(), WireError> + 'a;
+pub type PushSink<'a> = dyn FnMut(&[u8]) -> Result<(), WireError> + 'a;
 
 /// What happens meanwhile.
 pub enum News {
@@ -165,8 +165,7 @@ fn open(dialer: &Dialer, target: SocketAddr, request: &BlobRequest) -> Result<Ch
     socket.set_tcp_user_timeout(Some(STALL_TIME))?;
     // Otherwise a single lost probe on an idle connection would end it too.
     socket.set_keepalive(false)?;
-    write_message(&mut channel, request)?;
-    channel.flush()?;
+    send_message(&mut channel, request)?;
     Ok(channel)
 }
 
@@ -211,8 +210,7 @@ fn send<S: Source>(
         if !chunk.is_empty() {
             flush(channel, &mut chunk)?;
         }
-        write_message(channel, &digests)?;
-        Ok(channel.flush()?)
+        send_message(channel, &digests)
     }))
 }
 

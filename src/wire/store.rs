@@ -47,7 +47,7 @@ pub enum CatalogCommand {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Located {
     pub blob: Blob,
-    /// Live members that hold a copy. The first one is asked first.
+    /// Live members that hold a copy.
     pub sources: Vec<Member>,
 }
 
@@ -69,7 +69,7 @@ pub enum StoreMessage {
         blobs: Vec<BlobId>,
     },
     /// To the leader: the log that this node has discarded had these files, and the catalog has never had them.
-    Overruled(Vec<(Version, Located)>),
+    Discarded(Vec<(Version, Located)>),
     /// To a member: the reply to `Unlisted`, with the blobs to delete.
     Release {
         term: Term,

@@ -1,4 +1,4 @@
-//! Downloads versions of files: asks the node where they are, and reads them with [`pull::Reader`].
+//! Downloads versions of files: asks the node where they are, and reads them with [`Puller`].
 
 use std::fs::File;
 use std::io::Write;
@@ -12,7 +12,7 @@ use crate::console::client::{Client, ClientError};
 use crate::console::progress;
 use crate::types::{FileName, JobId, Version};
 use crate::wire::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
-use crate::wire::pull::{PullError, Reader, Sink};
+use crate::wire::pull::{PullError, PullSink, Puller};
 use crate::wire::store::Located;
 
 /// How often a file is located, and the pause in between. Copies move, so the coordinator may know better holders by then.
@@ -40,7 +40,7 @@ pub fn get(
     stale: bool,
     path: impl Fn(Version) -> String,
 ) -> Result<Downloaded, ClientError> {
-    let mut reader = Reader::new(client.dialer().clone(), None);
+    let mut puller = Puller::new(client.dialer().clone(), None);
     let mut locates = 0;
     loop {
         if locates > 0 {
@@ -62,7 +62,7 @@ pub fn get(
         };
         let (numbers, files): (Vec<Version>, Vec<Located>) = versions.iter().cloned().unzip();
         let mut local = LocalFiles::new(numbers.into_iter().map(&path), None)?;
-        let results = reader.read(&files, &mut local).into_iter().zip(&versions);
+        let results = puller.read(&files, &mut local).into_iter().zip(&versions);
         let mut failed = results.filter_map(|(it, file)| Some((it.err()?, file)));
         match failed.next() {
             None => {
@@ -79,8 +79,8 @@ pub fn get(
 /// Reads a version into memory, also if the file was deleted meanwhile.
 pub fn read(client: &mut Client, file: &Located) -> Result<Vec<u8>, ClientError> {
     let mut content = vec![Vec::new()];
-    let mut reader = Reader::new(client.dialer().clone(), None);
-    if reader.read(std::slice::from_ref(file), &mut content)[0].is_ok() {
+    let mut puller = Puller::new(client.dialer().clone(), None);
+    if puller.read(std::slice::from_ref(file), &mut content)[0].is_ok() {
         return Ok(content.concat());
     }
     let name = &file.blob.name;
@@ -131,7 +131,7 @@ impl LocalFiles {
     }
 }
 
-impl Sink for LocalFiles {
+impl PullSink for LocalFiles {
     fn begin(&mut self, number: usize, bytes: u64) -> Result<(), String> {
         let created = self.targets[number].create();
         self.open = Some(created.map_err(|error| error.to_string())?);

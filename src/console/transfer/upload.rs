@@ -19,7 +19,7 @@ use crate::store::upload::{Purpose, Transfer, Upload, UploadOutput, Uploaded};
 use crate::types::{BlobId, Digest, FileName, JobId, Time, Version};
 use crate::wire::client::{Refusal, Reply, UploadRequest};
 use crate::wire::peer::BlobHeader;
-use crate::wire::push::{News, Sink, Source, push};
+use crate::wire::push::{News, PushSink, Source, push};
 use crate::wire::store::Located;
 use crate::wire::{CHUNK_MAX, Dialer, WireError};
 
@@ -67,7 +67,7 @@ impl Content {
     }
 
     /// Passes the content on to `sink` in parts, and returns its digest. The inner error is that of `sink`.
-    fn read(&self, sink: &mut Sink) -> Result<Result<Digest, WireError>, ClientError> {
+    fn read(&self, sink: &mut PushSink) -> Result<Result<Digest, WireError>, ClientError> {
         let (path, length) = match self {
             Content::Bytes(bytes, digest) => return Ok(sink(bytes).map(|()| *digest)),
             Content::File(path, length) => (path, *length),
@@ -276,7 +276,7 @@ impl Outgoing {
 impl Source for Outgoing {
     type Error = ClientError;
 
-    fn read(&self, sink: &mut Sink) -> Result<Result<Vec<Digest>, WireError>, ClientError> {
+    fn read(&self, sink: &mut PushSink) -> Result<Result<Vec<Digest>, WireError>, ClientError> {
         let mut digests = Vec::with_capacity(self.transfer.files.len());
         for (_, index) in &self.transfer.files {
             match self.files[*index].1.read(sink)? {

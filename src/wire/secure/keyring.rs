@@ -4,14 +4,15 @@
 //! be changed while the cluster runs: append the new key on all machines, then move it to the front on
 //! all machines, then remove the old one.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
+use tempfile::NamedTempFile;
 
 /// In bytes.
 pub const KEY_LENGTH: usize = 32;
@@ -173,31 +174,21 @@ fn read(path: &Path) -> Result<Vec<Key>, KeyError> {
     Ok(keys.iter().map(|bytes| Key(*bytes)).collect())
 }
 
-/// Writes a random key under a temporary name and then links it. If several processes start at once, one
+/// Writes a random key under a temporary name and then renames it. If several processes start at once, one
 /// of them wins, and none reads half a key.
 fn create(path: &Path) -> io::Result<()> {
     let mut key = [0; KEY_LENGTH];
     getrandom::fill(&mut key)?;
-    let mut suffix = [0; 8];
-    getrandom::fill(&mut suffix)?;
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(format!(".{:016x}", u64::from_le_bytes(suffix)));
-    let temporary = PathBuf::from(temporary);
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&temporary)?;
-    let created = file
-        .write_all(&key)
-        .and_then(|()| file.sync_all())
-        .and_then(|()| fs::hard_link(&temporary, path));
-    fs::remove_file(&temporary)?;
-    created
+    // Its mode is 0600.
+    let mut file = NamedTempFile::new_in(std::path::absolute(path)?.with_file_name(""))?;
+    file.write_all(&key)?;
+    file.as_file().sync_all()?;
+    Ok(file.persist_noclobber(path).map(drop)?)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;

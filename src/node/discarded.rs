@@ -7,12 +7,11 @@
 use super::Node;
 use crate::store::catalog::{Catalog, VersionRecord};
 use crate::wire::client::PUT_FILES_MAX;
-use crate::wire::peer::PeerMessage;
 use crate::wire::store::StoreMessage;
 
 impl Node {
     /// This node discards its log, and with it the catalog `former`.
-    pub(super) fn keep_overruled(&mut self, former: &Catalog) {
+    pub(super) fn keep_discarded(&mut self, former: &Catalog) {
         log::warn!(
             "the cluster has another log than this node, which copies that one in place of its own. Files that only \
              this node knew become the newest versions; its own deletions and jobs are lost"
@@ -20,25 +19,24 @@ impl Node {
         // A job of the cluster may have the same number as one of this log, and needs the name of its result file.
         let is_file = |record: &&VersionRecord| !record.deleted && !record.blob.name.is_reserved();
         let files = former.records().filter(is_file);
-        self.overruled
+        self.discarded
             .extend(files.map(|record| self.ctx.located_version(record)));
     }
 
     /// Tells the coordinator which of these files its catalog has never had.
-    pub(super) fn report_overruled(&mut self) {
+    pub(super) fn report_discarded(&mut self) {
         // Before this node has applied an entry of the leader's term, its catalog is incomplete.
         if self.ctx.consensus.leader().is_none() || self.ctx.state.term != self.ctx.consensus.term()
         {
             return;
         }
         let catalog = &self.ctx.state.catalog;
-        self.overruled
+        self.discarded
             .retain(|(version, file)| !catalog.has_had(*version, &file.blob));
-        if self.overruled.is_empty() {
+        if self.discarded.is_empty() {
             return;
         }
-        let files = self.overruled.iter().take(PUT_FILES_MAX).cloned();
-        let overruled = StoreMessage::Overruled(files.collect());
-        self.ctx.send_to_leader(PeerMessage::Store(overruled));
+        let files = self.discarded.iter().take(PUT_FILES_MAX).cloned();
+        self.ctx.report(StoreMessage::Discarded(files.collect()));
     }
 }

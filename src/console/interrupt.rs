@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use signal_hook::consts::{SIGHUP, SIGTERM};
 use signal_hook::iterator::Signals;
+use signal_hook::low_level::signal_name;
 
 use super::client::ClientError;
 
@@ -23,14 +24,7 @@ pub fn on_signals(handle: impl Fn(&'static str) + Send + Sync + 'static) -> io::
     if !ignores(SIGHUP) {
         signals.add_signal(SIGHUP)?;
     }
-    let name = |signal| {
-        if signal == SIGHUP {
-            "SIGHUP"
-        } else {
-            "SIGTERM"
-        }
-    };
-    let run = move || signals.forever().map(name).for_each(|name| handle(name));
+    let run = move || signals.forever().filter_map(signal_name).for_each(&*handle);
     std::thread::Builder::new()
         .name("signals".into())
         .spawn(run)

@@ -142,10 +142,8 @@ pub(super) fn begin_line(redraw: Option<Sender<()>>) {
 /// Returns the log lines that wait.
 pub(super) fn take_log() -> String {
     let mut typing = TYPING.lock();
-    let log = typing
-        .as_mut()
-        .map(|typing| std::mem::take(&mut typing.log));
-    log.unwrap_or_default()
+    let log = typing.as_mut().map(|typing| &mut typing.log);
+    log.map(std::mem::take).unwrap_or_default()
 }
 
 /// To be called after the line editor, and before the process ends: that may happen while a line is being typed.
@@ -204,18 +202,12 @@ pub fn start_log(level: &str) {
             log::Level::Debug | log::Level::Trace => format!(" {}", record.target()),
             _ => String::new(),
         };
+        let line = match has_journal {
+            true => format!("<{}>{}\n", severity(level), text.replace('\n', " ")),
+            false => format!("[{time} {style}{level}{style:#}{origin}] {text}\n"),
+        };
         // Not to `out`, because a line may have to wait.
-        if has_journal {
-            write_log(&format!(
-                "<{}>{}\n",
-                severity(level),
-                text.replace('\n', " ")
-            ))
-        } else {
-            write_log(&format!(
-                "[{time} {style}{level}{style:#}{origin}] {text}\n"
-            ))
-        }
+        write_log(&line)
     });
     builder.init();
 }

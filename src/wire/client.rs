@@ -666,3 +666,14 @@ fn in_brackets<T: ToString>(title: &str, items: &[T]) -> String {
         format!(" ({title}: {})", list(items))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_refusal_keeps_the_position_that_it_has_on_disk() {
+        let bytes = crate::wire::encode(&Refusal::Failed(String::new()));
+        assert_eq!(bytes[..4], 22u32.to_le_bytes());
+    }
+}

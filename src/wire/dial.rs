@@ -68,6 +68,9 @@ fn greet(
 
 /// How a process reaches the nodes that hold files. A client reaches some only through its own node: behind a tunnel, a
 /// forwarded port or a firewall.
+///
+/// The direct way comes first, because the buffers of a relay hide a slow link. The client of an upload then takes a healthy
+/// target for a silent one, and sends the file again. A download on the direct way also outlives the client's node.
 #[derive(Clone, Debug)]
 pub struct Dialer {
     pub keyring: Keyring,

@@ -18,7 +18,7 @@ use crate::wire::client::{
     ChangeRequest, LOCATED_MAX, PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest,
 };
 use crate::wire::peer::{Change, PeerMessage};
-use crate::wire::schedule::{JobCommand, JobControl, LoadFailure, Model};
+use crate::wire::schedule::{JobCommand, JobControl};
 use crate::wire::store::{CatalogCommand, UploadedFile};
 
 /// Maximum number of commands that wait for their answers. Beyond that, the forwarding node must send the command
@@ -133,25 +133,21 @@ impl Coordinator {
             } else if self.new_files.contains_key(&Commit::Upload(id)) {
                 // Its client has waited for a second. Large copies take longer than it waits for an answer.
                 waiters.retain(|waiter| *waiter != to);
-                answer(ctx, to, Reply::Copying);
+                answer(ctx, to, Reply::Pending);
             }
             return;
         }
-        if !request.uploads().is_empty() {
-            return match self.admit_uploads(ctx, &request) {
-                Ok(()) => {
-                    let files = NewFiles::new(request.uploads().to_vec());
-                    self.new_files.insert(Commit::Upload(id), files);
-                    self.commands.changes.insert(id, (request, vec![to]));
-                }
-                Err(refusal) => answer(ctx, to, Reply::Refused(refusal)),
-            };
-        }
-        match self.admit(ctx, &request, Vec::new()) {
-            Ok(change) => {
-                self.commands.changes.insert(id, (request, vec![to]));
-                ctx.propose(Some(id), change);
-            }
+        let accepted = if request.uploads().is_empty() {
+            let change = self.admit(ctx, &request, Vec::new());
+            change.map(|change| ctx.propose(Some(id), change))
+        } else {
+            self.admit_uploads(ctx, &request).map(|()| {
+                let files = NewFiles::new(request.uploads().to_vec());
+                self.new_files.insert(Commit::Upload(id), files);
+            })
+        };
+        match accepted {
+            Ok(()) => drop(self.commands.changes.insert(id, (request, vec![to]))),
             Err(refusal) => answer(ctx, to, Reply::Refused(refusal)),
         }
     }
@@ -266,16 +262,6 @@ impl Coordinator {
         self.uploads.commit(ctx.now, request.uploads())
     }
 
-    /// Why no node can run this network, where every live node has refused it.
-    pub(super) fn unloadable(&self, ctx: &Context, model: &Model) -> Option<String> {
-        let failures = self.scheduler.load_failures(model);
-        let refused = failures.iter();
-        let refused = refused.filter(|(_, failure)| matches!(failure, LoadFailure::Refused(_)));
-        let (node, failure) = failures.first()?;
-        let is_hopeless = refused.count() == ctx.view.members.len();
-        is_hopeless.then(|| format!("{node}: {}", failure.reason()))
-    }
-
     /// The change of this request was applied by entry `index`.
     pub(super) fn handle_outcome(
         &mut self,
@@ -336,7 +322,7 @@ impl Coordinator {
                     self.attended.handle_question(ctx.now, job);
                 }
                 let reply = self.read(ctx, &request);
-                answer(ctx, to, reply);
+                answer(ctx, to, reply.unwrap_or_else(Reply::Refused));
             } else {
                 send_retry(ctx, to);
             }

@@ -45,10 +45,7 @@ impl Request {
                 change.uploads().iter().map(|file| file.blob.id).collect()
             }
             Request::Upload(UploadRequest::PutAbort(blobs)) => blobs.clone(),
-            Request::Upload(UploadRequest::PutBegin { .. })
-            | Request::Connection(_)
-            | Request::Node(_)
-            | Request::Read(_) => Vec::new(),
+            _ => Vec::new(),
         }
     }
 }
@@ -97,7 +94,7 @@ pub enum NodeRequest {
     LogState,
     /// Continue with this node's log, without the voters that are permanently lost.
     ForceNewCluster,
-    /// Load a model that is not published yet, to see whether it works. `Done` if it does, `Trying` if the client must
+    /// Load a model that is not published yet, to see whether it works. `Done` if it does, `Pending` if the client must
     /// ask again.
     TryModel(Box<ModelFiles>),
     /// The copies in one of the folders of this node's disk, as its state machine knows them;
@@ -120,10 +117,7 @@ pub enum UploadRequest {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ReadRequest {
     /// Where the `newest` versions of a file can be read; newest first.
-    Locate {
-        name: FileName,
-        newest: u64,
-    },
+    Locate { name: FileName, newest: u64 },
     /// Where the newest versions of the files of a data set can be read: the first
     /// [`LOCATED_MAX`] after the name `after`, in the order of their names' bytes. Result files count, and
     /// an empty name means all files.
@@ -139,8 +133,8 @@ pub enum ReadRequest {
     Kept,
     /// The published models.
     Models,
+    /// All jobs.
     Jobs,
-    JobStats,
     /// The nodes that should have finished their task long ago.
     LateNodes,
     /// Result rows of a job in the order of its inputs. Inputs without a row are left out.
@@ -152,11 +146,8 @@ pub enum ReadRequest {
         count: u32,
     },
     /// The newest result rows of a job in the order of their commits, at most [`ROWS_MAX`].
-    Tail {
-        job: JobId,
-        count: u32,
-    },
-    /// How far a job is.
+    Tail { job: JobId, count: u32 },
+    /// One job. Refused if the job cannot go on, because no node can run its network.
     Progress(JobId),
 }
 
@@ -242,6 +233,10 @@ pub const SURVEY_FOLDERS: u16 = 256;
 pub const LOCATED_MAX: usize = 1_000;
 /// Maximum number of files in one `PutBegin`, `PutCommit`, `Classify` or `Adopt`.
 pub const PUT_FILES_MAX: usize = 1_000;
+
+/// The client of an attended job is gone if it has not asked for rows for this long. It asks several times a second, but may have
+/// to find another node first.
+pub const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// A row of `list_mem`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -347,8 +342,8 @@ pub struct Verified {
     pub orphaned: u64,
 }
 
-/// How much of the cluster's log a node has. The greater one has more.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// How much of the cluster's log a node has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogState {
     pub last_term: Term,
     pub last_index: Index,
@@ -382,6 +377,7 @@ pub struct PublishedModel {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum JobStatus {
     /// No task has been assigned yet.
     Queued,
@@ -395,15 +391,8 @@ pub enum JobStatus {
 }
 
 impl JobStatus {
-    /// As the tables and JSON show it.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            JobStatus::Queued => "QUEUED",
-            JobStatus::InProgress => "IN_PROGRESS",
-            JobStatus::Paused => "PAUSED",
-            JobStatus::Completed => "COMPLETED",
-            JobStatus::Cancelled => "CANCELLED",
-        }
+    pub fn has_ended(self) -> bool {
+        matches!(self, JobStatus::Completed | JobStatus::Cancelled)
     }
 }
 
@@ -452,19 +441,6 @@ pub struct JobStats {
     pub assigned_nodes: Vec<NodeId>,
 }
 
-/// How far a job is.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct JobProgress {
-    pub job: JobId,
-    pub status: JobStatus,
-    /// Inputs of the job.
-    pub total: u64,
-    /// Finished queries, error rows included.
-    pub count: u64,
-    /// Error rows.
-    pub errors: u64,
-}
-
 /// Sums over the tasks of one job on one node. Times are in nanoseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeProfile {
@@ -497,20 +473,23 @@ impl Row {
 
     /// The row as a line of the result file, with its line break (RFC 4180 quoting).
     pub fn to_csv(&self) -> String {
-        let file = quoted(self.file.as_str());
-        match self.outcome.label() {
-            Ok((label, confidence)) => format!("{file},{},{confidence:.6},\n", quoted(label)),
-            Err(error) => format!("{file},,,{}\n", quoted(error)),
-        }
+        let (label, confidence, error) = match self.outcome.label() {
+            Ok((label, confidence)) => (label, format!("{confidence:.6}"), ""),
+            Err(error) => ("", String::new(), error),
+        };
+        let line = csv_line([self.file.as_str(), label, &confidence, error]);
+        String::from_utf8(line).expect("all fields are text")
     }
 }
 
-fn quoted(field: &str) -> String {
-    if field.contains([',', '"', '\n', '\r']) {
-        format!("\"{}\"", field.replace('"', "\"\""))
-    } else {
-        field.into()
-    }
+/// A line of CSV with its line break. The fields are bytes, because paths need not be UTF-8.
+pub fn csv_line<T: AsRef<[u8]>>(fields: impl IntoIterator<Item = T>) -> Vec<u8> {
+    let mut builder = csv::WriterBuilder::new();
+    // The usual buffer is far longer than a row.
+    let mut writer = builder.buffer_capacity(256).from_writer(Vec::new());
+    let written = writer.write_record(fields);
+    written.expect("memory takes everything");
+    writer.into_inner().expect("memory takes everything")
 }
 
 /// A node's answer.
@@ -562,30 +541,31 @@ pub enum Reply {
     },
     /// To `PutBegin`, in the order of the names.
     Placements(Vec<Placement>),
-    /// To `PutCommit` and `Classify`: copies are still being made, ask again.
-    Copying,
+    /// Not yet, ask again. To `PutCommit` and `Classify`: copies are still being made. To `TryModel`: the model is still loading.
+    Pending,
     /// To `Delete`: how many versions there were.
     Deleted(u64),
     Models(Vec<PublishedModel>),
-    Trying,
     /// To `Publish`: the version.
     Published(u64),
     Submitted(JobId),
     /// To `Control`: the job's new status.
     Status(JobStatus),
-    Jobs(Vec<JobInfo>),
-    JobStats(Vec<JobStats>),
+    /// To `Jobs` and `Progress`.
+    Jobs(Vec<(JobInfo, JobStats)>),
     /// With the time that they have had their task.
     LateNodes(Vec<(NodeId, Duration)>),
     /// To `Rows` and `Tail`.
     Rows(Vec<Row>),
     /// To `Rows` and `Tail` of a job that has ended: its result file has the rows.
     RowsFiled,
-    Progress(JobProgress),
     Refused(Refusal),
 }
 
 /// Why a command was not carried out. Nothing was changed, unless the variant says so.
+///
+/// Snapshots on disk contain refusals, as the outcomes of requests, and know each variant by its position. So a new variant comes
+/// last, and none can be removed without a new format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     #[error("this node has not joined a cluster yet: type `join` first")]
@@ -683,10 +663,21 @@ fn list<T: ToString>(items: &[T]) -> String {
 }
 
 /// The items in brackets after `title`, or nothing if there are none.
-pub fn in_brackets<T: ToString>(title: &str, items: &[T]) -> String {
+fn in_brackets<T: ToString>(title: &str, items: &[T]) -> String {
     if items.is_empty() {
         String::new()
     } else {
         format!(" ({title}: {})", list(items))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_refusal_keeps_the_position_that_it_has_on_disk() {
+        let bytes = crate::wire::encode(&Refusal::Failed(String::new()));
+        assert_eq!(bytes[..4], 22u32.to_le_bytes());
     }
 }

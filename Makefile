@@ -85,7 +85,7 @@ train-lenet: libtorch data ## trains LeNet on MNIST, in minutes; DATA=data/mnist
 
 bench: bench-models bench-jobs bench-sdfs bench-network bench-takeover bench-membership ## runs all benchmarks
 
-bench-models: libtorch models ## inference speed, compared with plain tch, or with ONNX Runtime and OpenVINO (if pip can install them); MODEL=lenet
+bench-models: libtorch models ## inference speed, for ONNX files compared with ONNX Runtime and OpenVINO (if pip can install them); MODEL=lenet
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models -- $(MODEL)
 

@@ -4,9 +4,11 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use super::manifest::{ListedModel, list_models};
+use anyhow::{Result, bail};
+
+use super::manifest::{Manifest, read_error};
 use crate::wire::CHUNK_MAX;
 use crate::wire::client::{LocalModel, Refusal, Reply};
 
@@ -18,8 +20,8 @@ impl LocalModels {
     /// Lists all models. One that cannot be published comes with the reason.
     pub fn list(&self) -> Reply {
         match list_models(&self.0) {
-            Ok(models) => Reply::LocalModels(models.into_iter().map(entry).collect()),
-            Err(error) => failed(&error),
+            Ok(models) => Reply::LocalModels(models),
+            Err(error) => Reply::Refused(Refusal::Failed(error.to_string())),
         }
     }
 
@@ -47,11 +49,33 @@ impl LocalModels {
     }
 }
 
-fn failed(error: &anyhow::Error) -> Reply {
-    Reply::Refused(Refusal::Failed(error.to_string()))
+/// The models of the directory `dir`, sorted by name.
+pub(super) fn list_models(dir: &Path) -> Result<Vec<LocalModel>> {
+    let mut models = Vec::new();
+    for entry in std::fs::read_dir(dir).map_err(read_error(dir))? {
+        let path = entry.map_err(read_error(dir))?.path();
+        if path.extension() == Some("toml".as_ref()) {
+            let name = path
+                .file_stem()
+                .unwrap_or_default()
+                .to_string_lossy()
+                .into();
+            let problem = check_files(&path).err().map(|error| error.to_string());
+            models.push(LocalModel { name, problem });
+        }
+    }
+    models.sort_by(|left, right| left.name.cmp(&right.name));
+    Ok(models)
 }
 
-fn entry((name, files): ListedModel) -> LocalModel {
-    let problem = files.err();
-    LocalModel { name, problem }
+/// Checks that the manifest at `path` is valid, and that its weights are there.
+fn check_files(path: &Path) -> Result<()> {
+    let weights = path.with_file_name(Manifest::read(path)?.weights);
+    let problem = match std::fs::metadata(&weights) {
+        Ok(metadata) if metadata.is_file() && metadata.len() > 0 => return Ok(()),
+        Ok(_) => "the weights are empty or not a file".into(),
+        Err(error) => format!("cannot read the weights: {error}"),
+    };
+    let weights = weights.display();
+    bail!("{weights}: {problem}: train the model or copy its weights there")
 }

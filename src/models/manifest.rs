@@ -1,17 +1,17 @@
 //! Model manifests, `models/NAME.toml`: what input a network expects and what its outputs
 //! mean.
 //!
-//! This module validates manifests, resolves aliases of model names, and lists the models
-//! of a directory that can be served. The package `networks` checks the contents of the
-//! weights file.
+//! This module validates manifests and resolves aliases of model names. The package `networks`
+//! checks the contents of the weights file.
 //!
 //! A manifest may come from another node, so nothing in it is trusted. For example,
 //! `weights` must be a plain file name, so that it cannot point outside the directory.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::layer::Layer;
@@ -84,19 +84,6 @@ impl Architecture {
     }
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Precision {
-    /// 32-bit floats on a CPU, 16-bit floats on a GPU.
-    #[default]
-    F32,
-    /// 8-bit integers. Computes in `F32` on a GPU and on a CPU without VNNI instructions.
-    Int8,
-}
-
-/// Number of feature maps in ResNet-50 that are quantised, each with its own range.
-pub const INT8_RANGES: usize = 54;
-
 /// Shape of one input, and how an image is scaled to it. At the end, the centre is cut out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -168,12 +155,11 @@ pub struct Manifest {
     /// One label for each output of the network, in order. Without labels, the answers are the numbers of the outputs.
     #[serde(default)]
     pub labels: Vec<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub precision: Precision,
-    /// For `int8` only: the lowest and the highest number of each feature map, as `train
-    /// int8` measured them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub ranges: Vec<[f32; 2]>,
+    /// Earlier versions ran ResNet-50 in 8-bit integers, and clusters still hold manifests with these two fields.
+    #[serde(default, skip_serializing)]
+    pub precision: IgnoredAny,
+    #[serde(default, skip_serializing)]
+    pub ranges: IgnoredAny,
     /// For `onnx` only, and for a network that shows its features: what gives the labels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub layer: Option<Layer>,
@@ -240,8 +226,6 @@ impl Manifest {
             ("std", self.check_channels("std", &self.std)),
             ("std", self.check_std()),
             ("labels", self.check_labels()),
-            ("precision", self.check_precision()),
-            ("ranges", self.check_ranges()),
             ("layer", self.check_layer()),
         ];
         for (field, check) in checks {
@@ -364,34 +348,6 @@ impl Manifest {
         }
     }
 
-    fn check_precision(&self) -> Result<(), String> {
-        match (self.precision, self.architecture) {
-            (Precision::F32, _) | (Precision::Int8, Architecture::Resnet50) => Ok(()),
-            (Precision::Int8, _) => Err("int8 works with resnet50 only: use f32".into()),
-        }
-    }
-
-    fn check_ranges(&self) -> Result<(), String> {
-        let wanted = match self.precision {
-            Precision::F32 => 0,
-            Precision::Int8 => INT8_RANGES,
-        };
-        if self.ranges.len() != wanted {
-            return Err(format!(
-                "{} pairs instead of {wanted}: create the manifest with `train int8`",
-                self.ranges.len()
-            ));
-        }
-        let is_invalid =
-            |[low, high]: &&[f32; 2]| !low.is_finite() || !high.is_finite() || low > high;
-        match self.ranges.iter().find(is_invalid) {
-            Some(pair) => Err(format!(
-                "{pair:?}: give the lowest number first, then the highest"
-            )),
-            None => Ok(()),
-        }
-    }
-
     fn check_layer(&self) -> Result<(), String> {
         let Some(Layer { weights, biases }) = &self.layer else {
             return Ok(());
@@ -465,67 +421,12 @@ impl Manifest {
     }
 }
 
-fn read_error(path: &Path) -> impl Fn(io::Error) -> anyhow::Error {
+pub(super) fn read_error(path: &Path) -> impl Fn(io::Error) -> anyhow::Error {
     move |cause| {
         anyhow!(
             "{}: cannot read it: {cause}: check that it exists and is readable",
             path.display()
         )
-    }
-}
-
-/// A model with a valid manifest and a weights file.
-#[derive(Clone, Debug)]
-pub struct ModelFiles {
-    pub manifest: Manifest,
-    /// Where the manifest is.
-    pub path: PathBuf,
-    pub weights: PathBuf,
-}
-
-/// The name of a manifest file without `.toml`, and its model. One that cannot be served has
-/// a line instead that names the file, the problem and the remedy.
-pub type ListedModel = (String, Result<ModelFiles, String>);
-
-/// Lists the models of the directory `dir`, sorted by name.
-///
-/// *Errors*: the directory cannot be read.
-pub fn list_models(dir: &Path) -> Result<Vec<ListedModel>> {
-    let mut paths = Vec::new();
-    for entry in std::fs::read_dir(dir).map_err(read_error(dir))? {
-        let path = entry.map_err(read_error(dir))?.path();
-        if path
-            .extension()
-            .is_some_and(|extension| extension == "toml")
-        {
-            paths.push(path);
-        }
-    }
-    paths.sort_by(|left, right| left.file_stem().cmp(&right.file_stem()));
-    let models = paths.iter().map(|path| {
-        let name = path.file_stem().unwrap_or_default();
-        (name.to_string_lossy().into(), find_files(path))
-    });
-    Ok(models.collect())
-}
-
-fn find_files(path: &Path) -> Result<ModelFiles, String> {
-    let manifest = Manifest::read(path).map_err(|error| error.to_string())?;
-    let weights = path.with_file_name(&manifest.weights);
-    match std::fs::metadata(&weights) {
-        Ok(metadata) if metadata.is_file() && metadata.len() > 0 => Ok(ModelFiles {
-            manifest,
-            path: path.into(),
-            weights,
-        }),
-        Ok(_) => Err(format!(
-            "{}: the weights are empty or not a file: train the model or copy its weights there",
-            weights.display()
-        )),
-        Err(error) => Err(format!(
-            "{}: cannot read the weights: {error}: train the model or copy them there",
-            weights.display()
-        )),
     }
 }
 

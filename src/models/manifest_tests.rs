@@ -1,4 +1,5 @@
 use super::*;
+use crate::models::local::list_models;
 
 const VALID: &str = r#"
 name = "net"
@@ -111,7 +112,7 @@ fn a_directory_lists_models_by_name_and_skips_those_without_weights() {
     let found = list_models(dir.path()).expect("directory");
     let names: Vec<_> = found
         .iter()
-        .map(|(name, files)| (&name[..], files.is_ok()))
+        .map(|model| (&model.name[..], model.problem.is_none()))
         .collect();
     let expected = [
         ("bare", false),
@@ -121,9 +122,9 @@ fn a_directory_lists_models_by_name_and_skips_those_without_weights() {
         ("other", false),
     ];
     assert_eq!(names, expected);
-    let reason = found[0].1.as_ref().expect_err("no weights");
+    let reason = found[0].problem.as_ref().expect("no weights");
     assert!(reason.contains("bare.safetensors"), "{reason}");
-    let reason = found[4].1.as_ref().expect_err("wrong name");
+    let reason = found[4].problem.as_ref().expect("wrong name");
     assert!(reason.contains("net.toml"), "{reason}");
 }
 
@@ -134,30 +135,9 @@ fn a_missing_directory_is_an_error_that_names_it() {
 }
 
 #[test]
-fn the_committed_manifests_are_valid() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("models");
-    for model in ["lenet", "resnet50"] {
-        let manifest = Manifest::read(&dir.join(format!("{model}.toml"))).expect(model);
-        assert_eq!(manifest.name, model);
-    }
-}
-
-#[test]
-fn integers_need_a_range_for_each_map() {
-    let int8 = |ranges: &str| format!("{VALID}precision = \"int8\"\nranges = [{ranges}]\n");
-    let all = vec!["[-1.0, 2.5]"; INT8_RANGES].join(", ");
-    let manifest = Manifest::parse(int8(&all).as_bytes(), "net.toml").expect("valid");
-    assert_eq!(manifest.precision, Precision::Int8);
-    assert_eq!(manifest.ranges[53], [-1.0, 2.5]);
-    // A manifest that `train int8` writes is read back unchanged.
-    let text = toml::to_string(&manifest).expect("written");
-    let again = Manifest::parse(text.as_bytes(), "net.toml").expect("valid");
-    assert_eq!(again, manifest);
-    assert!(refusal(&int8("[0.0, 1.0]")).contains("1 pairs instead of 54"));
-    assert!(refusal(&int8(&all.replacen("2.5", "-2.5", 1))).contains("`ranges`"));
-    assert!(refusal(&format!("{VALID}ranges = [[0.0, 1.0]]\n")).contains("instead of 0"));
-    let script = VALID.replace("\"resnet50\"", "\"onnx\"");
-    let script = script.replace(".safetensors", ".onnx") + "precision = \"int8\"\n";
-    assert!(refusal(&script).contains("`precision`"));
-    assert!(refusal(&format!("{VALID}precision = \"int4\"\n")).contains("int4"));
+fn the_fields_for_8_bit_integers_in_a_published_manifest_are_ignored() {
+    let ranges = vec!["[-2.118, 2.64]"; 54].join(", ");
+    let published = format!("{VALID}precision = \"int8\"\nranges = [{ranges}]\n");
+    let parse = |text: &str| Manifest::parse(text.as_bytes(), "net.toml").expect("valid");
+    assert_eq!(parse(&published).to_bytes(), parse(VALID).to_bytes());
 }

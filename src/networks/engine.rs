@@ -1,160 +1,125 @@
-//! ResNet-50 on libtorch, where that is the fastest way: in 8-bit integers, or on a GPU. Preprocessed images in, logits out.
+//! Runs LeNet and ResNet-50 on libtorch, on the lanes of the CPU or on a GPU. Preprocessed images in, probabilities out.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use anyhow::{Result, anyhow};
+use dlc::config::LIBRARIES;
+use dlc::models::manifest::{Architecture, Input, Manifest};
+use dlc::threads::Network;
 use rayon::prelude::*;
 use tch::{Cuda, Device, Kind, TchError, Tensor};
 
-use crate::error::{summary, torch_error};
-use crate::folded::FoldedResNet50;
-use crate::quantised::{self, QuantisedResNet50};
-use dlc::config::LIBRARIES;
-use dlc::models::manifest::{Input, Manifest, Precision};
-use dlc::models::outputs::softmax;
-use dlc::wire::schedule::Route;
+use crate::error::torch_error;
+use crate::folded::Layer;
+use crate::lenet::LeNet;
+use crate::resnet50::ResNet50;
+use crate::weights::Weights;
 
 /// Images that keep a GPU busy.
 const GPU_IMAGES: u16 = 32;
 
-enum Network {
-    /// In 8-bit integers, CPU only.
-    Quantised {
-        /// Runs on one thread.
-        narrow: QuantisedResNet50,
-        /// Runs on all threads at once, because oneDNN packs weights for a number of threads.
-        wide: QuantisedResNet50,
-    },
-    /// In half precision, on a GPU.
-    Folded(FoldedResNet50),
+/// The layers of a network.
+pub(super) trait Module: Send {
+    /// Computes the logits of a batch.
+    ///
+    /// *Shape*: `[images, channels, height, width]` to `[images, labels]`, in the number type of the weights.
+    ///
+    /// *Errors*: the batch does not fit into memory.
+    fn forward(&self, images: &Tensor) -> Result<Tensor, TchError>;
+
+    /// Images that a lane computes together, at most. They share the fixed cost of each operator, but their maps
+    /// should fit into the cache.
+    fn images_together(&self) -> usize;
+}
+
+pub(super) struct Engine {
+    input: Input,
+    /// The number type and the device of the weights.
+    target: (Kind, Device),
+    module: Box<dyn Module>,
 }
 
 // SAFETY: a loaded network is only read, and libtorch allows several threads to read the same tensors.
-unsafe impl Sync for Network {}
-
-pub struct Engine {
-    input: Input,
-    device: Device,
-    network: Network,
-}
+unsafe impl Sync for Engine {}
 
 impl Engine {
-    /// Builds the network that `manifest` describes. Returns `None` where another way is faster.
-    pub(super) fn start(
-        manifest: &Manifest,
-        folded: &FoldedResNet50,
-        device: Device,
-    ) -> Result<Option<Engine>> {
+    /// Loads LeNet or ResNet-50 from a safetensors file. A GPU computes in 16-bit floats.
+    pub(super) fn start(manifest: &Manifest, file: &[u8], device: Device) -> Result<Engine> {
         keep_freed_memory();
-        let name = &manifest.name;
-        let network = if device.is_cuda() {
-            let folded = tch::no_grad(|| folded.convert(device, Kind::Half));
-            Network::Folded(folded.map_err(|error| torch_error(&error))?)
-        } else if manifest.precision == Precision::Int8 {
-            match quantise(manifest, folded) {
-                Ok(network) => network,
-                Err(reason) => {
-                    log::info!("model {name}: {reason}: using 32-bit floats, which are slower");
-                    return Ok(None);
-                }
-            }
+        let kind = if device.is_cuda() {
+            Kind::Half
         } else {
-            return Ok(None);
+            Kind::Float
         };
-        Ok(Some(Engine {
+        Engine::load(manifest, file, (kind, device))
+    }
+
+    fn load(manifest: &Manifest, file: &[u8], target: (Kind, Device)) -> Result<Engine> {
+        let mut weights = Weights::read(file, target)?;
+        let module: Box<dyn Module> = if manifest.architecture == Architecture::Lenet {
+            let layer = |name: &str, shape: &[i64]| Layer::take(&mut weights, name, shape);
+            Box::new(LeNet::new(layer)?)
+        } else {
+            Box::new(ResNet50::take(&mut weights)?)
+        };
+        weights.finish()?;
+        Ok(Engine {
             input: manifest.input,
-            device,
-            network,
-        }))
+            target,
+            module,
+        })
     }
 
-    /// Computes the logits of `count` images, which are preprocessed by
-    /// [`dlc::models::prepare::prepare`].
-    ///
-    /// Each lane computes a part of the batch with one thread, because that is faster than to compute
-    /// each operator with several threads. If there are fewer images than lanes, the operators use all of them.
-    ///
-    /// *Shape*: `[count, channels, height, width]` f32.
-    ///
-    /// *Errors*: the batch does not fit into memory.
-    fn logits(&self, batch: &[f32], count: usize) -> Result<Vec<Vec<f32>>> {
-        let lanes = lanes();
-        if lanes == 1 || count < lanes || self.device.is_cuda() {
-            return self.compute(batch, lanes);
+    /// Each lane computes parts of the batch with one thread, because that is faster than to compute each operator
+    /// with several threads. If there are fewer images than lanes, the operators use all of them.
+    fn compute_on_lanes(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, TchError> {
+        let (lanes, (_, device)) = (lanes(), self.target);
+        if count < lanes || device.is_cuda() {
+            return self.compute(pixels, lanes);
         }
-        // One by one, so that a slow core leaves images to the others.
-        let images = batch.par_chunks(self.input.len()).with_max_len(1);
-        let logits = images.map(|image| self.compute(image, 1));
-        Ok(logits.collect::<Result<Vec<_>>>()?.concat())
+        // The parts are about equal, and each lane gets as many, so that all lanes end together.
+        let parts = count
+            .div_ceil(self.module.images_together())
+            .next_multiple_of(lanes);
+        let start = |part: usize| part * count / parts * self.input.len();
+        // One by one, so that a slow core leaves parts to the others.
+        let parts = (0..parts).into_par_iter().with_max_len(1);
+        let answers = parts.map(|part| self.compute(&pixels[start(part)..start(part + 1)], 1));
+        Ok(answers.collect::<Result<Vec<_>, _>>()?.concat())
     }
 
-    /// Computes a batch on the calling thread. libtorch's operators may use `threads` threads.
-    fn compute(&self, batch: &[f32], threads: usize) -> Result<Vec<Vec<f32>>> {
-        let count = batch.len() / self.input.len();
+    /// Computes probabilities on the calling thread. libtorch's operators may use `threads` threads.
+    fn compute(&self, pixels: &[f32], threads: usize) -> Result<Vec<Vec<f32>>, TchError> {
         use_threads(threads);
-        let logits = tch::no_grad(|| self.run(batch, count, threads));
-        let logits = logits.map_err(|error| torch_error(&error))?;
-        let images = logits.chunks(logits.len() / count);
-        Ok(images.map(<[f32]>::to_vec).collect())
-    }
-
-    fn run(&self, batch: &[f32], count: usize, threads: usize) -> Result<Vec<f32>, TchError> {
-        let Input { height, width, .. } = self.input;
-        let shape = [count as i64, 3, height.into(), width.into()];
-        let batch = Tensor::f_from_slice(batch)?.f_view(shape)?;
-        let logits = match &self.network {
-            Network::Quantised { narrow, .. } if threads == 1 => narrow.forward(&batch)?,
-            Network::Quantised { wide, .. } => wide.forward(&batch)?,
-            Network::Folded(network) => {
-                network.forward(&batch.f_to_device(self.device)?.f_to_kind(Kind::Half)?)?
-            }
-        };
-        let logits = logits.f_to_device(Device::Cpu)?.f_to_kind(Kind::Float)?;
-        Vec::try_from(&logits.f_contiguous()?.f_view(-1)?)
+        let Input {
+            channels,
+            height,
+            width,
+            ..
+        } = self.input;
+        let shape = [-1, channels.into(), height.into(), width.into()];
+        let images = Tensor::f_from_slice(pixels)?.f_view(shape)?;
+        let images = images.f_to_dtype_layout(self.target, false, false)?;
+        let shares = self.module.forward(&images)?.f_softmax(1, Kind::Float)?;
+        Vec::try_from(shares.f_to_device(Device::Cpu)?)
     }
 }
 
-impl dlc::threads::Network for Engine {
+impl Network for Engine {
     fn classify(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
-        let mut answers = self.logits(pixels, count);
-        answers.iter_mut().flatten().for_each(|it| softmax(it));
-        answers.map_err(|error| error.to_string())
+        let answers = self.compute_on_lanes(pixels, count);
+        answers.map_err(|error| torch_error(error).to_string())
     }
 
     fn features(&self, _: &[f32], _: usize) -> Result<Vec<Vec<f32>>, String> {
         Err("it shows no features: use `siglip`".into())
     }
-
-    fn route(&self) -> Route {
-        match self.network {
-            Network::Quantised { .. } => Route::Int8,
-            Network::Folded(_) => Route::Gpu,
-        }
-    }
-}
-
-/// The network in 8-bit integers, or the reason why this node cannot run it.
-fn quantise(manifest: &Manifest, folded: &FoldedResNet50) -> Result<Network, String> {
-    if !quantised::is_supported() {
-        return Err("this processor has no VNNI instructions for 8-bit integers".into());
-    }
-    let Input { height, width, .. } = manifest.input;
-    let pack = |threads| {
-        use_threads(threads);
-        let sides = (height.into(), width.into());
-        let network = tch::no_grad(|| QuantisedResNet50::new(folded, &manifest.ranges, sides));
-        network.map_err(|error| summary(&error))
-    };
-    Ok(Network::Quantised {
-        narrow: pack(1)?,
-        wide: pack(lanes())?,
-    })
 }
 
 /// Images that a machine with this device computes at once.
-pub fn images_at_once(device: Device) -> u16 {
+pub(super) fn images_at_once(device: Device) -> u16 {
     if device.is_cuda() {
         GPU_IMAGES
     } else {
@@ -169,7 +134,7 @@ pub(super) fn lanes() -> usize {
 
 /// Parses the option `--device auto|cpu|cuda:N`. `auto` is the first GPU that libtorch
 /// can use, or the CPU if there is none.
-pub fn device(text: &str) -> Result<Device> {
+pub(super) fn device(text: &str) -> Result<Device> {
     let unknown = || {
         anyhow!(
             "device {text:?} does not exist: use auto, cpu, or cuda:N with the number of a GPU that libtorch can use"
@@ -196,7 +161,7 @@ pub fn device(text: &str) -> Result<Device> {
 }
 
 /// Lets libtorch's operators use `threads` threads, at least 1, if this thread calls them.
-pub fn use_threads(threads: usize) {
+pub(super) fn use_threads(threads: usize) {
     let threads = i32::try_from(threads.max(1)).unwrap_or(i32::MAX);
     if tch::get_num_threads() != threads {
         tch::set_num_threads(threads);
@@ -242,4 +207,4 @@ fn keep_freed_memory() {
 
 #[cfg(test)]
 #[path = "engine_tests.rs"]
-mod tests;
+pub(crate) mod tests;

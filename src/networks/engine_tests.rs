@@ -1,42 +1,196 @@
-use super::*;
-use crate::noise::noise;
-use crate::resnet50::ResNet50;
-use crate::weights::Weights;
-use crate::weights::to_safetensors;
-use dlc::types::Rng;
+use std::path::Path;
 
-fn manifest(text: &str) -> Manifest {
-    Manifest::parse(text.as_bytes(), "net.toml").expect("valid")
+use super::*;
+use crate::Engines;
+use dlc::models::outputs::rank;
+use dlc::models::prepare::prepare;
+use tch::nn::{self, ModuleT, VarStore};
+use test_support::digits::{Split, read_digits};
+use test_support::root;
+
+/// A label and an image file.
+type Labelled = (String, Vec<u8>);
+
+fn read_model(models: &Path, name: &str) -> (Manifest, Vec<u8>) {
+    let manifest = Manifest::read(&models.join(format!("{name}.toml"))).expect("valid");
+    let weights = std::fs::read(models.join(&manifest.weights)).expect("there");
+    (manifest, weights)
+}
+
+pub(crate) fn committed(name: &str) -> (Manifest, Vec<u8>) {
+    read_model(&root().join("models"), name)
+}
+
+fn load(manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Network>> {
+    Engines::new("cpu")?.load_known(manifest, weights)
+}
+
+pub(crate) fn labelled_digits() -> Option<Vec<Labelled>> {
+    let digits = read_digits(Split::Test, 10_000)?.into_iter();
+    Some(
+        digits
+            .map(|(label, file)| (label.to_string(), file))
+            .collect(),
+    )
+}
+
+/// How many of the images a model in the folder `models` labels correctly, on the same path as in a node.
+pub(crate) fn count_right(models: &Path, name: &str, images: &[Labelled]) -> usize {
+    let (manifest, weights) = read_model(models, name);
+    let network = load(&manifest, &weights).expect("valid");
+    let pixels = images
+        .iter()
+        .flat_map(|(_, file)| prepare(file, &manifest).expect("an image"));
+    let answers = network.classify(&Vec::from_iter(pixels), images.len());
+    let best = |answer: &Vec<f32>| &manifest.labels[rank(answer).expect("finite")[0].0];
+    let pairs = answers.iter().flatten().map(best).zip(images);
+    pairs.filter(|(found, (label, _))| *found == label).count()
+}
+
+#[test]
+fn the_committed_lenet_is_accurate() {
+    let Some(digits) = labelled_digits() else {
+        return;
+    };
+    let right = count_right(&root().join("models"), "lenet", &digits);
+    assert!(right >= 9_930, "{right} of 10,000");
+}
+
+#[test]
+fn the_committed_resnet_is_accurate() {
+    let Some(folder) = test_support::flowers() else {
+        return test_support::skipped("data/flowers is missing; `make data-flowers` fetches it");
+    };
+    let flowers = test_support::test_photographs(&folder);
+    let right = count_right(&root().join("models"), "resnet50", &flowers);
+    let total = flowers.len();
+    assert!(right > 0 && right * 100 >= total * 85, "{right} of {total}");
+}
+
+/// LeNet as PyTorch's users write it.
+fn plain_lenet(path: &nn::Path) -> impl ModuleT + use<> {
+    let padded = nn::ConvConfig {
+        padding: 2,
+        ..Default::default()
+    };
+    let linear =
+        |name, inputs, outputs| nn::linear(path / name, inputs, outputs, Default::default());
+    nn::seq_t()
+        .add(nn::conv2d(path / "conv1", 1, 6, 5, padded))
+        .add_fn(|maps| maps.relu().max_pool2d_default(2))
+        .add(nn::conv2d(path / "conv2", 6, 16, 5, Default::default()))
+        .add_fn(|maps| maps.relu().max_pool2d_default(2).flat_view())
+        .add(linear("fc1", 400, 120))
+        .add_fn(Tensor::relu)
+        .add(linear("fc2", 120, 84))
+        .add_fn(Tensor::relu)
+        .add(linear("fc3", 84, 10))
+}
+
+/// The plain networks are layers of `tch`, with separate batch norms and the usual memory layout. A GPU computes in
+/// 16-bit floats, which the CPU can try too.
+#[test]
+fn each_image_gets_the_answer_of_the_plain_network_on_any_number_of_lanes() {
+    for (name, sides, counts) in [
+        ("lenet", (28, 28), [1, 5, 50]),
+        ("resnet50", (64, 32), [1, 3, 13]),
+    ] {
+        let (mut manifest, weights) = committed(name);
+        (manifest.input.height, manifest.input.width) = sides;
+        let mut store = VarStore::new(Device::Cpu);
+        let plain: Box<dyn ModuleT> = match name {
+            "lenet" => Box::new(plain_lenet(&store.root())),
+            _ => Box::new(tch::vision::resnet::resnet50(&store.root(), 5)),
+        };
+        let file = root().join("models").join(&manifest.weights);
+        store.load(file).expect("the same tensors");
+        store.float();
+        let shape = [counts[2], manifest.input.channels, sides.0, sides.1].map(i64::from);
+        let numbers = 0..counts[2] as usize * manifest.input.len();
+        let pixels = Vec::from_iter(numbers.map(|number| (number as f32).powf(1.1).sin()));
+        let images = Tensor::from_slice(&pixels).view(shape);
+        let expected = tch::no_grad(|| plain.forward_t(&images, false)).log_softmax(1, None);
+        let check = |engine: &Engine, lanes: usize, count: u32, tolerance: f64| {
+            let pixels = &pixels[..count as usize * manifest.input.len()];
+            let lanes = rayon::ThreadPoolBuilder::new().num_threads(lanes).build();
+            let found = lanes
+                .expect("started")
+                .install(|| engine.classify(pixels, count as usize));
+            let found = Tensor::from_slice2(&found.expect("answers")).log();
+            let difference = (found - expected.narrow(0, 0, count.into())).abs().max();
+            let difference = difference.double_value(&[]);
+            assert!(difference < tolerance, "{name}, {count}: {difference:.1e}");
+        };
+        let load = |kind| Engine::load(&manifest, &weights, (kind, Device::Cpu)).expect("valid");
+        check(&load(Kind::Half), 1, 1, 0.1);
+        let engine = load(Kind::Float);
+        for count in counts {
+            check(&engine, 1, count, 1e-3);
+            check(&engine, 3, count, 1e-3);
+        }
+        // A task is empty if none of its images can be decoded.
+        assert_eq!(engine.classify(&[], 0), Ok(Vec::new()));
+    }
 }
 
 #[test]
 fn weights_and_labels_that_the_manifest_does_not_mean_are_refused() {
-    let mut manifest = manifest(include_str!("../../models/lenet.toml"));
-    let weights = test_support::root().join("models/lenet.safetensors");
-    let mut weights = std::fs::read(weights).expect("committed");
-    let mut engines = crate::Engines::on(Device::Cpu);
-    let mut refusal = |manifest: &Manifest, weights: &[u8]| {
-        let loaded = engines.load_known(manifest, weights);
-        loaded.err().map(|error| error.to_string())
-    };
-    assert_eq!(refusal(&manifest, &weights), None);
+    let (mut manifest, mut weights) = committed("lenet");
     manifest.labels.pop();
-    let error = refusal(&manifest, &weights).expect("ten outputs");
-    assert!(error.contains("its 10 outputs"), "{error}");
+    let error = load(&manifest, &weights).err().expect("ten outputs");
+    assert!(error.to_string().contains("its 10 outputs"), "{error}");
     *weights.last_mut().expect("not empty") ^= 1;
-    let error = refusal(&manifest, &weights).expect("another digest");
-    assert!(error.contains("fetch or train them again"), "{error}");
+    let error = load(&manifest, &weights).err().expect("another digest");
+    assert!(error.to_string().contains("have digest"), "{error}");
+}
+
+#[test]
+fn errors_name_the_wrong_tensor() {
+    let (mut manifest, weights) = committed("lenet");
+    manifest.digest = None;
+    let refusal = |weights: &[u8]| load(&manifest, weights).err().map(|it| it.to_string());
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let filled = |length, number| Some(Tensor::full(length, number, tch::kind::FLOAT_CPU));
+    let integers = || Some(Tensor::zeros(84, tch::kind::INT64_CPU));
+    for (name, tensor, reason) in [
+        ("fc1.weight", None, Some("no tensor fc1.weight")),
+        ("fc2.bias", filled(83, 0.0), Some("fc2.bias has shape [83]")),
+        (
+            "fc2.bias",
+            filled(84, f64::NAN),
+            Some("fc2.bias contains NaN"),
+        ),
+        (
+            "fc2.bias",
+            filled(84, f64::INFINITY),
+            Some("fc2.bias contains"),
+        ),
+        ("fc2.bias", integers(), Some("fc2.bias has type I64")),
+        ("fc4.bias", filled(1, 0.0), Some("unknown tensor fc4.bias")),
+        ("bn1.num_batches_tracked", integers(), None),
+    ] {
+        let tensors = Tensor::read_safetensors(root().join("models/lenet.safetensors"));
+        let mut tensors = tensors.expect("valid");
+        tensors.retain(|(other, _)| other != name);
+        tensors.extend(tensor.map(|tensor| (name.to_string(), tensor)));
+        Tensor::write_safetensors(&tensors, &file).expect("written");
+        match (refusal(&std::fs::read(&file).expect("there")), reason) {
+            (Some(error), Some(reason)) => assert!(error.contains(reason), "{error}"),
+            (error, reason) => assert_eq!(error.as_deref(), reason),
+        }
+    }
+    assert!(refusal(&weights[..weights.len() - 1]).is_some_and(|it| it.contains("intact")));
+    assert!(refusal(b"PK\x03\x04").is_some_and(|it| it.contains("pickle")));
 }
 
 #[test]
 fn a_batch_that_does_not_fit_into_memory_is_an_error() {
-    let resnet = Weights::from_tensors(crate::resnet50::tests::random_tensors(5));
-    let resnet = ResNet50::load(resnet).expect("valid");
-    let folded = resnet.fold().expect("folded");
+    let (manifest, weights) = committed("resnet50");
+    let engine = Engine::start(&manifest, &weights, Device::Cpu).expect("valid");
     // The images share the memory of the first one. No computer has enough for their maps.
-    let image = Tensor::zeros([1, 3, 28, 28], (Kind::Float, Device::Cpu));
+    let image = Tensor::zeros([1, 3, 28, 28], tch::kind::FLOAT_CPU);
     let batch = image.expand([1 << 40, 3, 28, 28], false);
-    assert!(folded.forward(&batch).is_err());
+    assert!(engine.module.forward(&batch).is_err());
 }
 
 #[test]
@@ -48,31 +202,3 @@ fn devices_are_parsed() {
         assert!(error.contains("auto, cpu"), "{error}");
     }
 }
-
-#[test]
-fn the_onnx_file_gives_the_logits_of_the_plain_network() {
-    let mut manifest = manifest(include_str!("../../models/resnet50.toml"));
-    (manifest.digest, manifest.precision) = (None, Precision::F32);
-    manifest.ranges.clear();
-    (manifest.input.height, manifest.input.width) = (96, 64);
-    let tensors = crate::resnet50::tests::random_tensors(5);
-    let bytes = to_safetensors(&tensors, Kind::Float, None);
-    let network = crate::Engines::on(Device::Cpu).load_known(&manifest, &bytes);
-    let network = network.expect("valid");
-    assert_eq!(network.route(), Route::Onnx);
-    let weights = Weights::from_safetensors(&bytes).expect("valid");
-    let plain = ResNet50::load(weights).expect("valid");
-    for count in [1, 3, 5] {
-        let batch = noise(&mut Rng::new(count as u64), &[count, 3, 96, 64]);
-        let numbers = Vec::<f32>::try_from(batch.view(-1)).expect("numbers");
-        let found = network.classify(&numbers, count as usize).expect("answers");
-        let expected = tch::no_grad(|| plain.forward(&batch)).expect("logits");
-        let expected = expected.softmax(1, Kind::Float);
-        let found = Tensor::from_slice(&found.concat()).view_as(&expected);
-        let difference = (found - expected).abs().max().double_value(&[]);
-        assert!(difference < 1e-4, "{count}: {difference:.1e}");
-    }
-}
-
-#[path = "reference_tests.rs"]
-mod reference;

@@ -1,7 +1,5 @@
 //! Errors of the libraries, worded for the person who has to fix them.
 
-use anyhow::{Error, anyhow};
-
 /// The first line of a message, without libtorch's C++ stack.
 pub(super) fn first_line(text: &str) -> String {
     let text = text.split("Exception raised from").next().unwrap_or("");
@@ -10,10 +8,6 @@ pub(super) fn first_line(text: &str) -> String {
     line.trim().chars().take(300).collect()
 }
 
-pub(super) fn summary(error: &tch::TchError) -> String {
-    first_line(&error.to_string())
-}
-
-pub(super) fn torch_error(error: &tch::TchError) -> Error {
-    anyhow!("libtorch failed: {}", summary(error))
+pub(super) fn torch_error(error: tch::TchError) -> anyhow::Error {
+    anyhow::anyhow!("libtorch failed: {}", first_line(&error.to_string()))
 }

@@ -1,41 +1,30 @@
-//! Networks: inference on libtorch and ONNX Runtime, and training on libtorch.
+//! Networks. Each engine has one task: libtorch trains and runs the project's two networks, LeNet and ResNet-50.
+//! ONNX Runtime runs all others.
 //!
 //! This is a package of its own, so that everything else is compiled without libtorch.
 //! Manifests and images are in `dlc::models`.
 
 pub mod engine;
-pub mod error;
+mod error;
 mod folded;
-mod graph;
-pub mod lenet;
-#[cfg(test)]
-mod noise;
-pub mod onnx;
-mod quantised;
-pub mod resnet50;
+mod lenet;
+mod onnx;
+mod resnet50;
 pub mod texts;
-mod torchscript;
 pub mod training;
 pub mod trial;
-pub mod weights;
+mod weights;
 pub mod words;
 
+use anyhow::{Error, Result, ensure};
 use dlc::models::manifest::{Architecture, Manifest, OWN};
 use dlc::threads::{Network, NetworkLoader};
 use dlc::types::Digest;
 
-use std::borrow::Cow;
-
-use anyhow::{Error, Result, ensure};
 use engine::Engine;
-use error::torch_error;
-use lenet::LeNet;
 use onnx::OnnxLoader;
-use resnet50::ResNet50;
-use weights::Weights;
 
-/// Loads networks. ResNet-50 runs on libtorch in 8-bit integers and on a GPU. ONNX Runtime runs everything else, because it is
-/// faster there: `make bench-models` compares them.
+/// Loads each network into its engine.
 pub struct Engines {
     device: tch::Device,
     onnx: OnnxLoader,
@@ -44,38 +33,25 @@ pub struct Engines {
 impl Engines {
     /// `device` is the value of `--device`.
     pub fn new(device: &str) -> Result<Engines> {
-        Ok(Engines::on(engine::device(device)?))
-    }
-
-    pub fn on(device: tch::Device) -> Engines {
-        let onnx = OnnxLoader::default();
-        Engines { device, onnx }
+        let (device, onnx) = (engine::device(device)?, OnnxLoader::default());
+        Ok(Engines { device, onnx })
     }
 
     /// Loads a network that needs no trial, and runs it once.
     ///
     /// *Errors*: say what is wrong with the weights, or does not fit the manifest.
     pub fn load_known(&mut self, manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Network>> {
-        let (digest, input) = (Digest::of(weights), manifest.input);
-        let failed = |error| torch_error(&error);
+        let digest = Digest::of(weights);
         let wanted = manifest.weights_digest().unwrap_or(digest);
         ensure!(
             wanted == digest,
             "the weights have digest {digest} instead of {wanted}: fetch or train them again"
         );
-        let tensors = || Weights::from_safetensors(weights);
-        let file = match manifest.architecture {
-            Architecture::Lenet => Cow::Owned(LeNet::load(tensors()?)?.to_onnx().map_err(failed)?),
-            Architecture::Resnet50 => {
-                let folded = ResNet50::load(tensors()?)?.fold().map_err(failed)?;
-                if let Some(engine) = Engine::start(manifest, &folded, self.device)? {
-                    return checked(Box::new(engine), manifest);
-                }
-                Cow::Owned(folded.to_onnx(input.height, input.width).map_err(failed)?)
-            }
-            Architecture::Onnx => Cow::Borrowed(weights),
+        let network: Box<dyn Network> = match manifest.architecture {
+            Architecture::Onnx => Box::new(self.onnx.load(manifest.input, weights, digest)?),
+            _ => Box::new(Engine::start(manifest, weights, self.device)?),
         };
-        checked(Box::new(self.onnx.load(input, &file, digest)?), manifest)
+        checked(network, manifest)
     }
 }
 

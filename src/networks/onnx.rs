@@ -13,7 +13,6 @@ use dlc::models::onnx;
 use dlc::models::outputs::softmax;
 use dlc::threads::{Network, free_memory};
 use dlc::types::{Digest, Rng};
-use dlc::wire::schedule::Route;
 use ort::environment::Environment;
 use ort::session::Session;
 use ort::value::{Outlet, TensorElementType, TensorRef, ValueType};
@@ -89,10 +88,6 @@ impl Network for OnnxNetwork {
     fn features(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
         let features = self.compute(pixels, count, Output::Features);
         features.map_err(|error| error.to_string())
-    }
-
-    fn route(&self) -> Route {
-        Route::Onnx
     }
 }
 

@@ -33,7 +33,7 @@ pub fn write(models: &Path) -> Result<usize> {
     let mut biases = vec![0.0f32; words.len()];
     biases.push(LIMIT);
     let shape = vec![rows.len(), rows[0].len()];
-    let rows = halves(&rows.concat()).map_err(|error| torch_error(&error))?;
+    let rows = halves(&rows.concat()).map_err(torch_error)?;
     let biases: Vec<u8> = biases.iter().flat_map(|it| it.to_le_bytes()).collect();
     let tensors = [
         (

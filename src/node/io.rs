@@ -14,8 +14,7 @@ use crate::types::{
 use crate::wire::client::{Reply, Request};
 use crate::wire::peer::PeerMessage;
 use crate::wire::schedule::{
-    Accuracy, Assignment, AssignmentId, LoadFailure, ModelFiles, ModelKey, Outcome, Route,
-    TaskTimes,
+    Accuracy, Assignment, AssignmentId, LoadFailure, ModelFiles, ModelKey, Outcome, TaskTimes,
 };
 use crate::wire::store::Located;
 
@@ -113,7 +112,7 @@ pub enum NodeEvent {
     /// End of an [`Output::Load`].
     ModelLoaded {
         network: ModelKey,
-        result: Result<Route, LoadFailure>,
+        result: Result<(), LoadFailure>,
     },
     /// These networks had to make room for another one.
     Unloaded(Vec<ModelKey>),

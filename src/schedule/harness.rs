@@ -15,8 +15,7 @@ use crate::types::{
     Blob, BlobId, Digest, FileName, Incarnation, JobId, NodeId, Rng, Term, Time, WallTime,
 };
 use crate::wire::schedule::{
-    Assignment, AssignmentId, FinishedTask, JobControl, Model, Outcome, Route, ScheduleMessage,
-    TaskTimes,
+    Assignment, AssignmentId, FinishedTask, JobControl, Model, Outcome, ScheduleMessage, TaskTimes,
 };
 
 pub fn node(name: &str) -> NodeId {
@@ -302,7 +301,7 @@ impl World {
                 if let Some(machine) = machine {
                     let digest = model(network).digest;
                     let worker = &mut machine.worker;
-                    worker.handle_loaded(now, (network.into(), digest), Ok(Route::default()));
+                    worker.handle_loaded(now, (network.into(), digest), Ok(()));
                 }
             }
             Event::Apply(tasks) => self.apply(&tasks),

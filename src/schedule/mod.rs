@@ -144,7 +144,7 @@ impl WorkerRecord {
 
     fn has_loaded(&self, model: &ModelKey) -> bool {
         let status = self.status.as_ref();
-        status.is_some_and(|status| status.models.contains_key(model))
+        status.is_some_and(|status| status.models.contains(model))
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::jobs::Jobs;
 use crate::types::{Digest, Time};
 use crate::wire::client::{Refusal, Reply};
-use crate::wire::schedule::{LoadFailure, Model, ModelFiles, ModelKey, Route};
+use crate::wire::schedule::{LoadFailure, Model, ModelFiles, ModelKey};
 
 /// Time until a network that could not be read is tried again. If the network was refused, the time
 /// doubles with each attempt.
@@ -31,7 +31,7 @@ struct Failure {
 
 #[derive(Clone, Debug, Default)]
 pub struct Networks {
-    loaded: BTreeMap<ModelKey, Route>,
+    loaded: BTreeSet<ModelKey>,
     failed: BTreeMap<ModelKey, Failure>,
     /// One is loaded at a time.
     loading: Option<ModelKey>,
@@ -40,7 +40,7 @@ pub struct Networks {
 }
 
 impl Networks {
-    pub fn loaded(&self) -> &BTreeMap<ModelKey, Route> {
+    pub fn loaded(&self) -> &BTreeSet<ModelKey> {
         &self.loaded
     }
 
@@ -56,7 +56,7 @@ impl Networks {
     fn is_due(&self, now: Time, name: &str, digest: Digest) -> bool {
         // Runs for each unfinished job in each turn of the node, so it makes no `ModelKey`.
         let is_it = |key: &ModelKey| key.1 == digest && key.0 == name;
-        !self.loaded.keys().any(is_it) && !self.failed(now).any(|(key, _)| is_it(key))
+        !self.loaded.iter().any(is_it) && !self.failed(now).any(|(key, _)| is_it(key))
     }
 
     /// Whether a network that is not published yet works. If this is not known, the node will load it.
@@ -65,7 +65,7 @@ impl Networks {
         let is_other = |other: &ModelFiles| other.key() != key;
         self.trials
             .retain(|(other, asked)| now < *asked + SILENCE_MAX && is_other(other));
-        if self.loaded.contains_key(&key) {
+        if self.loaded.contains(&key) {
             return Reply::Done;
         }
         if let Some((_, failure)) = self.failed(now).find(|(failed, _)| **failed == key) {
@@ -111,18 +111,18 @@ impl Networks {
 
     /// These networks had to make room for another one.
     pub fn handle_unloaded(&mut self, networks: &[ModelKey]) {
-        self.loaded.retain(|key, _| !networks.contains(key));
+        self.loaded.retain(|key| !networks.contains(key));
     }
 
     /// The driver has loaded a network or failed to.
-    pub fn handle_loaded(&mut self, now: Time, key: ModelKey, result: Result<Route, LoadFailure>) {
+    pub fn handle_loaded(&mut self, now: Time, key: ModelKey, result: Result<(), LoadFailure>) {
         self.loading.take_if(|loading| *loading == key);
         let is_recent = |_: &ModelKey, failure: &mut Failure| now < failure.retry_at + failure.wait;
         self.failed.retain(is_recent);
         let before = self.failed.remove(&key);
         let why = match result {
-            Ok(route) => {
-                self.loaded.insert(key, route);
+            Ok(()) => {
+                self.loaded.insert(key);
                 return;
             }
             Err(why) => why,
@@ -191,12 +191,12 @@ mod tests {
         let first = next(&mut networks, now, &jobs);
         assert_eq!(first, Some(("b".into(), needed.clone())));
         assert_eq!(next(&mut networks, now, &jobs), None, "one is being loaded");
-        networks.handle_loaded(now, model("b").key(), Ok(Route::Onnx));
+        networks.handle_loaded(now, model("b").key(), Ok(()));
         let second = next(&mut networks, now, &jobs);
         assert_eq!(second, Some(("a".into(), needed)));
         networks.handle_unloaded(&[model("b").key()]);
-        networks.handle_loaded(now, model("a").key(), Ok(Route::Onnx));
-        let loaded: Vec<_> = networks.loaded().keys().cloned().collect();
+        networks.handle_loaded(now, model("a").key(), Ok(()));
+        let loaded: Vec<_> = networks.loaded().iter().cloned().collect();
         assert_eq!(loaded, [model("a").key()]);
         for job in [0, 2].map(JobId) {
             jobs.control(job, JobControl::Cancel).unwrap();
@@ -219,10 +219,10 @@ mod tests {
         let refused = Err(LoadFailure::Refused("it never answers".into()));
         assert_eq!(attempt(now, refused), (Reply::Trying, true));
         let reply = Reply::Refused(Refusal::Failed("it never answers".into()));
-        assert_eq!(attempt(now, Ok(Route::Onnx)), (reply, false));
+        assert_eq!(attempt(now, Ok(())), (reply, false));
         let later = now + RETRY;
-        assert_eq!(attempt(later, Ok(Route::Onnx)), (Reply::Trying, true));
-        assert_eq!(attempt(later, Ok(Route::Onnx)), (Reply::Done, false));
+        assert_eq!(attempt(later, Ok(())), (Reply::Trying, true));
+        assert_eq!(attempt(later, Ok(())), (Reply::Done, false));
     }
 
     #[test]

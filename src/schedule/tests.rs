@@ -11,8 +11,8 @@ use super::{ScheduleOutput, Scheduler};
 use crate::types::{Incarnation, JobId, NodeId, Rng, Term, Time, WallTime};
 use crate::wire::client::{JobStatus, Refusal};
 use crate::wire::schedule::{
-    AssignedInput, Assignment, AssignmentId, FinishedTask, JobControl, Outcome, Route,
-    ScheduleMessage, TaskTimes, Wanted, WorkerStatus,
+    AssignedInput, Assignment, AssignmentId, FinishedTask, JobControl, Outcome, ScheduleMessage,
+    TaskTimes, Wanted, WorkerStatus,
 };
 
 pub fn answer(label: &str) -> Outcome {
@@ -156,7 +156,7 @@ fn assign(term: u64, counter: u64, token: u64) -> ScheduleMessage {
 
 fn loaded_worker() -> Worker {
     let mut worker = Worker::new(Time(0), 1_000);
-    worker.handle_loaded(Time(0), model("lenet").key(), Ok(Route::default()));
+    worker.handle_loaded(Time(0), model("lenet").key(), Ok(()));
     worker.handle_leader(Time(0), Term(5), Some(node("n9")));
     outputs(&mut worker);
     worker
@@ -283,7 +283,7 @@ fn plain_status(token: u64, running: Option<(AssignmentId, JobId, Vec<u32>)>) ->
         term: NEW,
         token,
         running,
-        models: [(("lenet".into(), model("lenet").digest), Route::default())].into(),
+        models: [model("lenet").key()].into(),
         images: 1_000,
         failed_models: BTreeMap::new(),
     }

@@ -25,7 +25,7 @@ use super::networks::Networks;
 use crate::planted::{self, Bug};
 use crate::types::{Incarnation, JobId, NodeId, Term, Time};
 use crate::wire::schedule::{
-    Assignment, AssignmentId, LoadFailure, ModelKey, Outcome, Route, ScheduleMessage, TaskTimes,
+    Assignment, AssignmentId, LoadFailure, ModelKey, Outcome, ScheduleMessage, TaskTimes,
     WorkerStatus,
 };
 
@@ -146,7 +146,7 @@ impl Worker {
         let busy = self.running.is_some() || assignment.token != self.token;
         if busy && !planted::is(Bug::TwoTasksAtOnce)
             || assignment.inputs.is_empty()
-            || !self.networks.loaded().contains_key(&model)
+            || !self.networks.loaded().contains(&model)
         {
             // Show the leader the actual state.
             self.report_due = true;
@@ -185,12 +185,7 @@ impl Worker {
     }
 
     /// See [`Networks::handle_loaded`].
-    pub fn handle_loaded(
-        &mut self,
-        now: Time,
-        network: ModelKey,
-        result: Result<Route, LoadFailure>,
-    ) {
+    pub fn handle_loaded(&mut self, now: Time, network: ModelKey, result: Result<(), LoadFailure>) {
         self.now = now;
         self.networks.handle_loaded(now, network, result);
         self.report_due = true;
@@ -240,9 +235,7 @@ impl Worker {
             term: self.term,
             token: self.token,
             running: self.running.clone(),
-            models: loaded
-                .map(|(model, route)| (model.clone(), *route))
-                .collect(),
+            models: loaded.cloned().collect(),
             failed_models: failed
                 .map(|(model, why)| (model.clone(), why.clone()))
                 .collect(),

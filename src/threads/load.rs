@@ -18,7 +18,7 @@ use crate::models::manifest::Manifest;
 use crate::node::io::NodeEvent;
 use crate::schedule::jobs::Job;
 use crate::types::Time;
-use crate::wire::schedule::{Accuracy, LoadFailure, ModelFiles, ModelKey, Route};
+use crate::wire::schedule::{Accuracy, LoadFailure, ModelFiles, ModelKey};
 use crate::wire::store::Located;
 
 /// Capacity of the channel to the thread.
@@ -47,8 +47,6 @@ pub trait Network: Send + Sync {
 
     /// As `classify`, but returns the numbers before the last layer.
     fn features(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String>;
-
-    fn route(&self) -> Route;
 }
 
 pub(super) enum LoadCommand {
@@ -147,10 +145,8 @@ impl LoadThread {
             Ok(Loaded { network, manifest })
         });
         let result = loaded.map(|loaded| {
-            let route = loaded.network.route();
             let now = self.reader.copies.shared.clock.now();
             self.networks.insert(network.clone(), now, loaded);
-            route
         });
         NodeEvent::ModelLoaded { network, result }
     }

@@ -36,7 +36,7 @@ use crate::wire::consensus::{Entry, Payload};
 use crate::wire::peer::{Hello, PeerMessage, Purpose};
 use crate::wire::read_message;
 use crate::wire::schedule::{
-    AssignedInput, Assignment, AssignmentId, Hint, ModelFiles, Outcome, Route, Wanted,
+    AssignedInput, Assignment, AssignmentId, Hint, ModelFiles, Outcome, Wanted,
 };
 use crate::wire::secure::channel::tests::accept;
 use crate::wire::secure::{Key, Keyring};
@@ -168,10 +168,6 @@ impl Network for BrightnessNetwork {
 
     fn features(&self, _: &[f32], _: usize) -> Result<Vec<Vec<f32>>, String> {
         Err("it has no features".into())
-    }
-
-    fn route(&self) -> Route {
-        Route::Onnx
     }
 }
 

@@ -1,7 +1,7 @@
 //! Inference jobs: the commands that change them, and the messages between the leader and the
 //! workers. Every node is a worker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -256,23 +256,11 @@ pub struct WorkerStatus {
     pub token: u64,
     /// The running task: its assignment, its job and the indices of its inputs.
     pub running: Option<(AssignmentId, JobId, Vec<u32>)>,
-    /// The loaded models, and how the node runs each.
-    pub models: BTreeMap<ModelKey, Route>,
+    /// The loaded models.
+    pub models: BTreeSet<ModelKey>,
     pub failed_models: BTreeMap<ModelKey, LoadFailure>,
     /// Images that the node computes at once. A smaller task leaves a part of the machine idle.
     pub images: u16,
-}
-
-/// The implementation of a network.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Route {
-    /// On a GPU.
-    Gpu,
-    /// ResNet-50 in 8-bit integers.
-    Int8,
-    /// In ONNX Runtime.
-    #[default]
-    Onnx,
 }
 
 /// Why a node has not loaded a model.

@@ -1,6 +1,5 @@
-//! `make bench-models`: milliseconds for an image in our engines, and in plain tch (operator by operator) for our
-//! own networks. For others also in ONNX Runtime and OpenVINO as a script would use them: in Python processes with one
-//! thread, one for each core.
+//! `make bench-models`: milliseconds for an image in our engines. ONNX files also run in ONNX Runtime and OpenVINO as a
+//! script would use them: in Python processes with one thread, one for each core.
 //!
 //! All run the same weights. They take turns, so that a noisy machine slows all of them down, and
 //! the median round counts. `MODEL` can also be an ONNX file.
@@ -10,16 +9,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dlc::models::manifest::{Architecture, INT8_RANGES, Manifest, Precision};
+use dlc::models::manifest::{Architecture, Manifest};
 use dlc::models::onnx;
 use dlc::threads::Network;
-use dlc::wire::schedule::Route;
 use networks::Engines;
 use networks::engine;
-use networks::lenet::LeNet;
-use networks::resnet50::ResNet50;
-use networks::weights::Weights;
-use tch::{TchError, Tensor};
 use test_support::figures::{median, number, numbers};
 use test_support::{Process, root};
 
@@ -28,8 +22,6 @@ use test_support::{Process, root};
 const PAUSE: Duration = Duration::from_millis(30);
 /// Time for a Python process to start or to finish a turn.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Side of ResNet-50's images, in pixels.
-const SIDE: u32 = 224;
 
 /// Classifies batches of a number of images for some seconds. Returns the median milliseconds for an image.
 type Run = Box<dyn FnMut(usize, f64) -> Result<f64>>;
@@ -61,25 +53,6 @@ fn ours(network: Box<dyn Network>, manifest: &Manifest) -> Run {
         let batch = batch(count, &manifest);
         let classify = || network.classify(&batch, count).map(drop);
         time(count, seconds, || classify().map_err(anyhow::Error::msg))
-    })
-}
-
-/// The network as tch users write it, operator by operator.
-fn eager(
-    network: impl Fn(&Tensor) -> Result<Tensor, TchError> + 'static,
-    manifest: &Manifest,
-) -> Run {
-    let manifest = manifest.clone();
-    Box::new(move |count, seconds| {
-        let numbers = batch(count, &manifest);
-        let input = &manifest.input;
-        let sides = [input.channels, input.height, input.width].map(i64::from);
-        let shape = [count as i64, sides[0], sides[1], sides[2]];
-        time(count, seconds, || {
-            let batch = Tensor::from_slice(&numbers).view(shape);
-            let _ = tch::no_grad(|| network(&batch))?;
-            Ok(())
-        })
     })
 }
 
@@ -120,36 +93,14 @@ fn runners(
     threads: usize,
 ) -> Result<Vec<(&'static str, Run)>> {
     let bytes = std::fs::read(weights).with_context(|| weights.display().to_string())?;
-    let load = |manifest: &Manifest| Engines::new("cpu")?.load_known(manifest, &bytes);
-    let mut runners = vec![("ours", ours(load(manifest)?, manifest))];
-    match manifest.architecture {
-        Architecture::Lenet => {
-            let network = LeNet::load(Weights::from_safetensors(&bytes)?)?;
-            let network = move |batch: &Tensor| network.forward(batch);
-            runners.push(("tch eager", eager(network, manifest)));
-        }
-        Architecture::Resnet50 => {
-            let network = ResNet50::load(Weights::from_safetensors(&bytes)?)?;
-            let network = move |batch: &Tensor| network.forward(batch);
-            runners.push(("tch eager", eager(network, manifest)));
-            // The value ranges are arbitrary, because the time does not depend on them.
-            let mut manifest = manifest.clone();
-            manifest.precision = Precision::Int8;
-            manifest.ranges = vec![[-4.0, 8.0]; INT8_RANGES];
-            let network = load(&manifest)?;
-            if network.route() == Route::Int8 {
-                runners.push(("ours int8", ours(network, &manifest)));
-            } else {
-                println!("8-bit integers: SKIPPED, this processor does not support them");
-            }
-        }
-        Architecture::Onnx => {
-            for name in ["onnxruntime", "openvino"] {
-                let python = python.context("PEERS_PYTHON names no Python");
-                match python.and_then(|python| peer(python, name, weights, threads)) {
-                    Ok(peer) => runners.push((name, peer)),
-                    Err(error) => println!("{name}: SKIPPED, {error:#}"),
-                }
+    let network = Engines::new("cpu")?.load_known(manifest, &bytes)?;
+    let mut runners = vec![("ours", ours(network, manifest))];
+    if manifest.architecture == Architecture::Onnx {
+        for name in ["onnxruntime", "openvino"] {
+            let python = python.context("PEERS_PYTHON names no Python");
+            match python.and_then(|python| peer(python, name, weights, threads)) {
+                Ok(peer) => runners.push((name, peer)),
+                Err(error) => println!("{name}: SKIPPED, {error:#}"),
             }
         }
     }
@@ -177,12 +128,7 @@ fn main() -> Result<()> {
         if only.as_ref().is_some_and(|only| only != model) {
             continue;
         }
-        let mut manifest = Manifest::read(&models.join(format!("{model}.toml")))?;
-        (manifest.precision, manifest.ranges) = (Precision::F32, Vec::new());
-        if manifest.architecture == Architecture::Resnet50 {
-            (manifest.input.height, manifest.input.width) = (SIDE, SIDE);
-            manifest.input.resize = None;
-        }
+        let manifest = Manifest::read(&models.join(format!("{model}.toml")))?;
         measure(&manifest, &models.join(&manifest.weights), counts, seconds)?;
     }
     Ok(())
@@ -208,7 +154,6 @@ fn measure(manifest: &Manifest, weights: &Path, counts: &[usize], seconds: f64) 
         let lanes = rayon::ThreadPoolBuilder::new().num_threads(threads);
         lanes.build()?.install(|| {
             let mut runners = runners(manifest, weights, python.as_deref(), threads)?;
-            engine::use_threads(threads);
             let (model, side) = (&manifest.name, manifest.input.height);
             println!("\n{model}, {side} x {side}, threads: {threads}");
             println!("milliseconds an image, and how many times as long as ours");

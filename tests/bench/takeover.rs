@@ -11,18 +11,15 @@
 
 #[path = "../support/client.rs"]
 mod client;
-#[path = "../support/digits.rs"]
-mod digits;
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use client::client;
-use digits::write_digits;
 use dlc::console::client::Client;
-use dlc::models::mnist::Split;
 use dlc::wire::client::{ReadRequest, Reply};
+use test_support::digits::{Split, write_digits};
 use test_support::figures::{median, number, verdict};
 use test_support::namespaces::{self, run_in_hub};
 use test_support::{Cluster, Failure};

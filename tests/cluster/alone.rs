@@ -5,11 +5,9 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use dlc::models::mnist::Split;
 use rustix::process::{Pid, Signal, kill_process};
+use test_support::digits::{Split, write_digits};
 use test_support::{Browser, TIMEOUT, executable, wait_until};
-
-use crate::digits::write_digits;
 
 /// `dlc` for a user whose home is `home`.
 fn dlc(home: &Path, words: &[&str]) -> Command {

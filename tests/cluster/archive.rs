@@ -3,10 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use dlc::models::mnist::Split;
+use test_support::digits::{Split, write_digits};
 use test_support::root;
-
-use crate::digits::write_digits;
 
 fn archive() -> Option<std::path::PathBuf> {
     let folder = std::fs::read_dir(root().join("target/dist")).ok()?;

@@ -4,10 +4,8 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use dlc::models::mnist::Split;
+use test_support::digits::{Split, write_digits};
 use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};
-
-use crate::digits::write_digits;
 
 /// How many images the nodes have classified.
 fn inferences(cluster: &Cluster) -> u64 {

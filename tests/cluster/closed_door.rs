@@ -11,13 +11,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crossbeam_channel::{TryRecvError, bounded};
-use dlc::models::mnist::Split;
 use socket2::{Domain, Protocol, Socket, Type};
+use test_support::digits::{Split, write_digits};
 use test_support::{
     Cluster, KEY, Output, Process, Strangers, TIMEOUT, dlc, executable, figures, wait_until,
 };
-
-use crate::digits::write_digits;
 
 const OTHER_KEY: [u8; 32] = [7; 32];
 

@@ -5,11 +5,9 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 
-use dlc::models::mnist::Split;
 use serde_json::Value;
+use test_support::digits::{Split, write_digits};
 use test_support::{Browser, Cluster, TIMEOUT, wait_until};
-
-use crate::digits::write_digits;
 
 /// Starts the node `name` with its server at `http`. Returns the address that it prints, and what the path of a page
 /// must end with.

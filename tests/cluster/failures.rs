@@ -4,11 +4,9 @@
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use dlc::models::mnist::Split;
 use rustix::process::Signal;
+use test_support::digits::{Split, write_digits};
 use test_support::{Cluster, Process, TIMEOUT, dlc, wait_until};
-
-use crate::digits::write_digits;
 
 #[test]
 fn a_job_survives_a_worker_and_the_coordinator() {

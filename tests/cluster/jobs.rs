@@ -2,10 +2,8 @@
 
 use std::path::Path;
 
-use dlc::models::mnist::Split;
+use test_support::digits::{Split, write_digits};
 use test_support::{Cluster, TIMEOUT, wait_until};
-
-use crate::digits::write_digits;
 
 /// Uploads `labels` for the digits, and two files that are no images.
 fn upload_labels_and_bad_files(cluster: &Cluster, dir: &Path, labels: &[u8]) {

@@ -8,8 +8,6 @@ mod classify;
 mod closed_door;
 mod console;
 mod dashboard;
-#[path = "../support/digits.rs"]
-mod digits;
 mod disks;
 mod failures;
 mod files;

@@ -1,9 +1,7 @@
 //! A person at a terminal with 80 columns, who takes the whole tour while the node logs.
 
-use dlc::models::mnist::Split;
+use test_support::digits::{Split, write_digits};
 use test_support::{Cluster, TIMEOUT, Terminal, wait_until};
-
-use crate::digits::write_digits;
 
 #[test]
 fn a_whole_session_fits_a_terminal_and_log_lines_leave_the_typed_line_alone() {

@@ -5,12 +5,10 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
-use dlc::models::mnist::Split;
 use serde_json::Value;
+use test_support::digits::{Split, write_digits};
 use test_support::namespaces::{self, inside, run_in_hub};
 use test_support::{Browser, Cluster, Process, TIMEOUT, executable, wait_until};
-
-use crate::digits::write_digits;
 
 /// A request that sends `body`.
 struct Post<'a> {

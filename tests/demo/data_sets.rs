@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use dlc::models::mnist::{self, Split};
-use dlc::models::photographs::Photographs;
+use test_support::digits::{Split, write_digits};
 
 /// Number of generated drawings where no photographs are installed.
 const DRAWINGS: usize = 400;
@@ -52,14 +51,12 @@ impl DataSet {
 }
 
 /// Writes MNIST's test digits as PNG files into `dir`.
-pub fn digits(root: &Path, dir: &Path) -> Result<DataSet> {
-    let digits = mnist::read(&root.join("data/mnist"), Split::Test);
-    let digits = digits.context("data/mnist cannot be read: run `make data` first")?;
-    mnist::write_digits(&digits, dir)?;
+pub fn digits(dir: &Path) -> Result<DataSet> {
+    let labels = write_digits(dir, Split::Test, 10_000).context("run `make data` first")?;
     Ok(DataSet {
         model: "lenet",
         name: "digit.png",
-        labels: digits.labels.iter().map(u8::to_string).collect(),
+        labels: labels.iter().map(u8::to_string).collect(),
         least_accuracy: Some(98.9),
     })
 }
@@ -77,9 +74,8 @@ pub fn flowers(root: &Path, dir: &Path) -> Result<DataSet> {
     };
     let has_photographs = source.is_dir();
     if has_photographs {
-        let set = Photographs::read(&source, Split::Test)?;
-        for index in 0..set.len() {
-            add(&set.classes[set.label(index)], &set.bytes(index)?)?;
+        for (label, bytes) in test_support::test_photographs(&source) {
+            add(&label, &bytes)?;
         }
     } else {
         println!(

@@ -44,7 +44,7 @@ fn demo() -> Result<()> {
     }
     let sets = [
         data_sets::flowers(root(), &dir.join("flowers"))?,
-        data_sets::digits(root(), &dir.join("digits"))?,
+        data_sets::digits(&dir.join("digits"))?,
     ];
     println!("an introducer and {NODES} nodes on this machine:");
     let mut cluster = Cluster::with_nodes(&dir, NODES);

@@ -13,7 +13,7 @@ use crate::node::io::NodeEvent;
 use crate::types::{Blob, BlobId, Digest, FileName, NodeId};
 use crate::wire::pull::{ATTEMPTS, by_source};
 use crate::wire::schedule::{
-    AssignedInput, Assignment, LoadFailure, ModelFiles, ModelKey, Outcome, Route, TaskTimes,
+    AssignedInput, Assignment, LoadFailure, ModelFiles, ModelKey, Outcome, TaskTimes,
 };
 use crate::wire::store::Located;
 
@@ -271,7 +271,7 @@ impl Sim {
         let (reading, found) = self.read_blobs(id, &wants);
         let is_read = found.iter().all(Option::is_some);
         let result = if is_read {
-            Ok(Route::default())
+            Ok(())
         } else {
             Err(LoadFailure::Unread("no copy could be read".to_string()))
         };

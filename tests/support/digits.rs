@@ -1,20 +1,66 @@
-//! MNIST digits as files. Programs include this file by `#[path]`, because the package
-//! `test-support` does not link `dlc`.
+//! MNIST digits as PNG files.
+//!
+//! *Source*: LeCun, Cortes, Burges, "The MNIST database of handwritten digits". A file has a header, and then one byte
+//! for each pixel or label. `make data` has checked its digest.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use dlc::models::mnist::{self, Split};
+use image::codecs::png::PngEncoder;
+use image::{ExtendedColorType, ImageEncoder as _};
 
-/// Writes the first `count` digits as `digit0.png`, `digit1.png` … and returns their labels.
-/// `None` where `data/mnist` is missing: then it says that the test is skipped.
-pub fn write_digits(dir: &Path, split: Split, count: usize) -> Option<Vec<u8>> {
-    let source = test_support::root().join("data/mnist");
-    let Ok(mut digits) = mnist::read(&source, split) else {
-        test_support::skipped("data/mnist is missing; `make data` fetches it");
+const SIDE: u32 = 28;
+const IMAGES_HEADER: usize = 16;
+const LABELS_HEADER: usize = 8;
+
+/// The two parts of MNIST: 60,000 and 10,000 digits.
+#[derive(Clone, Copy)]
+pub enum Split {
+    Training,
+    Test,
+}
+
+/// The folder of the MNIST files. `None` where it is missing: then it says that the test is skipped.
+pub fn mnist() -> Option<PathBuf> {
+    let folder = crate::root().join("data/mnist");
+    if !folder.is_dir() {
+        crate::skipped("data/mnist is missing; `make data` fetches it");
         return None;
+    }
+    Some(folder)
+}
+
+/// The label and the PNG file of the first `count` digits. `None` as for [`mnist`].
+pub fn read_digits(split: Split, count: usize) -> Option<Vec<(u8, Vec<u8>)>> {
+    let folder = mnist()?;
+    let stem = match split {
+        Split::Training => "train",
+        Split::Test => "t10k",
     };
-    digits.images.truncate(count * mnist::IMAGE_BYTES);
-    digits.labels.truncate(count);
-    mnist::write_digits(&digits, dir).expect("the digits are written");
-    Some(digits.labels)
+    let read = |name| std::fs::read(folder.join(format!("{stem}-{name}-ubyte"))).expect(name);
+    let (images, labels) = (read("images-idx3"), read("labels-idx1"));
+    let files = images[IMAGES_HEADER..]
+        .chunks((SIDE * SIDE) as usize)
+        .map(|pixels| {
+            let mut file = Vec::new();
+            let written =
+                PngEncoder::new(&mut file).write_image(pixels, SIDE, SIDE, ExtendedColorType::L8);
+            written.expect("a whole digit");
+            file
+        });
+    let labels = labels.into_iter().skip(LABELS_HEADER);
+    Some(labels.zip(files).take(count).collect())
+}
+
+/// Writes the first `count` digits as `digit0.png`, `digit1.png` … with `labels.csv`, and returns their labels.
+/// `None` as for [`mnist`].
+pub fn write_digits(dir: &Path, split: Split, count: usize) -> Option<Vec<u8>> {
+    let digits = read_digits(split, count)?;
+    std::fs::create_dir_all(dir).expect("a folder");
+    let mut table = String::from("file,label\n");
+    for (number, (label, file)) in digits.iter().enumerate() {
+        std::fs::write(dir.join(format!("digit{number}.png")), file).expect("written");
+        table += &format!("digit{number}.png,{label}\n");
+    }
+    std::fs::write(dir.join("labels.csv"), table).expect("written");
+    Some(digits.into_iter().map(|(label, _)| label).collect())
 }

@@ -3,6 +3,7 @@
 
 mod browser;
 mod cluster;
+pub mod digits;
 mod disk;
 pub mod figures;
 pub mod namespaces;
@@ -35,7 +36,7 @@ pub(crate) fn key_file(dir: &Path) -> PathBuf {
 pub use browser::Browser;
 pub use cluster::{Cluster, Failure, Output, dlc, dlc_command, introducer_command, node_names};
 pub use disk::{Disk, Frozen};
-pub use photographs::{enlarged, flowers, photographs};
+pub use photographs::{enlarged, flowers, photographs, test_photographs};
 pub use process::{Process, TIMEOUT, executable, root, wait_until};
 pub use strangers::Strangers;
 pub use terminal::Terminal;

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use image::ImageFormat;
 use jpeg_encoder::{ColorType, Encoder};
 use scaling::{FilterType, Image, ResizeAlg};
 
@@ -15,17 +16,35 @@ pub fn flowers() -> Option<PathBuf> {
     folders.find(|folder| folder.is_dir())
 }
 
+/// The JPEG and PNG files in the subfolders of `folder`, sorted.
+fn files(folder: &Path) -> Vec<PathBuf> {
+    let entries = |folder: &Path| std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let files = entries(folder).flat_map(|class| entries(&class.path()));
+    let mut paths: Vec<PathBuf> = files.map(|entry| entry.path()).collect();
+    paths.retain(|path| {
+        matches!(
+            ImageFormat::from_path(path),
+            Ok(ImageFormat::Jpeg | ImageFormat::Png)
+        )
+    });
+    paths.sort();
+    paths
+}
+
+/// The class and the bytes of each photograph in `folder` that `resnet50` was not trained on: see `models/resnet50.md`.
+pub fn test_photographs(folder: &Path) -> Vec<(String, Vec<u8>)> {
+    let read = |path: PathBuf| {
+        let (class, file) = (path.parent()?.file_name()?, std::fs::read(&path).ok()?);
+        let first = *blake3::hash(&file).as_bytes().first_chunk()?;
+        (u64::from_be_bytes(first) % 100 < 15).then(|| (class.to_string_lossy().into(), file))
+    };
+    files(folder).into_iter().filter_map(read).collect()
+}
+
 /// About `count` photographs, spread over all classes. Empty if there is no folder with some.
 pub fn photographs(count: usize) -> Vec<PathBuf> {
-    let entries = |folder: &Path| std::fs::read_dir(folder).into_iter().flatten().flatten();
-    let classes: Vec<_> = flowers()
-        .iter()
-        .flat_map(|folder| entries(folder))
-        .collect();
-    let files = classes.iter().flat_map(|class| entries(&class.path()));
-    let mut paths: Vec<PathBuf> = files.map(|entry| entry.path()).collect();
+    let mut paths = flowers().map_or(Vec::new(), |folder| files(&folder));
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "jpg"));
-    paths.sort();
     let step = paths.len().div_ceil(count).max(1);
     paths.into_iter().step_by(step).collect()
 }

@@ -109,7 +109,7 @@ fn describe(client: &mut Client, file: &[u8], folder: &Path) -> Result<(Manifest
         std,
         labels,
         precision: Default::default(),
-        ranges: Vec::new(),
+        ranges: Default::default(),
         layer: None,
     };
     Ok((manifest, note))

@@ -12,10 +12,6 @@
 
 #[path = "../../support/client.rs"]
 mod client;
-#[path = "../../support/digits.rs"]
-mod digits;
-#[path = "../../support/flowers.rs"]
-mod flowers;
 mod many;
 mod photographs;
 mod plain;
@@ -25,13 +21,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use client::client;
-use digits::write_digits;
-use dlc::models::mnist::Split;
 use dlc::wire::client::{JobStats, ReadRequest, Reply};
-use flowers::write_flowers;
 use networks::engine;
 use photographs::Script;
 use plain::Plain;
+use test_support::digits::{Split, write_digits};
 use test_support::figures::{number, numbers, verdict};
 use test_support::{Cluster, wait_until};
 
@@ -103,6 +97,20 @@ fn main() {
     if wanted("resnet50") && write_flowers(&files, RESNET.count).is_some() {
         compare(&RESNET, dir.path());
     }
+}
+
+/// Writes `count` photographs as `flower0.jpg`, `flower1.jpg` … `None` where there are none.
+fn write_flowers(dir: &Path, count: usize) -> Option<()> {
+    let Some(folder) = test_support::flowers() else {
+        test_support::skipped("data/flowers is missing; `make data-flowers` fetches it");
+        return None;
+    };
+    std::fs::create_dir_all(dir).expect("a folder");
+    let flowers = test_support::test_photographs(&folder);
+    for (number, (_, file)) in (0..count).zip(flowers.iter().cycle()) {
+        std::fs::write(dir.join(format!("flower{number}.jpg")), file).expect("written");
+    }
+    Some(())
 }
 
 fn compare(workload: &Workload, dir: &Path) {

@@ -4,11 +4,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use dlc::models::mnist::Split;
 use test_support::Cluster;
+use test_support::digits::{Split, write_digits};
 use test_support::figures;
-
-use super::digits::write_digits;
 
 const INPUTS: usize = 1_000_000;
 /// With the large job these are 1,000, the most jobs that a cluster accepts at once.

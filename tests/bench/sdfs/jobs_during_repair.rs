@@ -5,13 +5,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use dlc::console::client::Client;
-use dlc::models::mnist::Split;
 use dlc::wire::client::{ReadRequest, Reply};
+use test_support::digits::{Split, write_digits};
 use test_support::figures::verdict;
 use test_support::{Cluster, wait_until};
 
 use super::NODES;
-use super::digits::write_digits;
 use crate::client::client;
 
 const INPUTS: usize = 60_000;

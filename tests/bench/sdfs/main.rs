@@ -7,8 +7,6 @@
 
 #[path = "../../support/client.rs"]
 mod client;
-#[path = "../../support/digits.rs"]
-mod digits;
 mod files;
 mod jobs_during_repair;
 mod limits;

@@ -3,6 +3,7 @@
 
 mod browser;
 mod cluster;
+pub mod digits;
 mod disk;
 pub mod figures;
 pub mod namespaces;
@@ -35,14 +36,14 @@ pub(crate) fn key_file(dir: &Path) -> PathBuf {
 pub use browser::Browser;
 pub use cluster::{Cluster, Failure, Output, dlc, dlc_command, introducer_command, node_names};
 pub use disk::{Disk, Frozen};
-pub use photographs::{enlarged, flowers, photographs, write_examples};
+pub use photographs::{enlarged, flowers, photographs, test_photographs, write_examples};
 pub use process::{Process, TIMEOUT, executable, root, wait_until};
 pub use strangers::Strangers;
 pub use terminal::Terminal;
 
 /// `ALL_TESTS=1` allows a skip whose reason names one of these: a machine may have no IPv6, and the
 /// comparisons with Python need gigabytes of packages.
-const OPTIONAL: [&str; 2] = ["IPv6", "REFERENCE_PYTHON"];
+const OPTIONAL: [&str; 4] = ["IPv6", "REFERENCE_PYTHON", "no network", "copies take no room"];
 
 /// Says that a test is skipped. Cargo hides what tests print, unless they fail; it does not hide this.
 ///

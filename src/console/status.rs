@@ -12,10 +12,9 @@ use super::members::cannot_connect;
 use super::nodes::Nodes;
 use super::terminal::Screen;
 use super::{Answer, Caller, answer, tables};
-use crate::types::NodeId;
 use crate::wire::client::{
-    ConnectionRequest, JobInfo, JobStats, JobStatus, MemberInfo, NodeRequest, ReadRequest, Reply,
-    Role, UnderReplicated,
+    ConnectionRequest, JobInfo, JobStats, JobStatus, LateNode, MemberInfo, NodeRequest,
+    ReadRequest, Reply, Role, UnderReplicated,
 };
 
 const PERIOD: Duration = Duration::from_secs(1);
@@ -65,8 +64,7 @@ struct State {
 struct Cluster {
     files: UnderReplicated,
     jobs: Vec<(JobInfo, JobStats)>,
-    /// The nodes that compute nothing, and for how long they have had their task.
-    late: Vec<(NodeId, Duration)>,
+    late: Vec<LateNode>,
 }
 
 impl State {
@@ -109,7 +107,6 @@ impl State {
             })
         });
         let late = self.cluster.iter().flat_map(|cluster| &cluster.late);
-        let late = late.map(|(node, time)| json!({ "name": node, "seconds": time.as_secs() }));
         let json = json!({
             "late": late.collect::<Vec<_>>(), "node": self.node, "members": self.members, "coordinator": coordinator.map(|member| &member.name),
             "files": files, "jobs": jobs.collect::<Vec<_>>(), "events": self.events,
@@ -174,12 +171,7 @@ impl Cluster {
     }
 
     fn describe_late_nodes(&self) -> String {
-        let describe = |(node, time): &(NodeId, Duration)| {
-            let seconds = time.as_secs();
-            format!(
-                "{node} has computed nothing for {seconds} s: others do its work. Restart it if this lasts"
-            )
-        };
+        let describe = |node: &LateNode| format!("{} {}", node.name, node.why);
         let lines: Vec<String> = self.late.iter().map(describe).collect();
         lines.join("\n")
     }

@@ -39,7 +39,7 @@ use crate::types::{
     Blob, BlobId, Index, JobId, Member, NodeId, RequestId, Server, Term, Time, Version, View,
 };
 use crate::wire::peer::{Change, PeerMessage};
-use crate::wire::schedule::{Assignment, JobCommand, ScheduleMessage};
+use crate::wire::schedule::{Assignment, JobCommand, Report, ScheduleMessage};
 use crate::wire::store::{CatalogCommand, Located, ReplicaChange, StoreMessage, UploadedFile};
 use attended::AttendedJobs;
 use commands::Commands;
@@ -317,14 +317,12 @@ impl Coordinator {
     }
 
     /// A worker's status or result.
-    pub fn handle_worker_report(&mut self, ctx: &Context, from: &Server, report: ScheduleMessage) {
-        // Until the first entry of the term is applied, the job of the report may be unknown.
-        // Workers repeat their reports.
-        if !self.is_ready || ctx.view.server(from).is_none() {
-            return;
+    pub fn handle_worker_report(&mut self, ctx: &Context, from: &Server, report: Report) {
+        if ctx.view.server(from).is_some() {
+            let jobs = &ctx.state.jobs;
+            self.scheduler
+                .handle_report(ctx.now, jobs, &from.node, report);
         }
-        self.scheduler
-            .handle_message(ctx.now, &ctx.state.jobs, &from.node, report);
     }
 
     /// An entry was applied, with this outcome where it was a command.
@@ -354,10 +352,9 @@ impl Coordinator {
             };
             let output = self.scheduler.poll_output(now, &ctx.state.jobs, &holds);
             match output {
-                Some(ScheduleOutput::Send { to, mut message }) => {
-                    if let ScheduleMessage::Assign { assignment, .. } = &mut message {
-                        add_sources(assignment, &ctx.state, &ctx.view);
-                    }
+                Some(ScheduleOutput::Assign(to, mut assignment)) => {
+                    add_sources(&mut assignment, &ctx.state, &ctx.view);
+                    let message = ScheduleMessage::Assign(assignment);
                     if let Some(to) = ctx.view.members.get(&to).map(Member::server) {
                         ctx.send(to, PeerMessage::Schedule(message));
                     }

@@ -14,8 +14,7 @@ use crate::types::{
 use crate::wire::client::{Reply, Request};
 use crate::wire::peer::PeerMessage;
 use crate::wire::schedule::{
-    Accuracy, Assignment, AssignmentId, LoadFailure, ModelFiles, ModelKey, Outcome, Route,
-    TaskTimes,
+    Accuracy, Assignment, LoadFailure, ModelFiles, ModelKey, Route, TaskResult,
 };
 use crate::wire::store::Located;
 
@@ -98,12 +97,7 @@ pub enum NodeEvent {
     /// Whether the disk has no room for further copies. False at the start, sent at each change.
     DiskFull(bool),
     /// End of an [`Output::Run`].
-    TaskDone {
-        id: AssignmentId,
-        /// The number and the outcome of each input, one for each input.
-        rows: Vec<(u32, Outcome)>,
-        times: TaskTimes,
-    },
+    TaskDone(TaskResult),
     /// End of an [`Output::ComputeAccuracy`].
     AccuracyComputed {
         job: JobId,

@@ -63,8 +63,7 @@ impl Node {
     }
 
     pub(super) fn handle_joined(&mut self, member: Member) {
-        self.worker
-            .handle_incarnation(self.ctx.now, member.incarnation);
+        self.worker.handle_incarnation(member.incarnation);
         self.joining.status = None;
         self.joining.member = Some(member);
     }

@@ -41,7 +41,7 @@ use std::collections::{BTreeSet, VecDeque};
 use crate::consensus::{self, Consensus};
 use crate::coordinator::Coordinator;
 use crate::planted::{self, Bug};
-use crate::schedule::worker::{Worker, WorkerOutput};
+use crate::schedule::worker::Worker;
 use crate::store::local_copies::LocalCopies;
 use crate::types::{BlobId, DiskState, Member, Server, Term, Time, Version, View};
 use crate::wire::client::Reply;
@@ -120,7 +120,7 @@ impl Node {
             joining: Joining::default(),
             leaving: None,
             rebuilding: Vec::new(),
-            worker: Worker::new(now, start.images),
+            worker: Worker::new(start.images),
             gateway: Gateway::new(seeds.next_u64(), now),
             copies,
             report_at: now,
@@ -182,18 +182,17 @@ impl Node {
             NodeEvent::AccuracyComputed { job, accuracy } => {
                 self.as_leader(|coordinator, ctx| coordinator.end_job(ctx, job, accuracy))
             }
-            NodeEvent::TaskDone { id, rows, times } => {
-                self.worker.handle_task_done(now, id, rows, times);
-            }
+            NodeEvent::TaskDone(result) => self.worker.handle_result(result),
             NodeEvent::ModelLoaded { network, result } => {
-                self.worker.handle_loaded(now, network, result);
+                self.worker.networks.handle_loaded(now, network, result);
+                self.worker.report_at_once();
             }
-            NodeEvent::Unloaded(networks) => self.worker.handle_unloaded(now, &networks),
+            NodeEvent::Unloaded(networks) => {
+                self.worker.networks.handle_unloaded(&networks);
+                self.worker.report_at_once();
+            }
             NodeEvent::Stalled(span) => self.ctx.consensus.handle_stall(now, span),
-            NodeEvent::Timeout => {
-                self.ctx.consensus.handle_timeout(now);
-                self.worker.handle_timeout(now);
-            }
+            NodeEvent::Timeout => self.ctx.consensus.handle_timeout(now),
         }
     }
 
@@ -267,9 +266,12 @@ impl Node {
                 moved = true;
                 self.handle_message(self.ctx.me.clone(), message);
             }
-            while let Some(output) = self.worker.poll_output() {
+            if let Some((leader, report)) = self.worker.poll_output(self.ctx.now)
+                && let Some(leader) = self.ctx.view.members.get(&leader).map(Member::server)
+            {
                 moved = true;
-                self.handle_worker_output(output);
+                let message = ScheduleMessage::Report(report);
+                self.ctx.send(leader, PeerMessage::Schedule(message));
             }
             if moved {
                 continue;
@@ -355,6 +357,8 @@ impl Node {
             *own = member.clone();
         }
         self.ctx.view = view;
+        // The last report was dropped if this node or the leader was not a member.
+        self.worker.report_at_once();
         self.as_leader(|coordinator, ctx| coordinator.handle_view(ctx));
     }
 
@@ -365,18 +369,14 @@ impl Node {
                 self.ctx.consensus.handle_message(now, from, message);
             }
             PeerMessage::Store(message) => self.handle_store_message(from, message),
-            PeerMessage::Schedule(message) => match message {
-                ScheduleMessage::Status(_) | ScheduleMessage::Done { .. } => {
-                    self.as_leader(|coordinator, ctx| {
-                        coordinator.handle_worker_report(ctx, &from, message)
-                    })
+            PeerMessage::Schedule(ScheduleMessage::Report(report)) => {
+                self.as_leader(|it, ctx| it.handle_worker_report(ctx, &from, report))
+            }
+            PeerMessage::Schedule(ScheduleMessage::Assign(assignment)) => {
+                if self.worker.accept(now, &from.node, &assignment) {
+                    self.ctx.outputs.push_back(Output::Run(assignment));
                 }
-                ScheduleMessage::Query { .. }
-                | ScheduleMessage::Assign { .. }
-                | ScheduleMessage::DoneAck { .. } => {
-                    self.worker.handle_message(now, &from.node, message);
-                }
-            },
+            }
             PeerMessage::Forward { token, request } => match &mut self.coordinator {
                 Some(coordinator) => {
                     coordinator.handle_request(&mut self.ctx, (from, token), request);
@@ -391,17 +391,6 @@ impl Node {
                 }
             }
             PeerMessage::Retry { token } => self.gateway.handle_retry(now, token),
-        }
-    }
-
-    fn handle_worker_output(&mut self, output: WorkerOutput) {
-        match output {
-            WorkerOutput::Run(assignment) => self.ctx.outputs.push_back(Output::Run(assignment)),
-            WorkerOutput::ToLeader { leader, message } => {
-                if let Some(leader) = self.ctx.view.members.get(&leader).map(Member::server) {
-                    self.ctx.send(leader, PeerMessage::Schedule(message));
-                }
-            }
         }
     }
 
@@ -452,7 +441,7 @@ impl Node {
             None => log::info!("no coordinator is known, term {}", term.0),
         }
         let name = leader.as_ref().map(|leader| leader.node.clone());
-        self.worker.handle_leader(now, term, name);
+        self.worker.handle_leader(term, name);
         if leader.as_ref() == Some(&self.ctx.me) && self.coordinator.is_none() {
             self.coordinator = Some(Coordinator::new(term, &mut self.ctx));
         }

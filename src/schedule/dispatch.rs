@@ -7,24 +7,29 @@
 //! Each assignment carries hints of inputs that the node may get next. They are not binding:
 //! the job is chosen when the node is free, and another node takes hinted inputs if nothing
 //! else is left.
+//!
+//! Speculative execution is one rule: a node with nothing else to do repeats a task that has
+//! taken [twice as long](PATIENCE) as this node would need. A task runs on two nodes at most, and the
+//! first result counts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::fair::Share;
 use super::jobs::{Job, Jobs};
-use super::speculation::expected_time;
-use super::{
-    ASSIGN_REPEAT, ASSIGNED_WINDOW, ActiveJob, Holds, ScheduleOutput, Scheduler, Task,
-    WorkerRecord, capable_nodes,
-};
+use super::{ASSIGN_REPEAT, ActiveJob, Holds, ScheduleOutput, Scheduler, Task, WorkerRecord};
 use crate::types::{JobId, NodeId, Time};
-use crate::wire::schedule::{AssignedInput, Assignment, AssignmentId, Hint, ScheduleMessage};
+use crate::wire::schedule::{AssignedInput, Assignment, AssignmentId, Hint};
 
 /// Maximum number of jobs of which a node prefetches a task.
 const HINTED_JOBS: usize = 4;
 /// A task should take no longer, because another job may wait for its node.
 const TASK_TIME: Duration = Duration::from_secs(1);
+/// A node repeats a task that has taken this many times its own time. With a smaller factor, equal machines
+/// would repeat each other's tasks, and be busy when the next job comes.
+const PATIENCE: u32 = 2;
+/// A busy machine delays a task by this much. Such a task is not repeated.
+const PATIENCE_MIN: Duration = Duration::from_millis(50);
 
 impl Scheduler {
     /// Assigns a task to the first free node that can get one.
@@ -34,39 +39,83 @@ impl Scheduler {
         jobs: &Jobs,
         holds: Holds,
     ) -> Option<ScheduleOutput> {
-        self.update_competition(jobs);
-        let nodes = self.nodes.iter().filter(|(_, node)| node.is_free());
-        let found = nodes
-            .filter_map(|(name, node)| Some((name.clone(), self.choose_job(name, node)?)))
-            .next();
-        match found {
-            Some((node, job)) => self.assign_job(now, jobs, &node, job, holds),
-            None => self.speculate(now, jobs, holds),
+        self.update_competition();
+        let found = self
+            .free_nodes()
+            .find_map(|(name, node)| Some((name.clone(), self.choose_job(name, node)?)));
+        let Some((node, id)) = found else {
+            return self.speculate(now, jobs, holds);
+        };
+        let (active, job) = (&self.jobs[&id], jobs.job(id)?);
+        let held = |input: u32| holds(&node, &job.inputs[input as usize]);
+        let count = active.task_size(&node, &self.nodes[&node]);
+        let inputs = active
+            .backlog
+            .choose(&node, self.is_alone(&node, active), count, &held);
+        self.jobs
+            .get_mut(&id)?
+            .share
+            .record_dispatch(inputs.len() as u64);
+        self.assign(now, jobs, node, id, inputs, holds)
+    }
+
+    fn free_nodes(&self) -> impl Iterator<Item = (&NodeId, &WorkerRecord)> {
+        self.nodes.iter().filter(|(_, node)| node.task.is_none())
+    }
+
+    /// Whether no other node has loaded the network of this job.
+    fn is_alone(&self, node: &NodeId, active: &ActiveJob) -> bool {
+        let mut others = self.nodes.iter().filter(|(name, _)| *name != node);
+        !others.any(|(_, other)| other.has_loaded(&active.model))
+    }
+
+    /// Has a free node repeat the task that is due first. If that is in the future, notes when.
+    fn speculate(&mut self, now: Time, jobs: &Jobs, holds: Holds) -> Option<ScheduleOutput> {
+        let pairs = self
+            .free_nodes()
+            .flat_map(|free| self.tasks().map(move |(_, task)| (free, task)));
+        let due =
+            pairs.filter_map(|(free, task)| Some((self.repeat_due(free, task)?, free.0, task)));
+        let (due, node, task) = due.min_by_key(|(due, ..)| *due)?;
+        if now < due {
+            self.speculate_at = Some(due);
+            return None;
         }
+        let backlog = &self.jobs[&task.job].backlog;
+        let inputs = task
+            .inputs
+            .iter()
+            .copied()
+            .filter(|it| backlog.may_repeat(*it));
+        self.assign(now, jobs, node.clone(), task.job, inputs.collect(), holds)
+    }
+
+    /// When the free node may repeat `task`, if ever.
+    fn repeat_due(&self, (name, node): (&NodeId, &WorkerRecord), task: &Task) -> Option<Time> {
+        let active = self.jobs.get(&task.job)?;
+        let is_open = !task.late && task.inputs.iter().any(|it| active.backlog.may_repeat(*it));
+        if !is_open || active.paused || !node.has_loaded(&active.model) {
+            return None;
+        }
+        let own = active.query_time(name)? * task.inputs.len() as u32;
+        Some(task.dispatched + PATIENCE_MIN.max(PATIENCE * own))
     }
 
     /// Updates which jobs are runnable and competing, and admits those that have become so.
-    pub(super) fn update_competition(&mut self, jobs: &Jobs) {
+    fn update_competition(&mut self) {
         if !std::mem::take(&mut self.competition_stale) {
             return;
         }
-        let mut wanted = BTreeSet::new();
-        for (id, active) in &mut self.jobs {
-            let job = jobs.job(*id);
-            if job.is_some_and(|job| active.fill_window(job)) {
-                wanted.insert(active.model.clone());
-            }
-        }
+        let with_work = self.jobs.values().filter(|active| active.has_work());
+        let wanted: BTreeSet<_> = with_work.map(|active| &active.model).collect();
         let nodes = self.nodes.values();
         let working: Vec<&WorkerRecord> = nodes
             .filter(|node| wanted.iter().any(|model| node.has_loaded(model)))
             .collect();
         let mut entering = Vec::new();
         for (id, active) in &mut self.jobs {
-            let job = jobs.job(*id);
-            let has_work = job.is_some_and(|job| active.fill_window(job));
             let mut loaded = working.iter().map(|node| node.has_loaded(&active.model));
-            let runnable = has_work && loaded.clone().any(|loaded| loaded);
+            let runnable = active.has_work() && loaded.clone().any(|loaded| loaded);
             let competing = runnable && loaded.all(|loaded| loaded);
             if (runnable && !active.runnable) || (competing && !active.competing) {
                 entering.push((*id, runnable, competing));
@@ -96,13 +145,20 @@ impl Scheduler {
     }
 
     /// The job that the node serves next: the smallest pass, then the newest, which may be short.
-    pub(super) fn choose_job(&self, name: &NodeId, node: &WorkerRecord) -> Option<JobId> {
+    fn choose_job(&self, name: &NodeId, node: &WorkerRecord) -> Option<JobId> {
         let mut best: Option<(JobId, &ActiveJob)> = None;
         for (id, active) in &self.jobs {
             let better = best.is_none_or(|(_, best)| active.share.pass <= best.share.pass);
+            let retry = || {
+                active
+                    .backlog
+                    .retries(name, self.is_alone(name, active))
+                    .next()
+            };
             if better
+                && !active.paused
                 && node.has_loaded(&active.model)
-                && active.has_work_for(name, || capable_nodes(&self.nodes, &active.model))
+                && (active.backlog.has_work() || retry().is_some())
             {
                 best = Some((*id, active));
             }
@@ -110,91 +166,49 @@ impl Scheduler {
         best.map(|(id, _)| id)
     }
 
-    pub(super) fn assign_job(
+    fn assign(
         &mut self,
         now: Time,
         jobs: &Jobs,
-        node: &NodeId,
-        job: JobId,
-        holds: Holds,
-    ) -> Option<ScheduleOutput> {
-        let active = self.jobs.get_mut(&job)?;
-        let found = jobs.job(job)?;
-        let held = |input: u32| holds(node, &found.inputs[input as usize]);
-        let count = task_size(found, node, self.nodes.get(node)?);
-        let inputs = if active.backlog.has_failed_inputs() {
-            let capable_nodes = capable_nodes(&self.nodes, &active.model);
-            active.backlog.take(node, &capable_nodes, count, &held)
-        } else {
-            active.backlog.take(node, &[], count, &held)
-        };
-        let queries = inputs.len() as u64;
-        active.share.record_dispatch(queries);
-        active.in_flight += queries;
-        self.competition_stale |= !active.backlog.fill_window(found);
-        self.start_task(now, jobs, node, job, inputs, holds)
-    }
-
-    /// Sends `node` the assignment of `inputs`, which are already counted as dispatched.
-    pub(super) fn start_task(
-        &mut self,
-        now: Time,
-        jobs: &Jobs,
-        node: &NodeId,
+        node: NodeId,
         job: JobId,
         inputs: Vec<u32>,
         holds: Holds,
     ) -> Option<ScheduleOutput> {
-        let token = self.nodes.get(node)?.status.as_ref()?.token;
-        let active = self.jobs.get_mut(&job)?;
-        let found = jobs.job(job)?;
-        active.started = true;
-        active.record_assigned(node, now);
+        let (token, found) = (self.nodes[&node].status.as_ref()?.token, jobs.job(job)?);
         self.counter += 1;
-        let mut assignment = Assignment {
-            id: AssignmentId {
-                term: self.term,
-                counter: self.counter,
-            },
+        let (term, counter) = (self.term, self.counter);
+        let id = AssignmentId { term, counter };
+        // First, because the hints must not have these inputs.
+        self.begin_task(jobs, &node, Task::new(id, token, job, inputs.clone(), now));
+        let assignment = Assignment {
+            id,
             token,
             job,
-            model: active.model.0.clone(),
-            digest: active.model.1,
+            model: found.model.key(),
             wanted: found.wanted,
             inputs: assigned(&inputs, found),
-            hints: Vec::new(),
+            hints: self.hints(jobs, &node, holds),
             holders: Vec::new(),
         };
-        let deadline = now + active.deadline(inputs.len() as u64);
-        assignment.hints = self.hints(jobs, node, holds);
-        let known = self.nodes.get_mut(node)?;
-        // The token in this assignment acknowledges the node's last result.
-        known.unacknowledged = None;
-        known.task = Some(Task {
-            id: assignment.id,
-            token,
-            job,
-            inputs,
-            dispatched: now,
-            last_result_at: known.last_result_at.take(),
-            confirmed: false,
-            late: false,
-            copied: false,
-            assignment: Some(assignment.clone()),
-            repeat_at: now + ASSIGN_REPEAT,
-            deadline,
-        });
-        let (to, term) = (node.clone(), self.term);
-        let message = ScheduleMessage::Assign { term, assignment };
-        Some(ScheduleOutput::Send { to, message })
+        let task = self.nodes.get_mut(&node)?.task.as_mut()?;
+        task.repeat = Some((now + ASSIGN_REPEAT, assignment.clone()));
+        Some(ScheduleOutput::Assign(node, assignment))
+    }
+
+    pub(super) fn begin_task(&mut self, jobs: &Jobs, node: &NodeId, task: Task) {
+        if let (Some(active), Some(job)) = (self.jobs.get_mut(&task.job), jobs.job(task.job)) {
+            active.work.entry(node.clone()).or_default().assigned = task.dispatched;
+            active.backlog.start(job, &task.inputs);
+            self.competition_stale |= active.settle();
+        }
+        self.nodes.entry(node.clone()).or_default().task = Some(task);
     }
 
     /// New inputs for `node` to prefetch: a task of each of the jobs with the smallest passes, in the order of
     /// [`Scheduler::choose_job`], because one of them is next.
     fn hints(&mut self, jobs: &Jobs, node: &NodeId, holds: Holds) -> Vec<Hint> {
-        let Some(known) = self.nodes.get(node) else {
-            return Vec::new();
-        };
+        let known = &self.nodes[node];
         let mut next: Vec<(i128, JobId)> = Vec::with_capacity(HINTED_JOBS + 1);
         for (id, active) in self.jobs.iter().filter(|(_, active)| active.runnable) {
             let pass = active.share.pass;
@@ -204,59 +218,39 @@ impl Scheduler {
                 next.truncate(HINTED_JOBS);
             }
         }
-        let mut hints = Vec::new();
-        for (_, id) in next {
-            let (Some(active), Some(job)) = (self.jobs.get_mut(&id), jobs.job(id)) else {
-                continue;
-            };
-            active.backlog.fill_window(job);
+        let hint = |(_, id): (i128, JobId)| {
+            let (active, job) = (self.jobs.get_mut(&id)?, jobs.job(id)?);
             let held = |input: u32| holds(node, &job.inputs[input as usize]);
-            let size = task_size(job, node, known);
-            let inputs = active.backlog.hint(node, self.nodes.len(), size, &held);
-            if !inputs.is_empty() {
-                hints.push(Hint {
-                    model: active.model.0.clone(),
-                    digest: active.model.1,
-                    inputs: assigned(&inputs, job),
-                });
-            }
-        }
-        hints
+            let size = active.task_size(node, known);
+            let inputs = active
+                .backlog
+                .hint(job, (node, self.nodes.len()), size, &held);
+            let (model, inputs) = (active.model.clone(), assigned(&inputs, job));
+            (!inputs.is_empty()).then_some(Hint { model, inputs })
+        };
+        next.into_iter().filter_map(hint).collect()
     }
 }
 
 impl ActiveJob {
-    fn record_assigned(&mut self, node: &NodeId, now: Time) {
-        let recent = |at: &Time| now.since(*at) < ASSIGNED_WINDOW;
-        self.assigned.retain(|_, at| recent(at));
-        self.assigned.insert(node.clone(), now);
+    /// How many inputs `node` gets at once: a batch, or what it computes in [`TASK_TIME`]. Before a task of the job has been
+    /// measured, and if the network is slow, as many as it computes side by side.
+    fn task_size(&self, node: &NodeId, known: &WorkerRecord) -> usize {
+        let side_by_side = u128::from(known.status.as_ref().map_or(1, |it| it.images.max(1)));
+        let query = self.query_time(node);
+        let in_time = query.map_or(0, |one| TASK_TIME.as_nanos() / one.as_nanos().max(1));
+        // Whole rounds, so that no lane is idle during the last one.
+        let rounds = (in_time / side_by_side).max(1);
+        (rounds * side_by_side).min(self.share.batch.into()) as usize
     }
-}
-
-/// How many inputs `node` gets at once: a batch, or what it computes in [`TASK_TIME`]. Before a task of the job has been
-/// measured, and if the network is slow, as many as it computes side by side.
-fn task_size(job: &Job, node: &NodeId, known: &WorkerRecord) -> usize {
-    let side_by_side = known
-        .status
-        .as_ref()
-        .map_or(1, |status| status.images.max(1));
-    let of_one = expected_time(&job.profiles, node, 1);
-    let in_time = of_one.map_or(0, |one| TASK_TIME.as_nanos() / one.as_nanos().max(1));
-    // Whole rounds, so that no lane is idle during the last one.
-    let rounds = (in_time / u128::from(side_by_side)).max(1);
-    let size = (rounds * u128::from(side_by_side)).min(job.batch.into());
-    size as usize
 }
 
 /// The inputs with these indexes, without their sources.
 fn assigned(indexes: &[u32], job: &Job) -> Vec<AssignedInput> {
-    let assigned = |index: &u32| {
-        let input = &job.inputs[*index as usize];
-        AssignedInput {
-            index: *index,
-            blob: input.clone(),
-            sources: Vec::new(),
-        }
+    let assigned = |&index: &u32| AssignedInput {
+        index,
+        blob: job.inputs[index as usize].clone(),
+        sources: Vec::new(),
     };
     indexes.iter().map(assigned).collect()
 }

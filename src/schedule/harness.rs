@@ -9,14 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::jobs::Jobs;
-use super::worker::{Worker, WorkerOutput};
+use super::worker::Worker;
 use super::{ScheduleOutput, Scheduler};
 use crate::types::{
     Blob, BlobId, Digest, FileName, Incarnation, JobId, NodeId, Rng, Term, Time, WallTime,
 };
 use crate::wire::schedule::{
-    Assignment, AssignmentId, FinishedTask, JobControl, Model, Outcome, Route, ScheduleMessage,
-    TaskTimes,
+    Assignment, FinishedTask, JobControl, Model, Outcome, Report, Route, TaskResult,
 };
 
 pub fn node(name: &str) -> NodeId {
@@ -86,9 +85,9 @@ pub struct Setting {
 enum Event {
     Submit(usize),
     Control(JobId, JobControl),
-    ToWorker(NodeId, u64, NodeId, ScheduleMessage),
-    ToLeader(NodeId, NodeId, ScheduleMessage),
-    Computed(NodeId, u64, AssignmentId, Vec<(u32, Outcome)>),
+    ToWorker(NodeId, u64, NodeId, Assignment),
+    ToLeader(NodeId, NodeId, Report),
+    Computed(NodeId, u64, TaskResult),
     Loaded(NodeId, u64, &'static str),
     Apply(Vec<FinishedTask>),
     Die(NodeId),
@@ -244,9 +243,6 @@ impl World {
             let (_, event) = self.queue.pop_first().expect("it is due");
             self.handle(event);
         } else {
-            for machine in self.machines.values_mut() {
-                machine.worker.handle_timeout(self.now);
-            }
             for (_, scheduler) in self.leaders.values_mut() {
                 scheduler.handle_timeout(self.now, &self.jobs);
             }
@@ -272,37 +268,31 @@ impl World {
             Event::Control(job, control) => {
                 // Refused if the job has ended.
                 let _ = self.jobs.control(job, control);
-                for (_, scheduler) in self.leaders.values_mut() {
-                    scheduler.handle_applied(&self.jobs);
+            }
+            Event::ToWorker(to, life, from, task) => {
+                let machine = self.machine(&to, life);
+                if machine.is_some_and(|it| it.worker.accept(now, &from, &task)) {
+                    self.compute(&to, task);
                 }
             }
-            Event::ToWorker(to, life, from, message) => {
-                let machine = self.machines.get_mut(&to).filter(|m| m.life == life);
-                if let Some(machine) = machine {
-                    machine.worker.handle_message(now, &from, message);
-                }
-            }
-            Event::ToLeader(leader, from, message) => {
+            Event::ToLeader(leader, from, report) => {
                 if let Some((_, scheduler)) = self.leaders.get_mut(&leader) {
-                    scheduler.handle_message(now, &self.jobs, &from, message);
+                    scheduler.handle_report(now, &self.jobs, &from, report);
                 }
             }
-            Event::Computed(name, life, id, rows) => {
+            Event::Computed(name, life, result) => {
                 let left = self.inputs_left();
-                let machine = self.machines.get_mut(&name).filter(|m| m.life == life);
-                if let Some(machine) = machine {
+                if let Some(machine) = self.machine(&name, life) {
                     machine.busy = false;
                     machine.idle_since = left.then_some(now);
-                    let times = TaskTimes::default();
-                    machine.worker.handle_task_done(now, id, rows, times);
+                    machine.worker.handle_result(result);
                 }
             }
             Event::Loaded(name, life, network) => {
-                let machine = self.machines.get_mut(&name).filter(|m| m.life == life);
-                if let Some(machine) = machine {
-                    let digest = model(network).digest;
-                    let worker = &mut machine.worker;
-                    worker.handle_loaded(now, (network.into(), digest), Ok(Route::default()));
+                if let Some(Machine { worker, .. }) = self.machine(&name, life) {
+                    let (key, route) = (model(network).key(), Ok(Route::default()));
+                    worker.networks.handle_loaded(now, key, route);
+                    worker.report_at_once();
                 }
             }
             Event::Apply(tasks) => self.apply(&tasks),
@@ -320,15 +310,19 @@ impl World {
             }
             Event::ChangeLeader => self.change_leader(),
             Event::Elected(name, life, term, leader) => {
-                let machine = self.machines.get_mut(&name).filter(|m| m.life == life);
-                if let Some(machine) = machine {
-                    machine.worker.handle_leader(now, term, Some(leader));
+                if let Some(machine) = self.machine(&name, life) {
+                    machine.worker.handle_leader(term, Some(leader));
                 }
             }
             Event::Silence(leader) => {
                 self.leaders.remove(&leader);
             }
         }
+    }
+
+    /// `None` if it has crashed since.
+    fn machine(&mut self, name: &NodeId, life: u64) -> Option<&mut Machine> {
+        self.machines.get_mut(name).filter(|it| it.life == life)
     }
 
     fn submit(&mut self, number: usize) {
@@ -343,9 +337,6 @@ impl World {
             at,
             rows.into(),
         );
-        for (_, scheduler) in self.leaders.values_mut() {
-            scheduler.handle_applied(&self.jobs);
-        }
     }
 
     /// Jobs are submitted in the order of the plans, so their ids are indexes.
@@ -360,8 +351,8 @@ impl World {
         let life = self.lives.entry(name.clone()).or_default();
         *life += 1;
         let life = *life;
-        let mut worker = Worker::new(self.now, 1);
-        worker.handle_incarnation(self.now, Incarnation(life));
+        let mut worker = Worker::new(1);
+        worker.handle_incarnation(Incarnation(life));
         let machine = Machine {
             worker,
             life,
@@ -411,53 +402,31 @@ impl World {
             let all = self.jobs.job(task.job).map_or(0, |job| job.counted);
             self.progress.push((self.now, task.job, all));
         }
-        for (_, scheduler) in self.leaders.values_mut() {
-            scheduler.handle_applied(&self.jobs);
-        }
     }
 
     fn drain(&mut self) {
         for name in self.machines.keys().cloned().collect::<Vec<_>>() {
-            while let Some(output) = {
-                let machine = self.machines.get_mut(&name);
-                machine.and_then(|machine| machine.worker.poll_output())
-            } {
-                match output {
-                    WorkerOutput::Run(assignment) => self.compute(&name, assignment),
-                    WorkerOutput::ToLeader { leader, message } => {
-                        let to = || Event::ToLeader(leader.clone(), name.clone(), message.clone());
-                        self.transmit(to);
-                    }
-                }
+            let machine = self.machines.get_mut(&name).expect("listed");
+            if let Some((leader, report)) = machine.worker.poll_output(self.now) {
+                self.transmit(|| Event::ToLeader(leader.clone(), name.clone(), report.clone()));
             }
         }
         for name in self.leaders.keys().cloned().collect::<Vec<_>>() {
             while let Some(output) = self.poll_leader(&name) {
                 match output {
-                    ScheduleOutput::Send { to, message } => {
-                        self.count(&message);
-                        let Some(life) = self.machines.get(&to).map(|machine| machine.life) else {
-                            continue;
-                        };
-                        let from = name.clone();
-                        self.transmit(|| {
-                            Event::ToWorker(to.clone(), life, from.clone(), message.clone())
-                        });
-                    }
+                    ScheduleOutput::Assign(to, task) => self.send(&name, to, task),
                     ScheduleOutput::Propose(tasks) => self.propose(&name, tasks),
                 }
             }
         }
     }
 
-    fn count(&mut self, message: &ScheduleMessage) {
-        if let ScheduleMessage::Assign { assignment, .. } = message {
-            for input in &assignment.inputs {
-                *self
-                    .dispatched
-                    .entry((assignment.job, input.index))
-                    .or_default() += 1;
-            }
+    fn send(&mut self, leader: &NodeId, to: NodeId, task: Assignment) {
+        for input in &task.inputs {
+            *self.dispatched.entry((task.job, input.index)).or_default() += 1;
+        }
+        if let Some(life) = self.machines.get(&to).map(|machine| machine.life) {
+            self.transmit(|| Event::ToWorker(to.clone(), life, leader.clone(), task.clone()));
         }
     }
 
@@ -514,7 +483,9 @@ impl World {
         let number: usize = name.as_str()[1..].parse().expect("nN");
         let queries = rows.len() as u32;
         let time = plan.per_query * queries * self.setting.slowness[number];
-        self.after(time, Event::Computed(name.clone(), life, task.id, rows));
+        let (id, waited) = (task.id, Duration::ZERO);
+        let result = TaskResult { id, rows, waited };
+        self.after(time, Event::Computed(name.clone(), life, result));
     }
 
     /// Whether a job has more untouched inputs than all nodes take in two rounds.

@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::profile::{self, Profiles};
 use super::rows::Rows;
 use super::timing::Timing;
 use crate::types::{Blob, BlobId, JobId, NodeId, RecentRate, WallTime};
@@ -92,8 +91,8 @@ pub struct Job {
     last_row: Duration,
     timing: Timing,
     recent: RecentRate,
-    /// Where the time of its tasks went.
-    pub profiles: Profiles,
+    /// Only the format on disk needs it: earlier versions summed the times of tasks here.
+    unused: BTreeMap<NodeId, (NodeId, [u64; 9])>,
 }
 
 impl Job {
@@ -143,7 +142,6 @@ impl Job {
         if new > 0 {
             self.last_row = uptime;
             self.timing.add(task.elapsed, new);
-            profile::add(&mut self.profiles, task);
             self.recent.add(uptime.as_millis() as u64, new);
         }
         new
@@ -305,7 +303,7 @@ impl Jobs {
             last_row: self.uptime,
             timing: Timing::default(),
             recent: RecentRate::default(),
-            profiles: Profiles::new(),
+            unused: BTreeMap::new(),
         };
         self.jobs.insert(id, job);
         self.unfinished.insert(id);

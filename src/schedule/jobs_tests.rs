@@ -7,7 +7,7 @@ use super::harness::{inputs, model, node};
 use super::jobs::{Jobs, MODELS_MAX, UNFINISHED_INPUTS_MAX};
 use super::tests::{answer, finish, finished, one_job};
 use crate::types::{FileName, JobId, WallTime};
-use crate::wire::client::{JobStats, JobStatus};
+use crate::wire::client::{JobStats, JobStatus, Refusal};
 use crate::wire::schedule::{JobControl, Outcome};
 
 /// The statistics of the first job at this time, in milliseconds.
@@ -179,6 +179,33 @@ fn a_job_is_queued_then_in_progress_then_completed() {
     assert_eq!(status(&jobs, false), JobStatus::Completed);
     assert_eq!(jobs.pinned_blobs(JobId(0)).count(), 0);
     assert_eq!(jobs.unfinished().count(), 0);
+}
+
+#[test]
+fn a_job_is_paused_resumed_and_cancelled() {
+    use JobControl::{Cancel, Pause, Resume, Weight};
+    let (mut jobs, job) = (one_job(9, 1), JobId(0));
+    assert_eq!(
+        jobs.control(JobId(9), Pause),
+        Err(Refusal::UnknownJob(JobId(9)))
+    );
+    // The last column says whether the row of a task that was running counts.
+    let steps = [
+        (Pause, Ok(JobStatus::Paused), 1),
+        (Pause, Ok(JobStatus::Paused), 1),
+        (Resume, Ok(JobStatus::InProgress), 1),
+        (Weight(7), Ok(JobStatus::InProgress), 1),
+        (Cancel, Ok(JobStatus::Cancelled), 0),
+        (Cancel, Ok(JobStatus::Cancelled), 0),
+        (Resume, Err(Refusal::JobEnded(job)), 0),
+    ];
+    for (input, (control, reply, rows)) in (0..).zip(steps) {
+        assert_eq!(jobs.control(job, control), reply);
+        let task = finished(0, Duration::ZERO, vec![(input, answer("0"))]);
+        assert_eq!(finish(&mut jobs, &task, 1), rows, "after {control:?}");
+    }
+    assert!(jobs.complete(job, WallTime(3), None));
+    assert_eq!(jobs.job(job).unwrap().status(true), JobStatus::Cancelled);
 }
 
 #[test]

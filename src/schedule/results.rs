@@ -1,156 +1,151 @@
-//! What the scheduler does with the workers' results.
+//! What the scheduler does with the workers' reports.
 //!
-//! Decides: which rows of a result are still needed, which errors another node retries, and how
-//! long finished tasks wait so that one log entry carries several. Leaves to others: what the
-//! node gets next (`dispatch`).
+//! Decides: when a task has ended, what becomes of its rows and inputs, and how long finished tasks
+//! wait so that one log entry carries several. Leaves to others: what the node gets next (`dispatch`).
 
-use super::backlog::{LOSSES_MAX, Verdict};
-use super::jobs::{BATCH_MAX, Job, Jobs};
+use super::backlog::LOSSES_MAX;
+use super::jobs::{Job, Jobs};
+use super::worker::INCARNATION_SHIFT;
 use super::{
-    ActiveJob, PROPOSAL_DELAY, PROPOSAL_ROWS_MAX, ScheduleOutput, Scheduler, Task, capable_nodes,
+    DEFER_TIME, PROPOSAL_DELAY, PROPOSAL_ROWS_MAX, REPEAT_INTERVAL, Scheduler, Task, WorkerRecord,
 };
 use crate::types::{JobId, NodeId, Time};
 use crate::wire::schedule::{
-    AssignmentId, FEATURES_MAX, FinishedTask, Outcome, RANKING_MAX, ScheduleMessage, TEXT_MAX,
-    TaskTimes,
+    FEATURES_MAX, FinishedTask, Outcome, RANKING_MAX, Report, TEXT_MAX, TaskResult, WorkerStatus,
 };
 
 impl Scheduler {
-    /// Handles a result. It is used however late it arrives, because the log counts only the
-    /// first row of each input. The status in the same message must be handled afterwards.
-    pub(super) fn handle_done(
-        &mut self,
-        now: Time,
-        jobs: &Jobs,
-        node: &NodeId,
-        id: AssignmentId,
-        (job, mut rows): (JobId, Vec<(u32, Outcome)>),
-        times: TaskTimes,
-    ) {
+    /// A report from the worker of `node`, as identified by its connection.
+    pub fn handle_report(&mut self, now: Time, jobs: &Jobs, node: &NodeId, report: Report) {
         self.handle_applied(jobs);
-        let own = self.end_task(node, |task| task.id == id);
-        self.record_arrival(now, node, id);
-        let lost = self.lost.remove(&id);
-        let dispatched = lost.or(own.as_ref().map(|task| task.dispatched));
-        // A new leader learns of a running task only after its dispatch.
-        let measured = times.waited.saturating_add(times.inference);
-        let elapsed = now.since(dispatched.unwrap_or(self.began)).as_nanos() as u64;
-        let elapsed = elapsed.max(measured);
-        self.wake(false);
-        let (Some(active), Some(found)) = (self.jobs.get_mut(&job), jobs.job(job)) else {
+        let Report { mut status, result } = report;
+        if let Some(result) = result {
+            self.handle_result(now, jobs, node, result);
+        }
+        let Some(known) = self.nodes.get_mut(node) else {
             return;
         };
-        rows.truncate(BATCH_MAX as usize);
-        let is_answer = |(_, outcome): &(u32, Outcome)| outcome.label().is_ok();
-        let capable_nodes = if rows.iter().all(is_answer) {
-            Vec::new()
-        } else {
-            capable_nodes(&self.nodes, &active.model)
+        if status.term != self.term || is_stale(known, &status) {
+            return;
+        }
+        let (running, token) = (status.running.take(), status.token);
+        let competition_stale = known
+            .status
+            .as_ref()
+            .is_none_or(|it| it.models != status.models);
+        known.status = Some(status);
+        match (running, &mut known.task) {
+            (Some((id, ..)), Some(task)) if task.id == id => task.repeat = None,
+            // A former leader has assigned it.
+            (Some((id, job, inputs)), _) => {
+                self.drop_task(now, jobs, node, false);
+                self.begin_task(jobs, node, Task::new(id, token, job, inputs, now));
+            }
+            (None, _) => self.handle_idle(now, jobs, node, token),
+        }
+        self.wake(competition_stale);
+    }
+
+    /// `node` runs nothing. If its token is newer than its task's, the task has ended and its result is
+    /// lost. A task that the node refuses because it lacks the network is dropped too, or it
+    /// would be repeated forever.
+    fn handle_idle(&mut self, now: Time, jobs: &Jobs, node: &NodeId, token: u64) {
+        let known = &self.nodes[node];
+        let Some(task) = &known.task else { return };
+        let active = self.jobs.get(&task.job);
+        let lacking = active.is_none_or(|active| !known.has_loaded(&active.model));
+        if token > task.token || (lacking && now.since(task.dispatched) >= REPEAT_INTERVAL) {
+            let died = token >> INCARNATION_SHIFT > task.token >> INCARNATION_SHIFT;
+            self.drop_task(now, jobs, node, died);
+        }
+    }
+
+    /// Uses the result of the node's task, even if it is late. The inputs of any other task have been handed out again.
+    fn handle_result(&mut self, now: Time, jobs: &Jobs, node: &NodeId, result: TaskResult) {
+        let known = self.nodes.get_mut(node);
+        let Some(task) = known.and_then(|it| it.task.take_if(|task| task.id == result.id)) else {
+            return;
         };
-        let rows = accept_rows(now, active, found, node, id, rows, &capable_nodes);
-        if let Some(task) = &own {
-            let of_query = elapsed / task.inputs.len().max(1) as u64;
-            let is_first = active.slowest_query == 0;
-            active.slowest_query = active.slowest_query.max(of_query).max(1);
-            if is_first {
-                // The others were handed out before anybody knew how long they take.
-                let tasks = self
-                    .nodes
-                    .values_mut()
-                    .filter_map(|node| node.task.as_mut());
-                for other in tasks.filter(|other| other.job == job) {
-                    other.deadline = other.dispatched + active.deadline(other.inputs.len() as u64);
-                }
-            }
-        }
-        let inputs = own.iter().flat_map(|task| &task.inputs);
-        inputs.for_each(|input| active.backlog.release(found, *input));
-        active.update_share();
-        let again = [self.retry_at, active.backlog.poll_timeout()];
-        self.retry_at = again.into_iter().flatten().min();
-        let decided = active.counted + active.backlog.proposed();
-        self.competition_stale |= active.is_runnable_stale();
-        if !rows.is_empty() {
-            let is_last = decided == found.inputs.len() as u64;
-            let turn = own.and_then(|task| task.last_result_at);
-            let task = FinishedTask {
-                job,
-                node: node.clone(),
-                elapsed,
-                times: Some(times),
-                turn: turn.map(|since| now.since(since).as_nanos() as u64),
-                rows,
-            };
-            self.queue_for_log(now, task, is_last);
-        }
-    }
-
-    /// The worker learns that its result arrived from its next assignment, which has the token
-    /// of that result. If it gets none, it gets a `DoneAck`.
-    fn record_arrival(&mut self, now: Time, node: &NodeId, id: AssignmentId) {
-        match self.nodes.get_mut(node) {
-            Some(known) => {
-                known.unacknowledged = Some(id);
-                known.last_result_at = Some(now);
-            }
-            None => self.acknowledge(node.clone(), id),
-        }
-    }
-
-    fn acknowledge(&mut self, to: NodeId, id: AssignmentId) {
-        let message = ScheduleMessage::DoneAck { id };
-        self.outbox.push_back(ScheduleOutput::Send { to, message });
-    }
-
-    /// Acknowledges results explicitly, because the waiting workers get no assignment now.
-    pub(super) fn acknowledge_all(&mut self) {
-        let nodes = self.nodes.iter_mut();
-        let arrived =
-            nodes.filter_map(|(name, node)| Some((name.clone(), node.unacknowledged.take()?)));
-        for (to, id) in arrived.collect::<Vec<_>>() {
-            self.acknowledge(to, id);
-        }
-    }
-
-    /// `node` died while it ran `task`. An input that has lost too many nodes gets an error
-    /// row, so that it does not kill one node after another.
-    pub(super) fn record_losses(&mut self, now: Time, jobs: &Jobs, node: &NodeId, task: &Task) {
+        self.wake(false);
         let (Some(active), Some(job)) = (self.jobs.get_mut(&task.job), jobs.job(task.job)) else {
             return;
         };
-        let mut rows = Vec::new();
-        for input in &task.inputs {
-            if active.backlog.record_loss(*input) && active.backlog.needs_row(job, *input) {
-                active.backlog.propose(*input);
-                let why = format!(
-                    "{LOSSES_MAX} nodes failed while they classified it, the last one {node}. \
-                     Check this file: it may crash the network"
-                );
-                rows.push((*input, Outcome::Error(why)));
-            }
-        }
+        let rows = result.rows.into_iter().take(task.inputs.len());
+        let rows = rows.filter(|row| active.backlog.accept(now, job, node, row));
+        let rows: Vec<_> = rows.map(|(input, it)| (input, shortened(it))).collect();
+        let (elapsed, queries) = (now.since(task.dispatched), task.inputs.len().max(1) as u32);
+        active.slowest_query = active.slowest_query.max(Some(elapsed / queries));
+        // A task that only failed says nothing about the node's speed.
         if !rows.is_empty() {
-            let task = FinishedTask {
-                job: task.job,
-                node: node.clone(),
-                elapsed: now.since(task.dispatched).as_nanos() as u64,
-                times: None,
-                turn: None,
-                rows,
-            };
-            self.queue_for_log(now, task, true);
+            let work = active.work.entry(node.clone()).or_default();
+            work.queries += queries;
+            work.elapsed += elapsed;
+            work.waited = work.waited.saturating_add(result.waited);
         }
+        self.end_task(now, job, node, &task, rows);
     }
 
-    fn queue_for_log(&mut self, now: Time, task: FinishedTask, is_last: bool) {
-        if self.finished.is_empty() {
+    /// The task of `node` has ended without a result. If the node `died`, an input may have killed it. An input that has
+    /// lost too many nodes gets an error row, so that it does not kill one node after another.
+    pub(super) fn drop_task(&mut self, now: Time, jobs: &Jobs, node: &NodeId, died: bool) {
+        let Some(task) = self.nodes.get_mut(node).and_then(|it| it.task.take()) else {
+            return;
+        };
+        let (Some(active), Some(job)) = (self.jobs.get_mut(&task.job), jobs.job(task.job)) else {
+            return;
+        };
+        let why = format!(
+            "{LOSSES_MAX} nodes failed while they classified it, the last one {node}. \
+             Check this file: it may crash the network"
+        );
+        let blamed = task
+            .inputs
+            .iter()
+            .filter(|it| died && active.backlog.record_loss(job, **it));
+        let rows = blamed
+            .map(|input| (*input, Outcome::Error(why.clone())))
+            .collect();
+        self.end_task(now, job, node, &task, rows);
+    }
+
+    /// Queues the rows of a task for the log, and hands its other inputs out again.
+    fn end_task(
+        &mut self,
+        now: Time,
+        job: &Job,
+        node: &NodeId,
+        task: &Task,
+        rows: Vec<(u32, Outcome)>,
+    ) {
+        // The inputs of a late task were released at its deadline.
+        self.release(now, task.job, if task.late { &[] } else { &task.inputs });
+        if rows.is_empty() {
+            return;
+        }
+        if self.jobs[&job.id].backlog.is_complete(job) {
+            self.propose_at = now;
+        } else if self.finished.is_empty() {
             self.propose_at = now + PROPOSAL_DELAY;
         }
-        self.finished_rows += size(&task);
-        if is_last || self.finished_rows >= PROPOSAL_ROWS_MAX {
-            self.propose_at = now;
+        self.finished.push_back(FinishedTask {
+            job: task.job,
+            node: node.clone(),
+            elapsed: now.since(task.dispatched).as_nanos() as u64,
+            unused: (None, None),
+            rows,
+        });
+    }
+
+    /// A task with these inputs has ended or is late.
+    pub(super) fn release(&mut self, now: Time, job: JobId, inputs: &[u32]) {
+        let Some(active) = self.jobs.get_mut(&job) else {
+            return;
+        };
+        active.backlog.stop(inputs);
+        self.competition_stale |= active.settle();
+        if active.backlog.has_deferred() {
+            self.retry_at.get_or_insert(now + DEFER_TIME);
         }
-        self.finished.push_back(task);
     }
 
     pub(super) fn proposal_due(&self) -> Option<Time> {
@@ -160,58 +155,23 @@ impl Scheduler {
     /// The finished tasks that fit into one proposal, if one is due.
     pub(super) fn next_proposal(&mut self, now: Time) -> Option<Vec<FinishedTask>> {
         self.proposal_due().filter(|at| *at <= now)?;
-        let mut tasks = Vec::new();
-        let mut rows = 0;
-        while let Some(task) = self.finished.front() {
-            rows += size(task);
-            if rows > PROPOSAL_ROWS_MAX && !tasks.is_empty() {
-                break;
-            }
-            tasks.extend(self.finished.pop_front());
-        }
-        self.finished_rows = self.finished.iter().map(size).sum();
-        (!tasks.is_empty()).then_some(tasks)
+        let mut size = 0;
+        let fitting = self.finished.iter().take_while(|task| {
+            size += task.rows.iter().map(|(_, it)| it.size()).sum::<usize>();
+            size <= PROPOSAL_ROWS_MAX
+        });
+        let count = fitting.count().max(1);
+        Some(self.finished.drain(..count).collect())
     }
 }
 
-/// Returns the rows of a result that go to the log, and marks them as proposed. Errors that
-/// another node should retry are left out.
-fn accept_rows(
-    now: Time,
-    active: &mut ActiveJob,
-    job: &Job,
-    node: &NodeId,
-    id: AssignmentId,
-    rows: Vec<(u32, Outcome)>,
-    capable_nodes: &[&NodeId],
-) -> Vec<(u32, Outcome)> {
-    let backlog = &mut active.backlog;
-    let mut proposed = Vec::new();
-    for (input, outcome) in rows {
-        if !backlog.needs_row(job, input) {
-            continue;
-        }
-        if matches!(outcome, Outcome::Unread(_)) && backlog.defer(now, job, input) {
-            continue;
-        }
-        if matches!(outcome, Outcome::Error(_)) {
-            match backlog.record_error(input, node, id, capable_nodes) {
-                Verdict::ErrorRow => {}
-                Verdict::Duplicate => continue,
-                Verdict::Retry => {
-                    backlog.release(job, input);
-                    continue;
-                }
-            }
-        }
-        backlog.propose(input);
-        proposed.push((input, shortened(outcome)));
-    }
-    proposed
-}
-
-fn size(task: &FinishedTask) -> usize {
-    task.rows.iter().map(|(_, outcome)| outcome.size()).sum()
+/// Whether `status` is older than what is known of the node. With one token a node is first
+/// idle, then running.
+fn is_stale(known: &WorkerRecord, status: &WorkerStatus) -> bool {
+    let confirmed = |task: &Task| task.repeat.is_none() && task.token == status.token;
+    let superseded = status.running.is_none() && known.task.as_ref().is_some_and(confirmed);
+    let former = known.status.as_ref();
+    former.is_some_and(|former| status.token < former.token || superseded)
 }
 
 fn shortened(outcome: Outcome) -> Outcome {

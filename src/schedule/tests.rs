@@ -1,18 +1,18 @@
 //! Tests of the scheduling core's parts, message by message.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::backlog::LOSSES_MAX;
 use super::fair::Share;
 use super::harness::{inputs, model, node};
 use super::jobs::Jobs;
-use super::worker::{Worker, WorkerOutput};
+use super::worker::Worker;
 use super::{ScheduleOutput, Scheduler};
-use crate::types::{Incarnation, JobId, NodeId, Rng, Term, Time, WallTime};
-use crate::wire::client::{JobStatus, Refusal};
+use crate::types::{JobId, NodeId, Rng, Term, Time, WallTime};
 use crate::wire::schedule::{
-    AssignedInput, Assignment, AssignmentId, FinishedTask, JobControl, Outcome, Route,
-    ScheduleMessage, TaskTimes, Wanted, WorkerStatus,
+    AssignedInput, Assignment, AssignmentId, FinishedTask, LoadFailure, Outcome, Report, Route,
+    TaskResult, Wanted, WorkerStatus,
 };
 
 pub fn answer(label: &str) -> Outcome {
@@ -27,8 +27,7 @@ pub fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> Finis
         job: JobId(job),
         node: node("n0"),
         elapsed: elapsed.as_nanos() as u64,
-        times: Some(TaskTimes::default()),
-        turn: None,
+        unused: (None, None),
         rows,
     }
 }
@@ -42,15 +41,13 @@ pub fn finish(jobs: &mut Jobs, task: &FinishedTask, millis: u64) -> u64 {
 pub fn one_job(count: u32, batch: u32) -> Jobs {
     let mut jobs = Jobs::default();
     jobs.publish(model("lenet"));
-    jobs.submit(
-        &model("lenet"),
-        "digit.png",
-        batch,
-        1,
-        WallTime(0),
-        inputs(count).into(),
-    );
+    submit(&mut jobs, count, batch);
     jobs
+}
+
+fn submit(jobs: &mut Jobs, count: u32, batch: u32) -> JobId {
+    let inputs = inputs(count).into();
+    jobs.submit(&model("lenet"), "digit.png", batch, 1, WallTime(0), inputs)
 }
 
 // Fairness.
@@ -122,656 +119,413 @@ fn the_bound_is_one_batch_without_failures() {
 
 // The worker.
 
-fn as_assigned(index: u32) -> AssignedInput {
-    AssignedInput {
-        index,
+fn assignment(term: u64, token: u64) -> Assignment {
+    let input = AssignedInput {
+        index: 4,
         blob: inputs(1).remove(0),
         sources: Vec::new(),
-    }
-}
-
-fn assignment(term: u64, counter: u64, token: u64) -> Assignment {
+    };
     Assignment {
         id: AssignmentId {
             term: Term(term),
-            counter,
+            counter: 1,
         },
         token,
         job: JobId(0),
-        model: "lenet".into(),
-        digest: model("lenet").digest,
-        inputs: vec![as_assigned(4)],
+        model: model("lenet").key(),
+        inputs: vec![input],
         wanted: Wanted::Label,
         hints: Vec::new(),
         holders: Vec::new(),
     }
 }
 
-fn assign(term: u64, counter: u64, token: u64) -> ScheduleMessage {
-    ScheduleMessage::Assign {
-        term: Term(term),
-        assignment: assignment(term, counter, token),
-    }
-}
-
-fn loaded_worker() -> Worker {
-    let mut worker = Worker::new(Time(0), 1_000);
-    worker.handle_loaded(Time(0), model("lenet").key(), Ok(Route::default()));
-    worker.handle_leader(Time(0), Term(5), Some(node("n9")));
-    outputs(&mut worker);
-    worker
-}
-
-fn outputs(worker: &mut Worker) -> Vec<WorkerOutput> {
-    std::iter::from_fn(|| worker.poll_output()).collect()
-}
-
-fn runs(worker: &mut Worker) -> usize {
-    let outputs = outputs(worker);
-    let is_run = |output: &&WorkerOutput| matches!(output, WorkerOutput::Run(_));
-    outputs.iter().filter(is_run).count()
-}
-
 #[test]
-fn a_worker_takes_one_task_with_the_right_token_and_model() {
-    let mut worker = loaded_worker();
-    let from = node("n9");
-    worker.handle_message(Time(1), &from, assign(5, 1, 3));
-    assert_eq!(runs(&mut worker), 0, "wrong token");
-    let mut unknown = assignment(5, 1, 0);
-    unknown.digest = model("other").digest;
-    let message = ScheduleMessage::Assign {
-        term: Term(5),
-        assignment: unknown,
+fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() {
+    let (mut worker, now, leader) = (Worker::new(1), Time(1), node("leader"));
+    worker.handle_leader(Term(5), Some(leader.clone()));
+    let accepts =
+        |worker: &mut Worker, term, token| worker.accept(now, &leader, &assignment(term, token));
+    assert!(!accepts(&mut worker, 5, 0), "the network is not loaded");
+    let (key, route) = (model("lenet").key(), Ok(Route::default()));
+    worker.networks.handle_loaded(now, key, route);
+    assert!(!accepts(&mut worker, 5, 3), "wrong token");
+    assert!(!accepts(&mut worker, 4, 0), "deposed");
+    assert!(accepts(&mut worker, 5, 0));
+    assert!(!accepts(&mut worker, 5, 0), "busy");
+    let (id, rows, waited) = (assignment(5, 0).id, vec![(4, answer("4"))], Duration::ZERO);
+    worker.handle_result(TaskResult { id, rows, waited });
+    assert!(!accepts(&mut worker, 5, 0), "finished");
+    let report = |worker: &mut Worker, now| {
+        let (to, report) = worker.poll_output(now)?;
+        Some((to, report.status.token, report.result.is_some()))
     };
-    worker.handle_message(Time(1), &from, message);
-    assert_eq!(runs(&mut worker), 0, "the network is not loaded");
-    worker.handle_message(Time(1), &from, assign(5, 1, 0));
-    assert_eq!(runs(&mut worker), 1);
-    worker.handle_message(Time(1), &from, assign(5, 1, 0));
-    worker.handle_message(Time(1), &from, assign(5, 2, 0));
-    assert_eq!(runs(&mut worker), 0, "busy");
-    let id = assignment(5, 1, 0).id;
-    worker.handle_task_done(Time(2), id, vec![(4, answer("4"))], TaskTimes::default());
-    worker.handle_message(Time(2), &from, assign(5, 1, 0));
-    assert_eq!(runs(&mut worker), 0, "finished");
-}
-
-#[test]
-fn a_worker_refuses_a_deposed_leader() {
-    let mut worker = loaded_worker();
-    worker.handle_message(Time(1), &node("old"), assign(4, 1, 0));
-    assert_eq!(runs(&mut worker), 0);
-    let query = ScheduleMessage::Query { term: Term(6) };
-    worker.handle_message(Time(1), &node("new"), query);
-    worker.handle_message(Time(1), &node("n9"), assign(5, 1, 0));
-    assert_eq!(runs(&mut worker), 0);
-    worker.handle_message(Time(1), &node("new"), assign(6, 1, 0));
-    assert_eq!(runs(&mut worker), 1);
-}
-
-#[test]
-fn a_result_is_repeated_until_the_leader_has_it() {
-    let mut worker = loaded_worker();
-    let from = node("n9");
-    worker.handle_message(Time(1), &from, assign(5, 1, 0));
-    outputs(&mut worker);
-    let id = assignment(5, 1, 0).id;
-    worker.handle_task_done(Time(2), id, vec![(4, answer("4"))], TaskTimes::default());
-    let is_done = |output: &WorkerOutput, leader: &str| {
-        matches!(output, WorkerOutput::ToLeader { leader: to, message: ScheduleMessage::Done { id: of, status, .. } }
-            if to.as_str() == leader && *of == id && status.token == 1)
-    };
-    assert!(is_done(&outputs(&mut worker)[0], "n9"));
+    assert_eq!(report(&mut worker, now), Some((leader.clone(), 1, true)));
+    assert_eq!(report(&mut worker, now), None);
     let due = worker.poll_timeout().unwrap();
-    assert_eq!(due, Time(2) + super::REPEAT_INTERVAL);
-    worker.handle_timeout(due);
-    assert!(is_done(&outputs(&mut worker)[0], "n9"));
-    worker.handle_leader(due, Term(6), Some(node("n8")));
-    assert!(
-        is_done(&outputs(&mut worker)[0], "n8"),
-        "at once to the next leader"
-    );
-    worker.handle_message(due, &node("n8"), ScheduleMessage::DoneAck { id });
-    worker.handle_timeout(due + super::REPEAT_INTERVAL);
-    let last = outputs(&mut worker);
-    assert!(matches!(
-        &last[..],
-        [WorkerOutput::ToLeader {
-            message: ScheduleMessage::Status(_),
-            ..
-        }]
-    ));
-}
-
-#[test]
-fn the_raised_token_proves_that_the_leader_has_the_result() {
-    let mut worker = loaded_worker();
-    let from = node("n9");
-    worker.handle_message(Time(1), &from, assign(5, 1, 0));
-    worker.handle_task_done(
-        Time(2),
-        assignment(5, 1, 0).id,
-        vec![(4, answer("4"))],
-        TaskTimes::default(),
-    );
-    outputs(&mut worker);
-    worker.handle_message(Time(3), &from, assign(5, 2, 1));
-    assert_eq!(runs(&mut worker), 1);
-    worker.handle_task_done(
-        Time(4),
-        assignment(5, 2, 1).id,
-        Vec::new(),
-        TaskTimes::default(),
-    );
-    let repeated = outputs(&mut worker);
-    assert!(
-        matches!(&repeated[..], [WorkerOutput::ToLeader { message: ScheduleMessage::Done { id, .. }, .. }] if id.counter == 2)
-    );
+    assert_eq!(report(&mut worker, due), Some((leader.clone(), 1, false)));
+    worker.handle_leader(Term(6), Some(node("next")));
+    assert_eq!(report(&mut worker, due), Some((node("next"), 1, false)));
 }
 
 // The scheduler.
 
-const NEW: Term = Term(1);
-
-pub fn status(token: u64, running: Option<(AssignmentId, JobId, Vec<u32>)>) -> ScheduleMessage {
-    ScheduleMessage::Status(plain_status(token, running))
+/// A scheduler with one job. A test plays its workers.
+#[derive(Default)]
+struct Leader {
+    jobs: Jobs,
+    scheduler: Scheduler,
+    now: Time,
+    /// The assignment that each node works on.
+    tasks: BTreeMap<NodeId, Assignment>,
+    /// How many assignments were sent, repetitions included.
+    sent: usize,
+    proposals: Vec<Vec<FinishedTask>>,
+    /// What the workers report.
+    images: u16,
+    waited: Duration,
+    /// Every node holds the inputs from this one on.
+    held_from: u64,
 }
 
-fn plain_status(token: u64, running: Option<(AssignmentId, JobId, Vec<u32>)>) -> WorkerStatus {
-    WorkerStatus {
-        term: NEW,
-        token,
-        running,
-        models: [(("lenet".into(), model("lenet").digest), Route::default())].into(),
-        images: 1_000,
-        failed_models: BTreeMap::new(),
+impl Leader {
+    /// No node has reported yet.
+    fn elected(jobs: Jobs, nodes: &str) -> Leader {
+        let scheduler = Scheduler::new(Term(1), Time(0));
+        let mut leader = Leader {
+            jobs,
+            scheduler,
+            images: 1_000,
+            ..Leader::default()
+        };
+        leader.members(nodes, true);
+        leader
+    }
+
+    /// Each letter of `nodes` is a node that has reported.
+    fn new(count: u32, batch: u32, nodes: &str) -> Leader {
+        let mut leader = Leader::elected(one_job(count, batch), nodes);
+        for name in nodes.chars() {
+            leader.report(name, leader.status(0), None);
+        }
+        leader
+    }
+
+    fn members(&mut self, nodes: &str, others_died: bool) {
+        let staying = nodes.chars().map(named).collect();
+        let scheduler = &mut self.scheduler;
+        scheduler.handle_members(self.now, &self.jobs, &staying, &|_| others_died);
+        self.drain();
+    }
+
+    fn status(&self, token: u64) -> WorkerStatus {
+        let models = [(model("lenet").key(), Route::default())].into();
+        WorkerStatus {
+            term: Term(1),
+            token,
+            models,
+            images: self.images,
+            ..WorkerStatus::default()
+        }
+    }
+
+    fn report(&mut self, name: char, status: WorkerStatus, result: Option<TaskResult>) {
+        let (scheduler, report) = (&mut self.scheduler, Report { status, result });
+        scheduler.handle_report(self.now, &self.jobs, &named(name), report);
+        self.drain();
+    }
+
+    /// The node reports that it runs these inputs, for this leader or for a former one.
+    fn runs(&mut self, name: char, inputs: &[u32]) {
+        let task = self
+            .tasks
+            .get(&named(name))
+            .cloned()
+            .unwrap_or(assignment(0, 0));
+        let mut status = self.status(task.token);
+        status.running = Some((task.id, task.job, inputs.to_vec()));
+        self.report(name, status, None);
+    }
+
+    /// The node ends its task with this outcome for each input. Returns the inputs of its next task.
+    fn ends(&mut self, name: char, outcome: Outcome) -> Vec<u32> {
+        let task = self.tasks.remove(&named(name)).expect("a task");
+        let rows = task
+            .inputs
+            .iter()
+            .map(|it| (it.index, outcome.clone()))
+            .collect();
+        let (id, waited) = (task.id, self.waited);
+        self.report(
+            name,
+            self.status(task.token + 1),
+            Some(TaskResult { id, rows, waited }),
+        );
+        self.inputs(name)
+    }
+
+    fn answers(&mut self, name: char) -> Vec<u32> {
+        self.ends(name, answer("0"))
+    }
+
+    /// Lets time pass, from one timeout to the next.
+    fn wait(&mut self, millis: u64) {
+        let end = self.now + Duration::from_millis(millis);
+        while let Some(due) = self.scheduler.poll_timeout().filter(|due| *due <= end) {
+            self.now = due;
+            self.scheduler.handle_timeout(due, &self.jobs);
+            self.drain();
+        }
+        self.now = end;
+    }
+
+    fn drain(&mut self) {
+        let holds = |_: &NodeId, input: &crate::types::Blob| input.id.counter >= self.held_from;
+        while let Some(output) = self.scheduler.poll_output(self.now, &self.jobs, &holds) {
+            match output {
+                ScheduleOutput::Assign(to, task) => {
+                    self.tasks.insert(to, task);
+                    self.sent += 1;
+                }
+                ScheduleOutput::Propose(tasks) => self.proposals.push(tasks),
+            }
+        }
+        self.scheduler.check_invariants(&self.jobs).unwrap();
+    }
+
+    fn inputs(&self, name: char) -> Vec<u32> {
+        let task = self.tasks.get(&named(name)).into_iter();
+        task.flat_map(|it| &it.inputs).map(|it| it.index).collect()
+    }
+
+    fn hints(&self, name: char) -> Vec<u32> {
+        let hints = self.tasks[&named(name)].hints.iter();
+        hints.flat_map(|it| &it.inputs).map(|it| it.index).collect()
+    }
+
+    fn rows(&self) -> Vec<(u32, Outcome)> {
+        let tasks = self.proposals.iter().flatten();
+        tasks.flat_map(|task| task.rows.clone()).collect()
+    }
+
+    /// What `status` says about the nodes.
+    fn late(&self) -> String {
+        let late = self.scheduler.late_nodes(self.now).into_iter();
+        late.map(|it| format!("{} {}", it.name, it.why)).collect()
     }
 }
 
-pub fn drain(scheduler: &mut Scheduler, now: Time, jobs: &Jobs) -> Vec<ScheduleOutput> {
-    let poll = || scheduler.poll_output(now, jobs, &|_, _| false);
-    let outputs = std::iter::from_fn(poll).collect();
-    scheduler.check_invariants(jobs).unwrap();
-    outputs
+fn named(name: char) -> NodeId {
+    node(&name.to_string())
 }
 
-pub fn assigned(outputs: &[ScheduleOutput]) -> Vec<(NodeId, Assignment)> {
-    let pick = |output: &ScheduleOutput| match output {
-        ScheduleOutput::Send {
-            to,
-            message: ScheduleMessage::Assign { assignment, .. },
-        } => Some((to.clone(), assignment.clone())),
-        _ => None,
-    };
-    outputs.iter().filter_map(pick).collect()
-}
-
-pub fn indexes(assignment: &Assignment) -> Vec<u32> {
-    assignment.inputs.iter().map(|input| input.index).collect()
-}
-
-pub fn live(names: &[&str]) -> BTreeSet<NodeId> {
-    names.iter().map(|name| node(name)).collect()
-}
-
-pub fn done(assignment: &Assignment, rows: Vec<(u32, Outcome)>) -> ScheduleMessage {
-    ScheduleMessage::Done {
-        id: assignment.id,
-        job: assignment.job,
-        rows,
-        times: TaskTimes::default(),
-        status: plain_status(assignment.token + 1, None),
-    }
-}
+const NOTHING: [u32; 0] = [];
 
 #[test]
 fn a_new_leader_assigns_after_the_reports_and_not_what_is_running() {
-    let jobs = one_job(6, 2);
-    let mut scheduler = Scheduler::new(NEW, Time(0));
-    scheduler.handle_members(Time(0), &jobs, &live(&["a", "b"]), &|_| true);
-    let queries = drain(&mut scheduler, Time(0), &jobs);
-    assert_eq!(queries.len(), 2);
-    scheduler.handle_message(Time(1), &jobs, &node("a"), status(0, None));
-    assert!(
-        drain(&mut scheduler, Time(1), &jobs).is_empty(),
-        "b may be running some of the inputs"
-    );
-    let old = AssignmentId {
-        term: Term(0),
-        counter: 7,
-    };
-    let running = Some((old, JobId(0), vec![0, 1]));
-    scheduler.handle_message(Time(2), &jobs, &node("b"), status(4, running));
-    let given = assigned(&drain(&mut scheduler, Time(2), &jobs));
-    assert_eq!(given.len(), 1);
-    assert_eq!(indexes(&given[0].1), [2, 3]);
-    assert!(scheduler.started(JobId(0)));
-    // The task began before this leader heard of it.
-    let times = TaskTimes {
-        waited: 3,
-        inference: 5_000,
-        ..TaskTimes::default()
-    };
-    let result = ScheduleMessage::Done {
-        id: old,
-        job: JobId(0),
-        rows: vec![(0, answer("0")), (1, answer("1"))],
-        times,
-        status: plain_status(5, None),
-    };
-    scheduler.handle_message(Time(1_000), &jobs, &node("b"), result);
-    let due = Time(1_000) + super::PROPOSAL_DELAY;
-    let outputs = drain(&mut scheduler, due, &jobs);
-    let ScheduleOutput::Propose(finished) = &outputs[0] else {
-        panic!("{outputs:?}");
-    };
-    let (elapsed, times) = (finished[0].elapsed, finished[0].times);
-    assert_eq!((elapsed, times.unwrap().inference), (5_003, 5_000));
+    let mut leader = Leader::elected(Jobs::default(), "abc");
+    leader.runs('a', &[0, 1]);
+    submit(&mut leader.jobs, 6, 2);
+    leader.report('b', leader.status(0), None);
+    leader.runs('c', &[2, 3]);
+    assert_eq!(leader.inputs('b'), [4, 5]);
 }
 
 #[test]
 fn a_silent_node_does_not_hold_up_a_new_leader_for_long() {
-    let jobs = one_job(6, 2);
-    let mut scheduler = Scheduler::new(NEW, Time(0));
-    scheduler.handle_members(Time(0), &jobs, &live(&["a", "b"]), &|_| true);
-    scheduler.handle_message(Time(1), &jobs, &node("a"), status(0, None));
-    drain(&mut scheduler, Time(1), &jobs);
-    let due = scheduler.poll_timeout().unwrap();
-    assert_eq!(due, Time(0) + super::REPORT_GRACE);
-    scheduler.handle_timeout(due, &jobs);
-    assert_eq!(assigned(&drain(&mut scheduler, due, &jobs)).len(), 1);
-}
-
-/// A scheduler whose nodes `nodes` each got a task at time 1, and those tasks.
-pub fn busy_scheduler(jobs: &Jobs, nodes: &[&str]) -> (Scheduler, Vec<(NodeId, Assignment)>) {
-    let mut scheduler = Scheduler::new(NEW, Time(0));
-    scheduler.handle_members(Time(0), jobs, &live(nodes), &|_| true);
-    for name in nodes {
-        scheduler.handle_message(Time(1), jobs, &node(name), status(0, None));
-    }
-    let given = assigned(&drain(&mut scheduler, Time(1), jobs));
-    assert_eq!(given.len(), nodes.len());
-    (scheduler, given)
+    let mut leader = Leader::elected(one_job(6, 2), "ab");
+    leader.report('a', leader.status(0), None);
+    leader.wait(200);
+    assert_eq!(leader.inputs('a'), [0, 1]);
 }
 
 #[test]
 fn a_task_is_short_however_large_the_batch_is() {
-    let mut jobs = one_job(1_000, 500);
-    let mut scheduler = Scheduler::new(NEW, Time(0));
-    scheduler.handle_members(Time(0), &jobs, &live(&["a"]), &|_| true);
-    let report = |token| WorkerStatus {
-        images: 4,
-        ..plain_status(token, None)
-    };
-    let begun = ScheduleMessage::Status(report(0));
-    scheduler.handle_message(Time(1), &jobs, &node("a"), begun);
-    let mut given = assigned(&drain(&mut scheduler, Time(1), &jobs));
-    let first = given.remove(0).1;
-    assert_eq!(first.inputs.len(), 4, "nothing is measured yet");
-    assert_eq!(first.hints[0].inputs.len(), 8);
-    // An input takes 20 ms.
-    let lasted = Duration::from_millis(80);
-    let rows: Vec<_> = (0..4).map(|input| (input, answer("0"))).collect();
-    let task = FinishedTask {
-        node: node("a"),
-        ..finished(0, lasted, rows.clone())
-    };
-    finish(&mut jobs, &task, 80);
-    let result = ScheduleMessage::Done {
-        id: first.id,
-        job: first.job,
-        rows,
-        times: TaskTimes::default(),
-        status: report(1),
-    };
-    scheduler.handle_message(Time(1) + lasted, &jobs, &node("a"), result);
-    let given = assigned(&drain(&mut scheduler, Time(1) + lasted, &jobs));
-    assert_eq!(given[0].1.inputs.len(), 50, "a second");
+    let mut leader = Leader::elected(one_job(1_000, 500), "a");
+    leader.images = 4;
+    leader.report('a', leader.status(0), None);
+    assert_eq!(leader.inputs('a').len(), 4, "nothing is measured yet");
+    assert_eq!(leader.hints('a').len(), 8);
+    leader.images = 2;
+    leader.wait(80);
+    assert_eq!(leader.answers('a').len(), 50, "a second");
 }
 
 #[test]
 fn a_new_job_is_served_before_one_that_has_begun() {
-    let mut jobs = one_job(100, 2);
-    let (mut scheduler, given) = busy_scheduler(&jobs, &["a"]);
-    let inputs = inputs(1).into();
-    let short = jobs.submit(&model("lenet"), "x", 1, 1, WallTime(0), inputs);
-    let rows = vec![(0, answer("0")), (1, answer("1"))];
-    scheduler.handle_message(Time(2), &jobs, &node("a"), done(&given[0].1, rows));
-    let next = assigned(&drain(&mut scheduler, Time(2), &jobs));
-    assert_eq!(next[0].1.job, short);
+    let mut leader = Leader::new(100, 2, "a");
+    let short = submit(&mut leader.jobs, 1, 1);
+    leader.answers('a');
+    assert_eq!(leader.tasks[&named('a')].job, short);
 }
 
 #[test]
 fn an_assignment_is_repeated_until_a_status_shows_it() {
-    let jobs = one_job(4, 2);
-    let (mut scheduler, given) = busy_scheduler(&jobs, &["a"]);
-    let due = scheduler.poll_timeout().unwrap();
-    assert_eq!(due, Time(1) + super::ASSIGN_REPEAT);
+    let mut leader = Leader::new(4, 2, "a");
     // A status from before the assignment arrived changes nothing.
-    scheduler.handle_message(Time(2), &jobs, &node("a"), status(0, None));
-    assert!(drain(&mut scheduler, Time(2), &jobs).is_empty());
-    scheduler.handle_timeout(due, &jobs);
-    assert_eq!(assigned(&drain(&mut scheduler, due, &jobs)), given);
-    let running = Some((given[0].1.id, JobId(0), vec![0, 1]));
-    scheduler.handle_message(due, &jobs, &node("a"), status(0, running));
-    scheduler.handle_message(due, &jobs, &node("a"), status(0, None));
-    scheduler.handle_timeout(due + super::ASSIGN_REPEAT, &jobs);
-    assert!(drain(&mut scheduler, due + super::ASSIGN_REPEAT, &jobs).is_empty());
+    leader.report('a', leader.status(0), None);
+    leader.wait(750);
+    assert_eq!((leader.sent, leader.inputs('a')), (2, vec![0, 1]));
+    leader.runs('a', &[0, 1]);
+    leader.wait(5_000);
+    assert_eq!(leader.sent, 2);
 }
 
 #[test]
-fn a_result_is_followed_by_a_task_in_the_same_turn_and_proposed_with_others() {
-    let jobs = one_job(5, 2);
-    let (mut scheduler, given) = busy_scheduler(&jobs, &["a"]);
-    let rows = vec![(0, answer("0")), (1, answer("1"))];
-    let message = done(&given[0].1, rows.clone());
-    scheduler.handle_message(Time(1_000), &jobs, &node("a"), message.clone());
-    let outputs = drain(&mut scheduler, Time(1_000), &jobs);
-    let next = assigned(&outputs);
-    assert_eq!(
-        (indexes(&next[0].1), next[0].1.token, outputs.len()),
-        (vec![2, 3], 1, 1),
-        "no finished inputs, and the new token acknowledges the result"
-    );
-    scheduler.handle_message(Time(2_000), &jobs, &node("a"), message);
-    let outputs = drain(&mut scheduler, Time(2_000), &jobs);
-    let is_ack = |output: &ScheduleOutput| {
-        let ScheduleOutput::Send { message, .. } = output else {
-            return false;
-        };
-        matches!(message, ScheduleMessage::DoneAck { .. })
-    };
-    assert!(outputs.len() == 1 && is_ack(&outputs[0]), "a repetition");
-    let due = scheduler.poll_timeout().unwrap();
-    assert_eq!(due, Time(1_000) + super::PROPOSAL_DELAY);
-    let rows_next = vec![(2, answer("2")), (3, answer("3"))];
-    let last = done(&next[0].1, rows_next.clone());
-    scheduler.handle_message(due, &jobs, &node("a"), last);
-    let task = |elapsed, turn, rows| FinishedTask {
-        job: JobId(0),
-        node: node("a"),
-        elapsed,
-        times: Some(TaskTimes::default()),
-        turn,
-        rows,
-    };
-    let turn = due.0 - 1_000;
-    let gathered = vec![task(999, None, rows), task(turn, Some(turn), rows_next)];
-    let outputs = drain(&mut scheduler, due, &jobs);
-    assert_eq!(outputs[0], ScheduleOutput::Propose(gathered));
-    // The last rows of a job are proposed at once.
-    let last = assigned(&outputs).remove(0).1;
-    let later = due + Duration::from_nanos(1);
-    let rows = vec![(4, answer("4"))];
-    scheduler.handle_message(later, &jobs, &node("a"), done(&last, rows.clone()));
-    let expected = ScheduleOutput::Propose(vec![task(1, Some(1), rows)]);
-    assert_eq!(drain(&mut scheduler, later, &jobs)[0], expected);
-}
-
-/// An answer for each input of `task`.
-fn rows(task: &Assignment) -> Vec<(u32, Outcome)> {
-    let indexes = indexes(task).into_iter();
-    indexes.map(|index| (index, answer("0"))).collect()
+fn results_are_proposed_together_and_the_last_ones_at_once() {
+    let mut leader = Leader::new(5, 2, "a");
+    leader.wait(3);
+    assert_eq!(leader.answers('a'), [2, 3]);
+    leader.wait(4);
+    assert_eq!(leader.answers('a'), [4]);
+    leader.wait(6);
+    leader.answers('a');
+    let millis =
+        |tasks: &Vec<FinishedTask>| tasks.iter().map(|it| it.elapsed / 1_000_000).collect();
+    let proposed: Vec<Vec<u64>> = leader.proposals.iter().map(millis).collect();
+    assert_eq!(proposed, [vec![3, 4], vec![6]]);
 }
 
 #[test]
 fn a_node_is_told_once_what_it_may_be_given_next_and_is_given_that() {
-    let jobs = one_job(20, 2);
-    let (mut scheduler, given) = busy_scheduler(&jobs, &["a", "b"]);
-    let hinted = |assignment: &Assignment| -> Vec<u32> {
-        let inputs = assignment.hints.iter().flat_map(|hint| &hint.inputs);
-        inputs.map(|input| input.index).collect()
-    };
-    let told: Vec<_> = given.iter().map(|(_, task)| hinted(task)).collect();
-    assert_eq!(told, [[2, 3, 4, 5], [8, 9, 10, 11]], "others for each");
-    assert_eq!(indexes(&given[1].1), [6, 7], "not what the other prepares");
-    let report = done(&given[1].1, rows(&given[1].1));
-    scheduler.handle_message(Time(2), &jobs, &node("b"), report);
-    let next = assigned(&drain(&mut scheduler, Time(2), &jobs)).remove(0).1;
-    assert_eq!((indexes(&next), hinted(&next)), (vec![8, 9], vec![12, 13]));
+    let mut leader = Leader::new(20, 2, "ab");
+    assert_eq!(
+        [leader.hints('a'), leader.hints('b')],
+        [[2, 3, 4, 5], [8, 9, 10, 11]]
+    );
+    assert_eq!(leader.inputs('b'), [6, 7], "not what the other prepares");
+    assert_eq!([leader.answers('b'), leader.hints('b')], [[8, 9], [12, 13]]);
     // What a dead node was to prefetch, other nodes may prefetch.
-    scheduler.handle_members(Time(3), &jobs, &live(&["b"]), &|_| true);
-    let report = done(&next, rows(&next));
-    scheduler.handle_message(Time(3), &jobs, &node("b"), report);
-    let next = assigned(&drain(&mut scheduler, Time(3), &jobs)).remove(0).1;
-    assert_eq!((indexes(&next), hinted(&next)), (vec![10, 11], vec![2, 3]));
+    leader.members("b", true);
+    assert_eq!([leader.answers('b'), leader.hints('b')], [[10, 11], [2, 3]]);
 }
 
 #[test]
 fn nobody_prefetches_what_the_other_nodes_get_first() {
-    let (_, given) = busy_scheduler(&one_job(16, 2), &["a", "b", "c", "d", "e", "f"]);
-    assert!(given.iter().all(|(_, task)| task.hints.is_empty()));
-    let (_, given) = busy_scheduler(&one_job(18, 2), &["a", "b", "c", "d", "e", "f"]);
-    assert!(given.iter().any(|(_, task)| !task.hints.is_empty()));
-}
-
-#[test]
-fn a_dead_nodes_inputs_go_last_and_its_late_result_counts_once() {
-    let jobs = one_job(8, 2);
-    let (mut scheduler, given) = busy_scheduler(&jobs, &["a", "b"]);
-    scheduler.handle_members(Time(2), &jobs, &live(&["b"]), &|_| true);
-    let report = done(&given[1].1, rows(&given[1].1));
-    scheduler.handle_message(Time(3), &jobs, &node("b"), report);
-    let again = assigned(&drain(&mut scheduler, Time(3), &jobs));
-    assert_eq!(indexes(&again[0].1), [2, 6], "not those of the dead node");
-    let late = done(&given[0].1, vec![(0, answer("0")), (1, answer("1"))]);
-    scheduler.handle_message(Time(4), &jobs, &node("a"), late);
-    let proposed = |outputs: &[ScheduleOutput]| -> usize {
-        let tasks = outputs.iter().filter_map(|output| match output {
-            ScheduleOutput::Propose(tasks) => Some(tasks),
-            _ => None,
-        });
-        tasks.flatten().map(|task| task.rows.len()).sum()
-    };
-    let due = Time(3) + super::PROPOSAL_DELAY;
-    let proposed_then = proposed(&drain(&mut scheduler, due, &jobs));
-    assert_eq!(proposed_then, 4, "those of the late result too");
-    let second = done(&again[0].1, rows(&again[0].1));
-    scheduler.handle_message(due, &jobs, &node("b"), second);
-    let third = assigned(&drain(&mut scheduler, due, &jobs)).remove(0).1;
-    assert_eq!(indexes(&third), [3, 7]);
-    let rows = vec![(0, answer("0")), (3, answer("3")), (7, answer("7"))];
-    scheduler.handle_message(due, &jobs, &node("b"), done(&third, rows));
-    let outputs = drain(&mut scheduler, due, &jobs);
-    assert_eq!(proposed(&outputs), 4, "0 has been proposed");
-    assert!(assigned(&outputs).is_empty(), "and so has 1");
-}
-
-#[test]
-fn a_leaving_node_gets_no_more_tasks_and_its_inputs_are_tried_at_once() {
-    let jobs = one_job(8, 2);
-    let (mut scheduler, given) = busy_scheduler(&jobs, &["a", "b"]);
-    scheduler.handle_members(Time(2), &jobs, &live(&["b"]), &|_| false);
-    let report = done(&given[0].1, Vec::new());
-    scheduler.handle_message(Time(2), &jobs, &node("a"), report);
-    assert!(assigned(&drain(&mut scheduler, Time(2), &jobs)).is_empty());
-    let report = done(&given[1].1, rows(&given[1].1));
-    scheduler.handle_message(Time(3), &jobs, &node("b"), report);
-    let next = assigned(&drain(&mut scheduler, Time(3), &jobs)).remove(0).1;
-    assert_eq!(indexes(&next), [0, 1], "it was not killed by them");
-}
-
-#[test]
-fn an_input_that_fails_on_two_nodes_gets_an_error_row() {
-    let jobs = one_job(1, 1);
-    let mut scheduler = Scheduler::new(NEW, Time(0));
-    scheduler.handle_members(Time(0), &jobs, &live(&["a", "b"]), &|_| true);
-    for name in ["a", "b"] {
-        scheduler.handle_message(Time(1), &jobs, &node(name), status(0, None));
+    for (count, has_hints) in [(16, false), (18, true)] {
+        let tasks = Leader::new(count, 2, "abcdef").tasks;
+        assert_eq!(tasks.values().any(|it| !it.hints.is_empty()), has_hints);
     }
-    let first = assigned(&drain(&mut scheduler, Time(1), &jobs));
-    let error = || vec![(0, Outcome::Error("truncated".into()))];
-    let report = done(&first[0].1, error());
-    scheduler.handle_message(Time(2), &jobs, &first[0].0, report.clone());
-    let second = assigned(&drain(&mut scheduler, Time(2), &jobs));
-    assert_eq!(second[0].0, node("b"), "another node tries");
-    scheduler.handle_message(Time(3), &jobs, &first[0].0, report);
-    assert_eq!(
-        drain(&mut scheduler, Time(3), &jobs).len(),
-        1,
-        "a repetition of the first error is not the second error"
-    );
-    scheduler.handle_message(Time(4), &jobs, &node("b"), done(&second[0].1, error()));
-    let outputs = drain(&mut scheduler, Time(4), &jobs);
-    assert!(
-        matches!(&outputs[0], ScheduleOutput::Propose(tasks) if tasks[0].rows == error()),
-        "{outputs:?}"
-    );
-}
-
-#[test]
-fn an_input_without_a_readable_copy_is_tried_again_for_a_minute() {
-    let jobs = one_job(2, 1);
-    let (mut scheduler, first) = busy_scheduler(&jobs, &["a"]);
-    assert_eq!(indexes(&first[0].1), [0]);
-    let unread = || Outcome::Unread("no copy".into());
-    let report = done(&first[0].1, vec![(0, unread())]);
-    scheduler.handle_message(Time(2), &jobs, &node("a"), report);
-    let second = assigned(&drain(&mut scheduler, Time(2), &jobs));
-    assert_eq!(indexes(&second[0].1), [1], "the others go on");
-    let report = done(&second[0].1, vec![(1, answer("0"))]);
-    scheduler.handle_message(Time(3), &jobs, &node("a"), report);
-    let outputs = drain(&mut scheduler, Time(3), &jobs);
-    assert!(assigned(&outputs).is_empty(), "{outputs:?}");
-    let mut tries = 0;
-    let row = loop {
-        let now = scheduler.poll_timeout().expect("it is tried again");
-        scheduler.handle_timeout(now, &jobs);
-        scheduler.check_invariants(&jobs).expect("sound");
-        let given = assigned(&drain(&mut scheduler, now, &jobs));
-        let Some((_, assignment)) = given.first() else {
-            continue;
-        };
-        assert_eq!(indexes(assignment), [0]);
-        tries += 1;
-        let report = done(assignment, vec![(0, unread())]);
-        scheduler.handle_message(now, &jobs, &node("a"), report);
-        let outputs = drain(&mut scheduler, now, &jobs);
-        let proposed = outputs.into_iter().find_map(|output| match output {
-            ScheduleOutput::Propose(tasks) => Some(tasks[0].rows.clone()),
-            ScheduleOutput::Send { .. } => None,
-        });
-        if let Some(rows) = proposed {
-            assert!(now >= Time(0) + Duration::from_secs(60));
-            break rows;
-        }
-    };
-    assert_eq!(row, [(0, Outcome::Error("no copy".into()))]);
-    assert!((20..=31).contains(&tries), "{tries} tries");
-}
-
-#[test]
-fn the_only_node_tries_a_failed_input_twice() {
-    let jobs = one_job(1, 1);
-    let (mut scheduler, first) = busy_scheduler(&jobs, &["a"]);
-    let error = || vec![(0, Outcome::Error("truncated".into()))];
-    scheduler.handle_message(Time(2), &jobs, &node("a"), done(&first[0].1, error()));
-    let second = assigned(&drain(&mut scheduler, Time(2), &jobs));
-    assert_eq!(second.len(), 1);
-    scheduler.handle_message(Time(3), &jobs, &node("a"), done(&second[0].1, error()));
-    let outputs = drain(&mut scheduler, Time(3), &jobs);
-    assert!(
-        outputs
-            .iter()
-            .any(|o| matches!(o, ScheduleOutput::Propose(_)))
-    );
 }
 
 #[test]
 fn inputs_that_the_node_holds_are_preferred_and_none_starves() {
-    let jobs = one_job(5_000, 1);
-    let mut scheduler = Scheduler::new(NEW, Time(0));
-    scheduler.handle_members(Time(0), &jobs, &live(&["a"]), &|_| true);
-    scheduler.handle_message(Time(1), &jobs, &node("a"), status(0, None));
-    let mut order = Vec::new();
-    for _ in 0..2_000 {
-        let poll = || scheduler.poll_output(Time(1), &jobs, &|_, input| input.id.counter != 0);
-        let given = assigned(&std::iter::from_fn(poll).collect::<Vec<_>>());
-        let index = indexes(&given[0].1)[0];
-        order.push(index);
-        let report = done(&given[0].1, vec![(index, answer("0"))]);
-        scheduler.handle_message(Time(1), &jobs, &node("a"), report);
-    }
-    assert_eq!(order[0], 1, "input 0 is not there");
-    let waited = order.iter().position(|index| *index == 0);
-    assert!(waited.is_some_and(|place| place <= 1_024), "{waited:?}");
+    let mut leader = Leader::elected(one_job(1_500, 1), "a");
+    leader.held_from = 1;
+    leader.report('a', leader.status(0), None);
+    assert_eq!(leader.inputs('a'), [1], "input 0 is not there");
+    assert!((0..1_024).any(|_| leader.answers('a') == [0]));
 }
 
 #[test]
 fn assigned_nodes_are_those_of_the_last_ten_seconds() {
-    let jobs = one_job(9, 1);
-    let (scheduler, _) = busy_scheduler(&jobs, &["a", "b"]);
-    let recent = |seconds| {
-        let now = Time(1) + Duration::from_secs(seconds);
-        scheduler.assigned_recently(JobId(0), now).len()
-    };
-    assert_eq!((recent(9), recent(10)), (2, 0));
+    let scheduler = Leader::new(9, 1, "ab").scheduler;
+    let recent =
+        |seconds| scheduler.assigned_recently(JobId(0), Time(0) + Duration::from_secs(seconds));
+    assert_eq!((recent(9).len(), recent(10).len()), (2, 0));
 }
 
 #[test]
-fn a_restarted_worker_is_used_again() {
-    let jobs = one_job(4, 2);
-    let (mut scheduler, given) = busy_scheduler(&jobs, &["a"]);
-    let running = Some((given[0].1.id, JobId(0), vec![0, 1]));
-    scheduler.handle_message(Time(2), &jobs, &node("a"), status(0, running));
-    let mut worker = loaded_worker();
-    worker.handle_incarnation(Time(3), Incarnation(2));
-    let mut report = worker.status();
-    report.term = NEW;
-    scheduler.handle_message(Time(3), &jobs, &node("a"), ScheduleMessage::Status(report));
-    let again = assigned(&drain(&mut scheduler, Time(3), &jobs));
-    assert_eq!(indexes(&again[0].1), [2, 3]);
+fn inputs_without_a_result_run_again_at_once_unless_their_node_died() {
+    for (died, next) in [(false, [0, 1]), (true, [2, 6])] {
+        let mut leader = Leader::new(8, 2, "ab");
+        leader.members("b", died);
+        assert_eq!(leader.answers('a'), NOTHING, "it is not a member");
+        assert_eq!(leader.answers('b'), next);
+    }
+    // The result was lost on the way, or the node has restarted.
+    for (token, next) in [(1, [0, 1]), (1 << 32, [2, 3])] {
+        let mut leader = Leader::new(4, 2, "a");
+        leader.report('a', leader.status(token), None);
+        assert_eq!((leader.sent, leader.inputs('a')), (2, next.into()));
+    }
 }
 
 #[test]
-fn a_job_is_paused_resumed_and_cancelled() {
-    let mut jobs = one_job(6, 2);
-    let (mut scheduler, given) = busy_scheduler(&jobs, &["a"]);
-    assert_eq!(
-        jobs.control(JobId(9), JobControl::Pause),
-        Err(Refusal::UnknownJob(JobId(9)))
-    );
-    for _ in 0..2 {
+fn an_input_whose_nodes_die_runs_alone_and_gets_an_error_row_in_the_end() {
+    let names = "abcdef";
+    let mut leader = Leader::new(12, 2, names);
+    for (dead, name) in names.chars().enumerate().skip(1) {
+        leader.members(&names[dead..], true);
+        // Both inputs of `a` are suspects, but only the first one kills further nodes.
         assert_eq!(
-            jobs.control(JobId(0), JobControl::Pause),
-            Ok(JobStatus::Paused)
+            leader.answers(name),
+            [u32::from(dead == usize::from(LOSSES_MAX))]
         );
     }
-    // The running task finishes and counts, but nothing follows.
-    let rows = vec![(0, answer("0")), (1, answer("1"))];
-    let task = finished(0, Duration::ZERO, rows.clone());
-    scheduler.handle_message(Time(2), &jobs, &node("a"), done(&given[0].1, rows));
-    assert_eq!(assigned(&drain(&mut scheduler, Time(2), &jobs)), []);
-    assert_eq!(finish(&mut jobs, &task, 1), 2);
-    assert_eq!(assigned(&drain(&mut scheduler, Time(3), &jobs)), []);
-    let running = Ok(JobStatus::InProgress);
-    assert_eq!(jobs.control(JobId(0), JobControl::Resume), running);
-    let next = assigned(&drain(&mut scheduler, Time(4), &jobs));
-    assert_eq!(indexes(&next[0].1), [2, 3]);
-    assert_eq!(jobs.control(JobId(0), JobControl::Weight(7)), running);
-    assert_eq!(jobs.job(JobId(0)).unwrap().weight, 7);
+    leader.wait(10);
+    let row = leader.rows().into_iter().find(|(input, _)| *input == 0);
+    assert!(matches!(row, Some((_, Outcome::Error(why))) if why.contains("nodes failed")));
+}
 
-    // A cancelled job keeps its rows and gets no more. It ends once its result file is
-    // committed.
-    let ended = Ok(JobStatus::Cancelled);
-    assert_eq!(jobs.control(JobId(0), JobControl::Cancel), ended);
-    assert_eq!(jobs.control(JobId(0), JobControl::Cancel), ended);
-    assert_eq!(
-        jobs.control(JobId(0), JobControl::Resume),
-        Err(Refusal::JobEnded(JobId(0)))
-    );
-    let rows = vec![(2, answer("2")), (3, answer("3"))];
-    let task = finished(0, Duration::ZERO, rows.clone());
-    scheduler.handle_message(Time(5), &jobs, &node("a"), done(&next[0].1, rows));
-    let outputs = drain(&mut scheduler, Time(5), &jobs);
-    assert_eq!(outputs.len(), 1, "the result is acknowledged: {outputs:?}");
-    assert_eq!(finish(&mut jobs, &task, 2), 0);
-    assert_eq!(jobs.job(JobId(0)).unwrap().counted, 2);
-    assert!(jobs.complete(JobId(0), WallTime(3), None));
-    assert_eq!(jobs.unfinished().count(), 0);
-    assert_eq!(
-        jobs.job(JobId(0)).unwrap().status(true),
-        JobStatus::Cancelled
-    );
+#[test]
+fn a_failed_input_is_tried_once_more_and_by_another_node_if_there_is_one() {
+    let error = Outcome::Error("truncated".into());
+    for (nodes, second) in [("ab", 'b'), ("a", 'a')] {
+        let mut leader = Leader::new(1, 1, nodes);
+        leader.ends('a', error.clone());
+        assert_eq!(leader.rows(), []);
+        leader.ends(second, error.clone());
+        assert_eq!(leader.rows(), [(0, error.clone())]);
+    }
+}
+
+#[test]
+fn an_input_without_a_readable_copy_is_tried_again_for_a_minute() {
+    let mut leader = Leader::new(2, 1, "a");
+    let unread = Outcome::Unread("no copy".into());
+    assert_eq!(leader.ends('a', unread.clone()), [1], "the others go on");
+    assert_eq!(leader.answers('a'), NOTHING);
+    for _ in 0..30 {
+        leader.wait(2_000);
+        assert_eq!(leader.rows().len(), 1);
+        assert_eq!(leader.ends('a', unread.clone()), NOTHING);
+    }
+    assert_eq!(leader.rows()[1], (0, Outcome::Error("no copy".into())));
+}
+
+#[test]
+fn a_late_task_is_given_to_another_node_but_keeps_its_own_busy() {
+    let mut leader = Leader::new(100, 2, "ab");
+    leader.runs('a', &[0, 1]);
+    leader.wait(1_000);
+    leader.answers('b');
+    leader.wait(8_999);
+    assert_eq!(leader.late(), "");
+    leader.wait(1);
+    assert!(leader.late().starts_with("a has computed nothing for 10 s"));
+    assert_eq!([leader.answers('b'), leader.inputs('a')], [[0, 1], [0, 1]]);
+}
+
+#[test]
+fn status_names_a_node_that_waits_for_files_or_lacks_the_network() {
+    let mut leader = Leader::new(100, 2, "a");
+    for (waited, is_named) in [(400, false), (500, false), (900, true), (0, false)] {
+        leader.waited = Duration::from_millis(waited);
+        leader.wait(1_000);
+        leader.answers('a');
+        assert_eq!(leader.late().starts_with("a waits for files"), is_named);
+    }
+    let mut status = leader.status(9);
+    let failure = LoadFailure::Refused("no memory".into());
+    (status.models, status.failed_models) = ([].into(), [(model("lenet").key(), failure)].into());
+    leader.report('a', status, None);
+    assert_eq!(leader.late(), "a cannot load the network lenet: no memory");
+}
+
+#[test]
+fn one_free_node_repeats_a_task_that_takes_twice_its_own_time() {
+    let mut leader = Leader::new(3, 1, "abc");
+    leader.wait(100);
+    assert_eq!([leader.answers('b'), leader.answers('c')], [NOTHING; 2]);
+    leader.wait(99);
+    assert_eq!(leader.inputs('b'), NOTHING, "it may end any moment");
+    leader.wait(1);
+    assert_eq!(leader.inputs('b'), [0]);
+    leader.wait(5_000);
+    assert_eq!(leader.inputs('c'), NOTHING, "two nodes at most");
+    leader.ends('b', answer("first"));
+    leader.ends('a', answer("second"));
+    leader.wait(10);
+    assert_eq!(leader.rows()[2..], [(0, answer("first"))]);
 }

@@ -14,22 +14,20 @@ use crate::models::layer::Matrix;
 use crate::models::outputs::pack_features;
 use crate::node::io::NodeEvent;
 use crate::types::Time;
-use crate::wire::schedule::{AssignmentId, Outcome, TaskTimes, Wanted};
+use crate::wire::schedule::{Outcome, TaskResult, Wanted};
 
 /// A task whose inputs are decoded.
 pub(super) struct Task {
-    pub(super) id: AssignmentId,
+    /// So far it has the rows of the inputs that could not be read or decoded.
+    pub(super) result: TaskResult,
     pub(super) loaded: Arc<Loaded>,
     pub(super) wanted: Wanted,
     /// For each input in `pixels`, its index in the job.
     pub(super) indices: Vec<u32>,
     /// The decoded inputs, one after the other.
     pub(super) pixels: Vec<f32>,
-    /// Rows of the inputs that could not be read or decoded.
-    pub(super) errors: Vec<(u32, Outcome)>,
     /// When this node got the task.
     pub(super) assigned: Time,
-    pub(super) times: TaskTimes,
 }
 
 pub(super) fn run(
@@ -39,26 +37,22 @@ pub(super) fn run(
 ) -> Result<(), String> {
     Priority::Background.apply();
     for task in tasks {
-        let begun = shared.clock.now();
         shared.inference.begin_batch();
         let answers = classify(&task.loaded, &task.pixels, task.indices.len(), task.wanted);
-        let name = &task.loaded.manifest.name;
-        let answers = answers.map_err(|why| format!("network {name}: {why}"));
         let ended = shared.clock.now();
         shared.inference.end_batch(ended);
-        let mut times = task.times;
-        times.waited = begun.since(task.assigned).as_nanos() as u64;
-        times.inference = ended.since(begun).as_nanos() as u64;
         let counters = &shared.counters;
         add(&counters.images_classified, task.indices.len() as u64);
         count(&counters.tasks);
         let lasted = ended.since(task.assigned).as_micros() as u64;
         add(&counters.task_us, lasted);
-        let (id, rows) = (task.id, rows(&task.indices, answers, task.errors));
-        if results
-            .send(NodeEvent::TaskDone { id, rows, times })
-            .is_err()
-        {
+        let name = &task.loaded.manifest.name;
+        let failed =
+            |why| vec![Outcome::Error(format!("network {name}: {why}")); task.indices.len()];
+        let (answers, mut result) = (answers.unwrap_or_else(failed), task.result);
+        result.rows.extend(task.indices.into_iter().zip(answers));
+        result.rows.sort_by_key(|(index, _)| *index);
+        if results.send(NodeEvent::TaskDone(result)).is_err() {
             break;
         }
     }
@@ -100,22 +94,4 @@ fn classify(
         }
     });
     Ok(outcomes.collect())
-}
-
-/// Returns one row for each input of the task, in the order of their indices.
-fn rows(
-    indices: &[u32],
-    answers: Result<Vec<Outcome>, String>,
-    errors: Vec<(u32, Outcome)>,
-) -> Vec<(u32, Outcome)> {
-    let mut rows = errors;
-    match answers {
-        Ok(answers) => rows.extend(indices.iter().copied().zip(answers)),
-        Err(error) => {
-            let row = |index: &u32| (*index, Outcome::Error(error.clone()));
-            rows.extend(indices.iter().map(row));
-        }
-    }
-    rows.sort_by_key(|(index, _)| *index);
-    rows
 }

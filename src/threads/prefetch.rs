@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crate::types::{BlobId, Digest, Member, Time};
-use crate::wire::schedule::{AssignedInput, Assignment};
+use crate::wire::schedule::{AssignedInput, Assignment, ModelKey};
 use crate::wire::store::Located;
 
 /// Limit on the decoded inputs, in bytes. It may be exceeded by the inputs that are being decoded.
@@ -20,22 +20,8 @@ const STEP_BYTES: u64 = 64 << 20;
 /// other nodes have processed them.
 const STALE: Duration = Duration::from_secs(30);
 
-/// Name and digest of a model.
-pub(super) type Model = (String, Digest);
-
-#[derive(Debug)]
-pub(super) struct Decoded {
-    pub(super) pixels: Vec<f32>,
-    // Nanoseconds to read and to decode it.
-    pub(super) fetch: u64,
-    pub(super) decode: u64,
-}
-
-impl Decoded {
-    fn bytes(&self) -> usize {
-        size_of_val(&self.pixels[..])
-    }
-}
+/// The pixels of an input, as the network takes them.
+pub(super) type Decoded = Vec<f32>;
 
 #[derive(Default)]
 pub(super) struct Prefetcher {
@@ -45,7 +31,7 @@ pub(super) struct Prefetcher {
     /// The next number.
     next: u64,
     decoded_bytes: usize,
-    pending: VecDeque<(Model, Located)>,
+    pending: VecDeque<(ModelKey, Located)>,
 }
 
 impl Prefetcher {
@@ -57,20 +43,23 @@ impl Prefetcher {
     /// Moves the hints out of a task.
     pub(super) fn add_hints(&mut self, assignment: &mut Assignment) {
         for hint in std::mem::take(&mut assignment.hints) {
-            let model = (hint.model, hint.digest);
             for input in &hint.inputs {
                 if self.pending.len() >= PENDING_MAX {
                     return;
                 }
                 let want = want(input, &assignment.holders);
-                self.pending.push_back((model.clone(), want));
+                self.pending.push_back((hint.model.clone(), want));
             }
         }
     }
 
     /// Takes the decoded inputs of a task. The task must read and decode the others itself, so they
     /// are no longer prefetched.
-    pub(super) fn take(&mut self, model: &Model, inputs: &[AssignedInput]) -> Vec<Option<Decoded>> {
+    pub(super) fn take(
+        &mut self,
+        model: &ModelKey,
+        inputs: &[AssignedInput],
+    ) -> Vec<Option<Decoded>> {
         let mut missing = BTreeSet::new();
         let take = |input: &AssignedInput| {
             let copies = (input.blob.id, model.1, 0)..=(input.blob.id, model.1, u64::MAX);
@@ -78,13 +67,13 @@ impl Prefetcher {
             let decoded = copy.and_then(|key| self.decoded.remove(&key));
             let decoded = decoded.map(|(_, decoded)| decoded);
             match &decoded {
-                Some(decoded) => self.decoded_bytes -= decoded.bytes(),
+                Some(decoded) => self.decoded_bytes -= size_of_val(&decoded[..]),
                 None => drop(missing.insert(input.blob.id)),
             }
             decoded
         };
         let taken = inputs.iter().map(take).collect();
-        let is_missing = |of: &Model, blob| missing.contains(&blob) && of == model;
+        let is_missing = |of: &ModelKey, blob| missing.contains(&blob) && of == model;
         self.pending
             .retain(|(model, want)| !is_missing(model, want.blob.id));
         taken
@@ -92,11 +81,15 @@ impl Prefetcher {
 
     /// Returns the inputs of the next step, and their model. At the limit on decoded inputs, it drops
     /// the stale ones, and the pending inputs if that does not make room.
-    pub(super) fn next_step(&mut self, now: Time, lanes: usize) -> Option<(Model, Vec<Located>)> {
+    pub(super) fn next_step(
+        &mut self,
+        now: Time,
+        lanes: usize,
+    ) -> Option<(ModelKey, Vec<Located>)> {
         if self.decoded_bytes >= DECODED_BYTES_MAX {
             let is_stale = |_: &_, (begun, _): &mut (Time, Decoded)| *begun + STALE <= now;
             let stale = self.decoded.extract_if(.., is_stale);
-            let bytes = stale.map(|(_, (_, decoded))| decoded.bytes());
+            let bytes = stale.map(|(_, (_, decoded))| size_of_val(&decoded[..]));
             self.decoded_bytes -= bytes.sum::<usize>();
         }
         if self.decoded_bytes >= DECODED_BYTES_MAX {
@@ -104,7 +97,7 @@ impl Prefetcher {
         }
         let model = self.pending.front()?.0.clone();
         let mut bytes = 0;
-        let belongs = |(number, (of, want)): &(usize, &(Model, Located))| {
+        let belongs = |(number, (of, want)): &(usize, &(ModelKey, Located))| {
             bytes += want.blob.bytes;
             let fits = *number < lanes || (*number < STEP_INPUTS && bytes <= STEP_BYTES);
             fits && *of == model
@@ -116,19 +109,19 @@ impl Prefetcher {
     }
 
     /// Takes back the last inputs of a step.
-    pub(super) fn postpone(&mut self, model: &Model, wants: Vec<Located>) {
+    pub(super) fn postpone(&mut self, model: &ModelKey, wants: Vec<Located>) {
         let wants = wants.into_iter().rev();
         wants.for_each(|want| self.pending.push_front((model.clone(), want)));
     }
 
     pub(super) fn add_decoded(
         &mut self,
-        model: &Model,
+        model: &ModelKey,
         blob: BlobId,
         begun: Time,
         decoded: Decoded,
     ) {
-        self.decoded_bytes += decoded.bytes();
+        self.decoded_bytes += size_of_val(&decoded[..]);
         self.decoded
             .insert((blob, model.1, self.next), (begun, decoded));
         self.next += 1;
@@ -164,18 +157,15 @@ mod tests {
             term: Term(1),
             counter: 1,
         };
-        let digest = Digest([1; 32]);
         Assignment {
             id,
             token: 0,
             job: JobId(0),
-            model: "lenet".into(),
-            digest,
+            model: model(1),
             wanted: Wanted::Label,
             inputs: Vec::new(),
             hints: vec![Hint {
-                model: "lenet".into(),
-                digest,
+                model: model(1),
                 inputs: inputs.map(input).collect(),
             }],
             holders: Vec::new(),
@@ -190,24 +180,20 @@ mod tests {
     fn decode(prefetcher: &mut Prefetcher, now: Time, count: usize) {
         let (model, wants) = prefetcher.next_step(now, 1).expect("pending");
         for want in wants {
-            let decoded = Decoded {
-                pixels: vec![want.blob.id.counter as f32; count],
-                fetch: 3,
-                decode: 4,
-            };
+            let decoded = vec![want.blob.id.counter as f32; count];
             prefetcher.add_decoded(&model, want.blob.id, now, decoded);
         }
     }
 
-    fn model(byte: u8) -> Model {
+    fn model(byte: u8) -> ModelKey {
         ("lenet".to_string(), Digest([byte; 32]))
     }
 
     /// Takes these inputs, and returns the first number of each that was decoded.
-    fn take(prefetcher: &mut Prefetcher, model: &Model, numbers: &[u64]) -> Vec<Option<f32>> {
+    fn take(prefetcher: &mut Prefetcher, model: &ModelKey, numbers: &[u64]) -> Vec<Option<f32>> {
         let inputs: Vec<AssignedInput> = numbers.iter().map(|number| input(*number)).collect();
         let taken = prefetcher.take(model, &inputs).into_iter();
-        taken.map(|it| it.map(|it| it.pixels[0])).collect()
+        taken.map(|it| it.map(|it| it[0])).collect()
     }
 
     #[test]

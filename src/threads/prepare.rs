@@ -11,7 +11,6 @@ use crossbeam_channel::{Receiver, Sender, TryRecvError};
 use rayon::prelude::*;
 
 use super::Shared;
-use super::clock::Clock;
 use super::infer::Task;
 use super::load::Networks;
 use super::prefetch::{Decoded, Prefetcher, want};
@@ -21,7 +20,7 @@ use crate::models::manifest::Manifest;
 use crate::models::prepare::{FILE_BYTES_MAX, prepare};
 use crate::node::io::NodeEvent;
 use crate::types::Time;
-use crate::wire::schedule::{AssignedInput, Assignment, Outcome, TaskTimes};
+use crate::wire::schedule::{AssignedInput, Assignment, Outcome, TaskResult};
 use crate::wire::store::Located;
 
 pub(super) struct PrepareThread {
@@ -59,19 +58,16 @@ impl PrepareThread {
 
     /// Sends the decoded inputs of a task to `infer`. Returns false if the process stops.
     pub(super) fn prepare(&mut self, mut assignment: Assignment, assigned: Time) -> bool {
-        let id = assignment.id;
-        let model = (assignment.model.clone(), assignment.digest);
+        let (id, model) = (assignment.id, assignment.model.clone());
         let inputs = std::mem::take(&mut assignment.inputs);
+        let (rows, waited) = Default::default();
+        let mut result = TaskResult { id, rows, waited };
         let Some(loaded) = self.networks.get(&model, assigned) else {
             // It has just made room for another one.
             let why = format!("network {} is not loaded on this node", model.0);
             let row = |input: &AssignedInput| (input.index, Outcome::Unread(why.clone()));
-            let rows = inputs.iter().map(row).collect();
-            let times = TaskTimes::default();
-            return self
-                .results
-                .send(NodeEvent::TaskDone { id, rows, times })
-                .is_ok();
+            result.rows.extend(inputs.iter().map(row));
+            return self.results.send(NodeEvent::TaskDone(result)).is_ok();
         };
         let prefetched = self.prefetcher.take(&model, &inputs);
         let missing = inputs.iter().zip(&prefetched);
@@ -81,35 +77,29 @@ impl PrepareThread {
             .collect();
         self.prefetcher.add_hints(&mut assignment);
         let mut decoded = self.decode(&missing, &loaded.manifest, || true).into_iter();
-        let mut times = TaskTimes::default();
-        let (mut indices, mut errors) = (Vec::new(), Vec::new());
+        result.waited = self.reader.waited_since(assigned);
+        let mut indices = Vec::new();
         let mut pixels = Vec::with_capacity(inputs.len() * loaded.manifest.input.len());
         for (input, prefetched) in inputs.iter().zip(prefetched) {
             let mut next = || decoded.next().expect("one for each missing input");
             match prefetched.map_or_else(&mut next, Ok) {
                 Ok(decoded) => {
-                    times.fetch += decoded.fetch;
-                    times.decode += decoded.decode;
                     indices.push(input.index);
-                    pixels.extend(decoded.pixels);
+                    pixels.extend(decoded);
                 }
-                Err(outcome) => errors.push((input.index, outcome)),
+                Err(outcome) => result.rows.push((input.index, outcome)),
             }
         }
         if indices.is_empty() {
-            let rows = errors;
-            let done = NodeEvent::TaskDone { id, rows, times };
-            return self.results.send(done).is_ok();
+            return self.results.send(NodeEvent::TaskDone(result)).is_ok();
         }
         let task = Task {
-            id,
+            result,
             loaded,
             wanted: assignment.wanted,
             indices,
             pixels,
-            errors,
             assigned,
-            times,
         };
         self.infer.send(task).is_ok()
     }
@@ -145,13 +135,12 @@ impl PrepareThread {
         manifest: &Manifest,
         goes_on: impl Fn() -> bool + Sync,
     ) -> Vec<Result<Decoded, Outcome>> {
-        let (copies, clock) = (&self.reader.copies, self.shared.clock);
+        let copies = &self.reader.copies;
         // A lane takes the next input when it is free, because large ones take long.
         let next = wants.iter().enumerate().take_while(|_| goes_on());
         let here = next.par_bridge().map(|(number, want)| {
-            let begun = clock.now();
             let content = read_here(copies, want, FILE_BYTES_MAX);
-            (number, decode(want, content, manifest, clock, begun))
+            (number, decode(want, content, manifest))
         });
         let here: BTreeMap<usize, Result<Decoded, Outcome>> = here.collect();
         let mut decoded: Vec<_> = here.into_values().collect();
@@ -163,10 +152,9 @@ impl PrepareThread {
         let (unread, reasons): (Vec<usize>, Vec<String>) = unread.unzip();
         if !unread.is_empty() {
             let wants: Vec<Located> = unread.iter().map(|number| wants[*number].clone()).collect();
-            let begun = clock.now();
             let contents = self.reader.read_elsewhere(&wants, reasons);
             let found = wants.par_iter().zip(contents);
-            let found = found.map(|(want, content)| decode(want, content, manifest, clock, begun));
+            let found = found.map(|(want, content)| decode(want, content, manifest));
             for (number, found) in unread.into_iter().zip(found.collect::<Vec<_>>()) {
                 decoded[number] = found;
             }
@@ -175,13 +163,10 @@ impl PrepareThread {
     }
 }
 
-/// Decodes an input that was read since `begun`.
 fn decode(
     want: &Located,
     content: Result<Vec<u8>, String>,
     manifest: &Manifest,
-    clock: Clock,
-    begun: Time,
 ) -> Result<Decoded, Outcome> {
     // A file that is too large stays so. Any other may be readable later, when a holder is back.
     let content = content.map_err(|why| {
@@ -191,11 +176,5 @@ fn decode(
             Outcome::Unread(why)
         }
     })?;
-    let read = clock.now();
-    let pixels = prepare(&content, manifest).map_err(|error| Outcome::Error(error.to_string()))?;
-    Ok(Decoded {
-        pixels,
-        fetch: read.since(begun).as_nanos() as u64,
-        decode: clock.now().since(read).as_nanos() as u64,
-    })
+    prepare(&content, manifest).map_err(|error| Outcome::Error(error.to_string()))
 }

@@ -1,7 +1,10 @@
 //! Reads files into memory, from this disk or from other nodes, and checks their digests.
 
+use std::time::Duration;
+
 use super::copies::CopyChecker;
 use crate::disk::DiskError;
+use crate::types::Time;
 use crate::wire::Dialer;
 use crate::wire::pull::{self, PullError};
 use crate::wire::store::Located;
@@ -9,6 +12,8 @@ use crate::wire::store::Located;
 pub(super) struct Reader {
     pub(super) copies: CopyChecker,
     others: pull::Reader,
+    /// When the last read from other nodes began and ended.
+    last_read: (Time, Time),
 }
 
 impl Reader {
@@ -17,6 +22,7 @@ impl Reader {
         Reader {
             copies: copies.clone(),
             others: pull::Reader::new(Dialer::new(keyring, None), Some(me)),
+            last_read: Default::default(),
         }
     }
 
@@ -31,6 +37,11 @@ impl Reader {
         }
     }
 
+    /// How much of the last read from other nodes was after `time`.
+    pub(super) fn waited_since(&self, time: Time) -> Duration {
+        self.last_read.1.since(self.last_read.0.max(time))
+    }
+
     /// Reads files from other nodes. `reasons` say why they could not be read from this disk.
     pub(super) fn read_elsewhere(
         &mut self,
@@ -38,7 +49,10 @@ impl Reader {
         reasons: Vec<String>,
     ) -> Vec<Result<Vec<u8>, String>> {
         let mut contents = vec![Vec::new(); wants.len()];
+        let clock = self.copies.shared.clock;
+        let begun = clock.now();
         let results = self.others.read(wants, &mut contents);
+        self.last_read = (begun, clock.now());
         let found = results.into_iter().zip(contents).zip(reasons);
         let found = found.map(|((result, content), reason)| match result {
             Ok(()) => Ok(content),

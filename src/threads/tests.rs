@@ -36,7 +36,7 @@ use crate::wire::consensus::{Entry, Payload};
 use crate::wire::peer::{Hello, PeerMessage, Purpose};
 use crate::wire::read_message;
 use crate::wire::schedule::{
-    AssignedInput, Assignment, AssignmentId, Hint, ModelFiles, Outcome, Route, Wanted,
+    AssignedInput, Assignment, AssignmentId, Hint, ModelFiles, Outcome, Route, TaskResult, Wanted,
 };
 use crate::wire::secure::channel::tests::accept;
 use crate::wire::secure::{Key, Keyring};
@@ -326,8 +326,7 @@ fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
         },
         token: 1,
         job: JobId(0),
-        model: "m".into(),
-        digest: Digest::of(b"weights"),
+        model: ("m".into(), Digest::of(b"weights")),
         inputs,
         wanted: Wanted::Label,
         hints: Vec::new(),
@@ -392,13 +391,16 @@ fn a_task_gets_one_row_for_each_input_wherever_its_bytes_are() {
     workers.tasks.send(task).expect("taken");
     let healed = workers.reports.recv_timeout(PATIENCE).expect("a report");
     assert!(matches!(healed, CoreRequest::Corrupt(id) if id == blob(12)));
-    let Ok(NodeEvent::TaskDone { rows, .. }) = workers.results.recv_timeout(PATIENCE) else {
+    let Ok(NodeEvent::TaskDone(TaskResult { rows, waited, .. })) =
+        workers.results.recv_timeout(PATIENCE)
+    else {
         panic!("no rows");
     };
     let label = |text: &str| Outcome::Label {
         label: text.into(),
         confidence: 0.75,
     };
+    assert!(!waited.is_zero(), "two inputs came from another node");
     assert_eq!(rows.len(), 7, "{rows:?}");
     assert_eq!(rows[0], (3, label("bright")));
     assert!(matches!(&rows[1], (4, Outcome::Error(e)) if e.contains("not an image")));
@@ -428,8 +430,7 @@ fn what_a_task_may_ask_for_next_is_read_and_decoded_ahead() {
     prepare.networks.insert(key.clone(), Time(0), loaded);
     let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
     first.hints = vec![Hint {
-        model: key.0,
-        digest: key.1,
+        model: key,
         inputs: vec![
             assigned(1, 11, &png(80), vec![]),
             assigned(2, 12, &png(255), vec![]),
@@ -456,17 +457,12 @@ fn what_a_task_may_ask_for_next_is_read_and_decoded_ahead() {
     let Task {
         indices,
         pixels,
-        errors,
-        times,
+        result,
         ..
     } = tasks.try_iter().last().expect("a task");
     assert_eq!((&indices[..], pixels.len()), (&[2, 1][..], 8));
     assert!(pixels[0] > pixels[4], "{pixels:?}");
-    assert!(
-        matches!(&errors[..], [(3, Outcome::Unread(_))]),
-        "{errors:?}"
-    );
-    assert!(times.fetch > 0 && times.decode > 0);
+    assert!(matches!(&result.rows[..], [(3, Outcome::Unread(_))]));
 }
 
 #[test]
@@ -551,7 +547,7 @@ fn a_network_that_cannot_be_loaded_says_why_and_its_tasks_are_tried_again() {
     let task = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
     workers.tasks.send((task, Time(0))).expect("taken");
     let done = workers.results.recv_timeout(PATIENCE).expect("rows");
-    let NodeEvent::TaskDone { rows, .. } = done else {
+    let NodeEvent::TaskDone(TaskResult { rows, .. }) = done else {
         panic!("{done:?}");
     };
     assert!(matches!(&rows[..], [(0, Outcome::Unread(e))] if e.contains("not loaded")));

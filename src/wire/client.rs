@@ -5,11 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::schedule::{Accuracy, JobControl, Model, ModelFiles, Outcome, TaskTimes, Wanted};
+use super::schedule::{Accuracy, JobControl, Model, ModelFiles, Outcome, Wanted};
 use super::store::{Located, UploadedFile};
 use crate::types::{
     Blob, BlobId, Digest, DiskState, FileName, Incarnation, Index, JobId, Member, MemberState,
@@ -137,7 +136,7 @@ pub enum ReadRequest {
     Models,
     Jobs,
     JobStats,
-    /// The nodes that should have finished their task long ago.
+    /// The nodes that do not get on with a job.
     LateNodes,
     /// Result rows of a job in the order of its inputs. Inputs without a row are left out.
     Rows {
@@ -461,22 +460,14 @@ pub struct JobProgress {
     pub errors: u64,
 }
 
-/// Sums over the tasks of one job on one node. Times are in nanoseconds.
+/// A node that does not get on with a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeProfile {
-    pub node: NodeId,
-    /// Tasks whose rows count.
-    pub tasks: u64,
-    /// Those rows.
-    pub queries: u64,
-    /// From assignment to result, by the coordinator's clock.
-    pub elapsed: u64,
-    /// The parts that the worker measured.
-    pub times: TaskTimes,
-    /// From one result to the next, if there was work for the node all the time.
-    pub turns: u64,
-    /// The part of `turns` without inference.
-    pub idle: u64,
+pub struct LateNode {
+    pub name: NodeId,
+    /// How long it has had its task. 0 without a task.
+    pub seconds: u64,
+    /// The rest of a sentence that begins with the name: "waits for files …".
+    pub why: String,
 }
 
 /// A result row.
@@ -571,8 +562,7 @@ pub enum Reply {
     Status(JobStatus),
     Jobs(Vec<JobInfo>),
     JobStats(Vec<JobStats>),
-    /// With the time that they have had their task.
-    LateNodes(Vec<(NodeId, Duration)>),
+    LateNodes(Vec<LateNode>),
     /// To `Rows` and `Tail`.
     Rows(Vec<Row>),
     /// To `Rows` and `Tail` of a job that has ended: its result file has the rows.

@@ -2,6 +2,7 @@
 //! workers. Every node is a worker.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -105,10 +106,8 @@ pub struct FinishedTask {
     pub node: NodeId,
     /// Nanoseconds from dispatch to result, by the leader's clock.
     pub elapsed: u64,
-    /// What the node has measured. `None` if it failed during the task.
-    pub times: Option<TaskTimes>,
-    /// Nanoseconds since the node's previous result, if there was work for it all the time.
-    pub turn: Option<u64>,
+    /// Only the format on disk needs it: earlier versions had the times of the task's steps here.
+    pub unused: (Option<[u64; 4]>, Option<u64>),
     /// By the inputs' indices in the job. A row for an input that has one already is ignored.
     pub rows: Vec<(u32, Outcome)>,
 }
@@ -190,7 +189,7 @@ pub enum JobControl {
 /// Identifies one assignment of a task to a node. It is unique in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AssignmentId {
-    /// Term of the leader that made it.
+    /// Term of the leader that made it. A worker refuses a lower term than it knows.
     pub term: Term,
     pub counter: u64,
 }
@@ -209,22 +208,18 @@ pub struct AssignedInput {
 /// node may get them instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hint {
-    pub model: String,
-    pub digest: Digest,
+    pub model: ModelKey,
     pub inputs: Vec<AssignedInput>,
 }
 
-/// How long the steps of a task took, in nanoseconds. Prefetched inputs count in `fetch` and
-/// `decode` too.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TaskTimes {
-    /// To read the inputs.
-    pub fetch: u64,
-    /// To decode, scale and normalise the inputs.
-    pub decode: u64,
-    /// From the assignment to the start of inference.
-    pub waited: u64,
-    pub inference: u64,
+/// The end of a task.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TaskResult {
+    pub id: AssignmentId,
+    /// One for each input of the assignment, by the inputs' indices in the job.
+    pub rows: Vec<(u32, Outcome)>,
+    /// How long the task waited for files from other nodes.
+    pub waited: Duration,
 }
 
 /// A task for one node. The node accepts it only while it is idle, and only with its current token.
@@ -234,9 +229,7 @@ pub struct Assignment {
     /// From [`WorkerStatus::token`].
     pub token: u64,
     pub job: JobId,
-    pub model: String,
-    /// Digest of the model.
-    pub digest: Digest,
+    pub model: ModelKey,
     pub wanted: Wanted,
     /// At most the job's batch size.
     pub inputs: Vec<AssignedInput>,
@@ -292,29 +285,20 @@ impl LoadFailure {
     }
 }
 
-/// Messages between the leader and the workers. `term` is the leader's: a worker refuses a lower
-/// term than it knows.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Report {
+    pub status: WorkerStatus,
+    /// Of the task that has ended since the last report.
+    pub result: Option<TaskResult>,
+}
+
+/// Messages between the leader and the workers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ScheduleMessage {
-    /// To a worker: send your status. A new leader asks before it assigns tasks.
-    Query { term: Term },
-    /// To a worker: run this task. Repeated until the worker's status shows it.
-    Assign { term: Term, assignment: Assignment },
+    /// To a worker. Repeated until the worker's status shows the task.
+    Assign(Assignment),
     /// To the leader.
-    Status(WorkerStatus),
-    /// To the leader: the result of a task. Repeated until the worker gets `DoneAck` or its next
-    /// assignment.
-    Done {
-        id: AssignmentId,
-        job: JobId,
-        /// One for each input of the assignment, by the inputs' indices in the job.
-        rows: Vec<(u32, Outcome)>,
-        times: TaskTimes,
-        /// The status after the task, with the next token.
-        status: WorkerStatus,
-    },
-    /// To a worker: the result has arrived.
-    DoneAck { id: AssignmentId },
+    Report(Report),
 }
 
 /// A published model, and where a node can read its files.

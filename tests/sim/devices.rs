@@ -13,7 +13,7 @@ use crate::node::io::NodeEvent;
 use crate::types::{Blob, BlobId, Digest, FileName, NodeId};
 use crate::wire::pull::{ATTEMPTS, by_source};
 use crate::wire::schedule::{
-    AssignedInput, Assignment, LoadFailure, ModelFiles, ModelKey, Outcome, Route, TaskTimes,
+    AssignedInput, Assignment, LoadFailure, ModelFiles, ModelKey, Outcome, Route, TaskResult,
 };
 use crate::wire::store::Located;
 
@@ -216,8 +216,7 @@ impl Sim {
             return self.violate("P8", what);
         }
         process.running = Some(assignment.id);
-        let network = (assignment.model.clone(), assignment.digest);
-        let is_loaded = process.networks.contains(&network);
+        let is_loaded = process.networks.contains(&assignment.model);
         self.watch_run(id, &assignment);
         self.count("tasks");
         let source = |place: &u16| assignment.holders[usize::from(*place)].clone();
@@ -249,13 +248,15 @@ impl Sim {
         let (life, task) = (self.life(id), assignment.id);
         self.after_in(spent, life, move |sim| {
             sim.hosts[id].process_mut().expect("runs").running = None;
-            let times = TaskTimes::default();
-            let done = NodeEvent::TaskDone {
-                id: task,
-                rows,
-                times,
-            };
-            sim.handle_node(id, done);
+            let waited = Duration::ZERO;
+            sim.handle_node(
+                id,
+                NodeEvent::TaskDone(TaskResult {
+                    id: task,
+                    rows,
+                    waited,
+                }),
+            );
         });
     }
 

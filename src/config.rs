@@ -171,6 +171,31 @@ impl Host {
     }
 }
 
+/// The current addresses of the hosts that the user named.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct NamedAddresses {
+    pub(crate) introducers: Vec<SocketAddr>,
+    /// Whether the first introducer that the user named is the first one of these.
+    pub(crate) has_first: bool,
+    /// What the user wants to be announced as this node's address.
+    pub(crate) advertised: Option<SocketAddr>,
+}
+
+impl NamedAddresses {
+    /// `address` looks up one host.
+    pub(crate) fn find(
+        arguments: &NodeArguments,
+        address: impl Fn(&Host) -> Option<SocketAddr>,
+    ) -> NamedAddresses {
+        let introducers = &arguments.introducer;
+        NamedAddresses {
+            introducers: introducers.iter().filter_map(&address).collect(),
+            has_first: introducers.first().is_some_and(|it| address(it).is_some()),
+            advertised: arguments.advertise.as_ref().and_then(address),
+        }
+    }
+}
+
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "introducer",

@@ -5,7 +5,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::names::NamedAddresses;
+use crate::config::NamedAddresses;
 use crate::wire::source_towards;
 
 /// No machine has these addresses, which are for examples. The way to them is the way to everywhere.

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
 
-use super::disk::DiskCommand;
-use super::names::NamedAddresses;
 use super::ping::{Exchange, MembershipCore, PingCommand, Step, send_newest, send_queued};
 use super::supervisor::Ending;
+use super::writers::DiskCommand;
 use super::{Shared, address};
+use crate::config::NamedAddresses;
 use crate::membership::{Membership, Output, Stats};
 use crate::node::io::NodeEvent;
 use crate::types::{Time, View};

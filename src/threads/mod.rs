@@ -12,8 +12,8 @@
 //! | `ping` | owns the UDP socket and the `membership` core: who is alive | `ping`, `membership_driver` |
 //! | `dial-N` | makes membership's requests over TCP | `dial` |
 //! | `node` | owns the `node` core: replicated log, files, jobs, and the coordinator while this node leads | `node_driver` |
-//! | `log` | appends to the log on disk and syncs it | `disk` |
-//! | `disk` | writes the node's identity, the history of events and result files, removes blobs, watches the free space | `disk` |
+//! | `log` | appends to the log on disk and syncs it | `writers` |
+//! | `disk` | writes the node's identity, the history of events and result files, removes blobs, watches the free space | `writers` |
 //! | `connections` | accepts TCP connections, and refuses strangers | `connections`, `greetings` |
 //! | `connection-N` | serves one connection: a member's messages, a client's commands, or file bytes, also for another member | `node_service` |
 //! | `pass-on`, `sync` | for a `connection-N` with an upload: send it to other nodes, and sync it to this disk | `node_service` |
@@ -71,7 +71,6 @@ mod copies;
 mod core_request;
 mod counters;
 mod dial;
-mod disk;
 mod fetch;
 mod greetings;
 mod history;
@@ -95,6 +94,7 @@ mod start;
 mod supervisor;
 mod throttle;
 mod wake;
+mod writers;
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};

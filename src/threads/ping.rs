@@ -14,8 +14,8 @@ use crossbeam_channel::{Receiver, Sender, TryRecvError, TrySendError, bounded};
 
 use super::Shared;
 use super::counters::{add, count};
-use super::names::NamedAddresses;
 use super::wake::Waker;
+use crate::config::NamedAddresses;
 use crate::membership::{ExchangeError, ExchangeId};
 use crate::types::{ClusterId, Condition, NodeId, Time};
 use crate::wire::datagram::{Datagram, MembershipReply, MembershipRequest};

@@ -9,12 +9,11 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 
 use super::connections;
 use super::copies::CopyChecker;
-use super::disk::DiskCommand;
 use super::incoming::Uploads;
 use super::infer;
 use super::load::{self, LoadCommand, LoadThread, NetworkLoader, Networks};
 use super::membership_driver::MembershipDriver;
-use super::names::{self, NamedAddresses};
+use super::names;
 use super::node_driver::{self, Devices, Inputs, NodeDriver};
 use super::node_service::NodeService;
 use super::ping::{PingCommand, PingHandle, PingThread};
@@ -23,8 +22,9 @@ use super::prepare::PrepareThread;
 use super::priority::Priority;
 use super::reader::Reader;
 use super::sockets::Bound;
-use super::{Running, Shared, StartError, address, dial, disk, fetch, random, start_keys};
-use crate::config::{Host, NodeArguments};
+use super::writers::DiskCommand;
+use super::{Running, Shared, StartError, address, dial, fetch, random, start_keys, writers};
+use crate::config::{Host, NamedAddresses, NodeArguments};
 use crate::consensus::{LogWrite, Recovered};
 use crate::disk::{Blobs, DataDirectory, Journal};
 use crate::membership::Membership;
@@ -228,10 +228,10 @@ fn start_log(
     shared: &Arc<Shared>,
     results: &Sender<NodeEvent>,
 ) -> Result<Sender<LogWrite>, String> {
-    let (log, writes) = bounded(disk::WRITES_MAX);
+    let (log, writes) = bounded(writers::WRITES_MAX);
     let (blobs, own, results) = (blobs.clone(), shared.clone(), results.clone());
     shared.supervisor.spawn("log", move || {
-        disk::run_log(journal, writes, &blobs, &own, results)
+        writers::run_log(journal, writes, &blobs, &own, results)
     })?;
     Ok(log)
 }
@@ -243,11 +243,11 @@ fn start_disk(
     results: &Sender<NodeEvent>,
     ping: &PingHandle,
 ) -> Result<Sender<DiskCommand>, String> {
-    let (disk, commands) = bounded(disk::COMMANDS_MAX);
+    let (disk, commands) = bounded(writers::COMMANDS_MAX);
     let (blobs, results, ping) = (blobs.clone(), results.clone(), ping.clone());
     let own = shared.clone();
     shared.supervisor.spawn("disk", move || {
-        disk::run_disk(directory, blobs, commands, &own, results, ping)
+        writers::run_disk(directory, blobs, commands, &own, results, ping)
     })?;
     Ok(disk)
 }

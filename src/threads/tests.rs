@@ -11,13 +11,13 @@ use crossbeam_channel::{bounded, never};
 
 use super::copies::CopyChecker;
 use super::core_request::CoreRequest;
-use super::disk::DiskCommand;
 use super::infer::Task;
 use super::load::{LoadCommand, LoadThread, Loaded, Networks};
 use super::node_driver::{Devices, Inputs, NodeDriver};
 use super::ping::{PingCommand, PingHandle};
 use super::prepare::PrepareThread;
 use super::reader::Reader;
+use super::writers::DiskCommand;
 use super::*;
 use crate::config::NodeArguments;
 use crate::consensus::{LogWrite, Recovered, Snapshot};
@@ -485,7 +485,7 @@ fn jobs_whose_accuracy_is_computed_leave_room_for_networks() {
         messages: never(),
         requests: never(),
     };
-    let (log, _writes) = bounded(disk::WRITES_MAX);
+    let (log, _writes) = bounded(writers::WRITES_MAX);
     let (load, commands) = bounded(load::COMMANDS_MAX);
     let devices = Devices {
         ping: PingHandle::new().expect("an eventfd").0,
@@ -667,13 +667,13 @@ fn thread_disk_notes_the_identity_once_a_full_disk_has_room() {
     let (blobs, _) = Blobs::open(&disk.path()).expect("opened");
     store(&blobs, 1, &vec![1; 60 << 20]);
     disk.fill();
-    let (commands, received) = bounded(disk::COMMANDS_MAX);
+    let (commands, received) = bounded(writers::COMMANDS_MAX);
     let (results, told) = bounded(node_driver::RESULTS_MAX);
     let directory = open();
     let (ping, commanded) = PingHandle::new().expect("an eventfd");
     let (shared, _endings) = shared("me");
     let thread = std::thread::spawn(move || {
-        disk::run_disk(directory, Arc::new(blobs), received, &shared, results, ping)
+        writers::run_disk(directory, Arc::new(blobs), received, &shared, results, ping)
     });
     let is_full = || loop {
         match told.recv_timeout(PATIENCE) {
@@ -741,14 +741,14 @@ fn a_log_goes_on_where_the_disk_has_no_room_for_its_snapshot() {
         truncate_from: Some(Index(2)),
         ..write(2, vec![entry(2), entry(3)])
     };
-    let (writes, written) = bounded(disk::WRITES_MAX);
+    let (writes, written) = bounded(writers::WRITES_MAX);
     let (results, told) = bounded(node_driver::RESULTS_MAX);
     for write in [own.clone(), write(3, vec![entry(4)])] {
         writes.send(write).expect("taken");
     }
     drop(writes);
     let thread =
-        std::thread::spawn(move || disk::run_log(journal, written, &blobs, &shared, results));
+        std::thread::spawn(move || writers::run_log(journal, written, &blobs, &shared, results));
     for ticket in [2, 3] {
         let done = told.recv_timeout(PATIENCE);
         assert!(matches!(done, Ok(NodeEvent::Persisted(it)) if it == ticket));

@@ -1,4 +1,4 @@
-//! Thread `connections`, which accepts TCP connections, and a thread `connection-N` for each of a process with the cluster key.
+//! Thread `connections`, which accepts TCP connections, and a thread `connection-N` for each of them.
 //!
 //! This module limits the number of connections and the
 //! time that each may keep its thread waiting, and ends them when the process stops. A [`Service`] decides
@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 
 use super::Shared;
 use super::counters::count;
-use super::greetings::Greetings;
+use super::greetings::{GREETING_TIMEOUT, Greetings};
 use crate::types::Time;
 use crate::wire::peer::{Hello, Purpose};
 use crate::wire::secure::{Channel, Key, Keyring};
-use crate::wire::{PROTOCOL_VERSION, WireError, canonical, read_message};
+use crate::wire::{PROTOCOL_VERSION, WireError, canonical, read_message, set_options};
 
 /// Open connections of processes that have the cluster key. A further one is closed.
 pub(super) const CONNECTIONS_MAX: usize = 256;
@@ -54,6 +54,7 @@ impl Connection {
 
 #[derive(Debug, Default)]
 pub(super) struct Connections {
+    greetings: Greetings,
     /// By their numbers, with the keys that their handshakes used.
     open: Mutex<BTreeMap<usize, (Arc<TcpStream>, Key)>>,
     /// When each of the warnings was logged last.
@@ -155,17 +156,14 @@ fn run<S: Service>(
     shared: Arc<Shared>,
     service: Arc<S>,
 ) -> Result<(), String> {
-    let failed = |error| format!("cannot wait for connections: {error}");
-    let mut greetings = Greetings::new(listener).map_err(failed)?;
     loop {
-        let greeted = greetings.wait(|| shared.clock.now(), &shared.keyring);
+        let accepted = listener.accept().map_err(|error| error.to_string());
         if shared.supervisor.is_stopping() {
+            shared.connections.greetings.end();
             return Ok(());
         }
-        let started = greeted.map_err(|error| error.to_string()).and_then(|all| {
-            let mut all = all.into_iter();
-            all.try_for_each(|(from, result)| start_one(result, from, &shared, &service))
-        });
+        let started = accepted
+            .and_then(|(stream, from)| start_one(stream, canonical(from), &shared, &service));
         // The caller has gone, or a resource is short for a moment, for example threads.
         if let Err(error) = started {
             if shared.connections.may_warn(shared.clock.now(), "accept") {
@@ -177,28 +175,26 @@ fn run<S: Service>(
 }
 
 fn start_one<S: Service>(
-    result: Result<Channel, WireError>,
+    stream: TcpStream,
     from: SocketAddr,
     shared: &Arc<Shared>,
     service: &Arc<S>,
 ) -> Result<(), String> {
-    let channel = match result {
-        Ok(channel) => channel,
-        Err(error) => {
-            report(&error, from, shared);
-            return Ok(());
-        }
-    };
-    let (shared, service) = (shared.clone(), service.clone());
+    let (stream, greetings) = (Arc::new(stream), &shared.connections.greetings);
+    greetings.add(from.ip(), &stream);
+    let (own, shared, service) = (stream.clone(), shared.clone(), service.clone());
     let supervisor = shared.supervisor.clone();
     // Linux allows 15 characters for the name of a thread.
     let name = format!("connection-{}", from.port() % 10_000);
-    supervisor.spawn_temporary(&name, move || {
-        if let Err(error) = serve(channel, from, &shared, &*service) {
+    let started = supervisor.spawn_temporary(&name, move || {
+        let greeted = Channel::accept(&own, &shared.keyring, GREETING_TIMEOUT);
+        shared.connections.greetings.remove(&own);
+        if let Err(error) = greeted.and_then(|channel| serve(channel, from, &shared, &*service)) {
             report(&error, from, &shared);
         }
         Ok(())
-    })
+    });
+    started.inspect_err(|_| greetings.remove(&stream))
 }
 
 /// Counts and logs why a connection has ended.
@@ -244,6 +240,7 @@ fn serve(
 }
 
 fn read_hello(channel: &mut Channel, shared: &Shared) -> Result<Purpose, WireError> {
+    set_options(channel.stream())?;
     channel.stream().set_write_timeout(Some(FRAME_TIMEOUT))?;
     channel.stream().set_read_timeout(Some(FRAME_TIMEOUT))?;
     let hello: Hello = read_message(channel)?;

@@ -14,8 +14,8 @@
 //! | `node` | owns the `node` core: replicated log, files, jobs, and the coordinator while this node leads | `node_driver` |
 //! | `log` | appends to the log on disk and syncs it | `writers` |
 //! | `disk` | writes the node's identity, the history of events and result files, removes blobs, watches the free space | `writers` |
-//! | `connections` | accepts TCP connections, and refuses strangers | `connections`, `greetings` |
-//! | `connection-N` | serves one connection: a member's messages, a client's commands, or file bytes, also for another member | `node_service` |
+//! | `connections` | accepts TCP connections, and limits those of strangers | `connections`, `greetings` |
+//! | `connection-N` | makes the handshake, and serves one connection: a member's messages, a client's commands, or file bytes, also for another member | `node_service` |
 //! | `pass-on`, `sync` | for a `connection-N` with an upload: send it to other nodes, and sync it to this disk | `node_service` |
 //! | `peer-N` | sends this node's messages to one other member | `peers` |
 //! | `fetch-N` | copies files from other nodes to this disk | `fetch` |

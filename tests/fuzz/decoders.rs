@@ -19,7 +19,7 @@ use dlc::types::{Rng, Time};
 use dlc::wire::client::{ConnectionRequest, Reply, Request};
 use dlc::wire::datagram::{MembershipReply, MembershipRequest};
 use dlc::wire::peer::{BlobReply, BlobRequest, Hello, LogCommand, PeerMessage, Purpose};
-use dlc::wire::secure::{Channel, Greeting, Key, Keyring, Sessions};
+use dlc::wire::secure::{Channel, Key, Keyring, Sessions};
 use dlc::wire::{
     Frame, PROTOCOL_VERSION, decode, decode_datagram, encode, read_frame, write_message,
 };
@@ -147,10 +147,8 @@ fn handshake(bytes: &[u8]) {
     for prefix in [&[][..], &first] {
         let (stranger, own) = pair();
         say(&stranger, &[prefix, bytes].concat());
-        let (mut greeting, own) = (Greeting::default(), Arc::new(own));
-        while let Ok(accepted) = greeting.read(&own, &keyring()) {
-            assert!(accepted.is_none(), "nonsense was accepted");
-        }
+        let accepted = Channel::accept(&Arc::new(own), &keyring(), SECOND);
+        assert!(accepted.is_err(), "nonsense was accepted");
     }
     let (stranger, own) = pair();
     say(&stranger, bytes);

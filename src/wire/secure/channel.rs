@@ -159,6 +159,31 @@ impl Channel {
         Ok(Channel::new(Arc::new(stream), noise, key))
     }
 
+    /// Makes the handshake on a connection that another process has opened. It ends with the first record: only that
+    /// proves that the other side has the key now. `timeout` is for the whole handshake.
+    pub fn accept(
+        stream: &Arc<TcpStream>,
+        keyring: &Keyring,
+        timeout: Duration,
+    ) -> Result<Channel, WireError> {
+        let deadline = Instant::now() + timeout;
+        let mut message = [0; HANDSHAKE_BYTES];
+        read_before(stream, &mut message, deadline)?;
+        let (mut noise, key) = answer_to(&message, &keyring.keys()).ok_or(WireError::Stranger)?;
+        noise.write_message(&[], &mut message).expect("it fits");
+        (&**stream).write_all(&message)?;
+        let (mut length, mut record) = ([0; 2], [0; FIRST_RECORD_MAX]);
+        read_before(stream, &mut length, deadline)?;
+        let record = record.get_mut(..usize::from(u16::from_le_bytes(length)));
+        let record = record.ok_or(WireError::Stranger)?;
+        read_before(stream, record, deadline)?;
+        let mut channel = Channel::new(stream.clone(), noise, key);
+        channel.payload = vec![0; record.len()];
+        let opened = channel.noise.read_message(record, &mut channel.payload);
+        channel.filled = opened.map_err(|_| WireError::Stranger)?;
+        Ok(channel)
+    }
+
     fn new(stream: Arc<TcpStream>, noise: HandshakeState, key: Key) -> Channel {
         Channel {
             received: Received::default(),
@@ -270,61 +295,6 @@ impl Channel {
     }
 }
 
-/// The handshake on a connection that another process has opened, as far as it has come. It ends with the first record: only that
-/// proves that the other side has the key now.
-#[derive(Default)]
-pub struct Greeting {
-    /// What has arrived of the first message, or then of the first record.
-    received: Vec<u8>,
-    channel: Option<Channel>,
-}
-
-impl Greeting {
-    /// Reads what has arrived, and answers it. Returns the channel at the end of the handshake.
-    pub fn read(
-        &mut self,
-        stream: &Arc<TcpStream>,
-        keyring: &Keyring,
-    ) -> Result<Option<Channel>, WireError> {
-        let wanted = match (&self.channel, self.received.first_chunk()) {
-            (None, _) => HANDSHAKE_BYTES,
-            (Some(_), None) => 2,
-            (Some(_), Some(length)) => 2 + usize::from(u16::from_le_bytes(*length)),
-        };
-        if wanted > 2 + FIRST_RECORD_MAX {
-            return Err(WireError::Stranger);
-        }
-        let known = self.received.len();
-        self.received.resize(wanted, 0);
-        let count = match (&**stream).read(&mut self.received[known..]) {
-            Ok(0) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
-            Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error.into()),
-            count => count.unwrap_or(0),
-        };
-        self.received.truncate(known + count);
-        if known + count < wanted || wanted == 2 {
-            return Ok(None);
-        }
-        let Some(mut channel) = self.channel.take() else {
-            let answer = answer_to(&self.received, &keyring.keys());
-            let (mut noise, key) = answer.ok_or(WireError::Stranger)?;
-            noise
-                .write_message(&[], &mut self.received)
-                .expect("it fits");
-            (&**stream).write_all(&self.received)?;
-            self.received.clear();
-            self.channel = Some(Channel::new(stream.clone(), noise, key));
-            return Ok(None);
-        };
-        channel.payload = vec![0; wanted];
-        let opened = channel
-            .noise
-            .read_message(&self.received[2..], &mut channel.payload);
-        channel.filled = opened.map_err(|_| WireError::Stranger)?;
-        Ok(Some(channel))
-    }
-}
-
 /// The handshake that answers the first message of another process, and the key that it has. `None` for a
 /// stranger. Only this costs no key exchange.
 fn answer_to(message: &[u8], keys: &[Key]) -> Option<(HandshakeState, Key)> {
@@ -419,12 +389,16 @@ pub mod tests {
 
     /// The side that accepts, until the end of its handshake.
     pub fn accept(stream: TcpStream, keyring: &Keyring) -> Result<Channel, WireError> {
-        let (mut greeting, stream) = (Greeting::default(), Arc::new(stream));
-        loop {
-            if let Some(channel) = greeting.read(&stream, keyring)? {
-                return Ok(channel);
-            }
-        }
+        Channel::accept(&Arc::new(stream), keyring, test_support::TIMEOUT)
+    }
+
+    #[test]
+    fn a_silent_stranger_is_not_awaited_forever() {
+        let (_stranger, own) = pair();
+        let ended = Channel::accept(&Arc::new(own), &keyring(&[1]), SECOND / 100);
+        assert!(
+            matches!(ended, Err(WireError::Io(error)) if error.kind() == io::ErrorKind::TimedOut)
+        );
     }
 
     /// Both ends of a channel, or the errors.

@@ -17,7 +17,7 @@ pub mod channel;
 pub mod datagrams;
 pub mod keyring;
 
-pub use channel::{Channel, Greeting};
+pub use channel::Channel;
 pub use datagrams::{Opened, Sessions};
 pub use keyring::{Key, KeyError, Keyring};
 

@@ -390,7 +390,9 @@ impl World {
         if self.term > 0 {
             let leader = node(&format!("leader{}", self.term));
             let (term, life) = (Term(self.term), self.machines[name].life);
-            let delay = self.rng.span(Duration::ZERO, Duration::from_secs(1));
+            // A heartbeat, or longer after trouble.
+            let longest = Duration::from_millis(if self.term == 1 { 100 } else { 1_000 });
+            let delay = self.rng.span(Duration::ZERO, longest);
             self.after(delay, Event::Elected(name.clone(), life, term, leader));
         }
     }

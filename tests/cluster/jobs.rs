@@ -117,50 +117,30 @@ fn a_job_classifies_digits_and_names_bad_inputs() {
     assert!(gone.contains("matches no file"), "{gone}");
 }
 
+/// Only the commands. The simulator and the tests of `schedule` show what they do to a job.
 #[test]
 fn jobs_can_be_paused_resumed_and_cancelled_from_any_node() {
     let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    if write_digits(dir, Split::Test, 100).is_none() {
+    if write_digits(dir.path(), Split::Test, 100).is_none() {
         return;
     }
-    let cluster = Cluster::with_nodes(dir, 4);
+    let cluster = Cluster::with_nodes(dir.path(), 2);
     cluster.ok("n1", &["train", "lenet"]);
     cluster.ok("n1", &["upload_data", "digit.png", "8000"]);
-    for job in ["0", "1"] {
-        cluster.ok("n1", &["infer", "lenet", "digit.png", "1"]);
-        let said = cluster.json("n2", &["pause", job]);
-        assert_eq!(said["status"], "PAUSED", "{said}");
+    cluster.ok("n1", &["infer", "lenet", "digit.png", "1"]);
+    let status = |words: &[&str]| cluster.json("n2", words)["status"].clone();
+    assert_eq!(status(&["pause", "0"]), "PAUSED");
+    assert_eq!(status(&["weight", "0", "3"]), "PAUSED");
+    assert_ne!(status(&["resume", "0"]), "PAUSED");
+    assert_eq!(status(&["cancel", "0"]), "CANCELLED");
+    for (command, reason) in [("resume", "has ended"), ("wait", "was cancelled")] {
+        let error = cluster.refused("n1", &[command, "0"]);
+        assert!(error.contains(&format!("job 0 {reason}")), "{error}");
     }
-    let job = |number: usize| cluster.json("n3", &["job_stats"])["jobs"][number].clone();
-    // Tasks that were running are finished first.
-    wait_until("no node has got a task for 10 s", TIMEOUT, || {
-        (0..2).all(|number| job(number)["assigned_nodes"] == serde_json::json!([]))
-    });
-    let [before, paused] = [0, 1].map(|number| job(number)["count"].clone());
-    assert_eq!(cluster.json("n4", &["weight", "0", "3"])["job"], 0);
-    let resumed = cluster.json("n4", &["resume", "0"])["status"].clone();
-    assert_eq!(resumed, "IN_PROGRESS");
-    wait_until("job 0 continues", TIMEOUT, || {
-        job(0)["count"].as_u64() > before.as_u64()
-    });
-    assert_eq!(job(1)["count"], paused, "job 1 stays paused");
-
-    // The rows that a cancelled job has are its result, and no rows follow.
-    assert_eq!(cluster.json("n1", &["cancel", "0"])["status"], "CANCELLED");
-    let count = job(0)["count"].as_u64().unwrap();
-    assert!(count < 8_000, "job 0 ended before it was cancelled");
+    // The rows that a cancelled job has are its result.
     wait_until("the result file exists", TIMEOUT, || {
-        cluster.json("n2", &["get", "0.csv", "result.csv"])["version"] == 0
+        cluster.ok("n2", &["ls"]).contains("0.csv")
     });
-    assert_eq!(cluster.result("n2", 0).len() as u64, count);
-    assert_eq!(job(0)["count"], count);
-    let shown = cluster.json("n1", &["job_info"]);
-    assert_eq!(shown["jobs"][0]["status"], "CANCELLED");
-    assert_eq!(shown["jobs"][1]["status"], "PAUSED");
-    let error = cluster.refused("n1", &["resume", "0"]);
-    assert!(error.contains("job 0 has ended"), "{error}");
-    let error = cluster.refused("n1", &["wait", "0"]);
-    assert!(error.contains("job 0 was cancelled"), "{error}");
-    cluster.ok("n1", &["cancel", "1"]);
+    let stats = cluster.json("n1", &["job_stats"]);
+    assert_eq!(stats["jobs"][0]["count"], cluster.result("n2", 0).len());
 }

@@ -7,7 +7,7 @@
 pub(super) enum Priority {
     /// For threads that answer others quickly. Every thread starts with it.
     Responsive = 0,
-    /// For threads that repair or check copies.
+    /// For the thread that checks copies. Repairs need `throttle`: with this priority alone, jobs keep a fifth of their rate.
     Copying = 18,
     /// For threads that keep a core busy.
     Computing = 19,

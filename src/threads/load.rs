@@ -113,7 +113,7 @@ pub(super) struct LoadThread {
 
 impl LoadThread {
     pub(super) fn run(mut self, commands: Receiver<LoadCommand>) -> Result<(), String> {
-        Priority::Computing.apply();
+        Priority::Background.apply();
         for command in commands {
             let result = match command {
                 LoadCommand::Load(files, needed) => self.load(&files, &needed),

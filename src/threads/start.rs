@@ -280,7 +280,7 @@ fn start_lanes(count: usize) {
     let lanes = lanes.thread_name(|number| format!("lane-{number}"));
     // Fails if another node of this process, in a test, has started them.
     let _ = lanes
-        .start_handler(|_| Priority::Computing.apply())
+        .start_handler(|_| Priority::Background.apply())
         .build_global();
 }
 

@@ -58,13 +58,18 @@ fn the_committed_lenet_is_accurate() {
 
 #[test]
 fn the_committed_resnet_is_accurate() {
-    let Some(folder) = test_support::flowers() else {
-        return test_support::skipped("data/flowers is missing; `make data-flowers` fetches it");
+    let drawn = (0..50).map(test_support::synthetic_flowers::draw_flower);
+    let drawn = drawn.map(|(kind, file)| (kind.to_string(), file));
+    let (flowers, percent) = match test_support::flowers() {
+        Some(folder) => (test_support::test_photographs(&folder), 85),
+        None => (drawn.collect(), 40),
     };
-    let flowers = test_support::test_photographs(&folder);
     let right = count_right(&root().join("models"), "resnet50", &flowers);
     let total = flowers.len();
-    assert!(right > 0 && right * 100 >= total * 85, "{right} of {total}");
+    assert!(
+        right > 0 && right * 100 >= total * percent,
+        "{right} of {total}"
+    );
 }
 
 /// LeNet as PyTorch's users write it.

@@ -11,13 +11,13 @@ use crossbeam_channel::{bounded, never};
 
 use super::copies::CopyChecker;
 use super::core_request::CoreRequest;
-use super::disk::DiskCommand;
 use super::infer::Task;
 use super::load::{LoadCommand, LoadThread, Loaded, Networks};
 use super::node_driver::{Devices, Inputs, NodeDriver};
 use super::ping::{PingCommand, PingHandle};
 use super::prepare::PrepareThread;
 use super::reader::Reader;
+use super::writers::DiskCommand;
 use super::*;
 use crate::config::NodeArguments;
 use crate::consensus::{LogWrite, Recovered, Snapshot};
@@ -36,7 +36,7 @@ use crate::wire::consensus::{Entry, Payload};
 use crate::wire::peer::{Hello, PeerMessage, Purpose};
 use crate::wire::read_message;
 use crate::wire::schedule::{
-    AssignedInput, Assignment, AssignmentId, Hint, ModelFiles, Outcome, Wanted,
+    AssignedInput, Assignment, AssignmentId, Hint, ModelFiles, Outcome, TaskResult, Wanted,
 };
 use crate::wire::secure::channel::tests::accept;
 use crate::wire::secure::{Key, Keyring};
@@ -322,8 +322,7 @@ fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
         },
         token: 1,
         job: JobId(0),
-        model: "m".into(),
-        digest: Digest::of(b"weights"),
+        model: ("m".into(), Digest::of(b"weights")),
         inputs,
         wanted: Wanted::Label,
         hints: Vec::new(),
@@ -388,13 +387,16 @@ fn a_task_gets_one_row_for_each_input_wherever_its_bytes_are() {
     workers.tasks.send(task).expect("taken");
     let healed = workers.reports.recv_timeout(PATIENCE).expect("a report");
     assert!(matches!(healed, CoreRequest::Corrupt(id) if id == blob(12)));
-    let Ok(NodeEvent::TaskDone { rows, .. }) = workers.results.recv_timeout(PATIENCE) else {
+    let Ok(NodeEvent::TaskDone(TaskResult { rows, waited, .. })) =
+        workers.results.recv_timeout(PATIENCE)
+    else {
         panic!("no rows");
     };
     let label = |text: &str| Outcome::Label {
         label: text.into(),
         confidence: 0.75,
     };
+    assert!(!waited.is_zero(), "two inputs came from another node");
     assert_eq!(rows.len(), 7, "{rows:?}");
     assert_eq!(rows[0], (3, label("bright")));
     assert!(matches!(&rows[1], (4, Outcome::Error(e)) if e.contains("not an image")));
@@ -424,8 +426,7 @@ fn what_a_task_may_ask_for_next_is_read_and_decoded_ahead() {
     prepare.networks.insert(key.clone(), Time(0), loaded);
     let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
     first.hints = vec![Hint {
-        model: key.0,
-        digest: key.1,
+        model: key,
         inputs: vec![
             assigned(1, 11, &png(80), vec![]),
             assigned(2, 12, &png(255), vec![]),
@@ -452,17 +453,12 @@ fn what_a_task_may_ask_for_next_is_read_and_decoded_ahead() {
     let Task {
         indices,
         pixels,
-        errors,
-        times,
+        result,
         ..
     } = tasks.try_iter().last().expect("a task");
     assert_eq!((&indices[..], pixels.len()), (&[2, 1][..], 8));
     assert!(pixels[0] > pixels[4], "{pixels:?}");
-    assert!(
-        matches!(&errors[..], [(3, Outcome::Unread(_))]),
-        "{errors:?}"
-    );
-    assert!(times.fetch > 0 && times.decode > 0);
+    assert!(matches!(&result.rows[..], [(3, Outcome::Unread(_))]));
 }
 
 #[test]
@@ -485,7 +481,7 @@ fn jobs_whose_accuracy_is_computed_leave_room_for_networks() {
         messages: never(),
         requests: never(),
     };
-    let (log, _writes) = bounded(disk::WRITES_MAX);
+    let (log, _writes) = bounded(writers::WRITES_MAX);
     let (load, commands) = bounded(load::COMMANDS_MAX);
     let devices = Devices {
         ping: PingHandle::new().expect("an eventfd").0,
@@ -547,7 +543,7 @@ fn a_network_that_cannot_be_loaded_says_why_and_its_tasks_are_tried_again() {
     let task = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
     workers.tasks.send((task, Time(0))).expect("taken");
     let done = workers.results.recv_timeout(PATIENCE).expect("rows");
-    let NodeEvent::TaskDone { rows, .. } = done else {
+    let NodeEvent::TaskDone(TaskResult { rows, .. }) = done else {
         panic!("{done:?}");
     };
     assert!(matches!(&rows[..], [(0, Outcome::Unread(e))] if e.contains("not loaded")));
@@ -667,13 +663,13 @@ fn thread_disk_notes_the_identity_once_a_full_disk_has_room() {
     let (blobs, _) = Blobs::open(&disk.path()).expect("opened");
     store(&blobs, 1, &vec![1; 60 << 20]);
     disk.fill();
-    let (commands, received) = bounded(disk::COMMANDS_MAX);
+    let (commands, received) = bounded(writers::COMMANDS_MAX);
     let (results, told) = bounded(node_driver::RESULTS_MAX);
     let directory = open();
     let (ping, commanded) = PingHandle::new().expect("an eventfd");
     let (shared, _endings) = shared("me");
     let thread = std::thread::spawn(move || {
-        disk::run_disk(directory, Arc::new(blobs), received, &shared, results, ping)
+        writers::run_disk(directory, Arc::new(blobs), received, &shared, results, ping)
     });
     let is_full = || loop {
         match told.recv_timeout(PATIENCE) {
@@ -741,14 +737,14 @@ fn a_log_goes_on_where_the_disk_has_no_room_for_its_snapshot() {
         truncate_from: Some(Index(2)),
         ..write(2, vec![entry(2), entry(3)])
     };
-    let (writes, written) = bounded(disk::WRITES_MAX);
+    let (writes, written) = bounded(writers::WRITES_MAX);
     let (results, told) = bounded(node_driver::RESULTS_MAX);
     for write in [own.clone(), write(3, vec![entry(4)])] {
         writes.send(write).expect("taken");
     }
     drop(writes);
     let thread =
-        std::thread::spawn(move || disk::run_log(journal, written, &blobs, &shared, results));
+        std::thread::spawn(move || writers::run_log(journal, written, &blobs, &shared, results));
     for ticket in [2, 3] {
         let done = told.recv_timeout(PATIENCE);
         assert!(matches!(done, Ok(NodeEvent::Persisted(it)) if it == ticket));

@@ -41,9 +41,14 @@ pub use process::{Process, TIMEOUT, executable, root, wait_until};
 pub use strangers::Strangers;
 pub use terminal::Terminal;
 
-/// `ALL_TESTS=1` allows a skip whose reason names one of these: a machine may have no IPv6, and the
-/// comparisons with Python need gigabytes of packages.
-const OPTIONAL: [&str; 4] = ["IPv6", "REFERENCE_PYTHON", "no network", "copies take no room"];
+/// `ALL_TESTS=1` allows a skip whose reason names one of these: nobody can install IPv6, a network or another
+/// file system, and the comparisons with Python need gigabytes of packages.
+const OPTIONAL: [&str; 4] = [
+    "IPv6",
+    "REFERENCE_PYTHON",
+    "no network",
+    "copies take no room",
+];
 
 /// Says that a test is skipped. Cargo hides what tests print, unless they fail; it does not hide this.
 ///

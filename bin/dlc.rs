@@ -10,13 +10,14 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use dlc::client::{Client, ClientError, atomic_file};
 use dlc::config::{self, KeyArgument};
-use dlc::console::client::{Client, ClientError};
 use dlc::console::command::Command;
 use dlc::console::images::keywords::{self, Place};
 use dlc::console::temporary_node::{self, TemporaryNode};
-use dlc::console::terminal::{notice, plain, print};
-use dlc::console::{Answer, Caller, atomic_file, interrupt, members, run, stdin};
+use dlc::console::{Answer, Caller, members, run, stdin};
+use dlc::signals;
+use dlc::terminal::{notice, plain, print};
 use dlc::wire::peer::Purpose;
 use dlc::wire::secure::{KeyError, Keyring};
 use dlc::wire::{WireError, dial};
@@ -54,13 +55,13 @@ fn main() -> ExitCode {
     }
     // Removes incomplete downloads. The nodes end an incomplete upload by themselves.
     let interrupted = |_| {
-        if interrupt::interrupt() {
+        if signals::interrupt() {
             return;
         }
         atomic_file::remove_unfinished();
         std::process::exit(130);
     };
-    if let Err(error) = interrupt::on_signals(interrupted) {
+    if let Err(error) = signals::on_signals(interrupted) {
         return fail(1, &format!("cannot handle signals: {error}"));
     }
     if let Command::Classify(classify) = &arguments.command

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use dlc::config::IntroducerArguments;
-use dlc::console::terminal;
+use dlc::terminal;
 use dlc::threads;
 
 fn main() -> ExitCode {

@@ -10,9 +10,10 @@ use std::sync::LazyLock;
 
 use anyhow::Context as _;
 use clap::Parser;
+use dlc::client::{Client, atomic_file};
 use dlc::config::{HttpOption, NodeArguments};
-use dlc::console::client::Client;
-use dlc::console::{atomic_file, stdin, terminal};
+use dlc::console::{api, stdin};
+use dlc::terminal;
 use dlc::threads::{Running, Stopper};
 use dlc::types::NodeId;
 use dlc::wire::secure::Keyring;
@@ -96,7 +97,7 @@ fn start_web(arguments: &NodeArguments, keyring: Keyring, running: &Running) {
     };
     let client = Client::inside(running.addr(), keyring, running.handle.clone());
     let photos = arguments.photos.clone();
-    let web = LazyLock::new(move || http::start(at, client, photos));
+    let web = LazyLock::new(move || http::start(at, client, api::answer, photos));
     if arguments.while_locked.is_none() {
         match &*web {
             Ok(web) => eprintln!("dashboard {}", web.dashboard(running.outside())),

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use dlc::console::terminal;
+use dlc::terminal;
 use networks::engine::restart_with_settings;
 use networks::{training, words};
 

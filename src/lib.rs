@@ -2,6 +2,19 @@
 //! system (SDFS), and a coordinator with hot standbys that hands out inference tasks, one per node
 //! at a time.
 //!
+//! # How data flow
+//!
+//! 1. A person types a command into [`console`], or a browser sends a request to [`http`].
+//! 2. Both use [`client`], which speaks with one node, and moves the bytes of files.
+//! 3. [`wire`] encodes and encrypts what travels between processes, in the words of [`types`].
+//! 4. On the node, [`threads`] read the sockets and the clock, and pass what arrives to [`node`].
+//! 5. [`node`] answers, or forwards the request to the leader, where [`coordinator`] runs.
+//! 6. Four cores decide: [`membership`] who is alive, [`consensus`] in which order changes happen,
+//!    [`store`] where files are, and [`schedule`] who computes what.
+//! 7. Each change enters the log, and every member applies it to its own state.
+//! 8. [`threads`] carry out what the cores want: send a message, write to [`disk`], or run a task.
+//! 9. In a task, [`models`] decodes images and `networks` computes them. The rows return through the log.
+//!
 //! # Glossary
 //!
 //! | word | meaning |
@@ -37,7 +50,7 @@
 //! | speculative execution | A free node repeats the task of a slow one, and the first result counts. |
 //! | view | The live members, as one node sees them. |
 //! | core | A state machine without I/O: `membership`, `consensus`, `store` and `schedule`. `node` combines the last three. |
-//! | driver | The code that feeds a core and carries out its outputs: `threads`, `console::transfer`, or `tests/sim`. |
+//! | driver | The code that feeds a core and carries out its outputs: `threads`, `client::transfer`, or `tests/sim`. |
 //! | P1 to P16 | The promises about behaviour under failures, listed in `src/node/README.md`. |
 //!
 //! # Map
@@ -57,24 +70,27 @@
 //! | `networks` | a package of its own, because it needs libtorch and ONNX Runtime: inference and training | |
 //! | `scaling` | a package of its own, because it must be compiled as one unit to be fast: scales images | |
 //! | [`config`] | command lines, and where the key file is | |
-//! | [`console`] | the command language and its answers; the client's side | |
+//! | [`terminal`], [`signals`] | logs and notices for people; Ctrl-C | |
+//! | [`client`] | how a program uses a cluster: requests, files, networks and images | |
+//! | [`console`] | the command language and its answers | |
 //! | [`http`] | a node's dashboard and metrics, and the interface for browsers and scripts; a client too | P12 |
 //! | [`threads`] | a node's threads, its listening sockets and its clocks | |
 //! | [`planted`] | deliberate bugs, which prove that the simulator's checks work | |
 //!
 //! Each module imports only modules to its left: `types`, `wire`, the four cores, `node` with `coordinator`,
-//! `threads`, `bin`. The cores never import one another. `disk`, `models`, `config`, `console` and `http` stand
-//! beside them and import what they need. `src/node/README.md` lists the promises.
+//! `threads`, `bin`. The cores never import one another. `disk`, `models`, `config` and `client` stand
+//! beside them and import what they need. `console` and `http` stand on `client`, and do not import each other.
+//! `src/node/README.md` lists the promises.
 //!
 //! # The path of a command
 //!
 //! `console::command` parses a line, and `console::run` carries it out. The console and `dlc` are clients
-//! ([`console::client`]) of one node. There, `threads::node_service` passes a request to
+//! ([`client`]) of one node. There, `threads::node_service` passes a request to
 //! `threads::node_driver`, which owns the node's core. What only the coordinator can answer, `node::gateway` forwards to it.
 //!
 //! # The path of a `put`
 //!
-//! 1. `console::files` runs the client's core, [`store::upload`], with [`console::transfer`] as its driver.
+//! 1. `console::files` runs the client's core, [`store::upload`], with [`client::transfer`] as its driver.
 //! 2. `coordinator::commands` answers `PutBegin` with a blob id, up to four targets, and a spare one.
 //! 3. [`wire::push`] sends the bytes to the first target. `threads::incoming` writes them there, and passes them on to the next one
 //!    at the same time. If a target fails, those behind it get everything again, and the spare one too.
@@ -84,7 +100,7 @@
 //!
 //! # The path of a `get`
 //!
-//! 1. `console::files` has [`console::transfer`] ask where the file is, and `coordinator::queries` answers.
+//! 1. `console::files` has [`client::transfer`] ask where the file is, and `coordinator::queries` answers.
 //! 2. [`wire::pull`] reads it from one of these nodes, where `threads::node_service` sends it from [`disk`]. Repairs take
 //!    the same way, and so do networks and images that a node needs for a task and does not have.
 //!
@@ -124,6 +140,7 @@
 //!
 //! See [`threads`]: it lists all threads and channels, and what happens when a channel is full.
 
+pub mod client;
 pub mod config;
 pub mod consensus;
 pub mod console;
@@ -135,11 +152,13 @@ pub mod models;
 pub mod node;
 pub mod planted;
 pub mod schedule;
+pub mod signals;
 // A part of the unit tests, because only they contain the planted bugs.
 #[cfg(test)]
 #[path = "../tests/sim/mod.rs"]
 mod simulation;
 pub mod store;
+pub mod terminal;
 pub mod threads;
 pub mod types;
 pub mod wire;

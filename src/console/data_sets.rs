@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
-use super::client::{Client, ClientError, ask};
 use super::files::describe_versions;
-use super::{Answer, answer, progress, tables};
+use super::{Answer, answer, tables};
+use crate::client::{Client, ClientError, ask, progress};
 use crate::store::names::compare_natural;
 use crate::types::{FileName, Version};
 use crate::wire::client::{ChangeRequest, ReadRequest, Refusal, Reply};

@@ -9,10 +9,10 @@ use indicatif::ProgressBar;
 use rayon::prelude::*;
 use serde_json::json;
 
-use super::client::{Client, ClientError};
 use super::data_sets::for_each_page;
-use super::transfer::{self, LocalFiles};
-use super::{Answer, answer, progress};
+use super::{Answer, answer};
+use crate::client::transfer::{self, LocalFiles};
+use crate::client::{Client, ClientError, progress};
 use crate::store::names::Pattern;
 use crate::types::FileName;
 use crate::wire::pull::{PullError, Puller};

@@ -5,11 +5,11 @@
 use indicatif::DecimalBytes;
 use serde_json::{Value, json};
 
-use super::client::{Client, ClientError, ask};
 use super::command::Retention;
 use super::members::cannot_connect;
-use super::transfer::{self, Downloaded};
 use super::{Answer, answer, jobs, tables};
+use crate::client::transfer::{self, Downloaded};
+use crate::client::{Client, ClientError, ask};
 use crate::types::{Blob, FileName, Member, Version};
 use crate::wire::client::{ChangeRequest, NodeRequest, ReadRequest, Reply, UnderReplicated};
 

@@ -5,8 +5,8 @@
 use indicatif::{DecimalBytes, ProgressBar};
 use serde_json::json;
 
-use super::client::{Client, ClientError, ask};
-use super::{Answer, answer, progress};
+use super::{Answer, answer};
+use crate::client::{Client, ClientError, ask, progress};
 use crate::wire::client::{
     ConnectionRequest, NodeRequest, ReadRequest, Reply, SURVEY_FOLDERS, Verified,
 };

@@ -8,8 +8,8 @@ use std::io::IsTerminal;
 
 use serde_json::{Value, json};
 
-use super::client::{Client, ClientError, ask};
-use super::{Answer, answer, atomic_file, networks, tables, transfer};
+use super::{Answer, answer, tables};
+use crate::client::{Client, ClientError, ask, atomic_file, networks, transfer};
 use crate::types::{Digest, FileName, JobId};
 use crate::wire::client::{ChangeRequest, JobInfo, JobStats, ROWS_MAX, ReadRequest, Reply, Row};
 use crate::wire::schedule::{Accuracy, JobControl, Outcome};

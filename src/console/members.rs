@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::client::{Client, ClientError, ask};
-use super::interrupt::Interruptible;
-use super::{Answer, Caller, answer, progress, tables};
+use super::{Answer, Caller, answer, tables};
+use crate::client::{Client, ClientError, ask, progress};
+use crate::signals::Interruptible;
 use crate::types::{DiskState, NodeId};
 use crate::wire::client::{ConnectionRequest, MemberInfo, NodeRequest, Refusal, Reply, Role};
 

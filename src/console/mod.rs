@@ -1,37 +1,33 @@
 //! The commands that people type, on a node's stdin or as arguments of `dlc`.
 //!
 //! The console is a client over TCP, even of its own node, so that both ways run the same code.
-//! Decides: the command language, the texts, tables and JSON of the answers, and how a client
-//! moves the bytes of files. Leaves to others: everything that the cluster decides.
+//! Decides: the command language, the texts, tables and JSON of the answers.
+//! Leaves to [`crate::client`]: requests, and the bytes of files.
 
-pub mod atomic_file;
-pub mod client;
+pub mod api;
 pub mod command;
 mod data_sets;
 mod download_data;
 mod files;
 mod fsck;
 pub mod images;
-pub mod interrupt;
 mod jobs;
 pub mod members;
-pub mod networks;
-mod nodes;
-mod progress;
+mod networks;
 mod rebuild;
 pub mod run;
 mod status;
 pub mod stdin;
 mod tables;
 pub mod temporary_node;
-pub mod terminal;
 #[cfg(test)]
 mod tests;
-pub mod transfer;
 mod upload_data;
 mod wait;
 
 use serde_json::Value;
+
+use crate::client::ClientError;
 
 /// What a command prints.
 #[derive(Clone, Debug, PartialEq)]
@@ -51,7 +47,7 @@ pub struct Caller<'a> {
     pub wants_json: bool,
 }
 
-fn answer(text: impl Into<String>, json: Value) -> Result<Answer, client::ClientError> {
+fn answer(text: impl Into<String>, json: Value) -> Result<Answer, ClientError> {
     Ok(Answer {
         text: text.into(),
         json,

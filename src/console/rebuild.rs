@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use super::client::{Client, ClientError, ask};
 use super::{Answer, answer};
+use crate::client::{Client, ClientError, ask};
 use crate::types::{Blob, BlobId};
 use crate::wire::client::{
     ChangeRequest, ConnectionRequest, LogState, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal,

@@ -2,15 +2,18 @@
 
 use serde_json::json;
 
-use super::client::{Client, ClientError};
 use super::command::{Command, ModelsCommand};
-use super::images::{classify::classify, find::find, learn::learn};
+use super::images::classify::classify;
+use super::images::find::find;
+use super::images::learn::learn;
+use super::networks;
 use super::status::status;
 use super::wait::wait;
 use super::{
-    Answer, Caller, answer, data_sets, download_data, files, fsck, jobs, members, networks,
-    rebuild, upload_data,
+    Answer, Caller, answer, data_sets, download_data, files, fsck, jobs, members, rebuild,
+    upload_data,
 };
+use crate::client::{Client, ClientError};
 use crate::types::FileName;
 use crate::wire::schedule::JobControl;
 
@@ -56,7 +59,7 @@ pub fn run(
             name: Some(name),
             folder: Some(folder),
         } => learn(client, name, folder),
-        Command::Train { name, .. } => networks::train::train(client, name.as_deref()),
+        Command::Train { name, .. } => networks::train(client, name.as_deref()),
         Command::Models { remove: None } => networks::list(client),
         Command::Models {
             remove: Some(ModelsCommand::Remove { name }),

@@ -6,12 +6,12 @@ use std::time::Duration;
 use indicatif::{DecimalBytes, HumanCount, HumanDuration};
 use serde_json::{Value, json};
 
-use super::client::{Client, ClientError, ask};
-use super::interrupt::Interruptible;
 use super::members::cannot_connect;
-use super::nodes::Nodes;
-use super::terminal::Screen;
 use super::{Answer, Caller, answer, tables};
+use crate::client::nodes::Nodes;
+use crate::client::{Client, ClientError, ask};
+use crate::signals::Interruptible;
+use crate::terminal::Screen;
 use crate::wire::client::{
     ConnectionRequest, JobInfo, JobStats, JobStatus, LateNode, MemberInfo, NodeRequest,
     ReadRequest, Reply, Role, UnderReplicated,

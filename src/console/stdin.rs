@@ -17,10 +17,10 @@ use rustyline::{
     ColorMode, Config, Context, Editor, ExternalPrinter as _, Helper, Hinter, Validator,
 };
 
-use super::client::{Client, ClientError};
 use super::command::{self, Command};
-use super::terminal::{self, plain, print};
 use super::{Caller, members, run};
+use crate::client::{Client, ClientError};
+use crate::terminal::{self, plain, print};
 use crate::wire::client::Refusal;
 use crate::wire::secure::Keyring;
 

@@ -7,7 +7,7 @@ use prettytable::{Cell, Row, Table};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::terminal;
+use crate::terminal;
 use crate::types::Version;
 
 /// Columns of a cell in a turned table, where the text has blanks to break it at.

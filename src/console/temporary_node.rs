@@ -12,10 +12,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::client::Client;
-use super::{members, terminal};
+use super::members;
+use crate::client::Client;
 use crate::config::{self, LIBRARIES};
 use crate::disk;
+use crate::terminal;
 use crate::wire::dial;
 use crate::wire::peer::Purpose;
 use crate::wire::secure::Keyring;
@@ -77,7 +78,7 @@ impl TemporaryNode {
             data: folder.join("data"),
             process: None,
         };
-        let timeout = super::client::CONNECT_TIMEOUT;
+        let timeout = crate::client::CONNECT_TIMEOUT;
         let answers =
             |addr: &SocketAddr| dial(*addr, Purpose::Client, &keyring, timeout, timeout).is_ok();
         let running = disk::last_address(&node.data).filter(answers);

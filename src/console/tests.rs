@@ -5,8 +5,8 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
-use super::client::Client;
-use super::{jobs, transfer};
+use super::jobs;
+use crate::client::{Client, transfer};
 use crate::types::{Blob, Digest, FileName, JobId, Member, MemberState, Version};
 use crate::wire::client::{ConnectionRequest, ROWS_MAX, Reply, Request, Row};
 use crate::wire::peer::{BlobReply, BlobRequest, Hello, Purpose};

@@ -14,11 +14,11 @@ use indicatif::ProgressBar;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::client::{Client, ClientError};
-use super::terminal::notice;
-use super::transfer::{self, Content};
-use super::{Answer, answer, progress};
+use super::{Answer, answer};
+use crate::client::transfer::{self, Content};
+use crate::client::{Client, ClientError, progress};
 use crate::store::names::{Pattern, compare_natural};
+use crate::terminal::notice;
 use crate::types::{FileName, Version};
 use crate::wire::client::PUT_FILES_MAX;
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 use indicatif::HumanCount;
 use serde_json::json;
 
-use super::client::{Client, ClientError, ask};
-use super::interrupt::Interruptible;
-use super::nodes::Nodes;
-use super::terminal::notice;
-use super::{Answer, answer, progress};
+use super::{Answer, answer};
+use crate::client::nodes::Nodes;
+use crate::client::{Client, ClientError, ask, progress};
+use crate::signals::Interruptible;
+use crate::terminal::notice;
 use crate::types::{FileName, JobId};
 use crate::wire::client::{JobStats, JobStatus, ReadRequest, Refusal, Reply};
 

@@ -8,7 +8,7 @@ use walkdir::{DirEntry, WalkDir};
 
 use super::images::{self, EXAMPLES_MAX, Refused, refuse};
 use super::message::Response;
-use crate::console::images::files::{self, is_of_a_program, is_photograph};
+use crate::client::images::files::{self, is_of_a_program, is_photograph};
 use crate::models::prepare::FILE_BYTES_MAX;
 
 /// Longer side of a copy, in pixels. The network needs less.

@@ -13,12 +13,11 @@ use serde_json::{Value, json};
 use super::folders::{self, Folders};
 use super::message::{Request, Response};
 use super::sessions::{self, Sessions};
-use crate::console::client::{Client, ClientError};
-use crate::console::images::answers::Answers;
-use crate::console::images::files::{self, Image};
-use crate::console::images::labels::{self, EASE, Labels, Word};
-use crate::console::images::{learn, rows};
-use crate::console::networks::{self, FEATURES, WORDS};
+use crate::client::images::answers::Answers;
+use crate::client::images::files::{self, Image};
+use crate::client::images::labels::{self, EASE, Labels, Word};
+use crate::client::networks::{self, FEATURES, WORDS, taught};
+use crate::client::{Client, ClientError};
 use crate::models::layer::Layer;
 use crate::models::manifest::{self, NOT_SURE};
 use crate::models::prepare::{Format, ImageError};
@@ -119,7 +118,12 @@ impl Images {
         let Some(words) = parameter("labels") else {
             let answer = self.sessions.ask(name, Wanted::Ranking, image(body)?);
             let (model, outcome) = answer.map_err(|(status, why)| refuse(status, &why))?;
-            return Ok(rows::row_json(None, &labels::ranking(outcome), top, &model));
+            return Ok(labels::row_json(
+                None,
+                &labels::ranking(outcome),
+                top,
+                &model,
+            ));
         };
         let words = labels::list(words);
         if words.is_empty() {
@@ -129,7 +133,7 @@ impl Images {
         let (model, outcome) = answer.map_err(|(status, why)| refuse(status, &why))?;
         let labels = self.replace_labels(&model, words, 0.0)?;
         let ranked = labels.rank(vec![outcome]).swap_remove(0);
-        Ok(rows::row_json(None, &ranked, top, &model))
+        Ok(labels::row_json(None, &ranked, top, &model))
     }
 
     /// Computes the features of an image. Returns its name for `train`, and its label in everyday words.
@@ -233,7 +237,7 @@ impl Images {
         }
         let mut client = self.client.clone();
         let base = match &lesson.name {
-            Some(name) => learn::find_base(&mut client, name),
+            Some(name) => taught::find_base(&mut client, name),
             None => networks::find(&mut client, WORDS),
         };
         let base = base.map_err(failed)?;
@@ -241,7 +245,7 @@ impl Images {
         let samples = labels::samples(&outcomes, FEATURES);
         let rows: Vec<usize> = (0..images).collect();
         let (learned, others) = rows.split_at(classes.len());
-        let names = learn::read_names(&mut client, &base, &labels, samples.columns);
+        let names = taught::read_names(&mut client, &base, &labels, samples.columns);
         let layer = Layer::train(&samples.select(learned), &classes, &names);
         let shares = layer.probabilities(&samples.select(others));
         let proposals = lesson.images.iter().enumerate().map(|(number, image)| {
@@ -254,7 +258,7 @@ impl Images {
         let proposals: Vec<Value> = proposals.collect();
         if let Some(name) = &lesson.name {
             let source = format!("{}on a page", networks::TAUGHT);
-            let published = learn::publish(&mut client, name, source, base, labels.clone(), layer);
+            let published = taught::publish(&mut client, name, source, base, labels.clone(), layer);
             published.map_err(failed)?;
             self.sessions.forget(name);
         }

@@ -22,15 +22,15 @@ use access::Access;
 use folders::Folders;
 use images::Images;
 use message::Method;
-use pages::Pages;
+use pages::{Commands, Pages};
 use parking_lot::Mutex;
 use rcgen::CertifiedKey;
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
 use server::{Listener, Site};
 
+use crate::client::Client;
 use crate::config::host_name;
-use crate::console::client::Client;
 use crate::threads::listen_everywhere;
 use crate::wire::secure::{Keyring, tls_provider};
 
@@ -59,7 +59,12 @@ pub struct Web {
 /// photographs in the folders `photos`.
 ///
 /// *Errors*: name the address that cannot be used.
-pub fn start(at: Option<SocketAddr>, client: Client, photos: Vec<PathBuf>) -> Result<Web, String> {
+pub fn start(
+    at: Option<SocketAddr>,
+    client: Client,
+    commands: Commands,
+    photos: Vec<PathBuf>,
+) -> Result<Web, String> {
     let bound = match at {
         Some(addr) if addr.ip().is_unspecified() => listen_everywhere(addr.port()),
         Some(addr) => TcpListener::bind(addr),
@@ -72,7 +77,7 @@ pub fn start(at: Option<SocketAddr>, client: Client, photos: Vec<PathBuf>) -> Re
     let addr = listener.local_addr().map_err(|error| error.to_string())?;
     let keyring = client.keyring().clone();
     let (pages, images) = (
-        Pages::new(client.clone()),
+        Pages::new(client.clone(), commands),
         Images::new(client, Folders(photos)),
     );
     let site: Site = Arc::new(move |request, body| match request.method {

@@ -4,16 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clap::Parser as _;
-use clap::error::ErrorKind;
 use parking_lot::Mutex;
-use serde_json::json;
+use serde_json::Value;
 
 use super::message::Response;
 use super::metrics;
-use crate::console::client::{Client, ClientError, ask};
-use crate::console::command::Command;
-use crate::console::{Caller, run};
+use crate::client::{Client, ClientError, ask};
 use crate::types::MemberState;
 use crate::wire::client::{ConnectionRequest, NodeRequest, Refusal, Reply, Role};
 
@@ -36,21 +32,24 @@ const FRESH: Duration = Duration::from_millis(900);
 /// For how long the size of the stored files is not counted again: that takes a while with many files.
 const STORED_FRESH: Duration = Duration::from_secs(10);
 const ANSWERS_MAX: usize = 100;
-/// Of a job's result.
-const ROWS_MAX: u32 = 10_000;
 
 /// An answer and when it was made. Its lock is held by the request that makes it, and the others wait.
 type Kept = Arc<Mutex<Option<(Instant, Response)>>>;
 
+/// Runs the command that a path below `/api` names. Returns the status and the answer.
+pub type Commands = fn(&mut Client, &[String]) -> (u16, Value);
+
 pub struct Pages {
+    commands: Commands,
     client: Client,
     answers: Mutex<HashMap<Vec<String>, Kept>>,
     stored: Mutex<Option<(Instant, u64)>>,
 }
 
 impl Pages {
-    pub fn new(client: Client) -> Pages {
+    pub fn new(client: Client, commands: Commands) -> Pages {
         Pages {
+            commands,
             client,
             answers: Mutex::default(),
             stored: Mutex::default(),
@@ -62,7 +61,10 @@ impl Pages {
         match words[..] {
             [] => Response::new(200, HTML, DASHBOARD),
             ["teach"] => Response::new(200, HTML, TEACH),
-            ["api", _, ..] => self.fresh(path, |client| api(client, path)),
+            ["api", _, ..] => self.fresh(path, |client| {
+                let (status, json) = (self.commands)(client, path);
+                Response::json(status, &json)
+            }),
             ["metrics"] => self.fresh(path, |client| self.metrics(client)),
             ["healthz"] => self.fresh(path, health),
             _ => Response::text(
@@ -145,34 +147,6 @@ impl Pages {
         let bytes = files.iter().map(|(_, blob)| blob.bytes).sum();
         *stored = Some((Instant::now(), bytes));
         Ok(bytes)
-    }
-}
-
-/// The `--json` object of a command that only reads. Its name and its arguments follow the first part of the path.
-fn api(client: &mut Client, path: &[String]) -> Response {
-    let refuse = |status, why: String| Response::json(status, &json!({ "error": why }));
-    let command = match Command::try_parse_from(path) {
-        Ok(Command::Tail { rows, .. }) if rows > ROWS_MAX => {
-            return refuse(
-                400,
-                format!("at most {ROWS_MAX} rows: `get JOB.csv` fetches all"),
-            );
-        }
-        Ok(command) if command.only_reads() => command,
-        Ok(_) => return refuse(404, format!("{:?} changes something: use `dlc`", path[1])),
-        Err(why) if why.kind() == ErrorKind::InvalidSubcommand => {
-            return refuse(404, why.to_string());
-        }
-        Err(why) => return refuse(400, why.to_string()),
-    };
-    let mut caller = Caller {
-        confirm: &mut |_| false,
-        print: &mut |_| Ok(()),
-        wants_json: true,
-    };
-    match run::run(client, &command, &mut caller) {
-        Ok(found) => Response::json(200, &found.json),
-        Err(why) => refuse(503, why.to_string()),
     }
 }
 

@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, bounded};
 use parking_lot::Mutex;
 
-use crate::console::client::{Client, ClientError};
-use crate::console::images::batches::{Computation, Order};
-use crate::console::images::files::{Content, Image};
-use crate::console::networks;
+use crate::client::images::batches::{Computation, Order};
+use crate::client::images::files::{Content, Image};
+use crate::client::{Client, ClientError, networks};
 use crate::types::Digest;
 use crate::wire::client::Refusal;
 use crate::wire::schedule::{Model, Outcome, Wanted};

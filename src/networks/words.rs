@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use anyhow::Result;
-use dlc::console::images::labels::{direction, parse_words, sentence};
+use dlc::client::images::labels::{direction, parse_words, sentence};
 use dlc::models::manifest::NOT_SURE;
 use safetensors::{Dtype, tensor::TensorView};
 use tch::{Kind, TchError, Tensor};

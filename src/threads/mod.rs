@@ -105,8 +105,8 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use parking_lot::{Mutex, RwLock};
 
-use crate::console::interrupt;
 use crate::disk::DiskError;
+use crate::signals;
 use crate::types::{ClusterId, NodeId, Server, Time};
 use crate::wire::WireError;
 use crate::wire::client::Handle;
@@ -254,7 +254,7 @@ impl Stopper {
 pub fn stop_on_signals(stopper: Stopper) -> Result<(), StartError> {
     let signalled = AtomicBool::new(false);
     let handle = move |signal| {
-        if interrupt::interrupt() {
+        if signals::interrupt() {
             return;
         }
         log::info!("this process stops, because it got the signal {signal}");
@@ -263,7 +263,7 @@ pub fn stop_on_signals(stopper: Stopper) -> Result<(), StartError> {
         }
         stopper.stop();
     };
-    interrupt::on_signals(handle)
+    signals::on_signals(handle)
         .map_err(|error| StartError::System(format!("cannot handle signals: {error}")))
 }
 

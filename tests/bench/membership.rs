@@ -11,7 +11,7 @@ use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
 use client::client;
-use dlc::console::client::Client;
+use dlc::client::Client;
 use dlc::types::{Rng, ring_position};
 use dlc::wire::client::{NodeRequest, Reply};
 use test_support::figures::{median, number, verdict};

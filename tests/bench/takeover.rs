@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use client::client;
-use dlc::console::client::Client;
+use dlc::client::Client;
 use dlc::wire::client::{ReadRequest, Reply};
 use test_support::digits::{Split, write_digits};
 use test_support::figures::{median, number, verdict};

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use dlc::console::client::Client;
+use dlc::client::Client;
 use dlc::wire::secure::{Key, Keyring};
 
 /// A client of the node at `addr`, with the key that all clusters of the tests have.

@@ -2,16 +2,17 @@
 
 use clap::value_parser;
 
-use super::files;
 use super::keywords::{self, Keywords, Place};
-use super::labels::{self, Labels, Ranked};
-use super::look::Look;
 use super::page::Shown;
 use super::rows::{Output, Results, Rows};
-use crate::console::client::{Client, ClientError};
-use crate::console::networks::{self, PHOTO, WORDS};
-use crate::console::{Answer, Caller, terminal};
+use crate::client::images::files;
+use crate::client::images::labels::{self, Labels, Ranked};
+use crate::client::images::look::Look;
+use crate::client::networks::{self, PHOTO, WORDS};
+use crate::client::{Client, ClientError};
+use crate::console::{Answer, Caller};
 use crate::models::manifest::NOT_SURE;
+use crate::terminal;
 use crate::wire::client::{PublishedModel, Refusal};
 use crate::wire::schedule::RANKING_MAX;
 

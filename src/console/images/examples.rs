@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use unicode_normalization::UnicodeNormalization as _;
 
-use super::files::{self, Found, is_of_a_program};
-use crate::console::client::ClientError;
-use crate::console::terminal::notice;
+use crate::client::ClientError;
+use crate::client::images::files::{self, Found, is_of_a_program};
+use crate::terminal::notice;
 
 /// With fewer images, a class cannot be learned.
 const IMAGES_MIN: usize = 5;

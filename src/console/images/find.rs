@@ -4,15 +4,16 @@ use std::path::PathBuf;
 
 use clap::value_parser;
 
-use super::files;
-use super::labels::{EASE, Labels, Word};
-use super::look::Look;
 use super::page::Shown;
 use super::rows::{Output, Results, Rows};
-use crate::console::client::{Client, ClientError};
-use crate::console::networks::{self, WORDS};
-use crate::console::{Answer, Caller, terminal};
+use crate::client::images::files;
+use crate::client::images::labels::{EASE, Labels, Word};
+use crate::client::images::look::Look;
+use crate::client::networks::{self, WORDS};
+use crate::client::{Client, ClientError};
+use crate::console::{Answer, Caller};
 use crate::models::manifest::NOT_SURE;
+use crate::terminal;
 use crate::types::Digest;
 use crate::wire::client::PublishedModel;
 use crate::wire::schedule::{Outcome, Wanted};

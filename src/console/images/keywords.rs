@@ -11,12 +11,13 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 
 use super::embedded::{self, NOTES};
-use super::files::{self, UNCONVERTED_BYTES_MAX};
 use super::xmp::{self, EMPTY, SEAL};
-use crate::console::atomic_file::AtomicFile;
-use crate::console::client::ClientError;
-use crate::console::interrupt::Interruptible;
-use crate::console::{Answer, answer, progress, terminal};
+use crate::client::atomic_file::AtomicFile;
+use crate::client::images::files::{self, UNCONVERTED_BYTES_MAX};
+use crate::client::{ClientError, progress};
+use crate::console::{Answer, answer};
+use crate::signals::Interruptible;
+use crate::terminal;
 use crate::types::Digest;
 
 /// Larger sidecars are left alone.

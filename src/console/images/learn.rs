@@ -10,16 +10,15 @@ use std::time::Instant;
 use serde_json::json;
 
 use super::examples::{self, Examples, Place};
-use super::labels;
-use super::look::Look;
 use super::report::{Image, Report};
-use crate::console::client::{Client, ClientError};
-use crate::console::networks::{self, WORDS, local_manifests};
-use crate::console::{Answer, answer, terminal};
+use crate::client::images::look::Look;
+use crate::client::networks::TAUGHT;
+use crate::client::networks::taught::{find_base, publish, read_names};
+use crate::client::{Client, ClientError};
+use crate::console::{Answer, answer};
 use crate::models::layer::{Layer, Matrix};
-use crate::models::manifest::Manifest;
 use crate::models::outputs::unpack_features;
-use crate::wire::client::{PublishedModel, Refusal};
+use crate::terminal;
 use crate::wire::schedule::{Outcome, Wanted};
 
 pub fn learn(client: &mut Client, name: &str, folder: &str) -> Result<Answer, ClientError> {
@@ -40,7 +39,7 @@ pub fn learn(client: &mut Client, name: &str, folder: &str) -> Result<Answer, Cl
     let texts = read_names(client, &base, &classes, samples.columns);
     let report = Report::new(&images, &samples, &classes, &texts);
     let layer = train(&places, &samples, &texts);
-    let source = format!("{}with {folder}", networks::TAUGHT);
+    let source = format!("{}with {folder}", TAUGHT);
     publish(client, name, source, base, classes.clone(), layer)?;
     let seconds = started.elapsed().as_secs_f64();
     let text = format!(
@@ -55,69 +54,12 @@ pub fn learn(client: &mut Client, name: &str, folder: &str) -> Result<Answer, Cl
     answer(text, json)
 }
 
-/// The network whose features the new one `name` uses.
-///
-/// *Errors*: the name cannot be used, or no node has that network.
-pub fn find_base(client: &mut Client, name: &str) -> Result<PublishedModel, ClientError> {
-    let unusable = |why| ClientError::Other(format!("cannot train {name:?}: {why}"));
-    networks::check_name(name).map_err(ClientError::Other)?;
-    let mut published = networks::published(client)?.into_iter();
-    if published.any(|it| it.model.name == name && !it.model.source.starts_with(networks::TAUGHT)) {
-        let why = "a network that was not made by `train` has this name: use another one, or first `models remove` it";
-        return Err(unusable(why.into()));
-    }
-    networks::find(client, WORDS).map_err(|error| match error {
-        ClientError::Refused(Refusal::UnknownModel { .. }) => unusable(format!(
-            "this node has no network {WORDS}: run `make models` where huggingface.co can be reached, and copy \
-             {WORDS}.toml and {WORDS}.onnx to the node's folder `models`"
-        )),
-        error => error,
-    })
-}
-
 /// Trains the last layer on the images that are not for judging.
 fn train(places: &[Place], samples: &Matrix, texts: &Matrix) -> Layer {
     let learned = (0..places.len()).filter(|image| !places[*image].is_test);
     let learned: Vec<usize> = learned.collect();
     let labels: Vec<usize> = learned.iter().map(|image| places[*image].class).collect();
     Layer::train(&samples.select(&learned), &labels, texts)
-}
-
-/// A row for the name of each class, with so many columns. Zeros if the node cannot read texts: then the examples must do.
-pub fn read_names(
-    client: &mut Client,
-    base: &PublishedModel,
-    names: &[String],
-    columns: usize,
-) -> Matrix {
-    let texts: Vec<String> = names.iter().map(|name| name.replace('/', " ")).collect();
-    let encoded = labels::encode(client, base, &texts).map_err(|why| why.to_string());
-    let rows = encoded.and_then(|rows| Ok(Matrix::try_from(rows)?));
-    rows.unwrap_or_else(|why| {
-        terminal::notice(&format!("the names of the classes do not help: {why}"));
-        Matrix::zeros(names.len(), columns)
-    })
-}
-
-/// Publishes the network `base` with another last layer.
-pub fn publish(
-    client: &mut Client,
-    name: &str,
-    source: String,
-    base: PublishedModel,
-    labels: Vec<String>,
-    layer: Layer,
-) -> Result<(), ClientError> {
-    let manifest = Manifest {
-        name: name.into(),
-        digest: Some(base.weights.blob.digest.to_string()),
-        labels,
-        layer: Some(layer),
-        ..networks::read_manifest(client, &base)?
-    };
-    networks::publish(client, &manifest, base.weights, source, false)?;
-    local_manifests::keep(&manifest);
-    Ok(())
 }
 
 /// The images that can be used, with their features. `places` has one for each file. An image that is in the folders of two

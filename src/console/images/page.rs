@@ -7,11 +7,10 @@ use base64::prelude::BASE64_STANDARD;
 use rayon::prelude::*;
 use serde_json::{Value, json};
 
-use super::files::{self, Content, Found};
-use crate::console::atomic_file::AtomicFile;
-use crate::console::client::ClientError;
-use crate::console::interrupt::Interruptible;
-use crate::console::progress;
+use crate::client::atomic_file::AtomicFile;
+use crate::client::images::files::{self, Content, Found};
+use crate::client::{ClientError, progress};
+use crate::signals::Interruptible;
 
 const TEMPLATE: &str = concat!(
     include_str!("../../http/start.html"),

@@ -5,46 +5,24 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::files;
-use super::labels::Ranked;
 use super::page::{self, Shown};
 use super::sorted::Sorted;
+use crate::client::ClientError;
+use crate::client::atomic_file::AtomicFile;
+use crate::client::images::files;
+use crate::client::images::labels::{Ranked, row_json, split};
 use crate::config;
-use crate::console::atomic_file::AtomicFile;
-use crate::console::client::ClientError;
-use crate::console::interrupt::Interruptible;
-use crate::console::{Answer, Caller, answer, terminal};
+use crate::console::{Answer, Caller, answer};
+use crate::signals::Interruptible;
+use crate::terminal;
 use crate::types::Digest;
 use crate::wire::client::csv_line;
 use crate::wire::schedule::Model;
 
 /// Bytes that tell who has written a file.
 const START_MAX: u64 = 100;
-
-/// A row for programs, with the `top` best labels.
-pub fn row_json(file: Option<String>, row: &Ranked, top: usize, model: &Model) -> Value {
-    let (labels, error) = split(row);
-    let best = labels.first();
-    let mut row = json!({
-        "file": file, "label": best.map(|best| &best.0), "confidence": best.map(|best| best.1),
-        "error": error, "model": model.name, "digest": model.digest.to_string(),
-    });
-    if top > 1 {
-        let pair = |(label, share): &(String, f32)| json!({ "label": label, "confidence": share });
-        row["top"] = labels.iter().take(top).map(pair).collect();
-    }
-    row
-}
-
-/// The labels, and why there are none.
-fn split(row: &Ranked) -> (&[(String, f32)], Option<&str>) {
-    match row {
-        Ok(labels) => (labels, None),
-        Err(why) => (&[], Some(why)),
-    }
-}
 
 /// Where the answers go besides the rows.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]

@@ -28,13 +28,13 @@ use walkdir::WalkDir;
 use self::copies::{is_linked, is_same, is_same_picture, make_folder, stamp};
 use self::labels::{Folders, numbered, small};
 use self::photographs::{Photograph, is_sidecar, stem, with_endings};
-pub use self::record::RECORD;
 use self::record::{Copies, Copy};
 use super::page::Shown;
-use crate::console::client::ClientError;
-use crate::console::interrupt::Interruptible;
-use crate::console::{progress, terminal};
+use crate::client::images::files::RECORD;
+use crate::client::{ClientError, progress};
 use crate::disk::Locked;
+use crate::signals::Interruptible;
+use crate::terminal;
 
 /// After a crash, the record lacks at most so much work.
 const SAVE_TIME: Duration = Duration::from_secs(60);

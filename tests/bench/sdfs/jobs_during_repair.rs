@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use dlc::console::client::Client;
+use dlc::client::Client;
 use dlc::wire::client::{ReadRequest, Reply};
 use test_support::digits::{Split, write_digits};
 use test_support::figures::verdict;

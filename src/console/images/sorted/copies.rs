@@ -9,7 +9,7 @@ use rustix::fs::{CWD, RenameFlags, ioctl_ficlone, renameat_with};
 use rustix::io::Errno;
 use tempfile::{Builder, NamedTempFile, TempPath};
 
-use crate::console::atomic_file::copy_tags;
+use crate::client::atomic_file::copy_tags;
 use crate::console::images::embedded::pixels;
 
 /// Makes a copy of `original` under a temporary name in `folder`. It shares the blocks of `original` where the file system can do

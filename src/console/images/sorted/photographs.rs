@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::console::images::files::{is_photograph, is_raw};
+use crate::client::images::files::{is_photograph, is_raw};
 use crate::console::images::page::Shown;
 
 /// Endings of files in which programs keep what they know about the photograph beside it.

@@ -12,9 +12,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use super::copies::stamp;
-
-/// Its name. It also tells `files::find` that a folder is sorted.
-pub const RECORD: &str = ".dlc-sorted.csv";
+use crate::client::images::files::RECORD;
 
 /// By the path of the original. That begins beside the sorted folder if possible, because both may be moved together.
 pub type Copies = BTreeMap<PathBuf, Copy>;

@@ -6,7 +6,7 @@ use tempfile::TempDir;
 
 use super::labels::folder_name;
 use super::*;
-use crate::console::images::files;
+use crate::client::images::files;
 
 /// A folder with photographs, which are sorted into another one in it.
 struct Photographs(TempDir);

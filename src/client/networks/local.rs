@@ -1,38 +1,14 @@
-//! `train`: publishes the networks in the model directory of a node.
-
-use serde_json::json;
+//! Publishes the networks in the model directory of a node.
 
 use super::{publish, store};
-use crate::console::client::{Client, ClientError, ask};
-use crate::console::{Answer, answer};
+use crate::client::{Client, ClientError, ask};
 use crate::models::manifest::{self, Manifest};
 use crate::wire::client::{ConnectionRequest, LocalModel, PublishedModel, Reply};
-
-/// Publishes the model `only` (a name or an alias), or all models.
-pub fn train(client: &mut Client, only: Option<&str>) -> Result<Answer, ClientError> {
-    let (published, skipped) = publish_local(client, only)?;
-    if published.is_empty() {
-        let why = format!("this node does not have {}", only.unwrap_or("any model"));
-        return Err(ClientError::Other(why));
-    }
-    let mut text = String::from("Models are ready for inference");
-    for (name, reason) in &skipped {
-        text += &format!("\nskipped {name}: {reason}");
-    }
-    let published = published.iter().map(|it| {
-        json!({ "name": it.model.name, "version": it.version, "digest": it.weights.blob.digest.to_string() })
-    });
-    let skipped = skipped.iter().map(|(name, _)| name);
-    answer(
-        text,
-        json!({ "models": published.collect::<Vec<_>>(), "skipped": skipped.collect::<Vec<_>>() }),
-    )
-}
 
 /// The models that were published, and the names of others with the reasons.
 type Outcome = (Vec<PublishedModel>, Vec<(String, String)>);
 
-/// As [`train`].
+/// Publishes the model `only` (a name or an alias), or all models.
 pub fn publish_local(client: &mut Client, only: Option<&str>) -> Result<Outcome, ClientError> {
     let request = ConnectionRequest::LocalModels;
     let models = ask!(client.request(request), Reply::LocalModels)?;

@@ -9,9 +9,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, never, select};
 
 use super::files::{Content, Image};
-use crate::console::client::{Client, ClientError, ask};
-use crate::console::nodes::Nodes;
-use crate::console::transfer;
+use crate::client::nodes::Nodes;
+use crate::client::{Client, ClientError, ask, transfer};
 use crate::store::upload::Purpose;
 use crate::types::{Digest, FileName, JobId};
 use crate::wire::client::{ChangeRequest, PUT_FILES_MAX, ReadRequest, Refusal, Reply, SILENCE_MAX};

@@ -1,6 +1,20 @@
-//! A connection to one node that carries commands: one request, one reply at a time.
+//! What commands and the web server both need to use a cluster. A [`Client`] speaks with one node: one request, one reply at a time.
 //!
-//! Decides: how long to wait for a reply, and what to say when the node does not answer.
+//! | module | what it does |
+//! |---|---|
+//! | [`transfer`] | uploads and downloads files |
+//! | [`networks`] | finds and publishes networks |
+//! | [`images`] | has images computed, keeps the answers, and gives them labels |
+//! | [`nodes`] | turns to another node if the client's own one is gone |
+//! | [`atomic_file`] | writes local files that appear whole or not at all |
+//! | [`progress`] | shows how far long work is |
+
+pub mod atomic_file;
+pub mod images;
+pub mod networks;
+pub mod nodes;
+pub mod progress;
+pub mod transfer;
 
 use std::fmt::Display;
 use std::io::{ErrorKind, IsTerminal, Write};
@@ -8,6 +22,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use crate::signals::Interrupted;
 use crate::store::upload::ATTEMPTS_MAX;
 use crate::types::{NameError, RequestId};
 use crate::wire::client::{ChangeRequest, Handle, NodeRequest, Refusal, Reply, Request, Role};
@@ -76,6 +91,12 @@ impl ClientError {
             self,
             NoNode { .. } | KeyRefused { .. } | ConnectionLost { .. }
         )
+    }
+}
+
+impl From<Interrupted> for ClientError {
+    fn from(_: Interrupted) -> ClientError {
+        ClientError::Interrupted
     }
 }
 

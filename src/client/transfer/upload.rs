@@ -13,8 +13,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Sender, bounded};
 use indicatif::ProgressBar;
 
-use crate::console::client::{Client, ClientError};
-use crate::console::progress;
+use crate::client::{Client, ClientError, progress};
 use crate::store::upload::{Purpose, Transfer, Upload, UploadOutput, Uploaded};
 use crate::types::{BlobId, Digest, FileName, JobId, Time, Version};
 use crate::wire::client::{Refusal, Reply, UploadRequest};

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use rustix::fs::{XattrFlags, fsetxattr, getxattr, listxattr};
 
-use super::client::ClientError;
+use super::ClientError;
 
 /// Linux allows no more for all names of tags, nor for one value.
 const TAGS_BYTES_MAX: usize = 64 << 10;
@@ -41,7 +41,7 @@ pub fn write(local: &str, bytes: &[u8]) -> Result<(), ClientError> {
 /// Dropping it without a `commit` removes the temporary file.
 pub struct AtomicFile {
     /// The path as the user typed it, for errors.
-    pub(super) local: String,
+    pub(crate) local: String,
     /// The path behind a symbolic link.
     path: PathBuf,
     temporary: PathBuf,
@@ -53,7 +53,7 @@ pub struct AtomicFile {
 
 impl AtomicFile {
     /// Does not check the folder: `create` does.
-    pub(super) fn new(local: impl AsRef<Path>) -> Result<AtomicFile, ClientError> {
+    pub(crate) fn new(local: impl AsRef<Path>) -> Result<AtomicFile, ClientError> {
         let path = local.as_ref();
         let error = |why: &str| ClientError::Other(format!("{path:?}: {why}"));
         if path.is_dir() || path.as_os_str().as_bytes().ends_with(b"/") {
@@ -91,7 +91,7 @@ impl AtomicFile {
     }
 
     /// Unless it replaces another file, the owner of the file `model` can write it, and those who can read that can read it.
-    pub(super) fn like(mut self, model: Metadata) -> AtomicFile {
+    pub(crate) fn like(mut self, model: Metadata) -> AtomicFile {
         if self.model.is_none() {
             self.mode = Some(model.mode() & 0o666 | 0o600);
             self.model = Some(model);
@@ -99,7 +99,7 @@ impl AtomicFile {
         self
     }
 
-    pub(super) fn error(&self, error: std::io::Error) -> ClientError {
+    pub(crate) fn error(&self, error: std::io::Error) -> ClientError {
         let advice = match error.kind() {
             ErrorKind::StorageFull => ": free some space, or name a file on another disk",
             _ => "",
@@ -108,7 +108,7 @@ impl AtomicFile {
     }
 
     /// Creates the temporary file.
-    pub(super) fn create(&self) -> Result<File, ClientError> {
+    pub(crate) fn create(&self) -> Result<File, ClientError> {
         let create = || {
             UNFINISHED.lock().insert(self.temporary.clone());
             // Somebody who can write to this folder may have put a link there.
@@ -136,7 +136,7 @@ impl AtomicFile {
     }
 
     /// Gives the complete file its name. Does not sync it, because SDFS still has the bytes.
-    pub(super) fn commit(&self) -> Result<(), ClientError> {
+    pub(crate) fn commit(&self) -> Result<(), ClientError> {
         std::fs::rename(&self.temporary, &self.path).map_err(|error| self.error(error))
     }
 }
@@ -151,7 +151,7 @@ fn give(file: &File, model: &Metadata) -> io::Result<()> {
 }
 
 /// File managers keep tags and stars beside a file's content. Other disks may not take them.
-pub(super) fn copy_tags(from: &Path, to: &File) {
+pub(crate) fn copy_tags(from: &Path, to: &File) {
     let (mut names, mut value) = (vec![0; TAGS_BYTES_MAX], vec![0; TAGS_BYTES_MAX]);
     let length = listxattr(from, &mut names[..]).unwrap_or_default();
     for name in names[..length].split(|byte| *byte == 0) {

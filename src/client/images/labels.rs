@@ -6,16 +6,16 @@
 use std::path::Path;
 
 use rayon::prelude::*;
+use serde_json::{Value, json};
 
 use super::answers::Records;
-use crate::console::client::{Client, ClientError, ask};
-use crate::console::{networks, progress};
+use crate::client::{Client, ClientError, ask, networks, progress};
 use crate::models::layer::{Layer, Matrix};
 use crate::models::manifest::{Manifest, NOT_SURE};
 use crate::models::outputs::{pack_features, unpack_features};
 use crate::types::Digest;
 use crate::wire::client::{ConnectionRequest, PublishedModel, Reply, TEXTS_MAX};
-use crate::wire::schedule::{Outcome, Wanted};
+use crate::wire::schedule::{Model, Outcome, Wanted};
 
 const WORDS_MAX: usize = 1_000;
 /// A search shows the best photographs first, so it may show some that hardly fit. Broad words such as "building" need that.
@@ -215,6 +215,29 @@ pub fn ranking(outcome: Outcome) -> Ranked {
     match outcome {
         Outcome::Ranking(labels) => Ok(labels),
         other => Err(other.label().err().unwrap_or("it has no labels").into()),
+    }
+}
+
+/// A row for programs, with the `top` best labels.
+pub fn row_json(file: Option<String>, row: &Ranked, top: usize, model: &Model) -> Value {
+    let (labels, error) = split(row);
+    let best = labels.first();
+    let mut row = json!({
+        "file": file, "label": best.map(|best| &best.0), "confidence": best.map(|best| best.1),
+        "error": error, "model": model.name, "digest": model.digest.to_string(),
+    });
+    if top > 1 {
+        let pair = |(label, share): &(String, f32)| json!({ "label": label, "confidence": share });
+        row["top"] = labels.iter().take(top).map(pair).collect();
+    }
+    row
+}
+
+/// The labels, and why there are none.
+pub fn split(row: &Ranked) -> (&[(String, f32)], Option<&str>) {
+    match row {
+        Ok(labels) => (labels, None),
+        Err(why) => (&[], Some(why)),
     }
 }
 

@@ -130,7 +130,7 @@ pub fn notice(text: &str) {
 
 /// To be called before a line editor starts. Log lines then wait for [`take_log`], and each sends a message to
 /// `redraw` if there is room.
-pub(super) fn begin_line(redraw: Option<Sender<()>>) {
+pub(crate) fn begin_line(redraw: Option<Sender<()>>) {
     let settings = tcgetattr(stdin()).ok();
     *TYPING.lock() = Some(Typing {
         settings,
@@ -140,7 +140,7 @@ pub(super) fn begin_line(redraw: Option<Sender<()>>) {
 }
 
 /// Returns the log lines that wait.
-pub(super) fn take_log() -> String {
+pub(crate) fn take_log() -> String {
     let mut typing = TYPING.lock();
     let log = typing.as_mut().map(|typing| &mut typing.log);
     log.map(std::mem::take).unwrap_or_default()

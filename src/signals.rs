@@ -9,8 +9,6 @@ use signal_hook::consts::{SIGHUP, SIGTERM};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level::signal_name;
 
-use super::client::ClientError;
-
 static IS_RUNNING: AtomicBool = AtomicBool::new(false);
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
@@ -45,6 +43,9 @@ pub fn interrupt() -> bool {
     IS_RUNNING.load(Ordering::SeqCst) && !IS_INTERRUPTED.swap(true, Ordering::SeqCst)
 }
 
+/// The user has typed Ctrl-C.
+pub struct Interrupted;
+
 /// Exists while a command runs that [`interrupt`] can end.
 pub struct Interruptible(());
 
@@ -55,10 +56,9 @@ impl Interruptible {
         Interruptible(())
     }
 
-    /// *Errors*: the user has typed Ctrl-C.
-    pub fn check(&self) -> Result<(), ClientError> {
+    pub fn check(&self) -> Result<(), Interrupted> {
         if IS_INTERRUPTED.load(Ordering::SeqCst) {
-            Err(ClientError::Interrupted)
+            Err(Interrupted)
         } else {
             Ok(())
         }

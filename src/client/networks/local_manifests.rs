@@ -4,10 +4,10 @@
 use std::path::PathBuf;
 
 use super::{TAUGHT, find};
+use crate::client::{Client, ClientError};
 use crate::config;
-use crate::console::client::{Client, ClientError};
-use crate::console::terminal::notice;
 use crate::models::manifest::Manifest;
+use crate::terminal::notice;
 use crate::wire::client::PublishedModel;
 
 fn folder() -> Option<PathBuf> {

@@ -7,11 +7,11 @@ use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Component, Path};
 
 use super::preprocessor::Preprocessor;
-use super::{PHOTO, check_name, publish, published, store, train};
-use crate::console::client::{Client, ClientError};
-use crate::console::terminal;
+use super::{PHOTO, check_name, local, publish, published, store};
+use crate::client::{Client, ClientError};
 use crate::models::manifest::{Architecture, Manifest};
 use crate::models::onnx::{self, External, FILE_BYTES_MAX};
+use crate::terminal;
 use crate::types::{Digest, FileName};
 use crate::wire::client::{ChangeRequest, PublishedModel, Refusal};
 use crate::wire::schedule::Model;
@@ -80,7 +80,7 @@ fn describe(client: &mut Client, file: &[u8], folder: &Path) -> Result<(Manifest
     let [mean, std] = preprocessor.normalisation(input.channels);
     let (labels, labelled) = match (preprocessor.labels()?, description.labels) {
         (Some(labels), _) => (labels, "the labels of its configuration"),
-        (None, Some(1000)) => match train::read_manifest(client, PHOTO) {
+        (None, Some(1000)) => match local::read_manifest(client, PHOTO) {
             Ok(photo) => (photo.labels, "the labels of ImageNet"),
             Err(_) => (Vec::new(), "numbers as labels"),
         },

@@ -12,8 +12,8 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use crate::config;
-use crate::console::terminal::notice;
 use crate::models::prepare::DECODING;
+use crate::terminal::notice;
 use crate::types::Digest;
 use crate::wire::client::PublishedModel;
 use crate::wire::schedule::{Outcome, Wanted};

@@ -13,9 +13,8 @@ use tempfile::TempDir;
 use ureq::http::StatusCode;
 use ureq::tls::{RootCerts, TlsConfig};
 
-use crate::console::client::ClientError;
-use crate::console::interrupt::Interruptible;
-use crate::console::progress;
+use crate::client::{ClientError, progress};
+use crate::signals::Interruptible;
 use crate::wire::secure::tls_provider;
 
 const ENDPOINT: &str = "https://huggingface.co";

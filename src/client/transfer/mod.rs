@@ -10,7 +10,7 @@ mod upload;
 pub use download::{Downloaded, LocalFiles, get, read};
 pub use upload::{Content, put, put_one, submit};
 
-use super::client::{Client, ClientError, ask};
+use super::{Client, ClientError, ask};
 use crate::types::{FileName, Version};
 use crate::wire::client::{ReadRequest, Reply};
 use crate::wire::store::Located;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::client::{Client, ClientError, ask};
+use super::{Client, ClientError, ask};
 use crate::wire::client::{NodeRequest, Reply};
 
 /// The members of the cluster, one of which answers.

@@ -1,4 +1,4 @@
-//! The networks that are published in the cluster: finds, publishes, lists and removes them.
+//! The networks that are published in the cluster: finds and publishes them.
 //!
 //! | file | what it does |
 //! |---|---|
@@ -6,25 +6,25 @@
 //! | [`hub`] | downloads one from Hugging Face |
 //! | [`preprocessor`] | reads what the files beside it say |
 //! | [`local_manifests`] | keeps the networks that this user has trained |
-//! | [`train`] | `train`: publishes the networks in the model directory of a node |
+//! | [`local`] | publishes the networks in the model directory of a node |
+//! | [`taught`] | publishes a network that somebody has taught |
 
 mod hub;
 pub mod import;
+pub mod local;
 pub mod local_manifests;
 mod preprocessor;
-pub mod train;
+pub mod taught;
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use serde_json::json;
-
 use self::hub::Repository;
-use super::client::{Client, ClientError, ask};
 use super::transfer::{self, Content};
-use super::{Answer, answer, tables, terminal};
+use super::{Client, ClientError, ask};
 use crate::models::manifest::{self, Manifest};
+use crate::terminal;
 use crate::types::{Digest, FileName};
 use crate::wire::client::{
     ChangeRequest, NodeRequest, PublishedModel, ReadRequest, Refusal, Reply,
@@ -87,7 +87,7 @@ pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientErr
     if let Some(kept) = local_manifests::publish(client, name)? {
         return Ok(kept);
     }
-    if let Some(published) = train::publish_local(client, Some(name))?.0.pop() {
+    if let Some(published) = local::publish_local(client, Some(name))?.0.pop() {
         return Ok(published);
     }
     if path.exists() {
@@ -178,49 +178,4 @@ pub fn publish(
         weights: files.weights,
         manifest: files.manifest,
     })
-}
-
-/// `models`: a table of the published networks.
-pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
-    let models = published(client)?;
-    let rows = models.iter().map(|it| {
-        let labels = Some(it.model.labels).filter(|labels| *labels > 0);
-        vec![
-            it.model.name.clone(),
-            labels.map_or_else(String::new, |labels| labels.to_string()),
-            format!("{:.1}", it.weights.blob.bytes as f64 / 1e6),
-            it.model.digest.to_string()[..12].into(),
-            it.model.source.clone(),
-        ]
-    });
-    let is_published = |name: &String| models.iter().any(|it| it.model.name == *name);
-    let kept = local_manifests::names()
-        .into_iter()
-        .filter(|name| !is_published(name));
-    let kept = kept.map(|name| {
-        let source = "you have trained it: its first use publishes it".into();
-        vec![name, String::new(), String::new(), String::new(), source]
-    });
-    let rows = rows.chain(kept);
-    let table = tables::table(&["Name", "Labels", "MB", "Digest", "Source"], rows);
-    let json = models.iter().map(|it| {
-        json!({
-            "name": it.model.name, "digest": it.model.digest.to_string(), "bytes": it.weights.blob.bytes,
-            "source": it.model.source, "labels": it.model.labels,
-        })
-    });
-    answer(table, json!({ "models": json.collect::<Vec<_>>() }))
-}
-
-/// `models remove`.
-pub fn remove(client: &mut Client, name: &str) -> Result<Answer, ClientError> {
-    let was_kept = local_manifests::forget(name);
-    match client.change(ChangeRequest::RemoveModel(name.into())) {
-        Err(ClientError::Refused(Refusal::UnknownModel { .. })) if was_kept => {}
-        result => drop(result?),
-    }
-    answer(
-        format!("{name} is removed. Jobs that have begun go on"),
-        json!({ "removed": name }),
-    )
 }

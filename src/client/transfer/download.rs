@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 
-use crate::console::atomic_file::AtomicFile;
-use crate::console::client::{Client, ClientError};
-use crate::console::progress;
+use crate::client::atomic_file::AtomicFile;
+use crate::client::{Client, ClientError, progress};
 use crate::types::{FileName, JobId, Version};
 use crate::wire::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
 use crate::wire::pull::{PullError, PullSink, Puller};

@@ -17,16 +17,17 @@ use parking_lot::Mutex;
 use walkdir::{DirEntry, WalkDir};
 
 use super::heif;
-use super::sorted::RECORD;
-use crate::console::client::ClientError;
-use crate::console::terminal::notice;
+use crate::client::ClientError;
 use crate::models::manifest::Input;
 use crate::models::prepare::{
     FILE_BYTES_MAX, Format, ImageError, crop, decode, preview, put_on_white,
 };
 use crate::store::names::compare_natural;
+use crate::terminal::notice;
 use crate::types::{Digest, FileName};
 
+/// The file in a sorted folder that says where each copy comes from.
+pub const RECORD: &str = ".dlc-sorted.csv";
 /// Bytes that tell what a file is.
 const HEADER_BYTES: u64 = 64;
 /// Larger files are refused. Those that are too large for the nodes are converted.

@@ -346,9 +346,8 @@ fn a_task_is_short_however_large_the_batch_is() {
     leader.report('a', leader.status(0), None);
     assert_eq!(leader.inputs('a').len(), 4, "nothing is measured yet");
     assert_eq!(leader.hints('a').len(), 8);
-    leader.images = 2;
     leader.wait(80);
-    assert_eq!(leader.answers('a').len(), 50, "a second");
+    assert_eq!(leader.answers('a').len(), 48, "a second, in whole rounds");
 }
 
 #[test]

@@ -11,11 +11,9 @@ fn main() {
         return;
     }
     let mut path = String::from("$ORIGIN/../lib");
-    for names in [
-        ["LIBTORCH_LIB", "LIBTORCH"],
-        ["ONNXRUNTIME", "ONNXRUNTIME"],
-        ["LIBJPEG", "LIBJPEG"],
-    ] {
+    for names in
+        [["LIBTORCH_LIB", "LIBTORCH"], ["ONNXRUNTIME", "ONNXRUNTIME"], ["LIBJPEG", "LIBJPEG"]]
+    {
         for name in names {
             println!("cargo:rerun-if-env-changed={name}");
         }

@@ -82,11 +82,8 @@ fn main() -> ExitCode {
             let _ = keys.reload();
         }
     });
-    let mut caller = Caller {
-        confirm: &mut confirm,
-        print: &mut stdin::print_part,
-        wants_json: arguments.json,
-    };
+    let mut caller =
+        Caller { confirm: &mut confirm, print: &mut stdin::print_part, wants_json: arguments.json };
     let is_page = matches!(arguments.command, Command::Page { .. });
     let result = match &node {
         Some(_) if is_page => members::serve_page(&mut client, &mut caller),
@@ -121,10 +118,9 @@ fn end(result: Result<Answer, ClientError>, wants_json: bool) -> ExitCode {
 /// The program that reads the answer may end early, as `| head` does.
 fn written(result: std::io::Result<()>) -> ExitCode {
     match result {
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => fail(
-            1,
-            &format!("the command has ended, but its answer cannot be written: {error}"),
-        ),
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+            fail(1, &format!("the command has ended, but its answer cannot be written: {error}"))
+        }
         _ => ExitCode::SUCCESS,
     }
 }
@@ -204,9 +200,7 @@ fn data_directories() -> Vec<PathBuf> {
 /// now. That is returned only if there is no node, so that the error can say so.
 fn find_running(keyring: &Keyring) -> Option<SocketAddr> {
     let directories = data_directories();
-    let addresses = directories
-        .iter()
-        .filter_map(|directory| dlc::disk::last_address(directory));
+    let addresses = directories.iter().filter_map(|directory| dlc::disk::last_address(directory));
     let mut other = None;
     for addr in addresses {
         match dial(addr, Purpose::Client, keyring, DIAL_TIMEOUT, DIAL_TIMEOUT) {

@@ -67,13 +67,11 @@ fn run(arguments: &NodeArguments) -> anyhow::Result<()> {
     }
     let (stopper, joining) = (running.stopper(), arguments.join);
     // Nobody waits for this thread to end, because it may be waiting for input.
-    std::thread::Builder::new()
-        .name("console".into())
-        .spawn(move || {
-            if stdin::run_stdin(addr, keyring, joining) == stdin::End::Interrupted {
-                stopper.stop();
-            }
-        })?;
+    std::thread::Builder::new().name("console".into()).spawn(move || {
+        if stdin::run_stdin(addr, keyring, joining) == stdin::End::Interrupted {
+            stopper.stop();
+        }
+    })?;
     let ended = running.wait().map_err(anyhow::Error::msg);
     // The console may have been in the middle of a download.
     atomic_file::remove_unfinished();

@@ -48,12 +48,7 @@ pub struct NodeArguments {
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<Host>,
     /// Introducers, separated by commas; only the first one can start a new cluster
-    #[arg(
-        long,
-        value_name = "HOST:PORT",
-        default_value = "127.0.0.1:6000",
-        value_delimiter = ','
-    )]
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6000", value_delimiter = ',')]
     pub introducer: Vec<Host>,
     /// Folder for this node's files, log and identity [default: run/NAME]
     #[arg(long, value_name = "DIR")]
@@ -259,11 +254,7 @@ impl KeyArgument {
 pub fn host_name() -> NodeId {
     let system = rustix::system::uname();
     let valid = |c: char| {
-        if c.is_ascii_alphanumeric() || "._-".contains(c) {
-            c
-        } else {
-            '-'
-        }
+        if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' }
     };
     let name = system.nodename().to_string_lossy();
     // A number may follow.
@@ -319,11 +310,7 @@ fn threads(text: &str) -> Result<usize, String> {
 
 fn hours(text: &str) -> Result<f64, String> {
     let hours: f64 = text.parse().map_err(|_| "give a number of hours")?;
-    if (0.0..=1e5).contains(&hours) {
-        Ok(hours)
-    } else {
-        Err("give 0 to 100000 hours".into())
-    }
+    if (0.0..=1e5).contains(&hours) { Ok(hours) } else { Err("give 0 to 100000 hours".into()) }
 }
 
 /// The folder that `variable` names, or `default` in the user's home directory.

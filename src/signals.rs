@@ -23,10 +23,7 @@ pub fn on_signals(handle: impl Fn(&'static str) + Send + Sync + 'static) -> io::
         signals.add_signal(SIGHUP)?;
     }
     let run = move || signals.forever().filter_map(signal_name).for_each(&*handle);
-    std::thread::Builder::new()
-        .name("signals".into())
-        .spawn(run)
-        .map(drop)
+    std::thread::Builder::new().name("signals".into()).spawn(run).map(drop)
 }
 
 /// Whether this process was started with `signal` ignored. Without `/proc`, nobody knows.
@@ -57,11 +54,7 @@ impl Interruptible {
     }
 
     pub fn check(&self) -> Result<(), Interrupted> {
-        if IS_INTERRUPTED.load(Ordering::SeqCst) {
-            Err(Interrupted)
-        } else {
-            Ok(())
-        }
+        if IS_INTERRUPTED.load(Ordering::SeqCst) { Err(Interrupted) } else { Ok(()) }
     }
 }
 

@@ -29,11 +29,7 @@ struct Typing {
 /// The text with a mark in place of every control character except line breaks and tabs.
 pub fn plain(text: &str) -> Cow<'_, str> {
     let controls = |c: char| c.is_control() && c != '\n' && c != '\t';
-    if text.contains(controls) {
-        text.replace(controls, "\u{fffd}").into()
-    } else {
-        text.into()
-    }
+    if text.contains(controls) { text.replace(controls, "\u{fffd}").into() } else { text.into() }
 }
 
 /// Breaks the text into lines of at most `width` bytes.
@@ -132,11 +128,7 @@ pub fn notice(text: &str) {
 /// `redraw` if there is room.
 pub(crate) fn begin_line(redraw: Option<Sender<()>>) {
     let settings = tcgetattr(stdin()).ok();
-    *TYPING.lock() = Some(Typing {
-        settings,
-        redraw,
-        log: String::new(),
-    });
+    *TYPING.lock() = Some(Typing { settings, redraw, log: String::new() });
 }
 
 /// Returns the log lines that wait.
@@ -165,12 +157,7 @@ pub fn end_line() {
 /// Prints a log line, or lets it wait.
 fn write_log(line: &str) -> std::io::Result<()> {
     let mut typing = TYPING.lock();
-    let Some(Typing {
-        redraw: Some(redraw),
-        log,
-        ..
-    }) = &mut *typing
-    else {
+    let Some(Typing { redraw: Some(redraw), log, .. }) = &mut *typing else {
         return std::io::stderr().write_all(line.as_bytes());
     };
     log.push_str(line);
@@ -243,9 +230,6 @@ mod tests {
     #[test]
     fn codes_for_the_terminal_are_marked_and_other_text_stays() {
         assert_eq!(plain("a\tb\nDüne 🌻"), "a\tb\nDüne 🌻");
-        assert_eq!(
-            plain("\u{1b}[2J\r\u{9b}\u{7}"),
-            "\u{fffd}[2J\u{fffd}\u{fffd}\u{fffd}"
-        );
+        assert_eq!(plain("\u{1b}[2J\r\u{9b}\u{7}"), "\u{fffd}[2J\u{fffd}\u{fffd}\u{fffd}");
     }
 }

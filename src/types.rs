@@ -72,12 +72,7 @@ impl Sub<Duration> for Time {
 
 impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}.{:06}s",
-            self.0 / 1_000_000_000,
-            self.0 / 1_000 % 1_000_000
-        )
+        write!(f, "{}.{:06}s", self.0 / 1_000_000_000, self.0 / 1_000 % 1_000_000)
     }
 }
 
@@ -130,9 +125,7 @@ pub struct WallTime(pub u64);
 impl WallTime {
     /// The date and the time of day, as `2026-12-31 23:59:59.999 UTC`.
     pub fn date(self) -> String {
-        let time = i64::try_from(self.0)
-            .ok()
-            .map(jiff::Timestamp::from_millisecond);
+        let time = i64::try_from(self.0).ok().map(jiff::Timestamp::from_millisecond);
         let text = |time: jiff::Timestamp| time.strftime("%F %T.%3f UTC").to_string();
         time.and_then(Result::ok).map_or_else(|| self.clock(), text)
     }
@@ -140,12 +133,7 @@ impl WallTime {
     /// The time of day as `HH:MM:SS`, in UTC.
     pub fn clock(self) -> String {
         let seconds = self.0 / 1000 % 86_400;
-        format!(
-            "{:02}:{:02}:{:02}",
-            seconds / 3600,
-            seconds / 60 % 60,
-            seconds % 60
-        )
+        format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
     }
 }
 
@@ -413,10 +401,7 @@ impl Member {
     }
 
     pub fn server(&self) -> Server {
-        Server {
-            node: self.node.clone(),
-            storage: self.storage,
-        }
+        Server { node: self.node.clone(), storage: self.storage }
     }
 }
 
@@ -434,9 +419,7 @@ pub struct View {
 impl View {
     /// The member `server`, if it is live and still has the same data directory.
     pub fn server(&self, server: &Server) -> Option<&Member> {
-        self.members
-            .get(&server.node)
-            .filter(|member| member.storage == server.storage)
+        self.members.get(&server.node).filter(|member| member.storage == server.storage)
     }
 }
 
@@ -557,9 +540,7 @@ impl fmt::Display for Digest {
 
 impl fmt::Debug for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0[..4]
-            .iter()
-            .try_for_each(|byte| write!(f, "{byte:02x}"))
+        self.0[..4].iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 

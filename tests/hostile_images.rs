@@ -32,11 +32,7 @@ fn memory(field: &str) -> usize {
     let status = std::fs::read_to_string("/proc/self/status").expect("readable");
     let line = status.lines().find(|line| line.starts_with(field));
     let kilobytes = line.and_then(|line| line.split_whitespace().nth(1));
-    kilobytes
-        .expect("a number")
-        .parse::<usize>()
-        .expect("a number")
-        << 10
+    kilobytes.expect("a number").parse::<usize>().expect("a number") << 10
 }
 
 fn forget_peak() {
@@ -105,10 +101,7 @@ impl Harness {
             Err(refusal) => {
                 let text = refusal.to_string();
                 let short = (10..160).contains(&text.chars().count());
-                assert!(
-                    short && !text.contains(['\n', '\r', '"']),
-                    "{name}: {text:?}"
-                );
+                assert!(short && !text.contains(['\n', '\r', '"']), "{name}: {text:?}");
                 self.refused += 1;
                 Some(text)
             }
@@ -135,11 +128,7 @@ fn black_png(width: u32, height: u32, depth: u8, colour: u8, interlaced: bool) -
         let sizes = passes.map(|(x, y, across, down)| {
             let columns = width.saturating_sub(x).div_ceil(across);
             let rows = height.saturating_sub(y).div_ceil(down);
-            if columns == 0 {
-                0
-            } else {
-                row(columns) * rows as usize
-            }
+            if columns == 0 { 0 } else { row(columns) * rows as usize }
         });
         sizes.iter().sum()
     } else {
@@ -186,16 +175,7 @@ fn valid_files() -> Vec<(String, Vec<u8>)> {
         add(&format!("grey {name}"), encoded(grey, format));
     }
     add("WebP", webp(photograph()));
-    for (depth, colour) in [
-        (1, 0),
-        (4, 0),
-        (16, 0),
-        (16, 2),
-        (2, 3),
-        (8, 3),
-        (8, 4),
-        (16, 6),
-    ] {
+    for (depth, colour) in [(1, 0), (4, 0), (16, 0), (16, 2), (2, 3), (8, 3), (8, 4), (16, 6)] {
         for interlaced in [false, true] {
             let name = format!("PNG of {depth} bits, type {colour}, interlaced {interlaced}");
             add(&name, black_png(19, 13, depth, colour, interlaced));
@@ -281,18 +261,10 @@ fn invalid_files() -> Vec<(String, Vec<u8>, &'static str)> {
         files.push((name.to_string(), bytes.to_vec(), reason));
     };
     add("nothing", b"", "empty");
-    add(
-        "text",
-        b"not at all an image, whatever its name",
-        "not an image",
-    );
+    add("text", b"not at all an image, whatever its name", "not an image");
     add("PNG signature", b"\x89PNG\r\n\x1a\n", "truncated");
     add("GIF", b"GIF89a\x01\0\x01\0\0\0\0;", "GIF");
-    add(
-        "animated WebP",
-        b"RIFF\x1a\0\0\0WEBPVP8X\x0a\0\0\0\x02",
-        "WebP",
-    );
+    add("animated WebP", b"RIFF\x1a\0\0\0WEBPVP8X\x0a\0\0\0\x02", "WebP");
     add("BMP", b"BM\x1a\0\0\0\0\0\0\0\x1a\0\0\0\x0c\0\0\0", "BMP");
     add("TIFF", b"II*\0\x08\0\0\0", "TIFF");
     add("HEIC", b"\0\0\0\x18ftypheic\0\0\0\0", "HEIC");
@@ -300,31 +272,15 @@ fn invalid_files() -> Vec<(String, Vec<u8>, &'static str)> {
         let name = format!("{width}x{height}");
         let header = png(&[png_header(width, height, 1, 0, false)]);
         add(&name, &header, "too many");
-        let jpeg = with_size(
-            FlatJpeg::new(16, 16, &[0]).encode(),
-            width as u16,
-            height as u16,
-        );
+        let jpeg = with_size(FlatJpeg::new(16, 16, &[0]).encode(), width as u16, height as u16);
         // A JPEG can be decoded smaller.
-        let reason = if height == 4_097 {
-            "damaged"
-        } else {
-            "too many"
-        };
+        let reason = if height == 4_097 { "damaged" } else { "too many" };
         add(&name, &jpeg, reason);
     }
     add("huge WebP", &webp_header(1 << 24, 1 << 24), "");
     add("WebP without pixels", &webp_header(9, 9), "WebP");
-    add(
-        "PNG of no size",
-        &png(&[png_header(0, 5, 8, 0, false)]),
-        "PNG",
-    );
-    add(
-        "JPEG of no size",
-        &with_size(FlatJpeg::new(8, 8, &[0]).encode(), 0, 5),
-        "JPEG",
-    );
+    add("PNG of no size", &png(&[png_header(0, 5, 8, 0, false)]), "PNG");
+    add("JPEG of no size", &with_size(FlatJpeg::new(8, 8, &[0]).encode(), 0, 5), "JPEG");
     let valid = valid_files().into_iter();
     // The first picture of the animation remains complete.
     for (name, bytes) in valid.filter(|(name, _)| name != "animated PNG") {
@@ -358,17 +314,9 @@ fn invalid_jpegs() -> Vec<(String, Vec<u8>, &'static str)> {
         let mut other = FlatJpeg::new(8, 8, &[0]).encode();
         let at = frame_at(&other);
         other[at + 1] = marker;
-        add(
-            &format!("JPEG with frame marker {marker:x}"),
-            &other,
-            "JPEG",
-        );
+        add(&format!("JPEG with frame marker {marker:x}"), &other, "JPEG");
     }
-    add(
-        "JPEG with two components",
-        &FlatJpeg::new(8, 8, &[0, 0]).encode(),
-        "colours",
-    );
+    add("JPEG with two components", &FlatJpeg::new(8, 8, &[0, 0]).encode(), "colours");
     files
 }
 
@@ -401,50 +349,29 @@ fn expensive_files() -> Vec<(String, Vec<u8>)> {
     let bomb = deflated(&vec![0; 300 << 20]);
     let header = || png_header(8, 8, 8, 2, false);
     let pixels = chunk(b"IDAT", &deflated(&[0; 200]));
-    add(
-        "PNG with 300 MiB for 8x8 pixels",
-        png(&[header(), chunk(b"IDAT", &bomb)]),
-    );
-    for (kind, head) in [
-        (b"iCCP", &b"name\0\0"[..]),
-        (b"zTXt", b"name\0\0"),
-        (b"iTXt", b"name\0\x01\0\0\0"),
-    ] {
+    add("PNG with 300 MiB for 8x8 pixels", png(&[header(), chunk(b"IDAT", &bomb)]));
+    for (kind, head) in
+        [(b"iCCP", &b"name\0\0"[..]), (b"zTXt", b"name\0\0"), (b"iTXt", b"name\0\x01\0\0\0")]
+    {
         let inflating = chunk(kind, &[head, &bomb].concat());
         let name = format!("PNG with 300 MiB of {}", String::from_utf8_lossy(kind));
         add(&name, png(&[header(), inflating, pixels.clone()]));
     }
     add("PNG of 64 megapixels", black_png(16_384, 4096, 8, 6, false));
-    add(
-        "interlaced PNG of 64 megapixels",
-        black_png(8192, 8192, 1, 0, true),
-    );
+    add("interlaced PNG of 64 megapixels", black_png(8192, 8192, 1, 0, true));
     let large = |width, height, components: usize, sampling: (u8, u8)| {
         let mut flat = FlatJpeg::new(8, 8, &[0; 4][..components]);
         flat.components[0].0 = sampling.0;
         flat.components[0].1 = sampling.1;
-        FlatJpeg {
-            width,
-            height,
-            ..flat
-        }
+        FlatJpeg { width, height, ..flat }
     };
-    add(
-        "JPEG of 64 megapixels",
-        large(8192, 8192, 1, (1, 1)).encode(),
-    );
+    add("JPEG of 64 megapixels", large(8192, 8192, 1, (1, 1)).encode());
     let mut progressive = large(8192, 8192, 3, (1, 1));
     (progressive.progressive, progressive.refinements) = (true, 30);
-    add(
-        "progressive JPEG, 32 scans, of 64 megapixels",
-        progressive.encode(),
-    );
+    add("progressive JPEG, 32 scans, of 64 megapixels", progressive.encode());
     let mut cmyk = large(9000, 5000, 4, (1, 1));
     cmyk.separate_scans = true;
-    add(
-        "CMYK JPEG of 45 megapixels, component by component",
-        cmyk.encode(),
-    );
+    add("CMYK JPEG of 45 megapixels, component by component", cmyk.encode());
     let mut sampled = large(5000, 4000, 3, (4, 4));
     sampled.progressive = true;
     add("progressive JPEG, colours sampled by 4", sampled.encode());

@@ -28,9 +28,7 @@ use test_support::{Process, TIMEOUT, wait_until};
 static RUNNING: Mutex<()> = Mutex::new(());
 
 fn one_at_a_time() -> MutexGuard<'static, ()> {
-    RUNNING
-        .lock()
-        .unwrap_or_else(|poisoned| poisoned.into_inner())
+    RUNNING.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
 struct NoNetworks;
@@ -110,9 +108,7 @@ fn blob(counter: u64) -> BlobId {
 
 fn content(counter: u64) -> Vec<u8> {
     let length = [0, 1, 5000, 3_000_000, 70_000][counter as usize % 5];
-    (0..length as u64)
-        .map(|i| (i * (counter + 3)) as u8)
-        .collect()
+    (0..length as u64).map(|i| (i * (counter + 3)) as u8).collect()
 }
 
 /// The request to store the contents of these blobs.
@@ -124,11 +120,7 @@ fn store(counters: &[u64], next: Vec<SocketAddr>) -> BlobRequest {
     };
     let blobs = counters.iter().map(header).collect();
     let copies = next.len() as u8;
-    BlobRequest::Store {
-        blobs,
-        next,
-        copies,
-    }
+    BlobRequest::Store { blobs, next, copies }
 }
 
 /// Begins to upload one blob of this many bytes.
@@ -155,10 +147,7 @@ fn assert_closed(mut stream: impl Read + Write) {
     let mut rest = Vec::new();
     // An error where the node closes with unread bytes: then the kernel resets the connection.
     if let Err(error) = stream.read_to_end(&mut rest) {
-        assert!(
-            !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
-            "{error}"
-        );
+        assert!(!matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut), "{error}");
     }
     assert_eq!(rest, b"");
 }
@@ -195,9 +184,7 @@ fn a_node_that_fails_is_left_out_of_the_chain() {
     let _turn = one_at_a_time();
     let folders = [folder(), folder(), folder()];
     let nodes = ["n1", "n2", "n3"].iter().zip(&folders);
-    let nodes: Vec<Running> = nodes
-        .map(|(n, at)| start(localhost(), n, at.path(), None))
-        .collect();
+    let nodes: Vec<Running> = nodes.map(|(n, at)| start(localhost(), n, at.path(), None)).collect();
     let [first, second, third] = [0, 1, 2].map(|number| nodes[number].addr());
     // Nobody listens there. Another one stops in the middle.
     let absent = localhost();
@@ -330,10 +317,7 @@ fn the_error_for_a_port_in_use_names_the_port_and_the_option() {
 fn bad_frames_and_datagrams_are_counted_and_dropped() {
     with_node(|addr, _| {
         // Strangers get no answer, whatever they send.
-        for bytes in [
-            &[1; 60][..],
-            b"GET / HTTP/1.1\r\nHost: example.org\r\nAccept: */*\r\n\r\n",
-        ] {
+        for bytes in [&[1; 60][..], b"GET / HTTP/1.1\r\nHost: example.org\r\nAccept: */*\r\n\r\n"] {
             let mut stream = TcpStream::connect(addr).expect("connected");
             stream.write_all(bytes).expect("sent");
             stream.set_read_timeout(Some(TIMEOUT)).expect("set");
@@ -354,11 +338,7 @@ fn bad_frames_and_datagrams_are_counted_and_dropped() {
             let stream = TcpStream::connect(addr).expect("connected");
             let mut channel = Channel::connect(stream, &keyring(), TIMEOUT).expect("a key");
             let purpose = Purpose::Client;
-            let hello = Hello {
-                version,
-                to,
-                purpose,
-            };
+            let hello = Hello { version, to, purpose };
             write_message(&mut channel, &hello).expect("encoded");
             assert_closed(channel);
         }
@@ -369,13 +349,7 @@ fn bad_frames_and_datagrams_are_counted_and_dropped() {
         assert_eq!(stats(addr)["strangers_refused"], 2);
 
         let udp = UdpSocket::bind(localhost()).expect("bound");
-        for bytes in [
-            &b""[..],
-            &[PROTOCOL_VERSION],
-            &[99, 1, 2],
-            &[1; 1300],
-            &[1; 40],
-        ] {
+        for bytes in [&b""[..], &[PROTOCOL_VERSION], &[99, 1, 2], &[1; 1300], &[1; 40]] {
             udp.send_to(bytes, addr).expect("sent");
         }
         wait_for_counter(addr, "datagrams_bad", 5);
@@ -437,24 +411,15 @@ fn why_names_the_client_that_asked_for_a_delete() {
     with_node(|addr, _| {
         let mut client = dial(addr, Purpose::Client);
         let from = client.stream().local_addr().expect("connected");
-        let id = RequestId {
-            client: 1,
-            sequence: 1,
-        };
+        let id = RequestId { client: 1, sequence: 1 };
         let name = FileName::new("f").expect("a valid name");
-        ask(
-            &mut client,
-            Request::Change(id, ChangeRequest::Delete(vec![name])),
-        );
+        ask(&mut client, Request::Change(id, ChangeRequest::Delete(vec![name])));
         let Reply::Events(events) = ask(&mut client, ConnectionRequest::Why(Some("n1".into())))
         else {
             panic!("no events");
         };
         let said = format!("{from} asked n1 to delete \"f\"");
-        assert!(
-            events.iter().any(|event| event.ends_with(&said)),
-            "{events:?}"
-        );
+        assert!(events.iter().any(|event| event.ends_with(&said)), "{events:?}");
     });
 }
 
@@ -485,9 +450,7 @@ fn has_node_threads() -> bool {
 fn an_ordered_stop_ends_all_threads() {
     let _turn = one_at_a_time();
     let at = folder();
-    wait_until("the threads of other tests have ended", TIMEOUT, || {
-        !has_node_threads()
-    });
+    wait_until("the threads of other tests have ended", TIMEOUT, || !has_node_threads());
     let node = start(localhost(), "n1", at.path(), None);
     let addr = node.addr();
     let mut idle = dial(addr, Purpose::Client);
@@ -495,22 +458,11 @@ fn an_ordered_stop_ends_all_threads() {
     let _silent = TcpStream::connect(addr).expect("connected");
     let mut half = begin_upload(addr, 100);
     write_chunk(&mut half, &[1; 50]).expect("sent");
-    let wanted = [
-        "node",
-        "disk",
-        "connections",
-        "infer",
-        "keys",
-        "log",
-        "ping",
-        "prepare",
-    ];
+    let wanted = ["node", "disk", "connections", "infer", "keys", "log", "ping", "prepare"];
     // A thread sets its name only after it has started.
     wait_until("all threads have their names", TIMEOUT, || {
         let running = thread_names();
-        wanted
-            .iter()
-            .all(|name| running.iter().any(|found| found == name))
+        wanted.iter().all(|name| running.iter().any(|found| found == name))
     });
     stop(node);
     // The kernel lists a thread for a moment after its end.
@@ -552,9 +504,7 @@ fn check_cluster(listen: [&str; 3], own: &str) {
         matches!(&reply, Reply::Refused(Refusal::JoinRefused(why)) if why.contains("the same name")),
         "{reply:?}"
     );
-    [intruder, second, first, introducer]
-        .into_iter()
-        .for_each(stop);
+    [intruder, second, first, introducer].into_iter().for_each(stop);
 }
 
 #[test]
@@ -585,10 +535,7 @@ fn the_introducer_announces_its_port_and_stops_on_signals() {
     let addr = introducer.addr.to_string();
     let second = command(&["--listen", &addr]).output().expect("run");
     let error = String::from_utf8_lossy(&second.stderr);
-    assert_eq!(
-        (second.status.code(), &second.stdout[..]),
-        (Some(1), &b""[..])
-    );
+    assert_eq!((second.status.code(), &second.stdout[..]), (Some(1), &b""[..]));
     assert!(error.contains("is in use"), "{error}");
     let keyring = Keyring::load(&at.path().join("key")).expect("it was created");
     let purpose = Purpose::Client;

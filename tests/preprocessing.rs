@@ -60,10 +60,7 @@ fn manifest(input: &str, mean: &str, std: &str) -> Manifest {
 fn numbers(path: &Path) -> Vec<f32> {
     let bytes = std::fs::read(path).expect("written by the script");
     let (numbers, _) = bytes.as_chunks::<4>();
-    numbers
-        .iter()
-        .map(|bytes| f32::from_ne_bytes(*bytes))
-        .collect()
+    numbers.iter().map(|bytes| f32::from_ne_bytes(*bytes)).collect()
 }
 
 #[test]
@@ -91,20 +88,15 @@ fn preprocessed_images_are_close_to_those_of_torchvision() {
         }
         _ => panic!("{python:?}: {status:?}"),
     }
-    let [colour, bicubic, squeezed] = [
-        "resize = 256",
-        "resize = 235, filter = \"bicubic\"",
-        "resize = [224, 224]",
-    ]
-    .map(|resize| {
-        let input = format!("channels = 3, height = 224, width = 224, {resize}");
-        manifest(&input, "0.485, 0.456, 0.406", "0.229, 0.224, 0.225")
-    });
+    let [colour, bicubic, squeezed] =
+        ["resize = 256", "resize = 235, filter = \"bicubic\"", "resize = [224, 224]"].map(
+            |resize| {
+                let input = format!("channels = 3, height = 224, width = 224, {resize}");
+                manifest(&input, "0.485, 0.456, 0.406", "0.229, 0.224, 0.225")
+            },
+        );
     let grey = manifest("channels = 1, height = 28, width = 28", "0.1307", "0.3081");
-    println!(
-        "{} photographs, differences in steps of 1/255",
-        photographs.len()
-    );
+    println!("{} photographs, differences in steps of 1/255", photographs.len());
     for (name, manifest, largest, mean) in [
         ("colour", &colour, 1.01, 0.1),
         ("bicubic", &bicubic, 2.01, 0.01),

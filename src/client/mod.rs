@@ -87,10 +87,7 @@ impl ClientError {
     /// Whether the node does not answer. A node that dies during the handshake seems to refuse the key.
     pub fn is_node_gone(&self) -> bool {
         use ClientError::{ConnectionLost, KeyRefused, NoNode};
-        matches!(
-            self,
-            NoNode { .. } | KeyRefused { .. } | ConnectionLost { .. }
-        )
+        matches!(self, NoNode { .. } | KeyRefused { .. } | ConnectionLost { .. })
     }
 }
 
@@ -140,10 +137,7 @@ impl Client {
     /// A client in the process of its node.
     pub fn inside(addr: SocketAddr, keyring: Keyring, handle: Handle) -> Client {
         let handle = Some(handle);
-        Client {
-            handle,
-            ..Client::new(addr, keyring)
-        }
+        Client { handle, ..Client::new(addr, keyring) }
     }
 
     pub fn addr(&self) -> SocketAddr {
@@ -162,10 +156,7 @@ impl Client {
     /// an upload uses one for each attempt.
     pub fn request_id(&mut self) -> RequestId {
         self.sequence += ATTEMPTS_MAX;
-        RequestId {
-            client: self.id,
-            sequence: self.sequence,
-        }
+        RequestId { client: self.id, sequence: self.sequence }
     }
 
     fn connect(&mut self) -> Result<&mut Channel, ClientError> {
@@ -174,10 +165,7 @@ impl Client {
             let channel = dial(addr, purpose, keyring, CONNECT_TIMEOUT, REPLY_TIMEOUT);
             let channel = channel.map_err(|error| match error {
                 WireError::KeyRefused(key) => ClientError::KeyRefused { addr, key },
-                error => ClientError::NoNode {
-                    addr,
-                    why: error.to_string(),
-                },
+                error => ClientError::NoNode { addr, why: error.to_string() },
             })?;
             self.channel = Some(channel);
         }
@@ -259,10 +247,7 @@ impl Client {
             Ok(reply) => accepted(reply),
             Err(error) => {
                 self.channel = None;
-                Err(ClientError::ConnectionLost {
-                    addr,
-                    why: error.to_string(),
-                })
+                Err(ClientError::ConnectionLost { addr, why: error.to_string() })
             }
         }
     }
@@ -277,10 +262,7 @@ impl Client {
 impl Clone for Client {
     fn clone(&self) -> Client {
         let handle = self.handle.clone();
-        Client {
-            handle,
-            ..Client::new(self.addr, self.keyring().clone())
-        }
+        Client { handle, ..Client::new(self.addr, self.keyring().clone()) }
     }
 }
 

@@ -16,9 +16,7 @@ impl Nodes {
     pub fn find(client: &mut Client) -> Result<Nodes, ClientError> {
         let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
         let others = members.into_iter().map(|member| member.addr);
-        Ok(Nodes {
-            others: others.filter(|addr| *addr != client.addr()).collect(),
-        })
+        Ok(Nodes { others: others.filter(|addr| *addr != client.addr()).collect() })
     }
 
     /// Runs `action`, which may be repeated. If the client's node is gone, the client uses another one from now on.

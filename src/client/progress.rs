@@ -36,11 +36,7 @@ pub fn begin_at(bar: &ProgressBar, position: u64) {
 }
 
 pub fn files(count: u64, action: &'static str) -> ProgressBar {
-    bar(
-        count,
-        action,
-        "{msg} {wide_bar} {pos}/{len} files, {rate}{left}",
-    )
+    bar(count, action, "{msg} {wide_bar} {pos}/{len} files, {rate}{left}")
 }
 
 /// For steps that mean nothing to the user: shows only the percentage.

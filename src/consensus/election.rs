@@ -112,13 +112,8 @@ impl Consensus {
             return None;
         }
         let voters = self.log.voters();
-        let mut live = self
-            .members
-            .live
-            .iter()
-            .filter(|member| voters.contains(member));
-        live.position(|member| *member == self.me)
-            .map(|rank| rank as u32)
+        let mut live = self.members.live.iter().filter(|member| voters.contains(member));
+        live.position(|member| *member == self.me).map(|rank| rank as u32)
     }
 
     /// Leader stickiness: while this server hears a leader, it votes for nobody else (thesis,
@@ -172,16 +167,12 @@ impl Consensus {
     }
 
     fn candidacy(&self) -> Candidacy {
-        Candidacy {
-            last_index: self.log.last_index(),
-            last_term: self.log.last_term(),
-        }
+        Candidacy { last_index: self.log.last_index(), last_term: self.log.last_term() }
     }
 
     /// Whether the candidate's log is at least as up-to-date as this one.
     fn is_up_to_date(&self, candidacy: Candidacy) -> bool {
-        self.log
-            .is_up_to_date(candidacy.last_index, candidacy.last_term)
+        self.log.is_up_to_date(candidacy.last_index, candidacy.last_term)
             || planted::is(Bug::VoteForShorterLog)
     }
 
@@ -192,11 +183,7 @@ impl Consensus {
         }
         voters.remove(&self.me);
         for voter in voters {
-            let namesake = self
-                .members
-                .live
-                .iter()
-                .find(|server| server.node == voter.node);
+            let namesake = self.members.live.iter().find(|server| server.node == voter.node);
             let namesake = namesake.filter(|_| planted::is(Bug::WipedVoterVotes));
             let voter = namesake.cloned().unwrap_or(voter);
             self.send(voter, question.clone());
@@ -229,9 +216,7 @@ impl Consensus {
     /// Also gives up leadership, which fails the pending reads.
     pub(super) fn become_follower(&mut self, now: Time, leader: Option<Server>) {
         if self.role == Role::Leader {
-            self.reads
-                .failed
-                .extend(self.reads.pending.drain(..).map(|read| read.id));
+            self.reads.failed.extend(self.reads.pending.drain(..).map(|read| read.id));
             self.leader_state.peers.clear();
             self.rearm_election(now);
         }
@@ -319,11 +304,7 @@ impl Consensus {
             return;
         };
         votes.insert(from);
-        let has_won = self
-            .election
-            .votes
-            .as_ref()
-            .is_some_and(|votes| self.is_elected_by(votes));
+        let has_won = self.election.votes.as_ref().is_some_and(|votes| self.is_elected_by(votes));
         if has_won && self.is_hard_state_persisted() {
             self.become_leader(now);
         }
@@ -331,8 +312,7 @@ impl Consensus {
 
     /// When the leader gives up if no majority replies until then (thesis, section 6.2).
     pub(super) fn quorum_deadline(&self) -> Time {
-        self.majority_replied()
-            .map_or(Time::MAX, |replied| replied + ELECTION_TIMEOUT_MAX)
+        self.majority_replied().map_or(Time::MAX, |replied| replied + ELECTION_TIMEOUT_MAX)
     }
 
     /// Leader: the latest time since which a majority of the voters has replied.
@@ -346,10 +326,7 @@ impl Consensus {
         if *voter == self.me {
             return Time::MAX;
         }
-        self.leader_state
-            .peers
-            .get(voter)
-            .map_or(Time(0), |progress| progress.replied)
+        self.leader_state.peers.get(voter).map_or(Time(0), |progress| progress.replied)
     }
 
     /// Whether a majority of the voters can be reached, by this server or by the leader that it hears.

@@ -5,10 +5,7 @@ use super::tests::{append, message, one_of_three, outputs};
 use super::*;
 
 fn candidacy(last_index: Index, last_term: Term) -> Candidacy {
-    Candidacy {
-        last_index,
-        last_term,
-    }
+    Candidacy { last_index, last_term }
 }
 
 #[test]
@@ -48,10 +45,7 @@ fn a_voter_that_hears_a_leader_helps_nobody_to_depose_it() {
     core.handle_message(early, server(2), message(1, pre_vote.clone()));
     core.handle_message(early, server(2), message(2, vote));
     assert_eq!(core.term(), Term(1));
-    let refusal = Content::PreVoteReply {
-        asked: Term(1),
-        granted: false,
-    };
+    let refusal = Content::PreVoteReply { asked: Term(1), granted: false };
     assert!(
         matches!(&outputs(&mut core)[..], [Output::Send { message, .. }] if message.content == refusal)
     );
@@ -75,18 +69,11 @@ fn a_leader_without_a_majority_refuses_within_a_timeout() {
     cluster.read(old).unwrap();
     cluster.run(config::ELECTION_TIMEOUT_MAX + ms(100));
     assert!(cluster.propose(old).is_none() && cluster.read(old).is_none());
-    assert_eq!(
-        (cluster.counts.reads_ready, cluster.counts.reads_failed),
-        (ready, failed + 1)
-    );
+    assert_eq!((cluster.counts.reads_ready, cluster.counts.reads_failed), (ready, failed + 1));
     assert!(cluster.hosts[old].durable < lost.0);
     cluster.run(ms(3000));
     assert!(!cluster.core(old).quorum_reachable(cluster.now));
-    let silent: BTreeSet<Server> = cluster
-        .core(old)
-        .unreachable(cluster.now)
-        .into_iter()
-        .collect();
+    let silent: BTreeSet<Server> = cluster.core(old).unreachable(cluster.now).into_iter().collect();
     let others = (0..5).filter(|slot| *slot != old && *slot != friend);
     assert_eq!(silent, others.map(server).collect());
     let new = cluster.leader().unwrap();
@@ -118,11 +105,7 @@ fn a_leader_whose_failure_is_known_is_replaced_at_once() {
         let new = cluster.leader().expect("nobody leads 150 ms later");
         let terms = cluster.core(new).term().0;
         cluster.run(ms(3000));
-        assert_eq!(
-            cluster.leader(),
-            Some(new),
-            "a second election, seed {seed}"
-        );
+        assert_eq!(cluster.leader(), Some(new), "a second election, seed {seed}");
         assert_eq!(cluster.core(new).term().0, terms);
         cluster.heal_and_check();
     }

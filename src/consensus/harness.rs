@@ -57,10 +57,7 @@ impl Disk {
             write.snapshot = None;
         }
         if let Some(hard_state) = &write.hard_state {
-            assert!(
-                hard_state.term >= self.state.hard_state.term,
-                "the term on disk decreased"
-            );
+            assert!(hard_state.term >= self.state.hard_state.term, "the term on disk decreased");
         }
         if let Some(snapshot) = &write.snapshot {
             let old = self.state.snapshot_index();
@@ -263,9 +260,7 @@ impl Cluster {
 
     pub(super) fn change_voters(&mut self, slot: usize, voters: BTreeSet<Server>) -> bool {
         let mut accepted = false;
-        self.call(slot, |core, now| {
-            accepted = core.propose_voters(now, voters)
-        });
+        self.call(slot, |core, now| accepted = core.propose_voters(now, voters));
         accepted
     }
 
@@ -341,8 +336,7 @@ impl Cluster {
     pub(super) fn read(&mut self, slot: usize) -> Option<ReadId> {
         let host = &mut self.hosts[slot];
         let id = host.core.as_mut()?.read()?;
-        self.reads
-            .insert((slot, host.starts, id), self.committed.len());
+        self.reads.insert((slot, host.starts, id), self.committed.len());
         self.drain(slot);
         Some(id)
     }
@@ -379,10 +373,7 @@ impl Cluster {
                 Output::ReadReady { id } => {
                     let key = (slot, self.hosts[slot].starts, id);
                     let known = self.reads.remove(&key).expect("a read was answered twice");
-                    assert!(
-                        self.hosts[slot].applied >= known as u64,
-                        "stale read at {slot}"
-                    );
+                    assert!(self.hosts[slot].applied >= known as u64, "stale read at {slot}");
                     self.counts.reads_ready += 1;
                 }
                 Output::ReadFailed { id } => {
@@ -418,13 +409,8 @@ impl Cluster {
     fn transmit(&mut self, slot: usize, to: Server, message: Message) {
         self.check_send(slot, &to, &message);
         let target = slot_of(&to);
-        let is_from_empty_log = matches!(
-            message.content,
-            Content::Rejected {
-                previous_index: Index(0),
-                ..
-            }
-        );
+        let is_from_empty_log =
+            matches!(message.content, Content::Rejected { previous_index: Index(0), .. });
         if is_from_empty_log && self.empty_rejections_to_lose > 0 {
             self.empty_rejections_to_lose -= 1;
             return;
@@ -582,9 +568,7 @@ impl Cluster {
         }
         if core.role() == Role::Leader {
             let voters = core.voters().to_vec();
-            let held = voters
-                .iter()
-                .filter(|voter| self.hosts[slot_of(voter)].disk.holds(&entry));
+            let held = voters.iter().filter(|voter| self.hosts[slot_of(voter)].disk.holds(&entry));
             assert!(
                 held.count() >= majority(voters.len()),
                 "{:?} committed without a majority's disks",
@@ -599,12 +583,7 @@ impl Cluster {
 
     /// A snapshot has the state and the voters that result from the committed entries up to its index.
     fn check_snapshot(&self, snapshot: &Snapshot) {
-        let Snapshot {
-            index,
-            term,
-            voters,
-            state,
-        } = snapshot;
+        let Snapshot { index, term, voters, state } = snapshot;
         let entries = self.committed[..index.0 as usize].iter();
         let mut entries = entries.map(|(entry, _)| entry).rev();
         assert_eq!(entries.clone().next().map(|last| last.term), Some(*term));
@@ -613,10 +592,7 @@ impl Cluster {
             _ => None,
         });
         assert_eq!(named, Some(voters), "wrong voters at {index:?}");
-        assert!(
-            *state == state_after(&self.committed, *index),
-            "the snapshot has the wrong state"
-        );
+        assert!(*state == state_after(&self.committed, *index), "the snapshot has the wrong state");
     }
 
     /// A restored snapshot is correct, is on disk, and moves the state forward.
@@ -648,10 +624,8 @@ impl Cluster {
         let core = self.hosts[slot].core.as_ref().expect("it leads");
         let mut live: Vec<&Server> = self.hosts[slot].live.iter().collect();
         live.retain(|member| core.is_answering(member));
-        let held = live
-            .iter()
-            .filter(|member| self.hosts[slot_of(member)].disk.holds(&entry))
-            .count();
+        let held =
+            live.iter().filter(|member| self.hosts[slot_of(member)].disk.holds(&entry)).count();
         assert!(
             held >= copies_needed(live.len()),
             "{index:?} is on {held} disks of {}",
@@ -682,10 +656,7 @@ impl Cluster {
                 for index in disk.first().0..=matched.0 {
                     let held = disk.entry(Index(index));
                     // The core may have forgotten entries that its snapshot covers.
-                    let committed = self
-                        .committed
-                        .get(index as usize - 1)
-                        .map(|(entry, _)| entry);
+                    let committed = self.committed.get(index as usize - 1).map(|(entry, _)| entry);
                     let known = core.entry(Index(index));
                     let wanted = known.or(committed.filter(|_| index <= core.snapshot_index().0));
                     assert!(
@@ -704,10 +675,8 @@ impl Cluster {
             for b in &self.hosts {
                 let first = a.disk.first().max(b.disk.first());
                 let pairs = a.disk.after(first).iter().zip(b.disk.after(first));
-                let agree: Vec<bool> = pairs
-                    .clone()
-                    .map(|(left, right)| left.term == right.term)
-                    .collect();
+                let agree: Vec<bool> =
+                    pairs.clone().map(|(left, right)| left.term == right.term).collect();
                 let last = agree.iter().rposition(|same| *same).map_or(0, |at| at + 1);
                 for (left, right) in pairs.take(last) {
                     assert_eq!(left, right, "logs differ before an entry that both have");
@@ -730,23 +699,15 @@ impl Cluster {
         }
         self.set_live(&live);
         self.run(ms(6000));
-        let leader = self
-            .leader()
-            .expect("no leader 6 s after the network healed");
+        let leader = self.leader().expect("no leader 6 s after the network healed");
         let index = self.propose(leader).unwrap();
         let ready = self.counts.reads_ready;
         let read = self.read(leader);
         self.run(ms(1000));
-        assert!(
-            read.is_some() && self.counts.reads_ready > ready,
-            "a read hangs"
-        );
+        assert!(read.is_some() && self.counts.reads_ready > ready, "a read hangs");
         for slot in 0..self.hosts.len() {
             self.core(slot).check_invariants();
-            assert!(
-                self.hosts[slot].applied >= index.0,
-                "{slot} did not apply {index:?}"
-            );
+            assert!(self.hosts[slot].applied >= index.0, "{slot} did not apply {index:?}");
         }
         assert!(self.hosts[leader].durable >= index.0, "not durable in 1 s");
         let command = self.next_command.to_le_bytes();

@@ -89,12 +89,8 @@ impl Log {
             return;
         };
         debug_assert!(index <= self.persisted);
-        self.snapshot = Some(Arc::new(Snapshot {
-            index,
-            term,
-            voters: self.voters_at(index).to_vec(),
-            state,
-        }));
+        self.snapshot =
+            Some(Arc::new(Snapshot { index, term, voters: self.voters_at(index).to_vec(), state }));
         self.snapshot_due = true;
         let covered = (index.0 - self.offset.0) as usize;
         let mut kept = 0;
@@ -102,11 +98,7 @@ impl Log {
             kept += bytes_of(entry);
             kept <= retained
         };
-        let fitting = self.entries[..covered]
-            .iter()
-            .rev()
-            .take_while(fits)
-            .count();
+        let fitting = self.entries[..covered].iter().rev().take_while(fits).count();
         let Some(dropped) = (covered - fitting).checked_sub(1) else {
             return;
         };
@@ -260,17 +252,11 @@ impl Log {
     /// Records that the driver has the write `ticket`. When it is done, all entries that the driver
     /// has now are on disk.
     pub(super) fn record_write(&mut self, ticket: u64) {
-        self.pending_writes.push_back(PendingWrite {
-            ticket,
-            through: self.written,
-        });
+        self.pending_writes.push_back(PendingWrite { ticket, through: self.written });
     }
 
     pub(super) fn finish_writes(&mut self, ticket: u64) {
-        while let Some(write) = self
-            .pending_writes
-            .pop_front_if(|write| write.ticket <= ticket)
-        {
+        while let Some(write) = self.pending_writes.pop_front_if(|write| write.ticket <= ticket) {
             self.persisted = self.persisted.max(write.through);
         }
     }

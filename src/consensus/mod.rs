@@ -289,10 +289,7 @@ impl Consensus {
             applied_bytes: 0,
             round: 0,
             leader_state: LeaderState::default(),
-            follower_state: FollowerState {
-                entries_received: now,
-                ..FollowerState::default()
-            },
+            follower_state: FollowerState { entries_received: now, ..FollowerState::default() },
             reads: Reads::default(),
             withheld: VecDeque::new(),
             dropped: 0,
@@ -367,22 +364,13 @@ impl Consensus {
             Content::VoteReply { granted } => self.handle_vote_reply(now, from, term, granted),
             content @ Content::Append { .. } => self.handle_append(now, from, term, content),
             content @ Content::Snapshot { .. } => self.handle_snapshot(now, from, term, content),
-            Content::SnapshotReceived {
-                index,
-                offset,
-                round,
-            } => self.handle_snapshot_received(now, &from, term, index, offset, round),
-            Content::Appended {
-                matched,
-                verified,
-                round,
-            } => self.handle_appended(now, &from, term, matched, verified, round),
-            Content::Rejected {
-                previous_index,
-                hint_index,
-                hint_term,
-                round,
-            } => {
+            Content::SnapshotReceived { index, offset, round } => {
+                self.handle_snapshot_received(now, &from, term, index, offset, round)
+            }
+            Content::Appended { matched, verified, round } => {
+                self.handle_appended(now, &from, term, matched, verified, round)
+            }
+            Content::Rejected { previous_index, hint_index, hint_term, round } => {
                 let hint = (hint_index, hint_term);
                 self.handle_rejected(now, &from, term, previous_index, hint, round);
             }
@@ -401,10 +389,7 @@ impl Consensus {
                 self.become_follower(now, None);
             } else if now >= self.leader_state.next_heartbeat {
                 self.leader_state.next_heartbeat = now + HEARTBEAT;
-                self.leader_state
-                    .peers
-                    .values_mut()
-                    .for_each(Progress::want_append);
+                self.leader_state.peers.values_mut().for_each(Progress::want_append);
                 self.writes.commit_due = self.commit > self.writes.commit;
             }
         } else if now >= self.election.deadline {
@@ -452,16 +437,12 @@ impl Consensus {
             return None;
         }
         self.election.announced = (self.term, self.leader.clone());
-        Some(Output::Leader {
-            term: self.term,
-            leader: self.leader.clone(),
-        })
+        Some(Output::Leader { term: self.term, leader: self.leader.clone() })
     }
 
     fn next_withheld(&mut self) -> Option<Output> {
-        let (_, to, message) = self
-            .withheld
-            .pop_front_if(|(ticket, _, _)| *ticket <= self.writes.persisted_ticket)?;
+        let (_, to, message) =
+            self.withheld.pop_front_if(|(ticket, _, _)| *ticket <= self.writes.persisted_ticket)?;
         Some(Output::Send { to, message })
     }
 
@@ -481,12 +462,8 @@ impl Consensus {
             self.withheld.pop_front();
             self.dropped += 1;
         }
-        let message = Message {
-            term: self.term,
-            content,
-        };
-        self.withheld
-            .push_back((self.writes.hard_state_ticket, to, message));
+        let message = Message { term: self.term, content };
+        self.withheld.push_back((self.writes.hard_state_ticket, to, message));
     }
 
     fn is_voter(&self) -> bool {
@@ -580,9 +557,7 @@ impl Consensus {
 
     /// The last entry that this server's snapshot covers, 0 without a snapshot.
     pub fn snapshot_index(&self) -> Index {
-        self.log
-            .snapshot()
-            .map_or(Index(0), |snapshot| snapshot.index)
+        self.log.snapshot().map_or(Index(0), |snapshot| snapshot.index)
     }
 
     /// How many messages were dropped because they were invalid, or because too many waited for a

@@ -79,20 +79,13 @@ pub(super) struct Transfer {
 
 impl Transfer {
     pub(super) fn new(snapshot: Arc<Snapshot>) -> Transfer {
-        Transfer {
-            snapshot,
-            offset: 0,
-            part_due: false,
-            part_due_since: None,
-        }
+        Transfer { snapshot, offset: 0, part_due: false, part_due_since: None }
     }
 
     /// The server has `offset` bytes. Returns whether to send it the next part: the last one has
     /// arrived, or is taken as lost after `timeout`.
     pub(super) fn advance(&mut self, now: Time, offset: u64, timeout: Duration) -> bool {
-        let is_lost = self
-            .part_due_since
-            .is_none_or(|since| now.since(since) >= timeout);
+        let is_lost = self.part_due_since.is_none_or(|since| now.since(since) >= timeout);
         if offset <= self.offset && !is_lost {
             return false;
         }
@@ -103,18 +96,9 @@ impl Transfer {
     }
 
     pub(super) fn next_message(&mut self, part_bytes: usize, round: u64) -> Content {
-        let Snapshot {
-            index,
-            term,
-            voters,
-            state,
-        } = &*self.snapshot;
+        let Snapshot { index, term, voters, state } = &*self.snapshot;
         let start = self.offset as usize;
-        let end = if self.part_due {
-            state.len().min(start + part_bytes)
-        } else {
-            start
-        };
+        let end = if self.part_due { state.len().min(start + part_bytes) } else { start };
         self.part_due = false;
         Content::Snapshot {
             index: *index,

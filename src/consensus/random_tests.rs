@@ -51,10 +51,8 @@ fn inject_fault(cluster: &mut Cluster) {
         }
         9 => cluster.conditions = Conditions::good(),
         10 => {
-            let mut live: BTreeSet<Server> = (0..count)
-                .filter(|slot| cluster.is_up(*slot))
-                .map(server)
-                .collect();
+            let mut live: BTreeSet<Server> =
+                (0..count).filter(|slot| cluster.is_up(*slot)).map(server).collect();
             if cluster.rng.chance(30) {
                 live.remove(&server(slot));
             }
@@ -145,10 +143,7 @@ fn run_random_faults(seed: u64, rounds: usize) -> Cluster {
 
 /// Leaders crash again and again while they replicate entries, as in Raft's figure 8.
 fn crash_leaders(seed: u64) {
-    let config = Config {
-        entries_bytes_max: 1,
-        ..Config::default()
-    };
+    let config = Config { entries_bytes_max: 1, ..Config::default() };
     let mut cluster = Cluster::with(config, 5, seed);
     for size in 1..=5 {
         cluster.resize_voters(size);
@@ -171,9 +166,7 @@ fn crash_leaders(seed: u64) {
         }
         let span = ms(cluster.rng.below(20));
         cluster.run(span);
-        let down = (0..5)
-            .filter(|slot| !cluster.is_up(*slot))
-            .collect::<Vec<_>>();
+        let down = (0..5).filter(|slot| !cluster.is_up(*slot)).collect::<Vec<_>>();
         cluster.crash(leader);
         if let Some(back) = down.first() {
             cluster.start(*back);
@@ -213,11 +206,7 @@ fn raft_holds_under_random_faults() {
         reads += cluster.counts.reads_ready;
         restored += cluster.counts.restored;
         let is_change = |entry: &Entry| matches!(entry.payload, Payload::Voters(_));
-        voters += cluster
-            .committed
-            .iter()
-            .filter(|(e, _)| is_change(e))
-            .count() as u64;
+        voters += cluster.committed.iter().filter(|(e, _)| is_change(e)).count() as u64;
     }
     let summary = format!(
         "{seeds} runs: {committed} entries, {reads} reads, {voters} changes of voters, \
@@ -238,11 +227,7 @@ fn leader_survives_long_work(seed: u64, is_reported: bool) -> bool {
     let term = cluster.core(leader).term();
     let work = ms(300) + ms(cluster.rng.below(1500));
     for slot in 0..5 {
-        let own = if slot == leader {
-            work + ms(250)
-        } else {
-            work - ms(cluster.rng.below(100))
-        };
+        let own = if slot == leader { work + ms(250) } else { work - ms(cluster.rng.below(100)) };
         if is_reported {
             cluster.stall(slot, own)
         } else {
@@ -255,11 +240,8 @@ fn leader_survives_long_work(seed: u64, is_reported: bool) -> bool {
 
 #[test]
 fn long_work_on_all_servers_does_not_depose_the_leader() {
-    let survived = |is_reported| {
-        (0..200)
-            .filter(|seed| leader_survives_long_work(*seed, is_reported))
-            .count()
-    };
+    let survived =
+        |is_reported| (0..200).filter(|seed| leader_survives_long_work(*seed, is_reported)).count();
     assert_eq!(survived(true), 200);
     assert!(survived(false) < 150, "this test would not notice a fault");
 }

@@ -60,13 +60,11 @@ impl Consensus {
     /// The newest round that a majority of the voters has replied to.
     fn confirmed_round(&self) -> u64 {
         let voters = self.log.voters();
-        let rounds = voters
-            .iter()
-            .map(|voter| match self.leader_state.peers.get(voter) {
-                Some(progress) => progress.round,
-                None if *voter == self.me => self.round,
-                None => 0,
-            });
+        let rounds = voters.iter().map(|voter| match self.leader_state.peers.get(voter) {
+            Some(progress) => progress.round,
+            None if *voter == self.me => self.round,
+            None => 0,
+        });
         reached_by(majority(voters.len()), rounds).unwrap_or(0)
     }
 

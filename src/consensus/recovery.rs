@@ -45,10 +45,7 @@ impl Consensus {
             return;
         }
         let deadline = now + REBUILD_TIMEOUT;
-        self.election.rebuild = Some(PendingRebuild {
-            deadline,
-            first_command,
-        });
+        self.election.rebuild = Some(PendingRebuild { deadline, first_command });
         // Votes of an earlier candidacy must not elect this server without the skipped terms.
         self.election.votes = None;
         self.leader = None;
@@ -61,10 +58,7 @@ impl Consensus {
     }
 
     pub(super) fn expire_rebuild(&mut self, now: Time) {
-        self.election.rebuild = self
-            .election
-            .rebuild
-            .take_if(|rebuild| now < rebuild.deadline);
+        self.election.rebuild = self.election.rebuild.take_if(|rebuild| now < rebuild.deadline);
     }
 
     /// Whether `ballots` win the election: those of a majority of the voters, or, in a rebuild, of

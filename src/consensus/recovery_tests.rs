@@ -51,9 +51,7 @@ fn returning_voters_copy_the_rebuilt_log() {
         cluster.has_two_logs = true;
         cluster.isolate(&[alone]);
         cluster.hosts[alone].live = servers([alone]);
-        cluster.call(alone, |core, now| {
-            core.handle_members(now, servers([alone]))
-        });
+        cluster.call(alone, |core, now| core.handle_members(now, servers([alone])));
         cluster.run(ms(3000));
         rebuild(&mut cluster, alone);
         cluster.run(ms(1000));

@@ -67,11 +67,7 @@ impl Consensus {
 
     pub(super) fn append_as_leader(&mut self, payload: Payload) -> Index {
         let index = Index(self.log.last_index().0 + 1);
-        self.log.append(Entry {
-            term: self.term,
-            index,
-            payload,
-        });
+        self.log.append(Entry { term: self.term, index, payload });
         index
     }
 
@@ -214,10 +210,7 @@ impl Consensus {
         if *server == self.me {
             return self.log.persisted();
         }
-        self.leader_state
-            .peers
-            .get(server)
-            .map_or(Index(0), |progress| progress.matched)
+        self.leader_state.peers.get(server).map_or(Index(0), |progress| progress.matched)
     }
 
     /// Commits the entries that a majority of the voters has on disk, if the last of them is of
@@ -233,10 +226,7 @@ impl Consensus {
         }
         self.commit = reached;
         // Followers learn the new commit index now, and not with the next heartbeat.
-        self.leader_state
-            .peers
-            .values_mut()
-            .for_each(Progress::want_append);
+        self.leader_state.peers.values_mut().for_each(Progress::want_append);
         if !self.is_voter() && self.log.voters_index() <= self.commit {
             self.become_follower(now, None);
         }
@@ -247,11 +237,7 @@ impl Consensus {
         if self.role != Role::Leader || self.leader_state.durable == self.applied {
             return None;
         }
-        let answering = self
-            .members
-            .live
-            .iter()
-            .filter(|member| self.is_answering(member));
+        let answering = self.members.live.iter().filter(|member| self.is_answering(member));
         let on_disk: Vec<Index> = answering.map(|member| self.matched(member)).collect();
         let copied = reached_by(copies_needed(on_disk.len()), on_disk.into_iter())?;
         let durable = if planted::is(Bug::AnsweredAtCommit) {
@@ -296,13 +282,7 @@ impl Consensus {
 /// The follower's side.
 impl Consensus {
     pub(super) fn handle_append(&mut self, now: Time, from: Server, term: Term, content: Content) {
-        let Content::Append {
-            previous_index,
-            previous_term,
-            entries,
-            commit,
-            round,
-        } = content
+        let Content::Append { previous_index, previous_term, entries, commit, round } = content
         else {
             return;
         };
@@ -333,11 +313,7 @@ impl Consensus {
             return;
         }
         // While the disk hangs, entries would pile up in memory. The leader sends them again later.
-        let entries = if self.is_disk_failing(now) {
-            Vec::new()
-        } else {
-            entries
-        };
+        let entries = if self.is_disk_failing(now) { Vec::new() } else { entries };
         let verified = Index(previous_index.0 + entries.len() as u64);
         if !entries.is_empty() {
             self.follower_state.entries_received = now;
@@ -406,15 +382,7 @@ impl Consensus {
     pub(super) fn reject(&mut self, to: Server, previous_index: Index, hint_index: Index) {
         let hint_term = self.log.term(hint_index).unwrap_or_default();
         let round = self.round;
-        self.send(
-            to,
-            Content::Rejected {
-                previous_index,
-                hint_index,
-                hint_term,
-                round,
-            },
-        );
+        self.send(to, Content::Rejected { previous_index, hint_index, hint_term, round });
     }
 
     /// Replies to the leader at once, and reports the entries that are on disk by now.

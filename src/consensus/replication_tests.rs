@@ -41,21 +41,9 @@ fn a_leader_drops_answers_to_what_it_never_sent() {
     let term = cluster.core(leader).term().0;
     let commit = cluster.core(leader).commit();
     let lies = [
-        Content::Appended {
-            matched: Index(99),
-            verified: Index(99),
-            round: 0,
-        },
-        Content::Appended {
-            matched: Index(2),
-            verified: Index(1),
-            round: 0,
-        },
-        Content::Appended {
-            matched: Index(1),
-            verified: Index(1),
-            round: 99,
-        },
+        Content::Appended { matched: Index(99), verified: Index(99), round: 0 },
+        Content::Appended { matched: Index(2), verified: Index(1), round: 0 },
+        Content::Appended { matched: Index(1), verified: Index(1), round: 99 },
         Content::Rejected {
             previous_index: Index(1),
             hint_index: Index(u64::MAX),
@@ -105,9 +93,7 @@ fn appends_are_bounded_in_bytes_and_number() {
         let command = vec![0; 600 << 10];
         core.propose(now, command.into()).unwrap();
     }
-    let sent = outputs(core)
-        .into_iter()
-        .filter(|output| matches!(output, Output::Send { .. }));
+    let sent = outputs(core).into_iter().filter(|output| matches!(output, Output::Send { .. }));
     assert_eq!(sent.count(), Config::default().in_flight_max);
     core.check_invariants();
 }
@@ -121,11 +107,7 @@ fn a_reply_to_an_older_term_is_ignored() {
     let index = cluster.propose(leader).unwrap();
     cluster.run(ms(50));
     let term = cluster.core(leader).term().0;
-    let stale = Content::Appended {
-        matched: index,
-        verified: index,
-        round: 0,
-    };
+    let stale = Content::Appended { matched: index, verified: index, round: 0 };
     for other in others {
         let stale = message(term - 1, stale.clone());
         cluster.call(leader, |core, now| {

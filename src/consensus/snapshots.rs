@@ -61,10 +61,7 @@ impl Consensus {
 
     /// Bytes of the entries that were applied since the last snapshot, and bytes of the state in it.
     pub fn log_bytes(&self) -> (usize, usize) {
-        let state = self
-            .log
-            .snapshot()
-            .map_or(0, |snapshot| snapshot.state.len());
+        let state = self.log.snapshot().map_or(0, |snapshot| snapshot.state.len());
         (self.applied_bytes, state)
     }
 
@@ -86,10 +83,7 @@ impl Consensus {
             .transfer
             .take_if(|transfer| transfer.snapshot.index >= progress.next)
             .unwrap_or_else(|| Transfer::new(newest.clone()));
-        progress
-            .transfer
-            .insert(transfer)
-            .next_message(part_bytes, round)
+        progress.transfer.insert(transfer).next_message(part_bytes, round)
     }
 
     pub(super) fn handle_snapshot_received(
@@ -124,15 +118,7 @@ impl Consensus {
         term: Term,
         content: Content,
     ) {
-        let Content::Snapshot {
-            index,
-            last_term,
-            voters,
-            bytes,
-            offset,
-            part,
-            round,
-        } = content
+        let Content::Snapshot { index, last_term, voters, bytes, offset, part, round } = content
         else {
             return;
         };
@@ -157,25 +143,13 @@ impl Consensus {
             return;
         }
         if self.follower_state.installing.is_none() {
-            let empty = PartialSnapshot {
-                index,
-                last_term,
-                bytes,
-                state: Vec::new(),
-            };
+            let empty = PartialSnapshot { index, last_term, bytes, state: Vec::new() };
             self.receive_part(empty, voters, offset, &part);
         }
         let incoming = self.follower_state.incoming.as_ref();
         let offset = incoming.map_or(bytes, |incoming| incoming.state.len() as u64);
         let round = self.round;
-        self.send(
-            from,
-            Content::SnapshotReceived {
-                index,
-                offset,
-                round,
-            },
-        );
+        self.send(from, Content::SnapshotReceived { index, offset, round });
     }
 
     /// Adds a part to the incoming snapshot, or to `empty` if the part is of another one. A part

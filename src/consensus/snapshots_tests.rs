@@ -18,11 +18,7 @@ fn part(bytes: u64, offset: u64, part: &[u8]) -> Content {
 #[test]
 fn a_snapshot_arrives_in_parts_and_is_used_once_it_is_on_disk() {
     let mut core = one_of_three(1);
-    let received = |offset| Content::SnapshotReceived {
-        index: Index(5),
-        offset,
-        round: 0,
-    };
+    let received = |offset| Content::SnapshotReceived { index: Index(5), offset, round: 0 };
     core.handle_message(Time(1), server(0), message(3, part(6, 0, b"")));
     let (_, written) = sent_and_written(&mut core);
     core.handle_persisted(Time(1), written[0].ticket);
@@ -44,18 +40,9 @@ fn a_snapshot_arrives_in_parts_and_is_used_once_it_is_on_disk() {
         panic!("one write: {written:?}");
     };
     let snapshot = write.snapshot.clone().expect("with the snapshot");
-    assert_eq!(
-        (&*snapshot.state, snapshot.index),
-        (&b"abcdef"[..], Index(5))
-    );
-    assert_eq!(
-        write.hard_state.as_ref().map(|state| state.term),
-        Some(Term(3))
-    );
-    assert_eq!(
-        write.truncate_from, None,
-        "the old log does not cover the snapshot"
-    );
+    assert_eq!((&*snapshot.state, snapshot.index), (&b"abcdef"[..], Index(5)));
+    assert_eq!(write.hard_state.as_ref().map(|state| state.term), Some(Term(3)));
+    assert_eq!(write.truncate_from, None, "the old log does not cover the snapshot");
     // Until the write is done, the server accepts no entries and starts no election.
     let entries = vec![entry(3, 6, Payload::Empty)];
     core.handle_message(Time(4), server(0), message(3, append((5, 2), entries, 6)));
@@ -67,22 +54,14 @@ fn a_snapshot_arrives_in_parts_and_is_used_once_it_is_on_disk() {
     assert!(found.contains(&Output::Restore(snapshot)), "{found:?}");
     assert_eq!((core.commit(), core.last_index()), (Index(5), Index(5)));
     core.handle_message(Time(0) + ms(9002), server(0), message(3, part(6, 6, b"")));
-    let matched = Content::Appended {
-        matched: Index(5),
-        verified: Index(5),
-        round: 0,
-    };
+    let matched = Content::Appended { matched: Index(5), verified: Index(5), round: 0 };
     assert!(sent_and_written(&mut core).0.contains(&matched));
     core.check_invariants();
 }
 
 #[test]
 fn only_lost_parts_are_sent_again() {
-    let config = Config {
-        part_bytes: 40,
-        retained_bytes: 0,
-        ..Config::default()
-    };
+    let config = Config { part_bytes: 40, retained_bytes: 0, ..Config::default() };
     let mut cluster = Cluster::with(config, 3, 71);
     cluster.crash(1);
     cluster.crash(2);
@@ -107,14 +86,7 @@ fn only_lost_parts_are_sent_again() {
     let trace = cluster.trace.take().unwrap();
     let parts = trace.lines().filter(|line| line.contains("Snapshot {"));
     let full = parts.filter(|line| !line.contains("part: []"));
-    let state = cluster.hosts[2]
-        .disk
-        .state
-        .snapshot
-        .clone()
-        .unwrap()
-        .state
-        .len();
+    let state = cluster.hosts[2].disk.state.snapshot.clone().unwrap().state.len();
     assert_eq!(full.count(), state.div_ceil(40), "{trace}");
 }
 

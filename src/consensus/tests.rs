@@ -21,18 +21,11 @@ pub(super) fn sent_and_written(core: &mut Consensus) -> (Vec<Content>, Vec<LogWr
 }
 
 pub(super) fn message(term: u64, content: Content) -> Message {
-    Message {
-        term: Term(term),
-        content,
-    }
+    Message { term: Term(term), content }
 }
 
 pub(super) fn entry(term: u64, index: u64, payload: Payload) -> Entry {
-    Entry {
-        term: Term(term),
-        index: Index(index),
-        payload,
-    }
+    Entry { term: Term(term), index: Index(index), payload }
 }
 
 pub(super) fn append(previous: (u64, u64), entries: Vec<Entry>, commit: u64) -> Content {
@@ -49,10 +42,7 @@ pub(super) fn append(previous: (u64, u64), entries: Vec<Entry>, commit: u64) -> 
 pub(super) fn one_of_three(me: usize) -> Consensus {
     let voters = (0..3).map(server).collect();
     let recovered = Recovered {
-        hard_state: HardState {
-            term: Term(1),
-            vote: None,
-        },
+        hard_state: HardState { term: Term(1), vote: None },
         snapshot: None,
         entries: vec![entry(1, 1, Payload::Voters(voters))],
         commit: Index(0),
@@ -64,11 +54,7 @@ pub(super) fn one_of_three(me: usize) -> Consensus {
 fn broken_messages_are_dropped_and_counted() {
     let mut core = one_of_three(0);
     let good = vec![entry(1, 2, Payload::Empty)];
-    core.handle_message(
-        Time(0),
-        server(1),
-        message(1, append((1, 1), good.clone(), 2)),
-    );
+    core.handle_message(Time(0), server(1), message(1, append((1, 1), good.clone(), 2)));
     outputs(&mut core);
     let gap = vec![entry(1, 3, Payload::Empty), entry(1, 5, Payload::Empty)];
     let future = vec![entry(9, 3, Payload::Empty)];
@@ -125,20 +111,12 @@ fn the_commit_index_is_written_when_idle_and_known_after_a_restart() {
     assert_eq!(written[0].entries, []);
 
     let recovered = Recovered {
-        entries: [1, 2, 3]
-            .map(|index| entry(1, index, Payload::Empty))
-            .into(),
+        entries: [1, 2, 3].map(|index| entry(1, index, Payload::Empty)).into(),
         commit: Index(2),
-        hard_state: HardState {
-            term: Term(1),
-            vote: None,
-        },
+        hard_state: HardState { term: Term(1), vote: None },
         snapshot: None,
     };
     let mut core = Consensus::new(Config::default(), server(1), recovered, 7, Time(0));
     let applied = |output: &Output| matches!(output, Output::Apply(_));
-    assert_eq!(
-        outputs(&mut core).iter().filter(|it| applied(it)).count(),
-        2
-    );
+    assert_eq!(outputs(&mut core).iter().filter(|it| applied(it)).count(), 2);
 }

@@ -40,10 +40,7 @@ fn a_removed_voter_can_be_elected_until_its_removal_is_committed() {
         assert!(cluster.leader().is_some(), "seed {seed}: nobody leads");
         cluster.heal_and_check();
     }
-    assert!(
-        survived < 20,
-        "the change was on the leader's disk each time"
-    );
+    assert!(survived < 20, "the change was on the leader's disk each time");
 }
 
 #[test]
@@ -102,10 +99,7 @@ fn learners_hold_copies_and_never_vote() {
     cluster.run(ms(1000));
     let last = *indexes.last().unwrap();
     assert!(cluster.core(0).commit() >= last, "one voter commits alone");
-    assert!(
-        cluster.hosts[0].durable < last.0,
-        "three disks are not four"
-    );
+    assert!(cluster.hosts[0].durable < last.0, "three disks are not four");
     assert!(cluster.core(0).caught_up(&server(1)) && !cluster.core(0).caught_up(&server(3)));
     let live: BTreeSet<Server> = (0..3).map(server).collect();
     cluster.set_live(&live);

@@ -122,10 +122,7 @@ impl Consensus {
         }
         let has_hard_state = self.writes.hard_state_dirty || write.snapshot.is_some();
         if has_hard_state && !planted::is(Bug::TermNotPersisted) {
-            write.hard_state = Some(HardState {
-                term: self.term,
-                vote: self.vote.clone(),
-            });
+            write.hard_state = Some(HardState { term: self.term, vote: self.vote.clone() });
         }
         self.writes.hard_state_dirty = false;
         self.writes.commit_due = false;

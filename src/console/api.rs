@@ -16,10 +16,7 @@ pub fn answer(client: &mut Client, path: &[String]) -> (u16, Value) {
     let refuse = |status, why: String| (status, json!({ "error": why }));
     let command = match Command::try_parse_from(path) {
         Ok(Command::Tail { rows, .. }) if rows > ROWS_MAX => {
-            return refuse(
-                400,
-                format!("at most {ROWS_MAX} rows: `get JOB.csv` fetches all"),
-            );
+            return refuse(400, format!("at most {ROWS_MAX} rows: `get JOB.csv` fetches all"));
         }
         Ok(command) if command.only_reads() => command,
         Ok(_) => return refuse(404, format!("{:?} changes something: use `dlc`", path[1])),
@@ -28,11 +25,7 @@ pub fn answer(client: &mut Client, path: &[String]) -> (u16, Value) {
         }
         Err(why) => return refuse(400, why.to_string()),
     };
-    let mut caller = Caller {
-        confirm: &mut |_| false,
-        print: &mut |_| Ok(()),
-        wants_json: true,
-    };
+    let mut caller = Caller { confirm: &mut |_| false, print: &mut |_| Ok(()), wants_json: true };
     match run::run(client, &command, &mut caller) {
         Ok(found) => (200, found.json),
         Err(why) => refuse(503, why.to_string()),

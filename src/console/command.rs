@@ -199,10 +199,7 @@ impl Command {
                 | Command::Find(_)
                 | Command::Models { .. }
                 | Command::Page { off: None }
-                | Command::Train {
-                    folder: Some(_),
-                    ..
-                }
+                | Command::Train { folder: Some(_), .. }
         )
     }
 
@@ -285,9 +282,7 @@ pub fn parse_line(line: &str) -> Result<Option<Command>, String> {
             return text.trim_end().into();
         }
         // Each of clap's paragraphs becomes a line: the reason, perhaps a similar name, the usage.
-        let parts = text
-            .split("\n\n")
-            .filter(|part| !part.ends_with("<COMMAND>"));
+        let parts = text.split("\n\n").filter(|part| !part.ends_with("<COMMAND>"));
         let parts = parts.map(|part| part.trim().replace("\n  ", " "));
         parts.take(3).collect::<Vec<_>>().join("\n")
     })
@@ -390,16 +385,9 @@ mod tests {
     #[test]
     fn names_may_have_blanks_and_begin_with_a_dash() {
         let sdfs = |name| FileName::new(name).expect("valid");
-        let put = Command::Put {
-            local: "a b.txt".into(),
-            sdfs: sdfs("-c d"),
-        };
+        let put = Command::Put { local: "a b.txt".into(), sdfs: sdfs("-c d") };
         assert_eq!(parse("put 'a b.txt' \"-c d\""), put);
-        let get = Command::Get {
-            stale: true,
-            sdfs: sdfs("-a"),
-            local: "-b".into(),
-        };
+        let get = Command::Get { stale: true, sdfs: sdfs("-a"), local: "-b".into() };
         assert_eq!(parse("get -a --stale -b"), get);
         let classify = Command::Classify(classify::ClassifyArguments {
             labels: None,

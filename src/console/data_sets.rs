@@ -37,11 +37,7 @@ pub fn list(client: &mut Client, dataset: &str) -> Result<Answer, ClientError> {
     })?;
     files.sort_by(|(_, a), (_, b)| compare_natural(a.name.as_str(), b.name.as_str()));
     let files = describe_versions(&files);
-    let columns = [
-        ("SDFS File Names", "file"),
-        ("Version", "version"),
-        ("Bytes", "bytes"),
-    ];
+    let columns = [("SDFS File Names", "file"), ("Version", "version"), ("Bytes", "bytes")];
     answer(tables::of(&files, &columns), json!({ "files": files }))
 }
 

@@ -18,10 +18,7 @@ pub fn put(client: &mut Client, local: &str, name: &FileName) -> Result<Answer, 
     let (version, file) = transfer::put_one(client, content, name)?;
     let replicas: Vec<String> = file.sources.iter().map(Member::process_id).collect();
     let (bytes, digest, holders) = (file.blob.bytes, file.blob.digest, replicas.join(", "));
-    let receipt = format!(
-        "version {}, {bytes} bytes, blake3 {digest}, on {holders}",
-        version.0
-    );
+    let receipt = format!("version {}, {bytes} bytes, blake3 {digest}, on {holders}", version.0);
     let mut json = describe_transfer(version, &file.blob);
     json["replicas"] = json!(replicas);
     answer(format!("File uploaded successfully\n{receipt}"), json)

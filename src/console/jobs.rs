@@ -46,12 +46,7 @@ pub fn infer(
     } else {
         model.into()
     };
-    let submit = ChangeRequest::Submit {
-        model,
-        dataset: dataset.into(),
-        batch,
-        weight,
-    };
+    let submit = ChangeRequest::Submit { model, dataset: dataset.into(), batch, weight };
     let job = ask!(client.change(submit), Reply::Submitted)?;
     let mut text = format!("Inference job submitted\njob {job}");
     if std::io::stdout().is_terminal() {
@@ -182,10 +177,7 @@ fn parse_row(record: &csv::StringRecord) -> Option<Row> {
     let outcome = if confidence.is_empty() {
         Outcome::Error(error.into())
     } else {
-        Outcome::Label {
-            label: label.into(),
-            confidence: confidence.parse().ok()?,
-        }
+        Outcome::Label { label: label.into(), confidence: confidence.parse().ok()? }
     };
     Some(Row { file, outcome })
 }

@@ -152,13 +152,11 @@ fn without_events(client: &mut Client, node: &str) -> Result<String, ClientError
         Err(ClientError::Refused(Refusal::NotJoined | Refusal::Joining(_))) => Vec::new(),
         members => members?,
     };
-    Ok(
-        if members.iter().any(|member| member.name.as_str() == node) {
-            format!("{node} is a member, and this node knows of no suspicion against it")
-        } else {
-            format!("{node} is not a member, and this node has no record of it")
-        },
-    )
+    Ok(if members.iter().any(|member| member.name.as_str() == node) {
+        format!("{node} is a member, and this node knows of no suspicion against it")
+    } else {
+        format!("{node} is not a member, and this node has no record of it")
+    })
 }
 
 pub fn stats(client: &mut Client) -> Result<Answer, ClientError> {

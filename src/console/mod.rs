@@ -48,8 +48,5 @@ pub struct Caller<'a> {
 }
 
 fn answer(text: impl Into<String>, json: Value) -> Result<Answer, ClientError> {
-    Ok(Answer {
-        text: text.into(),
-        json,
-    })
+    Ok(Answer { text: text.into(), json })
 }

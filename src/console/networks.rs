@@ -43,9 +43,7 @@ pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
         ]
     });
     let is_published = |name: &String| models.iter().any(|it| it.model.name == *name);
-    let kept = local_manifests::names()
-        .into_iter()
-        .filter(|name| !is_published(name));
+    let kept = local_manifests::names().into_iter().filter(|name| !is_published(name));
     let kept = kept.map(|name| {
         let source = "you have trained it: its first use publishes it".into();
         vec![name, String::new(), String::new(), String::new(), source]
@@ -68,8 +66,5 @@ pub fn remove(client: &mut Client, name: &str) -> Result<Answer, ClientError> {
         Err(ClientError::Refused(Refusal::UnknownModel { .. })) if was_kept => {}
         result => drop(result?),
     }
-    answer(
-        format!("{name} is removed. Jobs that have begun go on"),
-        json!({ "removed": name }),
-    )
+    answer(format!("{name} is removed. Jobs that have begun go on"), json!({ "removed": name }))
 }

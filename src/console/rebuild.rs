@@ -72,11 +72,7 @@ fn find_survivors(client: &mut Client) -> Result<Vec<Survivor>, ClientError> {
                 "every live node must take part, and {name} does not answer: {error}"
             ))
         })?;
-        survivors.push(Survivor {
-            member,
-            client,
-            log,
-        });
+        survivors.push(Survivor { member, client, log });
     }
     Ok(survivors)
 }
@@ -115,10 +111,9 @@ fn find_lost_uploads(
             };
             let is_lost = |it: &Blob| Some(it.id) > newest && it.name.input().is_none();
             for blob in found.into_iter().filter(is_lost) {
-                let upload = lost.entry(blob.id).or_insert_with(|| UploadedFile {
-                    blob: blob.clone(),
-                    replicas: Vec::new(),
-                });
+                let upload = lost
+                    .entry(blob.id)
+                    .or_insert_with(|| UploadedFile { blob: blob.clone(), replicas: Vec::new() });
                 // The bytes of a blob never change, so another digest means a corrupt copy.
                 if upload.blob == blob {
                     upload.replicas.push(server.clone());

@@ -55,21 +55,15 @@ pub fn run(
             download_data::download_data(client, dataset, dir)
         }
 
-        Command::Train {
-            name: Some(name),
-            folder: Some(folder),
-        } => learn(client, name, folder),
+        Command::Train { name: Some(name), folder: Some(folder) } => learn(client, name, folder),
         Command::Train { name, .. } => networks::train(client, name.as_deref()),
         Command::Models { remove: None } => networks::list(client),
-        Command::Models {
-            remove: Some(ModelsCommand::Remove { name }),
-        } => networks::remove(client, name),
-        Command::Infer {
-            model,
-            dataset,
-            batch,
-            weight,
-        } => jobs::infer(client, model, dataset, *batch, *weight),
+        Command::Models { remove: Some(ModelsCommand::Remove { name }) } => {
+            networks::remove(client, name)
+        }
+        Command::Infer { model, dataset, batch, weight } => {
+            jobs::infer(client, model, dataset, *batch, *weight)
+        }
         Command::Classify(arguments) => classify(client, arguments, caller),
         Command::Find(arguments) => find(client, arguments, caller),
         Command::JobInfo => jobs::job_info(client),

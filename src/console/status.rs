@@ -24,12 +24,8 @@ const EVENTS_PRINTED: usize = 5;
 /// How many of the jobs that have ended are printed.
 const ENDED_PRINTED: usize = 3;
 
-const MEMBER_COLUMNS: [(&str, &str); 4] = [
-    ("Node", "name"),
-    ("Address", "addr"),
-    ("State", "state"),
-    ("Role", "role"),
-];
+const MEMBER_COLUMNS: [(&str, &str); 4] =
+    [("Node", "name"), ("Address", "addr"), ("State", "state"), ("Role", "role")];
 
 /// Shows the state once, or again and again if `is_watched` and stdout is a terminal.
 pub fn status(

@@ -49,11 +49,7 @@ pub fn run_stdin(addr: SocketAddr, keyring: Keyring, joining: bool) -> End {
             Err(error) => log::warn!("{error}"),
         }
     }
-    if is_terminal {
-        run_terminal(&mut client)
-    } else {
-        run_pipe(&mut client, io::stdin().lock())
-    }
+    if is_terminal { run_terminal(&mut client) } else { run_pipe(&mut client, io::stdin().lock()) }
 }
 
 fn run_pipe(client: &mut Client, mut lines: impl BufRead) -> End {
@@ -117,9 +113,7 @@ impl Prompt {
         // Otherwise the editor does not call `highlight_prompt` if `NO_COLOR` is set.
         let config = Config::builder().color_mode(ColorMode::Forced).build();
         let mut editor = Editor::with_config(config)?;
-        editor.set_helper(Some(CommandHelper {
-            files: FilenameCompleter::new(),
-        }));
+        editor.set_helper(Some(CommandHelper { files: FilenameCompleter::new() }));
         let printer = editor.create_external_printer().ok();
         let printer = printer.filter(|_| io::stderr().is_terminal());
         let redraw = printer.map(|mut printer| {
@@ -155,11 +149,7 @@ fn run_line(client: &mut Client, line: &str, confirm: &mut dyn FnMut(&str) -> bo
         }
     };
     let is_leave = command == Command::Leave;
-    let mut caller = Caller {
-        confirm,
-        print: &mut print_part,
-        wants_json: false,
-    };
+    let mut caller = Caller { confirm, print: &mut print_part, wants_json: false };
     match run::run(client, &command, &mut caller) {
         Ok(answer) if answer.json.is_null() => {}
         Ok(answer) => show(&answer.text),
@@ -222,10 +212,8 @@ impl Completer for CommandHelper {
         let commands = Command::command();
         let names = commands.get_subcommands().map(clap::Command::get_name);
         let matching = names.filter(|name| name.starts_with(typed));
-        let pairs = matching.map(|name| Pair {
-            display: name.into(),
-            replacement: format!("{name} "),
-        });
+        let pairs =
+            matching.map(|name| Pair { display: name.into(), replacement: format!("{name} ") });
         Ok((0, pairs.collect()))
     }
 }

@@ -25,10 +25,7 @@ pub fn table(titles: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> St
 pub fn of(objects: &impl Serialize, columns: &[(&str, &str)]) -> String {
     let (titles, fields): (Vec<&str>, Vec<&str>) = columns.iter().copied().unzip();
     let row = |object: &Value| fields.iter().map(|field| cell(&object[field])).collect();
-    table(
-        &titles,
-        json!(objects).as_array().into_iter().flatten().map(row),
-    )
+    table(&titles, json!(objects).as_array().into_iter().flatten().map(row))
 }
 
 /// A value as tables and sentences show it. A name is the same word as in `--json`.

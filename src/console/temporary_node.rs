@@ -73,11 +73,7 @@ impl TemporaryNode {
         starting.lock().map_err(failed)?;
         let keyring = Keyring::load_or_create(&folder.join("cluster.key"));
         let keyring = keyring.map_err(|error| error.to_string())?;
-        let mut node = TemporaryNode {
-            users,
-            data: folder.join("data"),
-            process: None,
-        };
+        let mut node = TemporaryNode { users, data: folder.join("data"), process: None };
         let timeout = crate::client::CONNECT_TIMEOUT;
         let answers =
             |addr: &SocketAddr| dial(*addr, Purpose::Client, &keyring, timeout, timeout).is_ok();

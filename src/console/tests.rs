@@ -64,10 +64,7 @@ fn located(version: u64, addr: SocketAddr) -> (Version, Located) {
         bytes: CONTENT.len() as u64,
         digest: Digest::of(CONTENT),
     };
-    let source = Member {
-        addr,
-        ..member(1, MemberState::Alive)
-    };
+    let source = Member { addr, ..member(1, MemberState::Alive) };
     let sources = vec![source];
     (Version(version), Located { blob, sources })
 }
@@ -112,10 +109,8 @@ fn versions_appear_together_or_not_at_all() {
 
 #[test]
 fn tail_says_when_it_shows_fewer_rows_than_it_was_asked_for() {
-    let row = Row {
-        file: FileName::new("a.png").unwrap(),
-        outcome: Outcome::Error("no image".into()),
-    };
+    let row =
+        Row { file: FileName::new("a.png").unwrap(), outcome: Outcome::Error("no image".into()) };
     let rows = vec![row; ROWS_MAX as usize];
     let tail = |count| {
         let rows = rows.clone();

@@ -110,12 +110,10 @@ fn name_files<'a>(
     count: u64,
 ) -> impl Iterator<Item = (String, &'a PathBuf)> {
     let pattern = Pattern::new(dataset);
-    (0..count)
-        .zip(files.iter().cycle())
-        .map(move |(number, path)| {
-            let name = format!("{}{number}{}", pattern.stem(), pattern.extension());
-            (name, path)
-        })
+    (0..count).zip(files.iter().cycle()).map(move |(number, path)| {
+        let name = format!("{}{number}{}", pattern.stem(), pattern.extension());
+        (name, path)
+    })
 }
 
 /// Uploads as many files as `bar` is long. Returns how many of them are new versions.
@@ -195,27 +193,16 @@ mod tests {
     #[test]
     fn a_data_set_matches_in_natural_order_and_only_files() {
         let folder = tempfile::tempdir().unwrap();
-        for name in [
-            "lenet10.png",
-            "lenet2.png",
-            "lenet.png",
-            "lenet1.jpg",
-            "other1.png",
-        ] {
+        for name in ["lenet10.png", "lenet2.png", "lenet.png", "lenet1.jpg", "other1.png"] {
             std::fs::write(folder.path().join(name), "x").unwrap();
         }
         std::fs::create_dir(folder.path().join("lenet3.png")).unwrap();
         let found = find_files(folder.path(), "lenet.png").unwrap();
-        let names: Vec<_> = found
-            .iter()
-            .map(|path| path.file_name().unwrap().to_str().unwrap())
-            .collect();
+        let names: Vec<_> =
+            found.iter().map(|path| path.file_name().unwrap().to_str().unwrap()).collect();
         assert_eq!(names, ["lenet.png", "lenet2.png", "lenet10.png"]);
         assert!(
-            find_files(folder.path(), "rose.png")
-                .unwrap_err()
-                .to_string()
-                .contains("rose*.png")
+            find_files(folder.path(), "rose.png").unwrap_err().to_string().contains("rose*.png")
         );
         assert!(
             find_files(&folder.path().join("none"), "a.png")
@@ -233,23 +220,16 @@ mod tests {
             std::fs::write(folder.path().join("labels.csv"), text).unwrap();
             read_labels(folder.path(), "a.png", &files, 3)
         };
-        let (text, count) = table("file,label\na1.png,one\na1.png,one\nb.png,two\n")
-            .unwrap()
-            .unwrap();
+        let (text, count) =
+            table("file,label\na1.png,one\na1.png,one\nb.png,two\n").unwrap().unwrap();
         assert_eq!((text, count), (b"file,label\na1.png,one\n".to_vec(), 1));
-        let (text, count) = table("file,label\na1.png,one\na0.png,zero\n")
-            .unwrap()
-            .unwrap();
+        let (text, count) = table("file,label\na1.png,one\na0.png,zero\n").unwrap().unwrap();
         let expected = "file,label\na0.png,zero\na1.png,one\na2.png,zero\n";
         assert_eq!((text, count), (expected.as_bytes().to_vec(), 3));
         assert!(table("file,label\n").unwrap_err().contains("none"));
         let refused = table("file,label\na1.png,one\na1.png,two\n").unwrap_err();
         assert_eq!(refused, r#""a1.png" has two labels, "one" and "two""#);
-        assert!(
-            table("file,class\na1.png,one\n")
-                .unwrap_err()
-                .contains("label")
-        );
+        assert!(table("file,class\na1.png,one\n").unwrap_err().contains("label"));
     }
 
     #[test]

@@ -179,19 +179,16 @@ impl Coordinator {
     ) -> Result<Change, Refusal> {
         match request {
             ChangeRequest::PutCommit(_) => Ok(Change::Catalog(CatalogCommand::Put(uploads))),
-            ChangeRequest::Classify {
-                model,
-                wanted,
-                title,
-                ..
-            } => Ok(Change::Job(JobCommand::Attend {
-                wanted: *wanted,
-                batch: batch_for(uploads.len(), self.scheduler.capacity()),
-                model: model.clone(),
-                title: title.clone(),
-                inputs: uploads,
-                at: ctx.wall_now(),
-            })),
+            ChangeRequest::Classify { model, wanted, title, .. } => {
+                Ok(Change::Job(JobCommand::Attend {
+                    wanted: *wanted,
+                    batch: batch_for(uploads.len(), self.scheduler.capacity()),
+                    model: model.clone(),
+                    title: title.clone(),
+                    inputs: uploads,
+                    at: ctx.wall_now(),
+                }))
+            }
             ChangeRequest::Delete(names) if names.len() > LOCATED_MAX + 1 => Err(Refusal::Busy),
             ChangeRequest::Delete(names) => {
                 Ok(Change::Catalog(CatalogCommand::Delete(names.clone())))
@@ -233,12 +230,7 @@ impl Coordinator {
                 let (job, control) = (*job, *control);
                 Ok(Change::Job(JobCommand::Control { job, control }))
             }
-            ChangeRequest::Submit {
-                model,
-                dataset,
-                batch,
-                weight,
-            } => {
+            ChangeRequest::Submit { model, dataset, batch, weight } => {
                 check_range("batch size", *batch, BATCH_MAX)?;
                 check_range("weight", *weight, WEIGHT_MAX)?;
                 Ok(Change::Job(JobCommand::Submit {

@@ -148,8 +148,7 @@ impl Coordinator {
         let staying = members.filter(|it| !it.condition.is_leaving);
         let staying = staying.map(|it| it.node.clone()).collect();
         let has_failed = |node: &NodeId| ctx.view.failed.contains(node);
-        self.scheduler
-            .handle_members(ctx.now, &ctx.state.jobs, &staying, &has_failed);
+        self.scheduler.handle_members(ctx.now, &ctx.state.jobs, &staying, &has_failed);
         self.uploads.handle_view(&ctx.view);
     }
 
@@ -293,11 +292,7 @@ impl Coordinator {
             released.extend(self.repair.releasable(&from, blobs, catalog, view));
         }
         if !released.is_empty() {
-            let release = StoreMessage::Release {
-                term: self.term,
-                question,
-                blobs: released,
-            };
+            let release = StoreMessage::Release { term: self.term, question, blobs: released };
             ctx.send(from, PeerMessage::Store(release));
         }
     }
@@ -317,8 +312,7 @@ impl Coordinator {
     pub fn handle_worker_report(&mut self, ctx: &Context, from: &Server, report: Report) {
         if ctx.view.server(from).is_some() {
             let jobs = &ctx.state.jobs;
-            self.scheduler
-                .handle_report(ctx.now, jobs, &from.node, report);
+            self.scheduler.handle_report(ctx.now, jobs, &from.node, report);
         }
     }
 
@@ -420,10 +414,7 @@ impl Coordinator {
 /// Adds the live holders of a task's inputs, and of the inputs in its hints.
 fn add_sources(assignment: &mut Assignment, state: &State, view: &View) {
     let holders = &mut assignment.holders;
-    let hinted = assignment
-        .hints
-        .iter_mut()
-        .flat_map(|hint| &mut hint.inputs);
+    let hinted = assignment.hints.iter_mut().flat_map(|hint| &mut hint.inputs);
     for input in assignment.inputs.iter_mut().chain(hinted) {
         let record = state.catalog.record(&input.blob.id);
         let replicas = record.into_iter().flat_map(|record| &record.replicas);

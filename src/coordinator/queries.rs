@@ -33,11 +33,7 @@ impl Coordinator {
             ReadRequest::Models => Reply::Models(published_models(ctx)),
             ReadRequest::Jobs => self.describe_jobs(ctx, None),
             ReadRequest::LateNodes => Reply::LateNodes(self.scheduler.late_nodes(ctx.now)),
-            ReadRequest::Rows {
-                job: id,
-                from,
-                count,
-            } => {
+            ReadRequest::Rows { job: id, from, count } => {
                 self.check_network(ctx, job(id)?)?;
                 rows(job(id)?, jobs.rows(*id, *from, ROWS_MAX.min(*count)))
             }
@@ -77,9 +73,7 @@ impl Coordinator {
             versions,
             stored,
             rate: self.repair.rate(ctx.now),
-            disks: bad_disks
-                .map(|it| (it.node.clone(), it.condition.disk))
-                .collect(),
+            disks: bad_disks.map(|it| (it.node.clone(), it.condition.disk)).collect(),
             unreachable: unreachable.map(|it| (it.node.clone(), it.addr)).collect(),
             ..UnderReplicated::default()
         };
@@ -167,9 +161,7 @@ fn locate_new(ctx: &Context, file: &UploadedFile) -> Located {
 
 fn locate_data(ctx: &Context, dataset: &str, after: Option<&FileName>) -> Reply {
     let found = ctx.state.catalog.matching_after(dataset, after);
-    let found = found
-        .take(LOCATED_MAX)
-        .map(|record| ctx.located_version(record));
+    let found = found.take(LOCATED_MAX).map(|record| ctx.located_version(record));
     let located: Vec<_> = found.collect();
     if located.is_empty() && after.is_none() && !dataset.is_empty() {
         Reply::Refused(Refusal::EmptyDataset(dataset.into()))

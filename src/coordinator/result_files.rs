@@ -36,13 +36,7 @@ struct ResultFile {
 
 impl ResultFile {
     fn new(blob: BlobId, now: Time) -> ResultFile {
-        ResultFile {
-            blob,
-            asked: 0,
-            ask_at: now,
-            is_refused: false,
-            is_written: false,
-        }
+        ResultFile { blob, asked: 0, ask_at: now, is_refused: false, is_written: false }
     }
 
     /// The member to ask now, if any.
@@ -123,9 +117,7 @@ impl Coordinator {
         let complete = ctx.state.jobs.unfinished().filter(is_over);
         let complete: BTreeMap<JobId, bool> =
             complete.map(|job| (job.id, job.is_attended)).collect();
-        self.result_files
-            .ending
-            .retain(|job| complete.contains_key(job));
+        self.result_files.ending.retain(|job| complete.contains_key(job));
         for (job, is_attended) in complete {
             let name = FileName::of_job(job);
             if is_attended {
@@ -191,17 +183,9 @@ mod tests {
         };
         assert_eq!(ask(Time(0), false), Some(server(1)), "the leader");
         assert_eq!(ask(Time(0), false), None, "one at a time");
-        assert_eq!(
-            ask(Time(0) + PATIENCE, false),
-            Some(server(0)),
-            "it is late"
-        );
+        assert_eq!(ask(Time(0) + PATIENCE, false), Some(server(0)), "it is late");
         let now = Time(0) + PATIENCE;
-        assert_eq!(
-            ask(now, true),
-            Some(server(2)),
-            "nobody waits after a refusal"
-        );
+        assert_eq!(ask(now, true), Some(server(2)), "nobody waits after a refusal");
         assert_eq!(ask(now, true), None, "a pause after all have failed");
         assert_eq!(ask(now + PATIENCE, false), Some(server(1)));
     }

@@ -34,9 +34,7 @@ pub fn next(
     // How many other voters run on the machine of this server.
     let neighbours = |server: &Server| {
         let others = voters.iter().filter(stays).filter(|it| *it != server);
-        others
-            .filter(|it| live.get(*it) == live.get(server))
-            .count()
+        others.filter(|it| live.get(*it) == live.get(server)).count()
     };
     let healthy = voters.iter().filter(stays).count();
     let gone = voters.iter().find(|server| !stays(server) && *server != me);
@@ -55,16 +53,13 @@ pub fn next(
         return Some(changed);
     }
     let own = (leaving.contains(me) && voters.contains(me)).then_some(me);
-    let surplus = (healthy > size)
-        .then(|| others().max_by_key(|server| neighbours(server)))
-        .flatten();
+    let surplus =
+        (healthy > size).then(|| others().max_by_key(|server| neighbours(server))).flatten();
     let removed = gone.or(own).or(surplus)?;
     changed.remove(removed);
     // Without a majority that works the change would never be committed. Its log would also win against
     // that of every voter that comes back.
-    let left = changed
-        .iter()
-        .filter(|server| live.contains_key(*server) && caught_up(server));
+    let left = changed.iter().filter(|server| live.contains_key(*server) && caught_up(server));
     (left.count() * 2 > changed.len()).then_some(changed)
 }
 
@@ -86,9 +81,7 @@ mod tests {
     fn on_machines(pairs: impl IntoIterator<Item = (u64, u64)>) -> BTreeMap<Server, IpAddr> {
         let addr = |number: u64| IpAddr::from([10, 0, 0, number as u8]);
         let pairs = pairs.into_iter();
-        pairs
-            .map(|(it, machine)| (server(it), addr(machine)))
-            .collect()
+        pairs.map(|(it, machine)| (server(it), addr(machine))).collect()
     }
 
     /// Makes changes until none is needed, and returns the voters. Each change must be a single one.
@@ -115,23 +108,12 @@ mod tests {
 
     #[test]
     fn the_number_of_voters_follows_the_number_of_members() {
-        for (live, size) in [
-            (1, 1),
-            (2, 1),
-            (3, 3),
-            (4, 3),
-            (5, 5),
-            (6, 5),
-            (7, 7),
-            (8, 7),
-            (20, 7),
-        ] {
+        for (live, size) in
+            [(1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (6, 5), (7, 7), (8, 7), (20, 7)]
+        {
             let live = apart(0..live);
             assert_eq!(settle(servers([0]), &live, 0, &[]).len(), size);
-            assert_eq!(
-                settle(live.keys().take(7).cloned().collect(), &live, 0, &[]).len(),
-                size
-            );
+            assert_eq!(settle(live.keys().take(7).cloned().collect(), &live, 0, &[]).len(), size);
         }
     }
 
@@ -147,31 +129,16 @@ mod tests {
     fn voters_are_on_different_machines_while_there_are_enough() {
         let three_on_one = on_machines([(0, 0), (1, 0), (2, 0), (3, 1)]);
         let voters = settle(servers(0..3), &three_on_one, 0, &[]);
-        assert!(
-            voters.contains(&server(0)) && voters.contains(&server(3)),
-            "{voters:?}"
-        );
+        assert!(voters.contains(&server(0)) && voters.contains(&server(3)), "{voters:?}");
         let three_machines = on_machines([(0, 0), (1, 0), (2, 1), (3, 2)]);
-        assert_eq!(
-            settle(servers(0..3), &three_machines, 0, &[]),
-            servers([0, 2, 3])
-        );
-        assert_eq!(
-            settle(servers([1]), &three_machines, 1, &[]),
-            servers([1, 2, 3])
-        );
+        assert_eq!(settle(servers(0..3), &three_machines, 0, &[]), servers([0, 2, 3]));
+        assert_eq!(settle(servers([1]), &three_machines, 1, &[]), servers([1, 2, 3]));
     }
 
     /// Voter 0 has failed for a while, voter 2 for good: without 0 there is never a majority.
     #[test]
     fn no_voter_is_removed_without_a_majority() {
-        let next = next(
-            &servers(0..3),
-            &apart([1]),
-            &|_| true,
-            &server(1),
-            &servers([]),
-        );
+        let next = next(&servers(0..3), &apart([1]), &|_| true, &server(1), &servers([]));
         assert_eq!(next, None);
     }
 
@@ -191,46 +158,25 @@ mod tests {
     /// With voter 1 and itself, the leader could not leave if its disk began to hang.
     #[test]
     fn a_leaving_leader_goes_before_voters_that_stay() {
-        let next = next(
-            &servers(0..3),
-            &apart(0..3),
-            &|_| true,
-            &server(0),
-            &servers([0]),
-        );
+        let next = next(&servers(0..3), &apart(0..3), &|_| true, &server(0), &servers([0]));
         assert_eq!(next, Some(servers([1, 2])));
     }
 
     #[test]
     fn a_leaving_leader_hands_over_and_goes_last() {
         assert_eq!(settle(servers([0]), &apart([0, 1]), 0, &[0]), servers([1]));
-        assert_eq!(
-            settle(servers(0..3), &apart(0..4), 0, &[0]),
-            servers([1, 2, 3])
-        );
+        assert_eq!(settle(servers(0..3), &apart(0..4), 0, &[0]), servers([1, 2, 3]));
         assert_eq!(settle(servers([0]), &apart([0]), 0, &[0]), servers([0]));
     }
 
     /// Otherwise one disk that hangs would stop all writes once voter 2 has left.
     #[test]
     fn a_leaving_voter_is_replaced_while_it_can_still_vote() {
-        assert_eq!(
-            settle(servers(0..3), &apart(0..4), 0, &[2]),
-            servers([0, 1, 3])
-        );
+        assert_eq!(settle(servers(0..3), &apart(0..4), 0, &[2]), servers([0, 1, 3]));
     }
 
     #[test]
     fn a_server_votes_only_once_its_log_has_caught_up() {
-        assert_eq!(
-            next(
-                &servers([0]),
-                &apart(0..3),
-                &|_| false,
-                &server(0),
-                &servers([])
-            ),
-            None
-        );
+        assert_eq!(next(&servers([0]), &apart(0..3), &|_| false, &server(0), &servers([])), None);
     }
 }

@@ -67,12 +67,7 @@ impl Blobs {
             log_reserve: AtomicU64::new(FREE_BYTES_MIN),
             reserved: Mutex::new(0),
         };
-        for folder in [
-            &blobs.blobs,
-            &blobs.incoming,
-            &blobs.corrupt,
-            &blobs.unreadable,
-        ] {
+        for folder in [&blobs.blobs, &blobs.incoming, &blobs.corrupt, &blobs.unreadable] {
             fs::create_dir_all(folder).map_err(io_error("create the directory", folder))?;
         }
         sync_directory(directory)?;
@@ -93,11 +88,8 @@ impl Blobs {
             self.create_folder(blob)?;
             let path = self.path(blob);
             let has_replacement = path.exists();
-            let moved = if has_replacement {
-                fs::remove_file(&file)
-            } else {
-                fs::rename(&file, &path)
-            };
+            let moved =
+                if has_replacement { fs::remove_file(&file) } else { fs::rename(&file, &path) };
             moved.map_err(io_error("move back or remove", &file))?;
         }
         Ok(())
@@ -160,11 +152,7 @@ impl Blobs {
         let mut reserved = self.reserved.lock();
         let free = self.free_besides(*reserved)?;
         if free < bytes {
-            return Err(DiskError::TooFull {
-                path: self.blobs.clone(),
-                wanted: bytes,
-                free,
-            });
+            return Err(DiskError::TooFull { path: self.blobs.clone(), wanted: bytes, free });
         }
         *reserved += bytes;
         Ok(Reservation { blobs: self, bytes })
@@ -204,13 +192,7 @@ impl Blobs {
     /// Opens `blob` for a receiver that verifies the digest.
     pub fn open_unchecked(&self, blob: BlobId) -> Result<BlobReader<'_>, DiskError> {
         let (file, trailer) = self.open_file(&self.path(blob))?;
-        Ok(BlobReader {
-            blobs: self,
-            file,
-            left: trailer.bytes,
-            hasher: None,
-            trailer,
-        })
+        Ok(BlobReader { blobs: self, file, left: trailer.bytes, hasher: None, trailer })
     }
 
     /// The whole content of `blob`, verified.
@@ -240,11 +222,7 @@ impl Blobs {
             }
         }
         let content = self.read(blob)?;
-        if Digest::of(&content) == digest {
-            Ok(content)
-        } else {
-            Err(DiskError::NoBlob(blob))
-        }
+        if Digest::of(&content) == digest { Ok(content) } else { Err(DiskError::NoBlob(blob)) }
     }
 
     /// Removes these blobs, if they exist. Nothing is synced: if a crash brings a blob back, the
@@ -380,17 +358,12 @@ fn folder_name(number: u64) -> String {
 /// The blob that the file name `TERM-COUNTER` stands for.
 fn blob_of(file: &Path) -> Option<BlobId> {
     let (term, counter) = file.file_name()?.to_str()?.split_once('-')?;
-    Some(BlobId {
-        term: Term(term.parse().ok()?),
-        counter: counter.parse().ok()?,
-    })
+    Some(BlobId { term: Term(term.parse().ok()?), counter: counter.parse().ok()? })
 }
 
 fn entries(folder: &Path) -> Result<Vec<PathBuf>, DiskError> {
     let list = || -> io::Result<Vec<PathBuf>> {
-        fs::read_dir(folder)?
-            .map(|entry| Ok(entry?.path()))
-            .collect()
+        fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect()
     };
     list().map_err(io_error("list", folder))
 }
@@ -508,9 +481,7 @@ impl BlobWriter<'_> {
     }
 
     pub fn write(&mut self, chunk: &[u8]) -> Result<(), DiskError> {
-        self.file
-            .write_all(chunk)
-            .map_err(io_error("write", &self.temporary.0))?;
+        self.file.write_all(chunk).map_err(io_error("write", &self.temporary.0))?;
         self.reservation.release(chunk.len() as u64);
         self.hasher.update(chunk);
         self.bytes += chunk.len() as u64;
@@ -561,12 +532,7 @@ impl<'a> BlobBatch<'a> {
     /// `finish`.
     pub fn add(&mut self, mut writer: BlobWriter<'a>) -> Result<Digest, DiskError> {
         let digest = Digest(*writer.hasher.finalize().as_bytes());
-        let trailer = Blob {
-            id: writer.blob,
-            name: writer.name,
-            bytes: writer.bytes,
-            digest,
-        };
+        let trailer = Blob { id: writer.blob, name: writer.name, bytes: writer.bytes, digest };
         let written = writer.file.write_all(&encode_trailer(&trailer));
         written.map_err(io_error("write", &writer.temporary.0))?;
         self.written.push((writer.temporary, trailer));

@@ -70,11 +70,7 @@ pub fn replace_identity(
     };
     // Perhaps this node knows no other way to the cluster.
     identity.members.insert(0, holder);
-    let new = Identity {
-        node: node.clone(),
-        storage: fresh,
-        ..identity
-    };
+    let new = Identity { node: node.clone(), storage: fresh, ..identity };
     write(&new, path)
 }
 
@@ -126,10 +122,7 @@ impl DataDirectory {
             // The votes and acknowledgements in that log are forgotten, so this must be a new
             // server. It keeps the blobs.
             Some(identity) if !path.join("format").exists() && !path.join("log").exists() => {
-                Identity {
-                    storage: fresh,
-                    ..identity
-                }
+                Identity { storage: fresh, ..identity }
             }
             Some(identity) => identity,
             None => Identity {
@@ -238,9 +231,7 @@ fn write(identity: &Identity, path: &Path) -> Result<(), DiskError> {
         node: identity.node.to_string(),
         storage: format!("{:032x}", identity.storage.0),
         incarnation: identity.incarnation.0,
-        cluster: identity
-            .cluster
-            .map(|cluster| format!("{:032x}", cluster.0)),
+        cluster: identity.cluster.map(|cluster| format!("{:032x}", cluster.0)),
         members: identity.members.clone(),
     };
     let mut text = serde_json::to_string_pretty(&record).expect("plain data");
@@ -266,10 +257,8 @@ fn lock(path: &Path) -> Result<Locked, DiskError> {
 /// The identity in the directory. `None` if the directory is new.
 fn read(path: &Path) -> Result<Option<Identity>, DiskError> {
     let format = read_text(&path.join("format"))?;
-    let damaged = |file: &str, problem: String| DiskError::Damaged {
-        path: path.join(file),
-        problem,
-    };
+    let damaged =
+        |file: &str, problem: String| DiskError::Damaged { path: path.join(file), problem };
     if let Some(format) = &format
         && format != FORMAT
     {

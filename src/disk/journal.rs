@@ -162,9 +162,7 @@ impl Journal {
     }
 
     fn write_frame(&self, frame: &[u8], offset: u64) -> Result<(), DiskError> {
-        self.file
-            .write_all_at(frame, offset)
-            .map_err(io_error("write", &self.path))?;
+        self.file.write_all_at(frame, offset).map_err(io_error("write", &self.path))?;
         self.file.sync_data().map_err(io_error("sync", &self.path))
     }
 
@@ -172,12 +170,7 @@ impl Journal {
     /// end of the log.
     fn preallocate(&self) {
         // Best effort: some file systems do not support it, and a full disk has less.
-        let _ = fallocate(
-            &self.file,
-            FallocateFlags::KEEP_SIZE,
-            self.end,
-            PREALLOCATED_BYTES,
-        );
+        let _ = fallocate(&self.file, FallocateFlags::KEEP_SIZE, self.end, PREALLOCATED_BYTES);
     }
 
     /// Disk space that uploads must leave free for this log, in bytes. Before the next snapshot the
@@ -200,11 +193,7 @@ fn open(path: &Path) -> Result<File, DiskError> {
 /// Creates an empty log if `directory` has none.
 pub(super) fn create(directory: &Path) -> Result<(), DiskError> {
     let path = directory.join("log");
-    if path.exists() {
-        Ok(())
-    } else {
-        replace_file(&path, &[&HEADER])
-    }
+    if path.exists() { Ok(()) } else { replace_file(&path, &[&HEADER]) }
 }
 
 /// Deletes everything in the log of `directory`.
@@ -212,9 +201,9 @@ pub(super) fn discard(directory: &Path) -> Result<(), DiskError> {
     let path = directory.join("log");
     match std::fs::metadata(&path) {
         // Truncating the file works on a full disk, too.
-        Ok(log) if log.len() > HEADER.len() as u64 => open(&path)?
-            .set_len(HEADER.len() as u64)
-            .map_err(io_error("truncate", &path)),
+        Ok(log) if log.len() > HEADER.len() as u64 => {
+            open(&path)?.set_len(HEADER.len() as u64).map_err(io_error("truncate", &path))
+        }
         _ => Ok(()),
     }
 }
@@ -267,9 +256,7 @@ fn frame(bytes: &[u8], offset: usize) -> Option<&[u8]> {
 fn decode_write(mut payload: &[u8]) -> Result<LogWrite, String> {
     let mut write = LogWrite::default();
     while !payload.is_empty() {
-        let (length, rest) = payload
-            .split_first_chunk()
-            .ok_or("a record without length")?;
+        let (length, rest) = payload.split_first_chunk().ok_or("a record without length")?;
         let (record, rest) = rest
             .split_at_checked(u32::from_le_bytes(*length) as usize)
             .ok_or("a record longer than its frame")?;

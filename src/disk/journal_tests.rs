@@ -15,14 +15,8 @@ fn entry(term: u64, index: u64) -> Entry {
 }
 
 fn state(term: u64) -> HardState {
-    let vote = Server {
-        node: NodeId::new("n1").expect("a valid name"),
-        storage: StorageId(4),
-    };
-    HardState {
-        term: Term(term),
-        vote: Some(vote),
-    }
+    let vote = Server { node: NodeId::new("n1").expect("a valid name"), storage: StorageId(4) };
+    HardState { term: Term(term), vote: Some(vote) }
 }
 
 fn write(
@@ -30,22 +24,13 @@ fn write(
     truncate_from: Option<u64>,
     entries: Vec<Entry>,
 ) -> LogWrite {
-    LogWrite {
-        hard_state,
-        truncate_from: truncate_from.map(Index),
-        entries,
-        ..LogWrite::default()
-    }
+    LogWrite { hard_state, truncate_from: truncate_from.map(Index), entries, ..LogWrite::default() }
 }
 
 /// Writes of several kinds, each with what is recovered after it.
 fn steps() -> Vec<(LogWrite, Recovered)> {
-    let all = |hard_state, entries| Recovered {
-        hard_state,
-        snapshot: None,
-        entries,
-        commit: Index(1),
-    };
+    let all =
+        |hard_state, entries| Recovered { hard_state, snapshot: None, entries, commit: Index(1) };
     let first = LogWrite {
         commit: Some(Index(1)),
         ..write(Some(state(1)), None, vec![entry(1, 1), entry(1, 2)])
@@ -61,10 +46,7 @@ fn steps() -> Vec<(LogWrite, Recovered)> {
             all(state(4), vec![entry(1, 1), entry(4, 2)]),
         ),
         (write(None, Some(1), vec![]), all(state(4), vec![])),
-        (
-            write(None, None, vec![entry(5, 1)]),
-            all(state(4), vec![entry(5, 1)]),
-        ),
+        (write(None, None, vec![entry(5, 1)]), all(state(4), vec![entry(5, 1)])),
     ]
 }
 
@@ -105,10 +87,7 @@ fn a_log_cut_at_any_byte_gives_back_the_whole_writes_before_it() {
         let (mut journal, recovered) = open(at.path());
         assert_eq!(recovered, wanted, "cut at {length}");
         assert_eq!(journal.end, lengths[writes]);
-        let next = Recovered {
-            hard_state: state(9),
-            ..wanted
-        };
+        let next = Recovered { hard_state: state(9), ..wanted };
         let write = write(Some(state(9)), None, Vec::new());
         journal.append(&write).expect("appended after a torn end");
         drop(journal);
@@ -206,22 +185,13 @@ fn a_snapshot_replaces_all_writes_before_it() {
             write(snapshot(9), Some(state(6)), None, vec![entry(6, 10)]),
             all(6, 9, vec![entry(6, 10)]),
         ),
-        (
-            write(None, None, None, vec![entry(6, 11)]),
-            all(6, 9, vec![entry(6, 10), entry(6, 11)]),
-        ),
+        (write(None, None, None, vec![entry(6, 11)]), all(6, 9, vec![entry(6, 10), entry(6, 11)])),
         (
             write(None, Some(state(7)), Some(11), vec![entry(7, 11)]),
             all(7, 9, vec![entry(6, 10), entry(7, 11)]),
         ),
-        (
-            write(snapshot(20), Some(state(8)), None, vec![]),
-            all(8, 20, vec![]),
-        ),
-        (
-            write(None, None, None, vec![entry(8, 21)]),
-            all(8, 20, vec![entry(8, 21)]),
-        ),
+        (write(snapshot(20), Some(state(8)), None, vec![]), all(8, 20, vec![])),
+        (write(None, None, None, vec![entry(8, 21)]), all(8, 20, vec![entry(8, 21)])),
     ];
     let (mut journal, _) = open(at.path());
     for (number, (write, wanted)) in steps.into_iter().enumerate() {
@@ -281,11 +251,7 @@ fn the_log_can_grow_on_a_disk_that_other_programs_have_filled() {
         index += 1;
         journal.append(&write(index, bytes)).expect("written");
     }
-    let own = LogWrite {
-        snapshot: snapshot(index),
-        entries: vec![],
-        ..write(index, 0)
-    };
+    let own = LogWrite { snapshot: snapshot(index), entries: vec![], ..write(index, 0) };
     journal.append(&own).expect("written");
     disk.fill();
     drop(journal);

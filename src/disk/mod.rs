@@ -47,18 +47,10 @@ pub enum DiskError {
         "cannot store {wanted} bytes in {path}: the disk has {free} bytes left for files; free some \
          space, or use another --data-dir"
     )]
-    TooFull {
-        path: PathBuf,
-        wanted: u64,
-        free: u64,
-    },
+    TooFull { path: PathBuf, wanted: u64, free: u64 },
     /// An error of the operating system. If it was a write, the data counts as lost.
     #[error("cannot {action} {path}: {cause}")]
-    Io {
-        action: &'static str,
-        path: PathBuf,
-        cause: io::Error,
-    },
+    Io { action: &'static str, path: PathBuf, cause: io::Error },
     #[error("another process uses {0}: stop that process, or use another --data-dir")]
     InUse(PathBuf),
     /// This program did not write the file like this. It was left as it is.
@@ -103,11 +95,7 @@ fn io_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) 
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             DiskError::Full { path: path.into() }
         }
-        _ => DiskError::Io {
-            action,
-            path: path.into(),
-            cause,
-        },
+        _ => DiskError::Io { action, path: path.into(), cause },
     }
 }
 

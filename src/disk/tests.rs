@@ -25,9 +25,7 @@ fn blobs(at: &Path) -> (Blobs, Vec<BlobId>) {
 }
 
 fn store(blobs: &Blobs, id: BlobId, content: &[u8]) -> Digest {
-    let mut writer = blobs
-        .create(id, &name("a.txt"), content.len() as u64)
-        .expect("created");
+    let mut writer = blobs.create(id, &name("a.txt"), content.len() as u64).expect("created");
     for chunk in content.chunks(1000) {
         writer.write(chunk).expect("written");
     }
@@ -220,10 +218,7 @@ fn a_blob_file_with_the_name_of_another_blob_is_not_held() {
         store(&blobs, blob(5), b"0123456789");
         fs::create_dir(at.path().join("blobs/06")).expect("made");
         fs::rename(only_file(at.path()), at.path().join("blobs/06/3-6")).expect("renamed");
-        assert!(matches!(
-            blobs.read(blob(6)),
-            Err(DiskError::Corrupt { .. })
-        ));
+        assert!(matches!(blobs.read(blob(6)), Err(DiskError::Corrupt { .. })));
         store(&blobs, blob(5), b"0123456789");
         fs::rename(only_file(at.path()), at.path().join("blobs/06/3-6")).expect("renamed");
     }
@@ -234,15 +229,10 @@ fn a_blob_file_with_the_name_of_another_blob_is_not_held() {
 fn an_upload_that_does_not_fit_is_refused_with_the_path() {
     let at = folder();
     let (blobs, _) = blobs(at.path());
-    let error = blobs
-        .create(blob(9), &name("huge"), u64::MAX / 2)
-        .expect_err("does not fit");
+    let error = blobs.create(blob(9), &name("huge"), u64::MAX / 2).expect_err("does not fit");
     assert!(error.is_full());
     let text = error.to_string();
-    assert!(
-        text.contains("bytes in ") && text.contains("/blobs: "),
-        "{text}"
-    );
+    assert!(text.contains("bytes in ") && text.contains("/blobs: "), "{text}");
     let full = super::io_error("write", Path::new("x"))(io::ErrorKind::StorageFull.into());
     assert!(full.is_full());
     assert!(!super::io_error("write", Path::new("x"))(io::ErrorKind::NotFound.into()).is_full());
@@ -362,10 +352,9 @@ fn a_directory_of_another_node_or_format_or_damaged_is_refused() {
     drop(directory);
     let error = open(at.path(), "n2").expect_err("belongs to n1");
     assert!(error.to_string().contains("belongs to node n1"), "{error}");
-    for (file, content) in [
-        ("format", "dlc data directory, format 1\n"),
-        ("identity.json", "{\"node\": \"n1\""),
-    ] {
+    for (file, content) in
+        [("format", "dlc data directory, format 1\n"), ("identity.json", "{\"node\": \"n1\"")]
+    {
         let path = at.path().join(file);
         let before = fs::read(&path).expect("read");
         fs::write(&path, content).expect("written");

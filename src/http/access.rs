@@ -17,11 +17,7 @@ pub struct Access {
 impl Access {
     /// For a server that listens at `ip`.
     pub fn new(ip: IpAddr, is_encrypted: bool, keyring: Keyring) -> Access {
-        Access {
-            is_local: ip.is_loopback(),
-            is_encrypted,
-            keyring,
-        }
+        Access { is_local: ip.is_loopback(), is_encrypted, keyring }
     }
 
     /// One token for each cluster key. The key cannot be computed from its token.

@@ -65,19 +65,13 @@ fn list(folder: &Path) -> Result<Value, Refused> {
     let files = walk.filter_entry(is_wanted).flatten();
     let files: Vec<DirEntry> = files.take(EXAMPLES_MAX + 1).collect();
     if files.len() > EXAMPLES_MAX {
-        let why = format!(
-            "{} has too many files: name a folder in it",
-            folder.display()
-        );
+        let why = format!("{} has too many files: name a folder in it", folder.display());
         return Err(refuse(413, &why));
     }
     let describe = |file: DirEntry| {
         let metadata = file.metadata().ok().filter(|it| it.is_file())?;
         let modified = metadata.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
-        let path = file
-            .path()
-            .to_str()
-            .filter(|_| is_photograph(file.path()))?;
+        let path = file.path().to_str().filter(|_| is_photograph(file.path()))?;
         Some(json!({ "file": path, "bytes": metadata.len(), "modified": modified.as_secs() }))
     };
     let photographs: Vec<Value> = files.into_iter().filter_map(describe).collect();

@@ -118,12 +118,7 @@ impl Images {
         let Some(words) = parameter("labels") else {
             let answer = self.sessions.ask(name, Wanted::Ranking, image(body)?);
             let (model, outcome) = answer.map_err(|(status, why)| refuse(status, &why))?;
-            return Ok(labels::row_json(
-                None,
-                &labels::ranking(outcome),
-                top,
-                &model,
-            ));
+            return Ok(labels::row_json(None, &labels::ranking(outcome), top, &model));
         };
         let words = labels::list(words);
         if words.is_empty() {
@@ -184,9 +179,7 @@ impl Images {
         let mut client = self.client.clone();
         let mut examples = self.examples.lock();
         let known = self.known(&mut examples, network)?;
-        let replaced = known
-            .labels
-            .replace(&mut client, &known.network, words, ease);
+        let replaced = known.labels.replace(&mut client, &known.network, words, ease);
         replaced.map_err(failed)
     }
 
@@ -223,10 +216,7 @@ impl Images {
         let (classes, learned): (Vec<usize>, Vec<&String>) = learned.unzip();
         let has_none = lesson.labels.values().any(Vec::is_empty);
         if labels.len() < 2 || has_none {
-            return Err(refuse(
-                400,
-                "name at least two labels, and an image for each",
-            ));
+            return Err(refuse(400, "name at least two labels, and an image for each"));
         }
         let images = learned.len() + lesson.images.len();
         if images > EXAMPLES_MAX || images * labels.len() > LESSON_MAX {
@@ -250,9 +240,7 @@ impl Images {
         let shares = layer.probabilities(&samples.select(others));
         let proposals = lesson.images.iter().enumerate().map(|(number, image)| {
             let shares = shares.row(number).iter().enumerate();
-            let best = shares
-                .max_by(|a, b| a.1.total_cmp(b.1))
-                .expect("two labels");
+            let best = shares.max_by(|a, b| a.1.total_cmp(b.1)).expect("two labels");
             json!({ "image": image, "label": labels[best.0], "confidence": best.1 })
         });
         let proposals: Vec<Value> = proposals.collect();

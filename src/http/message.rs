@@ -126,9 +126,8 @@ fn understand(request: &httparse::Request) -> Result<Request, Response> {
     let target = request.path.unwrap_or_default();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-    let query: BTreeMap<String, String> = pairs
-        .map(|(name, value)| (name.into(), unescape(value)))
-        .collect();
+    let query: BTreeMap<String, String> =
+        pairs.map(|(name, value)| (name.into(), unescape(value))).collect();
     let bearer = || Some(header("authorization")?.strip_prefix("Bearer ")?.into());
     let segments = path.split('/').filter(|segment| !segment.is_empty());
     Ok(Request {

@@ -76,10 +76,8 @@ pub fn start(
     })?;
     let addr = listener.local_addr().map_err(|error| error.to_string())?;
     let keyring = client.keyring().clone();
-    let (pages, images) = (
-        Pages::new(client.clone(), commands),
-        Images::new(client, Folders(photos)),
-    );
+    let (pages, images) =
+        (Pages::new(client.clone(), commands), Images::new(client, Folders(photos)));
     let site: Site = Arc::new(move |request, body| match request.method {
         Method::Get | Method::Head => pages.answer(&request.path),
         Method::Post => images.answer(request, body),
@@ -87,13 +85,7 @@ pub fn start(
     let access = Access::new(addr.ip(), false, keyring.clone());
     let listener = server::start(listener, None, access, site.clone())
         .map_err(|error| format!("the dashboard cannot start: {error}"))?;
-    Ok(Web {
-        keyring,
-        site,
-        addr,
-        _listener: listener,
-        open: Mutex::default(),
-    })
+    Ok(Web { keyring, site, addr, _listener: listener, open: Mutex::default() })
 }
 
 /// Takes the first free port, with `bind`.
@@ -136,9 +128,7 @@ impl Web {
                 *open = Some((SocketAddr::new(ip, addr.port()), listener));
             }
         }
-        let elsewhere = open
-            .as_ref()
-            .map(|(addr, _)| self.link("https", *addr, TEACH));
+        let elsewhere = open.as_ref().map(|(addr, _)| self.link("https", *addr, TEACH));
         Ok((self.link("http", self.shown(HERE), TEACH), elsewhere))
     }
 
@@ -166,9 +156,7 @@ fn certify(ip: IpAddr) -> Result<ServerConfig, String> {
     let config = ServerConfig::builder_with_provider(Arc::new(tls_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| {
-            builder
-                .with_no_client_auth()
-                .with_single_cert(vec![cert.der().clone()], key)
+            builder.with_no_client_auth().with_single_cert(vec![cert.der().clone()], key)
         });
     config.map_err(|error| error.to_string())
 }

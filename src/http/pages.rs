@@ -14,11 +14,8 @@ use crate::types::MemberState;
 use crate::wire::client::{ConnectionRequest, NodeRequest, Refusal, Reply, Role};
 
 const HTML: &str = "text/html; charset=utf-8";
-const DASHBOARD: &str = concat!(
-    "<!doctype html>",
-    include_str!("start.html"),
-    include_str!("dashboard.html")
-);
+const DASHBOARD: &str =
+    concat!("<!doctype html>", include_str!("start.html"), include_str!("dashboard.html"));
 const TEACH: &str = concat!(
     "<!doctype html>",
     include_str!("start.html"),
@@ -48,12 +45,7 @@ pub struct Pages {
 
 impl Pages {
     pub fn new(client: Client, commands: Commands) -> Pages {
-        Pages {
-            commands,
-            client,
-            answers: Mutex::default(),
-            stored: Mutex::default(),
-        }
+        Pages { commands, client, answers: Mutex::default(), stored: Mutex::default() }
     }
 
     pub fn answer(&self, path: &[String]) -> Response {
@@ -128,9 +120,7 @@ impl Pages {
             ("has_coordinator", coordinator.is_some().into()),
             (
                 "is_coordinator",
-                coordinator
-                    .is_some_and(|it| id == Reply::Identity(it.id.clone()))
-                    .into(),
+                coordinator.is_some_and(|it| id == Reply::Identity(it.id.clone())).into(),
             ),
         ];
         figures.extend(others.map(|(name, figure)| (name.into(), figure)));
@@ -153,11 +143,7 @@ impl Pages {
 /// Whether the node is a member of a cluster that works.
 fn health(client: &mut Client) -> Response {
     match ask!(client.request(NodeRequest::Members), Reply::Members) {
-        Ok(members)
-            if members
-                .iter()
-                .any(|member| member.role == Role::Coordinator) =>
-        {
+        Ok(members) if members.iter().any(|member| member.role == Role::Coordinator) => {
             Response::text(200, "ok\n")
         }
         Ok(_) => Response::text(503, "no coordinator is known\n"),

@@ -49,15 +49,8 @@ pub fn start(
     site: Site,
 ) -> io::Result<Listener> {
     let (own, slots) = (listener.try_clone()?, Slots::default());
-    let server = Arc::new(Server {
-        tls,
-        access,
-        site,
-        slots,
-    });
-    Builder::new()
-        .name("http".into())
-        .spawn(move || server.accept(&own))?;
+    let server = Arc::new(Server { tls, access, site, slots });
+    Builder::new().name("http".into()).spawn(move || server.accept(&own))?;
     Ok(Listener(listener))
 }
 
@@ -146,16 +139,10 @@ impl Server {
             }
             count = stream.read(&mut part).map_err(late)?;
             if count == 0 {
-                return Err(Response::text(
-                    400,
-                    "the connection ended within the image\n",
-                ));
+                return Err(Response::text(400, "the connection ended within the image\n"));
             }
             body.extend_from_slice(&part[..count]);
         }
-        Err(Response::text(
-            503,
-            "too many images at once: send this one again\n",
-        ))
+        Err(Response::text(503, "too many images at once: send this one again\n"))
     }
 }

@@ -100,9 +100,7 @@ impl Session {
         };
         if is_new {
             // If this fails, the answer says why.
-            let _ = self
-                .images
-                .send_deadline((0, Content::Image(image)), deadline);
+            let _ = self.images.send_deadline((0, Content::Image(image)), deadline);
         }
         let outcome = answer.recv_deadline(deadline);
         let answers = self.answers.lock();
@@ -118,10 +116,7 @@ impl Session {
 
 impl Sessions {
     pub fn new(client: Client) -> Arc<Sessions> {
-        Arc::new(Sessions {
-            client,
-            open: Mutex::default(),
-        })
+        Arc::new(Sessions { client, open: Mutex::default() })
     }
 
     /// Waits for the answer of the network with this name.
@@ -152,31 +147,18 @@ impl Sessions {
             return session.clone();
         }
         let (images, received) = bounded(IMAGES_MAX);
-        let session = Arc::new(Session {
-            images,
-            answers: Mutex::default(),
-        });
+        let session = Arc::new(Session { images, answers: Mutex::default() });
         open.insert(key.clone(), session.clone());
         drop(open);
-        let ending = Ending {
-            sessions: self.clone(),
-            key: key.clone(),
-            session: session.clone(),
-        };
+        let ending = Ending { sessions: self.clone(), key: key.clone(), session: session.clone() };
         let run = move || {
-            let Ending {
-                sessions,
-                key,
-                session,
-            } = &ending;
+            let Ending { sessions, key, session } = &ending;
             if let Err(error) = sessions.run(key, session, received) {
                 session.answers.lock().failed = Some(failure(&error));
             }
         };
         // Without a thread, the session ends at once.
-        let _ = std::thread::Builder::new()
-            .name("http-images".into())
-            .spawn(run);
+        let _ = std::thread::Builder::new().name("http-images".into()).spawn(run);
         session
     }
 
@@ -200,11 +182,7 @@ impl Sessions {
         let order = Order {
             model: model_found.key(),
             title: "images from HTTP".into(),
-            wanted: if key.1 {
-                Wanted::Features
-            } else {
-                Wanted::Ranking
-            },
+            wanted: if key.1 { Wanted::Features } else { Wanted::Ranking },
         };
         session.answers.lock().model = Some(model_found);
         let mut computation = Computation::start(&mut client, order, images, HashSet::new())?;

@@ -68,9 +68,7 @@ impl Slots {
         slot.state.lock().body += bytes as u64;
         slot.reward(bytes);
         let slots = self.0.lock();
-        let states = slots
-            .iter()
-            .filter_map(|slot| Some(*slot.upgrade()?.state.lock()));
+        let states = slots.iter().filter_map(|slot| Some(*slot.upgrade()?.state.lock()));
         let waiting = states.clone().filter(|state| state.deadline.is_none());
         waiting.count() < SLOTS - SPARE && states.map(|state| state.body).sum::<u64>() <= BODIES_MAX
     }
@@ -129,29 +127,18 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let slots = Slots::default();
         let take = || slots.take(stream.try_clone().unwrap());
-        let has = |slot: &Arc<Slot>| {
-            slots
-                .0
-                .lock()
-                .iter()
-                .any(|it| it.as_ptr() == Arc::as_ptr(slot))
-        };
+        let has =
+            |slot: &Arc<Slot>| slots.0.lock().iter().any(|it| it.as_ptr() == Arc::as_ptr(slot));
         let [upload, waiting, silent] = [(); 3].map(|()| take().unwrap());
         assert!(slots.admit(&upload, 100_000));
         assert!(
-            upload
-                .time_left()
-                .unwrap()
-                .is_some_and(|left| left > START_TIME && left <= STALL_MAX)
+            upload.time_left().unwrap().is_some_and(|left| left > START_TIME && left <= STALL_MAX)
         );
         waiting.allow(None);
         let strangers: Vec<_> = (0..SLOTS).map(|_| take().unwrap()).collect();
         assert_eq!([&upload, &waiting, &silent].map(has), [true, true, false]);
         assert!(!slots.admit(&upload, BODIES_MAX as usize));
-        strangers
-            .iter()
-            .chain([&upload])
-            .for_each(|slot| slot.allow(None));
+        strangers.iter().chain([&upload]).for_each(|slot| slot.allow(None));
         assert!(take().is_none());
         silent.allow(Some(Duration::ZERO));
         assert!(silent.time_left().is_err());

@@ -29,11 +29,7 @@ pub(super) struct Check {
 impl Membership {
     /// Answers a node that asks this member to be admitted.
     pub(super) fn admit(&mut self, now: Time, request: JoinRequest) -> MembershipReply {
-        let JoinRequest {
-            mut member,
-            cluster: shown,
-            ..
-        } = request;
+        let JoinRequest { mut member, cluster: shown, .. } = request;
         if let Some(refusal) = self.find_copy(now, &member) {
             return refusal;
         }
@@ -117,8 +113,7 @@ impl Membership {
         holder: SocketAddr,
         is_copy: bool,
     ) -> JoinRefusal {
-        self.promised_names
-            .retain(|_, at| now.since(*at) < config::CHECK_LIFETIME);
+        self.promised_names.retain(|_, at| now.since(*at) < config::CHECK_LIFETIME);
         let free = self.free_name(taken);
         // Machines that start together must not get the same one.
         self.promised_names.insert(free.clone(), now);
@@ -164,8 +159,7 @@ impl Membership {
             return MembershipReply::Refused(refusal);
         }
         if since.is_none() {
-            self.holder_probes
-                .retain(|_, since| now.since(*since) < config::CHECK_LIFETIME);
+            self.holder_probes.retain(|_, since| now.since(*since) < config::CHECK_LIFETIME);
             self.holder_probes.insert(holder.node.clone(), now);
             let server = holder.server();
             self.detector.probe_now(now, &server, true, None);
@@ -178,8 +172,7 @@ impl Membership {
     /// not known yet, or if it cannot.
     pub(super) fn check(&mut self, now: Time, member: &Member) -> Result<bool, WaitReason> {
         let addr = member.addr;
-        self.checks
-            .retain(|_, check| now.since(check.at) < config::CHECK_LIFETIME);
+        self.checks.retain(|_, check| now.since(check.at) < config::CHECK_LIFETIME);
         match self.checks.get(&addr) {
             Some(check) if check.joined == member.joined => check.result.clone(),
             None if self.checks.len() >= config::CHECKS_MAX => Err(WaitReason::Busy),

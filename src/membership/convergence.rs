@@ -42,19 +42,11 @@ impl Membership {
         }
         let room = self.differing_views.len() < DIFFERING_VIEWS_MAX;
         // An exchange with an unknown member is due at once.
-        let since = if unknown {
-            now - config::SYNC_AFTER
-        } else {
-            now
-        };
+        let since = if unknown { now - config::SYNC_AFTER } else { now };
         let known = self.differing_views.get(&sender.node).map(|it| it.since);
         if room || known.is_some() {
             let (since, addr) = (known.unwrap_or(since), from);
-            let differing = DifferingView {
-                since,
-                digest,
-                addr,
-            };
+            let differing = DifferingView { since, digest, addr };
             self.differing_views.insert(sender.node.clone(), differing);
         }
     }
@@ -72,10 +64,7 @@ impl Membership {
         }
         let digest = self.members.digest();
         self.differing_views.retain(|_, peer| peer.digest != digest);
-        let longest = self
-            .differing_views
-            .iter()
-            .min_by_key(|(_, peer)| peer.since);
+        let longest = self.differing_views.iter().min_by_key(|(_, peer)| peer.since);
         let due = longest.filter(|(_, peer)| peer.since + config::SYNC_AFTER <= now);
         let Some((node, addr)) = due.map(|(node, peer)| (node.clone(), peer.addr)) else {
             return;

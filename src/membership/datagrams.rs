@@ -47,10 +47,7 @@ impl Membership {
             self.stats.invalid += 1;
             return;
         }
-        let sender = Member {
-            incarnation: datagram.incarnation,
-            ..record.member.clone()
-        };
+        let sender = Member { incarnation: datagram.incarnation, ..record.member.clone() };
         self.handle_member_message(now, from, &sender, datagram.message);
     }
 
@@ -74,19 +71,14 @@ impl Membership {
                 self.detector.handle_answer(now, &sender.server(), sequence);
                 self.run_probe_actions(now);
             }
-            Message::PingReq {
-                sequence,
-                target,
-                connect,
-            } => {
+            Message::PingReq { sequence, target, connect } => {
                 self.acknowledge(from, sender, sequence, None);
                 if target != self.me.node
                     && let Some(member) = self.members.live(&target)
                 {
                     let requester = (sender.node.clone(), from, sequence);
                     let server = member.server();
-                    self.detector
-                        .probe_now(now, &server, connect, Some(requester));
+                    self.detector.probe_now(now, &server, connect, Some(requester));
                 }
             }
             Message::Answered { sequence, target } => {

@@ -255,10 +255,7 @@ impl Detector {
         watch.missed_at = None;
         watch.refused = false;
         watch.answered_at = Some(now);
-        let due = watch
-            .second_probe
-            .take()
-            .unwrap_or(probe.started + config::PROBE_PERIOD);
+        let due = watch.second_probe.take().unwrap_or(probe.started + config::PROBE_PERIOD);
         watch.next_probe = now.max(due);
         let span = now.since(probe.started);
         if span < config::ACK_TIMEOUT {
@@ -315,10 +312,7 @@ impl Detector {
 
     /// Whether `node` currently leaves pings unanswered.
     pub fn is_unresponsive(&self, now: Time, node: &NodeId) -> bool {
-        let probe = self
-            .watches
-            .get(node)
-            .and_then(|watch| watch.probe.as_ref());
+        let probe = self.watches.get(node).and_then(|watch| watch.probe.as_ref());
         probe.is_some_and(|probe| now.since(probe.started) >= config::ACK_TIMEOUT)
             || self.missed_recently(now, node)
     }
@@ -383,8 +377,7 @@ impl Detector {
             } else {
                 self.counts.missed += 1;
                 let (span, pings) = (now.since(probe.started), probe.rounds);
-                self.actions
-                    .push(watch.fail(now, Miss::Silent { span, pings }));
+                self.actions.push(watch.fail(now, Miss::Silent { span, pings }));
                 return;
             }
         }
@@ -396,10 +389,8 @@ impl Detector {
         }
         if probe.connect_at <= now {
             probe.connect_at = now + config::CONNECT_INTERVAL;
-            self.actions.push(Action::Connect {
-                target: watch.server.clone(),
-                sequence: probe.sequence,
-            });
+            self.actions
+                .push(Action::Connect { target: watch.server.clone(), sequence: probe.sequence });
         }
     }
 
@@ -465,10 +456,7 @@ impl Watch {
         self.refused = false;
         if let Some(old) = self.probe.take() {
             let probe = Probe::new(now, old.sequence, self.monitored, health);
-            self.probe = Some(Probe {
-                requesters: old.requesters,
-                ..probe
-            });
+            self.probe = Some(Probe { requesters: old.requesters, ..probe });
         }
     }
 
@@ -513,10 +501,7 @@ impl Probe {
         monitored: bool,
         actions: &mut Vec<Action>,
     ) {
-        actions.push(Action::Ping {
-            target: target.clone(),
-            sequence: self.sequence,
-        });
+        actions.push(Action::Ping { target: target.clone(), sequence: self.sequence });
         let overdue = now.since(self.started) >= config::ACK_TIMEOUT;
         if monitored && (overdue || self.asks_at_once) {
             actions.push(Action::AskHelpers {

@@ -34,11 +34,7 @@ impl Gossip {
     /// Queues `update`. It replaces an older update about the same member.
     pub fn push(&mut self, now: Time, update: Update) {
         let node = update.member.node.clone();
-        let new = Queued {
-            update,
-            since: now,
-            sent: 0,
-        };
+        let new = Queued { update, since: now, sent: 0 };
         self.queue.insert(node, new);
     }
 

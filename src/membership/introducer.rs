@@ -192,11 +192,7 @@ impl Introducer {
     }
 
     fn add(&mut self, addr: SocketAddr, cluster: Address, digest: ViewDigest, heard: Time) {
-        let entry = Entry {
-            cluster,
-            digest,
-            heard,
-        };
+        let entry = Entry { cluster, digest, heard };
         self.members.insert(addr, entry);
         if self.members.len() > MEMBERS_MAX {
             let silent = self.members.iter().min_by_key(|(_, entry)| entry.heard);

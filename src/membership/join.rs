@@ -64,11 +64,7 @@ impl Membership {
             Phase::Idle => {
                 self.phase = Phase::Joining;
                 self.me.joined = self.wall(now);
-                self.joining = Joining {
-                    is_new,
-                    alone_at: now,
-                    ..Joining::default()
-                };
+                self.joining = Joining { is_new, alone_at: now, ..Joining::default() };
                 if !self.contacts.former_members.is_empty() {
                     // Random, so that one node begins after a power cut and admits the others.
                     let wait = self.rng.span(config::ALONE_AFTER, 2 * config::ALONE_AFTER);
@@ -92,10 +88,7 @@ impl Membership {
             Phase::Member => {
                 self.me.state = MemberState::Left;
                 self.exchanges.clear();
-                self.phase = Phase::Leaving {
-                    next_at: now,
-                    rounds: 0,
-                };
+                self.phase = Phase::Leaving { next_at: now, rounds: 0 };
                 self.advance_leave(now);
             }
             Phase::Idle | Phase::Joining => {
@@ -123,11 +116,7 @@ impl Membership {
         let reasons = self.joining.reasons.iter();
         let reason = reasons.max_by_key(|(addr, reason)| (!is_introducer(addr), *reason));
         if let Some((addr, reason)) = reason {
-            let kind = if is_introducer(addr) {
-                "introducer"
-            } else {
-                "member"
-            };
+            let kind = if is_introducer(addr) { "introducer" } else { "member" };
             return Some(format!("waiting for the {kind} at {addr}: {reason}"));
         }
         let contacts = &self.contacts;
@@ -236,12 +225,9 @@ impl Membership {
         let is_checking = matches!(result, Ok(MembershipReply::Wait(WaitReason::Connecting(_))));
         let last = joining.reasons.remove(&to).filter(|_| is_checking);
         match result {
-            Ok(MembershipReply::Welcome {
-                cluster,
-                incarnation,
-                updates,
-                gets_datagrams,
-            }) if self.cluster == Some(cluster) => {
+            Ok(MembershipReply::Welcome { cluster, incarnation, updates, gets_datagrams })
+                if self.cluster == Some(cluster) =>
+            {
                 self.gets_datagrams = gets_datagrams;
                 return self.become_member(now, cluster, incarnation, updates);
             }
@@ -260,10 +246,7 @@ impl Membership {
             Ok(MembershipReply::Wait(reason)) => {
                 joining.reasons.insert(to, last.unwrap_or(reason.clone()));
                 joining.must_wait |= reason != WaitReason::NoMembers;
-                if matches!(
-                    reason,
-                    WaitReason::Connecting(_) | WaitReason::ProbingHolder
-                ) {
+                if matches!(reason, WaitReason::Connecting(_) | WaitReason::ProbingHolder) {
                     joining.queue.push_front(to);
                     joining.next_at = now + config::CHECK_INTERVAL;
                 }
@@ -337,10 +320,7 @@ impl Membership {
         self.phase = Phase::Member;
         self.next_announce = now;
         self.next_reconnect = now + config::RECONNECT_PERIOD;
-        self.outputs.push_back(Output::Joined {
-            member: self.me.clone(),
-            cluster,
-        });
+        self.outputs.push_back(Output::Joined { member: self.me.clone(), cluster });
         let own = Update::own(&self.me);
         self.members.merge(now, own.clone());
         self.gossip.push(now, own);

@@ -38,13 +38,7 @@ const fn rank(state: MemberState) -> u8 {
 /// two processes on copies of one disk by the address. The join time separates two join requests
 /// of the same process; both times come from the clock of one host.
 pub(super) fn precedence(member: &Member) -> (Incarnation, StorageId, SocketAddr, WallTime) {
-    let Member {
-        incarnation,
-        storage,
-        addr,
-        joined,
-        ..
-    } = *member;
+    let Member { incarnation, storage, addr, joined, .. } = *member;
     (incarnation, storage, addr, joined)
 }
 
@@ -73,10 +67,7 @@ pub struct Record {
 
 impl Record {
     pub fn update(&self) -> Update {
-        Update {
-            member: self.member.clone(),
-            by: self.by.clone(),
-        }
+        Update { member: self.member.clone(), by: self.by.clone() }
     }
 }
 
@@ -192,8 +183,7 @@ impl Members {
         let own = (ring_position(node.as_str()), node.clone());
         let after = self.ring.range(own.clone()..);
         let all = after.chain(self.ring.range(..own.clone()));
-        all.filter(move |place| **place != own)
-            .map(|(_, name)| &self.view.members[name])
+        all.filter(move |place| **place != own).map(|(_, name)| &self.view.members[name])
     }
 
     /// What is believed about `node`, live or removed.
@@ -211,9 +201,7 @@ impl Members {
     }
 
     pub fn suspects(&self) -> impl Iterator<Item = &Record> {
-        self.suspects
-            .iter()
-            .filter_map(|node| self.records.get(node))
+        self.suspects.iter().filter_map(|node| self.records.get(node))
     }
 
     pub fn alive_count(&self) -> usize {
@@ -251,10 +239,7 @@ impl Members {
             let is_live = is_live(record.member.state);
             let place = (ring_position(node.as_str()), node.clone());
             assert_eq!(self.ring.contains(&place), is_live);
-            assert_eq!(
-                self.tombstones.contains(&(record.since, node.clone())),
-                !is_live
-            );
+            assert_eq!(self.tombstones.contains(&(record.since, node.clone())), !is_live);
             if is_live {
                 live += 1;
                 digest = digest.wrapping_add(fingerprint(&record.member));

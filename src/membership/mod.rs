@@ -70,11 +70,7 @@ pub(crate) const UPDATES_MAX: usize = 8192;
 /// How many members with a different view are remembered. Others are noticed again later.
 const DIFFERING_VIEWS_MAX: usize = 64;
 /// What a node that is not a member sees.
-static EMPTY_VIEW: View = View {
-    number: 0,
-    members: BTreeMap::new(),
-    failed: BTreeSet::new(),
-};
+static EMPTY_VIEW: View = View { number: 0, members: BTreeMap::new(), failed: BTreeSet::new() };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ExchangeId(pub u64);
@@ -95,11 +91,7 @@ pub enum Output {
     /// Send a datagram. It may be lost.
     Transmit { to: SocketAddr, datagram: Datagram },
     /// Connect, send the request, and report the result with [`Membership::handle_exchanged`].
-    Exchange {
-        id: ExchangeId,
-        to: SocketAddr,
-        request: MembershipRequest,
-    },
+    Exchange { id: ExchangeId, to: SocketAddr, request: MembershipRequest },
     /// Read the new [`Membership::view`].
     ViewChanged,
     /// The node may join its first cluster. Save the cluster id, then call
@@ -336,19 +328,15 @@ impl Membership {
             MembershipRequest::Probe { target, joined, .. } => {
                 let is_running = matches!(self.phase, Phase::Joining | Phase::Member);
                 if is_running && (target, joined) == (self.me.server(), self.me.joined) {
-                    MembershipReply::Present {
-                        digest: self.members.digest(),
-                        gets_datagrams: true,
-                    }
+                    MembershipReply::Present { digest: self.members.digest(), gets_datagrams: true }
                 } else {
                     MembershipReply::Absent
                 }
             }
             MembershipRequest::Check(member) => match self.check(now, &member) {
-                Ok(gets_datagrams) => MembershipReply::Present {
-                    digest: self.members.digest(),
-                    gets_datagrams,
-                },
+                Ok(gets_datagrams) => {
+                    MembershipReply::Present { digest: self.members.digest(), gets_datagrams }
+                }
                 Err(reason) => MembershipReply::Wait(reason),
             },
             MembershipRequest::Sync { .. } if !self.is_member() => MembershipReply::Absent,
@@ -497,10 +485,7 @@ impl Membership {
         let members = self.members.after(&self.me.node).map(|other| other.addr);
         let lost = self.contacts.former_members.iter().copied();
         let lost = lost.take(config::FORMER_MEMBERS_KEPT);
-        std::iter::once(self.me.addr)
-            .chain(members)
-            .chain(lost)
-            .collect()
+        std::iter::once(self.me.addr).chain(members).chain(lost).collect()
     }
 
     /// What has happened since the last call, oldest first.
@@ -509,10 +494,7 @@ impl Membership {
     }
 
     pub fn stats(&self) -> Stats {
-        Stats {
-            probes: self.detector.counts(),
-            ..self.stats
-        }
+        Stats { probes: self.detector.counts(), ..self.stats }
     }
 
     /// Panics if the parts contradict one another. For tests and simulation.
@@ -527,10 +509,7 @@ impl Membership {
         let mut successors: Vec<NodeId> = self.successors().map(|s| s.node).collect();
         successors.sort();
         let monitored: Vec<NodeId> = self.detector.monitored().cloned().collect();
-        assert_eq!(
-            monitored, successors,
-            "exactly the successors are monitored"
-        );
+        assert_eq!(monitored, successors, "exactly the successors are monitored");
         assert!(self.events.len() <= config::EVENTS_MAX);
         assert!(self.differing_views.len() <= DIFFERING_VIEWS_MAX);
     }
@@ -566,11 +545,7 @@ impl Membership {
         self.exchange_counter += 1;
         let id = ExchangeId(self.exchange_counter);
         let expires = now + config::EXCHANGE_TIMEOUT;
-        let pending = PendingExchange {
-            purpose,
-            to,
-            expires,
-        };
+        let pending = PendingExchange { purpose, to, expires };
         self.exchanges.insert(id, pending);
         self.outputs.push_back(Output::Exchange { id, to, request });
     }
@@ -581,10 +556,8 @@ impl Membership {
 
     fn expire_exchanges(&mut self, now: Time) {
         let exchanges = self.exchanges.iter();
-        let expired: Vec<ExchangeId> = exchanges
-            .filter(|(_, pending)| pending.expires <= now)
-            .map(|(id, _)| *id)
-            .collect();
+        let expired: Vec<ExchangeId> =
+            exchanges.filter(|(_, pending)| pending.expires <= now).map(|(id, _)| *id).collect();
         for id in expired {
             self.handle_exchanged(now, id, Err(ExchangeError::TimedOut));
         }
@@ -617,11 +590,7 @@ impl Membership {
     fn finish_input(&mut self, now: Time) {
         self.report_view_change(now);
         let due = self.poll_timeout().unwrap_or(Time::MAX);
-        self.timer_due = if due > now {
-            due
-        } else {
-            self.timer_due.min(now)
-        };
+        self.timer_due = if due > now { due } else { self.timer_due.min(now) };
     }
 
     /// Reports a changed view, at most once for each input.
@@ -632,11 +601,8 @@ impl Membership {
         // A removal can give this node a new successor, which must be pinged at once.
         self.run_detector(now);
         self.reported_view = self.members.view().number;
-        self.differing_views.retain(|node, _| {
-            self.members
-                .record(node)
-                .is_none_or(|r| is_live(r.member.state))
-        });
+        self.differing_views
+            .retain(|node, _| self.members.record(node).is_none_or(|r| is_live(r.member.state)));
         self.outputs.push_back(Output::ViewChanged);
     }
 }

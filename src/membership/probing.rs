@@ -21,24 +21,14 @@ impl Membership {
         for action in self.detector.take_actions() {
             match action {
                 Action::Ping { target, sequence } => self.ping(&target, sequence),
-                Action::AskHelpers {
-                    target,
-                    sequence,
-                    round,
-                    connect,
-                } => self.ask_helpers(now, &target, sequence, round, connect),
+                Action::AskHelpers { target, sequence, round, connect } => {
+                    self.ask_helpers(now, &target, sequence, round, connect)
+                }
                 Action::Connect { target, sequence } => self.connect(now, target, sequence),
-                Action::Missed {
-                    target,
-                    miss,
-                    accuse,
-                } => self.handle_miss(now, &target, miss, accuse),
-                Action::Answered {
-                    requester,
-                    addr,
-                    sequence,
-                    target,
-                } => {
+                Action::Missed { target, miss, accuse } => {
+                    self.handle_miss(now, &target, miss, accuse)
+                }
+                Action::Answered { requester, addr, sequence, target } => {
                     let message = Message::Answered { sequence, target };
                     self.transmit(addr, Some(&requester), message, Vec::new());
                 }
@@ -70,11 +60,7 @@ impl Membership {
         let count = config::HELPERS.min(near.len());
         for turn in 0..count {
             let (helper, addr) = near[(round as usize * count + turn) % near.len()].clone();
-            let message = Message::PingReq {
-                sequence,
-                target: target.clone(),
-                connect,
-            };
+            let message = Message::PingReq { sequence, target: target.clone(), connect };
             self.transmit(addr, Some(&helper), message, Vec::new());
         }
     }

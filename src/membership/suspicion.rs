@@ -186,11 +186,8 @@ impl Membership {
     pub(super) fn suspicion_expiry(&self, record: &Record) -> Time {
         let node = &record.member.node;
         let certain = self.members.alive_count() <= 1 || self.detector.was_refused(node);
-        let span = if certain {
-            config::SUSPICION_TIMEOUT_SHORT
-        } else {
-            config::SUSPICION_TIMEOUT
-        };
+        let span =
+            if certain { config::SUSPICION_TIMEOUT_SHORT } else { config::SUSPICION_TIMEOUT };
         // A member that still answers has probably not received the accusation yet.
         let answered = self.detector.answered_at(node);
         record.since.max(answered.unwrap_or(record.since)) + span
@@ -240,11 +237,7 @@ impl Membership {
             self.outputs.push_back(Output::Evicted { reason });
             return;
         }
-        let kind = if is_live(claim.state) {
-            EventKind::Refuted
-        } else {
-            EventKind::Returned
-        };
+        let kind = if is_live(claim.state) { EventKind::Refuted } else { EventKind::Returned };
         self.stats.refutations += 1;
         self.raise_incarnation(now, claim.incarnation);
         let me = self.me.clone();

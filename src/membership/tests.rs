@@ -186,10 +186,7 @@ fn foreign_and_impossible_input_is_counted_and_changes_nothing() {
     send_updates(&mut core, now, vec![Update::own(&too_high)]);
     assert_eq!(core.stats().invalid, 1);
     let reply = core.handle_request(now, join("stranger", Some(5)));
-    let served = JoinRefusal::WrongCluster {
-        own: ClusterId(5),
-        served: own,
-    };
+    let served = JoinRefusal::WrongCluster { own: ClusterId(5), served: own };
     assert_eq!(reply, MembershipReply::Refused(served));
     assert_eq!(core.view().members.len(), 1);
 }
@@ -295,11 +292,7 @@ fn tell(introducer: &mut Introducer, cluster: u128, message: Message) {
 fn an_introducer_answers_by_the_members_that_it_knows() {
     let mut introducer = Introducer::new(1, Time(0));
     for (cluster, index, digest) in [(5, 2, 0), (5, 3, 0), (6, 4, 0), (5, 5, 1)] {
-        assert_eq!(
-            introducer.poll_output(),
-            None,
-            "equal views need no meeting"
-        );
+        assert_eq!(introducer.poll_output(), None, "equal views need no meeting");
         let (addr, digest) = (addr(index), [digest; 8]);
         tell(&mut introducer, cluster, Message::Announce { addr, digest });
     }
@@ -389,21 +382,14 @@ fn only_a_second_refused_connection_counts_as_a_failure() {
     let mut detector = Detector::default();
     let target = server("a");
     detector.probe_now(now, &target, true, None);
-    let connect = Action::Connect {
-        target: target.clone(),
-        sequence: 1,
-    };
+    let connect = Action::Connect { target: target.clone(), sequence: 1 };
     assert!(due(&mut detector, now).contains(&connect), "at once");
     detector.handle_refusal(now, &target, 1);
     // The result of another probe is ignored.
     detector.handle_refusal(now, &target, 99);
     assert_eq!(due(&mut detector, now + millis(50)), [connect]);
     detector.handle_refusal(now + millis(51), &target, 1);
-    let expected = Action::Missed {
-        target: name("a"),
-        miss: Miss::Refused,
-        accuse: true,
-    };
+    let expected = Action::Missed { target: name("a"), miss: Miss::Refused, accuse: true };
     assert_eq!(detector.take_actions(), [expected]);
 }
 
@@ -430,10 +416,7 @@ fn a_new_condition_is_broadcast_once_with_a_higher_incarnation() {
     send_updates(&mut core, now, vec![Update::own(&other)]);
     while core.poll_output().is_some() {}
     let before = core.me().clone();
-    let leaving = Condition {
-        is_leaving: true,
-        disk: DiskState::Full,
-    };
+    let leaving = Condition { is_leaving: true, disk: DiskState::Full };
     core.handle_condition(now, leaving);
     core.handle_condition(now, leaving);
     let news = core.view().members[&before.node].clone();
@@ -465,10 +448,7 @@ fn a_new_successor_is_pinged_in_the_same_step_as_the_removal() {
 fn sent(core: &mut Membership) -> Vec<MemberDatagram> {
     std::iter::from_fn(|| core.poll_output())
         .filter_map(|output| match output {
-            Output::Transmit {
-                datagram: Datagram::Member(datagram),
-                ..
-            } => Some(datagram),
+            Output::Transmit { datagram: Datagram::Member(datagram), .. } => Some(datagram),
             _ => None,
         })
         .collect()
@@ -487,10 +467,7 @@ fn a_ping_gets_a_short_ack_and_an_unknown_sender_an_exchange() {
     sent(&mut core);
     let digest = core.members.digest();
     let ping = |core: &Membership, from: &Member, digest| {
-        let message = Message::Ping {
-            sequence: 7,
-            digest,
-        };
+        let message = Message::Ping { sequence: 7, digest };
         datagram(core, from, message, Vec::new())
     };
     let mut answer = |digest| {
@@ -498,10 +475,7 @@ fn a_ping_gets_a_short_ack_and_an_unknown_sender_an_exchange() {
         core.handle_datagram(now, addr(1), ping);
         sent(&mut core).pop().expect("an answer")
     };
-    let ack = |digest| Message::Ack {
-        sequence: 7,
-        digest,
-    };
+    let ack = |digest| Message::Ack { sequence: 7, digest };
     let same = answer(digest);
     assert_eq!(same.message, ack(None));
     assert!(encode_datagram(&Datagram::Member(same)).unwrap().len() <= 24);
@@ -592,11 +566,8 @@ fn a_removal_is_only_told_to_those_who_may_not_know_it() {
     send_updates(&mut core, now, vec![Update::own(&failed)]);
     assert!(core.view().failed.contains(&failed.node));
     let mut is_told = |updates| {
-        let request = MembershipRequest::Sync {
-            cluster: core.cluster().unwrap(),
-            from: name("a"),
-            updates,
-        };
+        let request =
+            MembershipRequest::Sync { cluster: core.cluster().unwrap(), from: name("a"), updates };
         match core.handle_request(now, request) {
             MembershipReply::Synced { updates, .. } => updates.contains(&Update::own(&failed)),
             other => panic!("expected updates, got {other:?}"),

@@ -49,10 +49,7 @@ mod tests {
             file: FileName::new(file).expect("valid"),
             outcome: match label {
                 "" => Outcome::Error("broken".into()),
-                label => Outcome::Label {
-                    label: label.into(),
-                    confidence: 0.5,
-                },
+                label => Outcome::Label { label: label.into(), confidence: 0.5 },
             },
         };
         let rows = [("a1", "x"), ("a,2", "y"), ("a3", ""), ("a4", "x")];

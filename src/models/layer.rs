@@ -44,30 +44,18 @@ impl TryFrom<Vec<Row>> for Matrix {
         let unpack = |row| match row {
             Row::Numbers(numbers) => Ok(numbers),
             Row::Packed(text) => {
-                let bytes = BASE64_STANDARD
-                    .decode(text)
-                    .or(Err("a row is not Base64"))?;
-                Ok(bytes
-                    .as_chunks()
-                    .0
-                    .iter()
-                    .map(|it| f32::from_le_bytes(*it))
-                    .collect())
+                let bytes = BASE64_STANDARD.decode(text).or(Err("a row is not Base64"))?;
+                Ok(bytes.as_chunks().0.iter().map(|it| f32::from_le_bytes(*it)).collect())
             }
         };
-        rows.into_iter()
-            .map(unpack)
-            .collect::<Result<Vec<Vec<f32>>, Self::Error>>()?
-            .try_into()
+        rows.into_iter().map(unpack).collect::<Result<Vec<Vec<f32>>, Self::Error>>()?.try_into()
     }
 }
 
 impl From<Matrix> for Vec<Row> {
     fn from(matrix: Matrix) -> Vec<Row> {
         let bytes = |row| Vec::from_iter(matrix.row(row).iter().flat_map(|it| it.to_le_bytes()));
-        (0..matrix.rows)
-            .map(|row| Row::Packed(BASE64_STANDARD.encode(bytes(row))))
-            .collect()
+        (0..matrix.rows).map(|row| Row::Packed(BASE64_STANDARD.encode(bytes(row)))).collect()
     }
 }
 
@@ -79,11 +67,7 @@ impl TryFrom<Vec<Vec<f32>>> for Matrix {
         if rows.iter().any(|row| row.len() != columns) {
             return Err("the rows are not equally long");
         }
-        Ok(Matrix {
-            rows: rows.len(),
-            columns,
-            numbers: rows.concat(),
-        })
+        Ok(Matrix { rows: rows.len(), columns, numbers: rows.concat() })
     }
 }
 
@@ -97,21 +81,13 @@ impl From<Matrix> for Vec<Vec<f32>> {
 impl Matrix {
     pub fn zeros(rows: usize, columns: usize) -> Matrix {
         let numbers = vec![0.0; rows * columns];
-        Matrix {
-            rows,
-            columns,
-            numbers,
-        }
+        Matrix { rows, columns, numbers }
     }
 
     /// The rows with these numbers.
     pub fn select(&self, rows: &[usize]) -> Matrix {
         let numbers = rows.iter().flat_map(|row| self.row(*row)).copied();
-        Matrix {
-            rows: rows.len(),
-            columns: self.columns,
-            numbers: numbers.collect(),
-        }
+        Matrix { rows: rows.len(), columns: self.columns, numbers: numbers.collect() }
     }
 
     pub fn row(&self, row: usize) -> &[f32] {
@@ -142,10 +118,7 @@ impl Matrix {
             numbers.for_each(|(mean, number)| *mean += number / self.rows as f32);
         }
         let numbers = self.numbers.iter().zip(mean.iter().cycle());
-        Matrix {
-            numbers: numbers.map(|(number, mean)| number - mean).collect(),
-            ..*self
-        }
+        Matrix { numbers: numbers.map(|(number, mean)| number - mean).collect(), ..*self }
     }
 
     /// The transpose of `self`, times `other`.
@@ -204,10 +177,7 @@ pub struct Layer {
 
 impl Layer {
     fn zeros(classes: usize, features: usize) -> Layer {
-        Layer {
-            weights: Matrix::zeros(classes, features),
-            biases: vec![0.0; classes],
-        }
+        Layer { weights: Matrix::zeros(classes, features), biases: vec![0.0; classes] }
     }
 
     /// Trains a layer. Each sample is a row of `features`, and `labels` has the numbers of their classes. All classes are
@@ -253,12 +223,7 @@ impl Layer {
             }
             for class in 0..classes {
                 let slope = errors.numbers[class..].iter().step_by(classes).sum();
-                advance(
-                    &mut layer.biases[class],
-                    &mut ahead.biases[class],
-                    slope,
-                    1.0,
-                );
+                advance(&mut layer.biases[class], &mut ahead.biases[class], slope, 1.0);
             }
         }
         layer.undo_standardisation(&moments);
@@ -269,9 +234,7 @@ impl Layer {
     pub fn probabilities(&self, samples: &Matrix) -> Matrix {
         let mut shares = samples.times_transposed(&self.weights);
         for row in shares.numbers.chunks_mut(self.biases.len()) {
-            row.iter_mut()
-                .zip(&self.biases)
-                .for_each(|(logit, bias)| *logit += bias);
+            row.iter_mut().zip(&self.biases).for_each(|(logit, bias)| *logit += bias);
             softmax(row);
         }
         shares
@@ -308,10 +271,7 @@ fn standardised(features: &Matrix) -> (Matrix, Vec<(f32, f32)>) {
         let numbers = row.iter().zip(&moments);
         numbers.map(|(number, (mean, deviation))| (number - mean) / deviation)
     });
-    let samples = Matrix {
-        numbers: scaled.collect(),
-        ..*features
-    };
+    let samples = Matrix { numbers: scaled.collect(), ..*features };
     (samples, moments)
 }
 
@@ -328,10 +288,7 @@ fn largest_eigenvalue(samples: &Matrix, weights: &[f32]) -> f32 {
         vector = projected.transposed_times(samples);
         let squares: f32 = vector.numbers.iter().map(|number| number * number).sum();
         length = squares.sqrt().max(f32::MIN_POSITIVE);
-        vector
-            .numbers
-            .iter_mut()
-            .for_each(|number| *number /= length);
+        vector.numbers.iter_mut().for_each(|number| *number /= length);
     }
     length
 }
@@ -362,11 +319,7 @@ mod tests {
             features.push(100.0 * random.unit());
             features
         });
-        let features = Matrix {
-            rows: 300,
-            columns: 5,
-            numbers: numbers.collect(),
-        };
+        let features = Matrix { rows: 300, columns: 5, numbers: numbers.collect() };
         let layer = Layer::train(&features, &labels, &Matrix::zeros(3, 5));
         let shares = layer.probabilities(&features);
         for (sample, label) in labels.iter().enumerate() {

@@ -55,11 +55,7 @@ pub(super) fn list_models(dir: &Path) -> Result<Vec<LocalModel>> {
     for entry in std::fs::read_dir(dir).map_err(read_error(dir))? {
         let path = entry.map_err(read_error(dir))?.path();
         if path.extension() == Some("toml".as_ref()) {
-            let name = path
-                .file_stem()
-                .unwrap_or_default()
-                .to_string_lossy()
-                .into();
+            let name = path.file_stem().unwrap_or_default().to_string_lossy().into();
             let problem = check_files(&path).err().map(|error| error.to_string());
             models.push(LocalModel { name, problem });
         }

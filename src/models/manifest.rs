@@ -59,9 +59,7 @@ pub fn check_name(name: &str) -> Result<(), String> {
     }
     match resolve_alias(name) {
         model if model == name => Ok(()),
-        model => Err(format!(
-            "{name:?} is an alias of {model}: choose another name"
-        )),
+        model => Err(format!("{name:?} is an alias of {model}: choose another name")),
     }
 }
 
@@ -177,15 +175,8 @@ impl Manifest {
             .map_err(|error| syntax(format!("it is not UTF-8 text ({error})")))?;
         let manifest: Manifest = toml::from_str(text).map_err(|error| {
             let start = error.span().map_or(0, |span| span.start);
-            let line = 1 + text
-                .bytes()
-                .take(start)
-                .filter(|byte| *byte == b'\n')
-                .count();
-            syntax(format!(
-                "line {line}: {}",
-                error.message().replace('\n', " ")
-            ))
+            let line = 1 + text.bytes().take(start).filter(|byte| *byte == b'\n').count();
+            syntax(format!("line {line}: {}", error.message().replace('\n', " ")))
         })?;
         manifest.validate(path)?;
         Ok(manifest)
@@ -268,20 +259,13 @@ impl Manifest {
     }
 
     fn check_input(&self) -> Result<(), String> {
-        let Input {
-            channels,
-            height,
-            width,
-            ..
-        } = self.input;
+        let Input { channels, height, width, .. } = self.input;
         if channels != 1 && channels != 3 {
             return Err(format!("channels = {channels}: use 1 (grey) or 3 (colour)"));
         }
         for (side, pixels) in [("height", height), ("width", width)] {
             if !(1..=INPUT_SIDE_MAX).contains(&pixels) {
-                return Err(format!(
-                    "{side} = {pixels}: use 1 to {INPUT_SIDE_MAX} pixels"
-                ));
+                return Err(format!("{side} = {pixels}: use 1 to {INPUT_SIDE_MAX} pixels"));
             }
         }
         let sides = match self.input.scaling() {
@@ -423,10 +407,7 @@ impl Manifest {
 
 pub(super) fn read_error(path: &Path) -> impl Fn(io::Error) -> anyhow::Error {
     move |cause| {
-        anyhow!(
-            "{}: cannot read it: {cause}: check that it exists and is readable",
-            path.display()
-        )
+        anyhow!("{}: cannot read it: {cause}: check that it exists and is readable", path.display())
     }
 }
 

@@ -54,11 +54,7 @@ fn each_bad_field_is_named_with_its_file() {
         ("labels =", "lables =", "line 8: unknown field `lables`"),
         ("labels = [\"a\", \"b\"]", "", "labels"),
         ("\"resnet50\"", "\"vgg\"", "line 3"),
-        (
-            "name = \"net\"",
-            "name = \"net\"\ndigest = \"12\"",
-            "`digest`",
-        ),
+        ("name = \"net\"", "name = \"net\"\ndigest = \"12\"", "`digest`"),
     ];
     for (from, to, expected) in cases {
         let text = VALID.replacen(from, to, 1);
@@ -110,17 +106,10 @@ fn a_directory_lists_models_by_name_and_skips_those_without_weights() {
     write("other.toml", VALID);
     write("readme.md", "not a model");
     let found = list_models(dir.path()).expect("directory");
-    let names: Vec<_> = found
-        .iter()
-        .map(|model| (&model.name[..], model.problem.is_none()))
-        .collect();
-    let expected = [
-        ("bare", false),
-        ("broken", false),
-        ("empty", false),
-        ("net", true),
-        ("other", false),
-    ];
+    let names: Vec<_> =
+        found.iter().map(|model| (&model.name[..], model.problem.is_none())).collect();
+    let expected =
+        [("bare", false), ("broken", false), ("empty", false), ("net", true), ("other", false)];
     assert_eq!(names, expected);
     let reason = found[0].problem.as_ref().expect("no weights");
     assert!(reason.contains("bare.safetensors"), "{reason}");

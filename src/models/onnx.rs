@@ -76,12 +76,7 @@ impl<'a> Fields<'a> {
             5 => self.bytes(4)?,
             _ => return None,
         };
-        Some(Field {
-            number: key >> 3,
-            value,
-            begin,
-            end: self.place,
-        })
+        Some(Field { number: key >> 3, value, begin, end: self.place })
     }
 }
 
@@ -333,12 +328,7 @@ mod tests {
             // Older exporters list weights as inputs, too.
             let inputs = [value("w", 1, &[7]), value("x", 1, &[-1, 3, 96, 128])];
             let outputs = [value("out", 1, &[-1, 37]), value("more", 1, &[5])];
-            file(graph(
-                &nodes,
-                &[weights("w", 1, &[7], vec![0; 28])],
-                &inputs,
-                &outputs,
-            ))
+            file(graph(&nodes, &[weights("w", 1, &[7], vec![0; 28])], &inputs, &outputs))
         };
         let found = describe(&network("Relu")).expect("valid");
         assert_eq!(found.input, [None, Some(3), Some(96), Some(128)]);
@@ -353,12 +343,7 @@ mod tests {
         let inner = |tensor: Vec<u8>| {
             let body = graph(&[], &[tensor], &[], &[]);
             let branch = node("If", &["c"], &["y"], &[subgraph("then_branch", body)]);
-            file(graph(
-                &[branch],
-                &[weights("a", 1, &[1], vec![1; 4])],
-                &[],
-                &[],
-            ))
+            file(graph(&[branch], &[weights("a", 1, &[1], vec![1; 4])], &[], &[]))
         };
         let separate = inner(external("w", &[2], "data.bin", 8));
         let mut asked = Vec::new();
@@ -368,11 +353,7 @@ mod tests {
         });
         let packed = packed.expect("valid").expect("changed").concat();
         let (file, offset, length) = ("data.bin".into(), 8, None);
-        let wanted = External {
-            file,
-            offset,
-            length,
-        };
+        let wanted = External { file, offset, length };
         assert_eq!(asked, [wanted]);
         // The same but for the order of the fields.
         assert_eq!(packed.len(), inner(weights("w", 1, &[2], vec![7; 8])).len());
@@ -385,10 +366,7 @@ mod tests {
         let whole = columns(3, 4);
         assert_eq!(pack(&whole, &mut refuse), Ok(None));
         for length in 0..whole.len() {
-            let _ = (
-                pack(&whole[..length], &mut refuse),
-                describe(&whole[..length]),
-            );
+            let _ = (pack(&whole[..length], &mut refuse), describe(&whole[..length]));
         }
         for place in 0..whole.len() {
             for flip in [1, 0x80, 0xff] {
@@ -399,12 +377,7 @@ mod tests {
         }
         let mut deep = graph(&[], &[], &[], &[]);
         for _ in 0..1_000 {
-            deep = graph(
-                &[node("If", &[], &[], &[subgraph("b", deep)])],
-                &[],
-                &[],
-                &[],
-            );
+            deep = graph(&[node("If", &[], &[], &[subgraph("b", deep)])], &[], &[], &[]);
         }
         assert_eq!(pack(&file(deep), &mut refuse), Err(MALFORMED.into()));
         assert!(describe(b"a text").is_err() && describe(b"").is_err());

@@ -21,9 +21,7 @@ pub fn unpack_features(bytes: &[u8]) -> impl Iterator<Item = f32> {
 /// Turns logits into probabilities.
 pub fn softmax(logits: &mut [f32]) {
     let largest = logits.iter().copied().fold(f32::MIN, f32::max);
-    logits
-        .iter_mut()
-        .for_each(|logit| *logit = (*logit - largest).exp());
+    logits.iter_mut().for_each(|logit| *logit = (*logit - largest).exp());
     let sum: f32 = logits.iter().sum();
     logits.iter_mut().for_each(|share| *share /= sum);
 }
@@ -31,10 +29,7 @@ pub fn softmax(logits: &mut [f32]) {
 /// The numbers of the best labels with their probabilities, best first, at most [`RANKING_MAX`]. Of equal ones, the
 /// first comes first. `None` if a probability is not finite.
 pub fn rank(probabilities: &[f32]) -> Option<Vec<(usize, f32)>> {
-    if probabilities
-        .iter()
-        .fold(false, |is_odd, share| is_odd | !share.is_finite())
-    {
+    if probabilities.iter().fold(false, |is_odd, share| is_odd | !share.is_finite()) {
         return None;
     }
     let mut best: Vec<(usize, f32)> = Vec::with_capacity(RANKING_MAX + 1);
@@ -73,10 +68,7 @@ mod tests {
         let features = [0.0, 0.03, -0.5, 1.0, -1.0, 7.0];
         let unpacked: Vec<f32> = unpack_features(&pack_features(&features)).collect();
         for (given, found) in features.iter().zip(unpacked) {
-            assert!(
-                (given.min(1.0) - found).abs() < 1e-4,
-                "{given} became {found}"
-            );
+            assert!((given.min(1.0) - found).abs() < 1e-4, "{given} became {found}");
         }
     }
 }

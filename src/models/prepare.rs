@@ -74,10 +74,7 @@ pub enum ImageError {
     #[error("the {0} file is truncated: use the whole file")]
     Truncated(&'static str),
     #[error("the {format} file is damaged ({reason}): use an intact copy")]
-    Damaged {
-        format: &'static str,
-        reason: String,
-    },
+    Damaged { format: &'static str, reason: String },
     #[error("the image cannot be scaled ({0}): convert it to another size")]
     Unscalable(String),
 }
@@ -186,10 +183,7 @@ struct Span {
 
 impl Span {
     fn all(side: u32) -> Span {
-        Span {
-            from: 0.0,
-            length: side.into(),
-        }
+        Span { from: 0.0, length: side.into() }
     }
 
     /// The range that becomes the middle `wanted` pixels if `whole` pixels are scaled to
@@ -197,11 +191,7 @@ impl Span {
     fn middle(whole: u32, scaled: u32, wanted: u32) -> Span {
         let scale = f64::from(whole) / f64::from(scaled);
         let from = f64::from(margin(scaled, wanted)) * scale;
-        Span {
-            from,
-            length: f64::from(wanted) * scale,
-        }
-        .within(whole)
+        Span { from, length: f64::from(wanted) * scale }.within(whole)
     }
 
     /// The same range, counted from the other end.
@@ -293,11 +283,7 @@ fn kept(
 }
 
 fn turned<T>((across, down): (T, T), transposed: bool) -> (T, T) {
-    if transposed {
-        (down, across)
-    } else {
-        (across, down)
-    }
+    if transposed { (down, across) } else { (across, down) }
 }
 
 /// How many stored rows are needed. The arguments are those of [`kept`].

@@ -136,10 +136,7 @@ fn every_truncation_is_refused() {
     let jpeg = jpeg(&gradient(200, 150).into());
     assert!(prepare(&jpeg, &manifest).is_ok());
     for kept in (2..jpeg.len()).step_by(7) {
-        assert!(
-            prepare(&jpeg[..kept], &manifest).is_err(),
-            "{kept} bytes of JPEG"
-        );
+        assert!(prepare(&jpeg[..kept], &manifest).is_err(), "{kept} bytes of JPEG");
     }
     let half = prepare(&jpeg[..jpeg.len() / 2], &manifest).expect_err("half a picture");
     assert_eq!(half, ImageError::Truncated("JPEG"));
@@ -181,10 +178,7 @@ fn jpeg_with_orientation(image: &DynamicImage, orientation: u8) -> Vec<u8> {
 /// The largest difference between two inputs, in steps of 1/255.
 fn difference(left: &[f32], right: &[f32]) -> f32 {
     assert_eq!(left.len(), right.len());
-    let differences = left
-        .iter()
-        .zip(right)
-        .map(|(left, right)| (left - right).abs());
+    let differences = left.iter().zip(right).map(|(left, right)| (left - right).abs());
     differences.fold(0.0, f32::max) * 0.25 * 255.0
 }
 
@@ -235,22 +229,11 @@ fn sizes_and_margins_are_rounded_as_torchvision_rounds_them() {
 
 #[test]
 fn scaling_only_the_centre_gives_the_same_pixels_as_scaling_everything() {
-    for (width, height) in [
-        (61, 40),
-        (40, 61),
-        (27, 28),
-        (90, 33),
-        (29, 300),
-        (28, 28),
-        (7, 5),
-    ] {
+    for (width, height) in [(61, 40), (40, 61), (27, 28), (90, 33), (29, 300), (28, 28), (7, 5)] {
         let image = DynamicImage::from(textured(width, height));
         let manifest = manifest(3, 20, 23, 28);
         let (scaled_width, scaled_height) = scaled_size(width, height, 28);
-        let (all, size) = (
-            [width, height].map(Span::all),
-            (scaled_width, scaled_height),
-        );
+        let (all, size) = ([width, height].map(Span::all), (scaled_width, scaled_height));
         let whole = scale(&image, all, size, false, Filter::Bilinear).expect("scaled");
         let (left, top) = (margin(scaled_width, 23), margin(scaled_height, 20));
         let expected = whole.crop_imm(left, top, 23, 20).into_rgb8();
@@ -267,10 +250,7 @@ fn grey_jpegs_work_with_grey_and_colour_networks() {
     let pixels = decode(&file).expect("accepted");
     assert_eq!(pixels.color(), image::ColorType::L8);
     let expected: Vec<f32> = pixels.as_bytes().iter().map(|byte| value(*byte)).collect();
-    assert_eq!(
-        prepare(&file, &manifest(1, 28, 28, 28)),
-        Ok(expected.clone())
-    );
+    assert_eq!(prepare(&file, &manifest(1, 28, 28, 28)), Ok(expected.clone()));
     let planes = prepare(&file, &manifest(3, 28, 28, 28)).expect("accepted");
     assert!(planes.chunks(784).all(|plane| plane == expected));
 }
@@ -313,10 +293,7 @@ fn palettes_are_applied_and_the_first_picture_of_an_animation_is_taken() {
 #[test]
 fn jpegs_of_four_components_are_inverted_cmyk_as_adobe_stores_it() {
     let flat = |values: &[i8], adobe| {
-        let file = forge::FlatJpeg {
-            adobe,
-            ..forge::FlatJpeg::new(24, 16, values)
-        };
+        let file = forge::FlatJpeg { adobe, ..forge::FlatJpeg::new(24, 16, values) };
         decode(&file.encode()).expect("accepted").into_rgb8()
     };
     // Values are stored inverted: cyan 168 lets 168 / 255 of the red light through, and
@@ -406,9 +383,7 @@ fn gif_bmp_and_tiff_files_give_the_pixels_that_they_were_made_of() {
         Rgb([(x / 8 * 60) as u8, (y / 6 * 90) as u8, 200])
     }));
     for format in [ImageFormat::Gif, ImageFormat::Bmp, ImageFormat::Tiff] {
-        let decoded = decode(&encode(&image, format))
-            .expect("accepted")
-            .into_rgb8();
+        let decoded = decode(&encode(&image, format)).expect("accepted").into_rgb8();
         assert_eq!(decoded, image.to_rgb8(), "{format:?}");
     }
 }
@@ -418,10 +393,7 @@ fn gif_bmp_and_tiff_files_give_the_pixels_that_they_were_made_of() {
 fn odd_jpegs_give_the_pixels_of_ordinary_ones() {
     let plain = jpeg(&textured(64, 48).into());
     let expected = decode(&plain).expect("accepted");
-    let tables = plain
-        .windows(2)
-        .position(|pair| pair == b"\xff\xdb")
-        .expect("tables");
+    let tables = plain.windows(2).position(|pair| pair == b"\xff\xdb").expect("tables");
     let mut stray = plain.clone();
     stray.splice(tables..tables, *b"\0\xe1\0\x06AAAA");
     let mut endless = plain[..plain.len() - 2].to_vec();
@@ -439,11 +411,7 @@ fn odd_jpegs_give_the_pixels_of_ordinary_ones() {
         }
         let image = decode(&flat.encode()).expect("accepted").into_rgb8();
         let ordinary = forge::FlatJpeg::new(45, 37, &[40, 0, -40]).encode();
-        assert_eq!(
-            image,
-            decode(&ordinary).expect("accepted").into_rgb8(),
-            "{sampling:?}"
-        );
+        assert_eq!(image, decode(&ordinary).expect("accepted").into_rgb8(), "{sampling:?}");
     }
 }
 
@@ -472,11 +440,9 @@ fn large_jpegs_are_decoded_smaller_but_not_too_small() {
 
 #[test]
 fn pixels_far_below_the_crop_are_not_read() {
-    for (orientation, filter) in [
-        (1, Filter::Bilinear),
-        (1, Filter::Lanczos),
-        (6, Filter::Bilinear),
-    ] {
+    for (orientation, filter) in
+        [(1, Filter::Bilinear), (1, Filter::Lanczos), (6, Filter::Bilinear)]
+    {
         // The crop ends at three quarters.
         let whole = jpeg_with_orientation(&textured(300, 600).into(), orientation);
         let cut = &whole[..whole.len() * 85 / 100];
@@ -494,20 +460,11 @@ fn notes_on_the_orientation_are_found_wherever_programs_put_them() {
     // As a number of 32 bits.
     let mut long = forge::exif(6);
     long[12..22].copy_from_slice(b"\0\x04\0\0\0\x01\0\0\0\x06");
-    let digits = |block: &[u8]| {
-        block
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect::<String>()
-    };
+    let digits = |block: &[u8]| block.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let block = [b"Exif\0\0", &forge::exif(6)[..]].concat();
     let text = format!("\nexif\n {}\n{}\n", block.len(), digits(&block));
     let plain = [b"Raw profile type exif\0", text.as_bytes()].concat();
-    let packed = [
-        b"Raw profile type APP1\0\0",
-        &forge::deflated(text.as_bytes())[..],
-    ]
-    .concat();
+    let packed = [b"Raw profile type APP1\0\0", &forge::deflated(text.as_bytes())[..]].concat();
     for (kind, body) in [(b"eXIf", long), (b"tEXt", plain), (b"zTXt", packed)] {
         let mut file = png(stored.clone());
         let end = file.len() - 12;

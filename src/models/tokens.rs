@@ -33,11 +33,7 @@ impl Tokens {
         let pieces: HashMap<String, (i64, f64)> = pieces.collect::<Option<_>>()?;
         let longest = pieces.keys().map(|piece| piece.chars().count()).max()?;
         let scores = pieces.values().map(|(_, score)| *score);
-        Some(Tokens {
-            longest,
-            lowest: scores.fold(0.0, f64::min),
-            pieces,
-        })
+        Some(Tokens { longest, lowest: scores.fold(0.0, f64::min), pieces })
     }
 
     /// Cuts the text into the pieces whose scores have the largest sum.
@@ -45,9 +41,8 @@ impl Tokens {
         let text = text.to_lowercase();
         let text = text.chars().filter(|it| !it.is_ascii_punctuation());
         let text: String = text.nfkc().collect();
-        let words = text
-            .split_whitespace()
-            .flat_map(|word| std::iter::once(SPACE).chain(word.chars()));
+        let words =
+            text.split_whitespace().flat_map(|word| std::iter::once(SPACE).chain(word.chars()));
         let letters: Vec<char> = words.collect();
         // For each place: the best sum up to there, and where its last piece begins.
         let mut best = vec![(0.0, 0)];
@@ -75,9 +70,7 @@ impl Tokens {
     }
 
     fn piece(&self, letters: &[char]) -> Option<(i64, f64)> {
-        self.pieces
-            .get(&letters.iter().collect::<String>())
-            .copied()
+        self.pieces.get(&letters.iter().collect::<String>()).copied()
     }
 
     /// The token of a piece, or one for each byte of an unknown character.

@@ -48,11 +48,7 @@ impl Engine {
     /// Loads LeNet or ResNet-50 from a safetensors file. A GPU computes in 16-bit floats.
     pub(super) fn start(manifest: &Manifest, file: &[u8], device: Device) -> Result<Engine> {
         keep_freed_memory();
-        let kind = if device.is_cuda() {
-            Kind::Half
-        } else {
-            Kind::Float
-        };
+        let kind = if device.is_cuda() { Kind::Half } else { Kind::Float };
         Engine::load(manifest, file, (kind, device))
     }
 
@@ -65,11 +61,7 @@ impl Engine {
             Box::new(ResNet50::take(&mut weights)?)
         };
         weights.finish()?;
-        Ok(Engine {
-            input: manifest.input,
-            target,
-            module,
-        })
+        Ok(Engine { input: manifest.input, target, module })
     }
 
     /// Each lane computes parts of the batch with one thread, because that is faster than to compute each operator
@@ -80,9 +72,7 @@ impl Engine {
             return self.compute(pixels, lanes);
         }
         // The parts are about equal, and each lane gets as many, so that all lanes end together.
-        let parts = count
-            .div_ceil(self.module.images_together())
-            .next_multiple_of(lanes);
+        let parts = count.div_ceil(self.module.images_together()).next_multiple_of(lanes);
         let start = |part: usize| part * count / parts * self.input.len();
         // One by one, so that a slow core leaves parts to the others.
         let parts = (0..parts).into_par_iter().with_max_len(1);
@@ -93,12 +83,7 @@ impl Engine {
     /// Computes probabilities on the calling thread. libtorch's operators may use `threads` threads.
     fn compute(&self, pixels: &[f32], threads: usize) -> Result<Vec<Vec<f32>>, TchError> {
         use_threads(threads);
-        let Input {
-            channels,
-            height,
-            width,
-            ..
-        } = self.input;
+        let Input { channels, height, width, .. } = self.input;
         let shape = [-1, channels.into(), height.into(), width.into()];
         let images = Tensor::f_from_slice(pixels)?.f_view(shape)?;
         let images = images.f_to_dtype_layout(self.target, false, false)?;
@@ -120,11 +105,7 @@ impl Network for Engine {
 
 /// Images that a machine with this device computes at once.
 pub(super) fn images_at_once(device: Device) -> u16 {
-    if device.is_cuda() {
-        GPU_IMAGES
-    } else {
-        lanes().try_into().unwrap_or(u16::MAX)
-    }
+    if device.is_cuda() { GPU_IMAGES } else { lanes().try_into().unwrap_or(u16::MAX) }
 }
 
 /// How many threads may compute at once.

@@ -27,20 +27,14 @@ fn load(manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Network>> {
 
 pub(crate) fn labelled_digits() -> Option<Vec<Labelled>> {
     let digits = read_digits(Split::Test, 10_000)?.into_iter();
-    Some(
-        digits
-            .map(|(label, file)| (label.to_string(), file))
-            .collect(),
-    )
+    Some(digits.map(|(label, file)| (label.to_string(), file)).collect())
 }
 
 /// How many of the images a model in the folder `models` labels correctly, on the same path as in a node.
 pub(crate) fn count_right(models: &Path, name: &str, images: &[Labelled]) -> usize {
     let (manifest, weights) = read_model(models, name);
     let network = load(&manifest, &weights).expect("valid");
-    let pixels = images
-        .iter()
-        .flat_map(|(_, file)| prepare(file, &manifest).expect("an image"));
+    let pixels = images.iter().flat_map(|(_, file)| prepare(file, &manifest).expect("an image"));
     let answers = network.classify(&Vec::from_iter(pixels), images.len());
     let best = |answer: &Vec<f32>| &manifest.labels[rank(answer).expect("finite")[0].0];
     let pairs = answers.iter().flatten().map(best).zip(images);
@@ -66,18 +60,12 @@ fn the_committed_resnet_is_accurate() {
     };
     let right = count_right(&root().join("models"), "resnet50", &flowers);
     let total = flowers.len();
-    assert!(
-        right > 0 && right * 100 >= total * percent,
-        "{right} of {total}"
-    );
+    assert!(right > 0 && right * 100 >= total * percent, "{right} of {total}");
 }
 
 /// LeNet as PyTorch's users write it.
 fn plain_lenet(path: &nn::Path) -> impl ModuleT + use<> {
-    let padded = nn::ConvConfig {
-        padding: 2,
-        ..Default::default()
-    };
+    let padded = nn::ConvConfig { padding: 2, ..Default::default() };
     let linear =
         |name, inputs, outputs| nn::linear(path / name, inputs, outputs, Default::default());
     nn::seq_t()
@@ -96,10 +84,9 @@ fn plain_lenet(path: &nn::Path) -> impl ModuleT + use<> {
 /// 16-bit floats, which the CPU can try too.
 #[test]
 fn each_image_gets_the_answer_of_the_plain_network_on_any_number_of_lanes() {
-    for (name, sides, counts) in [
-        ("lenet", (28, 28), [1, 5, 50]),
-        ("resnet50", (64, 32), [1, 3, 13]),
-    ] {
+    for (name, sides, counts) in
+        [("lenet", (28, 28), [1, 5, 50]), ("resnet50", (64, 32), [1, 3, 13])]
+    {
         let (mut manifest, weights) = committed(name);
         (manifest.input.height, manifest.input.width) = sides;
         let mut store = VarStore::new(Device::Cpu);
@@ -118,9 +105,7 @@ fn each_image_gets_the_answer_of_the_plain_network_on_any_number_of_lanes() {
         let check = |engine: &Engine, lanes: usize, count: u32, tolerance: f64| {
             let pixels = &pixels[..count as usize * manifest.input.len()];
             let lanes = rayon::ThreadPoolBuilder::new().num_threads(lanes).build();
-            let found = lanes
-                .expect("started")
-                .install(|| engine.classify(pixels, count as usize));
+            let found = lanes.expect("started").install(|| engine.classify(pixels, count as usize));
             let found = Tensor::from_slice2(&found.expect("answers")).log();
             let difference = (found - expected.narrow(0, 0, count.into())).abs().max();
             let difference = difference.double_value(&[]);
@@ -160,16 +145,8 @@ fn errors_name_the_wrong_tensor() {
     for (name, tensor, reason) in [
         ("fc1.weight", None, Some("no tensor fc1.weight")),
         ("fc2.bias", filled(83, 0.0), Some("fc2.bias has shape [83]")),
-        (
-            "fc2.bias",
-            filled(84, f64::NAN),
-            Some("fc2.bias contains NaN"),
-        ),
-        (
-            "fc2.bias",
-            filled(84, f64::INFINITY),
-            Some("fc2.bias contains"),
-        ),
+        ("fc2.bias", filled(84, f64::NAN), Some("fc2.bias contains NaN")),
+        ("fc2.bias", filled(84, f64::INFINITY), Some("fc2.bias contains")),
         ("fc2.bias", integers(), Some("fc2.bias has type I64")),
         ("fc4.bias", filled(1, 0.0), Some("unknown tensor fc4.bias")),
         ("bn1.num_batches_tracked", integers(), None),

@@ -28,10 +28,7 @@ impl Layer {
     pub(super) fn take(weights: &mut Weights, name: &str, shape: &[i64]) -> Result<Layer> {
         let weight = weights.take(&format!("{name}.weight"), shape)?;
         let bias = weights.take(&format!("{name}.bias"), &weight.size()[..1])?;
-        Ok(Layer {
-            weight: weights.to_device(&weight)?,
-            bias: weights.to_device(&bias)?,
-        })
+        Ok(Layer { weight: weights.to_device(&weight)?, bias: weights.to_device(&bias)? })
     }
 
     /// Takes the convolution `name`, which has no bias, and folds the batch norm `norm` into it.
@@ -46,10 +43,7 @@ impl Layer {
         let factor = take("weight")? / (take("running_var")? + EPSILON).sqrt();
         let bias = take("bias")? - take("running_mean")? * &factor;
         let weight = channels_last(&(weight * factor.view([-1, 1, 1, 1])))?;
-        Ok(Layer {
-            weight: weights.to_device(&weight)?,
-            bias: weights.to_device(&bias)?,
-        })
+        Ok(Layer { weight: weights.to_device(&weight)?, bias: weights.to_device(&bias)? })
     }
 
     pub(super) fn convolve(

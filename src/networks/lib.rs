@@ -80,11 +80,7 @@ impl NetworkLoader for Engines {
         let is_harmless = manifest.architecture != Architecture::Onnx
             || OWN.contains(&&manifest.name[..])
             || self.onnx.knows(&Digest::of(weights));
-        let trial = if is_harmless {
-            Ok(())
-        } else {
-            trial::run(weights, &manifest.input)
-        };
+        let trial = if is_harmless { Ok(()) } else { trial::run(weights, &manifest.input) };
         let loaded = trial.and_then(|()| self.load_known(manifest, weights));
         loaded.map_err(|error| format!("network {}: {error}", manifest.name))
     }

@@ -69,8 +69,7 @@ impl OnnxLoader {
             Some(sessions) => sessions,
             None => Arc::new(Sessions::start(file, &input)?),
         };
-        self.loaded
-            .retain(|_, sessions| sessions.strong_count() > 0);
+        self.loaded.retain(|_, sessions| sessions.strong_count() > 0);
         self.loaded.insert(digest, Arc::downgrade(&sessions));
         Ok(OnnxNetwork { input, sessions })
     }
@@ -95,11 +94,7 @@ impl OnnxNetwork {
     fn compute(&self, batch: &[f32], count: usize, output: Output) -> Result<Vec<Vec<f32>>> {
         let (each, narrow) = (self.input.len(), &self.sessions.narrow);
         if narrow.is_empty() || count < narrow.len() {
-            let together = if self.sessions.takes_batches {
-                TOGETHER
-            } else {
-                1
-            };
+            let together = if self.sessions.takes_batches { TOGETHER } else { 1 };
             let mut session = self.sessions.wide.lock();
             let parts = batch.chunks(together * each);
             let numbers = parts.map(|images| run(&mut session, images, &self.input, output));
@@ -153,9 +148,7 @@ impl Sessions {
         let (mut wide, narrow) = start_sessions(file)?;
         let is_single = check_input(wide.inputs(), input)?;
         let mut random = Rng::new(2);
-        let images: Vec<f32> = (0..2 * input.len())
-            .map(|_| 4.0 * random.unit() - 2.0)
-            .collect();
+        let images: Vec<f32> = (0..2 * input.len()).map(|_| 4.0 * random.unit() - 2.0).collect();
         let mut run = |images: &[f32]| run(&mut wide, images, input, Output::Answers);
         let (first, second) = images.split_at(input.len());
         let together = if is_single { None } else { run(&images).ok() };
@@ -187,9 +180,7 @@ fn start_sessions(file: &[u8]) -> Result<(Session, Vec<Session>)> {
     let before = own_memory();
     let wide = start_session(file, lanes())?;
     // While a session starts, it holds the weights twice.
-    let each = own_memory()
-        .saturating_sub(before)
-        .max(2 * file.len() as u64);
+    let each = own_memory().saturating_sub(before).max(2 * file.len() as u64);
     release_freed_memory();
     let room = free_memory().map_or(u64::MAX, |free| free / MEMORY_SHARE / each);
     let (copies, mut narrow) = (lanes().min(room as usize), Vec::new());
@@ -236,9 +227,7 @@ pub(super) fn start_session(file: &[u8], threads: usize) -> Result<Session> {
     let start = || {
         // Threads that spin while they wait take time from other processes.
         let builder = Session::builder(environment)?.with_intra_threads(threads)?;
-        builder
-            .with_intra_op_spinning(false)?
-            .commit_from_memory(file)
+        builder.with_intra_op_spinning(false)?.commit_from_memory(file)
     };
     start().map_err(|error: ort::Error| {
         anyhow!("ONNX Runtime refuses it: {}", first_line(error.message()))
@@ -248,22 +237,11 @@ pub(super) fn start_session(file: &[u8], threads: usize) -> Result<Session> {
 /// Checks that the network takes images of this size. Returns whether it takes only one at once.
 fn check_input(inputs: &[Outlet], input: &Input) -> Result<bool> {
     let [outlet] = inputs else {
-        bail!(
-            "it has {} inputs: export a network that takes only images",
-            inputs.len()
-        );
+        bail!("it has {} inputs: export a network that takes only images", inputs.len());
     };
     let wanted = [1, input.channels, input.height, input.width].map(i64::from);
-    let ValueType::Tensor {
-        ty: TensorElementType::Float32,
-        shape,
-        ..
-    } = outlet.dtype()
-    else {
-        bail!(
-            "its input is {}: export it with an input of 32-bit floats",
-            outlet.dtype()
-        );
+    let ValueType::Tensor { ty: TensorElementType::Float32, shape, .. } = outlet.dtype() else {
+        bail!("its input is {}: export it with an input of 32-bit floats", outlet.dtype());
     };
     let fits = |(found, wanted): (&i64, i64)| [-1, wanted].contains(found);
     ensure!(
@@ -289,9 +267,9 @@ fn run(
     let results = session.run(ort::inputs![tensor]).map_err(failed)?;
     let result = match output {
         Output::Answers => &results[0],
-        Output::Features => results
-            .get(FEATURES)
-            .ok_or_else(|| anyhow!("it shows no features: use `siglip`"))?,
+        Output::Features => {
+            results.get(FEATURES).ok_or_else(|| anyhow!("it shows no features: use `siglip`"))?
+        }
     };
     let unusable = || {
         anyhow!(
@@ -307,10 +285,7 @@ fn run(
             && shape[2..].iter().all(|side| *side == 1),
         unusable()
     );
-    Ok(numbers
-        .chunks(numbers.len() / count)
-        .map(<[f32]>::to_vec)
-        .collect())
+    Ok(numbers.chunks(numbers.len() / count).map(<[f32]>::to_vec).collect())
 }
 
 #[cfg(test)]

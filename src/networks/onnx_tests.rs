@@ -6,13 +6,7 @@ use test_support::onnx::{columns, external, file, graph, integer, integers, node
 
 fn input(channels: u32, side: u32) -> Input {
     let (height, width) = (side, side);
-    Input {
-        channels,
-        height,
-        width,
-        resize: None,
-        filter: Default::default(),
-    }
+    Input { channels, height, width, resize: None, filter: Default::default() }
 }
 
 fn load(input: Input, file: &[u8]) -> Result<OnnxNetwork> {
@@ -57,12 +51,7 @@ fn probabilities_stay_as_they_are() {
             nodes.push(node(kind, &[&from], &[&to], &[]));
         }
         let output = value(&last.len().to_string(), 1, &[1, 2]);
-        file(graph(
-            &nodes,
-            &[],
-            &[value("x", 1, &[1, 3, 2, 2])],
-            &[output],
-        ))
+        file(graph(&nodes, &[], &[value("x", 1, &[1, 3, 2, 2])], &[output]))
     };
     let images = [0.0, 2.0].repeat(6);
     for (last, expected) in [
@@ -83,20 +72,9 @@ fn probabilities_stay_as_they_are() {
 #[test]
 fn files_that_cannot_be_used_are_refused_with_a_reason() {
     let simple = |node: Vec<u8>, output: Vec<u8>, extra: &[Vec<u8>]| {
-        file(graph(
-            &[node],
-            extra,
-            &[value("x", 1, &[-1, 3, 2, 2])],
-            &[output],
-        ))
+        file(graph(&[node], extra, &[value("x", 1, &[-1, 3, 2, 2])], &[output]))
     };
-    let same = |kind| {
-        simple(
-            node(kind, &["x"], &["y"], &[]),
-            value("y", 1, &[-1, 3, 2, 2]),
-            &[],
-        )
-    };
+    let same = |kind| simple(node(kind, &["x"], &["y"], &[]), value("y", 1, &[-1, 3, 2, 2]), &[]);
     let whole = columns(3, 2);
     let foreign = external("w", &[1], "/etc/shadow", 0);
     let two = [value("x", 1, &[-1, 3, 2, 2]), value("z", 1, &[1])];
@@ -106,26 +84,13 @@ fn files_that_cannot_be_used_are_refused_with_a_reason() {
         (whole[..whole.len() / 2].to_vec(), "not an ONNX file"),
         (same("Frobnicate"), "Frobnicate"),
         (same("Relu"), "instead of a 32-bit float for each label"),
-        (
-            simple(
-                node("Relu", &["x"], &["y"], &[]),
-                value("y", 1, &[1]),
-                &[foreign],
-            ),
-            "/etc/shadow",
-        ),
-        (
-            file(graph(&[sum], &[], &two, &[value("y", 1, &[1])])),
-            "2 inputs",
-        ),
+        (simple(node("Relu", &["x"], &["y"], &[]), value("y", 1, &[1]), &[foreign]), "/etc/shadow"),
+        (file(graph(&[sum], &[], &two, &[value("y", 1, &[1])])), "2 inputs"),
         (columns(3, 5), "[-1, 3, 5, 5]"),
         (columns(1, 2), "[-1, 1, 2, 2]"),
     ] {
         let error = load(input(3, 2), &file).err().expect(reason).to_string();
-        assert!(
-            error.contains(reason) && !error.contains('\n'),
-            "{reason}: {error}"
-        );
+        assert!(error.contains(reason) && !error.contains('\n'), "{reason}: {error}");
     }
 }
 
@@ -179,10 +144,7 @@ fn logits_are_those_of_onnx_runtime_in_python() {
         let expected = numbers(path.with_extension("logits"));
         let side = (images.len() / 9).isqrt() as u32;
         let network = load(input(3, side), &file).expect("usable");
-        let found = network
-            .compute(&images, 3, Output::Answers)
-            .expect("logits")
-            .concat();
+        let found = network.compute(&images, 3, Output::Answers).expect("logits").concat();
         assert!(found.iter().all(|logit| logit.is_finite()));
         let pairs = found.iter().zip(&expected);
         let difference = pairs.fold(0f32, |most, (a, b)| most.max((a - b).abs()));

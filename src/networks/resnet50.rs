@@ -97,8 +97,7 @@ impl Module for ResNet50 {
         for block in &self.blocks {
             maps = block.forward(maps)?;
         }
-        self.last
-            .linear(&maps.f_mean_dim([2, 3].as_slice(), false, None)?)
+        self.last.linear(&maps.f_mean_dim([2, 3].as_slice(), false, None)?)
     }
 
     fn images_together(&self) -> usize {

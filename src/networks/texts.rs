@@ -20,10 +20,7 @@ pub struct Texts {
 impl Texts {
     /// `models` is the folder of the networks.
     pub fn new(models: PathBuf) -> Texts {
-        Texts {
-            models,
-            loaded: Mutex::default(),
-        }
+        Texts { models, loaded: Mutex::default() }
     }
 
     /// Returns the numbers of each text, as a vector of the length 1.

@@ -70,10 +70,7 @@ pub fn train(recipe: &Recipe) -> Result<f64> {
     })?;
     let logits = |images: &Tensor| network.forward(&((images - mean) / std));
     let mut optimiser = AdamW::default().beta2(0.99).build(&store, LEARNING_RATE)?;
-    let (epochs, steps) = (
-        recipe.epochs,
-        (digits.train_labels.size()[0] / BATCH) as f64,
-    );
+    let (epochs, steps) = (recipe.epochs, (digits.train_labels.size()[0] / BATCH) as f64);
     for epoch in 0..epochs {
         let mut mean_loss = 0.0;
         for (step, (images, labels)) in digits.train_iter(BATCH).shuffle().enumerate() {
@@ -133,14 +130,7 @@ fn augment(images: &Tensor) -> Tensor {
     let (angle, scale) = (up_to(ROTATION.to_radians()), up_to(SCALING) + 1.0);
     let (sine, cosine) = (angle.sin() * &scale, angle.cos() * &scale);
     let slant = up_to(SHEAR) * scale - &sine;
-    let matrix = [
-        &cosine,
-        &slant,
-        &up_to(SHIFT),
-        &sine,
-        &cosine,
-        &up_to(SHIFT),
-    ];
+    let matrix = [&cosine, &slant, &up_to(SHIFT), &sine, &cosine, &up_to(SHIFT)];
     let transforms = Tensor::stack(&matrix, 1).view([count, 2, 3]);
     let grid = Tensor::affine_grid_generator(&transforms, images.size(), false);
     images.grid_sampler(&grid, BILINEAR, ZEROS_OUTSIDE, false)
@@ -163,12 +153,8 @@ pub fn write_digits(data: &Path, output: &Path) -> Result<usize> {
     let digits = read_mnist(data)?;
     let images = (digits.test_images * 255).round().to_kind(Kind::Uint8);
     let labels = Vec::<i64>::try_from(digits.test_labels)?;
-    let failed = || {
-        format!(
-            "{}: cannot write there: check permissions and free space",
-            output.display()
-        )
-    };
+    let failed =
+        || format!("{}: cannot write there: check permissions and free space", output.display());
     fs::create_dir_all(output).with_context(failed)?;
     let mut table = String::from("file,label\n");
     for (number, label) in (0..).zip(&labels) {

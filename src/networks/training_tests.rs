@@ -24,10 +24,7 @@ fn one_epoch_gives_a_model_that_nodes_load_and_that_reads_digits() {
     let accuracy = train(&recipe).expect("trained");
     assert!(accuracy > 0.96, "{accuracy}");
     let text = fs::read_to_string(dir.path().join("lenet.toml")).expect("there");
-    assert!(
-        text.contains("My comment") && text.contains("digest"),
-        "{text}"
-    );
+    assert!(text.contains("My comment") && text.contains("digest"), "{text}");
     let right = count_right(dir.path(), "lenet", &labelled_digits().expect("there"));
     assert!((right as f64 - accuracy * 1e4).abs() < 3.0, "{right}");
 }

@@ -77,10 +77,7 @@ pub fn run_if_child() -> Option<ExitCode> {
         let _ = setrlimit(resource, Rlimit { current, maximum });
     }
     let answer = try_network(&arguments.next().unwrap_or_default());
-    print!(
-        "{}",
-        answer.map_or_else(|error| error.to_string(), |()| ACCEPTED.into())
-    );
+    print!("{}", answer.map_or_else(|error| error.to_string(), |()| ACCEPTED.into()));
     Some(ExitCode::SUCCESS)
 }
 

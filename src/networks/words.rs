@@ -36,10 +36,7 @@ pub fn write(models: &Path) -> Result<usize> {
     let rows = halves(&rows.concat()).map_err(torch_error)?;
     let biases: Vec<u8> = biases.iter().flat_map(|it| it.to_le_bytes()).collect();
     let tensors = [
-        (
-            "biases",
-            TensorView::new(Dtype::F32, vec![shape[0]], &biases)?,
-        ),
+        ("biases", TensorView::new(Dtype::F32, vec![shape[0]], &biases)?),
         ("words", TensorView::new(Dtype::F16, shape, &rows)?),
     ];
     let metadata = HashMap::from([("labels".into(), labels)]);

@@ -17,10 +17,7 @@ impl Node {
         } else {
             DiskState::Ok
         };
-        Condition {
-            is_leaving: self.leaving.is_some(),
-            disk,
-        }
+        Condition { is_leaving: self.leaving.is_some(), disk }
     }
 
     /// Tells the members when the condition of this node changes. A view that was on its way may still show the former

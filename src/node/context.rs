@@ -53,12 +53,7 @@ impl Context {
     /// A change as the log has it.
     pub(super) fn command(&self, request: Option<RequestId>, change: Change) -> Arc<[u8]> {
         let uptime = self.uptime();
-        LogCommand {
-            request,
-            uptime,
-            change,
-        }
-        .encode()
+        LogCommand { request, uptime, change }.encode()
     }
 
     pub fn send(&mut self, to: Server, message: PeerMessage) {
@@ -89,10 +84,7 @@ impl Context {
     /// A blob, and those of its `holders` that are live.
     pub fn located_at(&self, blob: &Blob, holders: &[Server]) -> Located {
         let live = holders.iter().filter_map(|server| self.view.server(server));
-        Located {
-            blob: blob.clone(),
-            sources: live.cloned().collect(),
-        }
+        Located { blob: blob.clone(), sources: live.cloned().collect() }
     }
 
     pub fn located_version(&self, record: &VersionRecord) -> (Version, Located) {
@@ -115,10 +107,9 @@ impl Context {
         let versions = self.state.catalog.versions(name, newest);
         if versions.is_empty() {
             return match name.job().and_then(|id| self.state.jobs.job(id)) {
-                Some(job) if !self.state.catalog.has_been_put(name) => Reply::LocatedJob {
-                    job: job.id,
-                    inputs: job.total as u32,
-                },
+                Some(job) if !self.state.catalog.has_been_put(name) => {
+                    Reply::LocatedJob { job: job.id, inputs: job.total as u32 }
+                }
                 _ => Reply::Refused(Refusal::NotFound(name.clone())),
             };
         }

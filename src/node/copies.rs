@@ -34,9 +34,7 @@ impl Node {
                     }
                 }
             }
-            StoreMessage::Release {
-                question, blobs, ..
-            } => {
+            StoreMessage::Release { question, blobs, .. } => {
                 let removed = self.copies.handle_release(question, &blobs);
                 self.remove(removed);
             }
@@ -158,10 +156,7 @@ mod tests {
         state.term = Term(3);
         let jobs = &mut state.jobs;
         let job = jobs.submit(&model("m"), "x", 1, 1, WallTime(0), inputs(1).into());
-        assert!(
-            final_job(&state, Term(3), job).is_none(),
-            "a row is missing"
-        );
+        assert!(final_job(&state, Term(3), job).is_none(), "a row is missing");
         let cancelled = state.jobs.control(job, JobControl::Cancel);
         assert!(cancelled.is_ok() && final_job(&state, Term(3), job).is_some());
         assert!(final_job(&state, Term(4), job).is_none(), "another log");

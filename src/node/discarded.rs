@@ -19,8 +19,7 @@ impl Node {
         // A job of the cluster may have the same number as one of this log, and needs the name of its result file.
         let is_file = |record: &&VersionRecord| !record.deleted && !record.blob.name.is_reserved();
         let files = former.records().filter(is_file);
-        self.discarded
-            .extend(files.map(|record| self.ctx.located_version(record)));
+        self.discarded.extend(files.map(|record| self.ctx.located_version(record)));
     }
 
     /// Tells the coordinator which of these files its catalog has never had.
@@ -31,8 +30,7 @@ impl Node {
             return;
         }
         let catalog = &self.ctx.state.catalog;
-        self.discarded
-            .retain(|(version, file)| !catalog.has_had(*version, &file.blob));
+        self.discarded.retain(|(version, file)| !catalog.has_had(*version, &file.blob));
         if self.discarded.is_empty() {
             return;
         }

@@ -37,9 +37,8 @@ impl Pending {
     /// When its client has waited long enough. While no leader is known, that is earlier.
     fn deadline(&self, leaderless_since: Option<Time>) -> Time {
         let deadline = self.since + PATIENCE;
-        leaderless_since.map_or(deadline, |since| {
-            deadline.min(self.since.max(since) + LEADERLESS_PATIENCE)
-        })
+        leaderless_since
+            .map_or(deadline, |since| deadline.min(self.since.max(since) + LEADERLESS_PATIENCE))
     }
 }
 
@@ -55,11 +54,7 @@ impl Gateway {
     /// A gateway that knows no leader. `base`, the number before the first token, must be random,
     /// so that answers meant for an earlier process are ignored.
     pub fn new(base: u64, now: Time) -> Gateway {
-        Gateway {
-            next: base,
-            pending: BTreeMap::new(),
-            leaderless_since: Some(now),
-        }
+        Gateway { next: base, pending: BTreeMap::new(), leaderless_since: Some(now) }
     }
 
     /// Takes a command. Returns false if too many wait.
@@ -68,23 +63,14 @@ impl Gateway {
             return false;
         }
         self.next = self.next.wrapping_add(1);
-        let pending = Pending {
-            client,
-            request,
-            since: now,
-            send_at: now,
-        };
+        let pending = Pending { client, request, since: now, send_at: now };
         self.pending.insert(self.next, pending);
         true
     }
 
     /// The leader has changed: everything is sent again, once a leader `is_known`.
     pub fn handle_leader(&mut self, now: Time, is_known: bool) {
-        self.leaderless_since = if is_known {
-            None
-        } else {
-            self.leaderless_since.or(Some(now))
-        };
+        self.leaderless_since = if is_known { None } else { self.leaderless_since.or(Some(now)) };
         for pending in self.pending.values_mut() {
             pending.send_at = now;
         }
@@ -136,11 +122,7 @@ impl Gateway {
         let is_sent = is_known && self.leaderless_since.is_none();
         let next = |pending: &Pending| {
             let deadline = pending.deadline(self.leaderless_since);
-            if is_sent {
-                deadline.min(pending.send_at)
-            } else {
-                deadline
-            }
+            if is_sent { deadline.min(pending.send_at) } else { deadline }
         };
         self.pending.values().map(next).min()
     }

@@ -69,15 +69,9 @@ pub enum NodeEvent {
     /// The driver has connected to a member, or has failed to for some time although the member is live.
     Connection { to: Server, is_reachable: bool },
     /// A client's command.
-    Request {
-        token: RequestToken,
-        request: Request,
-    },
+    Request { token: RequestToken, request: Request },
     /// Uploaded blobs are fsynced on this node's disk. The answer is `Reply::Done`.
-    Stored {
-        token: RequestToken,
-        blobs: Vec<BlobId>,
-    },
+    Stored { token: RequestToken, blobs: Vec<BlobId> },
     /// The log write with this ticket, and all before it, are fsynced.
     Persisted(u64),
     /// End of an [`Output::Fetch`]: whether each blob is on disk with the right digest.
@@ -103,10 +97,7 @@ pub enum NodeEvent {
         accuracy: Option<Accuracy>,
     },
     /// End of an [`Output::Load`].
-    ModelLoaded {
-        network: ModelKey,
-        result: Result<(), LoadFailure>,
-    },
+    ModelLoaded { network: ModelKey, result: Result<(), LoadFailure> },
     /// These networks had to make room for another one.
     Unloaded(Vec<ModelKey>),
     /// The driver took in nothing for this long, because the work for the last inputs took that

@@ -57,20 +57,14 @@ impl Node {
     pub(super) fn leave(&mut self, client: RequestToken) {
         if self.joining.member.is_none() {
             // There is nobody to tell.
-            let left = Reply::Left {
-                short: 0,
-                only_here: 0,
-            };
+            let left = Reply::Left { short: 0, only_here: 0 };
             self.ctx.reply(client, left);
             return self.ctx.outputs.push_back(Output::Exit);
         }
         let now = self.ctx.now;
         let leaving = self.leaving.get_or_insert(Leaving {
             clients: Vec::new(),
-            copies: NeededCopies {
-                short: usize::MAX,
-                ..NeededCopies::default()
-            },
+            copies: NeededCopies { short: usize::MAX, ..NeededCopies::default() },
             check_at: now,
             give_up: now + PATIENCE,
             is_told: false,

@@ -290,9 +290,7 @@ impl Node {
     /// Runs every duty whose time has come or whose log entry is applied.
     fn advance(&mut self) {
         // First, because this node may lead the next term too, before that is announced.
-        let deposed = self
-            .coordinator
-            .take_if(|coordinator| coordinator.is_deposed(&self.ctx));
+        let deposed = self.coordinator.take_if(|coordinator| coordinator.is_deposed(&self.ctx));
         if let Some(deposed) = deposed {
             deposed.dismiss(&mut self.ctx);
         }

@@ -131,9 +131,8 @@ impl Node {
     fn holdings(&self) -> Vec<(Version, Blob)> {
         let named = self.ctx.state.catalog.held_by(&self.ctx.me);
         let held = named.filter(|record| !record.deleted && self.copies.holds(&record.blob.id));
-        let mut holdings: Vec<(Version, Blob)> = held
-            .map(|record| (record.version, record.blob.clone()))
-            .collect();
+        let mut holdings: Vec<(Version, Blob)> =
+            held.map(|record| (record.version, record.blob.clone())).collect();
         holdings.sort_by(|a, b| (&a.1.name, a.0).cmp(&(&b.1.name, b.0)));
         holdings
     }
@@ -142,10 +141,7 @@ impl Node {
     fn folder_copies(&self, folder: u8) -> FolderCopies {
         let folders = u64::from(SURVEY_FOLDERS);
         let blobs = self.copies.held();
-        let mut held = FolderCopies {
-            lost: self.lost_copies,
-            ..FolderCopies::default()
-        };
+        let mut held = FolderCopies { lost: self.lost_copies, ..FolderCopies::default() };
         for blob in blobs.filter(|blob| blob.counter % folders == u64::from(folder)) {
             let record = self.ctx.state.catalog.record(&blob);
             match record.filter(|record| record.replicas.contains(&self.ctx.me)) {

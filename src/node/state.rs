@@ -181,28 +181,13 @@ impl State {
                 }
                 self.pin_models(&before);
             }
-            JobCommand::Submit {
-                model,
-                dataset,
-                batch,
-                weight,
-                at,
-            } => {
+            JobCommand::Submit { model, dataset, batch, weight, at } => {
                 let model = self.model_for_job(&model)?;
                 let inputs = self.find_inputs(&dataset)?;
-                let job = self
-                    .jobs
-                    .submit(&model, &dataset, batch, weight, at, inputs);
+                let job = self.jobs.submit(&model, &dataset, batch, weight, at, inputs);
                 return Ok(Applied::Submitted(job));
             }
-            JobCommand::Attend {
-                model,
-                wanted,
-                title,
-                inputs,
-                batch,
-                at,
-            } => {
+            JobCommand::Attend { model, wanted, title, inputs, batch, at } => {
                 let published = self.model_for_job(&model.0)?;
                 if published.digest != model.1 {
                     return Err(Refusal::ModelReplaced(published.name));
@@ -343,9 +328,7 @@ mod tests {
         let weights = (name("m.safetensors"), blob(1, 101));
         state.jobs.publish(model(manifest, weights));
         for counter in 0..FILES {
-            state
-                .apply_catalog(&put(&format!("x{counter}.png"), blob(1, counter), &[]))
-                .unwrap();
+            state.apply_catalog(&put(&format!("x{counter}.png"), blob(1, counter), &[])).unwrap();
         }
         state
     }
@@ -366,13 +349,9 @@ mod tests {
 
     fn end(state: &mut State, job: JobId) {
         let control = JobControl::Cancel;
-        state
-            .apply_job(JobCommand::Control { job, control })
-            .unwrap();
+        state.apply_job(JobCommand::Control { job, control }).unwrap();
         let (at, accuracy) = (WallTime(0), None);
-        state
-            .apply_job(JobCommand::Completed { job, at, accuracy })
-            .unwrap();
+        state.apply_job(JobCommand::Completed { job, at, accuracy }).unwrap();
     }
 
     #[test]
@@ -381,9 +360,7 @@ mod tests {
         let jobs = [(); 3].map(|()| submit(&mut state));
         for counter in 0..FILES {
             let name = name(&format!("x{counter}.png"));
-            state
-                .apply_catalog(&CatalogCommand::Delete(vec![name]))
-                .unwrap();
+            state.apply_catalog(&CatalogCommand::Delete(vec![name])).unwrap();
         }
         let known = |state: &State| state.catalog.records().count() as u64;
         // The jobs end in another order than they began, and a snapshot is restored in between.
@@ -440,12 +417,8 @@ mod tests {
         state.apply_catalog(&CatalogCommand::Keep(Some(1))).unwrap();
         // One more version of each of its files, and a publication.
         let publish = |state: &mut State, first: u64| {
-            state
-                .apply_catalog(&put("m.toml", blob(1, first), &[]))
-                .unwrap();
-            state
-                .apply_catalog(&put("m.pt", blob(1, first + 1), &[]))
-                .unwrap();
+            state.apply_catalog(&put("m.toml", blob(1, first), &[])).unwrap();
+            state.apply_catalog(&put("m.pt", blob(1, first + 1), &[])).unwrap();
             let manifest = (name("m.toml"), blob(1, first));
             let weights = (name("m.pt"), blob(1, first + 1));
             let (model, is_new) = (model(manifest, weights), false);
@@ -468,18 +441,13 @@ mod tests {
         assert!(!is_known(&state, 10));
         assert!(is_known(&state, 30));
         // One more version of its files does not matter, until it is removed.
-        state
-            .apply_catalog(&put("m.toml", blob(1, 50), &[]))
-            .unwrap();
+        state.apply_catalog(&put("m.toml", blob(1, 50), &[])).unwrap();
         let publish = |model, is_new| JobCommand::Publish { model, is_new };
         let other = model((name("m.toml"), blob(1, 50)), (name("m.pt"), blob(1, 31)));
         let taken = state.apply_job(publish(other, true));
         assert!(matches!(taken, Err(Refusal::ModelReplaced(_))));
         assert!(is_known(&state, 30));
-        assert!(matches!(
-            state.apply_job(JobCommand::Remove("m".into())),
-            Ok(Applied::Done)
-        ));
+        assert!(matches!(state.apply_job(JobCommand::Remove("m".into())), Ok(Applied::Done)));
         assert!(!is_known(&state, 30));
         let gone = model((name("m.toml"), blob(1, 20)), (name("m.pt"), blob(1, 21)));
         let refused = state.apply_job(publish(gone, false));

@@ -90,22 +90,13 @@ impl Cluster {
     }
 
     fn adopt(&mut self, files: &[UploadedFile]) -> Reply {
-        let request = RequestId {
-            client: 1,
-            sequence: self.requests,
-        };
-        self.ask(Request::Change(
-            request,
-            ChangeRequest::Adopt(files.to_vec()),
-        ))
+        let request = RequestId { client: 1, sequence: self.requests };
+        self.ask(Request::Change(request, ChangeRequest::Adopt(files.to_vec())))
     }
 }
 
 fn begin(text: &str) -> UploadRequest {
-    UploadRequest::PutBegin {
-        names: vec![name(text)],
-        failed: Vec::new(),
-    }
+    UploadRequest::PutBegin { names: vec![name(text)], failed: Vec::new() }
 }
 
 fn start(now: Time, log: &Recovered, held: &BTreeSet<BlobId>) -> Node {
@@ -132,10 +123,7 @@ fn a_member_of_a_cluster_without_voters_says_whom_it_waits_for() {
         panic!("it seems to be ready");
     };
     let text = refusal.to_string();
-    assert!(
-        text.contains("Failed: n1.") && text.contains("`rebuild`"),
-        "{text}"
-    );
+    assert!(text.contains("Failed: n1.") && text.contains("`rebuild`"), "{text}");
 }
 
 #[test]
@@ -168,25 +156,16 @@ fn an_interrupted_rebuild_loses_nothing_and_can_continue() {
 fn an_empty_catalog_deletes_only_its_own_abandoned_uploads() {
     let found = blob(1, 1000);
     let mut cluster = Cluster::new(&[found]);
-    cluster.handle(NodeEvent::Enter {
-        cluster: ClusterId(1),
-        begins: true,
-    });
+    cluster.handle(NodeEvent::Enter { cluster: ClusterId(1), begins: true });
     let Reply::Placements(placements) = cluster.ask(begin("a")) else {
         panic!("the upload does not begin");
     };
     let uploaded = placements[0].blob;
     cluster.held.insert(uploaded);
-    cluster.handle(NodeEvent::Stored {
-        token: RequestToken(0),
-        blobs: vec![uploaded],
-    });
+    cluster.handle(NodeEvent::Stored { token: RequestToken(0), blobs: vec![uploaded] });
     cluster.run(SOON);
     assert_eq!(cluster.held, [found, uploaded].into());
-    assert_eq!(
-        cluster.ask(UploadRequest::PutAbort(vec![uploaded])),
-        Reply::Done
-    );
+    assert_eq!(cluster.ask(UploadRequest::PutAbort(vec![uploaded])), Reply::Done);
     cluster.run(SOON);
     assert_eq!(cluster.held, [found].into());
 }

@@ -77,10 +77,7 @@ pub(super) struct Backlog {
 
 impl Backlog {
     pub(super) fn new(job: &Job) -> Backlog {
-        let mut backlog = Backlog {
-            span: SPAN.max(16 * job.batch),
-            ..Backlog::default()
-        };
+        let mut backlog = Backlog { span: SPAN.max(16 * job.batch), ..Backlog::default() };
         backlog.fill_window(job);
         backlog
     }
@@ -182,10 +179,7 @@ impl Backlog {
     /// The fresh inputs that may be handed out now, those that the node holds first.
     fn fresh(&self, holds: &dyn Fn(u32) -> bool) -> impl Iterator<Item = u32> {
         let waiting = self.sets(|state| matches!(state, Fresh | Hinted(_)));
-        let oldest = waiting
-            .filter_map(BTreeSet::first)
-            .min()
-            .map_or(0, |it| *it);
+        let oldest = waiting.filter_map(BTreeSet::first).min().map_or(0, |it| *it);
         let horizon = oldest + self.span;
         let near = move || self.inputs(&Fresh).take_while(move |it| *it < horizon);
         let held = near().filter(|it| holds(*it));
@@ -297,11 +291,7 @@ impl Backlog {
         }
         let trouble = self.troubles.entry(*input);
         let is_row = match outcome {
-            Outcome::Error(_) => trouble
-                .or_default()
-                .failed_on
-                .replace(node.clone())
-                .is_some(),
+            Outcome::Error(_) => trouble.or_default().failed_on.replace(node.clone()).is_some(),
             Outcome::Unread(_) => {
                 *trouble.or_default().unreadable_since.get_or_insert(now) + DEFER_MAX <= now
             }

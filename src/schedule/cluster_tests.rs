@@ -74,12 +74,8 @@ fn faulty_setting(seed: u64) -> Setting {
         let mut one = plan("lenet", rng.below(5_000), count, batch, micros);
         one.weight = 1 + rng.below(4) as u32;
         one.model = ["lenet", "resnet50"][rng.below(2) as usize];
-        one.bad = (0..rng.below(5))
-            .map(|_| rng.below(count.into()) as u32)
-            .collect();
-        one.bad_on_first = (0..rng.below(5))
-            .map(|_| rng.below(count.into()) as u32)
-            .collect();
+        one.bad = (0..rng.below(5)).map(|_| rng.below(count.into()) as u32).collect();
+        one.bad_on_first = (0..rng.below(5)).map(|_| rng.below(count.into()) as u32).collect();
         jobs.push(one);
     }
     jobs.sort_by_key(|plan| plan.at);
@@ -107,13 +103,8 @@ fn faulty_setting(seed: u64) -> Setting {
     }
     Setting {
         nodes,
-        slowness: (0..nodes)
-            .map(|_| [1, 1, 1, 5][rng.below(4) as usize])
-            .collect(),
-        delay: (
-            Duration::from_micros(100),
-            Duration::from_millis(1 + rng.below(80)),
-        ),
+        slowness: (0..nodes).map(|_| [1, 1, 1, 5][rng.below(4) as usize]).collect(),
+        delay: (Duration::from_micros(100), Duration::from_millis(1 + rng.below(80))),
         loss_percent: rng.below(25),
         duplicate_percent: rng.below(25),
         jobs,
@@ -150,10 +141,7 @@ fn without_failures_no_input_runs_twice_and_no_node_idles() {
         let mut world = World::new(faultless_setting(nodes, plans.clone()), seed);
         world.run(Duration::from_secs(1_000));
         check_rows(&world, &plans);
-        assert!(
-            world.runs.values().all(|runs| runs.len() == 1),
-            "seed {seed}"
-        );
+        assert!(world.runs.values().all(|runs| runs.len() == 1), "seed {seed}");
         assert!(
             world.longest_idle <= Duration::from_micros(400),
             "seed {seed}: idle for {:?}, a result and an assignment take 0.4 ms",
@@ -195,11 +183,7 @@ fn errors_are_tried_by_two_nodes_and_no_more() {
         let distinct: BTreeSet<&NodeId> = runs.iter().collect();
         let failed_first = one.bad_on_first.contains(input) && runs[0] == node("n0");
         let expected = 1 + usize::from(one.bad.contains(input) || failed_first);
-        assert_eq!(
-            (runs.len(), distinct.len()),
-            (expected, expected),
-            "{input}"
-        );
+        assert_eq!((runs.len(), distinct.len()), (expected, expected), "{input}");
     }
 }
 
@@ -223,10 +207,7 @@ fn counts_side_by_side(world: &World, plans: &[Plan], nodes: usize) -> Vec<(u64,
             let margin = (nodes as u64 + 1) * u64::from(batch);
             now[&JobId(job)] + margin < u64::from(plans[job as usize].inputs)
         };
-        let shares = [
-            counts.0 / u64::from(plans[0].weight),
-            counts.1 / u64::from(plans[1].weight),
-        ];
+        let shares = [counts.0 / u64::from(plans[0].weight), counts.1 / u64::from(plans[1].weight)];
         if left(0) && left(1) && shares.iter().all(|share| *share >= least) {
             samples.push(counts);
         }
@@ -263,10 +244,7 @@ fn rates_follow_the_weights_within_ten_percent() {
 
 #[test]
 fn rates_follow_changed_weights_and_a_paused_job_does_not_catch_up() {
-    let plans = vec![
-        plan("lenet", 300, 6_000, 4, 5_000),
-        plan("resnet50", 300, 6_000, 4, 5_000),
-    ];
+    let plans = vec![plan("lenet", 300, 6_000, 4, 5_000), plan("resnet50", 300, 6_000, 4, 5_000)];
     let mut setting = faultless_setting(4, plans);
     let seconds = Duration::from_secs;
     setting.controls = vec![

@@ -49,13 +49,8 @@ impl Scheduler {
         let (active, job) = (&self.jobs[&id], jobs.job(id)?);
         let held = |input: u32| holds(&node, &job.inputs[input as usize]);
         let count = active.task_size(&node, &self.nodes[&node]);
-        let inputs = active
-            .backlog
-            .choose(&node, self.is_alone(&node, active), count, &held);
-        self.jobs
-            .get_mut(&id)?
-            .share
-            .record_dispatch(inputs.len() as u64);
+        let inputs = active.backlog.choose(&node, self.is_alone(&node, active), count, &held);
+        self.jobs.get_mut(&id)?.share.record_dispatch(inputs.len() as u64);
         self.assign(now, jobs, node, id, inputs, holds)
     }
 
@@ -71,9 +66,8 @@ impl Scheduler {
 
     /// Has a free node repeat the task that is due first. If that is in the future, notes when.
     fn speculate(&mut self, now: Time, jobs: &Jobs, holds: Holds) -> Option<ScheduleOutput> {
-        let pairs = self
-            .free_nodes()
-            .flat_map(|free| self.tasks().map(move |(_, task)| (free, task)));
+        let pairs =
+            self.free_nodes().flat_map(|free| self.tasks().map(move |(_, task)| (free, task)));
         let due =
             pairs.filter_map(|(free, task)| Some((self.repeat_due(free, task)?, free.0, task)));
         let (due, node, task) = due.min_by_key(|(due, ..)| *due)?;
@@ -82,11 +76,7 @@ impl Scheduler {
             return None;
         }
         let backlog = &self.jobs[&task.job].backlog;
-        let inputs = task
-            .inputs
-            .iter()
-            .copied()
-            .filter(|it| backlog.may_repeat(*it));
+        let inputs = task.inputs.iter().copied().filter(|it| backlog.may_repeat(*it));
         self.assign(now, jobs, node.clone(), task.job, inputs.collect(), holds)
     }
 
@@ -109,9 +99,8 @@ impl Scheduler {
         let with_work = self.jobs.values().filter(|active| active.has_work());
         let wanted: BTreeSet<_> = with_work.map(|active| &active.model).collect();
         let nodes = self.nodes.values();
-        let working: Vec<&WorkerRecord> = nodes
-            .filter(|node| wanted.iter().any(|model| node.has_loaded(model)))
-            .collect();
+        let working: Vec<&WorkerRecord> =
+            nodes.filter(|node| wanted.iter().any(|model| node.has_loaded(model))).collect();
         let mut entering = Vec::new();
         for (id, active) in &mut self.jobs {
             let mut loaded = working.iter().map(|node| node.has_loaded(&active.model));
@@ -149,12 +138,7 @@ impl Scheduler {
         let mut best: Option<(JobId, &ActiveJob)> = None;
         for (id, active) in &self.jobs {
             let better = best.is_none_or(|(_, best)| active.share.pass <= best.share.pass);
-            let retry = || {
-                active
-                    .backlog
-                    .retries(name, self.is_alone(name, active))
-                    .next()
-            };
+            let retry = || active.backlog.retries(name, self.is_alone(name, active)).next();
             if better
                 && !active.paused
                 && node.has_loaded(&active.model)
@@ -222,9 +206,7 @@ impl Scheduler {
             let (active, job) = (self.jobs.get_mut(&id)?, jobs.job(id)?);
             let held = |input: u32| holds(node, &job.inputs[input as usize]);
             let size = active.task_size(node, known);
-            let inputs = active
-                .backlog
-                .hint(job, (node, self.nodes.len()), size, &held);
+            let inputs = active.backlog.hint(job, (node, self.nodes.len()), size, &held);
             let (model, inputs) = (active.model.clone(), assigned(&inputs, job));
             (!inputs.is_empty()).then_some(Hint { model, inputs })
         };

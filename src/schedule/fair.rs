@@ -46,14 +46,7 @@ pub struct Share {
 impl Share {
     /// Starts with `served` queries at a pass of zero.
     pub fn new(batch: u32, weight: u32, served: u64) -> Share {
-        Share {
-            batch,
-            weight,
-            served,
-            pass: 0,
-            credit: 0,
-            surplus: 0,
-        }
+        Share { batch, weight, served, pass: 0, credit: 0, surplus: 0 }
     }
 
     /// What this many queries add to the pass.

@@ -39,10 +39,7 @@ pub fn model(name: &str) -> Model {
 pub fn inputs(count: u32) -> Vec<Blob> {
     let input = |number: u32| Blob {
         name: FileName::new(&format!("digit{number}.png")).expect("a name"),
-        id: BlobId {
-            term: Term(1),
-            counter: u64::from(number),
-        },
+        id: BlobId { term: Term(1), counter: u64::from(number) },
         bytes: 100,
         digest: Digest::of(&number.to_le_bytes()),
     };
@@ -228,16 +225,9 @@ impl World {
         let timers = timers.chain(schedulers.filter_map(|(_, s)| s.poll_timeout()));
         let timer = timers.min();
         let next = due.into_iter().chain(timer).min().expect("something to do");
-        self.steps_without_progress = if next > self.now {
-            0
-        } else {
-            self.steps_without_progress + 1
-        };
-        assert!(
-            self.steps_without_progress < 50_000,
-            "time stands still at {}",
-            self.now
-        );
+        self.steps_without_progress =
+            if next > self.now { 0 } else { self.steps_without_progress + 1 };
+        assert!(self.steps_without_progress < 50_000, "time stands still at {}", self.now);
         self.now = self.now.max(next);
         if due.is_some_and(|due| due <= self.now) {
             let (_, event) = self.queue.pop_first().expect("it is due");
@@ -329,14 +319,7 @@ impl World {
         let plan = self.setting.jobs[number].clone();
         let at = WallTime(self.now.0 / 1_000_000);
         let rows = inputs(plan.inputs);
-        self.jobs.submit(
-            &model(plan.model),
-            "digit.png",
-            plan.batch,
-            plan.weight,
-            at,
-            rows.into(),
-        );
+        self.jobs.submit(&model(plan.model), "digit.png", plan.batch, plan.weight, at, rows.into());
     }
 
     /// Jobs are submitted in the order of the plans, so their ids are indexes.
@@ -353,12 +336,7 @@ impl World {
         let life = *life;
         let mut worker = Worker::new(1);
         worker.handle_incarnation(Incarnation(life));
-        let machine = Machine {
-            worker,
-            life,
-            busy: false,
-            idle_since: None,
-        };
+        let machine = Machine { worker, life, busy: false, idle_since: None };
         self.machines.insert(name.clone(), machine);
         self.announce(&name);
         for network in MODELS {
@@ -455,10 +433,7 @@ impl World {
     fn compute(&mut self, name: &NodeId, task: Assignment) {
         let now = self.now;
         let machine = self.machines.get_mut(name).expect("it has just asked");
-        assert!(
-            !std::mem::replace(&mut machine.busy, true),
-            "P8: {name} at {now}"
-        );
+        assert!(!std::mem::replace(&mut machine.busy, true), "P8: {name} at {now}");
         if let Some(since) = machine.idle_since {
             self.longest_idle = self.longest_idle.max(now.since(since));
         }
@@ -475,10 +450,7 @@ impl World {
             let outcome = if fails {
                 Outcome::Error("not an image".into())
             } else {
-                Outcome::Label {
-                    label: label_of(task.job, index),
-                    confidence: 0.5,
-                }
+                Outcome::Label { label: label_of(task.job, index), confidence: 0.5 }
             };
             rows.push((index, outcome));
         }

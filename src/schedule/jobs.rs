@@ -155,11 +155,7 @@ impl Job {
 
     /// How long the job has run until `uptime`, or until the last row of a job that gets no more.
     pub fn lasted(&self, uptime: Duration) -> Duration {
-        let until = if self.is_final() {
-            self.last_row
-        } else {
-            uptime
-        };
+        let until = if self.is_final() { self.last_row } else { uptime };
         until.saturating_sub(self.began)
     }
 
@@ -181,11 +177,7 @@ impl Job {
             p99: self.timing.percentile(99),
             rate_10s: self.recent.rate(millis(self.began), millis(uptime)),
             rate_total: self.counted as f64 * 1_000.0 / lasted as f64,
-            assigned_nodes: if self.is_final() {
-                Vec::new()
-            } else {
-                assigned
-            },
+            assigned_nodes: if self.is_final() { Vec::new() } else { assigned },
         }
     }
 
@@ -258,9 +250,7 @@ impl Jobs {
     pub fn model_blobs(&self) -> BTreeSet<BlobId> {
         let published = self.models.values().map(|published| &published.model);
         let models = published.chain(self.unfinished().map(|job| &job.model));
-        models
-            .flat_map(|model| [model.manifest.1, model.weights.1])
-            .collect()
+        models.flat_map(|model| [model.manifest.1, model.weights.1]).collect()
     }
 
     /// Numbers the next job above `job`, of which only the result file is left.

@@ -12,17 +12,12 @@ use crate::wire::schedule::{JobControl, Outcome};
 
 /// The statistics of the first job at this time, in milliseconds.
 fn stats(jobs: &Jobs, now: u64) -> JobStats {
-    jobs.job(JobId(0))
-        .unwrap()
-        .stats(Duration::from_millis(now), vec![])
+    jobs.job(JobId(0)).unwrap().stats(Duration::from_millis(now), vec![])
 }
 
 /// The histogram's bins are 0.8 % wide, and their middles count.
 fn is_percentile(found: f64, exact: f64) {
-    assert!(
-        (found / exact - 1.0).abs() < 0.004,
-        "{found} is not {exact}"
-    );
+    assert!((found / exact - 1.0).abs() < 0.004, "{found} is not {exact}");
 }
 
 #[test]
@@ -31,23 +26,12 @@ fn an_input_has_the_first_row_that_is_applied_and_counts_once() {
     let second = Duration::from_secs(1);
     let first = finished(0, second, vec![(0, answer("a")), (1, answer("b"))]);
     assert_eq!(finish(&mut jobs, &first, 1_000), 2);
-    let again = finished(
-        0,
-        second,
-        vec![(1, answer("c")), (2, answer("d")), (9, answer("x"))],
-    );
+    let again = finished(0, second, vec![(1, answer("c")), (2, answer("d")), (9, answer("x"))]);
     assert_eq!(finish(&mut jobs, &again, 2_000), 1);
     assert_eq!(finish(&mut jobs, &again, 3_000), 0);
-    assert_eq!(
-        finish(&mut jobs, &finished(7, second, vec![(0, answer("a"))]), 0),
-        0
-    );
-    let labels: Vec<Outcome> = jobs
-        .rows(JobId(0), 0, 9)
-        .unwrap()
-        .into_iter()
-        .map(|r| r.outcome)
-        .collect();
+    assert_eq!(finish(&mut jobs, &finished(7, second, vec![(0, answer("a"))]), 0), 0);
+    let labels: Vec<Outcome> =
+        jobs.rows(JobId(0), 0, 9).unwrap().into_iter().map(|r| r.outcome).collect();
     assert_eq!(labels, [answer("a"), answer("b"), answer("d")]);
     assert!(jobs.job(JobId(0)).unwrap().rows_complete());
     assert_eq!(stats(&jobs, 9_000).count, 3);
@@ -69,17 +53,11 @@ fn the_result_file_is_quoted_ordered_and_holds_the_rows_so_far() {
         \"a,\"\"b\"\".png\",\"cat, tabby\",0.250000,\n\
         digit2.png,7,0.250000,\n\
         digit3.png,,,\"line 1\nline 2\"\n";
-    assert_eq!(
-        String::from_utf8(jobs.job(JobId(0)).unwrap().csv()).unwrap(),
-        expected
-    );
+    assert_eq!(String::from_utf8(jobs.job(JobId(0)).unwrap().csv()).unwrap(), expected);
     let names = |rows: Vec<crate::wire::client::Row>| -> Vec<String> {
         rows.iter().map(|row| row.file.to_string()).collect()
     };
-    assert_eq!(
-        names(jobs.tail(JobId(0), 2).unwrap()),
-        ["a,\"b\".png", "digit2.png"]
-    );
+    assert_eq!(names(jobs.tail(JobId(0), 2).unwrap()), ["a,\"b\".png", "digit2.png"]);
     assert_eq!(
         names(jobs.rows(JobId(0), 1, 2).unwrap()),
         ["digit2.png"],
@@ -154,15 +132,8 @@ fn a_job_is_queued_then_in_progress_then_completed() {
     let status = |jobs: &Jobs, started: bool| jobs.infos(&|_| started)[0].status;
     assert_eq!(status(&jobs, false), JobStatus::Queued);
     assert_eq!(status(&jobs, true), JobStatus::InProgress);
-    assert!(
-        !jobs.complete(JobId(0), WallTime(1), None),
-        "a row is missing"
-    );
-    finish(
-        &mut jobs,
-        &finished(0, Duration::ZERO, vec![(0, answer("0"))]),
-        1,
-    );
+    assert!(!jobs.complete(JobId(0), WallTime(1), None), "a row is missing");
+    finish(&mut jobs, &finished(0, Duration::ZERO, vec![(0, answer("0"))]), 1);
     assert_eq!(status(&jobs, false), JobStatus::InProgress);
     assert_eq!(jobs.pinned_blobs(JobId(0)).count(), 1);
     assert_eq!(jobs.tail(JobId(0), 5).unwrap().len(), 1);
@@ -170,10 +141,7 @@ fn a_job_is_queued_then_in_progress_then_completed() {
     assert!(!jobs.complete(JobId(0), WallTime(3), None));
     let ended = jobs.job(JobId(0)).unwrap();
     assert_eq!((ended.counted, ended.total), (1, 1));
-    assert!(
-        ended.inputs.is_empty() && !ended.has_row(0),
-        "bounded history"
-    );
+    assert!(ended.inputs.is_empty() && !ended.has_row(0), "bounded history");
     let late = finished(0, Duration::ZERO, vec![(0, answer("1"))]);
     assert_eq!(finish(&mut jobs, &late, 3), 0, "a late result");
     assert_eq!(status(&jobs, false), JobStatus::Completed);
@@ -185,10 +153,7 @@ fn a_job_is_queued_then_in_progress_then_completed() {
 fn a_job_is_paused_resumed_and_cancelled() {
     use JobControl::{Cancel, Pause, Resume, Weight};
     let (mut jobs, job) = (one_job(9, 1), JobId(0));
-    assert_eq!(
-        jobs.control(JobId(9), Pause),
-        Err(Refusal::UnknownJob(JobId(9)))
-    );
+    assert_eq!(jobs.control(JobId(9), Pause), Err(Refusal::UnknownJob(JobId(9))));
     // The last column says whether the row of a task that was running counts.
     let steps = [
         (Pause, Ok(JobStatus::Paused), 1),
@@ -224,10 +189,7 @@ fn jobs_over_the_same_files_share_a_list_and_the_last_one_gives_up_their_bytes()
     let snapshot = crate::wire::encode(&jobs);
     let mut restored: Jobs = crate::wire::decode_large(&snapshot).expect("what was encoded");
     assert_eq!(restored, jobs);
-    assert!(Arc::ptr_eq(
-        &list(&restored, ids[0]),
-        &list(&restored, ids[2])
-    ));
+    assert!(Arc::ptr_eq(&list(&restored, ids[0]), &list(&restored, ids[2])));
     let pinned = |jobs: &Jobs, id| jobs.pinned_blobs(id).count();
     assert_eq!(ids.map(|id| pinned(&restored, id)), [0, 2, 0]);
     restored.control(ids[0], JobControl::Cancel).unwrap();
@@ -236,10 +198,7 @@ fn jobs_over_the_same_files_share_a_list_and_the_last_one_gives_up_their_bytes()
     let without = crate::wire::encode(&restored).len();
     submit(&mut restored, 300);
     let more = crate::wire::encode(&restored).len() - without;
-    assert!(
-        more < 500,
-        "a second job over the same files takes {more} bytes"
-    );
+    assert!(more < 500, "a second job over the same files takes {more} bytes");
 }
 
 #[test]
@@ -263,11 +222,7 @@ fn the_newest_publication_holds_and_old_ones_stay_while_jobs_use_them() {
     assert_eq!(jobs.publish(newer.clone()), Some(1));
     assert_eq!(jobs.model("resnet50").unwrap().model, newer);
     assert_eq!(jobs.unfinished().next().unwrap().model, old);
-    finish(
-        &mut jobs,
-        &finished(0, Duration::ZERO, vec![(0, answer("0"))]),
-        0,
-    );
+    finish(&mut jobs, &finished(0, Duration::ZERO, vec![(0, answer("0"))]), 0);
     jobs.complete(JobId(0), WallTime(0), None);
     assert_eq!(jobs.unfinished().count(), 0);
     assert!(jobs.model("alexnet").is_none());

@@ -109,15 +109,7 @@ struct Task {
 
 impl Task {
     fn new(id: AssignmentId, token: u64, job: JobId, inputs: Vec<u32>, dispatched: Time) -> Task {
-        Task {
-            id,
-            token,
-            job,
-            inputs,
-            dispatched,
-            late: false,
-            repeat: None,
-        }
+        Task { id, token, job, inputs, dispatched, late: false, repeat: None }
     }
 }
 
@@ -206,11 +198,10 @@ impl ActiveJob {
     /// `None` before the first result.
     fn query_time(&self, node: &NodeId) -> Option<Duration> {
         let own = self.work.get(node);
-        own.and_then(|it| it.elapsed.checked_div(it.queries))
-            .or_else(|| {
-                let elapsed: Duration = self.work.values().map(|it| it.elapsed).sum();
-                elapsed.checked_div(self.work.values().map(|it| it.queries).sum())
-            })
+        own.and_then(|it| it.elapsed.checked_div(it.queries)).or_else(|| {
+            let elapsed: Duration = self.work.values().map(|it| it.elapsed).sum();
+            elapsed.checked_div(self.work.values().map(|it| it.queries).sum())
+        })
     }
 }
 
@@ -238,18 +229,12 @@ pub struct Scheduler {
 
 impl Scheduler {
     pub fn new(term: Term, now: Time) -> Scheduler {
-        Scheduler {
-            term,
-            began: now,
-            ..Scheduler::default()
-        }
+        Scheduler { term, began: now, ..Scheduler::default() }
     }
 
     /// Whether a task of `job` was handed out, or found running, in this term.
     pub fn started(&self, job: JobId) -> bool {
-        self.jobs
-            .get(&job)
-            .is_some_and(|active| !active.work.is_empty())
+        self.jobs.get(&job).is_some_and(|active| !active.work.is_empty())
     }
 
     /// Queries of `job` that are finished or in tasks. `None` once the job has ended.
@@ -277,11 +262,7 @@ impl Scheduler {
                 let mut jobs = self.jobs.values().filter(|active| !active.paused);
                 jobs.find_map(|active| active.obstacle(name, node))?
             };
-            Some(LateNode {
-                name: name.clone(),
-                seconds,
-                why,
-            })
+            Some(LateNode { name: name.clone(), seconds, why })
         };
         self.nodes.iter().filter_map(late).collect()
     }
@@ -346,9 +327,7 @@ impl Scheduler {
             self.wake(false);
         }
         if self.retry_at.take_if(|at| *at <= now).is_some() {
-            self.jobs
-                .values_mut()
-                .for_each(|it| it.backlog.retry_deferred());
+            self.jobs.values_mut().for_each(|it| it.backlog.retry_deferred());
             self.wake(true);
         }
         if self.speculate_at.is_some_and(|at| at <= now) {
@@ -389,9 +368,7 @@ impl Scheduler {
     /// When [`Scheduler::handle_timeout`] is due, if ever.
     pub fn poll_timeout(&self) -> Option<Time> {
         let repeat_at = |task: &Task| task.repeat.as_ref().map(|(at, _)| *at);
-        let of_tasks = self
-            .tasks()
-            .flat_map(|(_, task)| [repeat_at(task), self.deadline(task)]);
+        let of_tasks = self.tasks().flat_map(|(_, task)| [repeat_at(task), self.deadline(task)]);
         let grace = self.grace_end().filter(|_| !self.nothing_to_assign);
         let others = [grace, self.retry_at, self.speculate_at, self.proposal_due()];
         of_tasks.chain(others).flatten().min()
@@ -400,10 +377,7 @@ impl Scheduler {
     /// The end of [`REPORT_GRACE`], while some node has not reported.
     fn grace_end(&self) -> Option<Time> {
         let is_silent = |node: &WorkerRecord| node.status.is_none();
-        self.nodes
-            .values()
-            .any(is_silent)
-            .then_some(self.began + REPORT_GRACE)
+        self.nodes.values().any(is_silent).then_some(self.began + REPORT_GRACE)
     }
 
     /// Returns the first violated invariant.

@@ -63,8 +63,7 @@ impl Networks {
     pub fn try_model(&mut self, now: Time, files: ModelFiles) -> Reply {
         let key = files.key();
         let is_other = |other: &ModelFiles| other.key() != key;
-        self.trials
-            .retain(|(other, asked)| now < *asked + SILENCE_MAX && is_other(other));
+        self.trials.retain(|(other, asked)| now < *asked + SILENCE_MAX && is_other(other));
         if self.loaded.contains(&key) {
             return Reply::Done;
         }
@@ -133,11 +132,7 @@ impl Networks {
             _ => RETRY,
         };
         let retry_at = now + wait;
-        let failure = Failure {
-            why,
-            retry_at,
-            wait,
-        };
+        let failure = Failure { why, retry_at, wait };
         self.failed.insert(key, failure);
     }
 }
@@ -152,12 +147,7 @@ mod tests {
 
     fn files(model: &Model) -> Option<ModelFiles> {
         let located = |(name, blob): &(FileName, BlobId)| Located {
-            blob: Blob {
-                id: *blob,
-                name: name.clone(),
-                bytes: 1,
-                digest: model.digest,
-            },
+            blob: Blob { id: *blob, name: name.clone(), bytes: 1, digest: model.digest },
             sources: Vec::new(),
         };
         Some(ModelFiles {

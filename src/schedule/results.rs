@@ -29,10 +29,7 @@ impl Scheduler {
             return;
         }
         let (running, token) = (status.running.take(), status.token);
-        let competition_stale = known
-            .status
-            .as_ref()
-            .is_none_or(|it| it.models != status.models);
+        let competition_stale = known.status.as_ref().is_none_or(|it| it.models != status.models);
         known.status = Some(status);
         match (running, &mut known.task) {
             (Some((id, ..)), Some(task)) if task.id == id => task.repeat = None,
@@ -98,13 +95,8 @@ impl Scheduler {
             "{LOSSES_MAX} nodes failed while they classified it, the last one {node}. \
              Check this file: it may crash the network"
         );
-        let blamed = task
-            .inputs
-            .iter()
-            .filter(|it| died && active.backlog.record_loss(job, **it));
-        let rows = blamed
-            .map(|input| (*input, Outcome::Error(why.clone())))
-            .collect();
+        let blamed = task.inputs.iter().filter(|it| died && active.backlog.record_loss(job, **it));
+        let rows = blamed.map(|input| (*input, Outcome::Error(why.clone()))).collect();
         self.end_task(now, job, node, &task, rows);
     }
 
@@ -180,10 +172,7 @@ fn shortened(outcome: Outcome) -> Outcome {
         text
     };
     match outcome {
-        Outcome::Label { label, confidence } => Outcome::Label {
-            label: cut(label),
-            confidence,
-        },
+        Outcome::Label { label, confidence } => Outcome::Label { label: cut(label), confidence },
         Outcome::Ranking(labels) => {
             let cut = |(label, confidence)| (cut(label), confidence);
             Outcome::Ranking(labels.into_iter().take(RANKING_MAX).map(cut).collect())

@@ -38,10 +38,7 @@ pub struct Rows {
 
 impl Rows {
     pub fn new(count: usize) -> Rows {
-        Rows {
-            count,
-            ..Rows::default()
-        }
+        Rows { count, ..Rows::default() }
     }
 
     /// Fills the slot of `input`. Returns false if there is no such slot, or if it is filled.

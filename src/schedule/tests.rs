@@ -16,10 +16,7 @@ use crate::wire::schedule::{
 };
 
 pub fn answer(label: &str) -> Outcome {
-    Outcome::Label {
-        label: label.into(),
-        confidence: 0.25,
-    }
+    Outcome::Label { label: label.into(), confidence: 0.25 }
 }
 
 pub fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
@@ -120,16 +117,9 @@ fn the_bound_is_one_batch_without_failures() {
 // The worker.
 
 fn assignment(term: u64, token: u64) -> Assignment {
-    let input = AssignedInput {
-        index: 4,
-        blob: inputs(1).remove(0),
-        sources: Vec::new(),
-    };
+    let input = AssignedInput { index: 4, blob: inputs(1).remove(0), sources: Vec::new() };
     Assignment {
-        id: AssignmentId {
-            term: Term(term),
-            counter: 1,
-        },
+        id: AssignmentId { term: Term(term), counter: 1 },
         token,
         job: JobId(0),
         model: model("lenet").key(),
@@ -192,12 +182,7 @@ impl Leader {
     /// No node has reported yet.
     fn elected(jobs: Jobs, nodes: &str) -> Leader {
         let scheduler = Scheduler::new(Term(1), Time(0));
-        let mut leader = Leader {
-            jobs,
-            scheduler,
-            images: 1_000,
-            ..Leader::default()
-        };
+        let mut leader = Leader { jobs, scheduler, images: 1_000, ..Leader::default() };
         leader.members(nodes, true);
         leader
     }
@@ -237,11 +222,7 @@ impl Leader {
 
     /// The node reports that it runs these inputs, for this leader or for a former one.
     fn runs(&mut self, name: char, inputs: &[u32]) {
-        let task = self
-            .tasks
-            .get(&named(name))
-            .cloned()
-            .unwrap_or(assignment(0, 0));
+        let task = self.tasks.get(&named(name)).cloned().unwrap_or(assignment(0, 0));
         let mut status = self.status(task.token);
         status.running = Some((task.id, task.job, inputs.to_vec()));
         self.report(name, status, None);
@@ -250,17 +231,9 @@ impl Leader {
     /// The node ends its task with this outcome for each input. Returns the inputs of its next task.
     fn ends(&mut self, name: char, outcome: Outcome) -> Vec<u32> {
         let task = self.tasks.remove(&named(name)).expect("a task");
-        let rows = task
-            .inputs
-            .iter()
-            .map(|it| (it.index, outcome.clone()))
-            .collect();
+        let rows = task.inputs.iter().map(|it| (it.index, outcome.clone())).collect();
         let (id, waited) = (task.id, self.waited);
-        self.report(
-            name,
-            self.status(task.token + 1),
-            Some(TaskResult { id, rows, waited }),
-        );
+        self.report(name, self.status(task.token + 1), Some(TaskResult { id, rows, waited }));
         self.inputs(name)
     }
 
@@ -388,10 +361,7 @@ fn results_are_proposed_together_and_the_last_ones_at_once() {
 #[test]
 fn a_node_is_told_once_what_it_may_be_given_next_and_is_given_that() {
     let mut leader = Leader::new(20, 2, "ab");
-    assert_eq!(
-        [leader.hints('a'), leader.hints('b')],
-        [[2, 3, 4, 5], [8, 9, 10, 11]]
-    );
+    assert_eq!([leader.hints('a'), leader.hints('b')], [[2, 3, 4, 5], [8, 9, 10, 11]]);
     assert_eq!(leader.inputs('b'), [6, 7], "not what the other prepares");
     assert_eq!([leader.answers('b'), leader.hints('b')], [[8, 9], [12, 13]]);
     // What a dead node was to prefetch, other nodes may prefetch.
@@ -447,10 +417,7 @@ fn an_input_whose_nodes_die_runs_alone_and_gets_an_error_row_in_the_end() {
     for (dead, name) in names.chars().enumerate().skip(1) {
         leader.members(&names[dead..], true);
         // Both inputs of `a` are suspects, but only the first one kills further nodes.
-        assert_eq!(
-            leader.answers(name),
-            [u32::from(dead == usize::from(LOSSES_MAX))]
-        );
+        assert_eq!(leader.answers(name), [u32::from(dead == usize::from(LOSSES_MAX))]);
     }
     leader.wait(10);
     let row = leader.rows().into_iter().find(|(input, _)| *input == 0);

@@ -32,11 +32,7 @@ impl Timing {
         let micros = (elapsed / 1_000).min(MICROS_MAX);
         let (wide_micros, count) = (u128::from(micros), u128::from(queries));
         let first = self.queries == 0;
-        self.shortest = if first {
-            micros
-        } else {
-            self.shortest.min(micros)
-        };
+        self.shortest = if first { micros } else { self.shortest.min(micros) };
         self.longest = self.longest.max(micros);
         self.queries += queries;
         self.sum += wide_micros * count;

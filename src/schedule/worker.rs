@@ -48,10 +48,7 @@ pub struct Worker {
 impl Worker {
     /// `images` as in [`WorkerStatus`].
     pub fn new(images: u16) -> Worker {
-        Worker {
-            images,
-            ..Worker::default()
-        }
+        Worker { images, ..Worker::default() }
     }
 
     /// Sets the node's incarnation. It must be called before the first leader is known: the
@@ -96,11 +93,7 @@ impl Worker {
     }
 
     pub fn handle_result(&mut self, result: TaskResult) {
-        if self
-            .running
-            .take_if(|running| running.0 == result.id)
-            .is_some()
-        {
+        if self.running.take_if(|running| running.0 == result.id).is_some() {
             self.token += 1;
             self.result = Some(result);
             self.report_at_once();
@@ -128,9 +121,7 @@ impl Worker {
             token: self.token,
             running: self.running.clone(),
             models: loaded.cloned().collect(),
-            failed_models: failed
-                .map(|(model, why)| (model.clone(), why.clone()))
-                .collect(),
+            failed_models: failed.map(|(model, why)| (model.clone(), why.clone())).collect(),
             images: self.images,
         }
     }

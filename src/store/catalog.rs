@@ -249,8 +249,7 @@ impl Catalog {
 
     /// Whether `server` is listed as a holder of `blob`.
     pub fn lists(&self, blob: &BlobId, server: &Server) -> bool {
-        self.record(blob)
-            .is_some_and(|record| record.replicas.contains(server))
+        self.record(blob).is_some_and(|record| record.replicas.contains(server))
     }
 
     /// The newest blob that was ever put, even if it was deleted since.
@@ -303,11 +302,7 @@ impl Catalog {
             assert!(name.job().is_none() || file.next.0 <= 1, "{name} put twice");
         }
         for record in self.blobs.values() {
-            assert!(
-                !record.deleted || record.pins > 0,
-                "{} kept",
-                record.blob.id
-            );
+            assert!(!record.deleted || record.pins > 0, "{} kept", record.blob.id);
             assert!(record.replicas.is_sorted_by(|a, b| a < b));
             named -= usize::from(!record.deleted);
         }
@@ -320,10 +315,7 @@ impl Catalog {
         if let Some(record) = self.blobs.get(&upload.blob.id) {
             return record.version;
         }
-        let next = self
-            .files
-            .get(&upload.blob.name)
-            .map_or(0, |file| file.next.0);
+        let next = self.files.get(&upload.blob.name).map_or(0, |file| file.next.0);
         // Two successive leaders may each have made the result file. The first one counts.
         if upload.blob.name.job().is_some() && next > 0 {
             return Version(0);
@@ -356,13 +348,8 @@ impl Catalog {
         replicas.dedup();
         self.newest = self.newest.max(Some(upload.blob.id));
         self.record_change(upload.blob.id);
-        let record = VersionRecord {
-            blob: upload.blob.clone(),
-            version,
-            replicas,
-            deleted: false,
-            pins: 0,
-        };
+        let record =
+            VersionRecord { blob: upload.blob.clone(), version, replicas, deleted: false, pins: 0 };
         self.insert_record(record)
     }
 

@@ -111,9 +111,7 @@ impl LocalCopies {
             }
         };
         self.revision = catalog.revision();
-        let deleted = changed
-            .into_iter()
-            .filter(|blob| self.check_copy(*blob, catalog));
+        let deleted = changed.into_iter().filter(|blob| self.check_copy(*blob, catalog));
         deleted.collect()
     }
 
@@ -186,14 +184,10 @@ impl LocalCopies {
     #[must_use]
     pub fn missing(&mut self) -> Vec<BlobId> {
         let absent = |blob: &BlobId| !self.in_flight.contains_key(blob);
-        let after = self.cursor.map_or(0, |cursor| {
-            self.lost.iter().take_while(|blob| **blob <= cursor).count()
-        });
-        let round = self
-            .lost
-            .iter()
-            .skip(after)
-            .chain(self.lost.iter().take(after));
+        let after = self
+            .cursor
+            .map_or(0, |cursor| self.lost.iter().take_while(|blob| **blob <= cursor).count());
+        let round = self.lost.iter().skip(after).chain(self.lost.iter().take(after));
         let missing: Vec<BlobId> = round.copied().filter(absent).take(MISSING_MAX).collect();
         self.cursor = missing.last().copied();
         missing

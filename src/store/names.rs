@@ -74,7 +74,6 @@ impl<'a> Pattern<'a> {
     }
 
     pub fn matches(&self, name: &str) -> bool {
-        name.strip_prefix(self.stem)
-            .is_some_and(|rest| rest.ends_with(self.extension))
+        name.strip_prefix(self.stem).is_some_and(|rest| rest.ends_with(self.extension))
     }
 }

@@ -90,11 +90,7 @@ impl NewFiles {
     /// The files with these blobs, which are checked at once.
     fn among(&mut self, blobs: &[BlobId]) -> impl Iterator<Item = &mut NewFile> {
         let blobs: BTreeSet<&BlobId> = blobs.iter().collect();
-        if self
-            .files
-            .iter()
-            .any(|new| blobs.contains(&new.file.blob.id))
-        {
+        if self.files.iter().any(|new| blobs.contains(&new.file.blob.id)) {
             self.due = Time(0);
         }
         let files = self.files.iter_mut();
@@ -185,16 +181,10 @@ impl NewFile {
     }
 
     fn located(&self, members: &Candidates) -> Located {
-        Located {
-            blob: self.file.blob.clone(),
-            sources: self.sources(members),
-        }
+        Located { blob: self.file.blob.clone(), sources: self.sources(members) }
     }
 
     fn finished(&self) -> UploadedFile {
-        UploadedFile {
-            replicas: self.holders.iter().cloned().collect(),
-            ..self.file.clone()
-        }
+        UploadedFile { replicas: self.holders.iter().cloned().collect(), ..self.file.clone() }
     }
 }

@@ -61,10 +61,7 @@ pub struct PendingUploads {
 
 impl PendingUploads {
     pub fn new(term: Term) -> PendingUploads {
-        PendingUploads {
-            term,
-            ..PendingUploads::default()
-        }
+        PendingUploads { term, ..PendingUploads::default() }
     }
 
     /// Whether this leader has issued the id `blob`.
@@ -88,10 +85,7 @@ impl PendingUploads {
 
     /// A new blob id, for bytes that the leader itself writes.
     pub fn next_blob(&mut self) -> BlobId {
-        let blob = BlobId {
-            term: self.term,
-            counter: self.counter,
-        };
+        let blob = BlobId { term: self.term, counter: self.counter };
         self.counter += 1;
         blob
     }
@@ -167,11 +161,7 @@ impl PendingUploads {
             };
             self.pending.insert(blob, pending);
             let copies = copies as u8;
-            placements.push(Placement {
-                blob,
-                targets,
-                copies,
-            });
+            placements.push(Placement { blob, targets, copies });
         }
         if !placements.is_empty() {
             self.begun.insert(begin_id.clone(), placements.clone());

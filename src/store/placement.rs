@@ -55,12 +55,7 @@ impl<'a> Ring<'a> {
             |(node, member): (&'a NodeId, &'a Member)| (ring_position(node.as_str()), node, member);
         let mut members: Vec<_> = view.members.iter().map(place).collect();
         members.sort_by(|a, b| (a.0, a.1).cmp(&(b.0, b.1)));
-        let mut ring = Ring {
-            view,
-            members,
-            last,
-            machines: BTreeSet::new(),
-        };
+        let mut ring = Ring { view, members, last, machines: BTreeSet::new() };
         let open = ring.members.iter().map(|(.., member)| *member);
         let open = open.filter(|member| !ring.comes_last(member));
         ring.machines = open.map(Member::machine).collect();

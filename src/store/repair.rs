@@ -197,9 +197,8 @@ impl Repair {
             let mut named: BTreeSet<&Server> = named.collect();
             named.retain(|server| !proposed.remove.contains(server));
             let dead = named.iter().find(|server| view.server(server).is_none());
-            let dead = dead
-                .filter(|_| named.len() > record.blob.name.replicas())
-                .map(|s| (*s).clone());
+            let dead =
+                dead.filter(|_| named.len() > record.blob.name.replicas()).map(|s| (*s).clone());
             proposed.remove.extend(dead.clone());
             changes.push(ReplicaChange {
                 blob: *blob,
@@ -290,10 +289,7 @@ impl Repair {
         let times = orders.chain(proposed).chain(retries);
         let times = times.chain(self.avoided.values().copied());
         let left = (!self.unchecked.is_empty() || self.may_order).then_some(Time(0));
-        times
-            .chain(self.doubted.values().copied())
-            .chain(left)
-            .min()
+        times.chain(self.doubted.values().copied()).chain(left).min()
     }
 
     /// Panics if the tables disagree or a bound is exceeded. For tests and the simulator.
@@ -303,10 +299,7 @@ impl Repair {
             assert_eq!(orders.blobs.values().sum::<u64>(), orders.bytes);
             assert!(orders.bytes <= TARGET_BYTES_MAX || orders.blobs.len() == 1);
             for blob in orders.blobs.keys() {
-                assert!(
-                    self.ordered[blob].contains(server),
-                    "{blob} from {server:?}"
-                );
+                assert!(self.ordered[blob].contains(server), "{blob} from {server:?}");
             }
         }
         let ordered: usize = self.ordered.values().map(BTreeSet::len).sum();
@@ -334,28 +327,21 @@ impl Repair {
         if let Some(changed) = changed {
             self.unchecked.extend(changed);
         } else {
-            self.unchecked
-                .extend(catalog.records().map(|record| record.blob.id));
+            self.unchecked.extend(catalog.records().map(|record| record.blob.id));
             self.unchecked.extend(self.copies.keys());
             let gone = |server: &&Server| !members.contains_key(*server);
             let gone: Vec<Server> = self.orders.keys().filter(gone).cloned().collect();
             gone.iter().for_each(|server| self.cancel_orders(server));
         }
-        self.last_check = Some(LastCheck {
-            view: view.number,
-            members,
-            revision: catalog.revision(),
-        });
+        self.last_check =
+            Some(LastCheck { view: view.number, members, revision: catalog.revision() });
     }
 
     /// Ends everything whose time is up. Returns the proposed changes that the catalog does not
     /// show, to propose them again. They are not dropped, because they may already be in the
     /// log.
     fn expire(&mut self, now: Time) -> Vec<ReplicaChange> {
-        let late = self
-            .orders
-            .iter()
-            .filter(|(_, orders)| orders.deadline <= now);
+        let late = self.orders.iter().filter(|(_, orders)| orders.deadline <= now);
         let late: Vec<Server> = late.map(|(server, _)| server.clone()).collect();
         for server in late {
             self.cancel_orders(&server);
@@ -438,11 +424,7 @@ impl Repair {
         let remove: Vec<Server> = holders.iter().filter(goes).copied().cloned().collect();
         let proposed = self.propose(now, record.blob.id);
         proposed.remove.extend(remove.iter().cloned());
-        ReplicaChange {
-            blob: record.blob.id,
-            add: Vec::new(),
-            remove,
-        }
+        ReplicaChange { blob: record.blob.id, add: Vec::new(), remove }
     }
 
     /// Orders copies of queued blobs, those with the fewest copies first, as far as members
@@ -501,11 +483,8 @@ impl Repair {
         // If there are enough copies, one is to move, which makes sense only to a machine that has none.
         let used = ring.machines_of(holders.iter().copied());
         let is_move = used.len() >= self.target_copies(record, view);
-        let is_apart = |server: &Server| {
-            ring.machines_of([server])
-                .iter()
-                .all(|it| !used.contains(it))
-        };
+        let is_apart =
+            |server: &Server| ring.machines_of([server]).iter().all(|it| !used.contains(it));
         let has_none = |server: &Server| {
             // A member whose old copy is being removed gets a new one only after the removal is
             // in the log. Otherwise the two could not be told apart.
@@ -522,10 +501,7 @@ impl Repair {
                 && !self.avoided.contains_key(server)
                 && !retry.is_some_and(|retry| retry.failed.contains(server))
         };
-        let (name, count) = (
-            record.blob.name.as_str(),
-            self.missing_copies(record, view, ring),
-        );
+        let (name, count) = (record.blob.name.as_str(), self.missing_copies(record, view, ring));
         let holders = || holders.iter().copied();
         let mut chosen = ring.targets(name, holders(), is_good, count);
         if chosen.len() < count {
@@ -584,11 +560,7 @@ impl Repair {
 
     /// Members whose copies are on the way or proposed.
     fn pending_holders(&self, record: &VersionRecord) -> BTreeSet<Server> {
-        let mut pending_holders = self
-            .ordered
-            .get(&record.blob.id)
-            .cloned()
-            .unwrap_or_default();
+        let mut pending_holders = self.ordered.get(&record.blob.id).cloned().unwrap_or_default();
         if let Some(proposed) = self.proposed.get(&record.blob.id) {
             pending_holders.extend(proposed.add.iter().cloned());
         }
@@ -604,9 +576,7 @@ impl Repair {
             view.server(server).is_some()
                 && !leaves(server)
                 && (self.doubted.is_empty()
-                    || !self
-                        .doubted
-                        .contains_key(&(record.blob.id, (*server).clone())))
+                    || !self.doubted.contains_key(&(record.blob.id, (*server).clone())))
         };
         record.replicas.iter().filter(counts).collect()
     }
@@ -615,10 +585,7 @@ impl Repair {
     fn locate(&self, record: &VersionRecord, view: &View) -> Located {
         let readable = self.readable_holders(record, view).into_iter();
         let sources = readable.filter_map(|server| view.server(server));
-        Located {
-            blob: record.blob.clone(),
-            sources: sources.cloned().collect(),
-        }
+        Located { blob: record.blob.clone(), sources: sources.cloned().collect() }
     }
 
     /// Members with capacity for at least half of what one fetches at a time. The others get
@@ -700,11 +667,7 @@ impl Repair {
 
     /// `server` could not copy `blob`, so the next try waits, each time longer.
     fn back_off(&mut self, now: Time, blob: BlobId, server: &Server) {
-        let first = Retry {
-            wait: RETRY_TIME.0,
-            due: now,
-            failed: BTreeSet::new(),
-        };
+        let first = Retry { wait: RETRY_TIME.0, due: now, failed: BTreeSet::new() };
         let retry = self.retries.entry(blob).or_insert(first);
         retry.failed.insert(server.clone());
         if retry.due <= now || retry.due == Time::MAX {
@@ -716,10 +679,7 @@ impl Repair {
     /// Cancels the orders of `blob` at the members for which `condition` holds.
     fn cancel_orders_of_blob(&mut self, blob: &BlobId, condition: impl Fn(&Server) -> bool) {
         let ordered = self.ordered.get(blob).into_iter().flatten();
-        let ended: Vec<Server> = ordered
-            .filter(|server| condition(server))
-            .cloned()
-            .collect();
+        let ended: Vec<Server> = ordered.filter(|server| condition(server)).cloned().collect();
         for server in ended {
             // The member has reported nothing, so its other orders keep their deadline.
             let deadline = self.orders.get(&server).map(|orders| orders.deadline);
@@ -737,12 +697,8 @@ impl Repair {
         let Some(proposed) = self.proposed.get_mut(&record.blob.id) else {
             return;
         };
-        proposed
-            .add
-            .retain(|server| !record.replicas.contains(server));
-        proposed
-            .remove
-            .retain(|server| record.replicas.contains(server));
+        proposed.add.retain(|server| !record.replicas.contains(server));
+        proposed.remove.retain(|server| record.replicas.contains(server));
         if proposed.add.is_empty() && proposed.remove.is_empty() {
             self.proposed.remove(&record.blob.id);
         }

@@ -48,18 +48,12 @@ pub fn member(number: u64, state: MemberState) -> Member {
 /// A view of the members `live`, some of them suspected.
 pub fn view(number: u64, live: &[u64], suspect: &[u64]) -> View {
     let state = |n| {
-        if suspect.contains(&n) {
-            MemberState::Suspect
-        } else {
-            MemberState::Alive
-        }
+        if suspect.contains(&n) { MemberState::Suspect } else { MemberState::Alive }
     };
     let members = live.iter().map(|n| member(*n, state(*n)));
     View {
         number,
-        members: members
-            .map(|member| (member.node.clone(), member))
-            .collect::<BTreeMap<_, _>>(),
+        members: members.map(|member| (member.node.clone(), member)).collect::<BTreeMap<_, _>>(),
         ..View::default()
     }
 }
@@ -70,21 +64,14 @@ pub fn view_of_machines(number: u64, machines: &[(u64, u8)]) -> View {
     let mut view = view(number, &live, &[]);
     for (member, machine) in machines {
         let member = view.members.get_mut(&server(*member).node);
-        member
-            .expect("live")
-            .addr
-            .set_ip([10, 0, 0, *machine].into());
+        member.expect("live").addr.set_ip([10, 0, 0, *machine].into());
     }
     view
 }
 
 /// All members of `view` may get new files.
 pub fn candidates(view: &View) -> Candidates<'_> {
-    Candidates {
-        view,
-        unreachable: &NOBODY,
-        last: BTreeSet::new(),
-    }
+    Candidates { view, unreachable: &NOBODY, last: BTreeSet::new() }
 }
 
 /// Where the first copies of a new file go.
@@ -99,27 +86,16 @@ pub fn name(text: &str) -> FileName {
 }
 
 pub fn blob(term: u64, counter: u64) -> BlobId {
-    BlobId {
-        term: Term(term),
-        counter,
-    }
+    BlobId { term: Term(term), counter }
 }
 
 /// The content of `id` under the name `text`.
 pub fn content(text: &str, id: BlobId) -> Blob {
-    Blob {
-        id,
-        name: name(text),
-        bytes: 10,
-        digest: Digest::of(text.as_bytes()),
-    }
+    Blob { id, name: name(text), bytes: 10, digest: Digest::of(text.as_bytes()) }
 }
 
 pub fn upload(text: &str, blob: BlobId, replicas: &[u64]) -> UploadedFile {
-    UploadedFile {
-        blob: content(text, blob),
-        replicas: servers(replicas),
-    }
+    UploadedFile { blob: content(text, blob), replicas: servers(replicas) }
 }
 
 pub fn put(text: &str, blob: BlobId, replicas: &[u64]) -> CatalogCommand {

@@ -59,11 +59,7 @@ pub enum Purpose {
     /// Each becomes the newest version of its name.
     Store,
     /// They are the inputs of an attended job. Their names are from [`FileName::of_input`].
-    Classify {
-        model: (String, Digest),
-        wanted: Wanted,
-        title: String,
-    },
+    Classify { model: (String, Digest), wanted: Wanted, title: String },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -188,12 +184,7 @@ impl Upload {
             if !replicas.is_empty() {
                 let (name, bytes) = self.files[*index].clone();
                 let (id, digest) = (*id, *digest);
-                let blob = Blob {
-                    id,
-                    name,
-                    bytes,
-                    digest,
-                };
+                let blob = Blob { id, name, bytes, digest };
                 let replicas = replicas.clone();
                 self.stored.insert(*index, UploadedFile { blob, replicas });
             }
@@ -234,11 +225,8 @@ impl Upload {
         let Some(lost) = lost else {
             return self.request(Step::Commit);
         };
-        let refusal = Refusal::TooFewCopies {
-            name: self.files[lost].0.clone(),
-            stored: 0,
-            wanted: 1,
-        };
+        let refusal =
+            Refusal::TooFewCopies { name: self.files[lost].0.clone(), stored: 0, wanted: 1 };
         self.start_over(now, refusal);
     }
 
@@ -269,16 +257,9 @@ impl Upload {
                 let files = self.stored.values().cloned().collect();
                 let commit = match self.purpose.clone() {
                     Purpose::Store => ChangeRequest::PutCommit(files),
-                    Purpose::Classify {
-                        model,
-                        wanted,
-                        title,
-                    } => ChangeRequest::Classify {
-                        model,
-                        wanted,
-                        title,
-                        files,
-                    },
+                    Purpose::Classify { model, wanted, title } => {
+                        ChangeRequest::Classify { model, wanted, title, files }
+                    }
                 };
                 Request::Change(id, commit)
             }
@@ -305,10 +286,7 @@ impl Upload {
     }
 
     fn handle_refusal(&mut self, now: Time, step: Step, refusal: Refusal) {
-        let is_certain = matches!(
-            refusal,
-            Refusal::UnknownUpload | Refusal::TooFewCopies { .. }
-        );
+        let is_certain = matches!(refusal, Refusal::UnknownUpload | Refusal::TooFewCopies { .. });
         if refusal == Refusal::UnknownUpload || (is_certain && self.attempt > 0) {
             self.start_over(now, refusal);
         } else if step == Step::Commit && !is_certain {

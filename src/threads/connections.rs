@@ -106,10 +106,7 @@ impl OpenConnection {
         let number = shared.connections.add(stream, key)?;
         count(&shared.counters.connections_accepted);
         count(&shared.counters.connections_open);
-        Some(OpenConnection {
-            shared: shared.clone(),
-            number,
-        })
+        Some(OpenConnection { shared: shared.clone(), number })
     }
 }
 
@@ -128,9 +125,7 @@ pub(super) fn start<S: Service>(
     service: Arc<S>,
 ) -> Result<(), String> {
     let own = shared.clone();
-    shared
-        .supervisor
-        .spawn("connections", move || run(listener, own, service))
+    shared.supervisor.spawn("connections", move || run(listener, own, service))
 }
 
 /// Accepts connections until the process stops. To stop, the process connects to itself, because this thread waits until

@@ -66,10 +66,7 @@ impl CopyChecker {
         // Otherwise the check would fill the page cache with files that nobody else reads.
         reader.forget_cached();
         count(&self.shared.counters.copies_checked);
-        add(
-            &self.shared.counters.copy_bytes_checked,
-            reader.trailer().bytes,
-        );
+        add(&self.shared.counters.copy_bytes_checked, reader.trailer().bytes);
         Ok(Ok(()))
     }
 

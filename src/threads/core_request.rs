@@ -14,19 +14,13 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each `reply` has room for one reply.
 pub(super) enum CoreRequest {
     /// A client's command.
-    Request {
-        request: Request,
-        reply: Sender<Reply>,
-    },
+    Request { request: Request, reply: Sender<Reply> },
     /// Tell all members.
     Audit(AuditEntry),
     /// This node's copy of the blob is corrupt or missing.
     Corrupt(BlobId),
     /// Uploaded blobs are synced to this disk. The reply is `Done`, once the core knows them.
-    Stored {
-        blobs: Vec<BlobId>,
-        reply: Sender<Reply>,
-    },
+    Stored { blobs: Vec<BlobId>, reply: Sender<Reply> },
 }
 
 /// Waits for the core's reply. Returns `None` if it does not come in time.

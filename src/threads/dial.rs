@@ -54,10 +54,7 @@ pub(super) fn exchange(
     match (ask(), request) {
         (Ok(MembershipReply::Present { digest, .. }), MembershipRequest::Probe { is_new, .. }) => {
             let gets_datagrams = !is_new || gets_datagrams(to, keyring);
-            Ok(MembershipReply::Present {
-                digest,
-                gets_datagrams,
-            })
+            Ok(MembershipReply::Present { digest, gets_datagrams })
         }
         (Err(WireError::KeyRefused(key)), MembershipRequest::Join(_)) => {
             let key = key.display().to_string();

@@ -52,19 +52,11 @@ fn copy(
     shared: &Shared,
     throttle: Throttle<'_>,
 ) -> Result<Vec<bool>, DiskError> {
-    let mut copies = NewCopies {
-        new,
-        blobs,
-        shared,
-        throttle,
-        writer: None,
-        batch: blobs.batch()?,
-    };
+    let mut copies =
+        NewCopies { new, blobs, shared, throttle, writer: None, batch: blobs.batch()? };
     let mut copied = Vec::with_capacity(new.len());
-    let mut reader = Puller::new(
-        Dialer::new(shared.keyring.clone(), None),
-        Some(shared.me.clone()),
-    );
+    let mut reader =
+        Puller::new(Dialer::new(shared.keyring.clone(), None), Some(shared.me.clone()));
     for result in reader.read(new, &mut copies) {
         if let Err(PullError::Sink(why)) = &result {
             log::warn!("cannot copy a file to this disk: {why}");

@@ -61,9 +61,7 @@ mod tests {
         let greetings = Greetings::default();
         let connect = |machine: u8, times: usize| {
             let theirs = TcpStream::connect(addr).expect("it listens");
-            theirs
-                .set_read_timeout(Some(test_support::TIMEOUT))
-                .expect("open");
+            theirs.set_read_timeout(Some(test_support::TIMEOUT)).expect("open");
             let own = Arc::new(listener.accept().expect("connected").0);
             (0..times).for_each(|_| greetings.add([10, 0, 0, machine].into(), &own));
             (theirs, own)

@@ -108,12 +108,7 @@ struct Chunk {
 
 impl<'a> Incoming<'a> {
     pub(super) fn new(blobs: &'a Blobs, headers: &'a [BlobHeader]) -> Incoming<'a> {
-        Incoming {
-            blobs,
-            headers,
-            arrived: Mutex::default(),
-            changed: Condvar::new(),
-        }
+        Incoming { blobs, headers, arrived: Mutex::default(), changed: Condvar::new() }
     }
 
     /// Writes the blobs to disk. They are not durable yet.
@@ -196,9 +191,7 @@ impl<'a> Incoming<'a> {
 
     fn open(&self, number: usize) -> Result<File, Ended> {
         let temporary = self.arrived.lock().files[number].clone();
-        let opened = self
-            .blobs
-            .open_incoming(&temporary, self.headers[number].blob);
+        let opened = self.blobs.open_incoming(&temporary, self.headers[number].blob);
         opened.map_err(|_| Ended)
     }
 }
@@ -222,8 +215,7 @@ impl Source for Incoming<'_> {
                     Some(file) => file,
                     None => file.insert(self.open(number)?),
                 };
-                file.read_exact_at(&mut buffer, position)
-                    .map_err(|_| Ended)?;
+                file.read_exact_at(&mut buffer, position).map_err(|_| Ended)?;
                 if let Err(error) = sink(&buffer) {
                     return Ok(Err(error));
                 }

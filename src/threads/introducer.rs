@@ -27,12 +27,7 @@ impl MembershipCore for Introducer {
     }
 
     fn handle_command(&mut self, now: Time, command: PingCommand) {
-        let PingCommand::Request {
-            request,
-            is_local,
-            reply,
-        } = command
-        else {
+        let PingCommand::Request { request, is_local, reply } = command else {
             return;
         };
         // It fails if the client has gone.
@@ -108,10 +103,7 @@ pub fn start_introducer(bound: Bound, keyring: Keyring) -> Result<Running, Start
         stop: stopped.clone(),
         shared: shared.clone(),
     };
-    let service = IntroducerService {
-        shared: shared.clone(),
-        ping,
-    };
+    let service = IntroducerService { shared: shared.clone(), ping };
     start_keys(&shared, stopped)?;
     shared.supervisor.spawn("ping", move || thread.run())?;
     connections::start(bound.listener, &shared, Arc::new(service))?;
@@ -141,9 +133,6 @@ mod tests {
         let silent = |last| MembershipReply::Wait(WaitReason::MembersSilent { last });
         assert_eq!(named(silent(own)), silent(outside));
         let members = MembershipReply::Members;
-        assert_eq!(
-            named(members(vec![own, other])),
-            members(vec![outside, other])
-        );
+        assert_eq!(named(members(vec![own, other])), members(vec![outside, other]));
     }
 }

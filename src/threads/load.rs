@@ -131,9 +131,8 @@ impl LoadThread {
         let network = files.key();
         let copies = MEMORY_FOR_FILE + rayon::current_num_threads() as u64;
         let wanted = copies * files.weights.blob.bytes;
-        let unloaded = self
-            .networks
-            .make_room(needed, || free_memory().is_none_or(|free| free >= wanted));
+        let unloaded =
+            self.networks.make_room(needed, || free_memory().is_none_or(|free| free >= wanted));
         if !unloaded.is_empty() {
             // It fails if the process stops.
             let _ = self.results.send(NodeEvent::Unloaded(unloaded));
@@ -182,10 +181,7 @@ mod tests {
         let networks = Networks::default();
         let key = |name: &str| (name.to_string(), Digest::of(name.as_bytes()));
         for (time, name) in ["a", "b", "c", "d"].into_iter().enumerate() {
-            let loaded = Loaded {
-                network: Box::new(BrightnessNetwork(4)),
-                manifest: manifest(),
-            };
+            let loaded = Loaded { network: Box::new(BrightnessNetwork(4)), manifest: manifest() };
             networks.insert(key(name), Time(time as u64), loaded);
         }
         assert!(networks.get(&key("a"), Time(9)).is_some());

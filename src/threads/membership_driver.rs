@@ -113,8 +113,7 @@ impl MembershipDriver {
         });
         if joining.sent != status {
             joining.sent.clone_from(&status);
-            self.queued_events
-                .push_back(NodeEvent::JoinWaits(status.clone()));
+            self.queued_events.push_back(NodeEvent::JoinWaits(status.clone()));
         }
         if now.since(joining.since) >= SLOW_JOIN && joining.logged != status {
             log::warn!("not joined yet: {status}");
@@ -162,10 +161,7 @@ impl MembershipDriver {
         let arrive = self.membership.gets_datagrams();
         if arrive != std::mem::replace(&mut self.gets_datagrams, arrive) {
             let (addr, state) = (self.listen, if arrive { "open" } else { "closed: open it" });
-            log::warn!(
-                "UDP port {} is {state} in the firewall of this machine",
-                addr.port()
-            );
+            log::warn!("UDP port {} is {state} in the firewall of this machine", addr.port());
             self.queued_events.push_back(NodeEvent::Datagrams(arrive));
         }
     }
@@ -177,9 +173,7 @@ impl MembershipDriver {
         }
         if self.addresses_due.is_none() {
             let now = self.shared.clock.now();
-            let earliest = self
-                .addresses_saved
-                .map_or(now, |at| at + ADDRESSES_INTERVAL);
+            let earliest = self.addresses_saved.map_or(now, |at| at + ADDRESSES_INTERVAL);
             self.addresses_due = Some(earliest.max(now));
         }
         let view = self.membership.view().clone();
@@ -211,14 +205,8 @@ fn counters(stats: &Stats) -> Vec<(&'static str, u64)> {
         ("pings_repeated", probes.retried),
         ("pings_unanswered", probes.missed),
         ("pings_for_others_ignored", probes.ignored),
-        (
-            "round_trip_median_us",
-            probes.round_trip_median.as_micros() as u64,
-        ),
-        (
-            "round_trip_max_us",
-            probes.round_trip_max.as_micros() as u64,
-        ),
+        ("round_trip_median_us", probes.round_trip_median.as_micros() as u64),
+        ("round_trip_max_us", probes.round_trip_max.as_micros() as u64),
         ("accusations", stats.accusations),
         ("refutations", stats.refutations),
         ("removals", stats.removals),
@@ -238,8 +226,7 @@ impl MembershipCore for MembershipDriver {
             PingCommand::Join { is_new } => self.membership.handle_join(now, is_new),
             PingCommand::Named(named) => {
                 let introducers = named.introducers.clone();
-                self.membership
-                    .set_introducers(introducers, named.has_first);
+                self.membership.set_introducers(introducers, named.has_first);
                 self.named = named;
                 self.address_due = now;
             }
@@ -281,27 +268,23 @@ impl MembershipCore for MembershipDriver {
             }
             Output::ViewChanged => self.view_changed = true,
             Output::Enter { cluster, begins } => {
-                self.queued_events
-                    .push_back(NodeEvent::Enter { cluster, begins });
+                self.queued_events.push_back(NodeEvent::Enter { cluster, begins });
             }
             Output::Joined { member, cluster } => {
                 *self.shared.cluster.write() = Some(cluster);
                 log::info!("joined cluster {cluster:?} as {}", member.process_id());
-                self.queued_events
-                    .push_back(NodeEvent::Joined { member, cluster });
+                self.queued_events.push_back(NodeEvent::Joined { member, cluster });
             }
             Output::JoinRefused { reason } | Output::Evicted { reason }
                 if self.take_new_name(&reason) => {}
             Output::JoinRefused { reason } => {
                 log::error!("cannot join: {reason}");
-                self.queued_events
-                    .push_back(NodeEvent::JoinRefused(reason.to_string()));
+                self.queued_events.push_back(NodeEvent::JoinRefused(reason.to_string()));
             }
             Output::Left => self.queued_events.push_back(NodeEvent::Left),
             Output::Evicted { reason } => return Err(reason.to_string()),
             Output::Incarnation(incarnation) => {
-                self.queued_commands
-                    .push_back(DiskCommand::Incarnation(incarnation));
+                self.queued_commands.push_back(DiskCommand::Incarnation(incarnation));
             }
         }
         // At once, so that `node` learns that it has joined before it gets the first view.

@@ -6,12 +6,7 @@ use std::path::Path;
 /// `memory.stat` with the memory that the kernel cannot take back.
 const GROUPS: [[&str; 4]; 2] = [
     ["", "sys/fs/cgroup", "memory.max", "anon "],
-    [
-        "memory",
-        "sys/fs/cgroup/memory",
-        "memory.limit_in_bytes",
-        "total_rss ",
-    ],
+    ["memory", "sys/fs/cgroup/memory", "memory.limit_in_bytes", "total_rss "],
 ];
 
 /// In bytes. `None` if the system does not tell.
@@ -23,13 +18,8 @@ fn free_below(root: &Path) -> Option<u64> {
     let mut free = number(&root.join("proc/meminfo"), "MemAvailable:")? << 10;
     let own = std::fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     for [name, top, limit, used] in GROUPS {
-        let mut groups = own
-            .lines()
-            .filter_map(|line| line.split_once(&format!(":{name}:/")));
-        let groups = groups
-            .next()
-            .into_iter()
-            .flat_map(|(_, group)| Path::new(group).ancestors());
+        let mut groups = own.lines().filter_map(|line| line.split_once(&format!(":{name}:/")));
+        let groups = groups.next().into_iter().flat_map(|(_, group)| Path::new(group).ancestors());
         for folder in groups.map(|group| root.join(top).join(group)) {
             let limit = number(&folder.join(limit), "").unwrap_or(u64::MAX);
             let used = number(&folder.join("memory.stat"), used).unwrap_or(0);
@@ -54,24 +44,12 @@ mod tests {
     fn the_smallest_limit_counts() {
         let root = tempfile::tempdir().unwrap();
         for (file, text, free) in [
-            (
-                "proc/meminfo",
-                "MemTotal: 99 kB\nMemAvailable:  8 kB\n",
-                8192,
-            ),
+            ("proc/meminfo", "MemTotal: 99 kB\nMemAvailable:  8 kB\n", 8192),
             ("proc/self/cgroup", "4:memory:/old\n0::/slice/node\n", 8192),
             ("sys/fs/cgroup/slice/node/memory.max", "max\n", 8192),
             ("sys/fs/cgroup/slice/memory.max", "5000\n", 5000),
-            (
-                "sys/fs/cgroup/slice/memory.stat",
-                "file 9\nanon 1000\n",
-                4000,
-            ),
-            (
-                "sys/fs/cgroup/memory/old/memory.limit_in_bytes",
-                "3000\n",
-                3000,
-            ),
+            ("sys/fs/cgroup/slice/memory.stat", "file 9\nanon 1000\n", 4000),
+            ("sys/fs/cgroup/memory/old/memory.limit_in_bytes", "3000\n", 3000),
         ] {
             let path = root.path().join(file);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();

@@ -354,10 +354,7 @@ fn start_keys(shared: &Arc<Shared>, stop: Receiver<()>) -> Result<(), String> {
         while stop.recv_timeout(KEY_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             match own.keyring.reload() {
                 Ok(true) => {
-                    log::info!(
-                        "the cluster keys in {} have changed",
-                        own.keyring.path().display()
-                    );
+                    log::info!("the cluster keys in {} have changed", own.keyring.path().display());
                     own.connections.end_removed_keys(&own.keyring);
                 }
                 Err(error) if own.may_warn("keys") => {

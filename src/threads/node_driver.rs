@@ -157,11 +157,7 @@ impl NodeDriver {
         let nothing_queued = self.disk_commands.is_empty()
             && self.ping_commands.is_empty()
             && self.accuracies.is_empty();
-        let longest = if nothing_queued {
-            WAIT_MAX
-        } else {
-            RETRY_INTERVAL
-        };
+        let longest = if nothing_queued { WAIT_MAX } else { RETRY_INTERVAL };
         let wait = self.shared.clock.until(self.node.poll_timeout(), longest);
         let input = select_biased! {
             recv(self.inputs.stop) -> _ => return ControlFlow::Break(()),
@@ -234,8 +230,7 @@ impl NodeDriver {
             self.peers.clear();
         }
         self.peers.retain(|server, peer| {
-            view.server(server)
-                .is_some_and(|member| member.addr == peer.addr)
+            view.server(server).is_some_and(|member| member.addr == peer.addr)
         });
         let cluster = *self.shared.cluster.read();
         let others = view.members.iter().filter(|(node, _)| *node != me);
@@ -301,11 +296,7 @@ impl NodeDriver {
                 sent.map_err(|error| format!("cannot send a write to thread log: {error}"))?;
             }
             Output::Fetch { blobs, are_new } => {
-                let fetch = if are_new {
-                    &self.devices.fetch_new
-                } else {
-                    &self.devices.fetch
-                };
+                let fetch = if are_new { &self.devices.fetch_new } else { &self.devices.fetch };
                 if let Err(error) = fetch.try_send(blobs) {
                     let order = error.into_inner();
                     let failed = order.iter().map(|located| (located.blob.id, false));

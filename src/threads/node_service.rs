@@ -110,11 +110,7 @@ pub(super) fn ask_membership(
 ) -> Result<Option<MembershipReply>, WireError> {
     let request: MembershipRequest = read_message(&mut connection.channel)?;
     let is_local = connection.is_local();
-    Ok(ping.ask(|reply| PingCommand::Request {
-        request,
-        is_local,
-        reply,
-    }))
+    Ok(ping.ask(|reply| PingCommand::Request { request, is_local, reply }))
 }
 
 impl NodeService {
@@ -208,12 +204,7 @@ impl NodeService {
     fn note(&self, client: SocketAddr, request: &Request) {
         if let Some(request) = audit::noteworthy(request) {
             let (at, node) = (self.shared.clock.wall(), self.shared.me.node.clone());
-            let entry = AuditEntry {
-                at,
-                client,
-                node,
-                request,
-            };
+            let entry = AuditEntry { at, client, node, request };
             self.shared.history.add(at, &entry.node, &entry);
             // Best effort: this node remembers it too.
             let _ = self.core_requests.try_send(CoreRequest::Audit(entry));
@@ -315,11 +306,7 @@ impl NodeService {
         let request = CoreRequest::Request { request, reply };
         if let Err(error) = self.core_requests.send_timeout(request, SEND_TIMEOUT) {
             count(&self.shared.counters.requests_refused);
-            let refusal = if error.is_timeout() {
-                Refusal::Busy
-            } else {
-                Refusal::Stopping
-            };
+            let refusal = if error.is_timeout() { Refusal::Busy } else { Refusal::Stopping };
             return Some(Reply::Refused(refusal));
         }
         loop {
@@ -370,11 +357,9 @@ impl NodeService {
     fn serve_blobs(&self, connection: &mut Connection) -> Result<(), WireError> {
         while connection.channel.wait(None)? {
             match read_message(&mut connection.channel)? {
-                BlobRequest::Store {
-                    blobs,
-                    next,
-                    copies,
-                } => return self.store(connection, &blobs, (&next, copies.into())),
+                BlobRequest::Store { blobs, next, copies } => {
+                    return self.store(connection, &blobs, (&next, copies.into()));
+                }
                 BlobRequest::Read(blobs) if blobs.len() <= PUT_FILES_MAX => {
                     for blob in blobs {
                         self.send(connection, blob)?;
@@ -394,9 +379,7 @@ impl NodeService {
     fn check(&self, blobs: &[BlobId]) -> Result<(), WireError> {
         for blob in blobs {
             // `check` tells the core if the copy is lost.
-            let _ = self
-                .copies
-                .check(*blob, |_| self.shared.fail_if_stopping())?;
+            let _ = self.copies.check(*blob, |_| self.shared.fail_if_stopping())?;
         }
         Ok(())
     }
@@ -474,10 +457,7 @@ impl NodeService {
         let blobs = headers.iter().map(|header| header.blob).collect();
         let bytes = headers.iter().map(|header| header.bytes).sum();
         add(&self.shared.counters.blob_bytes_stored, bytes);
-        let known = ask(&self.core_requests, |reply| CoreRequest::Stored {
-            blobs,
-            reply,
-        });
+        let known = ask(&self.core_requests, |reply| CoreRequest::Stored { blobs, reply });
         known.map(drop).ok_or_else(|| Refusal::Busy.to_string())
     }
 

@@ -65,14 +65,8 @@ impl PeerHandle {
         };
         // Linux allows 15 characters for the name of a thread.
         let name = format!("peer-{}", number % 100_000);
-        shared
-            .supervisor
-            .spawn_temporary(&name, move || thread.run())?;
-        Ok(PeerHandle {
-            addr,
-            queue: Some(queue),
-            waker,
-        })
+        shared.supervisor.spawn_temporary(&name, move || thread.run())?;
+        Ok(PeerHandle { addr, queue: Some(queue), waker })
     }
 
     /// Drops the message if the queue is full.

@@ -164,9 +164,7 @@ impl<C: MembershipCore> PingThread<C> {
             |error: io::Error| format!("the UDP socket failed: {error}: start the process again");
         while self.stop.try_recv() != Err(TryRecvError::Disconnected) {
             let timeout = clock.until(self.core.poll_timeout(), TURN_INTERVAL);
-            self.waker
-                .wait(self.socket.as_fd(), timeout)
-                .map_err(failed)?;
+            self.waker.wait(self.socket.as_fd(), timeout).map_err(failed)?;
             let has_strangers = self.drain_socket().map_err(failed)?;
             self.carry_out()?;
             for _ in 0..TURN_MAX {
@@ -226,10 +224,7 @@ impl<C: MembershipCore> PingThread<C> {
                 }
                 Opened::Version(version) => {
                     count(&counters.datagrams_bad);
-                    log::debug!(
-                        "datagram from {from} dropped: {}",
-                        WireError::Version(version)
-                    );
+                    log::debug!("datagram from {from} dropped: {}", WireError::Version(version));
                 }
             }
         }

@@ -74,8 +74,7 @@ impl Prefetcher {
         };
         let taken = inputs.iter().map(take).collect();
         let is_missing = |of: &ModelKey, blob| missing.contains(&blob) && of == model;
-        self.pending
-            .retain(|(model, want)| !is_missing(model, want.blob.id));
+        self.pending.retain(|(model, want)| !is_missing(model, want.blob.id));
         taken
     }
 
@@ -122,8 +121,7 @@ impl Prefetcher {
         decoded: Decoded,
     ) {
         self.decoded_bytes += size_of_val(&decoded[..]);
-        self.decoded
-            .insert((blob, model.1, self.next), (begun, decoded));
+        self.decoded.insert((blob, model.1, self.next), (begun, decoded));
         self.next += 1;
     }
 }
@@ -131,10 +129,7 @@ impl Prefetcher {
 /// The file of an input. `holders` is the list to which the input's sources refer.
 pub(super) fn want(input: &AssignedInput, holders: &[Member]) -> Located {
     let source = |place: &u16| holders.get(usize::from(*place)).cloned();
-    Located {
-        blob: input.blob.clone(),
-        sources: input.sources.iter().filter_map(source).collect(),
-    }
+    Located { blob: input.blob.clone(), sources: input.sources.iter().filter_map(source).collect() }
 }
 
 #[cfg(test)]
@@ -153,10 +148,7 @@ mod tests {
     }
 
     fn assignment(inputs: std::ops::Range<u64>) -> Assignment {
-        let id = AssignmentId {
-            term: Term(1),
-            counter: 1,
-        };
+        let id = AssignmentId { term: Term(1), counter: 1 };
         Assignment {
             id,
             token: 0,
@@ -164,10 +156,7 @@ mod tests {
             model: model(1),
             wanted: Wanted::Label,
             inputs: Vec::new(),
-            hints: vec![Hint {
-                model: model(1),
-                inputs: inputs.map(input).collect(),
-            }],
+            hints: vec![Hint { model: model(1), inputs: inputs.map(input).collect() }],
             holders: Vec::new(),
         }
     }
@@ -237,17 +226,10 @@ mod tests {
         let mut prefetcher = Prefetcher::default();
         prefetcher.add_hints(&mut assignment(0..PENDING_MAX as u64 + 9));
         assert_eq!(prefetcher.pending.len(), PENDING_MAX);
-        decode(
-            &mut prefetcher,
-            second(0),
-            DECODED_BYTES_MAX / 4 / STEP_INPUTS,
-        );
+        decode(&mut prefetcher, second(0), DECODED_BYTES_MAX / 4 / STEP_INPUTS);
         assert!(prefetcher.next_step(second(29), 1).is_none() && prefetcher.is_idle());
         prefetcher.add_hints(&mut assignment(9_000..9_003));
-        assert_eq!(
-            prefetcher.next_step(second(30), 1).expect("room").1.len(),
-            3
-        );
+        assert_eq!(prefetcher.next_step(second(30), 1).expect("room").1.len(), 3);
         assert!(prefetcher.decoded_bytes == 0 && prefetcher.decoded.is_empty());
     }
 }

@@ -72,9 +72,8 @@ impl PrepareThread {
         let prefetched = self.prefetcher.take(&model, &inputs);
         let missing = inputs.iter().zip(&prefetched);
         let missing = missing.filter(|(_, prefetched)| prefetched.is_none());
-        let missing: Vec<Located> = missing
-            .map(|(input, _)| want(input, &assignment.holders))
-            .collect();
+        let missing: Vec<Located> =
+            missing.map(|(input, _)| want(input, &assignment.holders)).collect();
         self.prefetcher.add_hints(&mut assignment);
         let mut decoded = self.decode(&missing, &loaded.manifest, || true).into_iter();
         result.waited = self.reader.waited_since(assigned);
@@ -93,14 +92,7 @@ impl PrepareThread {
         if indices.is_empty() {
             return self.results.send(NodeEvent::TaskDone(result)).is_ok();
         }
-        let task = Task {
-            result,
-            loaded,
-            wanted: assignment.wanted,
-            indices,
-            pixels,
-            assigned,
-        };
+        let task = Task { result, loaded, wanted: assignment.wanted, indices, pixels, assigned };
         self.infer.send(task).is_ok()
     }
 
@@ -116,12 +108,10 @@ impl PrepareThread {
         };
         // If an input cannot be decoded, its task decodes it again and reports the error.
         let decoded = self.decode(&wants, &loaded.manifest, || tasks.is_empty());
-        self.prefetcher
-            .postpone(&model, wants.split_off(decoded.len()));
+        self.prefetcher.postpone(&model, wants.split_off(decoded.len()));
         for (want, decoded) in wants.iter().zip(decoded) {
             if let Ok(decoded) = decoded {
-                self.prefetcher
-                    .add_decoded(&model, want.blob.id, begun, decoded);
+                self.prefetcher.add_decoded(&model, want.blob.id, begun, decoded);
             }
         }
     }
@@ -170,11 +160,7 @@ fn decode(
 ) -> Result<Decoded, Outcome> {
     // A file that is too large stays so. Any other may be readable later, when a holder is back.
     let content = content.map_err(|why| {
-        if want.blob.bytes > FILE_BYTES_MAX {
-            Outcome::Error(why)
-        } else {
-            Outcome::Unread(why)
-        }
+        if want.blob.bytes > FILE_BYTES_MAX { Outcome::Error(why) } else { Outcome::Unread(why) }
     })?;
     prepare(&content, manifest).map_err(|error| Outcome::Error(error.to_string()))
 }

@@ -74,10 +74,7 @@ pub(super) fn read_here(
             want.blob.bytes
         ));
     }
-    match copies
-        .blobs
-        .read_known(want.blob.id, want.blob.bytes, want.blob.digest)
-    {
+    match copies.blobs.read_known(want.blob.id, want.blob.bytes, want.blob.digest) {
         Ok(content) => Ok(content),
         Err(DiskError::NoBlob(_)) => {
             Err("no copy could be read: start the nodes that hold one".into())

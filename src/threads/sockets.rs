@@ -32,16 +32,9 @@ pub enum BindError {
          --listen address (port 0 takes a free port)",
         .addr.port(), .addr.ip()
     )]
-    InUse {
-        protocol: &'static str,
-        addr: SocketAddr,
-    },
+    InUse { protocol: &'static str, addr: SocketAddr },
     #[error("cannot listen on {protocol} {addr}: {cause}: give another --listen address")]
-    Refused {
-        protocol: &'static str,
-        addr: SocketAddr,
-        cause: io::Error,
-    },
+    Refused { protocol: &'static str, addr: SocketAddr, cause: io::Error },
 }
 
 /// Binds TCP and UDP to the port of `listen`. Port 0 takes any port that is free for both. The sockets get the packets for
@@ -52,21 +45,14 @@ pub fn bind(listen: SocketAddr) -> Result<Bound, BindError> {
         let addr = SocketAddr::new(listen.ip(), port);
         move |cause: io::Error| match cause.kind() {
             io::ErrorKind::AddrInUse => BindError::InUse { protocol, addr },
-            _ => BindError::Refused {
-                protocol,
-                addr,
-                cause,
-            },
+            _ => BindError::Refused { protocol, addr, cause },
         }
     };
     let mut attempts = 1;
     loop {
         let port = listen.port();
-        let listener = if listen.ip().is_loopback() {
-            bind_tcp(listen)
-        } else {
-            listen_everywhere(port)
-        };
+        let listener =
+            if listen.ip().is_loopback() { bind_tcp(listen) } else { listen_everywhere(port) };
         let listener = listener.map_err(failed("TCP", port))?;
         let bound = listener.local_addr().map_err(failed("TCP", port))?;
         let port = bound.port();

@@ -61,10 +61,7 @@ pub fn start(
     let (journal, recovered) = Journal::open(directory.path())?;
     let (blobs, held) = Blobs::open(directory.path())?;
     let identity = directory.identity().clone();
-    let me = Server {
-        node: identity.node.clone(),
-        storage: identity.storage,
-    };
+    let me = Server { node: identity.node.clone(), storage: identity.storage };
     let (shared, endings) = Shared::new(me, addr, identity.cluster, keyring);
     shared.history.restore(&directory.history());
     let seed = u64::from_le_bytes(random()?);
@@ -103,27 +100,12 @@ pub fn start(
     let (views, disk) = ((views, newest_view.clone()), devices.disk.clone());
     let own = (bound.listen, named);
     let has_fixed_name = arguments.name.is_some();
-    let driver = MembershipDriver::new(
-        membership,
-        shared.clone(),
-        events,
-        views,
-        disk,
-        own,
-        has_fixed_name,
-    );
-    start_ping(
-        driver,
-        bound.socket,
-        (&ping, ping_commands),
-        &stopped,
-        &shared,
-    )?;
+    let driver =
+        MembershipDriver::new(membership, shared.clone(), events, views, disk, own, has_fixed_name);
+    start_ping(driver, bound.socket, (&ping, ping_commands), &stopped, &shared)?;
     start_keys(&shared, stopped.clone())?;
     let (hosts, stop_names, names_ping) = (arguments.clone(), stopped.clone(), ping.clone());
-    shared.supervisor.spawn("names", move || {
-        names::run(&hosts, &stop_names, &names_ping)
-    })?;
+    shared.supervisor.spawn("names", move || names::run(&hosts, &stop_names, &names_ping))?;
     start_scrub(arguments.scrub_period(), &copies)?;
     let inputs = Inputs {
         stop: stopped,
@@ -231,9 +213,9 @@ fn start_log(
 ) -> Result<Sender<LogWrite>, String> {
     let (log, writes) = bounded(writers::WRITES_MAX);
     let (blobs, own, results) = (blobs.clone(), shared.clone(), results.clone());
-    shared.supervisor.spawn("log", move || {
-        writers::run_log(journal, writes, &blobs, &own, results)
-    })?;
+    shared
+        .supervisor
+        .spawn("log", move || writers::run_log(journal, writes, &blobs, &own, results))?;
     Ok(log)
 }
 
@@ -266,11 +248,9 @@ fn start_fetchers(
     for number in first..first + fetch::FETCHERS {
         let (orders, blobs) = (orders.clone(), blobs.clone());
         let (own, results) = (shared.clone(), results.clone());
-        shared
-            .supervisor
-            .spawn(&format!("fetch-{number}"), move || {
-                fetch::run(orders, blobs, own, share, results)
-            })?;
+        shared.supervisor.spawn(&format!("fetch-{number}"), move || {
+            fetch::run(orders, blobs, own, share, results)
+        })?;
     }
     Ok(fetch)
 }
@@ -280,9 +260,7 @@ fn start_lanes(count: usize) {
     let lanes = rayon::ThreadPoolBuilder::new().num_threads(count);
     let lanes = lanes.thread_name(|number| format!("lane-{number}"));
     // Fails if another node of this process, in a test, has started them.
-    let _ = lanes
-        .start_handler(|_| Priority::Background.apply())
-        .build_global();
+    let _ = lanes.start_handler(|_| Priority::Background.apply()).build_global();
 }
 
 fn start_load(
@@ -341,9 +319,7 @@ fn start_ping(
         let keyring = shared.keyring.clone();
         shared
             .supervisor
-            .spawn(&format!("dial-{number}"), move || {
-                dial::run(exchanges, ping, &keyring)
-            })?;
+            .spawn(&format!("dial-{number}"), move || dial::run(exchanges, ping, &keyring))?;
     }
     let thread = PingThread {
         core,

@@ -63,12 +63,8 @@ impl ThreadSupervisor {
     /// Also returns the channel that gets the first reason to end the process.
     pub fn new(clock: Clock) -> (ThreadSupervisor, Receiver<Ending>) {
         let (ending, endings) = bounded(1);
-        let supervisor = ThreadSupervisor {
-            clock,
-            handles: Arc::default(),
-            ending,
-            stopping: Arc::default(),
-        };
+        let supervisor =
+            ThreadSupervisor { clock, handles: Arc::default(), ending, stopping: Arc::default() };
         (supervisor, endings)
     }
 
@@ -96,12 +92,8 @@ impl ThreadSupervisor {
         permanent: bool,
         body: impl FnOnce() -> Result<(), String> + Send + 'static,
     ) -> Result<(), String> {
-        let report = ExitReport {
-            supervisor: self.clone(),
-            name: name.into(),
-            permanent,
-            result: Ok(()),
-        };
+        let report =
+            ExitReport { supervisor: self.clone(), name: name.into(), permanent, result: Ok(()) };
         let handle = thread::Builder::new()
             .name(name.into())
             .spawn(move || {

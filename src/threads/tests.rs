@@ -45,10 +45,7 @@ use crate::wire::store::Located;
 const PATIENCE: Duration = test_support::TIMEOUT;
 
 fn server(name: &str) -> Server {
-    Server {
-        node: NodeId::new(name).expect("a valid name"),
-        storage: StorageId(7),
-    }
+    Server { node: NodeId::new(name).expect("a valid name"), storage: StorageId(7) }
 }
 
 fn shared(name: &str) -> (Arc<Shared>, Receiver<Ending>) {
@@ -84,10 +81,7 @@ fn holder(contents: &[(u64, Vec<u8>)]) -> Holder {
         store(&blobs, *counter, content);
     }
     let node = start_node("holder", at.path()).expect("started");
-    Holder {
-        node,
-        _directory: at,
-    }
+    Holder { node, _directory: at }
 }
 
 fn keyring() -> Keyring {
@@ -178,10 +172,8 @@ fn copies_come_from_the_first_source_that_has_the_right_bytes() {
         .into();
     let good = holder(&contents);
     // The same ids with other bytes: a copy from here must not be accepted.
-    let wrong: Vec<(u64, Vec<u8>)> = contents
-        .iter()
-        .map(|(counter, content)| (*counter, vec![99; content.len()]))
-        .collect();
+    let wrong: Vec<(u64, Vec<u8>)> =
+        contents.iter().map(|(counter, content)| (*counter, vec![99; content.len()])).collect();
     let bad = holder(&wrong);
     let at = tempfile::tempdir().expect("a temporary directory");
     let (blobs, _) = Blobs::open(at.path()).expect("opened");
@@ -209,14 +201,7 @@ fn copies_come_from_the_first_source_that_has_the_right_bytes() {
     let Ok(NodeEvent::Fetched(fetched)) = done.recv() else {
         panic!("no report");
     };
-    let wanted = [
-        (1, true),
-        (2, true),
-        (3, true),
-        (4, true),
-        (5, false),
-        (6, false),
-    ];
+    let wanted = [(1, true), (2, true), (3, true), (4, true), (5, false), (6, false)];
     assert_eq!(fetched, wanted.map(|(counter, ok)| (blob(counter), ok)));
     for (counter, content) in contents {
         assert_eq!(blobs.read(blob(counter)).expect("here"), content);
@@ -257,11 +242,7 @@ fn prepare_thread(
     let (shared, _) = shared("me");
     let (results, done) = bounded(node_driver::RESULTS_MAX);
     let (core_requests, reports) = bounded(4);
-    let copies = CopyChecker {
-        blobs,
-        shared: shared.clone(),
-        core_requests,
-    };
+    let copies = CopyChecker { blobs, shared: shared.clone(), core_requests };
     let thread = PrepareThread {
         reader: Reader::new(&copies),
         shared,
@@ -304,22 +285,12 @@ fn workers(blobs: Arc<Blobs>) -> Workers {
         supervisor.spawn("infer", move || infer::run(decoded, results, &counted)),
     ];
     assert!(started.iter().all(Result::is_ok));
-    Workers {
-        load,
-        tasks,
-        results: done,
-        loads,
-        reports,
-        shared,
-    }
+    Workers { load, tasks, results: done, loads, reports, shared }
 }
 
 fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
     Assignment {
-        id: AssignmentId {
-            term: Term(1),
-            counter: 1,
-        },
+        id: AssignmentId { term: Term(1), counter: 1 },
         token: 1,
         job: JobId(0),
         model: ("m".into(), Digest::of(b"weights")),
@@ -331,11 +302,7 @@ fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
 }
 
 fn assigned(index: u32, counter: u64, content: &[u8], sources: Vec<u16>) -> AssignedInput {
-    AssignedInput {
-        index,
-        blob: located(counter, content, vec![]).blob,
-        sources,
-    }
+    AssignedInput { index, blob: located(counter, content, vec![]).blob, sources }
 }
 
 fn load(weights: &[u8], counters: (u64, u64)) -> LoadCommand {
@@ -370,10 +337,7 @@ fn a_task_gets_one_row_for_each_input_wherever_its_bytes_are() {
         matches!(&loaded, NodeEvent::ModelLoaded { network, result: Ok(_), .. } if network.0 == "m"),
         "{loaded:?}"
     );
-    let holders = vec![
-        target("dead", unused_address()),
-        target("holder", remote.node.addr()),
-    ];
+    let holders = vec![target("dead", unused_address()), target("holder", remote.node.addr())];
     let inputs = vec![
         assigned(7, 10, &png(0), vec![]),
         assigned(3, 30, &png(255), vec![0, 1]),
@@ -392,10 +356,7 @@ fn a_task_gets_one_row_for_each_input_wherever_its_bytes_are() {
     else {
         panic!("no rows");
     };
-    let label = |text: &str| Outcome::Label {
-        label: text.into(),
-        confidence: 0.75,
-    };
+    let label = |text: &str| Outcome::Label { label: text.into(), confidence: 0.75 };
     assert!(!waited.is_zero(), "two inputs came from another node");
     assert_eq!(rows.len(), 7, "{rows:?}");
     assert_eq!(rows[0], (3, label("bright")));
@@ -419,10 +380,7 @@ fn what_a_task_may_ask_for_next_is_read_and_decoded_ahead() {
     let (infer, tasks) = bounded(2);
     let (mut prepare, _results, _reports) = prepare_thread(blobs.clone(), infer);
     let key = ("m".to_string(), Digest::of(b"weights"));
-    let loaded = Loaded {
-        network: Box::new(BrightnessNetwork(4)),
-        manifest: manifest(),
-    };
+    let loaded = Loaded { network: Box::new(BrightnessNetwork(4)), manifest: manifest() };
     prepare.networks.insert(key.clone(), Time(0), loaded);
     let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
     first.hints = vec![Hint {
@@ -450,12 +408,7 @@ fn what_a_task_may_ask_for_next_is_read_and_decoded_ahead() {
         assigned(1, 11, &png(80), vec![]),
     ];
     assert!(prepare.prepare(assignment(inputs, vec![]), Time(0)));
-    let Task {
-        indices,
-        pixels,
-        result,
-        ..
-    } = tasks.try_iter().last().expect("a task");
+    let Task { indices, pixels, result, .. } = tasks.try_iter().last().expect("a task");
     assert_eq!((&indices[..], pixels.len()), (&[2, 1][..], 8));
     assert!(pixels[0] > pixels[4], "{pixels:?}");
     assert!(matches!(&result.rows[..], [(3, Outcome::Unread(_))]));
@@ -555,11 +508,7 @@ fn a_network_that_cannot_be_loaded_says_why_and_its_tasks_are_tried_again() {
 #[test]
 fn a_thread_that_dies_ends_the_process_with_its_name() {
     for (name, body, wanted) in [
-        (
-            "panics",
-            (|| panic!("on purpose")) as fn() -> Result<(), String>,
-            "panicked",
-        ),
+        ("panics", (|| panic!("on purpose")) as fn() -> Result<(), String>, "panicked"),
         ("fails", || Err("disk on fire".into()), "disk on fire"),
         ("returns", || Ok(()), "ended while"),
     ] {
@@ -572,9 +521,7 @@ fn a_thread_that_dies_ends_the_process_with_its_name() {
         assert!(error.contains(name) && error.contains(wanted), "{error}");
     }
     let (supervisor, endings) = ThreadSupervisor::new(Clock::start());
-    supervisor
-        .spawn_temporary("passes", || Ok(()))
-        .expect("started");
+    supervisor.spawn_temporary("passes", || Ok(())).expect("started");
     assert_eq!(supervisor.join("", PATIENCE), [""; 0]);
     supervisor.set_stopping();
     supervisor.spawn("stops", || Ok(())).expect("started");
@@ -600,11 +547,7 @@ fn a_peer_gets_messages_in_order_and_its_end_is_told_at_once() {
     let (stream, _) = listener.accept().expect("accepted");
     let mut channel = accept(stream, &keyring()).expect("a key");
     let hello: Hello = read_message(&mut channel).expect("a hello");
-    let wanted = Purpose::Peer {
-        cluster: ClusterId(1),
-        from: server("me"),
-        to: server("other"),
-    };
+    let wanted = Purpose::Peer { cluster: ClusterId(1), from: server("me"), to: server("other") };
     assert_eq!(hello.purpose, wanted);
     for token in 0..100 {
         peer.send(PeerMessage::Retry { token }, &shared);
@@ -686,9 +629,7 @@ fn thread_disk_notes_the_identity_once_a_full_disk_has_room() {
     }
     let early = commanded.recv_timeout(Duration::from_millis(1500));
     assert!(early.is_err(), "it is not on disk");
-    commands
-        .send(DiskCommand::Remove(vec![blob(1)]))
-        .expect("taken");
+    commands.send(DiskCommand::Remove(vec![blob(1)])).expect("taken");
     let noted = commanded.recv_timeout(PATIENCE).expect("noted");
     assert!(matches!(noted, PingCommand::Entered(ClusterId(5))));
     // The space that is free now is reserved for the log.
@@ -717,14 +658,8 @@ fn a_log_goes_on_where_the_disk_has_no_room_for_its_snapshot() {
         index: Index(index),
         payload: Payload::Command(vec![1].into()),
     };
-    let write = |ticket, entries| LogWrite {
-        ticket,
-        entries,
-        ..LogWrite::default()
-    };
-    journal
-        .append(&write(1, vec![entry(1), entry(2)]))
-        .expect("written");
+    let write = |ticket, entries| LogWrite { ticket, entries, ..LogWrite::default() };
+    journal.append(&write(1, vec![entry(1), entry(2)])).expect("written");
     disk.fill();
     let snapshot = Snapshot {
         index: Index(1),

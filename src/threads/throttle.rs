@@ -47,11 +47,7 @@ pub(super) struct Throttle<'a> {
 impl<'a> Throttle<'a> {
     pub(super) fn new(shared: &'a Shared, share: u32) -> Throttle<'a> {
         let since = shared.clock.now();
-        Throttle {
-            shared,
-            share,
-            since,
-        }
+        Throttle { shared, share, since }
     }
 
     /// Call it after each piece of work: it sleeps as long as the duty cycle demands.

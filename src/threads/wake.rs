@@ -34,10 +34,8 @@ impl Waker {
             PollFd::from_borrowed_fd(self.0.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(socket, PollFlags::IN | PollFlags::RDHUP),
         ];
-        let timeout = Timespec {
-            tv_sec: timeout.as_secs() as i64,
-            tv_nsec: timeout.subsec_nanos().into(),
-        };
+        let timeout =
+            Timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: timeout.subsec_nanos().into() };
         match poll(&mut fds, Some(&timeout)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(errno) => return Err(errno.into()),

@@ -34,11 +34,7 @@ pub(super) const COMMANDS_MAX: usize = 64;
 
 pub(super) enum DiskCommand {
     /// Writes a job's result file, then reports [`NodeEvent::Written`].
-    WriteResultFile {
-        blob: BlobId,
-        name: FileName,
-        job: Box<Job>,
-    },
+    WriteResultFile { blob: BlobId, name: FileName, job: Box<Job> },
     /// Removes these blobs, then reports [`NodeEvent::Removed`].
     Remove(Vec<BlobId>),
     /// Saves the id of the cluster, then tells membership that it is on disk.
@@ -166,11 +162,7 @@ pub(super) fn run_disk(
 }
 
 fn is_full(blobs: &Blobs, was_full: bool) -> bool {
-    let wanted = if was_full {
-        2 * FREE_BYTES_FOR_COPIES
-    } else {
-        FREE_BYTES_FOR_COPIES
-    };
+    let wanted = if was_full { 2 * FREE_BYTES_FOR_COPIES } else { FREE_BYTES_FOR_COPIES };
     // The state stays as it was if the disk does not answer.
     blobs.free_bytes().map_or(was_full, |free| free < wanted)
 }
@@ -180,10 +172,5 @@ fn write(blobs: &Blobs, id: BlobId, name: FileName, content: &[u8]) -> Result<Bl
     let mut writer = blobs.create(id, &name, bytes)?;
     writer.write(content)?;
     let digest = writer.finish()?;
-    Ok(Blob {
-        id,
-        name,
-        bytes,
-        digest,
-    })
+    Ok(Blob { id, name, bytes, digest })
 }

@@ -121,10 +121,7 @@ pub enum ReadRequest {
     /// Where the newest versions of the files of a data set can be read: the first
     /// [`LOCATED_MAX`] after the name `after`, in the order of their names' bytes. Result files count, and
     /// an empty name means all files.
-    LocateData {
-        dataset: String,
-        after: Option<FileName>,
-    },
+    LocateData { dataset: String, after: Option<FileName> },
     /// The live nodes that hold the newest version of a file.
     Replicas(FileName),
     /// The versions that have fewer copies than they should.
@@ -590,11 +587,7 @@ pub enum Refusal {
         "no live node holds a copy of {name:?} version {}: start one of {}. If none of them has the \
          copy any more, put the file again", .version.0, list(.holders)
     )]
-    NoCopies {
-        name: FileName,
-        version: Version,
-        holders: Vec<NodeId>,
-    },
+    NoCopies { name: FileName, version: Version, holders: Vec<NodeId> },
     #[error(
         "{0:?} is reserved for jobs: use a name that is not digits and `.csv`, and does not begin with `job-input/`"
     )]
@@ -655,11 +648,7 @@ fn list<T: ToString>(items: &[T]) -> String {
 
 /// The items in brackets after `title`, or nothing if there are none.
 fn in_brackets<T: ToString>(title: &str, items: &[T]) -> String {
-    if items.is_empty() {
-        String::new()
-    } else {
-        format!(" ({title}: {})", list(items))
-    }
+    if items.is_empty() { String::new() } else { format!(" ({title}: {})", list(items)) }
 }
 
 #[cfg(test)]

@@ -55,11 +55,7 @@ impl std::fmt::Debug for Snapshot {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Snapshot { index, term, .. } = self;
         let bytes = self.state.len();
-        write!(
-            f,
-            "Snapshot({index:?}, {term:?}, {:?}, {bytes} bytes)",
-            self.voters
-        )
+        write!(f, "Snapshot({index:?}, {term:?}, {:?}, {bytes} bytes)", self.voters)
     }
 }
 

@@ -25,10 +25,7 @@ pub struct Update {
 impl Update {
     /// About `member`, in its own name.
     pub fn own(member: &Member) -> Update {
-        Update {
-            member: member.clone(),
-            by: member.node.clone(),
-        }
+        Update { member: member.clone(), by: member.node.clone() }
     }
 }
 
@@ -145,11 +142,7 @@ pub enum MembershipRequest {
     /// `Wait`.
     Check(Member),
     /// Exchanges all that two members believe, also about removed members.
-    Sync {
-        cluster: ClusterId,
-        from: NodeId,
-        updates: Vec<Update>,
-    },
+    Sync { cluster: ClusterId, from: NodeId, updates: Vec<Update> },
     /// Asks whether this is the process of `target` that joined at `joined`.
     Probe {
         target: Server,

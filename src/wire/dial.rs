@@ -57,11 +57,7 @@ fn greet(
     stream.set_write_timeout(Some(timeout))?;
     let mut channel = Channel::connect(stream, keyring, handshake_timeout)?;
     channel.stream().set_read_timeout(Some(timeout))?;
-    let hello = Hello {
-        version: PROTOCOL_VERSION,
-        to,
-        purpose,
-    };
+    let hello = Hello { version: PROTOCOL_VERSION, to, purpose };
     send_message(&mut channel, &hello)?;
     Ok(channel)
 }
@@ -82,11 +78,7 @@ pub struct Dialer {
 
 impl Dialer {
     pub fn new(keyring: Keyring, own: Option<SocketAddr>) -> Dialer {
-        Dialer {
-            keyring,
-            own,
-            detours: Arc::default(),
-        }
+        Dialer { keyring, own, detours: Arc::default() }
     }
 
     /// Connects to a node that holds blobs. `timeout` is for each later read and write.
@@ -96,11 +88,7 @@ impl Dialer {
             return self.connect_through_own(addr, timeout);
         }
         let has_detour = self.own.is_some_and(|own| own != addr);
-        let wait = if has_detour {
-            DIRECT_TIMEOUT
-        } else {
-            CONNECT_TIMEOUT
-        };
+        let wait = if has_detour { DIRECT_TIMEOUT } else { CONNECT_TIMEOUT };
         let direct = dial(addr, Purpose::Blobs, &self.keyring, wait, timeout);
         if direct.is_ok() || !has_detour {
             return direct;
@@ -123,14 +111,7 @@ impl Dialer {
         let mut relay = dial(own, Purpose::Relay(addr), keyring, wait, wait)?;
         let () = read_message(&mut relay)?;
         let stream = relay.stream().try_clone()?;
-        greet(
-            stream,
-            addr,
-            Purpose::Blobs,
-            keyring,
-            CONNECT_TIMEOUT,
-            timeout,
-        )
+        greet(stream, addr, Purpose::Blobs, keyring, CONNECT_TIMEOUT, timeout)
     }
 }
 

@@ -64,9 +64,7 @@ pub enum Frame {
 }
 
 fn codec() -> Configuration<LittleEndian, Fixint, Limit<FRAME_MAX>> {
-    bincode::config::standard()
-        .with_fixed_int_encoding()
-        .with_limit::<FRAME_MAX>()
+    bincode::config::standard().with_fixed_int_encoding().with_limit::<FRAME_MAX>()
 }
 
 /// Encodes the payload of a message frame, or a value for the disk.

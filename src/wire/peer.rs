@@ -117,11 +117,7 @@ pub enum BlobRequest {
     /// Store these blobs, and have `copies` of the `next` nodes store them too. Their bytes follow in chunks, one blob after the
     /// other, and then their digests, `Vec<Digest>`. A chunk may end anywhere, also within a blob. The replies are
     /// [`BlobReply::Stored`] for each node, in any order.
-    Store {
-        blobs: Vec<BlobHeader>,
-        next: Vec<SocketAddr>,
-        copies: u8,
-    },
+    Store { blobs: Vec<BlobHeader>, next: Vec<SocketAddr>, copies: u8 },
     /// Send these blobs. For each blob, in order, the reply is [`BlobReply::Sending`] and then the chunks, or
     /// [`BlobReply::Refused`].
     Read(Vec<BlobId>),

@@ -95,11 +95,7 @@ pub struct Puller {
 
 impl Puller {
     pub fn new(dialer: Dialer, me: Option<Server>) -> Puller {
-        Puller {
-            dialer,
-            me,
-            open: Vec::new(),
-        }
+        Puller { dialer, me, open: Vec::new() }
     }
 
     /// Reads `wants`, each from one holder after another. Returns for each whether `sink` has it.
@@ -223,10 +219,8 @@ mod tests {
     fn blobs_begin_at_different_holders_and_ask_suspects_last() {
         let view = view(1, &[0, 1, 2, 3], &[1]);
         let holders: Vec<Member> = view.members.values().cloned().collect();
-        let want = |counter| Located {
-            blob: content("a", blob(1, counter)),
-            sources: holders.clone(),
-        };
+        let want =
+            |counter| Located { blob: content("a", blob(1, counter)), sources: holders.clone() };
         let (wants, me) = ([want(0), want(1)], holders[0].server());
         let asked = |attempt| -> Vec<SocketAddr> {
             let groups = by_source(&wants, 0..2, attempt, Some(&me));

@@ -131,19 +131,11 @@ pub fn push<S: Source>(
     while let Some((first, next, copies)) = push.begin()
         && tell(News::Taken(0))
     {
-        let request = BlobRequest::Store {
-            blobs: blobs.to_vec(),
-            next,
-            copies: copies as u8,
-        };
+        let request = BlobRequest::Store { blobs: blobs.to_vec(), next, copies: copies as u8 };
         let ended = match open(dialer, first, &request) {
             Ok(mut channel) => {
                 let sent = send(&mut channel, source, tell)?;
-                let wait = if sent.is_ok() {
-                    sync_time(blobs)
-                } else {
-                    REASON_TIME
-                };
+                let wait = if sent.is_ok() { sync_time(blobs) } else { REASON_TIME };
                 let answered = receive(&mut channel, wait, &mut push, tell);
                 sent.and(answered)
             }

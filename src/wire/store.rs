@@ -71,11 +71,7 @@ pub enum StoreMessage {
     /// To the leader: the log that this node has discarded had these files, and the catalog has never had them.
     Discarded(Vec<(Version, Located)>),
     /// To a member: the reply to `Unlisted`, with the blobs to delete.
-    Release {
-        term: Term,
-        question: u64,
-        blobs: Vec<BlobId>,
-    },
+    Release { term: Term, question: u64, blobs: Vec<BlobId> },
     /// To the leader: these blobs could not be written or copied, or the catalog lists a copy here
     /// that is not on this disk.
     Missing(Vec<BlobId>),

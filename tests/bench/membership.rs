@@ -27,11 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 fn main() {
     let dir = tempfile::tempdir().expect("a folder for the cluster");
     if std::env::args().nth(1).as_deref() == Some(INSIDE) {
-        return measure(
-            &mut namespaces::cluster(dir.path(), NODES),
-            Failure::Cut,
-            5.0,
-        );
+        return measure(&mut namespaces::cluster(dir.path(), NODES), Failure::Cut, 5.0);
     }
     println!("Failures known to all other members of {NODES} (seconds)      p50    max   bar");
     let mut cluster = Cluster::without_models(dir.path());
@@ -98,9 +94,7 @@ fn time_until_known(
         ready.wait();
         let failed = Instant::now();
         victims.iter().for_each(|it| cluster.fail(it, failure));
-        let known = watchers
-            .into_iter()
-            .map(|it| it.join().expect("it answers"));
+        let known = watchers.into_iter().map(|it| it.join().expect("it answers"));
         let last = known.max().expect("others");
         last.duration_since(failed).as_secs_f64()
     })

@@ -112,12 +112,7 @@ fn main() -> Result<()> {
     engine::restart_with_settings().ok();
     let only = std::env::args().nth(1);
     if let Some(file) = only.as_ref().filter(|only| only.ends_with(".onnx")) {
-        return measure(
-            &describe(Path::new(file))?,
-            Path::new(file),
-            &[1, 2, 4, 8, 16],
-            0.3,
-        );
+        return measure(&describe(Path::new(file))?, Path::new(file), &[1, 2, 4, 8, 16], 0.3);
     }
     let models = root().join("models");
     for (model, counts, seconds) in [

@@ -183,12 +183,9 @@ fn classify(dir: &Path) {
 
 fn killed(dir: &Path) {
     let mut cluster = cluster(dir, NODES);
-    put_interrupted(
-        &mut cluster,
-        "a holder is killed",
-        1.0,
-        |cluster, victim| cluster.kill(victim),
-    );
+    put_interrupted(&mut cluster, "a holder is killed", 1.0, |cluster, victim| {
+        cluster.kill(victim)
+    });
 }
 
 fn frozen(dir: &Path) {
@@ -198,12 +195,9 @@ fn frozen(dir: &Path) {
         return;
     };
     let mut cluster = cluster(dir, NODES);
-    put_interrupted(
-        &mut cluster,
-        "the disk of a holder hangs",
-        5.0,
-        |_, victim| disks[victim].freeze(),
-    );
+    put_interrupted(&mut cluster, "the disk of a holder hangs", 5.0, |_, victim| {
+        disks[victim].freeze()
+    });
 }
 
 /// Compares a put with one in which `interrupt` gets a holder halfway. What it returns lasts until the put has ended.

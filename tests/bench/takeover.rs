@@ -47,12 +47,7 @@ struct Kind {
 }
 
 const fn kind(name: &'static str, failure: Failure, is_of_worker: bool, bar: f64) -> Kind {
-    Kind {
-        name,
-        failure,
-        is_of_worker,
-        bar,
-    }
+    Kind { name, failure, is_of_worker, bar }
 }
 
 const KINDS: [Kind; 4] = [
@@ -97,9 +92,7 @@ fn run(mut cluster: Cluster, kinds: &[&Kind]) {
     let mut jobs = 0;
     for kind in kinds {
         let mut found = Vec::new();
-        let Kind {
-            name: what, bar, ..
-        } = kind;
+        let Kind { name: what, bar, .. } = kind;
         for number in 1..=rounds {
             let [count, rate] = round(&mut cluster, kind, &mut jobs);
             eprintln!("{what}, round {number}: count rises {count:.2}, rate recovers {rate:.2}");
@@ -125,11 +118,7 @@ fn round(cluster: &mut Cluster, kind: &Kind, jobs: &mut u64) -> [f64; 2] {
     let leader = cluster.coordinator(&names[0]).expect("a coordinator");
     let others: Vec<&String> = names.iter().filter(|name| **name != leader).collect();
     let witness = others[0].clone();
-    let victim = if kind.is_of_worker {
-        others[others.len() - 1].clone()
-    } else {
-        leader
-    };
+    let victim = if kind.is_of_worker { others[others.len() - 1].clone() } else { leader };
     let addr = cluster.nodes[&witness].addr;
     let (samples, stop) = (Mutex::new(Vec::new()), AtomicBool::new(false));
     let failed = std::thread::scope(|scope| {
@@ -182,10 +171,7 @@ fn sample(mut client: Client, samples: &Mutex<Vec<Sample>>, stop: &AtomicBool) {
     while !stop.load(Ordering::Relaxed) {
         if let Some(counts) = counts(&mut client) {
             let total = counts.iter().sum();
-            samples
-                .lock()
-                .expect("no panic")
-                .push((Instant::now(), total));
+            samples.lock().expect("no panic").push((Instant::now(), total));
         }
         std::thread::sleep(SAMPLE_INTERVAL);
     }
@@ -198,9 +184,7 @@ fn recovery(samples: &[Sample], failed: Instant) -> [f64; 2] {
     // Results that were on their way when the node failed can still arrive.
     let grace = failed + Duration::from_millis(50);
     let known = at(grace);
-    let risen = samples
-        .iter()
-        .find(|(when, count)| *when > grace && *count > known);
+    let risen = samples.iter().find(|(when, count)| *when > grace && *count > known);
     let risen = risen.map_or(f64::INFINITY, |(when, _)| since(*when));
     let second = Duration::from_secs(1);
     let (from, until) = (failed + 4 * second, failed + 8 * second);

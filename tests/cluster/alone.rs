@@ -45,11 +45,7 @@ fn one_command_is_enough_and_nothing_is_left_running() {
     }
     std::fs::create_dir(home.join("few")).unwrap();
     std::fs::copy(home.join("digits/digit0.png"), home.join("few/seven.png")).unwrap();
-    let classify = |folder| {
-        dlc(home, &["classify", "--model", "lenet", folder])
-            .spawn()
-            .unwrap()
-    };
+    let classify = |folder| dlc(home, &["classify", "--model", "lenet", folder]).spawn().unwrap();
     // Commands at the same time share a node, whichever ends first.
     let commands = ["digits", "few", "few"].map(classify);
     let outputs = commands.map(|command| command.wait_with_output().unwrap());
@@ -124,11 +120,7 @@ fn the_report_shows_every_image_on_phones_and_on_large_screens() {
         let columns = "new Set([...document.querySelectorAll('a')].map(it => it.offsetLeft)).size";
         assert!(page.evaluate(columns).as_u64() >= Some(3));
         let link = page.evaluate("document.querySelector('a').pathname");
-        assert!(
-            link.as_str()
-                .unwrap()
-                .contains("/a%20%23%20%C3%BC/%3Cb%3E1%3C")
-        );
+        assert!(link.as_str().unwrap().contains("/a%20%23%20%C3%BC/%3Cb%3E1%3C"));
         page.evaluate("[...document.querySelectorAll('button')].forEach(it => it.click())");
         let shown = |text: &str| {
             format!(

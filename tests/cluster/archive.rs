@@ -57,13 +57,8 @@ fn two_machines_start_from_the_archive_without_anything_else() {
     for name in [format!("\"{host}\""), format!("\"{host}-2\"")] {
         assert!(members.contains(&name), "{name}: {members}");
     }
-    let digits = rows
-        .lines()
-        .skip(1)
-        .filter(|row| !row.ends_with("labels.csv"));
-    let right = digits
-        .zip(&labels)
-        .filter(|(row, label)| row.contains(&format!(",{label},")));
+    let digits = rows.lines().skip(1).filter(|row| !row.ends_with("labels.csv"));
+    let right = digits.zip(&labels).filter(|(row, label)| row.contains(&format!(",{label},")));
     assert!(right.count() >= 19, "{rows}");
 }
 

@@ -13,16 +13,10 @@ fn each_mistake_gets_an_error_of_its_own() {
         (&["put", "absent", "f"][..], "absent"),
         (&["put", "folder", "f"], "folder"),
         (&["get", "absent", "out"], "no file \"absent\""),
-        (
-            &["get-versions", "absent", "2", "out"],
-            "no file \"absent\"",
-        ),
+        (&["get-versions", "absent", "2", "out"], "no file \"absent\""),
         (&["delete", "absent"], "no file \"absent\""),
         (&["ls", "absent"], "no file \"absent\""),
-        (
-            &["infer", "lenet", "x.png", "4"],
-            "no model \"lenet\" is published",
-        ),
+        (&["infer", "lenet", "x.png", "4"], "no model \"lenet\" is published"),
         (&["tail", "7", "3"], "no job 7"),
         (&["pause", "7"], "no job 7"),
         (&["weight", "7", "2000"], "from 1 to 1000"),
@@ -50,11 +44,7 @@ fn each_mistake_gets_an_error_of_its_own() {
     let error = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{error}");
     assert!(error.contains("cannot be written"), "{error}");
-    assert!(
-        cluster
-            .refused("n1", &["get", "f", "no/such/folder/out"])
-            .contains("no/such/folder")
-    );
+    assert!(cluster.refused("n1", &["get", "f", "no/such/folder/out"]).contains("no/such/folder"));
     // The system gives this port to nobody who asks for a free one.
     let nobody = ([127, 0, 0, 1], 1).into();
     for words in [
@@ -86,15 +76,8 @@ fn a_node_waits_for_an_introducer_that_does_not_run() {
     let error = cluster.refused("n1", &["join"]);
     assert!(error.contains(&waiting), "{error}");
     let error = cluster.refused("n1", &["list_mem"]);
-    assert!(
-        error.contains("not joined") && error.contains(&waiting),
-        "{error}"
-    );
-    assert!(
-        cluster
-            .ok("n1", &["why", "n9"])
-            .contains("n9 is not a member")
-    );
+    assert!(error.contains("not joined") && error.contains(&waiting), "{error}");
+    assert!(cluster.ok("n1", &["why", "n9"]).contains("n9 is not a member"));
     let log = std::fs::read_to_string(dir.join("n1.log")).unwrap();
     assert!(log.contains(&waiting), "{log}");
     let command = introducer_command(dir, &introducer);

@@ -89,16 +89,10 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
 
 /// The files in these folders and below.
 fn find(folders: &[PathBuf]) -> Vec<PathBuf> {
-    let entries = folders
-        .iter()
-        .flat_map(|folder| std::fs::read_dir(folder).unwrap());
+    let entries = folders.iter().flat_map(|folder| std::fs::read_dir(folder).unwrap());
     let paths = entries.map(|entry| entry.unwrap().path());
     let (folders, files): (Vec<PathBuf>, Vec<PathBuf>) = paths.partition(|path| path.is_dir());
-    let below = if folders.is_empty() {
-        Vec::new()
-    } else {
-        find(&folders)
-    };
+    let below = if folders.is_empty() { Vec::new() } else { find(&folders) };
     [files, below].concat()
 }
 

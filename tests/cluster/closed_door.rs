@@ -53,13 +53,8 @@ fn without_the_right_key_the_error_names_the_file() {
     refused("key");
     let mut stranger = Command::new(executable("node"));
     stranger.args(["--name", "n2", "--join", "--introducer"]);
-    stranger
-        .arg(cluster.introducer.addr.to_string())
-        .arg("--data-dir");
-    stranger
-        .arg(dir.path().join("n2"))
-        .arg("--cluster-key")
-        .arg(&key);
+    stranger.arg(cluster.introducer.addr.to_string()).arg("--data-dir");
+    stranger.arg(dir.path().join("n2")).arg("--cluster-key").arg(&key);
     let log = dir.path().join("n2.log");
     let _stranger = Process::start(stranger, &log).unwrap();
     wait_until("the node says that its key is refused", TIMEOUT, || {
@@ -175,9 +170,7 @@ fn strangers_who_flood_the_cluster_change_nothing() {
     fs::write(dir.path().join("file"), "content").unwrap();
     let running = |cluster: &Cluster| -> Vec<String> {
         let nodes = cluster.nodes.values().chain([&cluster.introducer]);
-        nodes
-            .map(|process| process.child.id().to_string())
-            .collect()
+        nodes.map(|process| process.child.id().to_string()).collect()
     };
     let processes = running(&cluster);
     let memory = |process: &String| figures::memory(process, "VmRSS");
@@ -219,9 +212,7 @@ fn capture(work: impl FnOnce() -> Vec<u16>) -> Option<Vec<Packet>> {
         return None;
     };
     socket.set_recv_buffer_size(64 << 20).unwrap();
-    socket
-        .set_read_timeout(Some(Duration::from_millis(100)))
-        .unwrap();
+    socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     let (is_done, reader_is_done) = bounded::<()>(0);
     std::thread::scope(|scope| {
         let reading = scope.spawn(move || {

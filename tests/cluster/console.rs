@@ -21,41 +21,26 @@ fn the_console_prints_the_promised_tables() {
         cluster.start_with(name, &[]).unwrap();
     }
     let early = type_command(&mut cluster, "n1", "list_mem", 1);
-    assert!(
-        early[0].contains("not joined") && early[0].contains("join"),
-        "{early:?}"
-    );
+    assert!(early[0].contains("not joined") && early[0].contains("join"), "{early:?}");
     for name in ["n1", "n2", "n3", "n4"] {
         let joined = type_command(&mut cluster, name, "join", 1);
-        assert!(
-            joined[0].starts_with(&format!("Joined as {name}:")),
-            "{joined:?}"
-        );
+        assert!(joined[0].starts_with(&format!("Joined as {name}:")), "{joined:?}");
     }
     cluster.wait_for_members(4);
     let own = type_command(&mut cluster, "n1", "list_self", 1);
-    assert!(
-        own[0].starts_with("n1:") && own[0].len() == "n1:23:04:40".len(),
-        "{own:?}"
-    );
+    assert!(own[0].starts_with("n1:") && own[0].len() == "n1:23:04:40".len(), "{own:?}");
     let members = type_command(&mut cluster, "n1", "list_mem", 8 + 4);
     assert_eq!(members[1], "| Process IDs |");
     assert_eq!(members[3], format!("| {} |", own[0]));
     assert!(members[8].starts_with("n1 at 127.0.0.1:"), "{members:?}");
-    assert!(
-        members[8].contains(": alive, incarnation 1, "),
-        "{members:?}"
-    );
+    assert!(members[8].contains(": alive, incarnation 1, "), "{members:?}");
 
     check_files(&mut cluster);
     check_errors(&mut cluster);
     // The node outlives the end of its stdin.
     cluster.nodes.get_mut("n1").unwrap().close_stdin();
     cluster.ok("n1", &["list_self"]);
-    assert_eq!(
-        type_command(&mut cluster, "n2", "leave", 1),
-        ["Left the cluster"]
-    );
+    assert_eq!(type_command(&mut cluster, "n2", "leave", 1), ["Left the cluster"]);
     let status = cluster.nodes.get_mut("n2").unwrap().wait(TIMEOUT);
     assert_eq!(status.and_then(|status| status.code()), Some(0));
 }
@@ -74,10 +59,7 @@ fn check_files(cluster: &mut Cluster) {
     let versions = type_command(cluster, "n2", &format!("get-versions vm1.log 1 {local}"), 2);
     assert!(versions[1].contains("vm1_v0.log"), "{versions:?}");
     assert_eq!(std::fs::read(dir.join("vm1_v0.log")).unwrap(), b"hello\n");
-    assert_eq!(
-        type_command(cluster, "n3", "ls vm1.log", 8)[1],
-        "| Process IDs |"
-    );
+    assert_eq!(type_command(cluster, "n3", "ls vm1.log", 8)[1], "| Process IDs |");
     let store = type_command(cluster, "n3", "store", 5);
     assert_eq!(
         (store[1].as_str(), store[3].as_str()),
@@ -91,10 +73,7 @@ fn check_files(cluster: &mut Cluster) {
         type_command(cluster, "n4", "job_stats", 4)[1]
             .contains("| 10_sec_rate | total_rate | assigned_nodes |")
     );
-    assert_eq!(
-        type_command(cluster, "n4", "delete vm1.log", 1),
-        ["File deleted successfully"]
-    );
+    assert_eq!(type_command(cluster, "n4", "delete vm1.log", 1), ["File deleted successfully"]);
 }
 
 fn check_errors(cluster: &mut Cluster) {
@@ -108,9 +87,6 @@ fn check_errors(cluster: &mut Cluster) {
         ("put 'open quote", 1, "quote"),
     ] {
         let error = type_command(cluster, "n1", command, lines).join("\n");
-        assert!(
-            error.starts_with("error: ") && error.contains(expected),
-            "{command}: {error}"
-        );
+        assert!(error.starts_with("error: ") && error.contains(expected), "{command}: {error}");
     }
 }

@@ -17,9 +17,7 @@ fn start(cluster: &mut Cluster, dir: &Path, name: &str, http: &str) -> (SocketAd
     let mut found = None;
     wait_until("the node prints the address", TIMEOUT, || {
         let log = std::fs::read_to_string(dir.join(format!("{name}.log"))).unwrap();
-        let mut urls = log
-            .lines()
-            .filter_map(|line| line.strip_prefix("dashboard http://"));
+        let mut urls = log.lines().filter_map(|line| line.strip_prefix("dashboard http://"));
         found = urls
             .next()
             .and_then(|url| url.split_once('/'))
@@ -41,10 +39,7 @@ fn send(addr: SocketAddr, request: &str) -> (u16, String) {
 }
 
 fn get(addr: SocketAddr, path: &str) -> (u16, String) {
-    send(
-        addr,
-        &format!("GET {path} HTTP/1.1\r\nHost: localhost:1\r\n\r\n"),
-    )
+    send(addr, &format!("GET {path} HTTP/1.1\r\nHost: localhost:1\r\n\r\n"))
 }
 
 /// The values of a page in the text format, by name and labels. Every name needs a type before it.
@@ -58,15 +53,9 @@ fn parse_metrics(page: &str) -> BTreeMap<String, f64> {
             let (series, value) = line.rsplit_once(' ').unwrap();
             let name = series.split('{').next().unwrap();
             let base = name.trim_end_matches("_sum").trim_end_matches("_count");
-            let kind = types
-                .get(base)
-                .unwrap_or_else(|| panic!("{name} has no type"));
+            let kind = types.get(base).unwrap_or_else(|| panic!("{name} has no type"));
             assert_eq!(*kind == "counter", name.ends_with("_total"), "{line}");
-            assert_eq!(
-                values.insert(series.into(), value.parse().unwrap()),
-                None,
-                "{line}"
-            );
+            assert_eq!(values.insert(series.into(), value.parse().unwrap()), None, "{line}");
         }
     }
     values
@@ -81,21 +70,12 @@ fn the_server_tells_what_commands_tell_and_changes_nothing() {
     }
     let mut cluster = Cluster::new(dir);
     let (addr, _) = start(&mut cluster, dir, "n1", "127.0.0.1:0");
-    wait_until("the node is healthy", TIMEOUT, || {
-        get(addr, "/healthz").0 == 200
-    });
-    assert_eq!(
-        cluster
-            .dlc("n1", &["classify", "--model", "lenet", "digits"])
-            .status,
-        0
-    );
+    wait_until("the node is healthy", TIMEOUT, || get(addr, "/healthz").0 == 200);
+    assert_eq!(cluster.dlc("n1", &["classify", "--model", "lenet", "digits"]).status, 0);
     cluster.ok("n1", &["put", "digits/digit0.png", "a b/1.png"]);
 
     let values = || parse_metrics(&get(addr, "/metrics").1);
-    wait_until("the newest figures are shown", TIMEOUT, || {
-        values()["dlc_queries_total"] == 40.0
-    });
+    wait_until("the newest figures are shown", TIMEOUT, || values()["dlc_queries_total"] == 40.0);
     let (values, stats) = (values(), cluster.json("n1", &["stats"]));
     for (metric, counter) in [
         ("dlc_queries_total", "images_classified"),
@@ -110,18 +90,12 @@ fn the_server_tells_what_commands_tell_and_changes_nothing() {
         let (status, body) = get(addr, path);
         (status, serde_json::from_str::<Value>(&body).unwrap())
     };
-    assert_eq!(
-        api("/api/ls/a%20b%2F1.png"),
-        (200, cluster.json("n1", &["ls", "a b/1.png"]))
-    );
+    assert_eq!(api("/api/ls/a%20b%2F1.png"), (200, cluster.json("n1", &["ls", "a b/1.png"])));
     let (status, state) = api("/api/status");
     assert_eq!((status, &state["coordinator"]), (200, &"n1".into()));
     let store = cluster.json("n1", &["store"]);
-    let bytes = store["files"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|file| file["bytes"].as_u64().unwrap());
+    let bytes =
+        store["files"].as_array().unwrap().iter().map(|file| file["bytes"].as_u64().unwrap());
     assert_eq!(state["files"]["bytes"], bytes.sum::<u64>());
     for (path, expected) in [
         ("/api/delete/x", 404),
@@ -141,9 +115,7 @@ fn the_server_tells_what_commands_tell_and_changes_nothing() {
     }
 
     // Clients that say nothing keep nobody out.
-    let silent: Vec<TcpStream> = (0..200)
-        .map(|_| TcpStream::connect(addr).unwrap())
-        .collect();
+    let silent: Vec<TcpStream> = (0..200).map(|_| TcpStream::connect(addr).unwrap()).collect();
     assert_eq!(get(addr, "/healthz").0, 200);
     drop(silent);
 }
@@ -153,11 +125,8 @@ fn other_machines_need_the_token() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::without_models(dir.path());
     let (addr, token) = start(&mut cluster, dir.path(), "n1", "0.0.0.0:0");
-    for (path, status) in [
-        ("/".into(), 401),
-        ("/?token=x".into(), 401),
-        (format!("/{token}"), 200),
-    ] {
+    for (path, status) in [("/".into(), 401), ("/?token=x".into(), 401), (format!("/{token}"), 200)]
+    {
         assert_eq!(get(addr, &path).0, status, "{path}");
     }
     let token = token.strip_prefix("?token=").unwrap();
@@ -175,9 +144,7 @@ fn an_open_page_shows_moving_jobs_a_failure_and_the_repair() {
     }
     let mut cluster = Cluster::new(dir);
     let (addr, _) = start(&mut cluster, dir, "n1", "127.0.0.1:0");
-    wait_until("the node is healthy", TIMEOUT, || {
-        get(addr, "/healthz").0 == 200
-    });
+    wait_until("the node is healthy", TIMEOUT, || get(addr, "/healthz").0 == 200);
     let open = |width| Browser::open(&format!("http://{addr}/"), width);
     let (Some(phone), Some(wall)) = (open(390), open(1600)) else {
         return test_support::skipped("chromium is not installed");
@@ -197,9 +164,7 @@ fn an_open_page_shows_moving_jobs_a_failure_and_the_repair() {
         page.wait_for("document.querySelectorAll('[data-state=alive]').length === 5");
         // Not the graph, which moves with the time alone.
         let rates = "[0, 1].map(job => document.querySelector(`.job[data-job=\"${job}\"] span`)?.textContent)";
-        page.wait_for(&format!(
-            "{rates}.every(rate => rate?.endsWith('images/s'))"
-        ));
+        page.wait_for(&format!("{rates}.every(rate => rate?.endsWith('images/s'))"));
         let before = page.evaluate(rates);
         page.wait_for(&format!(
             "{rates}.every((rate, job) => rate?.endsWith('images/s') && rate !== {before}[job])"
@@ -216,10 +181,7 @@ fn an_open_page_shows_moving_jobs_a_failure_and_the_repair() {
         page.wait_for("document.querySelector('[data-name=n3]').dataset.state === 'failed'");
         page.wait_for(&says("all copies are there"));
         page.wait_for("document.querySelectorAll('.ended').length === 2");
-        assert_eq!(
-            page.evaluate("document.documentElement.scrollWidth > innerWidth"),
-            false
-        );
+        assert_eq!(page.evaluate("document.documentElement.scrollWidth > innerWidth"), false);
         assert!(page.console.is_empty(), "{:?}", page.console);
     }
 }

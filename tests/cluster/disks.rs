@@ -13,9 +13,7 @@ use test_support::{Cluster, Frozen, TIMEOUT, wait_until};
 fn disk_state(cluster: &Cluster, asked: &str, name: &str) -> String {
     let members = cluster.members(asked);
     let member = members.iter().find(|member| member["name"] == name);
-    member.map_or("gone".into(), |member| {
-        member["disk"].as_str().unwrap().into()
-    })
+    member.map_or("gone".into(), |member| member["disk"].as_str().unwrap().into())
 }
 
 #[test]
@@ -73,10 +71,7 @@ fn a_file_that_is_too_large_for_one_disk_goes_to_the_others() {
     };
     let cluster = Cluster::with_nodes(dir, 3);
     let copies = |name: &str, length: u64| {
-        File::create(dir.join("in"))
-            .unwrap()
-            .set_len(length)
-            .unwrap();
+        File::create(dir.join("in")).unwrap().set_len(length).unwrap();
         cluster.ok("n1", &["put", "in", name]);
         cluster.holders("n1", name).len()
     };
@@ -91,10 +86,8 @@ fn check_hanging_disks(nodes: usize, count: usize) {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let names: Vec<String> = (1..=nodes).map(|number| format!("n{number}")).collect();
-    let disks: Option<Vec<Disk>> = names
-        .iter()
-        .map(|name| Disk::ext4(&dir.join(name), 200))
-        .collect();
+    let disks: Option<Vec<Disk>> =
+        names.iter().map(|name| Disk::ext4(&dir.join(name), 200)).collect();
     let Some(disks) = disks else { return };
     let cluster = Cluster::with_nodes(dir, nodes);
     fs::write(dir.join("in"), "before").unwrap();
@@ -102,16 +95,9 @@ fn check_hanging_disks(nodes: usize, count: usize) {
     let leader = cluster.coordinator("n1").unwrap();
     let mut order: Vec<usize> = (0..nodes).collect();
     order.sort_by_key(|at| names[*at] != leader);
-    let frozen: Vec<Frozen> = order[..count]
-        .iter()
-        .map(|at| disks[*at].freeze())
-        .collect();
+    let frozen: Vec<Frozen> = order[..count].iter().map(|at| disks[*at].freeze()).collect();
     let healthy = &names[order[count]];
-    for words in [
-        ["put", "in", "file"],
-        ["put", "in", "other"],
-        ["get", "file", "out"],
-    ] {
+    for words in [["put", "in", "file"], ["put", "in", "other"], ["get", "file", "out"]] {
         cluster.ok(healthy, &words);
     }
     assert_eq!(disk_state(&cluster, healthy, &leader), "hanging");

@@ -19,12 +19,8 @@ fn a_job_survives_a_worker_and_the_coordinator() {
     cluster.ok("n1", &["train", "lenet"]);
     cluster.ok("n1", &["upload_data", "digit.png", "3000"]);
     let leader = cluster.coordinator("n1").unwrap();
-    let mut others: Vec<String> = cluster
-        .nodes
-        .keys()
-        .filter(|name| **name != leader)
-        .cloned()
-        .collect();
+    let mut others: Vec<String> =
+        cluster.nodes.keys().filter(|name| **name != leader).cloned().collect();
     let worker = others.pop().unwrap();
     let client = others[0].clone();
     cluster.ok(&client, &["infer", "lenet", "digit.png", "1"]);
@@ -48,9 +44,7 @@ fn a_job_survives_a_worker_and_the_coordinator() {
     cluster.start(&worker);
     cluster.start(&leader);
     cluster.wait_for_members(5);
-    wait_until("four copies again", TIMEOUT, || {
-        cluster.holders(&worker, "0.csv").len() == 4
-    });
+    wait_until("four copies again", TIMEOUT, || cluster.holders(&worker, "0.csv").len() == 4);
     assert_eq!(cluster.result(&worker, 0).len(), 3000);
 
     // A coordinator that restarts remembers what it has seen.
@@ -74,11 +68,7 @@ fn a_put_right_after_a_kill_waits_until_the_failure_is_detected() {
     let dir = dir.path();
     let mut cluster = Cluster::with_nodes(dir, 3);
     let leader = cluster.coordinator("n1").unwrap();
-    let mut others = cluster
-        .nodes
-        .keys()
-        .filter(|name| **name != leader)
-        .cloned();
+    let mut others = cluster.nodes.keys().filter(|name| **name != leader).cloned();
     let (victim, client) = (others.next().unwrap(), others.next().unwrap());
     drop(others);
     std::fs::write(dir.join("in"), "soon").unwrap();
@@ -111,9 +101,7 @@ fn a_whole_cluster_restarts_on_its_disks() {
             let puts = (0..200).take_while(|number| is_answered(*number));
             puts.for_each(|number| answered.store(number + 1, Ordering::Relaxed));
         });
-        wait_until("there are files", TIMEOUT, || {
-            answered.load(Ordering::Relaxed) >= 10
-        });
+        wait_until("there are files", TIMEOUT, || answered.load(Ordering::Relaxed) >= 10);
         let classified = cluster.finished_queries("n1");
         (1..=4).for_each(|number| cluster.kill(&format!("n{number}")));
         classified
@@ -167,19 +155,14 @@ fn under_nohup_the_end_of_the_terminal_does_not_stop_a_node_and_a_stop_during_a_
         cluster.ok("n1", &["infer", "resnet50", "digit.png", "500"]);
         wait_until("n2 computes", TIMEOUT, || {
             let stats = cluster.json("n1", &["job_stats"]);
-            stats["jobs"][0]["assigned_nodes"]
-                .to_string()
-                .contains("n2")
+            stats["jobs"][0]["assigned_nodes"].to_string().contains("n2")
         });
     }
     process.signal(Signal::TERM);
     let status = process.wait(TIMEOUT);
     assert_eq!(status.and_then(|status| status.code()), Some(0));
     let said = std::fs::read_to_string(&log).unwrap();
-    assert!(
-        said.contains("signal SIGTERM") && !said.contains("SIGHUP"),
-        "{said}"
-    );
+    assert!(said.contains("signal SIGTERM") && !said.contains("SIGHUP"), "{said}");
 }
 
 #[test]
@@ -219,20 +202,13 @@ fn a_minority_names_the_missing_voters_and_allows_only_stale_reads() {
     cluster.kill("n2");
     cluster.kill("n3");
     let mut error = String::new();
-    for command in [
-        &["put", "in", "file"][..],
-        &["get", "file", "out"],
-        &["delete", "file"],
-    ] {
+    for command in [&["put", "in", "file"][..], &["get", "file", "out"], &["delete", "file"]] {
         error = cluster.refused("n1", command);
         // The node that was removed first may have lost its vote. Then only the other one is
         // missing.
         let missing = ["(missing: n2)", "(missing: n3)", "(missing: n2, n3)"];
         let is_named = missing.iter().any(|names| error.contains(names));
-        assert!(
-            error.contains("majority") && is_named,
-            "{command:?}: {error}"
-        );
+        assert!(error.contains("majority") && is_named, "{command:?}: {error}");
     }
     cluster.ok("n1", &["get", "--stale", "file", "out"]);
     assert_eq!(std::fs::read(dir.join("out")).unwrap(), b"kept");

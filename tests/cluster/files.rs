@@ -22,19 +22,15 @@ fn files_are_versioned_replicated_and_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let cluster = Cluster::with_nodes(dir, 5);
-    let versions: Vec<Vec<u8>> = (0..3)
-        .map(|seed| random_bytes(3_000_000 + seed as usize, seed))
-        .collect();
+    let versions: Vec<Vec<u8>> =
+        (0..3).map(|seed| random_bytes(3_000_000 + seed as usize, seed)).collect();
     for (number, content) in versions.iter().enumerate() {
         write(dir, "local.bin", content);
         let node = format!("n{}", number + 1);
         let receipt = cluster.json(&node, &["put", "local.bin", "data.bin"]);
         assert_eq!(receipt["version"], number);
         assert_eq!(receipt["bytes"], content.len());
-        assert_eq!(
-            receipt["digest"],
-            blake3::hash(content).to_hex().to_string()
-        );
+        assert_eq!(receipt["digest"], blake3::hash(content).to_hex().to_string());
         assert_eq!(receipt["replicas"].as_array().unwrap().len(), 4);
     }
     for node in ["n1", "n5"] {
@@ -62,11 +58,7 @@ fn files_are_versioned_replicated_and_deleted() {
     assert_eq!(copies(), 12, "three versions, four copies each");
 
     assert_eq!(cluster.json("n4", &["delete", "data.bin"])["versions"], 3);
-    assert!(
-        cluster
-            .refused("n1", &["get", "data.bin", "gone.bin"])
-            .contains("data.bin")
-    );
+    assert!(cluster.refused("n1", &["get", "data.bin", "gone.bin"]).contains("data.bin"));
     assert!(!dir.join("gone.bin").exists());
     wait_until("the copies are gone", TIMEOUT, || copies() == 0);
     write(dir, "local.bin", b"again");
@@ -83,22 +75,12 @@ fn odd_names_and_sizes_work() {
     let dir = dir.path();
     let cluster = Cluster::with_nodes(dir, 4);
     let long = "x".repeat(300);
-    let names = [
-        "with space",
-        "a/b/c.txt",
-        "../up",
-        "naïve-日本.png",
-        &long,
-        "-dash",
-    ];
+    let names = ["with space", "a/b/c.txt", "../up", "naïve-日本.png", &long, "-dash"];
     for (number, name) in names.iter().enumerate() {
         let content = random_bytes([0, 1, 70_000][number % 3], number as u64);
         write(dir, "in", &content);
         let receipt = cluster.json("n1", &["put", "in", name]);
-        assert_eq!(
-            (&receipt["file"], &receipt["bytes"]),
-            (&(*name).into(), &content.len().into())
-        );
+        assert_eq!((&receipt["file"], &receipt["bytes"]), (&(*name).into(), &content.len().into()));
         cluster.ok("n2", &["get", name, "out"]);
         assert!(read(dir, "out") == content, "{name}");
     }
@@ -107,11 +89,7 @@ fn odd_names_and_sizes_work() {
         assert_eq!(said.status, 2, "{bad:?}: {said:?}");
         assert!(said.stderr.contains("SDFS file name"), "{said:?}");
     }
-    assert!(
-        cluster
-            .refused("n1", &["put", "in", "17.csv"])
-            .contains("reserved")
-    );
+    assert!(cluster.refused("n1", &["put", "in", "17.csv"]).contains("reserved"));
 }
 
 #[test]
@@ -123,30 +101,16 @@ fn a_bulk_upload_repeats_the_local_files_until_it_has_enough() {
     for name in ["rose10.png", "rose2.png", "rose1.png", "tulip1.png"] {
         write(&dir.join("set"), name, name.as_bytes());
     }
-    assert_eq!(
-        cluster.json("n1", &["upload_data", "set/rose.png", "5"])["uploaded"],
-        5
-    );
-    for (number, expected) in [
-        "rose1.png",
-        "rose2.png",
-        "rose10.png",
-        "rose1.png",
-        "rose2.png",
-    ]
-    .iter()
-    .enumerate()
+    assert_eq!(cluster.json("n1", &["upload_data", "set/rose.png", "5"])["uploaded"], 5);
+    for (number, expected) in
+        ["rose1.png", "rose2.png", "rose10.png", "rose1.png", "rose2.png"].iter().enumerate()
     {
         cluster.ok("n3", &["get", &format!("rose{number}.png"), "out"]);
         assert_eq!(read(dir, "out"), expected.as_bytes());
     }
     let again = cluster.json("n1", &["upload_data", "set/rose.png", "6"]);
     assert_eq!(again["replaced"], 5, "{again}");
-    assert!(
-        cluster
-            .refused("n1", &["upload_data", "set/daisy.png", "5"])
-            .contains("daisy*.png")
-    );
+    assert!(cluster.refused("n1", &["upload_data", "set/daisy.png", "5"]).contains("daisy*.png"));
 }
 
 #[test]

@@ -19,11 +19,7 @@ fn a_node_goes_on_with_the_files_and_jobs_of_an_earlier_version() {
     cluster.ok("n1", &["get-versions", "notes", "5", "notes.txt"]);
     let versions = ["notes_v0.txt", "notes_v1.txt"].map(file);
     assert_eq!(versions, ["first", "second"]);
-    assert!(
-        cluster
-            .refused("n1", &["get", "gone", "gone"])
-            .contains("gone")
-    );
+    assert!(cluster.refused("n1", &["get", "gone", "gone"]).contains("gone"));
     cluster.ok("n1", &["get", "0.csv", "rows.csv"]);
     assert_eq!(file("rows.csv").matches(",1,1.000000,").count(), 4);
     let jobs = cluster.json("n1", &["job_info"]);

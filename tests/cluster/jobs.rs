@@ -30,34 +30,17 @@ fn a_job_classifies_digits_and_names_bad_inputs() {
     let cluster = Cluster::with_nodes(dir, 4);
     let trained = cluster.json("n2", &["train"]);
     let trained = trained["models"].as_array().unwrap().iter();
-    let names: Vec<&str> = trained
-        .map(|model| model["name"].as_str().unwrap())
-        .collect();
+    let names: Vec<&str> = trained.map(|model| model["name"].as_str().unwrap()).collect();
     // `photo` is there if its weights could be downloaded.
+    assert!(names.contains(&"lenet") && names.contains(&"resnet50"), "{names:?}");
     assert!(
-        names.contains(&"lenet") && names.contains(&"resnet50"),
-        "{names:?}"
+        cluster.refused("n1", &["infer", "lenet", "digit.png", "5"]).contains("matches no file")
     );
-    assert!(
-        cluster
-            .refused("n1", &["infer", "lenet", "digit.png", "5"])
-            .contains("matches no file")
-    );
-    assert!(
-        cluster
-            .refused("n1", &["infer", "vgg", "digit.png", "5"])
-            .contains("lenet")
-    );
+    assert!(cluster.refused("n1", &["infer", "vgg", "digit.png", "5"]).contains("lenet"));
     upload_labels_and_bad_files(&cluster, dir, &labels);
-    assert_eq!(
-        cluster.json("n3", &["infer", "lenet", "digit.png", "8"])["job"],
-        0
-    );
+    assert_eq!(cluster.json("n3", &["infer", "lenet", "digit.png", "8"])["job"], 0);
     let ended = cluster.json("n4", &["wait", "0"]);
-    assert_eq!(
-        (&ended["count"], &ended["errors"]),
-        (&202.into(), &2.into())
-    );
+    assert_eq!((&ended["count"], &ended["errors"]), (&202.into(), &2.into()));
     let rows = cluster.result("n1", 0);
     assert_eq!(rows.len(), 202);
     let right = |(number, label): &(usize, &u8)| {
@@ -77,28 +60,17 @@ fn a_job_classifies_digits_and_names_bad_inputs() {
     let (accuracy, labelled) = (info["accuracy"].as_f64().unwrap(), &info["labelled"]);
     assert_eq!(labelled, 200, "{info}");
     assert!((accuracy * 200.0 - right as f64).abs() < 1e-6, "{info}");
-    assert!(
-        cluster
-            .ok("n2", &["job_info"])
-            .contains(&format!("{:.2} %", accuracy * 100.0))
-    );
+    assert!(cluster.ok("n2", &["job_info"]).contains(&format!("{:.2} %", accuracy * 100.0)));
     assert!(cluster.refused("n1", &["wait", "7"]).contains("no job 7"));
     assert_eq!(
         (&info["type"], &info["batch_size"], &info["dataset"]),
         (&"lenet".into(), &8.into(), &"digit.png".into())
     );
     let tail = cluster.json("n1", &["tail", "0", "3"])["rows"].clone();
-    let files: Vec<&str> = tail
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|row| row["file"].as_str().unwrap())
-        .collect();
+    let files: Vec<&str> =
+        tail.as_array().unwrap().iter().map(|row| row["file"].as_str().unwrap()).collect();
     assert_eq!(files, ["digit199.png", "digit900.png", "digit901.png"]);
-    assert!(
-        tail[0]["error"].is_null() && tail[2]["label"].is_null(),
-        "{tail}"
-    );
+    assert!(tail[0]["error"].is_null() && tail[2]["label"].is_null(), "{tail}");
 
     // What is stored can be removed.
     let files = cluster.json("n2", &["ls", "--dataset", "digit.png"]);
@@ -107,10 +79,7 @@ fn a_job_classifies_digits_and_names_bad_inputs() {
     assert_eq!(deleted["deleted"], 202);
     cluster.ok("n3", &["delete", "0.csv"]);
     let files = cluster.json("n1", &["ls"]).to_string();
-    assert!(
-        !files.contains("digit") && !files.contains(".csv"),
-        "{files}"
-    );
+    assert!(!files.contains("digit") && !files.contains(".csv"), "{files}");
     let gone = cluster.refused("n1", &["delete", "--dataset", "digit.png"]);
     assert!(gone.contains("matches no file"), "{gone}");
 }
@@ -136,9 +105,7 @@ fn jobs_can_be_paused_resumed_and_cancelled_from_any_node() {
         assert!(error.contains(&format!("job 0 {reason}")), "{error}");
     }
     // The rows that a cancelled job has are its result.
-    wait_until("the result file exists", TIMEOUT, || {
-        cluster.ok("n2", &["ls"]).contains("0.csv")
-    });
+    wait_until("the result file exists", TIMEOUT, || cluster.ok("n2", &["ls"]).contains("0.csv"));
     let stats = cluster.json("n1", &["job_stats"]);
     assert_eq!(stats["jobs"][0]["count"], cluster.result("n2", 0).len());
 }

@@ -59,10 +59,7 @@ fn another_address(cluster: &mut Cluster) {
 fn a_copied_data_directory(cluster: &mut Cluster, dir: &Path) {
     cluster.kill("n4");
     let copied = std::process::Command::new("cp");
-    let copied = { copied }
-        .arg("-r")
-        .args([dir.join("n4"), dir.join("n4-copy")])
-        .status();
+    let copied = { copied }.arg("-r").args([dir.join("n4"), dir.join("n4-copy")]).status();
     assert!(copied.unwrap().success());
     for (index, folder) in [(4, "n4"), (5, "n4-copy")] {
         let node = namespaces::start_node(dir, "n4", folder, index);

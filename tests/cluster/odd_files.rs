@@ -39,18 +39,13 @@ fn a_put_of_a_pipe_is_refused() {
     make_pipe(&dir.join("pipe"));
     // Opening the pipe would wait for a writer for ever.
     let error = cluster.refused("n1", &["put", "pipe", "f"]);
-    assert!(
-        error.contains("pipe") && error.contains("not a regular file"),
-        "{error}"
-    );
+    assert!(error.contains("pipe") && error.contains("not a regular file"), "{error}");
 }
 
 /// Runs a `put` of the file `source`, which `change` changes when part of it was sent.
 fn put_with_change(cluster: &Cluster, name: &str, change: impl FnOnce()) -> Output {
     // The node may still hold bytes of a refused upload.
-    wait_until("no bytes are left", TIMEOUT, || {
-        !is_receiving(cluster, "n1")
-    });
+    wait_until("no bytes are left", TIMEOUT, || !is_receiving(cluster, "n1"));
     let put = spawn_dlc(cluster, "n1", &["put", "source", name]);
     wait_until("bytes arrive", TIMEOUT, || is_receiving(cluster, "n1"));
     let pid = rustix::process::Pid::from_child(&put);
@@ -91,15 +86,8 @@ fn a_put_notices_that_its_file_changes() {
     let output = put_with_change(&cluster, "shrinks", shrink);
     let error = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{error}");
-    assert!(
-        error.contains("source") && error.contains("shorter"),
-        "{error}"
-    );
-    assert!(
-        cluster
-            .refused("n1", &["ls", "shrinks"])
-            .contains("no file")
-    );
+    assert!(error.contains("source") && error.contains("shorter"), "{error}");
+    assert!(cluster.refused("n1", &["ls", "shrinks"]).contains("no file"));
     wait_until("no partial upload is left", TIMEOUT, || {
         !is_receiving(&cluster, "n1") && cluster.json("n1", &["fsck"])["orphaned"] == 0
     });
@@ -152,11 +140,7 @@ fn a_get_only_replaces_regular_files() {
     std::os::unix::fs::symlink("private", dir.join("link")).unwrap();
     cluster.ok("n1", &["get", "f", "link"]);
     assert_eq!(std::fs::read(&private).unwrap(), b"new");
-    assert!(
-        std::fs::symlink_metadata(dir.join("link"))
-            .unwrap()
-            .is_symlink()
-    );
+    assert!(std::fs::symlink_metadata(dir.join("link")).unwrap().is_symlink());
     let mode = std::fs::metadata(&private).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 }
@@ -218,9 +202,7 @@ fn lost_copies_are_counted_and_repaired_while_one_is_left() {
     ["n1", "n2", "n3"].into_iter().for_each(remove_copies);
     let report = cluster.json("n1", &["fsck"]);
     assert_eq!(report["corrupt"], 9, "{report}");
-    wait_until("the copies are replaced", TIMEOUT, || {
-        cluster.json("n1", &["under"])["total"] == 0
-    });
+    wait_until("the copies are replaced", TIMEOUT, || cluster.json("n1", &["under"])["total"] == 0);
 
     // A node starts although a file that is not a blob lies among its blobs.
     let stray = dir.join("n1/blobs/stray");
@@ -237,11 +219,7 @@ fn lost_copies_are_counted_and_repaired_while_one_is_left() {
     cluster.ok("n1", &["fsck"]);
     let error = cluster.refused("n1", &["get", "a", "out"]);
     assert!(error.contains("put the file again"), "{error}");
-    assert!(
-        cluster
-            .ok("n1", &["under"])
-            .contains("no copy on a live node")
-    );
+    assert!(cluster.ok("n1", &["under"]).contains("no copy on a live node"));
 }
 
 #[test]
@@ -261,24 +239,15 @@ fn an_error_names_the_disk_that_is_full() {
     // The node's disk: the node refuses the file and keeps working.
     let error = cluster.refused("n1", &["put", "large", "large"]);
     let path = dir.join("n1").display().to_string();
-    assert!(
-        error.contains(&path) && error.contains("100000000 bytes"),
-        "{error}"
-    );
+    assert!(error.contains(&path) && error.contains("100000000 bytes"), "{error}");
     cluster.ok("n1", &["put", "fits", "fits"]);
 
     // The client's disk: no partial file stays.
     let error = cluster.refused("n1", &["get", "fits", "small/out"]);
-    assert!(
-        error.contains("small/out") && error.contains("space"),
-        "{error}"
-    );
+    assert!(error.contains("small/out") && error.contains("space"), "{error}");
     assert_eq!(std::fs::read_dir(dir.join("small")).unwrap().count(), 0);
     let error = cluster.refused("n1", &["download_data", "fits", "small"]);
-    assert!(
-        error.contains("small/fits") && error.contains("space"),
-        "{error}"
-    );
+    assert!(error.contains("small/fits") && error.contains("space"), "{error}");
     assert_eq!(std::fs::read_dir(dir.join("small")).unwrap().count(), 0);
     cluster.ok("n1", &["get", "fits", "out"]);
 }

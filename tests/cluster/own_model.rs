@@ -33,21 +33,12 @@ fn an_onnx_file_is_published_on_its_first_use() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     draw_bars(&dir.join("bars"));
-    write_network(
-        &dir.join("first"),
-        r#"{"0": "a", "1": "b", "2": "c", "3": "d"}"#,
-    );
-    write_network(
-        &dir.join("second"),
-        r#"{"3": "z", "2": "y", "1": "x", "0": "w"}"#,
-    );
+    write_network(&dir.join("first"), r#"{"0": "a", "1": "b", "2": "c", "3": "d"}"#);
+    write_network(&dir.join("second"), r#"{"3": "z", "2": "y", "1": "x", "0": "w"}"#);
     let mut cluster = Cluster::with_nodes(dir, 3);
     let labels = |node: &str, model: &str, cluster: &Cluster| -> String {
         let rows = cluster.ok(node, &["classify", "--model", model, "bars"]);
-        let labels = rows
-            .lines()
-            .skip(1)
-            .map(|row| row.split(',').nth(1).unwrap());
+        let labels = rows.lines().skip(1).map(|row| row.split(',').nth(1).unwrap());
         labels.collect()
     };
     assert_eq!(labels("n1", "first/model.onnx", &cluster), "abcd");
@@ -58,15 +49,8 @@ fn an_onnx_file_is_published_on_its_first_use() {
     let names = |cluster: &Cluster| -> Vec<String> {
         let models = cluster.json("n1", &["models"])["models"].clone();
         let models = models.as_array().unwrap().clone();
-        assert!(
-            models
-                .iter()
-                .all(|it| it["labels"] == 4 && it["bytes"].as_u64() > Some(50))
-        );
-        models
-            .iter()
-            .map(|it| it["name"].as_str().unwrap().to_string())
-            .collect()
+        assert!(models.iter().all(|it| it["labels"] == 4 && it["bytes"].as_u64() > Some(50)));
+        models.iter().map(|it| it["name"].as_str().unwrap().to_string()).collect()
     };
     assert_eq!(names(&cluster), ["model", "second"]);
 
@@ -129,11 +113,8 @@ fn a_network_is_fetched_by_its_name_on_hugging_face() {
         let repository = dir.join("hub").join(owner).join("bars");
         let labels = r#"{"0": "a", "1": "b", "2": "c", "3": "d"}"#;
         write_network(&repository.join("onnx"), labels);
-        std::fs::rename(
-            repository.join("onnx/config.json"),
-            repository.join("config.json"),
-        )
-        .unwrap();
+        std::fs::rename(repository.join("onnx/config.json"), repository.join("config.json"))
+            .unwrap();
     }
     let cluster = Cluster::with_nodes(dir, 1);
     let classify = |endpoint: &str, model: &str| {
@@ -151,10 +132,7 @@ fn a_network_is_fetched_by_its_name_on_hugging_face() {
         (nowhere, "some/bars", "does not answer"),
     ] {
         let (rows, error) = classify(endpoint, model);
-        assert!(
-            rows.is_empty() && error.contains(expected),
-            "{model}: {rows}{error}"
-        );
+        assert!(rows.is_empty() && error.contains(expected), "{model}: {rows}{error}");
         assert_eq!(error.lines().count(), 1, "{error}");
     }
     let (rows, notice) = classify(&hub, "some/bars");
@@ -162,10 +140,7 @@ fn a_network_is_fetched_by_its_name_on_hugging_face() {
         rows.starts_with("file,label,confidence,error,model,digest\nbars/bar0.png,a,"),
         "{rows}{notice}"
     );
-    assert!(
-        rows.contains(",bars,") && rows.lines().count() == 5,
-        "{rows}"
-    );
+    assert!(rows.contains(",bars,") && rows.lines().count() == 5, "{rows}");
     // The cluster has it now.
     assert_eq!(classify(nowhere, "some/bars").0, rows);
 }
@@ -181,30 +156,18 @@ fn network(nodes: &[Vec<u8>], tensors: &[Vec<u8>]) -> Vec<u8> {
 
 /// Repeats a step for ages.
 fn endless() -> Vec<u8> {
-    let step = [
-        node("Identity", &["c"], &["c2"], &[]),
-        node("Neg", &["v"], &["v2"], &[]),
-    ];
-    let inputs = [
-        value("i", 7, &[]),
-        value("c", 9, &[]),
-        value("v", 1, &[-1, 3, 4, 4]),
-    ];
+    let step = [node("Identity", &["c"], &["c2"], &[]), node("Neg", &["v"], &["v2"], &[])];
+    let inputs = [value("i", 7, &[]), value("c", 9, &[]), value("v", 1, &[-1, 3, 4, 4])];
     let outputs = [value("c2", 9, &[]), value("v2", 1, &[-1, 3, 4, 4])];
     let body = subgraph("body", graph(&step, &[], &inputs, &outputs));
     let turns = weights("turns", 7, &[], i64::MAX.to_le_bytes().into());
-    network(
-        &[node("Loop", &["turns", "", "x"], &["y"], &[body])],
-        &[turns],
-    )
+    network(&[node("Loop", &["turns", "", "x"], &["y"], &[body])], &[turns])
 }
 
 /// Asks for 4 TB.
 fn greedy() -> Vec<u8> {
-    let sides: Vec<u8> = [10_000i64, 10_000, 10_000, 1]
-        .iter()
-        .flat_map(|it| it.to_le_bytes())
-        .collect();
+    let sides: Vec<u8> =
+        [10_000i64, 10_000, 10_000, 1].iter().flat_map(|it| it.to_le_bytes()).collect();
     let sides = weights("sides", 7, &[4], sides);
     let nodes = [
         node("ReduceMax", &["x"], &["m"], &[integer("keepdims", 1)]),
@@ -222,12 +185,8 @@ fn bad_networks_are_refused_in_one_sentence_and_harm_no_node() {
     draw_bars(&dir.join("bars"));
     let cluster = Cluster::with_nodes(dir, 2);
     let same = |kind: &str| network(&[node(kind, &["x"], &["y"], &[])], &[]);
-    let foreign = |path: &str| {
-        network(
-            &[node("Neg", &["x"], &["y"], &[])],
-            &[external("w", &[1], path, 0)],
-        )
-    };
+    let foreign =
+        |path: &str| network(&[node("Neg", &["x"], &["y"], &[])], &[external("w", &[1], path, 0)]);
     let whole = same("Neg");
     let addr = cluster.nodes["n1"].addr;
     let refuse = |name: &str, content: &[u8], reason: &str| {
@@ -238,10 +197,7 @@ fn bad_networks_are_refused_in_one_sentence_and_harm_no_node() {
         // A long trial is announced.
         let is_answer = |line: &&str| !line.starts_with("a node tries ");
         let lines: Vec<&str> = error.lines().filter(is_answer).collect();
-        assert!(
-            lines.len() == 1 && lines[0].contains(reason),
-            "{reason}: {error}"
-        );
+        assert!(lines.len() == 1 && lines[0].contains(reason), "{reason}: {error}");
     };
     std::thread::scope(|scope| {
         scope.spawn(|| refuse("endless.onnx", &endless(), "within 30 s"));
@@ -249,11 +205,7 @@ fn bad_networks_are_refused_in_one_sentence_and_harm_no_node() {
         refuse("cut.onnx", &whole[..whole.len() / 2], "not an ONNX file");
         refuse("odd.onnx", &same("Frobnicate"), "Frobnicate");
         refuse("greedy.onnx", &greedy(), "memory");
-        refuse(
-            "foreign.onnx",
-            &foreign("/etc/passwd"),
-            "outside of its folder",
-        );
+        refuse("foreign.onnx", &foreign("/etc/passwd"), "outside of its folder");
         let odd = file(graph(
             &[node("Neg", &["x"], &["y"], &[])],
             &[],
@@ -273,8 +225,5 @@ fn bad_networks_are_refused_in_one_sentence_and_harm_no_node() {
     cluster.wait_for_members(2);
     let models = cluster.json("n2", &["models"]);
     assert_eq!(models["models"].as_array().unwrap().len(), 1, "{models}");
-    assert_eq!(
-        cluster.json("n2", &["job_info"])["jobs"],
-        serde_json::json!([])
-    );
+    assert_eq!(cluster.json("n2", &["job_info"])["jobs"], serde_json::json!([]));
 }

@@ -84,9 +84,7 @@ fn a_client_that_reaches_one_node_uses_all_of_them() {
     assert_eq!(receipt["replicas"].as_array().unwrap().len(), NODES - 1);
     // Only nodes that the client does not reach have a copy now.
     let copies = std::fs::read_dir(dir.path().join("n1/blobs")).unwrap();
-    copies
-        .flatten()
-        .for_each(|folder| std::fs::remove_dir_all(folder.path()).unwrap());
+    copies.flatten().for_each(|folder| std::fs::remove_dir_all(folder.path()).unwrap());
     dlc(&["get", "file", "back"]);
     let read = |name| std::fs::read(dir.path().join(name)).unwrap();
     assert!(read("back") == read("local"));

@@ -38,9 +38,7 @@ fn check_log_lines(terminal: &mut Terminal, cluster: &mut Cluster) {
     wait_until("a log line", TIMEOUT, || {
         terminal.rows().iter().any(|row| row.contains("n4 joined"))
     });
-    wait_until("the line is drawn again", TIMEOUT, || {
-        terminal.line().1 == "dlc> help lea"
-    });
+    wait_until("the line is drawn again", TIMEOUT, || terminal.line().1 == "dlc> help lea");
     assert!(terminal.run_rest("ve").contains("Leave the cluster"));
     let rows = terminal.rows();
     let typed = rows.iter().filter(|row| row.starts_with("dlc> help"));
@@ -83,10 +81,7 @@ fn check_files(terminal: &mut Terminal) {
 
 fn check_jobs(terminal: &mut Terminal) {
     for (command, expected) in [
-        (
-            "upload_data digit.png 6000",
-            "dataset uploaded successfully",
-        ),
+        ("upload_data digit.png 6000", "dataset uploaded successfully"),
         ("train lenet", "Models are ready for inference"),
         ("infer lenet digit.png 1", "`wait 0` shows its progress"),
         ("infer lenet digit.png 1", "job 1"),

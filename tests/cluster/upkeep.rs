@@ -72,10 +72,7 @@ fn a_leave_fails_if_no_other_node_has_the_copies() {
     cluster.nodes["n1"].signal(Signal::STOP);
     wait_until("n2 is alone", TIMEOUT, || cluster.members("n2").len() == 1);
     let error = cluster.refused("n2", &["leave"]);
-    assert!(
-        error.contains("no other live node has copies of 1"),
-        "{error}"
-    );
+    assert!(error.contains("no other live node has copies of 1"), "{error}");
     let status = cluster.nodes.get_mut("n2").unwrap().wait(TIMEOUT);
     assert!(status.unwrap().success());
 }
@@ -88,10 +85,7 @@ fn fsck_finds_a_corrupt_copy_which_is_then_replaced() {
     std::fs::write(dir.join("local.bin"), vec![9; 300_000]).unwrap();
     cluster.ok("n1", &["put", "local.bin", "a"]);
     let report = cluster.json("n2", &["fsck"]);
-    assert_eq!(
-        (&report["corrupt"], &report["under"]),
-        (&0.into(), &0.into())
-    );
+    assert_eq!((&report["corrupt"], &report["under"]), (&0.into(), &0.into()));
     assert_eq!(report["checked"], 4);
     let holder = cluster.holders("n1", "a").remove(0);
     let file = blobs(dir, &holder).remove(0);
@@ -121,11 +115,7 @@ fn the_scrub_finds_a_corrupt_copy_without_a_command() {
     wait_until("the copy is replaced", TIMEOUT, || {
         file.exists() && cluster.json("n1", &["under"])["total"] == 0
     });
-    assert!(
-        dir.join("n3/corrupt")
-            .join(file.file_name().unwrap())
-            .exists()
-    );
+    assert!(dir.join("n3/corrupt").join(file.file_name().unwrap()).exists());
 }
 
 #[test]
@@ -140,24 +130,17 @@ fn keep_versions_bounds_the_versions_of_every_file() {
     for number in 0..4 {
         assert_eq!(put(number), number);
     }
-    assert_eq!(
-        cluster.json("n2", &["keep-versions"])["keep"],
-        serde_json::Value::Null
-    );
+    assert_eq!(cluster.json("n2", &["keep-versions"])["keep"], serde_json::Value::Null);
     assert_eq!(cluster.json("n2", &["keep-versions", "2"])["keep"], 2);
     let versions = || {
         let got = cluster.json("n3", &["get-versions", "a", "9", "got"]);
         let got = got["versions"].as_array().unwrap().clone();
-        got.iter()
-            .map(|it| it["version"].as_u64().unwrap())
-            .collect::<Vec<_>>()
+        got.iter().map(|it| it["version"].as_u64().unwrap()).collect::<Vec<_>>()
     };
     assert_eq!(versions(), [3, 2]);
     assert_eq!(put(4), 4);
     assert_eq!(versions(), [4, 3]);
-    wait_until("the old bytes are gone", TIMEOUT, || {
-        blobs(dir, "n1").len() == 2
-    });
+    wait_until("the old bytes are gone", TIMEOUT, || blobs(dir, "n1").len() == 2);
     assert_eq!(cluster.json("n4", &["keep-versions"])["keep"], 2);
     cluster.ok("n4", &["keep-versions", "all"]);
     put(5);

@@ -24,12 +24,7 @@ impl Post<'_> {
     fn begin(&self) -> TcpStream {
         let mut stream = TcpStream::connect(self.addr).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let Post {
-            target,
-            headers,
-            addr,
-            ..
-        } = self;
+        let Post { target, headers, addr, .. } = self;
         let head = format!("POST {target} HTTP/1.1\r\nHost: {addr}\r\n{headers}\r\n");
         stream.write_all(head.as_bytes()).unwrap();
         stream.write_all(self.body).unwrap();
@@ -48,12 +43,7 @@ impl Post<'_> {
 
 pub fn send(addr: &str, target: String, headers: &str, body: &[u8]) -> (u16, Value) {
     let headers = format!("Content-Length: {}\r\n{headers}", body.len());
-    let post = Post {
-        addr,
-        target,
-        headers,
-        body,
-    };
+    let post = Post { addr, target, headers, body };
     post.send()
 }
 
@@ -65,9 +55,7 @@ fn scripts_classify_images_and_strangers_do_not() {
         return;
     };
     let mut cluster = Cluster::new(dir);
-    cluster
-        .start_with("n1", &["--join", "--http", "127.0.0.1:0"])
-        .unwrap();
+    cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0"]).unwrap();
     cluster.wait_for_members(1);
     let page = cluster.json("n1", &["page"]);
     let here = page["here"].as_str().unwrap().strip_prefix("http://");
@@ -85,10 +73,7 @@ fn scripts_classify_images_and_strangers_do_not() {
     let classify = |number: &usize| post(&with_token, "", &image(*number));
     let numbers: Vec<usize> = (0..labels.len()).collect();
     let rows = std::thread::scope(|scope| {
-        let threads: Vec<_> = numbers
-            .iter()
-            .map(|it| scope.spawn(|| classify(it)))
-            .collect();
+        let threads: Vec<_> = numbers.iter().map(|it| scope.spawn(|| classify(it))).collect();
         let rows = threads.into_iter().map(|it| it.join().unwrap());
         rows.collect::<Vec<_>>()
     });
@@ -98,23 +83,13 @@ fn scripts_classify_images_and_strangers_do_not() {
     };
     let right = rows.iter().zip(&labels).filter(is_right).count();
     assert!(right > 35, "{right} of {}", labels.len());
-    let best = post(
-        "top=3",
-        &format!("Authorization: Bearer {token}\r\n"),
-        &image(0),
-    )
-    .1;
+    let best = post("top=3", &format!("Authorization: Bearer {token}\r\n"), &image(0)).1;
     assert_eq!(best["top"].as_array().map(Vec::len), Some(3), "{best}");
 
     for (query, headers, body, status) in [
         ("", "", &image(0)[..], 401),
         ("token=x", "", &image(0), 401),
-        (
-            &with_token,
-            "Origin: http://attacker.example\r\n",
-            &image(0),
-            403,
-        ),
+        (&with_token, "Origin: http://attacker.example\r\n", &image(0), 403),
         (&with_token, "", b"no image", 400),
         (&with_token, "", b"", 400),
         (&format!("{with_token}&top=9"), "", &image(0), 400),
@@ -131,10 +106,7 @@ fn scripts_classify_images_and_strangers_do_not() {
     };
     assert_eq!(large.send().0, 413);
     // Clients whose images never end keep nobody out.
-    let slow = Post {
-        headers: "Content-Length: 1000000\r\n".into(),
-        ..large
-    };
+    let slow = Post { headers: "Content-Length: 1000000\r\n".into(), ..large };
     let slow: Vec<TcpStream> = (0..400).map(|_| slow.begin()).collect();
     let (status, answer) = post(&with_token, "", &image(1));
     assert_eq!(status, 200, "{answer}");
@@ -144,13 +116,7 @@ fn scripts_classify_images_and_strangers_do_not() {
         return test_support::skipped("this machine has no network for the page");
     };
     let curl = |url: &str| {
-        let words = [
-            "--silent",
-            "--insecure",
-            "--output",
-            "/dev/null",
-            "--write-out",
-        ];
+        let words = ["--silent", "--insecure", "--output", "/dev/null", "--write-out"];
         let mut curl = Command::new("curl");
         let output = curl.args(words).args(["%{http_code}", url]).output().ok()?;
         Some(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -213,9 +179,11 @@ fn other_machines_open_the_printed_addresses() {
 /// The answer of `page` to somebody on machine 1.
 fn page(dir: &Path) -> Value {
     let mut dlc = inside(1, executable("dlc"));
-    dlc.current_dir(dir)
-        .args(["--cluster-key", "cluster.key", "--json"])
-        .args(["--node", "127.0.0.1:7000", "page"]);
+    dlc.current_dir(dir).args(["--cluster-key", "cluster.key", "--json"]).args([
+        "--node",
+        "127.0.0.1:7000",
+        "page",
+    ]);
     let output = dlc.output().unwrap();
     assert!(output.status.success(), "{output:?}");
     serde_json::from_slice(&output.stdout).unwrap()
@@ -266,10 +234,7 @@ fn a_node_shows_photographs_of_the_allowed_folders() {
     let (status, found) = ask("");
     assert_eq!(status, 200, "{found}");
     let found = found["photographs"].as_array().unwrap();
-    let files: Vec<_> = found
-        .iter()
-        .map(|it| it["file"].as_str().unwrap())
-        .collect();
+    let files: Vec<_> = found.iter().map(|it| it["file"].as_str().unwrap()).collect();
     assert_eq!(files, [format!("{photos}/inner/red.png")]);
     for (path, status) in [
         ("/inner/red.png", 200),
@@ -292,9 +257,7 @@ fn a_few_named_images_give_proposals_for_the_others() {
     }
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new(dir.path());
-    cluster
-        .start_with("n1", &["--join", "--http", "127.0.0.1:0"])
-        .unwrap();
+    cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0"]).unwrap();
     cluster.wait_for_members(1);
     let page = cluster.json("n1", &["page", "off"]);
     let here = page["here"].as_str().unwrap().strip_prefix("http://");
@@ -325,9 +288,7 @@ fn a_few_named_images_give_proposals_for_the_others() {
     assert_eq!(status, 200, "{taught}");
     let proposals = taught["proposals"].as_array().unwrap();
     let labels = proposals.iter().map(|it| it["label"].as_str().unwrap());
-    let right = labels
-        .enumerate()
-        .filter(|(n, label)| *label == ["daisy", "tulip"][n / 15]);
+    let right = labels.enumerate().filter(|(n, label)| *label == ["daisy", "tulip"][n / 15]);
     assert!(right.count() >= 26, "{taught}");
     let rows = cluster.ok("n1", &["classify", "--model", "flowers", "daisy"]);
     assert!(rows.matches(",daisy,").count() > rows.lines().count() / 2);
@@ -354,9 +315,7 @@ fn a_page_sorts_photographs_after_a_few_have_names() {
     let examples = |kind| write_examples(kind, 20, dir.path());
     let photographs = kinds.map(examples).concat();
     let mut cluster = Cluster::new(dir.path());
-    cluster
-        .start_with("n1", &["--join", "--http", "127.0.0.1:0"])
-        .unwrap();
+    cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0"]).unwrap();
     cluster.wait_for_members(1);
     let here = cluster.json("n1", &["page", "off"])["here"].take();
     let url = here.as_str().unwrap();
@@ -366,9 +325,7 @@ fn a_page_sorts_photographs_after_a_few_have_names() {
     page.wait_for("typeof photographs === 'object' && !$('empty').hidden");
     page.choose("#files", &photographs);
     let all = "[...photographs.values()]";
-    page.wait_for(&format!(
-        "photographs.size === 100 && {all}.every(it => it.image && it.label)"
-    ));
+    page.wait_for(&format!("photographs.size === 100 && {all}.every(it => it.image && it.label)"));
     for kind in kinds {
         page.evaluate(&format!(
             "{all}.filter(it => /^[0-4]-{kind}/.test(it.file)).forEach(it => {{ tile(it); selected.add(it); }}); say();
@@ -429,9 +386,7 @@ fn the_sorting_script_puts_each_photograph_into_one_folder() {
         let output = shell.arg("sort.sh").current_dir(&trip).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         let sorted = dir.path().join("sorted");
-        let found = walkdir::WalkDir::new(&sorted)
-            .min_depth(2)
-            .sort_by_file_name();
+        let found = walkdir::WalkDir::new(&sorted).min_depth(2).sort_by_file_name();
         let read = |file: walkdir::DirEntry| {
             let name = file.path().strip_prefix(&sorted).unwrap();
             let content = std::fs::read_to_string(file.path()).unwrap();
@@ -468,9 +423,6 @@ fn the_sorting_script_puts_each_photograph_into_one_folder() {
     let sorted = sort(&[("day1/IMG_1.jpg", "tulip")]);
     assert_eq!(
         sorted[3..],
-        [
-            "tulip/IMG_1.jpg: day1/IMG_1.jpg",
-            "tulip/IMG_1.jpg.xmp: day1/IMG_1.jpg.xmp"
-        ]
+        ["tulip/IMG_1.jpg: day1/IMG_1.jpg", "tulip/IMG_1.jpg.xmp: day1/IMG_1.jpg.xmp"]
     );
 }

@@ -68,10 +68,7 @@ fn photographs_have_everyday_words_or_ones_own() {
     };
     let image = std::fs::read(cat).unwrap();
     assert_eq!(post("classify?", &image)["label"], "cat");
-    assert_eq!(
-        post("classify?labels=dog,animal&", &image)["label"],
-        "animal"
-    );
+    assert_eq!(post("classify?labels=dog,animal&", &image)["label"], "animal");
     let example = post("examples?", &image);
     assert_eq!(example["label"], "cat");
     let search = |text: &str| {

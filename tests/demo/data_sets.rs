@@ -43,10 +43,7 @@ impl DataSet {
         };
         let accuracy = right as f64 * 100.0 / wanted as f64;
         println!("{name}: {wanted} rows, each input exactly once; accuracy {accuracy:.2} %");
-        assert!(
-            accuracy >= least,
-            "the accuracy on {name} is below {least} %"
-        );
+        assert!(accuracy >= least, "the accuracy on {name} is below {least} %");
     }
 }
 

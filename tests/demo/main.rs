@@ -55,10 +55,7 @@ fn demo() -> Result<()> {
         let (before, count) = (Instant::now(), set.labels.len());
         let upload = format!("upload_data {folder}/{} {count}", set.name);
         show(&cluster, "n1", &upload);
-        println!(
-            "({:.0} files/s, 4 copies each)\n",
-            count as f64 / before.elapsed().as_secs_f64()
-        );
+        println!("({:.0} files/s, 4 copies each)\n", count as f64 / before.elapsed().as_secs_f64());
     }
     show(&cluster, "n1", "ls digit0.png");
 
@@ -76,10 +73,7 @@ fn demo() -> Result<()> {
     kill_nodes(&mut cluster, &sets);
     let node = cluster.nodes.keys().next().context("a survivor")?;
     cluster.wait_for_jobs(node, TIMEOUT);
-    println!(
-        "(classified in {:.1} s, both kills included)\n",
-        before.elapsed().as_secs_f64()
-    );
+    println!("(classified in {:.1} s, both kills included)\n", before.elapsed().as_secs_f64());
 
     for line in ["job_info", "job_stats", "list_mem"] {
         show(&cluster, node, line);
@@ -128,10 +122,7 @@ fn kill_nodes(cluster: &mut Cluster, sets: &[DataSet]) {
         let progress: Vec<String> = progress
             .map(|(set, count)| format!("{count} of {} {}", set.labels.len(), set.name))
             .collect();
-        println!(
-            "kill -9 of the {what} {victim} at {}",
-            progress.join(" and ")
-        );
+        println!("kill -9 of the {what} {victim} at {}", progress.join(" and "));
         let after = cluster.finished_queries(survivor);
         for (job, set) in sets.iter().enumerate() {
             let (name, before, after) = (set.name, before[job], after[job]);

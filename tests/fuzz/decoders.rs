@@ -37,30 +37,10 @@ pub struct Decoder {
 }
 
 pub const DECODERS: [Decoder; 10] = [
-    Decoder {
-        name: "datagram",
-        decode: datagram,
-        seeds: Vec::new,
-        bytes_max: MIB,
-    },
-    Decoder {
-        name: "handshake",
-        decode: handshake,
-        seeds: Vec::new,
-        bytes_max: MIB,
-    },
-    Decoder {
-        name: "frame",
-        decode: frame,
-        seeds: frames,
-        bytes_max: 32 * MIB,
-    },
-    Decoder {
-        name: "log",
-        decode: log,
-        seeds: Vec::new,
-        bytes_max: 32 * MIB,
-    },
+    Decoder { name: "datagram", decode: datagram, seeds: Vec::new, bytes_max: MIB },
+    Decoder { name: "handshake", decode: handshake, seeds: Vec::new, bytes_max: MIB },
+    Decoder { name: "frame", decode: frame, seeds: frames, bytes_max: 32 * MIB },
+    Decoder { name: "log", decode: log, seeds: Vec::new, bytes_max: 32 * MIB },
     Decoder {
         name: "snapshot",
         decode: |bytes| drop(State::decode(bytes)),
@@ -82,12 +62,7 @@ pub const DECODERS: [Decoder; 10] = [
     Decoder {
         name: "command",
         decode: command_line,
-        seeds: || {
-            vec![
-                b"infer lenet digit.png 10 --weight 2".into(),
-                b"put 'a b' c".into(),
-            ]
-        },
+        seeds: || vec![b"infer lenet digit.png 10 --weight 2".into(), b"put 'a b' c".into()],
         bytes_max: MIB,
     },
     Decoder {
@@ -96,12 +71,7 @@ pub const DECODERS: [Decoder; 10] = [
         seeds: || vec![b"file,label\na,\"b\"\"c\"\n".into()],
         bytes_max: MIB,
     },
-    Decoder {
-        name: "image",
-        decode: picture,
-        seeds: pictures,
-        bytes_max: 512 * MIB,
-    },
+    Decoder { name: "image", decode: picture, seeds: pictures, bytes_max: 512 * MIB },
 ];
 
 const LENET: &[u8] = include_bytes!("../../models/lenet.toml");
@@ -217,9 +187,7 @@ fn pictures() -> Vec<Vec<u8>> {
     let mut random = Rng::new(1);
     let mut noise = |image: DynamicImage| {
         let mut pixels = image.to_rgb8();
-        pixels
-            .iter_mut()
-            .for_each(|byte| *byte = random.next_u64() as u8);
+        pixels.iter_mut().for_each(|byte| *byte = random.next_u64() as u8);
         DynamicImage::from(pixels)
     };
     let colour = noise(DynamicImage::new_rgb8(9, 7));
@@ -230,8 +198,6 @@ fn pictures() -> Vec<Vec<u8>> {
         image.write_to(&mut bytes, format).expect("in memory");
         bytes.into_inner()
     };
-    let all = [&colour, &grey]
-        .into_iter()
-        .flat_map(|image| formats.map(|format| (image, format)));
+    let all = [&colour, &grey].into_iter().flat_map(|image| formats.map(|format| (image, format)));
     all.map(encode).collect()
 }

@@ -30,10 +30,7 @@ pub fn png(chunks: &[Vec<u8>]) -> Vec<u8> {
 pub fn deflated(bytes: &[u8]) -> Vec<u8> {
     use std::io::Write;
     let mut encoder = flate2::write::ZlibEncoder::new(Vec::new(), flate2::Compression::best());
-    encoder
-        .write_all(bytes)
-        .and_then(|()| encoder.finish())
-        .expect("written to memory")
+    encoder.write_all(bytes).and_then(|()| encoder.finish()).expect("written to memory")
 }
 
 /// An EXIF block with nothing but an orientation, 1 to 8.
@@ -210,11 +207,7 @@ impl BitWriter {
             0 => self.push(0, 1),
             _ => {
                 self.push(0b10, 2);
-                let bits = if value > 0 {
-                    i64::from(value)
-                } else {
-                    i64::from(value) + 63
-                };
+                let bits = if value > 0 { i64::from(value) } else { i64::from(value) + 63 };
                 self.push(bits as u64 & 63, 6);
             }
         }

@@ -46,10 +46,7 @@ fn loss_pauses_and_broken_links_remove_nobody() {
             cluster.run(span.min(end.since(cluster.now)));
         }
         let removed = cluster.removals();
-        assert!(
-            removed.is_empty(),
-            "{fault:?}, {size} members, {loss} % loss: {removed:?}"
-        );
+        assert!(removed.is_empty(), "{fault:?}, {size} members, {loss} % loss: {removed:?}");
     });
 }
 
@@ -78,23 +75,15 @@ fn a_long_paused_member_removes_nobody_and_returns() {
     let mut cluster = Cluster::formed(530, 6);
     let paused = Cluster::addr(2);
     cluster.pause(paused, secs(20));
-    cluster
-        .detection(&[], secs(1))
-        .expect("the virtual second passes");
+    cluster.detection(&[], secs(1)).expect("the virtual second passes");
     cluster.run(secs(10));
     let gone: Vec<NodeId> = cluster.removals().iter().map(|s| s.node.clone()).collect();
     assert_eq!(gone, vec![name("n2"); 5], "the five others removed it");
     cluster.run(secs(15));
     assert!(cluster.agreed(6), "the paused member returned");
-    let blamed: Vec<&ViewChange> = cluster
-        .view_changes
-        .iter()
-        .filter(|seen| seen.gone && seen.observer == paused)
-        .collect();
-    assert!(
-        blamed.is_empty(),
-        "the paused member removed others: {blamed:?}"
-    );
+    let blamed: Vec<&ViewChange> =
+        cluster.view_changes.iter().filter(|seen| seen.gone && seen.observer == paused).collect();
+    assert!(blamed.is_empty(), "the paused member removed others: {blamed:?}");
     assert_eq!(cluster.core(paused).stats().pauses, 1, "counted once");
     assert!(cluster.emitted(paused, |output| matches!(output, Output::Incarnation(_))));
 }

@@ -44,10 +44,7 @@ fn nodes_without_a_network_wait_for_it() {
         if seed % 2 == 0 {
             cluster.stop_introducer(0);
         }
-        assert!(
-            cluster.run_until(secs(15), |cluster| cluster.agreed(5)),
-            "seed {seed}"
-        );
+        assert!(cluster.run_until(secs(15), |cluster| cluster.agreed(5)), "seed {seed}");
         assert_eq!(cluster.id(), id);
     }
 }
@@ -60,10 +57,7 @@ fn a_node_that_nobody_can_connect_to_is_not_admitted_and_knows_its_port() {
     cluster.run(secs(20));
     assert!(cluster.agreed(4));
     let status = cluster.core(node).status().expect("it waits");
-    assert!(
-        status.contains("Open port 7000 for TCP and UDP"),
-        "{status}"
-    );
+    assert!(status.contains("Open port 7000 for TCP and UDP"), "{status}");
     // Somebody opens the firewall.
     cluster.probes_connect = true;
     assert!(cluster.run_until(secs(10), |cluster| cluster.agreed(5)));

@@ -92,11 +92,7 @@ fn inject_fault(cluster: &mut Cluster, rng: &mut Rng, addrs: &mut [SocketAddr]) 
 /// Starts a stopped node, in most cases at its old address and on its old disk.
 fn restart_node(cluster: &mut Cluster, rng: &mut Rng, addr: &mut SocketAddr) {
     let wiped = rng.chance(20);
-    let new = if rng.chance(20) {
-        Cluster::addr(100 + cluster.nodes.len())
-    } else {
-        *addr
-    };
+    let new = if rng.chance(20) { Cluster::addr(100 + cluster.nodes.len()) } else { *addr };
     cluster.restart_at(*addr, new, wiped);
     *addr = new;
 }
@@ -123,9 +119,8 @@ fn heal(cluster: &mut Cluster, rng: &mut Rng, addrs: &mut [SocketAddr]) {
 fn differences(cluster: &Cluster) -> String {
     let of = |(addr, process): (&SocketAddr, &crate::harness::Process)| {
         let view = process.core.view().members.values();
-        let seen: Vec<String> = view
-            .map(|m| format!("{}#{}{:?}", m.node, m.incarnation.0, m.state))
-            .collect();
+        let seen: Vec<String> =
+            view.map(|m| format!("{}#{}{:?}", m.node, m.incarnation.0, m.state)).collect();
         let refused = cluster.refusal(*addr);
         let me = &process.core.me().node;
         format!(

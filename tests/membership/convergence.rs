@@ -13,23 +13,14 @@ fn a_partitioned_cluster_becomes_one_again() {
         let (left, right) = all.split_at(seed as usize % 5 + 1);
         cluster.partition(left, right);
         cluster.run(secs(30));
-        let sizes: Vec<usize> = [left[0], right[0]]
-            .map(|addr| cluster.core(addr).view().members.len())
-            .to_vec();
+        let sizes: Vec<usize> =
+            [left[0], right[0]].map(|addr| cluster.core(addr).view().members.len()).to_vec();
         assert_eq!(sizes, [left.len(), right.len()]);
         let come = cluster.view_changes.iter().filter(|seen| !seen.gone);
-        assert_eq!(
-            come.count(),
-            0,
-            "nobody returns, although both parts reach the introducer"
-        );
+        assert_eq!(come.count(), 0, "nobody returns, although both parts reach the introducer");
         cluster.cut.clear();
         // The parts must also find each other without an introducer.
-        cluster
-            .introducers
-            .get_mut(&Cluster::introducer_addr(0))
-            .unwrap()
-            .up = seed % 2 == 0;
+        cluster.introducers.get_mut(&Cluster::introducer_addr(0)).unwrap().up = seed % 2 == 0;
         let healed = cluster.run_until(secs(20), |cluster| cluster.agreed(10));
         assert!(healed, "seed {seed}");
     }
@@ -42,13 +33,11 @@ fn views_converge_after_churn() {
     if let Ok(seed) = number("SEED") {
         return churn(seed, true).unwrap();
     }
-    (0..number("SEEDS").unwrap_or(500))
-        .into_par_iter()
-        .for_each(|seed| {
-            if let Err(what) = churn(seed, false) {
-                panic!("seed {seed}: {what}; replay it with SEED={seed}");
-            }
-        });
+    (0..number("SEEDS").unwrap_or(500)).into_par_iter().for_each(|seed| {
+        if let Err(what) = churn(seed, false) {
+            panic!("seed {seed}: {what}; replay it with SEED={seed}");
+        }
+    });
 }
 
 #[test]

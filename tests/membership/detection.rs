@@ -18,18 +18,12 @@ fn silent_failures_are_known_to_all_in_five_seconds_and_usually_in_three() {
             spans.push(span.expect("known to all in time"));
             cluster.run(secs(10));
             assert!(cluster.agreed(10 - count));
-            let victims: Vec<_> = victims
-                .iter()
-                .map(|it| &cluster.core(*it).me().node)
-                .collect();
+            let victims: Vec<_> = victims.iter().map(|it| &cluster.core(*it).me().node).collect();
             let removals = cluster.removals();
             assert!(removals.iter().all(|it| victims.contains(&&it.node)));
         }
         spans.sort();
-        println!(
-            "silent x{count}: median {:?} max {:?}",
-            spans[20], spans[39]
-        );
+        println!("silent x{count}: median {:?} max {:?}", spans[20], spans[39]);
         assert!(spans[usual] <= secs(3), "{:?}", spans[usual]);
     }
 }
@@ -41,9 +35,7 @@ fn the_last_of_four_members_notices_that_three_failed() {
         cluster.run(millis(seed * 53));
         let victims = [Cluster::addr(0), Cluster::addr(1), Cluster::addr(2)];
         victims.iter().for_each(|addr| cluster.silence(*addr));
-        cluster
-            .detection(&victims, secs(5))
-            .expect("known to all in time");
+        cluster.detection(&victims, secs(5)).expect("known to all in time");
     }
 }
 
@@ -58,9 +50,7 @@ fn a_killed_process_is_known_to_all_within_a_second() {
             _ => vec![order[0]],
         };
         victims.iter().for_each(|addr| cluster.crash(*addr));
-        let span = cluster
-            .detection(&victims, secs(1))
-            .expect("known to all in time");
+        let span = cluster.detection(&victims, secs(1)).expect("known to all in time");
         assert!(span <= secs(1), "{count} nodes: {span:?}");
     }
 }
@@ -107,9 +97,6 @@ fn the_evidence_log_says_why_a_member_was_removed() {
         .map(|event| event.to_string())
         .collect();
     for part in ["got no answer from n2: ", "suspects n2", "was removed: "] {
-        assert!(
-            texts.iter().any(|text| text.contains(part)),
-            "{part}: {texts:?}"
-        );
+        assert!(texts.iter().any(|text| text.contains(part)), "{part}: {texts:?}");
     }
 }

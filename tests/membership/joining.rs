@@ -83,10 +83,7 @@ fn restart_introducer_in_another_cluster(cluster: &mut Cluster) {
         to: Address::of(ClusterId(5), None),
         from: Tag::of(&cluster.core(Cluster::addr(0)).me().server()),
         incarnation: Incarnation(1),
-        message: Message::Announce {
-            addr: Cluster::addr(200),
-            digest: [0; 8],
-        },
+        message: Message::Announce { addr: Cluster::addr(200), digest: [0; 8] },
         updates: Vec::new(),
     });
     let (now, addr) = (cluster.now, Cluster::introducer_addr(0));
@@ -160,19 +157,12 @@ fn a_second_introducer_never_begins_a_cluster() {
 fn members_find_each_other_although_their_introducer_serves_a_new_cluster() {
     let mut cluster = Cluster::formed(786, 5);
     let id = cluster.id();
-    cluster
-        .running()
-        .into_iter()
-        .for_each(|addr| cluster.crash(addr));
+    cluster.running().into_iter().for_each(|addr| cluster.crash(addr));
     cluster.run(secs(20));
     cluster.start_introducer(0);
     cluster.restart(Cluster::addr(0), true);
     cluster.run(secs(9));
-    assert_ne!(
-        cluster.core(Cluster::addr(0)).cluster(),
-        id,
-        "a new cluster"
-    );
+    assert_ne!(cluster.core(Cluster::addr(0)).cluster(), id, "a new cluster");
     for index in 1..5 {
         cluster.restart(Cluster::addr(index), false);
     }

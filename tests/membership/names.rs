@@ -18,14 +18,7 @@ fn a_live_holder_keeps_its_name() {
         cluster.run(millis(seed * 97));
         let (holder, twin) = (Cluster::addr(2), Cluster::addr(9));
         let before = cluster.core(holder).me().clone();
-        let mut identity = new_identity(
-            "n2",
-            if copies {
-                before.storage
-            } else {
-                StorageId(77)
-            },
-        );
+        let mut identity = new_identity("n2", if copies { before.storage } else { StorageId(77) });
         if !has_introducer {
             cluster.stop_introducer(0);
             identity.members = cluster.running();

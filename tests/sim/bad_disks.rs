@@ -166,8 +166,7 @@ impl Sim {
         if others.count() < OTHERS_MIN {
             return false;
         }
-        self.trace
-            .story(self.now, how, || format!("{blob} on node-{id}"));
+        self.trace.story(self.now, how, || format!("{blob} on node-{id}"));
         self.watchers.copies_lost_at.push(self.now);
         true
     }
@@ -219,11 +218,7 @@ impl Sim {
     /// The time for a write on a disk that does not hang: mostly about a millisecond, rarely much more.
     pub fn write_time(&mut self, id: HostId) -> Duration {
         let (delay, until) = self.hosts[id].health.slow;
-        let delay = if self.now < until {
-            delay
-        } else {
-            Duration::ZERO
-        };
+        let delay = if self.now < until { delay } else { Duration::ZERO };
         let random: &mut Rng = &mut self.streams.devices;
         let longest = match random.below(500) {
             0 => Duration::from_millis(400),
@@ -235,11 +230,9 @@ impl Sim {
 
     /// Calls `done` at `at`, or after that as soon as the disk does not hang.
     pub fn once_written(&mut self, at: Time, life: Life, done: impl FnOnce(&mut Sim) + 'static) {
-        self.after_in(at.since(self.now), life, move |sim| {
-            match sim.hangs_until(life.0) {
-                until if sim.now < until => sim.once_written(until, life, done),
-                _ => done(sim),
-            }
+        self.after_in(at.since(self.now), life, move |sim| match sim.hangs_until(life.0) {
+            until if sim.now < until => sim.once_written(until, life, done),
+            _ => done(sim),
         });
     }
 
@@ -278,10 +271,7 @@ impl Sim {
                 return sim.after_in(RETRY, life, move |sim| sim.save_identity(life));
             }
             host.disk.identity = identity.clone();
-            if let Some(cluster) = identity
-                .cluster
-                .filter(|_| known.cluster != identity.cluster)
-            {
+            if let Some(cluster) = identity.cluster.filter(|_| known.cluster != identity.cluster) {
                 sim.tell_ping(life, PingInput::Entered(cluster));
             }
             sim.save_identity(life);
@@ -300,8 +290,7 @@ impl Sim {
 
     /// The corrupt copy of `blob` on `id` was found: the node removes it and tells its core.
     pub fn remove_corrupt_copy(&mut self, id: HostId, blob: BlobId) {
-        self.trace
-            .note(self.now, id, "decayed", || blob.to_string());
+        self.trace.note(self.now, id, "decayed", || blob.to_string());
         self.hosts[id].disk.remove_blob(blob);
         if self.hosts[id].process().is_some() {
             let (delay, life) = (self.hop_delay(), self.life(id));

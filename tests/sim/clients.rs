@@ -50,11 +50,7 @@ pub struct Content {
 impl Content {
     pub fn new(name: FileName, bytes: Vec<u8>) -> Content {
         let digest = Digest::of(&bytes);
-        Content {
-            name,
-            bytes: bytes.into(),
-            digest,
-        }
+        Content { name, bytes: bytes.into(), digest }
     }
 }
 
@@ -95,10 +91,7 @@ impl Sim {
     /// A request id. Each request comes from a client of its own.
     pub fn request_id(&mut self) -> RequestId {
         self.clients.requests += 1;
-        RequestId {
-            client: u128::from(self.clients.requests),
-            sequence: 1,
-        }
+        RequestId { client: u128::from(self.clients.requests), sequence: 1 }
     }
 
     /// Counts a command that begins.
@@ -116,11 +109,7 @@ impl Sim {
         let nodes = self.active_nodes();
         let joined: Vec<HostId> = nodes
             .into_iter()
-            .filter(|id| {
-                self.hosts[*id]
-                    .process()
-                    .is_some_and(|p| p.membership.is_member())
-            })
+            .filter(|id| self.hosts[*id].process().is_some_and(|p| p.membership.is_member()))
             .collect();
         let at = self.streams.workload.below(joined.len().max(1) as u64) as usize;
         joined.get(at).copied()
@@ -176,9 +165,7 @@ impl Sim {
     /// `train`: puts the two files of a model and publishes them. Retries until that works.
     pub fn publish_model(&mut self, name: &'static str) {
         let Some(host) = self.some_member() else {
-            return self.after(Duration::from_millis(300), move |sim| {
-                sim.publish_model(name)
-            });
+            return self.after(Duration::from_millis(300), move |sim| sim.publish_model(name));
         };
         self.begin("train");
         let file = |suffix: &str| {
@@ -193,9 +180,8 @@ impl Sim {
             files,
             Box::new(move |sim, files| {
                 let Some(files) = files else {
-                    return sim.after(Duration::from_millis(500), move |sim| {
-                        sim.publish_model(name)
-                    });
+                    return sim
+                        .after(Duration::from_millis(500), move |sim| sim.publish_model(name));
                 };
                 let model = Model {
                     name: name.into(),
@@ -205,16 +191,11 @@ impl Sim {
                     source: String::new(),
                     labels: 0,
                 };
-                let publish = ChangeRequest::Publish {
-                    model,
-                    is_new: false,
-                };
+                let publish = ChangeRequest::Publish { model, is_new: false };
                 let request = Request::Change(sim.request_id(), publish);
                 sim.ask(host, request, move |sim, reply| match reply {
                     Some(Reply::Published(_)) => sim.succeed("train"),
-                    _ => sim.after(Duration::from_millis(500), move |sim| {
-                        sim.publish_model(name)
-                    }),
+                    _ => sim.after(Duration::from_millis(500), move |sim| sim.publish_model(name)),
                 });
             }),
         );
@@ -226,12 +207,8 @@ impl Sim {
         let name = Digest::of(format!("{id:?}").as_bytes());
         let submissions = &mut self.clients.submissions;
         let submission = submissions.begin(began, Some(Response::Put(name, None)));
-        let submit = ChangeRequest::Submit {
-            model: model.into(),
-            dataset: dataset.clone(),
-            batch,
-            weight,
-        };
+        let submit =
+            ChangeRequest::Submit { model: model.into(), dataset: dataset.clone(), batch, weight };
         self.ask(host, Request::Change(id, submit), move |sim, reply| {
             let submissions = &mut sim.clients.submissions;
             if let Some(Reply::Refused(Refusal::UnknownModel { .. } | Refusal::EmptyDataset(_))) =
@@ -242,8 +219,7 @@ impl Sim {
             if let Some(Reply::Submitted(job)) = reply {
                 let response = Response::Put(name, Some(Version(job.0)));
                 submissions.end(submission, began, sim.now, response);
-                sim.trace
-                    .story(sim.now, "infer", || format!("job {job} on {dataset}"));
+                sim.trace.story(sim.now, "infer", || format!("job {job} on {dataset}"));
                 sim.succeed("infer");
                 if sim.clients.jobs.iter().any(|(known, _)| *known == job) {
                     return sim.violate("P7", format!("two submissions became job {job}"));
@@ -270,16 +246,10 @@ impl Sim {
             sim.clients.submissions.end(read, began, sim.now, response);
             sim.succeed("job_info");
             let controls = &sim.clients.controls;
-            if let Some(what) = jobs
-                .iter()
-                .find_map(|job| controls.wrong_info(&before, job))
-            {
+            if let Some(what) = jobs.iter().find_map(|job| controls.wrong_info(&before, job)) {
                 sim.violate("P7", what);
             }
-            if let Some(lost) = known
-                .iter()
-                .find(|id| jobs.iter().all(|job| job.job != **id))
-            {
+            if let Some(lost) = known.iter().find(|id| jobs.iter().all(|job| job.job != **id)) {
                 sim.violate(
                     "P11",
                     format!("job {lost} was submitted, but job_info does not list it"),

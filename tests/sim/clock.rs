@@ -18,10 +18,7 @@ pub struct Clock {
 impl Clock {
     pub fn start(now: Time, random: &mut Rng) -> Clock {
         let drift = random.below(2 * DRIFT_PPM_MAX + 1) as i64 - DRIFT_PPM_MAX as i64;
-        Clock {
-            started: now,
-            drift_ppm: drift,
-        }
+        Clock { started: now, drift_ppm: drift }
     }
 
     /// The time that the process reads at the simulation's time `global`.

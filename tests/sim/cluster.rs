@@ -144,12 +144,7 @@ impl Sim {
         for id in 0..count {
             // Introducers run on the machines of the first nodes. In every third run, two nodes share a machine.
             let place = id.checked_sub(plan.nodes).unwrap_or(id);
-            let machine = if seed.is_multiple_of(3) {
-                place / 2
-            } else {
-                place
-            } as u8
-                + 1;
+            let machine = if seed.is_multiple_of(3) { place / 2 } else { place } as u8 + 1;
             let addr = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, machine), 7000 + id as u16).into();
             let name = NodeId::new(&format!("node-{id}")).expect("a name");
             hosts.push(Host::new(name, addr, &mut streams.devices));
@@ -185,10 +180,7 @@ impl Sim {
 
     /// The addresses of the introducers.
     pub fn introducers(&self) -> Vec<SocketAddr> {
-        self.hosts[self.nodes..]
-            .iter()
-            .map(|host| host.addr)
-            .collect()
+        self.hosts[self.nodes..].iter().map(|host| host.addr).collect()
     }
 
     /// Schedules an event, of one life of a process or of none.
@@ -226,13 +218,8 @@ impl Sim {
     /// Records a violation. Only the first one counts.
     pub fn violate(&mut self, watcher: &'static str, what: String) {
         if self.violation.is_none() {
-            self.trace
-                .story(self.now, "VIOLATION", || format!("{watcher}: {what}"));
-            self.violation = Some(Violation {
-                at: self.now,
-                watcher,
-                what,
-            });
+            self.trace.story(self.now, "VIOLATION", || format!("{watcher}: {what}"));
+            self.violation = Some(Violation { at: self.now, watcher, what });
         }
     }
 

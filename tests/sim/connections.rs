@@ -72,16 +72,11 @@ impl Sim {
             return;
         };
         let own = process.server.clone();
-        let gone: Vec<Server> = process
-            .peers
-            .keys()
-            .filter(|peer| view.server(peer).is_none())
-            .cloned()
-            .collect();
+        let gone: Vec<Server> =
+            process.peers.keys().filter(|peer| view.server(peer).is_none()).cloned().collect();
         for server in gone {
-            if let Some(Peer::Up(connection)) = self.hosts[id]
-                .process_mut()
-                .and_then(|process| process.peers.remove(&server))
+            if let Some(Peer::Up(connection)) =
+                self.hosts[id].process_mut().and_then(|process| process.peers.remove(&server))
             {
                 self.connections.up.remove(&connection);
             }
@@ -89,9 +84,7 @@ impl Sim {
         for member in view.members.values() {
             let server = member.server();
             let known = |sim: &Sim| {
-                sim.hosts[id]
-                    .process()
-                    .is_some_and(|process| process.peers.contains_key(&server))
+                sim.hosts[id].process().is_some_and(|process| process.peers.contains_key(&server))
             };
             if server != own && !known(self) {
                 let process = self.hosts[id].process_mut().expect("runs");
@@ -116,9 +109,7 @@ impl Sim {
         } else {
             CONNECT_TIMEOUT
         };
-        self.after_in(delay, from, move |sim| {
-            sim.end_connect(from, server, addr, to, is_open)
-        });
+        self.after_in(delay, from, move |sim| sim.end_connect(from, server, addr, to, is_open));
     }
 
     /// A connection attempt ends. `is_open`: whether the network let it through.
@@ -130,9 +121,7 @@ impl Sim {
         to: HostId,
         is_open: bool,
     ) {
-        let is_accepted = self.hosts[to]
-            .process()
-            .is_some_and(|process| process.server == server);
+        let is_accepted = self.hosts[to].process().is_some_and(|process| process.server == server);
         let to_life = self.life(to);
         let connection = self.connections.next;
         let now = self.now;
@@ -146,10 +135,7 @@ impl Sim {
         let Peer::Connecting(waiting) = peer else {
             return;
         };
-        let to_core = |is_reachable| NodeEvent::Connection {
-            to: server.clone(),
-            is_reachable,
-        };
+        let to_core = |is_reachable| NodeEvent::Connection { to: server.clone(), is_reachable };
         let failing = &mut self.connections.failing;
         if !is_open || !is_accepted {
             *peer = Peer::Down;
@@ -157,14 +143,10 @@ impl Sim {
             if *since + UNREACHABLE <= now {
                 self.watchers.connects(now, from.0, to, false);
                 let event = to_core(false);
-                self.after_in(Duration::ZERO, from, move |sim| {
-                    sim.handle_node(from.0, event)
-                });
+                self.after_in(Duration::ZERO, from, move |sim| sim.handle_node(from.0, event));
             }
-            let pause = self
-                .streams
-                .hops
-                .span(Duration::from_millis(50), Duration::from_millis(400));
+            let pause =
+                self.streams.hops.span(Duration::from_millis(50), Duration::from_millis(400));
             if is_open {
                 // The process may have crashed, or another one may use its address.
                 self.tell_ping(from, PingInput::Closed(server.node.clone()));
@@ -176,9 +158,7 @@ impl Sim {
         failing.remove(&(from, server.clone()));
         self.watchers.connects(now, from.0, to, true);
         let event = to_core(true);
-        self.after_in(Duration::ZERO, from, move |sim| {
-            sim.handle_node(from.0, event)
-        });
+        self.after_in(Duration::ZERO, from, move |sim| sim.handle_node(from.0, event));
         self.connections.next += 1;
         self.connections.up.insert(
             connection,
@@ -193,15 +173,12 @@ impl Sim {
                 is_scheduled: false,
             },
         );
-        waiting
-            .into_iter()
-            .for_each(|message| self.push(connection, message));
+        waiting.into_iter().for_each(|message| self.push(connection, message));
     }
 
     /// The node thread sends a message to another member.
     pub fn send(&mut self, id: HostId, to: Server, message: PeerMessage) {
-        self.trace
-            .note(self.now, id, "send", || format!("to {to:?} {message:?}"));
+        self.trace.note(self.now, id, "send", || format!("to {to:?} {message:?}"));
         self.watch_send(id, &message);
         let Some(process) = self.hosts[id].process_mut() else {
             return;
@@ -305,10 +282,7 @@ impl Sim {
         let Some(process) = self.hosts[from.0].process_mut() else {
             return;
         };
-        let member = process
-            .view
-            .server(&server)
-            .or(process.membership.view().server(&server));
+        let member = process.view.server(&server).or(process.membership.view().server(&server));
         let addr = member.map(|member| member.addr);
         match process.peers.get_mut(&server) {
             Some(peer @ Peer::Up(_)) => {
@@ -319,14 +293,11 @@ impl Sim {
             }
             _ => return,
         }
-        self.trace
-            .note(self.now, from.0, "closed", || format!("{server:?}"));
+        self.trace.note(self.now, from.0, "closed", || format!("{server:?}"));
         self.tell_ping(from, PingInput::Closed(server.node.clone()));
         if let Some(addr) = addr {
-            let pause = self
-                .streams
-                .hops
-                .span(Duration::from_millis(1), Duration::from_millis(200));
+            let pause =
+                self.streams.hops.span(Duration::from_millis(1), Duration::from_millis(200));
             self.after_in(pause, from, move |sim| sim.connect(from, server, addr));
         }
     }
@@ -369,9 +340,7 @@ impl Sim {
         if self.network.is_open(connection.to.0, connection.from.0) {
             self.close(id);
         } else {
-            self.after(Duration::from_millis(200), move |sim| {
-                sim.close_when_open(id)
-            });
+            self.after(Duration::from_millis(200), move |sim| sim.close_when_open(id));
         }
     }
 
@@ -383,8 +352,7 @@ impl Sim {
         to: SocketAddr,
         request: MembershipRequest,
     ) {
-        self.trace
-            .note(self.now, id, "exchange", || format!("{to} {request:?}"));
+        self.trace.note(self.now, id, "exchange", || format!("{to} {request:?}"));
         let from = self.life(id);
         let done = move |sim: &mut Sim, result: Result<MembershipReply, ExchangeError>| {
             sim.tell_ping(from, PingInput::Exchanged(exchange, result));
@@ -393,9 +361,7 @@ impl Sim {
             return done(self, Err(ExchangeError::Unreachable));
         };
         // The core ignores the timeout if the reply came before, and the other way round.
-        self.after_in(EXCHANGE_TIMEOUT, from, move |sim| {
-            done(sim, Err(ExchangeError::TimedOut))
-        });
+        self.after_in(EXCHANGE_TIMEOUT, from, move |sim| done(sim, Err(ExchangeError::TimedOut)));
         if !self.network.connects(id, to) {
             return;
         }

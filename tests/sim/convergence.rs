@@ -31,8 +31,7 @@ impl Sim {
             None => self.audit(),
             Some((watcher, what)) if self.now > Time(0) + DEADLINE => self.violate(watcher, what),
             Some((watcher, what)) => {
-                self.trace
-                    .story(self.now, "restless", || format!("{watcher}: {what}"));
+                self.trace.story(self.now, "restless", || format!("{watcher}: {what}"));
                 self.after(POLL_INTERVAL, Sim::wait_for_convergence);
             }
         }
@@ -88,10 +87,7 @@ impl Sim {
             let node = &self.hosts[id].process()?.node;
             if node.state().applied != last {
                 let applied = node.state().applied.0;
-                return Some((
-                    "P10",
-                    format!("node-{id} has applied {applied} of {}", last.0),
-                ));
+                return Some(("P10", format!("node-{id} has applied {applied} of {}", last.0)));
             }
             if node.state().encode() != state.encode() {
                 let what = format!(
@@ -162,10 +158,7 @@ impl Sim {
             let holders: Vec<IpAddr> = nodes.iter().filter(holds).map(|it| it.addr.ip()).collect();
             let used: BTreeSet<IpAddr> = holders.iter().copied().collect();
             if used.len() < holders.len() && used.len() < all.len() {
-                let what = format!(
-                    "{} has copies only on {used:?} of {all:?}",
-                    record.blob.name
-                );
+                let what = format!("{} has copies only on {used:?} of {all:?}", record.blob.name);
                 return Some(("P5", what));
             }
         }
@@ -186,12 +179,8 @@ impl Sim {
                 process.membership.check_invariants();
             }
         }
-        let names: Vec<FileName> = self
-            .clients
-            .histories
-            .iter()
-            .map(|(name, _)| name.clone())
-            .collect();
+        let names: Vec<FileName> =
+            self.clients.histories.iter().map(|(name, _)| name.clone()).collect();
         let jobs: Vec<JobId> = self.hosts[leader]
             .process()
             .map(|process| process.node.state().jobs.jobs().map(|job| job.id).collect())
@@ -247,10 +236,7 @@ impl Sim {
         let catalog = &self.hosts[leader].process()?.node.state().catalog;
         let mut numbers: BTreeMap<&FileName, BTreeSet<Version>> = BTreeMap::new();
         for record in catalog.records().filter(|record| !record.deleted) {
-            numbers
-                .entry(&record.blob.name)
-                .or_default()
-                .insert(record.version);
+            numbers.entry(&record.blob.name).or_default().insert(record.version);
         }
         for (name, history) in self.clients.histories.iter() {
             let mut answered = BTreeSet::new();
@@ -289,10 +275,7 @@ impl Sim {
     /// P7: reads and checks the result file of a job.
     fn audit_job(&mut self, job: JobId) {
         let host = self.some_member().expect("every node is a member");
-        let request = ReadRequest::Locate {
-            name: FileName::of_job(job),
-            newest: 1,
-        };
+        let request = ReadRequest::Locate { name: FileName::of_job(job), newest: 1 };
         self.ask(host, request, move |sim, reply| {
             let Some(Reply::Located(versions)) = reply else {
                 return sim.violate("P7", format!("{job}.csv is missing: {reply:?}"));
@@ -337,10 +320,7 @@ impl Sim {
                     "{job}.csv has the row {line:?} in the wrong place, or for no input"
                 ));
             };
-            let right = Row {
-                file: input.name.clone(),
-                outcome: classify(input.digest),
-            };
+            let right = Row { file: input.name.clone(), outcome: classify(input.digest) };
             if right.to_csv().trim_end() == line {
                 continue;
             }

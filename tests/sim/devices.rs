@@ -52,8 +52,7 @@ impl Sim {
         {
             self.count("snapshots left out");
         }
-        self.trace
-            .note(self.now, id, "persist", || format!("{write:?}"));
+        self.trace.note(self.now, id, "persist", || format!("{write:?}"));
         if write.snapshot.is_some() {
             self.count("snapshots written");
         }
@@ -121,15 +120,11 @@ impl Sim {
 
     /// A fetch thread copies blobs from other nodes to this disk, with one sync at the end.
     pub fn fetch(&mut self, id: HostId, blobs: Vec<Located>) {
-        self.trace
-            .note(self.now, id, "fetch", || format!("{blobs:?}"));
+        self.trace.note(self.now, id, "fetch", || format!("{blobs:?}"));
         let life = self.life(id);
         let process = self.hosts[id].process_mut().expect("runs");
         if process.fetching >= FETCHES_MAX {
-            let failed = blobs
-                .iter()
-                .map(|located| (located.blob.id, false))
-                .collect();
+            let failed = blobs.iter().map(|located| (located.blob.id, false)).collect();
             let delay = self.hop_delay();
             return self.after_in(delay, life, move |sim| {
                 sim.handle_node(id, NodeEvent::Fetched(failed));
@@ -143,9 +138,7 @@ impl Sim {
             let is_here = self.hosts[id].disk.keeps(want.blob.id, want.blob.digest);
             let is_refused = bytes.is_some() && !is_here && self.write_fails(id);
             let holders = want.sources.iter().filter_map(|it| self.host_at(it.addr));
-            let connects = holders
-                .map(|holder| self.network.connects(id, holder))
-                .max();
+            let connects = holders.map(|holder| self.network.connects(id, holder)).max();
             if is_refused || connects == Some(false) {
                 self.watchers.refused(id, &[want.blob.id]);
             }
@@ -161,9 +154,7 @@ impl Sim {
                 sim.hosts[id].disk.write_blob(blob, bytes, digest);
             }
             sim.write(life, move |sim| {
-                synced
-                    .into_iter()
-                    .for_each(|blob| sim.hosts[id].disk.blob_synced(blob));
+                synced.into_iter().for_each(|blob| sim.hosts[id].disk.blob_synced(blob));
                 let hop = sim.hop_delay();
                 sim.after_in(hop, life, move |sim| {
                     sim.hosts[id].process_mut().expect("runs").fetching -= 1;
@@ -175,15 +166,9 @@ impl Sim {
 
     /// The disk thread writes a result file.
     pub fn write_result(&mut self, id: HostId, blob: BlobId, name: FileName, bytes: Vec<u8>) {
-        self.trace.note(self.now, id, "write", || {
-            format!("{blob} {} bytes", bytes.len())
-        });
-        let written = Blob {
-            id: blob,
-            name,
-            bytes: bytes.len() as u64,
-            digest: Digest::of(&bytes),
-        };
+        self.trace.note(self.now, id, "write", || format!("{blob} {} bytes", bytes.len()));
+        let written =
+            Blob { id: blob, name, bytes: bytes.len() as u64, digest: Digest::of(&bytes) };
         if self.write_fails(id) {
             let result = Err("no space left".into());
             return self.write(self.life(id), move |sim| {
@@ -205,14 +190,11 @@ impl Sim {
 
     /// The infer thread runs a task: it reads the inputs and classifies them.
     pub fn run_task(&mut self, id: HostId, assignment: Assignment) {
-        self.trace
-            .note(self.now, id, "run", || format!("{assignment:?}"));
+        self.trace.note(self.now, id, "run", || format!("{assignment:?}"));
         let process = self.hosts[id].process_mut().expect("runs");
         if let Some(running) = process.running {
-            let what = format!(
-                "node-{id} got the task {:?} while it runs {running:?}",
-                assignment.id
-            );
+            let what =
+                format!("node-{id} got the task {:?} while it runs {running:?}", assignment.id);
             return self.violate("P8", what);
         }
         process.running = Some(assignment.id);
@@ -233,11 +215,7 @@ impl Sim {
                 Some(bytes) => classify(Digest::of(&bytes)),
                 None => {
                     let node = self.hosts[id].name.clone();
-                    self.devices
-                        .failed_inputs
-                        .entry(input.blob.id)
-                        .or_default()
-                        .insert(node);
+                    self.devices.failed_inputs.entry(input.blob.id).or_default().insert(node);
                     Outcome::Unread("no copy could be read".into())
                 }
             };
@@ -249,25 +227,15 @@ impl Sim {
         self.after_in(spent, life, move |sim| {
             sim.hosts[id].process_mut().expect("runs").running = None;
             let waited = Duration::ZERO;
-            sim.handle_node(
-                id,
-                NodeEvent::TaskDone(TaskResult {
-                    id: task,
-                    rows,
-                    waited,
-                }),
-            );
+            sim.handle_node(id, NodeEvent::TaskDone(TaskResult { id: task, rows, waited }));
         });
     }
 
     /// Reads and loads a published model. Often memory is short: then all models that are not in `needed` make room.
     pub fn load_model(&mut self, id: HostId, files: ModelFiles, needed: BTreeSet<ModelKey>) {
-        self.trace
-            .note(self.now, id, "load", || format!("{files:?}"));
-        let loading = self
-            .streams
-            .devices
-            .span(Duration::from_millis(5), Duration::from_millis(300));
+        self.trace.note(self.now, id, "load", || format!("{files:?}"));
+        let loading =
+            self.streams.devices.span(Duration::from_millis(5), Duration::from_millis(300));
         let wants = [files.manifest.clone(), files.weights.clone()];
         let (reading, found) = self.read_blobs(id, &wants);
         let is_read = found.iter().all(Option::is_some);

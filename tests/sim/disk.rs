@@ -92,15 +92,10 @@ impl Disk {
 
     /// The newest voters in the synced log, if any.
     pub fn voters(&self) -> Option<&[Server]> {
-        let newest = self
-            .log
-            .entries
-            .iter()
-            .rev()
-            .find_map(|entry| match &entry.payload {
-                Payload::Voters(voters) => Some(voters),
-                _ => None,
-            });
+        let newest = self.log.entries.iter().rev().find_map(|entry| match &entry.payload {
+            Payload::Voters(voters) => Some(voters),
+            _ => None,
+        });
         let in_snapshot = || self.log.snapshot.as_ref().map(|snapshot| &snapshot.voters);
         newest.or_else(in_snapshot).map(Vec::as_slice)
     }
@@ -121,12 +116,7 @@ impl Disk {
         if self.keeps(blob, digest) {
             return;
         }
-        let held = Held {
-            bytes,
-            digest,
-            synced: false,
-            decayed: false,
-        };
+        let held = Held { bytes, digest, synced: false, decayed: false };
         self.blobs.insert(blob, held);
     }
 
@@ -174,8 +164,7 @@ impl Disk {
         for write in self.unsynced.drain(..).take(survivors) {
             self.log.apply(write).expect("no gap");
         }
-        self.blobs
-            .retain(|_, held| held.synced || random.chance(30));
+        self.blobs.retain(|_, held| held.synced || random.chance(30));
         for held in self.blobs.values_mut() {
             held.synced = true;
         }

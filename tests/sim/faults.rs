@@ -112,10 +112,7 @@ impl Fault {
                 Fault::CrashMany(choose(random, nodes, count), seconds(random, 6, 12))
             }
             2 => Fault::CrashLeader(seconds(random, 0, 10)),
-            3 => Fault::Pause(
-                host,
-                random.span(Duration::from_millis(50), Duration::from_secs(1)),
-            ),
+            3 => Fault::Pause(host, random.span(Duration::from_millis(50), Duration::from_secs(1))),
             4 => Fault::Pause(host, seconds(random, 1, 10)),
             5 => Fault::PauseLeader(seconds(random, 0, 8)),
             6 => {
@@ -223,11 +220,7 @@ impl Sim {
             let node = &self.hosts[*id].process()?.node;
             (node.consensus().role() == Role::Leader).then(|| (node.consensus().term(), *id))
         };
-        self.active_nodes()
-            .iter()
-            .filter_map(leads)
-            .max()
-            .map(|(_, id)| id)
+        self.active_nodes().iter().filter_map(leads).max().map(|(_, id)| id)
     }
 
     fn with_leader(&mut self, fault: impl FnOnce(&mut Sim, HostId)) {
@@ -326,8 +319,7 @@ impl Sim {
                 set(&mut sim.network, *from, *to, false);
             }
             sim.watchers.cut_ended(sim.now, cut);
-            sim.watchers
-                .network_changed(sim.now, sim.network.is_whole());
+            sim.watchers.network_changed(sim.now, sim.network.is_whole());
         });
     }
 
@@ -395,14 +387,10 @@ impl Sim {
             others.any(|other| self.hosts[other].disk.keeps(blob, digest))
         };
         self.clients.histories.iter().all(|(_, history)| {
-            history
-                .puts
-                .iter()
-                .filter(|put| history.must_exist(put))
-                .all(|put| match put.end {
-                    PutEnd::Answered(_, _, blob) => elsewhere(blob, put.digest),
-                    _ => true,
-                })
+            history.puts.iter().filter(|put| history.must_exist(put)).all(|put| match put.end {
+                PutEnd::Answered(_, _, blob) => elsewhere(blob, put.digest),
+                _ => true,
+            })
         })
     }
 

@@ -93,11 +93,7 @@ impl History {
     }
 
     pub fn end(&mut self, operation: usize, began: Time, now: Time, response: Response) {
-        self.operations[operation] = Some(Operation {
-            began,
-            ended: Some(now),
-            response,
-        });
+        self.operations[operation] = Some(Operation { began, ended: Some(now), response });
     }
 
     /// The operation had no effect and will have none.
@@ -112,28 +108,18 @@ impl History {
 
     /// The newest version in any response before `at`.
     fn newest_known(&self, at: Time) -> Option<Version> {
-        let seen = self
-            .seen
-            .iter()
-            .filter(|(_, (when, _))| *when < at)
-            .map(|(version, _)| *version);
-        let listed = self
-            .listed
-            .iter()
-            .filter(|(_, when)| **when < at)
-            .map(|(version, _)| *version);
+        let seen =
+            self.seen.iter().filter(|(_, (when, _))| *when < at).map(|(version, _)| *version);
+        let listed =
+            self.listed.iter().filter(|(_, when)| **when < at).map(|(version, _)| *version);
         seen.chain(listed).max()
     }
 
     /// The newest version that was certainly deleted before `at`.
     fn newest_deleted(&self, at: Time) -> Option<Version> {
-        let ended = self
-            .deletes
-            .iter()
-            .filter(|delete| delete.answered.is_some_and(|end| end < at));
-        ended
-            .filter_map(|delete| self.newest_known(delete.began))
-            .max()
+        let ended =
+            self.deletes.iter().filter(|delete| delete.answered.is_some_and(|end| end < at));
+        ended.filter_map(|delete| self.newest_known(delete.began)).max()
     }
 
     fn check_not_deleted(&self, began: Time, version: Version) -> Result<(), String> {
@@ -150,9 +136,7 @@ impl History {
         match self.newest_known(began) {
             Some(known) if version < known => {
                 let (version, known) = (version.0, known.0);
-                Err(format!(
-                    "version {version}, but version {known} was known before"
-                ))
+                Err(format!("version {version}, but version {known} was known before"))
             }
             _ => self.check_not_deleted(began, version),
         }
@@ -186,11 +170,7 @@ impl History {
             Some(_) => {}
             None => drop(self.seen.insert(version, (at, digest))),
         }
-        if self
-            .puts
-            .iter()
-            .all(|put| put.digest != digest || put.began > at)
-        {
+        if self.puts.iter().all(|put| put.digest != digest || put.began > at) {
             let version = version.0;
             return Err(format!(
                 "version {version} with the digest {digest}, which no client has put"
@@ -224,10 +204,7 @@ impl Histories {
         if let Some(file) = self.names.get(name) {
             return *file;
         }
-        let history = History {
-            kept: self.kept,
-            ..History::default()
-        };
+        let history = History { kept: self.kept, ..History::default() };
         self.files.push((name.clone(), history));
         self.names.insert(name.clone(), self.files.len() - 1);
         self.files.len() - 1
@@ -241,9 +218,7 @@ impl Histories {
     pub fn begin_keep(&mut self, newest: u64) {
         let kept = Some(self.kept.map_or(newest, |kept| kept.min(newest)));
         self.kept = kept;
-        self.files
-            .iter_mut()
-            .for_each(|(_, history)| history.kept = kept);
+        self.files.iter_mut().for_each(|(_, history)| history.kept = kept);
     }
 
     /// The name under which these bytes were put. `None` where that is not exactly one put.
@@ -263,11 +238,7 @@ impl Histories {
             let put = history.puts.iter().find(|put| put.digest == digest);
             if let Some(began) = put.map(|put| put.began) {
                 history.begin(began, Some(Response::Put(digest, None)));
-                history.puts.push(Put {
-                    began,
-                    digest,
-                    end: PutEnd::Unknown,
-                });
+                history.puts.push(Put { began, digest, end: PutEnd::Unknown });
             }
         }
     }
@@ -287,16 +258,8 @@ impl Histories {
         let file = self.file(name);
         let history = &mut self.files[file].1;
         let operation = history.begin(now, Some(Response::Put(digest, None)));
-        history.puts.push(Put {
-            began: now,
-            digest,
-            end: PutEnd::Unknown,
-        });
-        PutId {
-            file,
-            put: history.puts.len() - 1,
-            operation,
-        }
+        history.puts.push(Put { began: now, digest, end: PutEnd::Unknown });
+        PutId { file, put: history.puts.len() - 1, operation }
     }
 
     /// A put has failed for certain. A put that may still take effect stays unanswered.
@@ -317,22 +280,16 @@ impl Histories {
         let put = &mut history.puts[id.put];
         let (began, digest) = (put.began, put.digest);
         put.end = PutEnd::Answered(now, version, blob);
-        history.end(
-            id.operation,
-            began,
-            now,
-            Response::Put(digest, Some(version)),
-        );
+        history.end(id.operation, began, now, Response::Put(digest, Some(version)));
         let has_version = |put: &&Put| matches!(put.end, PutEnd::Answered(_, v, _) if v == version);
         let number = version.0;
         let result = if history.puts.iter().filter(has_version).count() > 1 {
             Err(format!("version {number}, as was another put"))
         } else {
             match history.newest_known(began) {
-                Some(known) if version <= known => Err(format!(
-                    "version {number}, but version {} was known before",
-                    known.0
-                )),
+                Some(known) if version <= known => {
+                    Err(format!("version {number}, but version {} was known before", known.0))
+                }
                 _ => history.add_version(now, version, digest),
             }
         };
@@ -341,11 +298,7 @@ impl Histories {
 
     pub fn begin_read(&mut self, now: Time, name: &FileName) -> ReadId {
         let file = self.file(name);
-        ReadId {
-            file,
-            began: now,
-            operation: self.files[file].1.begin(now, None),
-        }
+        ReadId { file, began: now, operation: self.files[file].1.begin(now, None) }
     }
 
     /// A `get` has read the newest version or an older one.
@@ -387,25 +340,15 @@ impl Histories {
         if history.may_be_deleted(id.began, now) {
             return Ok(());
         }
-        Err(format!(
-            "{name}: a get or ls found no file, which was put and not deleted"
-        ))
+        Err(format!("{name}: a get or ls found no file, which was put and not deleted"))
     }
 
     pub fn begin_delete(&mut self, now: Time, name: &FileName) -> DeleteId {
         let file = self.file(name);
         let history = &mut self.files[file].1;
         let operation = history.begin(now, Some(Response::Deleted(None)));
-        history.deletes.push(Delete {
-            began: now,
-            answered: None,
-            found_nothing: false,
-        });
-        DeleteId {
-            file,
-            delete: history.deletes.len() - 1,
-            operation,
-        }
+        history.deletes.push(Delete { began: now, answered: None, found_nothing: false });
+        DeleteId { file, delete: history.deletes.len() - 1, operation }
     }
 
     pub fn end_delete(&mut self, id: DeleteId, now: Time, count: u64) {
@@ -426,8 +369,6 @@ impl Histories {
         if history.may_be_deleted(began, now) {
             return Ok(());
         }
-        Err(format!(
-            "{name}: a delete found no file, which was put and not deleted"
-        ))
+        Err(format!("{name}: a delete found no file, which was put and not deleted"))
     }
 }

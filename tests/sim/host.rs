@@ -167,8 +167,7 @@ impl Host {
 
     /// How long a process that is asked at `now` gives no answer because it is paused.
     pub fn silence(&self, now: Time) -> Duration {
-        self.paused
-            .map_or(Duration::ZERO, |(_, until)| until.since(now))
+        self.paused.map_or(Duration::ZERO, |(_, until)| until.since(now))
     }
 
     /// Whether a process runs and is not paused.
@@ -215,9 +214,7 @@ impl Sim {
 
     /// The nodes whose process runs and is not paused.
     pub fn active_nodes(&self) -> Vec<HostId> {
-        (0..self.nodes)
-            .filter(|id| self.hosts[*id].is_active())
-            .collect()
+        (0..self.nodes).filter(|id| self.hosts[*id].is_active()).collect()
     }
 
     /// Starts a node or an introducer, unless it runs. A node joins the cluster.
@@ -242,8 +239,7 @@ impl Sim {
         host.clock = Clock::start(now, random);
         host.sessions = new_sessions(random);
         let seed = random.next_u64();
-        self.trace
-            .note(now, id, "start", || format!("life {}", self.hosts[id].life));
+        self.trace.note(now, id, "start", || format!("life {}", self.hosts[id].life));
         let host = &mut self.hosts[id];
         if id >= self.nodes {
             let core = Introducer::new(seed, Time(0));
@@ -273,10 +269,7 @@ impl Sim {
         if !is_full {
             host.disk.identity = remembered.clone();
         }
-        let server = Server {
-            node: host.name.clone(),
-            storage: host.disk.storage,
-        };
+        let server = Server { node: host.name.clone(), storage: host.disk.storage };
         let identity = Identity {
             node: host.name.clone(),
             storage: host.disk.storage,
@@ -321,11 +314,7 @@ impl Sim {
         self.scrub(life);
         self.check_disk_space(life, false);
         self.save_identity(life);
-        self.submit(
-            id,
-            NodeRequest::Join { is_new: false }.into(),
-            Box::new(|_, _| ()),
-        );
+        self.submit(id, NodeRequest::Join { is_new: false }.into(), Box::new(|_, _| ()));
     }
 
     /// Ends the process at once. Unsynced writes may be lost, and the connections close.
@@ -409,10 +398,7 @@ impl Sim {
     /// timer comes first.
     fn next_timer(&self, id: HostId, due: Option<Time>, timer: Option<Time>) -> Option<Time> {
         let due = due.filter(|due| *due < Time::MAX)?;
-        let at = self.hosts[id]
-            .clock
-            .global(due)
-            .max(self.now + Duration::from_micros(50));
+        let at = self.hosts[id].clock.global(due).max(self.now + Duration::from_micros(50));
         timer.is_none_or(|timer| at < timer).then_some(at)
     }
 
@@ -461,9 +447,8 @@ impl Sim {
     }
 
     fn drain_node(&mut self, id: HostId) {
-        while let Some(output) = self.hosts[id]
-            .process_mut()
-            .and_then(|process| process.node.poll_output())
+        while let Some(output) =
+            self.hosts[id].process_mut().and_then(|process| process.node.poll_output())
         {
             self.handle_output(id, output);
         }
@@ -483,8 +468,7 @@ impl Sim {
         match output {
             Output::Send { to, message } => self.send(id, to, message),
             Output::Reply { token, reply } => {
-                self.trace
-                    .note(self.now, id, "reply", || format!("{reply:?}"));
+                self.trace.note(self.now, id, "reply", || format!("{reply:?}"));
                 let process = self.hosts[id].process_mut();
                 if let Some(waiter) = process.and_then(|process| process.requests.remove(&token)) {
                     let delay = self.hop_delay();
@@ -500,8 +484,7 @@ impl Sim {
                 self.write_result(id, blob, name, job.csv())
             }
             Output::Remove(blobs) => {
-                self.trace
-                    .note(self.now, id, "remove", || format!("{blobs:?}"));
+                self.trace.note(self.now, id, "remove", || format!("{blobs:?}"));
                 let (delay, life) = (self.write_time(id), self.life(id));
                 self.once_written(self.now + delay, life, move |sim| {
                     let disk = &mut sim.hosts[id].disk;

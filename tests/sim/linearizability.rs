@@ -87,12 +87,8 @@ impl State {
 }
 
 pub fn check(operations: &[Operation]) -> Verdict {
-    let mut search = Search {
-        operations,
-        done: vec![false; operations.len()],
-        seen: HashSet::new(),
-        steps: 0,
-    };
+    let mut search =
+        Search { operations, done: vec![false; operations.len()], seen: HashSet::new(), steps: 0 };
     let can_follow = search.can_follow(&State::default());
     if search.steps > STEPS_MAX {
         Verdict::Undecided
@@ -119,11 +115,7 @@ impl Search<'_> {
         let open: Vec<(usize, &Operation)> =
             self.operations.iter().enumerate().filter(open).collect();
         // The next operation must begin before any of the open ones ends.
-        let Some(first_end) = open
-            .iter()
-            .filter_map(|(_, operation)| operation.ended)
-            .min()
-        else {
+        let Some(first_end) = open.iter().filter_map(|(_, operation)| operation.ended).min() else {
             return true;
         };
         self.steps += 1;
@@ -149,11 +141,7 @@ impl Search<'_> {
 }
 
 fn operation(began: u64, ended: Option<u64>, response: Response) -> Operation {
-    Operation {
-        began: Time(began),
-        ended: ended.map(Time),
-        response,
-    }
+    Operation { began: Time(began), ended: ended.map(Time), response }
 }
 
 fn bytes(number: u8) -> Digest {
@@ -185,22 +173,11 @@ fn known_histories_are_judged_correctly() {
     let linearizable = [
         ("no operations", vec![]),
         ("a put, then a get", vec![first(), found(2, 3, 0, 6)]),
-        (
-            "gets during a put",
-            vec![put(0, Some(9), 7, 0), not_found(1, 2), found(3, 4, 0, 7)],
-        ),
-        (
-            "an unanswered put has a version",
-            vec![put(0, None, 6, 0), put(1, Some(2), 7, 1)],
-        ),
+        ("gets during a put", vec![put(0, Some(9), 7, 0), not_found(1, 2), found(3, 4, 0, 7)]),
+        ("an unanswered put has a version", vec![put(0, None, 6, 0), put(1, Some(2), 7, 1)]),
         (
             "an unanswered delete takes effect late",
-            vec![
-                first(),
-                deleted(2, None, 0),
-                found(3, 4, 0, 6),
-                not_found(5, 6),
-            ],
+            vec![first(), deleted(2, None, 0), found(3, 4, 0, 6), not_found(5, 6)],
         ),
         (
             "versions continue after a delete",
@@ -209,28 +186,13 @@ fn known_histories_are_judged_correctly() {
     ];
     let broken = [
         ("a lost put", vec![first(), not_found(2, 3)]),
-        (
-            "a put that is undone",
-            vec![put(0, Some(9), 7, 0), found(1, 2, 0, 7), not_found(3, 4)],
-        ),
+        ("a put that is undone", vec![put(0, Some(9), 7, 0), found(1, 2, 0, 7), not_found(3, 4)]),
         ("other bytes", vec![first(), found(2, 3, 0, 8)]),
         ("a missing version", vec![put(0, Some(1), 7, 1)]),
-        (
-            "two puts with one version",
-            vec![put(0, Some(5), 6, 0), put(1, Some(4), 7, 0)],
-        ),
-        (
-            "a stale read",
-            vec![first(), put(2, Some(3), 7, 1), found(4, 5, 0, 6)],
-        ),
-        (
-            "a deleted file returns",
-            vec![first(), deleted(2, Some(3), 1), found(4, 5, 0, 6)],
-        ),
-        (
-            "a delete of more versions than there are",
-            vec![first(), deleted(2, Some(3), 2)],
-        ),
+        ("two puts with one version", vec![put(0, Some(5), 6, 0), put(1, Some(4), 7, 0)]),
+        ("a stale read", vec![first(), put(2, Some(3), 7, 1), found(4, 5, 0, 6)]),
+        ("a deleted file returns", vec![first(), deleted(2, Some(3), 1), found(4, 5, 0, 6)]),
+        ("a delete of more versions than there are", vec![first(), deleted(2, Some(3), 2)]),
     ];
     for (name, operations) in linearizable {
         assert_eq!(check(&operations), Verdict::Linearizable, "{name}");

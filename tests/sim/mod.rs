@@ -71,9 +71,7 @@ struct Report {
 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or(panic.downcast_ref::<&str>().copied())
-        .unwrap_or("a panic")
-        .to_string()
+    text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic").to_string()
 }
 
 fn run(seed: u64, step: Option<u64>, is_shown: bool, bug: Option<Bug>) -> Report {
@@ -89,12 +87,7 @@ fn run(seed: u64, step: Option<u64>, is_shown: bool, bug: Option<Bug>) -> Report
     }
     let mut counts = std::mem::take(&mut sim.watchers.happened);
     counts.insert(("simulator", "events"), sim.handled);
-    Report {
-        hash: sim.trace.hash(),
-        steps: sim.steps,
-        violation: sim.violation.take(),
-        counts,
-    }
+    Report { hash: sim.trace.hash(), steps: sim.steps, violation: sim.violation.take(), counts }
 }
 
 fn print(counts: &Counts) {
@@ -172,11 +165,7 @@ fn hunt(from: u64, seeds: Option<u64>, bug: Option<Bug>) -> Hunt {
                 return;
             }
             let seed = from + number;
-            let report = if runs_once {
-                run(seed, None, false, bug)
-            } else {
-                run_twice(seed, bug)
-            };
+            let report = if runs_once { run(seed, None, false, bug) } else { run_twice(seed, bug) };
             let mut hunt = hunt.lock().expect("no thread panics with it");
             hunt.seeds += 1;
             for (what, count) in report.counts {
@@ -245,12 +234,8 @@ fn three_nodes_die_at_any_step() {
 /// plants those that need bad disks.
 #[test]
 fn planted_bugs_are_caught() {
-    const LEFT_OUT: [Bug; 4] = [
-        Bug::TermNotPersisted,
-        Bug::OldEntryByCounting,
-        Bug::WipedVoterVotes,
-        Bug::VotersInHaste,
-    ];
+    const LEFT_OUT: [Bug; 4] =
+        [Bug::TermNotPersisted, Bug::OldEntryByCounting, Bug::WipedVoterVotes, Bug::VotersInHaste];
     for bug in Bug::value_variants() {
         if LEFT_OUT.contains(bug) || bad_disks::BUGS_WITH_BAD_DISKS.contains(bug) {
             continue;

@@ -84,9 +84,7 @@ impl Sim {
             drop(sender);
             return listener(self, Heard::End(&answers));
         };
-        let to = self
-            .host_at(first)
-            .filter(|to| self.hosts[*to].is_running());
+        let to = self.host_at(first).filter(|to| self.hosts[*to].is_running());
         let Some(life) = to.map(|to| self.life(to)) else {
             return self.fail(sender, number);
         };
@@ -95,12 +93,7 @@ impl Sim {
             return self.after(CONNECT_TIMEOUT, move |sim| sim.fail(&sender, number));
         }
         self.watch(sender.clone(), number, life, Duration::ZERO);
-        let bytes = sender
-            .borrow()
-            .parcels
-            .iter()
-            .map(|it| it.1.len() as u64)
-            .sum();
+        let bytes = sender.borrow().parcels.iter().map(|it| it.1.len() as u64).sum();
         let delay = self.network.segment_delay() + self.network.transfer(bytes);
         let sender = sender.clone();
         self.after(delay, move |sim| {
@@ -134,9 +127,7 @@ impl Sim {
         if silent >= SILENCE_MAX || (is_reached && !self.lives(to)) {
             return self.fail(&sender, number);
         }
-        self.after(WATCH_PERIOD, move |sim| {
-            sim.watch(sender, number, to, silent + WATCH_PERIOD)
-        });
+        self.after(WATCH_PERIOD, move |sim| sim.watch(sender, number, to, silent + WATCH_PERIOD));
     }
 
     /// This connection of the sender has failed.
@@ -159,14 +150,11 @@ impl Sim {
             return;
         }
         if !self.network.is_open_both_ways(sender.borrow().host, life.0) {
-            return self.after(WATCH_PERIOD, move |sim| {
-                sim.reply(sender, connection, life, answer)
-            });
+            return self
+                .after(WATCH_PERIOD, move |sim| sim.reply(sender, connection, life, answer));
         }
         let delay = self.network.segment_delay();
-        self.after(delay, move |sim| {
-            sim.answer_sender(&sender, connection, answer.0, answer.1)
-        });
+        self.after(delay, move |sim| sim.answer_sender(&sender, connection, answer.0, answer.1));
     }
 
     /// The target with this number on a connection answers its sender.
@@ -197,8 +185,7 @@ impl Sim {
         let to = life.0;
         let parcels = sender.borrow().parcels.clone();
         let blobs: Vec<BlobId> = parcels.iter().map(|parcel| parcel.0).collect();
-        self.trace
-            .note(self.now, to, "receive", || format!("{blobs:?}"));
+        self.trace.note(self.now, to, "receive", || format!("{blobs:?}"));
         // The receiver notices it: the digests do not fit.
         let has_changed =
             sender.borrow().life.is_some() && self.streams.devices.below(CHANGES) == 0;
@@ -218,13 +205,7 @@ impl Sim {
                     reply(sim, place + 1, has_stored);
                 }
             };
-            self.send_blobs(
-                to,
-                Some(life),
-                (&next, copies),
-                parcels.clone(),
-                Rc::new(listener),
-            );
+            self.send_blobs(to, Some(life), (&next, copies), parcels.clone(), Rc::new(listener));
         }
         for (blob, bytes, digest) in parcels {
             self.hosts[to].disk.write_blob(blob, bytes, digest);

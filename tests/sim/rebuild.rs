@@ -102,10 +102,7 @@ impl Sim {
     fn has_equal_logs(&self) -> bool {
         let last = |id: HostId| {
             let process = self.hosts[id].process()?;
-            Some((
-                process.node.consensus().last_index(),
-                self.hosts[id].disk.last_safe(),
-            ))
+            Some((process.node.consensus().last_index(), self.hosts[id].disk.last_safe()))
         };
         let first = last(0);
         first.is_some_and(|(last, safe)| last == safe)
@@ -140,14 +137,10 @@ impl Sim {
             return again(self);
         };
         self.begin("rebuild");
-        self.ask(
-            chosen,
-            NodeRequest::ForceNewCluster,
-            move |sim, reply| match reply {
-                Some(Reply::Done) => sim.rebuild(true),
-                _ => again(sim),
-            },
-        );
+        self.ask(chosen, NodeRequest::ForceNewCluster, move |sim, reply| match reply {
+            Some(Reply::Done) => sim.rebuild(true),
+            _ => again(sim),
+        });
     }
 
     /// Adds uploads to the catalog that are on the disks but newer than the chosen log.
@@ -159,12 +152,7 @@ impl Sim {
         let mut lost: BTreeMap<BlobId, UploadedFile> = BTreeMap::new();
         for id in self.members_now() {
             let (host, process) = (&self.hosts[id], self.hosts[id].process().expect("a member"));
-            for blob in host
-                .disk
-                .held()
-                .into_iter()
-                .filter(|blob| Some(*blob) > newest)
-            {
+            for blob in host.disk.held().into_iter().filter(|blob| Some(*blob) > newest) {
                 let held = host.disk.blob(blob).expect("listed");
                 // No client has put a result file: the coordinator writes it again.
                 let Some(name) = self.clients.histories.name_of(held.digest) else {
@@ -183,15 +171,11 @@ impl Sim {
             }
         }
         let files: Vec<UploadedFile> = lost.into_values().take(ADOPTED_MAX).collect();
-        files
-            .iter()
-            .for_each(|file| self.clients.histories.adopt(file.blob.digest));
+        files.iter().for_each(|file| self.clients.histories.adopt(file.blob.digest));
         self.trace.story(self.now, "adopt", || format!("{files:?}"));
         let request = self.request_id();
-        self.ask(
-            chosen,
-            Request::Change(request, ChangeRequest::Adopt(files)),
-            |sim, _| sim.rebuild(true),
-        );
+        self.ask(chosen, Request::Change(request, ChangeRequest::Adopt(files)), |sim, _| {
+            sim.rebuild(true)
+        });
     }
 }

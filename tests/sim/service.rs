@@ -77,10 +77,7 @@ impl Sim {
             let hosts = hosts.map(|(at, it)| host(it.storage).unwrap_or(self.hosts.len() + at));
             Some(hosts.collect::<BTreeSet<HostId>>())
         };
-        let voters = healthy
-            .iter()
-            .filter_map(known)
-            .filter(|voters| !voters.is_empty());
+        let voters = healthy.iter().filter_map(known).filter(|voters| !voters.is_empty());
         self.service.0.push_back(Sample {
             at: self.now,
             voters: voters.collect(),
@@ -151,11 +148,7 @@ impl Sim {
         let Some(healthy) = healthy.filter(must_answer) else {
             return self.count("commands without a healthy majority");
         };
-        let how = if is_answered {
-            "answered late"
-        } else {
-            "not answered"
-        };
+        let how = if is_answered { "answered late" } else { "not answered" };
         let what = format!(
             "a {command} that was sent to node-{host} at {began} was {how}, although the nodes \
              {healthy:?} were healthy"

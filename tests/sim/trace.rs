@@ -15,10 +15,7 @@ pub struct Trace {
 
 impl Trace {
     pub fn new(is_shown: bool) -> Trace {
-        Trace {
-            hash: DefaultHasher::new(),
-            is_shown,
-        }
+        Trace { hash: DefaultHasher::new(), is_shown }
     }
 
     /// Adds `bytes` to the hash.

@@ -71,17 +71,9 @@ impl Sim {
         let now = self.now;
         let history = files
             .iter()
-            .map(|file| {
-                self.clients
-                    .histories
-                    .begin_put(now, &file.name, file.digest)
-            })
+            .map(|file| self.clients.histories.begin_put(now, &file.name, file.digest))
             .collect();
-        let put = Put {
-            host,
-            files: files.clone(),
-            history,
-        };
+        let put = Put { host, files: files.clone(), history };
         let ended: UploadHandler =
             Box::new(move |sim, blobs, result| sim.end_put(put, blobs, result, done));
         self.upload(host, files, Purpose::Store, ended);
@@ -94,19 +86,11 @@ impl Sim {
         purpose: Purpose,
         done: UploadHandler,
     ) {
-        let described = files
-            .iter()
-            .map(|file| (file.name.clone(), file.bytes.len() as u64));
+        let described = files.iter().map(|file| (file.name.clone(), file.bytes.len() as u64));
         let id = self.request_id();
         let upload = Upload::new(described.collect(), purpose, id);
-        let running = RunningUpload {
-            upload,
-            host,
-            files,
-            blobs: Vec::new(),
-            timer: None,
-            done: Some(done),
-        };
+        let running =
+            RunningUpload { upload, host, files, blobs: Vec::new(), timer: None, done: Some(done) };
         self.drain_upload(&Rc::new(RefCell::new(running)));
     }
 
@@ -187,11 +171,7 @@ impl Sim {
         done: PutHandler,
     ) {
         let now = self.now;
-        let Put {
-            host,
-            files,
-            history,
-        } = put;
+        let Put { host, files, history } = put;
         let began = self.clients.histories.began(history[0]);
         self.watch_service("put", host, began, result.is_ok());
         let versions = match result {
@@ -200,10 +180,8 @@ impl Sim {
                 return self.violate("P7", format!("a put started job {job}"));
             }
             Err(refusal) => {
-                let is_certain = matches!(
-                    refusal,
-                    Refusal::UnknownUpload | Refusal::TooFewCopies { .. }
-                );
+                let is_certain =
+                    matches!(refusal, Refusal::UnknownUpload | Refusal::TooFewCopies { .. });
                 // A put that has sent no commit cannot take effect either.
                 if is_certain || blobs.is_empty() {
                     let histories = &mut self.clients.histories;
@@ -212,8 +190,7 @@ impl Sim {
                 return done(self, None);
             }
         };
-        self.trace
-            .story(now, "put", || format!("{blobs:?} {versions:?}"));
+        self.trace.story(now, "put", || format!("{blobs:?} {versions:?}"));
         for (place, (version, _)) in versions.iter().enumerate() {
             let (id, blob) = (history[place], blobs[place]);
             let histories = &mut self.clients.histories;
@@ -234,14 +211,7 @@ impl Sim {
         done: impl FnOnce(&mut Sim, bool) + 'static,
     ) {
         let read = self.clients.histories.begin_read(self.now, &name);
-        let get = Get {
-            host,
-            name,
-            newest,
-            read,
-            locates: 0,
-            done: Box::new(done),
-        };
+        let get = Get { host, name, newest, read, locates: 0, done: Box::new(done) };
         self.locate(get);
     }
 

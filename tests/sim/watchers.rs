@@ -113,9 +113,7 @@ impl Record {
     /// When the node was the leader, up to `to`.
     fn reigns(&self, to: Time) -> Vec<(Time, Time)> {
         let reigns = self.led.iter();
-        reigns
-            .map(|(begin, end)| (*begin, end.unwrap_or(to)))
-            .collect()
+        reigns.map(|(begin, end)| (*begin, end.unwrap_or(to))).collect()
     }
 }
 
@@ -268,9 +266,7 @@ impl Watchers {
 
     /// The nodes that have left and are not back.
     pub fn left_now(&self) -> BTreeSet<HostId> {
-        (0..self.nodes.len())
-            .filter(|id| self.nodes[*id].has_left)
-            .collect()
+        (0..self.nodes.len()).filter(|id| self.nodes[*id].has_left).collect()
     }
 
     /// A pause of `span` begins.
@@ -279,11 +275,7 @@ impl Watchers {
         node.troubled = Some(now);
         if span > PAUSE_COVERED {
             let links = (0..self.nodes.len()).map(|other| (id, other));
-            self.cuts.push(Cut {
-                begin: now,
-                end: Some(now + span),
-                links: links.collect(),
-            });
+            self.cuts.push(Cut { begin: now, end: Some(now + span), links: links.collect() });
         }
     }
 
@@ -299,11 +291,7 @@ impl Watchers {
 
     /// Blocks `links` until [`Watchers::cut_ended`] is called with the returned number.
     pub fn cut_began(&mut self, now: Time, links: &[(HostId, HostId)]) -> usize {
-        self.cuts.push(Cut {
-            begin: now,
-            end: None,
-            links: links.iter().copied().collect(),
-        });
+        self.cuts.push(Cut { begin: now, end: None, links: links.iter().copied().collect() });
         self.cuts.len() - 1
     }
 
@@ -346,9 +334,7 @@ impl Watchers {
         let recent: Vec<&Cut> = recent.collect();
         let has_ended = |cut: &&Cut| cut.end.is_some_and(|end| end <= now);
         let brought = recent.iter().any(has_ended) && recent.iter().any(|cut| cut.touches(removed));
-        let is_fair = self
-            .fair_since
-            .is_some_and(|at| at <= from || at == Time(0));
+        let is_fair = self.fair_since.is_some_and(|at| at <= from || at == Time(0));
         let is_cut = |other: &HostId| recent.iter().any(|cut| cut.separates(*other, removed));
         let accusers = (0..self.nodes.len()).filter(is_cut).count();
         let is_new = self.nodes[by].joined.is_none_or(|at| at >= from);
@@ -370,25 +356,17 @@ impl Watchers {
     /// Whether all links were open since `from`, and no process has started, failed or paused.
     pub fn is_calm(&self, from: Time) -> bool {
         self.whole_since.is_some_and(|since| since <= from)
-            && self
-                .nodes
-                .iter()
-                .all(|node| node.troubled.is_none_or(|at| at <= from))
+            && self.nodes.iter().all(|node| node.troubled.is_none_or(|at| at <= from))
     }
 
     /// The smallest view that a leader had between `from` and `to`. `None` where there was no leader.
     fn smallest_membership(&self, from: Time, to: Time) -> Option<usize> {
         let led = |node: &&Record| {
-            node.led
-                .iter()
-                .any(|(begin, end)| *begin <= to && end.is_none_or(|end| end >= from))
+            node.led.iter().any(|(begin, end)| *begin <= to && end.is_none_or(|end| end >= from))
         };
         let sizes = self.nodes.iter().filter(led).flat_map(|node| {
             let before = node.sizes.iter().rev().find(|(at, _)| *at <= from);
-            let within = node
-                .sizes
-                .iter()
-                .filter(move |(at, _)| *at > from && *at <= to);
+            let within = node.sizes.iter().filter(move |(at, _)| *at > from && *at <= to);
             before.into_iter().chain(within).map(|(_, size)| *size)
         });
         sizes.min()
@@ -461,10 +439,7 @@ impl Sim {
             if !is_same || node.troubled.is_some_and(|at| at >= calm_from) {
                 continue;
             }
-            let still = node
-                .view
-                .server(server)
-                .filter(|member| member.incarnation <= incarnation);
+            let still = node.view.server(server).filter(|member| member.incarnation <= incarnation);
             if let Some(member) = still {
                 let what = format!(
                     "node-{id} failed at {began}, but node-{} still sees it as {:?}, incarnation {}",
@@ -478,13 +453,9 @@ impl Sim {
     /// P2: checks all members that the new view of `id` does not have any more.
     pub fn watch_view(&mut self, id: HostId, view: &View) {
         let old = std::mem::replace(&mut self.watchers.nodes[id].view, view.clone());
-        let gone = old
-            .members
-            .values()
-            .filter(|member| view.server(&member.server()).is_none());
-        let gone: Vec<(HostId, Member)> = gone
-            .filter_map(|member| Some((self.host_at(member.addr)?, member.clone())))
-            .collect();
+        let gone = old.members.values().filter(|member| view.server(&member.server()).is_none());
+        let gone: Vec<(HostId, Member)> =
+            gone.filter_map(|member| Some((self.host_at(member.addr)?, member.clone()))).collect();
         for (removed, member) in gone {
             if removed == id {
                 continue;
@@ -520,10 +491,7 @@ impl Sim {
             (!is_alive, "removed: dead"),
             (!is_settled, "removed: just joined"),
             (self.watchers.nodes[removed].is_leaving, "removed: leaving"),
-            (
-                self.watchers.a_cut_explains(from, self.now, by, removed),
-                EXCUSED_BY_CUT,
-            ),
+            (self.watchers.a_cut_explains(from, self.now, by, removed), EXCUSED_BY_CUT),
         ];
         let excuse = excuses.into_iter().find(|(is_valid, _)| *is_valid);
         excuse.map(|(_, what)| what)
@@ -547,10 +515,8 @@ impl Sim {
         let needed = |bad| members.saturating_sub(bad).clamp(1, REPLICAS);
         let half = members.div_ceil(2).min(REPLICAS);
         // Packet loss can stall a connection for as long as a partition.
-        let is_fair = self
-            .watchers
-            .fair_since
-            .is_some_and(|at| at + EXCUSED <= began || at == Time(0));
+        let is_fair =
+            self.watchers.fair_since.is_some_and(|at| at + EXCUSED <= began || at == Time(0));
         let needed_copies = if is_fair { needed(without_copy) } else { 1 };
         let (copies, wanted) = (disks.count(), needed_copies.max(half));
         if copies < wanted {
@@ -674,8 +640,7 @@ impl Sim {
         if !was_leader {
             node.led.push((now, None));
             self.count("leaders elected");
-            self.trace
-                .story(now, "leader", || format!("node-{id} in term {}", term.0));
+            self.trace.story(now, "leader", || format!("node-{id} in term {}", term.0));
         }
         let leaders = &mut self.watchers.leaders;
         let first = leaders.entry(term).or_insert_with(|| server.clone());
@@ -743,10 +708,7 @@ impl Sim {
             }
         }
         if let Some(other) = self.watchers.runs.insert(assignment.id, id) {
-            let what = format!(
-                "{:?} runs on node-{id} and ran on node-{other}",
-                assignment.id
-            );
+            let what = format!("{:?} runs on node-{id} and ran on node-{other}", assignment.id);
             self.violate("P8", what);
         }
     }
@@ -754,11 +716,7 @@ impl Sim {
     /// The nodes that know themselves as members.
     pub fn members_now(&self) -> BTreeSet<HostId> {
         (0..self.nodes)
-            .filter(|id| {
-                self.hosts[*id]
-                    .process()
-                    .is_some_and(|p| p.membership.is_member())
-            })
+            .filter(|id| self.hosts[*id].process().is_some_and(|p| p.membership.is_member()))
             .collect()
     }
 }

@@ -96,9 +96,8 @@ impl Plan {
     pub fn draw(random: &mut Rng, faults: &mut Rng) -> Plan {
         let nodes = 1 + random.below(9) as usize;
         let introducers = 1 + random.below(2) as usize;
-        let mut starts: Vec<Duration> = (0..nodes)
-            .map(|_| random.span(Duration::ZERO, Duration::from_secs(4)))
-            .collect();
+        let mut starts: Vec<Duration> =
+            (0..nodes).map(|_| random.span(Duration::ZERO, Duration::from_secs(4))).collect();
         // Sometimes the last node joins late.
         if nodes > 1 && random.chance(40) {
             starts[nodes - 1] = random.span(Duration::from_secs(12), Duration::from_secs(35));
@@ -128,10 +127,7 @@ impl Plan {
         }
         for _ in 0..random.below(8) {
             let at = random.span(Duration::from_secs(13), HEAL_AT);
-            operations.push((
-                at,
-                Operation::Control(random.below(8), controls::draw(random)),
-            ));
+            operations.push((at, Operation::Control(random.below(8), controls::draw(random))));
         }
         // The scheduler's unit tests cover slower machines.
         let service = match random.below(8) {
@@ -143,11 +139,7 @@ impl Plan {
         if random.chance(30) {
             for _ in 0..1 + random.below(3) {
                 let at = random.span(Duration::from_secs(11), HEAL_AT);
-                let life = if random.chance(30) {
-                    random.below(10)
-                } else {
-                    1_000
-                };
+                let life = if random.chance(30) { random.below(10) } else { 1_000 };
                 operations.push((at, Operation::Classify(1 + random.below(30), life)));
             }
         }
@@ -169,10 +161,7 @@ impl Plan {
     fn leader_bursts(random: &mut Rng, faults: &[(Duration, Fault)]) -> Vec<(Duration, Operation)> {
         let mut operations = Vec::new();
         for (at, fault) in faults {
-            if !matches!(
-                fault,
-                Fault::IsolateLeader(_) | Fault::PauseLeader(_) | Fault::Deaf(..)
-            ) {
+            if !matches!(fault, Fault::IsolateLeader(_) | Fault::PauseLeader(_) | Fault::Deaf(..)) {
                 continue;
             }
             let file = random.below(FILES);
@@ -213,10 +202,7 @@ impl Sim {
         for seconds in [1, 5, 15, 40] {
             self.after(HEAL_AT + Duration::from_secs(seconds), Sim::resume_all);
         }
-        self.after(
-            END.saturating_sub(Duration::from_secs(8)),
-            Sim::wait_for_convergence,
-        );
+        self.after(END.saturating_sub(Duration::from_secs(8)), Sim::wait_for_convergence);
     }
 
     /// Sends a client's command to a random member.
@@ -224,9 +210,7 @@ impl Sim {
         let Some(host) = self.some_member() else {
             return;
         };
-        self.trace.story(self.now, "client", || {
-            format!("at node-{host}: {operation:?}")
-        });
+        self.trace.story(self.now, "client", || format!("at node-{host}: {operation:?}"));
         match operation {
             Operation::Put(number, bytes) => {
                 let content = self.content(file_name(number), bytes);

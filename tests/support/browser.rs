@@ -28,11 +28,8 @@ impl Browser {
                       about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
         let mut shell = Command::new("sh");
         let shell = shell.args(["-c", script]);
-        let mut child = shell
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("a shell");
+        let mut child =
+            shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("a shell");
         let mut browser = Browser {
             requests: child.stdin.take().expect("piped"),
             replies: BufReader::new(child.stdout.take().expect("piped")),
@@ -75,11 +72,8 @@ impl Browser {
 
     /// The next reply or event.
     fn read(&mut self) -> Value {
-        const CONSOLE: [&str; 3] = [
-            "Runtime.consoleAPICalled",
-            "Runtime.exceptionThrown",
-            "Log.entryAdded",
-        ];
+        const CONSOLE: [&str; 3] =
+            ["Runtime.consoleAPICalled", "Runtime.exceptionThrown", "Log.entryAdded"];
         let mut message = Vec::new();
         let read = self.replies.read_until(0, &mut message);
         assert!(read.expect("a message") > 0, "the browser has ended");
@@ -109,10 +103,7 @@ impl Browser {
         let expression = format!("document.querySelector('{selector}')");
         let found = self.call("Runtime.evaluate", json!({ "expression": expression }));
         let input = &found["result"]["objectId"];
-        self.call(
-            "DOM.setFileInputFiles",
-            json!({ "files": files, "objectId": input }),
-        );
+        self.call("DOM.setFileInputFiles", json!({ "files": files, "objectId": input }));
     }
 
     /// Waits until the expression is true.

@@ -99,8 +99,7 @@ impl Cluster {
 
     /// Starts a node that joins. Returns before it is a member.
     pub fn start(&mut self, name: &str) {
-        self.start_with(name, &["--join"])
-            .unwrap_or_else(|why| panic!("node {name}: {why}"));
+        self.start_with(name, &["--join"]).unwrap_or_else(|why| panic!("node {name}: {why}"));
     }
 
     /// Starts a node with these further arguments.
@@ -113,10 +112,7 @@ impl Cluster {
 
     /// `kill -9` of a node.
     pub fn kill(&mut self, name: &str) {
-        self.nodes
-            .remove(name)
-            .unwrap_or_else(|| panic!("node {name} does not run"))
-            .kill();
+        self.nodes.remove(name).unwrap_or_else(|| panic!("node {name} does not run")).kill();
     }
 
     pub fn fail(&mut self, name: &str, failure: Failure) {
@@ -228,8 +224,7 @@ impl Cluster {
             let shown = self.json(node, &["job_info"]);
             let jobs = shown["jobs"].as_array().expect("a list");
             count = jobs.len();
-            jobs.iter()
-                .all(|job| job["status"] == "COMPLETED" || job["status"] == "CANCELLED")
+            jobs.iter().all(|job| job["status"] == "COMPLETED" || job["status"] == "CANCELLED")
         });
         count
     }
@@ -238,8 +233,7 @@ impl Cluster {
     pub fn finished_queries(&self, node: &str) -> Vec<u64> {
         let shown = self.json(node, &["job_stats"]);
         let jobs = shown["jobs"].as_array().expect("a list").iter();
-        jobs.map(|job| job["count"].as_u64().expect("a number"))
-            .collect()
+        jobs.map(|job| job["count"].as_u64().expect("a number")).collect()
     }
 }
 

@@ -38,15 +38,13 @@ pub fn read_digits(split: Split, count: usize) -> Option<Vec<(u8, Vec<u8>)>> {
     };
     let read = |name| std::fs::read(folder.join(format!("{stem}-{name}-ubyte"))).expect(name);
     let (images, labels) = (read("images-idx3"), read("labels-idx1"));
-    let files = images[IMAGES_HEADER..]
-        .chunks((SIDE * SIDE) as usize)
-        .map(|pixels| {
-            let mut file = Vec::new();
-            let written =
-                PngEncoder::new(&mut file).write_image(pixels, SIDE, SIDE, ExtendedColorType::L8);
-            written.expect("a whole digit");
-            file
-        });
+    let files = images[IMAGES_HEADER..].chunks((SIDE * SIDE) as usize).map(|pixels| {
+        let mut file = Vec::new();
+        let written =
+            PngEncoder::new(&mut file).write_image(pixels, SIDE, SIDE, ExtendedColorType::L8);
+        written.expect("a whole digit");
+        file
+    });
     let labels = labels.into_iter().skip(LABELS_HEADER);
     Some(labels.zip(files).take(count).collect())
 }

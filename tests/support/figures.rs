@@ -11,14 +11,11 @@ pub fn number<T: FromStr>(name: &str, default: T) -> T {
 /// The same for numbers that are separated by commas.
 pub fn numbers(name: &str, default: &[usize]) -> Vec<usize> {
     let text = std::env::var(name).ok().filter(|text| !text.is_empty());
-    text.map_or(default.to_vec(), |text| {
-        text.split(',').map(|word| parse(name, word)).collect()
-    })
+    text.map_or(default.to_vec(), |text| text.split(',').map(|word| parse(name, word)).collect())
 }
 
 fn parse<T: FromStr>(name: &str, text: &str) -> T {
-    text.parse()
-        .unwrap_or_else(|_| panic!("{name}: {text:?} is not a number"))
+    text.parse().unwrap_or_else(|_| panic!("{name}: {text:?} is not a number"))
 }
 
 pub fn verdict(is_met: bool) -> &'static str {

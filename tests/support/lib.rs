@@ -43,12 +43,7 @@ pub use terminal::Terminal;
 
 /// `ALL_TESTS=1` allows a skip whose reason names one of these: nobody can install IPv6, a network or another
 /// file system, and the comparisons with Python need gigabytes of packages.
-const OPTIONAL: [&str; 4] = [
-    "IPv6",
-    "REFERENCE_PYTHON",
-    "no network",
-    "copies take no room",
-];
+const OPTIONAL: [&str; 4] = ["IPv6", "REFERENCE_PYTHON", "no network", "copies take no room"];
 
 /// Says that a test is skipped. Cargo hides what tests print, unless they fail; it does not hide this.
 ///
@@ -57,9 +52,6 @@ const OPTIONAL: [&str; 4] = [
 pub fn skipped(why: &str) {
     let is_required = std::env::var_os("ALL_TESTS").is_some_and(|value| value == "1");
     let is_optional = OPTIONAL.iter().any(|word| why.contains(word));
-    assert!(
-        is_optional || !is_required,
-        "ALL_TESTS=1 forbids to skip this test: {why}"
-    );
+    assert!(is_optional || !is_required, "ALL_TESTS=1 forbids to skip this test: {why}");
     writeln!(std::io::stderr(), "SKIPPED: {why}").expect("there is an error output");
 }

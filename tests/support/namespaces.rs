@@ -54,10 +54,7 @@ pub fn run_in_hub(what: &str, argument: &str, nodes: usize) {
         .env(IN_HUB, "1")
         .status();
     drop(namespaces);
-    assert!(
-        status.expect("ip runs").success(),
-        "the part inside the hub failed"
-    );
+    assert!(status.expect("ip runs").success(), "the part inside the hub failed");
 }
 
 /// Dropping it deletes the namespaces.
@@ -77,14 +74,9 @@ impl Namespaces {
         for index in 0..=nodes {
             let own = namespace(index);
             ip(&format!("netns add {own}"))?;
-            ip(&format!(
-                "link add p{index} netns {HUB} type veth peer name eth0 netns {own}"
-            ))?;
+            ip(&format!("link add p{index} netns {HUB} type veth peer name eth0 netns {own}"))?;
             ip(&format!("-n {HUB} link set p{index} master br0 up"))?;
-            ip(&format!(
-                "-n {own} addr add {}/24 dev eth0",
-                addr(index).ip()
-            ))?;
+            ip(&format!("-n {own} addr add {}/24 dev eth0", addr(index).ip()))?;
             ip(&format!("-n {own} link set eth0 up"))?;
             ip(&format!("-n {own} link set lo up"))?;
             filter(index, "")?;
@@ -122,10 +114,7 @@ fn ip(arguments: &str) -> Result<(), String> {
     if output.status.success() {
         Ok(())
     } else {
-        Err(format!(
-            "ip {arguments}: {}",
-            String::from_utf8_lossy(&output.stderr).trim()
-        ))
+        Err(format!("ip {arguments}: {}", String::from_utf8_lossy(&output.stderr).trim()))
     }
 }
 
@@ -149,9 +138,7 @@ pub fn filter(index: usize, rule: &str) -> Result<(), String> {
         .spawn()
         .map_err(|error| error.to_string())?;
     let mut stdin = child.stdin.take().expect("piped");
-    stdin
-        .write_all(rules.as_bytes())
-        .map_err(|error| error.to_string())?;
+    stdin.write_all(rules.as_bytes()).map_err(|error| error.to_string())?;
     drop(stdin);
     match child.wait() {
         Ok(status) if status.success() => Ok(()),
@@ -179,9 +166,7 @@ pub fn limit(index: usize) {
 /// A program that runs in the namespace of node `index`.
 pub fn inside(index: usize, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("ip");
-    command
-        .args(["netns", "exec", &namespace(index)])
-        .arg(program);
+    command.args(["netns", "exec", &namespace(index)]).arg(program);
     command
 }
 

@@ -48,10 +48,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     let files = entries(folder).flat_map(|class| entries(&class.path()));
     let mut paths: Vec<PathBuf> = files.map(|entry| entry.path()).collect();
     paths.retain(|path| {
-        matches!(
-            ImageFormat::from_path(path),
-            Ok(ImageFormat::Jpeg | ImageFormat::Png)
-        )
+        matches!(ImageFormat::from_path(path), Ok(ImageFormat::Jpeg | ImageFormat::Png))
     });
     paths.sort();
     paths
@@ -83,11 +80,7 @@ pub fn enlarged(path: &Path) -> Vec<u8> {
     let scale = (12e6 / (sides[0] * sides[1])).sqrt();
     let size = (sides[0] * scale, sides[1] * scale);
     let size = (size.0 as u32, size.1 as u32);
-    let image = Image {
-        pixels: &small,
-        channels: 3,
-        size: small.dimensions(),
-    };
+    let image = Image { pixels: &small, channels: 3, size: small.dimensions() };
     let filter = ResizeAlg::Convolution(FilterType::CatmullRom);
     let scaled = scaling::scale(&image, (0.0, 0.0), sides.into(), filter, size);
     let mut large = scaled.expect("the sizes are valid");

@@ -19,21 +19,15 @@ pub fn root() -> &'static Path {
 
 /// The path of `node`, `introducer` or `dlc`: in `DLC_BIN`, or else in `target/release`.
 pub fn executable(name: &str) -> PathBuf {
-    let folder = std::env::var_os("DLC_BIN")
-        .map(PathBuf::from)
-        .unwrap_or_else(|| {
-            let mut folder = std::env::current_exe().expect("own path");
-            // target/PROFILE/deps/test or target/PROFILE/examples/demo
-            folder.pop();
-            folder.pop();
-            folder.with_file_name("release")
-        });
+    let folder = std::env::var_os("DLC_BIN").map(PathBuf::from).unwrap_or_else(|| {
+        let mut folder = std::env::current_exe().expect("own path");
+        // target/PROFILE/deps/test or target/PROFILE/examples/demo
+        folder.pop();
+        folder.pop();
+        folder.with_file_name("release")
+    });
     let path = folder.join(name);
-    assert!(
-        path.exists(),
-        "{} is missing: run `make build` first",
-        path.display()
-    );
+    assert!(path.exists(), "{} is missing: run `make build` first", path.display());
     path
 }
 
@@ -79,24 +73,14 @@ impl Process {
                 rustix::process::set_parent_process_death_signal(signal).map_err(Into::into)
             });
         }
-        let mut child = command
-            .spawn()
-            .map_err(|error| format!("{command:?}: {error}"))?;
+        let mut child = command.spawn().map_err(|error| format!("{command:?}: {error}"))?;
         let stdin = child.stdin.take();
         let stdout = BufReader::new(child.stdout.take().expect("piped"));
         let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
-            stdout
-                .lines()
-                .map_while(Result::ok)
-                .try_for_each(|line| sender.send(line))
+            stdout.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
         });
-        Ok(Process {
-            child,
-            stdin,
-            stdout: lines,
-            addr: SocketAddr::from(([0, 0, 0, 0], 0)),
-        })
+        Ok(Process { child, stdin, stdout: lines, addr: SocketAddr::from(([0, 0, 0, 0], 0)) })
     }
 
     /// The next line on stdout.
@@ -107,9 +91,7 @@ impl Process {
     /// Writes a line to stdin.
     pub fn write_line(&mut self, line: &str) {
         let stdin = self.stdin.as_mut().expect("stdin is open");
-        writeln!(stdin, "{line}")
-            .and_then(|()| stdin.flush())
-            .expect("the process reads");
+        writeln!(stdin, "{line}").and_then(|()| stdin.flush()).expect("the process reads");
     }
 
     pub fn close_stdin(&mut self) {

@@ -31,11 +31,7 @@ impl Strangers {
         });
         let counted = Arc::clone(&sent);
         let flood = std::thread::spawn(move || send_datagrams(&targets, &over, &counted));
-        Strangers {
-            is_over,
-            sent,
-            threads: vec![slow, flood],
-        }
+        Strangers { is_over, sent, threads: vec![slow, flood] }
     }
 
     /// The number of datagrams so far.
@@ -63,9 +59,7 @@ fn keep_connections(targets: &[SocketAddr], count: usize, is_over: &AtomicBool) 
     let mut connections: Vec<Option<TcpStream>> = (0..count).map(|_| None).collect();
     while !is_over.load(Ordering::Relaxed) {
         for (number, connection) in connections.iter_mut().enumerate() {
-            let is_open = connection
-                .as_mut()
-                .is_some_and(|stream| stream.write_all(&[0]).is_ok());
+            let is_open = connection.as_mut().is_some_and(|stream| stream.write_all(&[0]).is_ok());
             if !is_open {
                 *connection = TcpStream::connect(targets[number % targets.len()]).ok();
             }

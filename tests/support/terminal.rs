@@ -25,12 +25,7 @@ pub struct Terminal {
 impl Terminal {
     /// Starts `command` on a terminal with this many columns.
     pub fn start(mut command: Command, columns: u16) -> Terminal {
-        let size = libc::winsize {
-            ws_row: 50,
-            ws_col: columns,
-            ws_xpixel: 0,
-            ws_ypixel: 0,
-        };
+        let size = libc::winsize { ws_row: 50, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         let (mut person, mut program) = (0, 0);
         // SAFETY: the pointers are valid or null, and nothing else owns the new descriptors.
         let (person, program) = unsafe {
@@ -50,12 +45,7 @@ impl Terminal {
                 shown.lock().expect("no panic").process(&bytes[..count]);
             }
         });
-        Terminal {
-            person,
-            program,
-            parser,
-            child,
-        }
+        Terminal { person, program, parser, child }
     }
 
     pub fn type_keys(&mut self, keys: &str) {

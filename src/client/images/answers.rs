@@ -45,9 +45,7 @@ impl Records {
             None => Err("neither HOME nor XDG_CACHE_HOME is set".into()),
         };
         opened.unwrap_or_else(|why| {
-            notice(&format!(
-                "{why}: the next run will compute everything again"
-            ));
+            notice(&format!("{why}: the next run will compute everything again"));
             Records::default()
         })
     }
@@ -180,15 +178,8 @@ pub fn identity(path: &Path, now: SystemTime) -> Option<Digest> {
     let changed = Duration::new(file.ctime().try_into().ok()?, file.ctime_nsec() as u32);
     let now = now.duration_since(SystemTime::UNIX_EPOCH).ok()?;
     now.checked_sub(changed + DATE_STEP)?;
-    let dates = [
-        file.mtime(),
-        file.mtime_nsec(),
-        file.ctime(),
-        file.ctime_nsec(),
-    ];
-    let numbers = [file.len(), file.ino()]
-        .into_iter()
-        .chain(dates.map(|it| it as u64));
+    let dates = [file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec()];
+    let numbers = [file.len(), file.ino()].into_iter().chain(dates.map(|it| it as u64));
     let bytes = numbers.flat_map(u64::to_le_bytes);
     let name = path.as_os_str().as_encoded_bytes().iter().copied();
     Some(Digest::of(&bytes.chain(name).collect::<Vec<u8>>()))

@@ -67,16 +67,8 @@ impl Batch {
         };
         let files: Vec<_> = images.iter().map(describe).collect();
         let names = files.iter().map(|(name, _)| name.clone()).collect();
-        let Order {
-            model,
-            title,
-            wanted,
-        } = order.clone();
-        let purpose = Purpose::Classify {
-            model,
-            wanted,
-            title,
-        };
+        let Order { model, title, wanted } = order.clone();
+        let purpose = Purpose::Classify { model, wanted, title };
         let submit = |client: &mut Client| transfer::submit(client, files.clone(), purpose.clone());
         let job = nodes.run(client, submit)?;
         Ok(Batch { job, names, images })

@@ -100,10 +100,9 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
             let (path, problem) = match entry {
                 Ok(entry) if entry.file_type().is_dir() => continue,
                 Ok(entry) => (entry.into_path(), None),
-                Err(error) => (
-                    error.path().unwrap_or(Path::new("")).into(),
-                    Some(describe(&error)),
-                ),
+                Err(error) => {
+                    (error.path().unwrap_or(Path::new("")).into(), Some(describe(&error)))
+                }
             };
             is_empty = false;
             // The same file may be named in several ways.
@@ -112,11 +111,7 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
                 _ => root.clone(),
             };
             if paths.len() == 1 || known.insert(whole.clone()) {
-                all.push(Found {
-                    path,
-                    whole,
-                    problem,
-                });
+                all.push(Found { path, whole, problem });
             }
         }
         if is_empty {
@@ -133,25 +128,15 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
 
 /// As [`DirEntry::file_name`], which is too slow to sort large folders.
 fn name(entry: &DirEntry) -> Cow<'_, str> {
-    let mut parts = entry
-        .path()
-        .as_os_str()
-        .as_encoded_bytes()
-        .rsplit(|byte| *byte == b'/');
+    let mut parts = entry.path().as_os_str().as_encoded_bytes().rsplit(|byte| *byte == b'/');
     String::from_utf8_lossy(parts.next().unwrap_or_default())
 }
 
 /// Whether a program made this file or folder, and the photographs in it are not to be used: hidden ones, previews, wastebaskets
 /// and sorted folders.
 pub fn is_of_a_program(path: &Path, is_folder: bool) -> bool {
-    const NAMES: [&str; 6] = [
-        "@eaDir",
-        "#recycle",
-        "#snapshot",
-        "$RECYCLE.BIN",
-        "__MACOSX",
-        "lost+found",
-    ];
+    const NAMES: [&str; 6] =
+        ["@eaDir", "#recycle", "#snapshot", "$RECYCLE.BIN", "__MACOSX", "lost+found"];
     let name = path.file_name().unwrap_or_default();
     let is_known = NAMES.iter().any(|known| name == *known);
     let is_hidden = name.as_encoded_bytes().starts_with(b".");
@@ -258,11 +243,7 @@ pub fn image(format: Format, bytes: Vec<u8>, name: Option<&str>) -> Result<Image
     let digest = Digest::of(&bytes);
     let named = |name: &str| FileName::of_input(name).ok();
     let name = name.and_then(named).or_else(|| named(&digest.to_string()));
-    Ok(Image {
-        name: name.expect("a digest is short"),
-        digest,
-        bytes: bytes.into(),
-    })
+    Ok(Image { name: name.expect("a digest is short"), digest, bytes: bytes.into() })
 }
 
 /// Makes a JPEG file of an image that nodes cannot decode, or that is much smaller so. `None` if it travels as it is.
@@ -288,13 +269,8 @@ fn convert(format: Format, bytes: &[u8]) -> Result<Option<Vec<u8>>, String> {
 
 /// The middle of an image as a JPEG file with `side` pixels in each direction.
 pub fn small_copy(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageError> {
-    let input = Input {
-        channels: 3,
-        height: side,
-        width: side,
-        resize: None,
-        filter: Default::default(),
-    };
+    let input =
+        Input { channels: 3, height: side, width: side, resize: None, filter: Default::default() };
     Ok(to_jpeg(crop(image, &input)?, quality))
 }
 
@@ -392,10 +368,7 @@ mod tests {
             std::fs::write(&path, bytes).unwrap();
             read_file(&path).unwrap()
         };
-        assert!(matches!(
-            content("notes.txt", b"BMW and VW"),
-            Content::Other(_)
-        ));
+        assert!(matches!(content("notes.txt", b"BMW and VW"), Content::Other(_)));
         assert!(matches!(content("nothing", b""), Content::Other(_)));
         for (name, bytes) in [
             ("new.NEF", &b"a format of next year"[..]),

@@ -34,10 +34,7 @@ impl Failure {
         }
         // SAFETY: the library always gives a text.
         let message = unsafe { CStr::from_ptr(self.message) };
-        Err(format!(
-            "libheif cannot read it: {}",
-            message.to_string_lossy()
-        ))
+        Err(format!("libheif cannot read it: {}", message.to_string_lossy()))
     }
 }
 
@@ -56,9 +53,7 @@ fn function<T: Copy>(name: &[u8]) -> Result<T, String> {
     let library = LIBRARY.as_ref().ok_or(MISSING)?;
     // SAFETY: the callers know the signatures of libheif 1.
     let function = unsafe { library.get::<T>(name) };
-    function
-        .map(|function| *function)
-        .map_err(|error| error.to_string())
+    function.map(|function| *function).map_err(|error| error.to_string())
 }
 
 /// The main image of a file, upright.

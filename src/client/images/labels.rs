@@ -40,18 +40,12 @@ pub struct Word {
 impl Word {
     /// A text that is its own label.
     pub fn new(text: &str) -> Word {
-        Word {
-            label: text.into(),
-            texts: vec![text.into()],
-        }
+        Word { label: text.into(), texts: vec![text.into()] }
     }
 
     fn parse(label: &str, texts: &str) -> Word {
         let texts = texts.split(',').map(str::trim).filter(|it| !it.is_empty());
-        Word {
-            label: label.trim().into(),
-            texts: texts.map(String::from).collect(),
-        }
+        Word { label: label.trim().into(), texts: texts.map(String::from).collect() }
     }
 }
 
@@ -59,13 +53,9 @@ impl Word {
 /// and then what the network gets.
 pub fn parse_words(list: &str) -> Result<Vec<Word>, ClientError> {
     let (path, refuse) = (Path::new(list), |why: &str| ClientError::local(list, why));
-    let is_file = path
-        .extension()
-        .is_some_and(|it| it.eq_ignore_ascii_case("txt"));
+    let is_file = path.extension().is_some_and(|it| it.eq_ignore_ascii_case("txt"));
     if !is_file && path.is_file() {
-        return Err(refuse(
-            "is a file, but its name does not end in .txt: rename it",
-        ));
+        return Err(refuse("is a file, but its name does not end in .txt: rename it"));
     }
     let mut words: Vec<Word> = if is_file {
         let text = std::fs::read(list).map_err(|error| refuse(&error.to_string()))?;
@@ -92,10 +82,7 @@ pub fn parse_words(list: &str) -> Result<Vec<Word>, ClientError> {
 
 /// The words between the commas.
 pub fn list(list: &str) -> Vec<Word> {
-    let words = list
-        .split([',', ';', '，', '、'])
-        .map(str::trim)
-        .filter(|it| !it.is_empty());
+    let words = list.split([',', ';', '，', '、']).map(str::trim).filter(|it| !it.is_empty());
     words.map(Word::new).collect()
 }
 
@@ -128,10 +115,7 @@ impl Labels {
         let squares = own.weights.row(0).iter().map(|it| it * it);
         let (scale, limit) = (squares.sum::<f32>().sqrt(), own.biases.last());
         let limit = limit.copied().unwrap_or_default();
-        words.push(Word {
-            label: NOT_SURE.into(),
-            ..Word::new("")
-        });
+        words.push(Word { label: NOT_SURE.into(), ..Word::new("") });
         let texts: Vec<String> = words.iter().flat_map(|word| word.texts.clone()).collect();
         let mut texts = encode(client, model, &texts)?.into_iter();
         let rows = words.into_iter().map(|word| {
@@ -155,11 +139,7 @@ impl Labels {
         biases.push(limit);
         labels.push(NOT_SURE.into());
         let weights = Matrix::try_from(rows).expect("texts and photographs have as many numbers");
-        Labels(Manifest {
-            labels,
-            layer: Some(Layer { weights, biases }),
-            ..self.0.clone()
-        })
+        Labels(Manifest { labels, layer: Some(Layer { weights, biases }), ..self.0.clone() })
     }
 
     /// What the cluster is to find out about each photograph.
@@ -178,13 +158,10 @@ impl Labels {
         let blocks = outcomes.par_chunks(BLOCK).flat_map_iter(|outcomes| {
             let samples = samples(outcomes, layer.weights.columns);
             let shares = layer.probabilities(&samples);
-            let ranked = outcomes
-                .iter()
-                .enumerate()
-                .map(move |(row, outcome)| match outcome {
-                    Outcome::Features(_) => self.0.rank(shares.row(row)),
-                    other => ranking(other.clone()),
-                });
+            let ranked = outcomes.iter().enumerate().map(move |(row, outcome)| match outcome {
+                Outcome::Features(_) => self.0.rank(shares.row(row)),
+                other => ranking(other.clone()),
+            });
             ranked.collect::<Vec<_>>()
         });
         blocks.collect()
@@ -272,16 +249,10 @@ pub fn encode(
         let sentences = part.iter().map(|text| sentence(text)).collect();
         let request = ConnectionRequest::Encode(sentences);
         let encoded = ask!(client.request(request), Reply::Encoded)?;
-        known.add(
-            part.iter()
-                .zip(encoded)
-                .map(|(text, it)| (key(text), pack_features(&it))),
-        );
+        known.add(part.iter().zip(encoded).map(|(text, it)| (key(text), pack_features(&it))));
         bar.inc(part.len() as u64);
     }
-    let numbers = texts
-        .iter()
-        .map(|text| known.get(&key(text)).unwrap_or_default());
+    let numbers = texts.iter().map(|text| known.get(&key(text)).unwrap_or_default());
     Ok(numbers.map(|it| unpack_features(it).collect()).collect())
 }
 
@@ -301,10 +272,7 @@ mod tests {
         let path = folder.path().join("words.TXT").display().to_string();
         std::fs::write(&path, "\u{feff}Hund = dog, puppy\r\n\r\nrose\n").expect("written");
         let words = parse_words(&path).expect("valid");
-        assert_eq!(
-            words,
-            [word("Hund", &["dog", "puppy"]), word("rose", &["rose"])]
-        );
+        assert_eq!(words, [word("Hund", &["dog", "puppy"]), word("rose", &["rose"])]);
         for empty in ["", " , ", "nowhere.txt"] {
             assert!(parse_words(empty).is_err(), "{empty:?}");
         }
@@ -338,10 +306,7 @@ mod tests {
         };
         let words: Vec<Result<String, String>> = ranked.iter().map(words).collect();
         let expected = [Ok("a b"), Err("bad"), Ok(""), Ok(""), Ok("a b")];
-        assert_eq!(
-            words,
-            expected.map(|it| it.map(String::from).map_err(String::from))
-        );
+        assert_eq!(words, expected.map(|it| it.map(String::from).map_err(String::from)));
         assert_eq!(ranked[2].as_ref().map(|it| &it[0].0[..]), Ok(NOT_SURE));
     }
 }

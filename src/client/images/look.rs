@@ -45,12 +45,7 @@ impl<'a> Look<'a> {
         let identify = |file: &Found| identity(&file.whole, now);
         let (answers, (known, identities)) = rayon::join(
             || Answers::open(model, wanted),
-            || {
-                (
-                    Records::open("files"),
-                    Vec::from_par_iter(files.par_iter().map(identify)),
-                )
-            },
+            || (Records::open("files"), Vec::from_par_iter(files.par_iter().map(identify))),
         );
         let image = |identity: &Option<Digest>| {
             let image = Digest(known.get(identity.as_ref()?)?.try_into().ok()?);
@@ -65,25 +60,12 @@ impl<'a> Look<'a> {
         let computation = if left.is_empty() {
             None
         } else {
-            let order = batches::Order {
-                model: model.model.key(),
-                title,
-                wanted,
-            };
+            let order = batches::Order { model: model.model.key(), title, wanted };
             let contents = files::read_all(&files, left);
             let images: HashSet<Digest> = answers.images().collect();
             Some(Computation::start(client, order, contents, images)?)
         };
-        Ok(Look {
-            files,
-            answers,
-            bar,
-            read,
-            known,
-            identities,
-            computation,
-            interruptible,
-        })
+        Ok(Look { files, answers, bar, read, known, identities, computation, interruptible })
     }
 
     /// Waits a little for news.

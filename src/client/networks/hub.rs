@@ -24,11 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 const NETWORK: &str = "onnx/model.onnx";
 /// The settings beside the network, and the weights of one that has them in a file of their own.
-const OPTIONAL: [&str; 3] = [
-    "config.json",
-    "preprocessor_config.json",
-    "onnx/model.onnx_data",
-];
+const OPTIONAL: [&str; 3] = ["config.json", "preprocessor_config.json", "onnx/model.onnx_data"];
 const PART_BYTES: usize = 1 << 20;
 
 /// `OWNER/NAME` or `OWNER/NAME@REVISION`.
@@ -58,11 +54,7 @@ impl<'a> Repository<'a> {
         };
         let (owner, name) = path.split_once('/')?;
         let is_valid = is_plain(owner) && is_plain(name) && revision.split('/').all(is_plain);
-        is_valid.then_some(Repository {
-            owner,
-            name,
-            revision,
-        })
+        is_valid.then_some(Repository { owner, name, revision })
     }
 
     fn error(&self, why: String) -> ClientError {
@@ -101,10 +93,7 @@ impl<'a> Repository<'a> {
         let endpoint = std::env::var("HF_ENDPOINT").unwrap_or_else(|_| ENDPOINT.into());
         let endpoint = endpoint.trim_end_matches('/').to_string();
         let revision = self.revision.replace('/', "%2F");
-        let url = format!(
-            "{endpoint}/{}/{}/resolve/{revision}/{name}",
-            self.owner, self.name
-        );
+        let url = format!("{endpoint}/{}/{}/resolve/{revision}/{name}", self.owner, self.name);
         let bar = progress::bytes(0, "download");
         let (sender, ended) = bounded(1);
         let (path, shown) = (path.to_path_buf(), bar.clone());

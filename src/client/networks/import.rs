@@ -84,10 +84,9 @@ fn describe(client: &mut Client, file: &[u8], folder: &Path) -> Result<(Manifest
             Ok(photo) => (photo.labels, "the labels of ImageNet"),
             Err(_) => (Vec::new(), "numbers as labels"),
         },
-        (None, _) => (
-            Vec::new(),
-            "numbers as labels, because no config.json beside it has `id2label`",
-        ),
+        (None, _) => {
+            (Vec::new(), "numbers as labels, because no config.json beside it has `id2label`")
+        }
     };
     let note = format!("{}, {labelled}", preprocessor.note(&input));
     let manifest = Manifest {
@@ -117,17 +116,12 @@ fn names(path: &Path) -> impl Iterator<Item = String> {
     };
     let absolute = std::path::absolute(path).unwrap_or_default();
     // Hugging Face puts `model.onnx` into a folder `onnx`.
-    let folder = absolute
-        .ancestors()
-        .skip(1)
-        .find(|it| !it.ends_with("onnx"));
+    let folder = absolute.ancestors().skip(1).find(|it| !it.ends_with("onnx"));
     let own = clean(path.file_stem());
     let folder = clean(folder.and_then(Path::file_name));
     let names = [own.clone(), folder].into_iter();
     let numbered = (2..NAMES_MAX).map(move |number| format!("{own}-{number}"));
-    names
-        .chain(numbered)
-        .filter(|name| check_name(name).is_ok())
+    names.chain(numbered).filter(|name| check_name(name).is_ok())
 }
 
 /// Reads a part of a file.

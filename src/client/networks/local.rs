@@ -28,9 +28,9 @@ pub fn publish_local(client: &mut Client, only: Option<&str>) -> Result<Outcome,
         }
     }
     match skipped.first() {
-        Some((name, problem)) if published.is_empty() => Err(ClientError::Other(format!(
-            "cannot publish {name}: {problem}"
-        ))),
+        Some((name, problem)) if published.is_empty() => {
+            Err(ClientError::Other(format!("cannot publish {name}: {problem}")))
+        }
         _ => Ok((published, skipped)),
     }
 }
@@ -46,10 +46,8 @@ pub fn read_manifest(client: &mut Client, name: &str) -> Result<Manifest, Client
 fn read_local(client: &mut Client, file: &str) -> Result<Vec<u8>, ClientError> {
     let mut content = Vec::new();
     loop {
-        let request = ConnectionRequest::ReadLocalModel {
-            file: file.into(),
-            offset: content.len() as u64,
-        };
+        let request =
+            ConnectionRequest::ReadLocalModel { file: file.into(), offset: content.len() as u64 };
         let part = ask!(client.request(request), Reply::Bytes)?;
         if part.is_empty() {
             return Ok(content);

@@ -25,9 +25,7 @@ pub fn keep(manifest: &Manifest) {
     };
     let name = &manifest.name;
     if let Some(Err(error)) = file(name).map(write) {
-        notice(&format!(
-            "{name} works, but is not kept on this machine: {error}"
-        ));
+        notice(&format!("{name} works, but is not kept on this machine: {error}"));
     }
 }
 
@@ -39,9 +37,7 @@ pub fn forget(name: &str) -> bool {
 pub fn names() -> Vec<String> {
     let entries = folder().map(std::fs::read_dir).into_iter().flatten();
     let paths = entries.flatten().flatten().map(|entry| entry.path());
-    paths
-        .filter_map(|path| Some(path.file_stem()?.to_str()?.into()))
-        .collect()
+    paths.filter_map(|path| Some(path.file_stem()?.to_str()?.into())).collect()
 }
 
 /// Publishes the network `name` if this user has trained it.

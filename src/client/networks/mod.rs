@@ -164,18 +164,11 @@ pub fn publish(
     while let Reply::Pending = client.request(trial.clone())? {
         polls += 1;
         if polls == SILENT_POLLS {
-            terminal::notice(&format!(
-                "a node tries {name} first, which can take a minute"
-            ));
+            terminal::notice(&format!("a node tries {name} first, which can take a minute"));
         }
         std::thread::sleep(POLL_PERIOD);
     }
     let publish = |model| ChangeRequest::Publish { model, is_new };
     let version = ask!(client.change(publish(model.clone())), Reply::Published)?;
-    Ok(PublishedModel {
-        model,
-        version,
-        weights: files.weights,
-        manifest: files.manifest,
-    })
+    Ok(PublishedModel { model, version, weights: files.weights, manifest: files.manifest })
 }

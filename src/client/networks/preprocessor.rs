@@ -144,11 +144,7 @@ impl Preprocessor {
                 "has a gap in `id2label` of config.json: give each output a label, from \"0\" on";
             return labels.map(Some).ok_or_else(|| gap.into());
         }
-        let lists = [
-            numbered,
-            &self.config["label_names"],
-            &self.images["label_names"],
-        ];
+        let lists = [numbered, &self.config["label_names"], &self.images["label_names"]];
         let list = lists.into_iter().find_map(Value::as_array);
         Ok(list.map(|labels| labels.iter().map(text).collect()))
     }
@@ -204,37 +200,17 @@ mod tests {
             (Value::Null, any, 224, shorter(256)),
             (Value::Null, fixed(288), 288, shorter(329)),
             // As in google/vit-base-patch16-224, microsoft/resnet-50, CLIP, DeiT, ConvNeXt and DINOv2.
-            (
-                json!({"size": {"height": 224, "width": 224}}),
-                any,
-                224,
-                Resize::Exact([224; 2]),
-            ),
+            (json!({"size": {"height": 224, "width": 224}}), any, 224, Resize::Exact([224; 2])),
             (json!({"size": 224}), any, 224, Resize::Exact([224; 2])),
-            (
-                json!({"size": 224, "crop_pct": 0.875}),
-                any,
-                224,
-                shorter(256),
-            ),
-            (
-                json!({"size": 224, "crop_size": 224}),
-                any,
-                224,
-                shorter(224),
-            ),
+            (json!({"size": 224, "crop_pct": 0.875}), any, 224, shorter(256)),
+            (json!({"size": 224, "crop_size": 224}), any, 224, shorter(224)),
             (
                 json!({"size": {"height": 256, "width": 256}, "crop_size": {"height": 224, "width": 224}}),
                 any,
                 224,
                 Resize::Exact([256; 2]),
             ),
-            (
-                json!({"size": {"shortest_edge": 224}, "crop_pct": 0.875}),
-                any,
-                224,
-                shorter(256),
-            ),
+            (json!({"size": {"shortest_edge": 224}, "crop_pct": 0.875}), any, 224, shorter(256)),
             (
                 json!({"size": {"shortest_edge": 256}, "crop_size": {"height": 224, "width": 224}}),
                 any,
@@ -248,12 +224,7 @@ mod tests {
                 shorter(128),
             ),
             // As in timm.
-            (
-                json!({"input_size": [3, 224, 224], "crop_pct": 0.95}),
-                any,
-                224,
-                shorter(235),
-            ),
+            (json!({"input_size": [3, 224, 224], "crop_pct": 0.95}), any, 224, shorter(235)),
             (json!({"input_size": [3, 240, 240]}), any, 240, shorter(274)),
             (
                 json!({"input_size": [3, 224, 224], "crop_mode": "squash"}),
@@ -262,15 +233,9 @@ mod tests {
                 Resize::Exact([224; 2]),
             ),
         ] {
-            let found = settings(images.clone(), Value::Null)
-                .input(&graph)
-                .expect("valid");
+            let found = settings(images.clone(), Value::Null).input(&graph).expect("valid");
             let expected = (side, side, Some(resize));
-            assert_eq!(
-                (found.height, found.width, found.resize),
-                expected,
-                "{images}"
-            );
+            assert_eq!((found.height, found.width, found.resize), expected, "{images}");
         }
     }
 
@@ -285,19 +250,11 @@ mod tests {
         let names = |names: &[&str]| Ok(Some(names.iter().map(|name| name.to_string()).collect()));
         assert_eq!(
             labels(json!({"id2label": {"10": "k", "0": "a"}})).map(drop),
-            Err(
-                "has a gap in `id2label` of config.json: give each output a label, from \"0\" on"
-                    .into()
-            )
+            Err("has a gap in `id2label` of config.json: give each output a label, from \"0\" on"
+                .into())
         );
-        assert_eq!(
-            labels(json!({"id2label": {"1": "b", "0": "a"}})),
-            names(&["a", "b"])
-        );
-        assert_eq!(
-            labels(json!({"label_names": ["x", "y"]})),
-            names(&["x", "y"])
-        );
+        assert_eq!(labels(json!({"id2label": {"1": "b", "0": "a"}})), names(&["a", "b"]));
+        assert_eq!(labels(json!({"label_names": ["x", "y"]})), names(&["x", "y"]));
         assert_eq!(labels(Value::Null), Ok(None));
     }
 }

@@ -98,11 +98,7 @@ fn unreadable(error: &PullError, version: Version, file: &Located) -> ClientErro
     }
     let holders = file.sources.iter().map(|source| source.node.clone());
     let holders = holders.collect();
-    ClientError::Refused(Refusal::NoCopies {
-        name,
-        version,
-        holders,
-    })
+    ClientError::Refused(Refusal::NoCopies { name, version, holders })
 }
 
 /// Local files that are being downloaded.

@@ -144,9 +144,7 @@ fn upload(
 ) -> Result<Uploaded, ClientError> {
     let started = Instant::now();
     let now = || Time(started.elapsed().as_nanos() as u64);
-    let described = files
-        .iter()
-        .map(|(name, content)| (name.clone(), content.bytes()));
+    let described = files.iter().map(|(name, content)| (name.clone(), content.bytes()));
     let mut upload = Upload::new(described.collect(), purpose, client.request_id());
     let (mut local_error, mut target_error) = (None, None);
     let files: Arc<[(FileName, Content)]> = files.into();

@@ -63,11 +63,7 @@ pub fn classify(
     }
     let look = Look::start(client, &model, labels.wanted(), files, files::title(paths))?;
     // From the first line on, other nodes can take over.
-    let options = (
-        arguments.top,
-        arguments.provenance,
-        arguments.keywords.is_some(),
-    );
+    let options = (arguments.top, arguments.provenance, arguments.keywords.is_some());
     let rows = Rows::new(&arguments.output, options, &model.model, caller)?;
     let mut run = Run {
         look,
@@ -165,9 +161,7 @@ impl Run<'_, '_, '_> {
             self.ranked.push(row);
         }
         let answers = &mut self.look.answers;
-        let changed = changed
-            .into_iter()
-            .filter_map(|(new, old)| Some((new, answers.get(&old)?)));
+        let changed = changed.into_iter().filter_map(|(new, old)| Some((new, answers.get(&old)?)));
         let changed = changed.collect();
         answers.add(changed);
         if !notices.is_empty() {
@@ -204,9 +198,7 @@ impl Run<'_, '_, '_> {
         let answer = self.rows.finish(shown.len())?;
         // The sidecars have their keywords now.
         let failed = self.failed + results.write(model, &shown, &self.look.interruptible)?;
-        let unsure = shown
-            .iter()
-            .filter(|it| it.best.is_ok_and(|best| best.0 == NOT_SURE));
+        let unsure = shown.iter().filter(|it| it.best.is_ok_and(|best| best.0 == NOT_SURE));
         if let unsure @ 1.. = unsure.count() {
             terminal::notice(&format!(
                 "{unsure} of {} photographs are `{NOT_SURE}`: name what they show, as in --labels \"rose, tulip\", or give ten \
@@ -221,10 +213,7 @@ impl Run<'_, '_, '_> {
         }
         match shown.iter().filter(|it| it.best.is_err()).count() {
             0 => Ok(answer),
-            errors => Err(ClientError::ErrorRows {
-                errors,
-                images: shown.len(),
-            }),
+            errors => Err(ClientError::ErrorRows { errors, images: shown.len() }),
         }
     }
 }

@@ -68,9 +68,7 @@ pub fn replace(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, String> {
     if new.len() > SEGMENT_BYTES_MAX {
         return Err("has no room for more keywords".into());
     }
-    if heads
-        .iter()
-        .any(|it| it.0 == APP11 && jpeg[it.1.clone()].windows(4).any(|it| it == b"c2pa"))
+    if heads.iter().any(|it| it.0 == APP11 && jpeg[it.1.clone()].windows(4).any(|it| it == b"c2pa"))
     {
         return Err("has a signature, which any change would break".into());
     }
@@ -162,10 +160,7 @@ pub fn notes(photograph: &[u8], notes: &[Note]) -> String {
     let (exif, iptc) = if is_jpeg(photograph) {
         let named = |marker, name: &[u8]| -> Vec<&[u8]> {
             let parts = parts(photograph, marker).unwrap_or_default();
-            parts
-                .iter()
-                .filter_map(|it| it.strip_prefix(name))
-                .collect()
+            parts.iter().filter_map(|it| it.strip_prefix(name)).collect()
         };
         let resources = named(APP13, b"Photoshop 3.0\0").concat();
         let exif = named(APP1, b"Exif\0\0").first().copied();
@@ -213,17 +208,11 @@ fn exif_notes(exif: &[u8]) -> Vec<(u32, String)> {
     let keywords = value(KEYWORDS).as_chunks::<2>().0.iter();
     let keywords: Vec<u16> = keywords.map(|it| u16::from_le_bytes(*it)).collect();
     let keywords = String::from_utf16_lossy(&keywords);
-    let mut notes: Vec<_> = keywords
-        .split(';')
-        .map(|it| (KEYWORD, it.to_string()))
-        .collect();
+    let mut notes: Vec<_> = keywords.split(';').map(|it| (KEYWORD, it.to_string())).collect();
     for (tag, number) in TEXTS {
         // A comment begins with its encoding.
         let text = value(tag);
-        notes.push((
-            number,
-            decode(text.strip_prefix(b"ASCII\0\0\0").unwrap_or(text)),
-        ));
+        notes.push((number, decode(text.strip_prefix(b"ASCII\0\0\0").unwrap_or(text))));
     }
     // In either order of bytes, because no photograph has more than five stars.
     let stars = value(RATING).iter().find(|it| **it > 0);

@@ -104,9 +104,7 @@ fn class_folders(folder: &Path) -> Result<Vec<(PathBuf, bool)>, ClientError> {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     if let beside @ 1.. = entries.filter(|entry| entry.path().is_file()).count() {
         let folder = folder.display();
-        notice(&format!(
-            "{folder}: {beside} files beside the subfolders are not used"
-        ));
+        notice(&format!("{folder}: {beside} files beside the subfolders are not used"));
     }
     // An archive often has all its files in one folder.
     while let [only] = &inside[..]
@@ -219,18 +217,11 @@ mod tests {
         assert_eq!(found, Ok(vec![("a".into(), 5, 10), ("b".into(), 5, 5)]));
         let few = classes(&["train/a", "train/b", "test/c"]).expect_err("nothing to learn from");
         assert!(few.contains("\"c\" has 0 images"), "{few}");
-        let found = classes(&[
-            "pets/images_train/A",
-            "pets/images_train/b",
-            "pets/dev/a",
-            "pets/unsorted",
-        ]);
+        let found =
+            classes(&["pets/images_train/A", "pets/images_train/b", "pets/dev/a", "pets/unsorted"]);
         assert_eq!(found, Ok(vec![("a".into(), 5, 5), ("b".into(), 5, 0)]));
         // Vehicles and papers.
         let found = classes(&["train", "test"]);
-        assert_eq!(
-            found,
-            Ok(vec![("test".into(), 5, 0), ("train".into(), 5, 0)])
-        );
+        assert_eq!(found, Ok(vec![("test".into(), 5, 0), ("train".into(), 5, 0)]));
     }
 }

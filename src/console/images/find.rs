@@ -88,10 +88,8 @@ pub fn find(
         let line = rows.line(&look.files[*index].path, &Ok(vec![best.clone()]));
         rows.write(&line)?;
     }
-    let shown = fitting.iter().map(|(best, index)| Shown {
-        file: &look.files[*index],
-        best: Ok(best),
-    });
+    let shown =
+        fitting.iter().map(|(best, index)| Shown { file: &look.files[*index], best: Ok(best) });
     let shown: Vec<Shown> = shown.collect();
     if shown.is_empty() {
         terminal::notice(&match arguments.like {
@@ -102,9 +100,9 @@ pub fn find(
     let answer = rows.finish(shown.len())?;
     match results.write(&model.model.name, &shown, &look.interruptible)? {
         0 => Ok(answer),
-        failed => Err(ClientError::Other(format!(
-            "{failed} photographs could not be sorted: see above"
-        ))),
+        failed => {
+            Err(ClientError::Other(format!("{failed} photographs could not be sorted: see above")))
+        }
     }
 }
 

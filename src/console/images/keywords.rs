@@ -23,11 +23,8 @@ use crate::types::Digest;
 /// Larger sidecars are left alone.
 const SIDECAR_BYTES_MAX: u64 = 64 << 20;
 /// Names the raw file to which an `IMG.xmp` belongs.
-const ENDING: xmp::Name = (
-    "http://ns.adobe.com/photoshop/1.0/",
-    "photoshop",
-    "SidecarForExtension",
-);
+const ENDING: xmp::Name =
+    ("http://ns.adobe.com/photoshop/1.0/", "photoshop", "SidecarForExtension");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Place {
@@ -50,15 +47,9 @@ impl Keywords {
         let real = |path: &Path| path.canonicalize().ok();
         let folder = |path: &PathBuf| real(std::path::absolute(path).ok()?.parent()?);
         // A file has its sidecar beside it.
-        let folders = paths
-            .iter()
-            .filter(|path| path.is_file())
-            .filter_map(folder);
+        let folders = paths.iter().filter(|path| path.is_file()).filter_map(folder);
         let named = paths.iter().filter_map(|path| real(path));
-        Keywords {
-            place,
-            named: named.chain(folders).collect(),
-        }
+        Keywords { place, named: named.chain(folders).collect() }
     }
 
     /// Gives the photograph at `path` these keywords in place of those of earlier runs. Returns its new digest if it has changed
@@ -80,8 +71,7 @@ impl Keywords {
         };
         // Programs read what is in a sidecar, and not what is in the photograph.
         if !is_inside || sidecar.exists() {
-            self.write_beside(path, sidecar, words)
-                .map_err(about(sidecar))?;
+            self.write_beside(path, sidecar, words).map_err(about(sidecar))?;
         }
         Ok(changed)
     }
@@ -164,9 +154,7 @@ impl Keywords {
         };
         let is_named = |path: &Path| self.named.iter().any(|it| path.starts_with(it));
         if !is_named(&real) || !is_named(&folder.map_err(failed)?) {
-            return Err(
-                "is behind a link that leads out of the folders that you have named".into(),
-            );
+            return Err("is behind a link that leads out of the folders that you have named".into());
         }
         let found = real.metadata().map_err(failed)?;
         // A pipe would block, and a device may never end.

@@ -35,26 +35,17 @@ fn sidecars() -> Vec<Vec<u8>> {
         whole(&description("", &(stars.to_string() + &list("Alt")))),
         whole(&description("xmp:Rating='5' dc:subject='Grandma'", title)),
         whole(&description("xmp:Rating='5' dc:subject=\"Grandma\"", "")),
-        whole(&description(
-            "",
-            &format!("<dc:subject>Grandma</dc:subject>{stars}"),
-        )),
+        whole(&description("", &format!("<dc:subject>Grandma</dc:subject>{stars}"))),
         whole(&(description("", &list("Bag")) + &description("", stars))),
         whole(&(description("", stars) + &description("", &list("Bag")))),
         // As earlier versions have left it.
-        whole(&description(
-            "xmp:Rating='5'",
-            &(list("Bag") + &list("Bag")),
-        )),
+        whole(&description("xmp:Rating='5'", &(list("Bag") + &list("Bag")))),
         whole(&description(
             "xmp:Rating='5' xmlns:dlc='urn:dlc:classification#'",
             "<dc:subject><rdf:Bag><rdf:li>Grandma</rdf:li><rdf:li>tulip</rdf:li></rdf:Bag></dc:subject>\
              <dlc:classification rdf:parseType='Resource'><dlc:label>tulip</dlc:label></dlc:classification>",
         )),
-        format!(
-            "<?xml version='1.0' encoding='UTF-8'?>\n<!-- mine -->{}",
-            whole(&bag)
-        ),
+        format!("<?xml version='1.0' encoding='UTF-8'?>\n<!-- mine -->{}", whole(&bag)),
         format!("\u{feff}{}", whole(&bag)),
         EMPTY.replace("</rdf:RDF>", &format!("{bag}</rdf:RDF>")),
         whole(&bag).replace("Grandma", "<![CDATA[Grandma]]>"),
@@ -79,9 +70,7 @@ fn sidecars() -> Vec<Vec<u8>> {
 fn jpeg(segment: &[u8]) -> Vec<u8> {
     let mut bytes = std::io::Cursor::new(Vec::new());
     let image = DynamicImage::new_rgb8(16, 16);
-    image
-        .write_to(&mut bytes, ImageFormat::Jpeg)
-        .expect("encoded");
+    image.write_to(&mut bytes, ImageFormat::Jpeg).expect("encoded");
     let bytes = bytes.into_inner();
     [&bytes[..2], segment, &bytes[2..]].concat()
 }
@@ -96,21 +85,10 @@ fn exif() -> Vec<u8> {
 /// As Photoshop writes them: a title and two keywords.
 fn iptc() -> Vec<u8> {
     let note = |number: u8, text: &[u8]| [&[0x1c, 2, number, 0, text.len() as u8], text].concat();
-    let notes = [
-        note(5, b"Summer"),
-        note(25, b"Grandma"),
-        note(25, b"K\xf6ln"),
-    ]
-    .concat();
+    let notes = [note(5, b"Summer"), note(25, b"Grandma"), note(25, b"K\xf6ln")].concat();
     let name = b"Photoshop 3.0\08BIM\x04\x04\0\0\0\0\0";
     let length = (2 + name.len() + 1 + notes.len()) as u8;
-    [
-        &[0xff, 0xed, 0, length],
-        &name[..],
-        &[notes.len() as u8],
-        &notes,
-    ]
-    .concat()
+    [&[0xff, 0xed, 0, length], &name[..], &[notes.len() as u8], &notes].concat()
 }
 
 /// These XMP data, as they are in a photograph.
@@ -132,11 +110,7 @@ impl Photograph {
         let path = folder.path().join("a.jpg");
         std::fs::write(&path, bytes).expect("written");
         let sidecar = folder.path().join("a.jpg.xmp");
-        Photograph {
-            folder,
-            path,
-            sidecar,
-        }
+        Photograph { folder, path, sidecar }
     }
 
     fn write(&self, place: Place, words: &[&str]) -> Result<Option<Digest>, String> {
@@ -162,24 +136,10 @@ fn keywords_come_and_go_in_every_form_and_all_else_stays() {
         let photograph = Photograph::new(&jpeg(b""));
         std::fs::write(&photograph.sidecar, &sidecar).expect("written");
         let form = String::from_utf8_lossy(&sidecar);
-        for words in [
-            &["rose", "a <b> & \"c\""][..],
-            &["rose"],
-            &["Grandma"],
-            &["tulip"],
-            &[],
-        ] {
-            photograph
-                .write(Place::Beside, words)
-                .unwrap_or_else(|why| panic!("{why}: {form}"));
-            let expected = ["Grandma"]
-                .iter()
-                .chain(words.iter().filter(|it| **it != "Grandma"));
-            assert_eq!(
-                photograph.says(SUBJECT),
-                expected.copied().collect::<Vec<_>>(),
-                "{form}"
-            );
+        for words in [&["rose", "a <b> & \"c\""][..], &["rose"], &["Grandma"], &["tulip"], &[]] {
+            photograph.write(Place::Beside, words).unwrap_or_else(|why| panic!("{why}: {form}"));
+            let expected = ["Grandma"].iter().chain(words.iter().filter(|it| **it != "Grandma"));
+            assert_eq!(photograph.says(SUBJECT), expected.copied().collect::<Vec<_>>(), "{form}");
             assert_eq!(photograph.says(STARS), ["5"], "{form}");
         }
     }
@@ -209,11 +169,7 @@ fn lists_with_levels_get_all_keywords_that_programs_would_not_see() {
     let text = text.replace("<rdf:li>Grandma", "<rdf:li>Anna</rdf:li><rdf:li>Grandma");
     let photograph = Photograph::new(&jpeg(&segment(text.as_bytes())));
     photograph.write(Place::Beside, &["rose"]).expect("written");
-    let levels = (
-        "http://ns.adobe.com/lightroom/1.0/",
-        "",
-        "hierarchicalSubject",
-    );
+    let levels = ("http://ns.adobe.com/lightroom/1.0/", "", "hierarchicalSubject");
     assert_eq!(photograph.says(levels), ["People|Anna", "Grandma", "rose"]);
     // What the person has written already is not ours, in any list.
     photograph.write(Place::Inside, &["Anna"]).expect("written");
@@ -225,15 +181,11 @@ fn lists_with_levels_get_all_keywords_that_programs_would_not_see() {
 #[test]
 fn a_keyword_that_somebody_has_removed_stays_away() {
     let photograph = Photograph::new(&jpeg(b""));
-    photograph
-        .write(Place::Beside, &["rose", "tulip"])
-        .expect("written");
+    photograph.write(Place::Beside, &["rose", "tulip"]).expect("written");
     let text = std::fs::read_to_string(&photograph.sidecar).expect("there");
     let text = text.replacen("<rdf:li>rose</rdf:li>", "", 1);
     std::fs::write(&photograph.sidecar, text).expect("written");
-    photograph
-        .write(Place::Beside, &["rose", "tulip"])
-        .expect("written");
+    photograph.write(Place::Beside, &["rose", "tulip"]).expect("written");
     assert_eq!(photograph.says(SUBJECT), ["tulip"]);
 }
 
@@ -254,27 +206,17 @@ fn a_new_sidecar_says_what_the_photograph_and_an_older_one_say() {
     let text = String::from_utf8(sidecars()[0].clone()).expect("UTF-8");
     std::fs::write(&older, text.replace("Grandma", "Trip")).expect("written");
     photograph.write(Place::Beside, &["rose"]).expect("written");
-    assert_eq!(
-        photograph.says(SUBJECT),
-        ["Trip", "Grandma", "Köln", "rose"]
-    );
+    assert_eq!(photograph.says(SUBJECT), ["Trip", "Grandma", "Köln", "rose"]);
     assert_eq!(photograph.says(STARS), ["5"]);
 }
 
 #[test]
 fn keywords_inside_change_nothing_else_and_can_be_taken_back() {
     let xmp = segment(&sidecars()[0]);
-    for original in [
-        jpeg(b""),
-        jpeg(&iptc()),
-        [&jpeg(&xmp)[..], b"a film"].concat(),
-    ] {
+    for original in [jpeg(b""), jpeg(&iptc()), [&jpeg(&xmp)[..], b"a film"].concat()] {
         let photograph = Photograph::new(&original);
         let date = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
-        let file = File::options()
-            .write(true)
-            .open(&photograph.path)
-            .expect("there");
+        let file = File::options().write(true).open(&photograph.path).expect("there");
         file.set_modified(date).expect("set");
         std::fs::set_permissions(&photograph.path, PermissionsExt::from_mode(0o640)).expect("set");
 
@@ -304,11 +246,7 @@ fn photographs_that_a_change_would_damage_stay_as_they_are() {
     let distance = b"\xff\xe2\0\x08MPF\0..";
     let xmp = [b"\xff\xe1\0\x22http://ns.adobe.com/xap/1.0/\0", &b"   "[..]].concat();
     let picture = [jpeg(b""), jpeg(b"")].concat();
-    for original in [
-        jpeg(signature),
-        jpeg(&[&distance[..], &xmp].concat()),
-        picture,
-    ] {
+    for original in [jpeg(signature), jpeg(&[&distance[..], &xmp].concat()), picture] {
         let photograph = Photograph::new(&original);
         assert!(photograph.write(Place::Inside, &["rose"]).is_err());
         assert_eq!(std::fs::read(&photograph.path).expect("there"), original);
@@ -339,18 +277,12 @@ fn links_pipes_and_devices_are_left_alone() {
         assert!(named.write(&path, &["rose"]).is_err(), "{target}");
         std::fs::remove_file(&sidecar).expect("there");
     }
-    let made = Command::new("mkfifo")
-        .arg(&sidecar)
-        .status()
-        .expect("started");
+    let made = Command::new("mkfifo").arg(&sidecar).status().expect("started");
     assert!(made.success() && named.write(&path, &["rose"]).is_err());
     // A folder that a link leads to.
     symlink("..", folder.join("more")).expect("made");
     assert!(named.write(&folder.join("more/a.jpg"), &["rose"]).is_err());
-    assert_eq!(
-        std::fs::read_to_string(&photograph.sidecar).expect("there"),
-        EMPTY
-    );
+    assert_eq!(std::fs::read_to_string(&photograph.sidecar).expect("there"), EMPTY);
 }
 
 #[test]
@@ -402,10 +334,7 @@ fn random_changes_make_no_file_worse() {
     };
     for (path, (said, content)) in &before {
         let (says, new) = &after[path];
-        assert!(
-            new == content || is_kept(said, says),
-            "{said} has become {says}"
-        );
+        assert!(new == content || is_kept(said, says), "{said} has become {says}");
     }
 }
 
@@ -413,9 +342,8 @@ fn random_changes_make_no_file_worse() {
 fn is_kept(old: &Value, new: &Value) -> bool {
     match (old, new) {
         (Value::Object(old), new) => {
-            let mut others = old
-                .iter()
-                .filter(|it| !it.0.contains("dlc") && it.0 != "Classification");
+            let mut others =
+                old.iter().filter(|it| !it.0.contains("dlc") && it.0 != "Classification");
             others.all(|(name, value)| is_kept(value, &new[name]))
         }
         (Value::Array(old), new) => old.iter().all(|it| is_kept(it, new)),

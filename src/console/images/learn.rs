@@ -23,11 +23,7 @@ use crate::wire::schedule::{Outcome, Wanted};
 
 pub fn learn(client: &mut Client, name: &str, folder: &str) -> Result<Answer, ClientError> {
     let started = Instant::now();
-    let Examples {
-        classes,
-        files,
-        places,
-    } = examples::find(Path::new(folder))?;
+    let Examples { classes, files, places } = examples::find(Path::new(folder))?;
     let base = find_base(client, name)?;
     let title = format!("classes of {name}");
     let mut look = Look::start(client, &base, Wanted::Features, files, title)?;
@@ -85,10 +81,7 @@ fn collect_samples(look: &Look, places: &[Place], classes: &[String]) -> (Vec<Im
         };
         terminal::notice(&format!("skipped {}: {why}", path.display()));
     }
-    let samples = Matrix {
-        rows: images.len(),
-        columns: numbers.len() / images.len().max(1),
-        numbers,
-    };
+    let samples =
+        Matrix { rows: images.len(), columns: numbers.len() / images.len().max(1), numbers };
     (images, samples)
 }

@@ -12,10 +12,7 @@ use crate::client::images::files::{self, Content, Found};
 use crate::client::{ClientError, progress};
 use crate::signals::Interruptible;
 
-const TEMPLATE: &str = concat!(
-    include_str!("../../http/start.html"),
-    include_str!("page.html")
-);
+const TEMPLATE: &str = concat!(include_str!("../../http/start.html"), include_str!("page.html"));
 /// How each page begins.
 pub const START: &str = "<!doctype html><!-- a report of `dlc classify` -->";
 /// Stands for the images in the template.

@@ -58,9 +58,7 @@ impl Report {
                 name: names[class].clone(),
                 images: taken.iter().sum(),
                 right: taken[class],
-                rival: others
-                    .max_by_key(|other| taken[*other])
-                    .map(|other| names[other].clone()),
+                rival: others.max_by_key(|other| taken[*other]).map(|other| names[other].clone()),
             }
         });
         let mut classes: Vec<Class> = classes.collect();
@@ -185,25 +183,13 @@ mod tests {
                 numbers[begin + class] += distance;
                 images.push(Image {
                     path: format!("{class}/{number}").into(),
-                    place: Place {
-                        class,
-                        is_test: is_test(number),
-                    },
+                    place: Place { class, is_test: is_test(number) },
                 });
             }
         }
-        let samples = Matrix {
-            rows: images.len(),
-            columns: COLUMNS,
-            numbers,
-        };
+        let samples = Matrix { rows: images.len(), columns: COLUMNS, numbers };
         let names: Vec<String> = (0..counts.len()).map(|class| class.to_string()).collect();
-        Report::new(
-            &images,
-            &samples,
-            &names,
-            &Matrix::zeros(names.len(), COLUMNS),
-        )
+        Report::new(&images, &samples, &names, &Matrix::zeros(names.len(), COLUMNS))
     }
 
     #[test]

@@ -65,10 +65,7 @@ impl Results {
             return Err(ClientError::local(path, why));
         }
         let report = report.map(|path| writable(path, &[page::START]));
-        Ok(Results {
-            sorted: sorted.transpose()?,
-            report: report.transpose()?,
-        })
+        Ok(Results { sorted: sorted.transpose()?, report: report.transpose()? })
     }
 
     /// Returns how many photographs could not be sorted.

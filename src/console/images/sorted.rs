@@ -213,9 +213,7 @@ impl Sorted {
     fn give_up(&mut self, owner: &Path) {
         self.copies.retain(|file, _| stem(file) != owner);
         let names = self.names.values_mut();
-        names
-            .filter(|it| it.as_deref() == Some(owner))
-            .for_each(|it| *it = None);
+        names.filter(|it| it.as_deref() == Some(owner)).for_each(|it| *it = None);
     }
 
     /// Whether the copy of `file` is as we have left it. Also if there was none.
@@ -234,10 +232,7 @@ impl Sorted {
     /// A name in `folder`, without endings, for a photograph that is not there. Many cameras begin again with `IMG_0001`.
     fn free_name(&self, folder: &str, photograph: &Photograph) -> PathBuf {
         let owner = stem(&photograph.files[0]);
-        let is_new = !photograph
-            .files
-            .iter()
-            .any(|it| self.copies.contains_key(it));
+        let is_new = !photograph.files.iter().any(|it| self.copies.contains_key(it));
         let is_free = |name: &PathBuf| match self.names.get(&small(name)) {
             None => true,
             Some(Some(other)) if *other == owner => true,
@@ -286,11 +281,7 @@ impl Sorted {
                 make(&original, folder)?.persist(&target)?;
             }
         }
-        let copy = Copy {
-            path,
-            original: now,
-            own: stamp(&target)?,
-        };
+        let copy = Copy { path, original: now, own: stamp(&target)? };
         self.copies.insert(file.into(), copy);
         Ok(())
     }

@@ -52,11 +52,7 @@ pub fn set_keywords(text: &str, words: &[&str]) -> Result<String, String> {
     };
     let new = change_keywords(text, words)?;
     let is_complete = change_keywords(&new, words)? == new;
-    if is_complete && others(&new)? == others(text)? {
-        Ok(new)
-    } else {
-        Err(UNKNOWN.into())
-    }
+    if is_complete && others(&new)? == others(text)? { Ok(new) } else { Err(UNKNOWN.into()) }
 }
 
 fn change_keywords(text: &str, words: &[&str]) -> Result<String, String> {
@@ -138,9 +134,7 @@ pub fn merge(text: &str, other: &str) -> Result<String, String> {
             continue;
         }
         let said = |it: &Property| format!("{} ", &other.text[it.place.clone()]);
-        let prefixes = description
-            .namespaces()
-            .filter(|it| it.name() != Some("xml"));
+        let prefixes = description.namespaces().filter(|it| it.name() != Some("xml"));
         let prefixes = prefixes.filter_map(|it| Some((it.name()?, it.uri())));
         let prefixes: Vec<_> = prefixes.collect();
         let is_other = |it: &&(&str, &str)| data.prefix(it.1, it.0) != it.0;
@@ -201,10 +195,7 @@ pub fn words(text: &str, name: Name) -> Result<Vec<String>, String> {
 
 fn parse(text: &str) -> Result<Document<'_>, String> {
     // Each attribute of an element is compared with all others.
-    if text
-        .split('<')
-        .any(|tag| tag.matches('=').count() > PARTS_MAX)
-    {
+    if text.split('<').any(|tag| tag.matches('=').count() > PARTS_MAX) {
         return Err(UNKNOWN.into());
     }
     Document::parse(text).map_err(|error| format!("is no sound XMP file ({error})"))
@@ -264,9 +255,7 @@ struct Data<'a> {
 
 impl<'a> Data<'a> {
     fn new(document: &'a Document<'a>) -> Result<Data<'a>, String> {
-        let rdf = document
-            .descendants()
-            .find(|it| it.has_tag_name((RDF, "RDF")));
+        let rdf = document.descendants().find(|it| it.has_tag_name((RDF, "RDF")));
         let rdf = rdf.ok_or("is no XMP file (it has no rdf:RDF)")?;
         let around = rdf.parent_element();
         if around.is_some_and(|it| it.tag_name().namespace() != Some("adobe:ns:meta/")) {
@@ -324,11 +313,7 @@ impl<'a> Data<'a> {
             text.trim().to_string()
         };
         let mut list = List::default();
-        for it in self
-            .properties
-            .iter()
-            .filter(|it| it.name == (name.0, name.2))
-        {
+        for it in self.properties.iter().filter(|it| it.name == (name.0, name.2)) {
             list.places.push(it.place.clone());
             let Some(element) = it.element else {
                 let value = it.description.attribute(it.name);
@@ -336,15 +321,12 @@ impl<'a> Data<'a> {
                 continue;
             };
             let Some(kind) = element.first_element_child() else {
-                list.loose
-                    .extend(Some(text(element)).filter(|it| !it.is_empty()));
+                list.loose.extend(Some(text(element)).filter(|it| !it.is_empty()));
                 continue;
             };
             let items = kind.children().filter(Node::is_element);
             let items: Vec<_> = items.map(|it| (it.range(), text(it))).collect();
-            let is_known = ["Bag", "Seq", "Alt"]
-                .iter()
-                .any(|it| kind.has_tag_name((RDF, *it)));
+            let is_known = ["Bag", "Seq", "Alt"].iter().any(|it| kind.has_tag_name((RDF, *it)));
             if !is_known || element.attributes().len() > 0 || items.len() > PARTS_MAX {
                 return Err(UNKNOWN.into());
             }
@@ -381,8 +363,7 @@ impl<'a> Data<'a> {
         let has_home = !list.items.is_empty() && !words.is_empty();
         let removed = list.places.iter().enumerate();
         let removed = removed.filter(|(number, _)| !has_home || *number != list.home);
-        self.edits
-            .extend(removed.map(|(_, place)| (place.clone(), String::new())));
+        self.edits.extend(removed.map(|(_, place)| (place.clone(), String::new())));
         let mut missing: Vec<&String> = Vec::new();
         for word in words {
             let is_there = has_home && list.items.iter().any(|item| item.1 == *word);
@@ -398,15 +379,11 @@ impl<'a> Data<'a> {
             let surplus = list.items.iter().filter(|item| !words.contains(&item.1));
             let surplus = surplus.map(|item| (item.0.clone(), String::new()));
             self.edits.extend(surplus);
-            self.edits
-                .push((last.end..last.end, items(tag(&self.text[last.clone()]))));
+            self.edits.push((last.end..last.end, items(tag(&self.text[last.clone()]))));
         } else if !words.is_empty() {
             let (rdf, own) = (self.prefix(RDF, "rdf"), self.prefix(name.0, name.1));
             let items = items(&format!("{rdf}:li"));
-            let list = format!(
-                "<{own}:{0}><{rdf}:Bag>{items}</{rdf}:Bag></{own}:{0}>",
-                name.2
-            );
+            let list = format!("<{own}:{0}><{rdf}:Bag>{items}</{rdf}:Bag></{own}:{0}>", name.2);
             self.add(&rdf, &[(&rdf, RDF), (&own, name.0)], "", &list);
         }
     }
@@ -425,9 +402,7 @@ impl<'a> Data<'a> {
 
     /// Adds properties, which use these `prefixes`. `rdf` is one of them.
     fn add(&mut self, rdf: &str, prefixes: &[(&str, &str)], attributes: &str, elements: &str) {
-        let mut about = self
-            .descriptions()
-            .filter_map(|it| it.attribute((RDF, "about")));
+        let mut about = self.descriptions().filter_map(|it| it.attribute((RDF, "about")));
         let about = escape(about.next().unwrap_or_default());
         let prefixes = prefixes.iter();
         let prefixes =
@@ -448,9 +423,7 @@ impl<'a> Data<'a> {
                 self.edits.push((at..at, self.new));
             }
             // An element without content.
-            None => self
-                .edits
-                .push((end - 2..end, format!(">{}</{}>", self.new, tag(outside)))),
+            None => self.edits.push((end - 2..end, format!(">{}</{}>", self.new, tag(outside)))),
         }
         let mut text = self.text.to_string();
         // From the end on, so that the earlier places stay.
@@ -458,11 +431,7 @@ impl<'a> Data<'a> {
         for (place, new) in self.edits.iter().rev() {
             text.replace_range(place.clone(), new);
         }
-        if self.edits.is_empty() {
-            Ok(text)
-        } else {
-            without_empty(text)
-        }
+        if self.edits.is_empty() { Ok(text) } else { without_empty(text) }
     }
 }
 
@@ -488,11 +457,7 @@ fn without_empty(mut text: String) -> Result<String, String> {
             && it.children().all(is_blank)
             && it.attributes().all(|it| it.namespace() == Some(RDF))
     };
-    let empty: Vec<_> = data
-        .descriptions()
-        .filter(is_empty)
-        .map(|it| it.range())
-        .collect();
+    let empty: Vec<_> = data.descriptions().filter(is_empty).map(|it| it.range()).collect();
     for place in empty.into_iter().rev() {
         let line = usize::from(text[place.end..].starts_with('\n'));
         text.replace_range(place.start..place.end + line, "");

@@ -87,9 +87,7 @@ impl Format {
             let rest = bytes.get(at..);
             rest.is_some_and(|rest| rest.starts_with(signature))
         };
-        let known = SIGNATURES
-            .iter()
-            .find(|(at, signature, _)| has(*at, signature));
+        let known = SIGNATURES.iter().find(|(at, signature, _)| has(*at, signature));
         match known {
             Some((_, _, Ok(format))) => Ok(*format),
             Some((_, _, Err(name))) => Err(ImageError::UnsupportedFormat(name)),
@@ -150,9 +148,7 @@ fn decode_png(bytes: &[u8]) -> Result<Decoded, ImageError> {
 }
 
 fn decode_complete_png(bytes: &[u8]) -> Result<Decoded, ImageError> {
-    let limits = png::Limits {
-        bytes: PNG_BYTES_MAX,
-    };
+    let limits = png::Limits { bytes: PNG_BYTES_MAX };
     let mut decoder = png::Decoder::new_with_limits(Cursor::new(bytes), limits);
     decoder.ignore_checksums(true);
     // A compressed profile could expand to any size. Texts stay compressed.

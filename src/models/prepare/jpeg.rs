@@ -190,19 +190,11 @@ pub(super) fn decode(bytes: &[u8], input: Option<&Input>) -> Result<Decoded, Ima
     // With several scans, the library keeps up to two bytes for each value that is stored.
     // SAFETY: the header was read.
     let has_scans = unsafe { (functions.has_scans)(state) } != 0;
-    let kept = if has_scans {
-        2 * stored * state.components as u64
-    } else {
-        0
-    };
-    let turn = check_size(size, length as u64 + kept)
-        .ok()
-        .filter(|_| stored <= PIXELS_READ_MAX);
+    let kept = if has_scans { 2 * stored * state.components as u64 } else { 0 };
+    let turn = check_size(size, length as u64 + kept).ok().filter(|_| stored <= PIXELS_READ_MAX);
     let turn = turn.ok_or(ImageError::TooLarge { width, height })?;
     let orientation = decoder.orientation();
-    let rows = input.map_or(size.1, |input| {
-        rows_needed(size, (width, height), orientation, input)
-    });
+    let rows = input.map_or(size.1, |input| rows_needed(size, (width, height), orientation, input));
     let state = &mut *decoder.state;
     let mut pixels = vec![0; length];
     // SAFETY: each row has room for one row of the image.
@@ -220,12 +212,7 @@ pub(super) fn decode(bytes: &[u8], input: Option<&Input>) -> Result<Decoded, Ima
         _ => state.output_components as u8,
     };
     let image = from_pixels(channels, size, pixels).expect("as many bytes as pixels");
-    Ok(Decoded {
-        image,
-        size: (width, height),
-        orientation,
-        turn,
-    })
+    Ok(Decoded { image, size: (width, height), orientation, turn })
 }
 
 impl Decoder {
@@ -237,10 +224,7 @@ impl Decoder {
                 Box::<Errors>::new_zeroed().assume_init(),
             )
         };
-        let mut progress = Box::new(Progress {
-            monitor: Some(check_scans),
-            passes: [0; 3],
-        });
+        let mut progress = Box::new(Progress { monitor: Some(check_scans), passes: [0; 3] });
         // SAFETY: the library fills in both structures. It checks the size of the larger one.
         unsafe {
             (functions.standard_errors)(&mut errors);
@@ -250,12 +234,7 @@ impl Decoder {
             (functions.create)(&mut state, VERSION, size_of::<Decompress>());
         }
         state.progress = &raw mut *progress;
-        Decoder {
-            functions,
-            state,
-            _errors: errors,
-            _progress: progress,
-        }
+        Decoder { functions, state, _errors: errors, _progress: progress }
     }
 
     /// What the first EXIF block says.
@@ -323,12 +302,8 @@ unsafe extern "C-unwind" fn warn(state: &mut Decompress, level: c_int) {
             refuse(ImageError::Truncated("JPEG"));
         }
     }
-    let are_pixels_wrong = [
-        "premature end of data",
-        "bad Huffman",
-        "bad arithmetic",
-        "instead of RST",
-    ];
+    let are_pixels_wrong =
+        ["premature end of data", "bad Huffman", "bad arithmetic", "instead of RST"];
     if are_pixels_wrong.iter().any(|sign| text.contains(sign)) {
         unsafe { fail(state) };
     }

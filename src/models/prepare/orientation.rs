@@ -17,9 +17,7 @@ pub(super) fn in_tiff(bytes: &[u8]) -> Orientation {
 /// What a text of a PNG file says: older programs put the EXIF block there, in hexadecimal digits.
 pub(super) fn in_png_text(info: &Info) -> Orientation {
     let is_exif = |keyword: &str| {
-        ["exif", "APP1"]
-            .iter()
-            .any(|kind| keyword.strip_prefix("Raw profile type ") == Some(kind))
+        ["exif", "APP1"].iter().any(|kind| keyword.strip_prefix("Raw profile type ") == Some(kind))
     };
     let mut plain = info.uncompressed_latin1_text.iter();
     let plain = plain.find(|text| is_exif(&text.keyword));
@@ -35,17 +33,10 @@ pub(super) fn in_png_text(info: &Info) -> Orientation {
     };
     // A name and a length precede the digits.
     let digits = text.trim_start().splitn(3, '\n').nth(2).unwrap_or_default();
-    let digits: Vec<u8> = digits
-        .chars()
-        .filter_map(|digit| digit.to_digit(16))
-        .map(|digit| digit as u8)
-        .collect();
-    let block: Vec<u8> = digits
-        .as_chunks::<2>()
-        .0
-        .iter()
-        .map(|[high, low]| high << 4 | low)
-        .collect();
+    let digits: Vec<u8> =
+        digits.chars().filter_map(|digit| digit.to_digit(16)).map(|digit| digit as u8).collect();
+    let block: Vec<u8> =
+        digits.as_chunks::<2>().0.iter().map(|[high, low]| high << 4 | low).collect();
     in_tiff(block.strip_prefix(b"Exif\0\0").unwrap_or(&block))
 }
 
@@ -87,10 +78,6 @@ fn value_in(bytes: &[u8], directory: u32, wanted: u32) -> Option<&[u8]> {
         _ => return None,
     };
     let length = number(entry + 4, 4)?.checked_mul(size)?;
-    let place = if length > 4 {
-        number(entry + 8, 4)?
-    } else {
-        entry + 8
-    };
+    let place = if length > 4 { number(entry + 8, 4)? } else { entry + 8 };
     part(place, length)
 }

@@ -19,12 +19,7 @@ pub(super) struct Decoded {
 impl Decoded {
     /// An image that is as large as in its file.
     pub fn whole(image: DynamicImage, orientation: Orientation, turn: Turn) -> Decoded {
-        Decoded {
-            size: (image.width(), image.height()),
-            image,
-            orientation,
-            turn,
-        }
+        Decoded { size: (image.width(), image.height()), image, orientation, turn }
     }
 }
 

@@ -22,11 +22,8 @@ pub fn preview(bytes: &[u8]) -> Option<Vec<u8>> {
     let files = starts.filter_map(|(at, _)| Some((pixels(&bytes[at..])?, &bytes[at..])));
     let (size, jpeg) = files.max_by_key(|(size, _)| *size)?;
     let headers = &bytes[..bytes.len().min(HEADERS_BYTES)];
-    let is_tiff = |at: &usize| {
-        [b"II*\0", b"MM\0*"]
-            .iter()
-            .any(|it| headers[*at..].starts_with(*it))
-    };
+    let is_tiff =
+        |at: &usize| [b"II*\0", b"MM\0*"].iter().any(|it| headers[*at..].starts_with(*it));
     let tiff = &bytes[(0..headers.len()).find(is_tiff).unwrap_or_default()..];
     let own = |number| u64::from(tag(bytes, number).unwrap_or_default());
     if is_tiff(&0) && size < own(WIDTH) * own(HEIGHT) {

@@ -16,10 +16,7 @@ fn the_newest_blob_is_remembered_after_its_file_is_deleted() {
     catalog.apply(&put("a", blob(1, 7), &[1]));
     catalog.apply(&CatalogCommand::Delete(vec![name("a")]));
     let copy: Catalog = crate::wire::decode(&crate::wire::encode(&catalog)).expect("decoded");
-    assert_eq!(
-        [catalog, copy].map(|it| it.newest_blob()),
-        [Some(blob(1, 7)); 2]
-    );
+    assert_eq!([catalog, copy].map(|it| it.newest_blob()), [Some(blob(1, 7)); 2]);
 }
 
 /// Two catalogs with the same beginning, as after a `rebuild` on one side of a cut network.
@@ -91,15 +88,7 @@ fn pin_reaches_each_blob_once_in_any_order() {
 #[test]
 fn a_data_set_lists_newest_versions_in_natural_order() {
     let mut catalog = Catalog::new();
-    let files = [
-        "lenet10.png",
-        "lenet2.png",
-        "lenet.jpg",
-        "len.png",
-        "3.csv",
-        "30.csv",
-        "3x.csv",
-    ];
+    let files = ["lenet10.png", "lenet2.png", "lenet.jpg", "len.png", "3.csv", "30.csv", "3x.csv"];
     for (i, file) in files.iter().enumerate() {
         catalog.apply(&put(file, blob(1, i as u64), &[1]));
     }
@@ -111,10 +100,8 @@ fn a_data_set_lists_newest_versions_in_natural_order() {
         let name = |blob: &BlobId| catalog.record(blob).expect("known").blob.name.to_string();
         blobs.iter().map(|blob| (name(blob), *blob)).collect()
     };
-    let expected = [
-        ("lenet2.png".to_string(), blob(2, 0)),
-        ("lenet10.png".to_string(), blob(1, 0)),
-    ];
+    let expected =
+        [("lenet2.png".to_string(), blob(2, 0)), ("lenet10.png".to_string(), blob(1, 0))];
     assert_eq!(found("lenet.png"), expected);
     assert_eq!(found("3.csv"), [("3x.csv".to_string(), blob(1, 6))]);
     assert_eq!(found(".png").len(), 3);
@@ -140,12 +127,7 @@ fn changes_are_remembered_up_to_a_bound() {
     }
     assert!(catalog.changed_since(then).is_none(), "too long ago");
     assert!(catalog.changed_since(catalog.revision() + 1).is_none());
-    assert_eq!(
-        catalog
-            .changed_since(catalog.revision())
-            .map(Iterator::count),
-        Some(0)
-    );
+    assert_eq!(catalog.changed_since(catalog.revision()).map(Iterator::count), Some(0));
     catalog.check_invariants();
 }
 
@@ -210,11 +192,7 @@ impl Model {
                 let pin = matches!(step, Step::Pin(_));
                 let id = blob(1, id.into());
                 for row in self.rows.iter_mut().filter(|row| row.2 == id) {
-                    row.5 = if pin {
-                        row.5 + 1
-                    } else {
-                        row.5.saturating_sub(1)
-                    };
+                    row.5 = if pin { row.5 + 1 } else { row.5.saturating_sub(1) };
                 }
                 if !pin {
                     self.rows.retain(|row| row.2 != id || !row.4 || row.5 > 0);

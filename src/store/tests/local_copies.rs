@@ -15,10 +15,7 @@ struct Node {
 
 impl Node {
     fn new(held: &[BlobId]) -> Node {
-        Node {
-            replica: LocalCopies::new(server(ME), held.to_vec()),
-            catalog: Catalog::new(),
-        }
+        Node { replica: LocalCopies::new(server(ME), held.to_vec()), catalog: Catalog::new() }
     }
 
     /// Returns the copies to delete.
@@ -39,10 +36,7 @@ impl Node {
 }
 
 fn located(blob: BlobId) -> Located {
-    Located {
-        blob: content("f", blob),
-        sources: Vec::new(),
-    }
+    Located { blob: content("f", blob), sources: Vec::new() }
 }
 
 #[test]
@@ -126,22 +120,14 @@ fn all_unlisted_copies_are_asked_about_in_turn() {
 #[test]
 fn orders_are_bounded() {
     let mut replica = LocalCopies::new(server(ME), Vec::new());
-    let orders: Vec<Located> = (0..FETCHES_MAX as u64 + 5)
-        .map(|i| located(blob(1, i)))
-        .collect();
+    let orders: Vec<Located> = (0..FETCHES_MAX as u64 + 5).map(|i| located(blob(1, i))).collect();
     let taken = replica.handle_pull(orders.clone());
     assert_eq!(taken, orders[..FETCHES_MAX]);
     let again = replica.handle_pull(orders);
     assert_eq!(again, [], "in flight already");
-    let report = replica.handle_fetched(vec![
-        (blob(1, 0), true),
-        (blob(1, 1), false),
-        (blob(7, 7), true),
-    ]);
-    assert_eq!(
-        (report.stored, report.missing),
-        (vec![blob(1, 0)], vec![blob(1, 1)])
-    );
+    let report =
+        replica.handle_fetched(vec![(blob(1, 0), true), (blob(1, 1), false), (blob(7, 7), true)]);
+    assert_eq!((report.stored, report.missing), (vec![blob(1, 0)], vec![blob(1, 1)]));
     assert!(!replica.holds(&blob(7, 7)), "never ordered");
     replica.check_invariants(&Catalog::new());
 }

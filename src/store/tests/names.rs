@@ -25,16 +25,8 @@ fn numbers_in_names_compare_by_value() {
         "\u{e9}",
     ];
     for pair in sorted.windows(2) {
-        assert_eq!(
-            compare_natural(pair[0], pair[1]),
-            Ordering::Less,
-            "{pair:?}"
-        );
-        assert_eq!(
-            compare_natural(pair[1], pair[0]),
-            Ordering::Greater,
-            "{pair:?}"
-        );
+        assert_eq!(compare_natural(pair[0], pair[1]), Ordering::Less, "{pair:?}");
+        assert_eq!(compare_natural(pair[1], pair[0]), Ordering::Greater, "{pair:?}");
     }
 }
 
@@ -63,16 +55,10 @@ fn a_data_set_means_stem_anything_extension() {
             ".png",
         ];
         let pattern = Pattern::new(dataset);
-        let found: Vec<_> = all
-            .into_iter()
-            .filter(|name| pattern.matches(name))
-            .collect();
+        let found: Vec<_> = all.into_iter().filter(|name| pattern.matches(name)).collect();
         assert_eq!(found, names, "{dataset}");
     };
-    check(
-        "lenet.png",
-        &["lenet.png", "lenet0.png", "lenet12.png", "lenet/3.png"],
-    );
+    check("lenet.png", &["lenet.png", "lenet0.png", "lenet12.png", "lenet/3.png"]);
     check("lenet1.jpg", &["lenet1.jpg"]);
     check("lenet1", &["lenet12.png", "lenet1.jpg", "lenet1.png.txt"]);
     check("d.x/lenet", &["d.x/lenet1.png", "d.x/lenet"]);

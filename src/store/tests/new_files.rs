@@ -17,9 +17,7 @@ fn orders(files: &mut NewFiles, now: Time, view: &View) -> BTreeMap<Server, Vec<
         Progress::Copying(orders) => {
             let blobs = |blobs: Vec<Located>| blobs.iter().map(|it| it.blob.id).collect();
             let orders = orders.into_iter();
-            orders
-                .map(|(server, located)| (server, blobs(located)))
-                .collect()
+            orders.map(|(server, located)| (server, blobs(located))).collect()
         }
         other => panic!("{other:?}"),
     }
@@ -54,19 +52,11 @@ fn many_files_are_ordered_together_and_again_until_they_are_there() {
     let mut files = NewFiles::new(blobs.iter().map(file).collect());
     let order = BTreeMap::from([(server(3), blobs.clone())]);
     assert_eq!(orders(&mut files, NOW, &all), order);
-    assert_eq!(
-        orders(&mut files, NOW, &all),
-        BTreeMap::new(),
-        "not at once"
-    );
+    assert_eq!(orders(&mut files, NOW, &all), BTreeMap::new(), "not at once");
     let later = files.poll_timeout();
     assert_eq!(orders(&mut files, later, &all), order, "it may be lost");
     files.handle_stored(&server(3), &blobs[1..]);
-    assert_eq!(
-        orders(&mut files, later, &all),
-        BTreeMap::new(),
-        "one is on its way"
-    );
+    assert_eq!(orders(&mut files, later, &all), BTreeMap::new(), "one is on its way");
     files.handle_stored(&server(3), &blobs[..1]);
     let complete = files.advance(later, &candidates(&all));
     assert_eq!(holders(complete), servers(&[0, 1, 2, 3]));
@@ -92,14 +82,9 @@ fn a_member_that_reaches_no_holder_tries_again_when_there_is_another_one() {
 
 #[test]
 fn nothing_waits_for_members_that_take_no_copies_up_to_half_of_all() {
-    for (members, closed, wanted) in [
-        (9, 0, 4),
-        (9, 5, 4),
-        (5, 1, 4),
-        (5, 2, 3),
-        (5, 4, 3),
-        (4, 3, 2),
-    ] {
+    for (members, closed, wanted) in
+        [(9, 0, 4), (9, 5, 4), (5, 1, 4), (5, 2, 3), (5, 4, 3), (4, 3, 2)]
+    {
         let live: Vec<u64> = (0..members).collect();
         let (view, closed) = (view(1, &live, &[]), live[live.len() - closed..].to_vec());
         let closed: BTreeSet<Server> = servers(&closed).into_iter().collect();

@@ -37,10 +37,7 @@ fn given(placement: &Placement) -> Vec<Server> {
 }
 
 fn commit(text: &str, blob: BlobId, replicas: &[Server]) -> Vec<UploadedFile> {
-    vec![UploadedFile {
-        blob: content(text, blob),
-        replicas: replicas.to_vec(),
-    }]
+    vec![UploadedFile { blob: content(text, blob), replicas: replicas.to_vec() }]
 }
 
 #[test]
@@ -129,10 +126,7 @@ fn a_member_that_missed_an_upload_is_chosen_last_for_a_while() {
 
 #[test]
 fn nothing_begins_while_most_members_are_closed() {
-    let (all, closed) = (
-        view(1, &[0, 1, 2], &[]),
-        servers(&[1, 2]).into_iter().collect(),
-    );
+    let (all, closed) = (view(1, &[0, 1, 2], &[]), servers(&[1, 2]).into_iter().collect());
     let mut members = candidates(&all);
     members.unreachable = &closed;
     let mut uploads = PendingUploads::new(Term(1));

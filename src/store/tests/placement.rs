@@ -23,10 +23,8 @@ fn ring_positions_are_the_first_bytes_of_blake3() {
 #[test]
 fn members_at_and_after_the_name_are_chosen_round_the_ring() {
     let live = [0, 1, 2, 3, 4, 5, 6];
-    let mut ring: Vec<(u64, Server)> = live
-        .iter()
-        .map(|n| (ring_position(server(*n).node.as_str()), server(*n)))
-        .collect();
+    let mut ring: Vec<(u64, Server)> =
+        live.iter().map(|n| (ring_position(server(*n).node.as_str()), server(*n))).collect();
     ring.sort();
     for name in ["a", "b", "c", "lenet0.png", "n3"] {
         let position = ring_position(name);
@@ -34,11 +32,7 @@ fn members_at_and_after_the_name_are_chosen_round_the_ring() {
         let expected: Vec<Server> = (0..4).map(|i| ring[(start + i) % 7].1.clone()).collect();
         assert_eq!(placed(name, &live, &[], &[], 4), expected, "{name}");
     }
-    assert_eq!(
-        placed("n3", &live, &[], &[], 1),
-        [server(3)],
-        "at its own position"
-    );
+    assert_eq!(placed("n3", &live, &[], &[], 1), [server(3)], "at its own position");
 }
 
 #[test]
@@ -48,10 +42,7 @@ fn suspects_are_chosen_only_where_nobody_else_is_left() {
     assert!(!chosen.contains(&server(1)) && !chosen.contains(&server(4)));
     let chosen = placed("f", &live, &[0, 1, 4], &[], 4);
     assert_eq!(chosen.len(), 4);
-    assert!(
-        [0, 1, 4].map(server).contains(&chosen[3]),
-        "suspects come last"
-    );
+    assert!([0, 1, 4].map(server).contains(&chosen[3]), "suspects come last");
     assert_eq!(placed("f", &live, &[], &live, 4), []);
     assert_eq!(placed("f", &live, &[], &[0, 1, 2], 4).len(), 3);
     assert_eq!(placed("f", &[], &[], &[], 4), []);
@@ -66,23 +57,14 @@ fn copies_go_to_different_machines_while_there_are_enough() {
         machines
     };
     let addrs = |numbers: &[u8]| -> Vec<IpAddr> {
-        numbers
-            .iter()
-            .map(|number| [10, 0, 0, *number].into())
-            .collect()
+        numbers.iter().map(|number| [10, 0, 0, *number].into()).collect()
     };
     let pairs: Vec<(u64, u8)> = (0..10).map(|member| (member, member as u8 / 2)).collect();
     let all = machines(&view_of_machines(1, &pairs), 5);
     assert_eq!(all, addrs(&[0, 1, 2, 3, 4]));
     let three = machines(&view_of_machines(1, &pairs[..6]), 4);
-    assert_eq!(
-        BTreeSet::from_iter(three),
-        BTreeSet::from_iter(addrs(&[0, 1, 2]))
-    );
-    assert_eq!(
-        machines(&view_of_machines(1, &pairs[..4]), 4),
-        addrs(&[0, 0, 1, 1])
-    );
+    assert_eq!(BTreeSet::from_iter(three), BTreeSet::from_iter(addrs(&[0, 1, 2])));
+    assert_eq!(machines(&view_of_machines(1, &pairs[..4]), 4), addrs(&[0, 0, 1, 1]));
 }
 
 proptest! {

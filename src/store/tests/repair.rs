@@ -9,10 +9,7 @@ use crate::store::{Catalog, Repair, RepairOutput};
 use crate::types::{BlobId, Condition, DiskState, Term, Time, View};
 use crate::wire::store::{CatalogCommand, ReplicaChange};
 
-const FIRST: BlobId = BlobId {
-    term: Term(1),
-    counter: 0,
-};
+const FIRST: BlobId = BlobId { term: Term(1), counter: 0 };
 
 /// The planner with its inputs. Members are known by their numbers.
 #[derive(Default)]
@@ -33,10 +30,7 @@ struct Plan {
 impl Leader {
     /// `holders` has the holders of the blobs 1-0, 1-1 …, which are versions of the file `a`.
     fn new(holders: &[&[u64]], live: &[u64]) -> Leader {
-        let mut leader = Leader {
-            view: view(1, live, &[]),
-            ..Leader::default()
-        };
+        let mut leader = Leader { view: view(1, live, &[]), ..Leader::default() };
         for (counter, holders) in (0..).zip(holders) {
             leader.catalog.apply(&put("a", blob(1, counter), holders));
         }
@@ -147,9 +141,7 @@ fn a_late_order_moves_no_other_copy() {
 fn a_leaving_member_is_a_source_but_no_target_and_no_holder() {
     let mut leader = Leader::new(&[&[0, 1, 2, 3], &[0]], &[0, 1, 2, 3, 4]);
     leader.condition(0).is_leaving = true;
-    let under = leader
-        .repair
-        .under_replicated(&leader.catalog, &leader.view);
+    let under = leader.repair.under_replicated(&leader.catalog, &leader.view);
     assert_eq!(under.count(), 2);
     assert_eq!(leader.targets(), [1, 2, 3, 4]);
     leader.copy(4, &[FIRST]);

@@ -6,10 +6,7 @@ use crate::store::{Upload, UploadOutput};
 use crate::types::{Digest, MemberState, RequestId, Time};
 use crate::wire::client::{Placement, Refusal, Reply, Request};
 
-const ID: RequestId = RequestId {
-    client: 5,
-    sequence: 10,
-};
+const ID: RequestId = RequestId { client: 5, sequence: 10 };
 
 /// Uploads `files` files, and returns what the upload did, in words. It gets `replies` to its requests, and
 /// ends when they run out. `stores` says whether the targets store the files.
@@ -62,11 +59,7 @@ fn each_reply_leads_to_the_right_step() {
     let placed = &placed(&[0]);
     let [busy, unknown] = &[Refusal::Busy, Refusal::UnknownUpload].map(Reply::Refused);
     let no_quorum = &Reply::Refused(Refusal::NoQuorum(Vec::new()));
-    let too_few = &Reply::Refused(Refusal::TooFewCopies {
-        name: name("a"),
-        stored: 1,
-        wanted: 2,
-    });
+    let too_few = &Reply::Refused(Refusal::TooFewCopies { name: name("a"), stored: 1, wanted: 2 });
     assert_eq!(run(&[busy]), "begin wait begin");
     assert_eq!(run(&[no_quorum]), "begin fail");
     assert_eq!(run(&[&Reply::Done]), "begin fail", "no reply to `PutBegin`");

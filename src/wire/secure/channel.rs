@@ -73,11 +73,7 @@ impl Received {
             self.buffer.copy_within(self.start..self.end, 0);
             self.end -= self.start;
             self.start = 0;
-            let size = if count <= RECEIVE_BYTES {
-                RECEIVE_BYTES
-            } else {
-                RECEIVE_BYTES_MAX
-            };
+            let size = if count <= RECEIVE_BYTES { RECEIVE_BYTES } else { RECEIVE_BYTES_MAX };
             self.buffer.resize(size.max(self.buffer.len()), 0);
         }
         while self.end - self.start < count {
@@ -212,10 +208,7 @@ impl Channel {
     /// Whether the other side has closed the connection.
     pub fn is_closed(&self) -> bool {
         let mut fds = [PollFd::new(&self.stream, PollFlags::RDHUP)];
-        let now = Timespec {
-            tv_sec: 0,
-            tv_nsec: 0,
-        };
+        let now = Timespec { tv_sec: 0, tv_nsec: 0 };
         poll(&mut fds, Some(&now)).is_ok_and(|count| count > 0)
     }
 
@@ -273,11 +266,7 @@ impl Channel {
         let record = &mut self.records[start..end];
         self.noise.write_message(payload, record).map_err(broken)?;
         self.unsent = end;
-        if self.unsent + PAYLOAD_MAX > SEND_BYTES {
-            self.send()
-        } else {
-            Ok(())
-        }
+        if self.unsent + PAYLOAD_MAX > SEND_BYTES { self.send() } else { Ok(()) }
     }
 
     fn seal_rest(&mut self) -> io::Result<()> {
@@ -352,11 +341,7 @@ impl Write for Channel {
         if !self.unsealed.is_empty() {
             self.seal_rest()?;
         }
-        if self.unsent == 0 {
-            Ok(())
-        } else {
-            self.send()
-        }
+        if self.unsent == 0 { Ok(()) } else { self.send() }
     }
 }
 

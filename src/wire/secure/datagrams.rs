@@ -193,9 +193,7 @@ impl Session {
         bytes.extend_from_slice(message);
         let nonce = Session::nonce(counter, self.is_asker);
         let sealed = &mut bytes[HEADER_BYTES..];
-        let tag = self
-            .key
-            .seal_in_place_separate_tag(nonce, Aad::empty(), sealed);
+        let tag = self.key.seal_in_place_separate_tag(nonce, Aad::empty(), sealed);
         bytes.extend_from_slice(tag.expect("short").as_ref());
         bytes
     }
@@ -203,9 +201,7 @@ impl Session {
     /// `None`: the datagram does not belong to this session.
     fn open(&mut self, bytes: &[u8]) -> Option<Opened> {
         let (header, sealed) = bytes.split_at_checked(HEADER_BYTES)?;
-        let counter = self
-            .window
-            .counter(u16::from_le_bytes([header[1], header[2]]))?;
+        let counter = self.window.counter(u16::from_le_bytes([header[1], header[2]]))?;
         let nonce = Session::nonce(counter, !self.is_asker);
         let mut message = sealed.to_vec();
         let opened = self.key.open_in_place(nonce, Aad::empty(), &mut message);
@@ -222,9 +218,7 @@ impl Session {
 fn tag(key: &Key, asked: Option<&Number>, own: &Number) -> [u8; TAG_BYTES] {
     let mut hasher = blake3::Hasher::new_derive_key("dlc 2026-12 datagram handshake");
     hasher.update(key.bytes()).update(&[PROTOCOL_VERSION]);
-    hasher
-        .update(asked.map_or(&[][..], |asked| asked))
-        .update(own);
+    hasher.update(asked.map_or(&[][..], |asked| asked)).update(own);
     let mut tag = [0; TAG_BYTES];
     tag.copy_from_slice(&hasher.finalize().as_bytes()[..TAG_BYTES]);
     tag
@@ -332,8 +326,7 @@ impl Sessions {
         let open = last.filter(|question| question.key == key);
         let open = open.map(|question| question.number);
         let number = open.unwrap_or_else(|| self.next_number());
-        self.outputs
-            .push_back((to, handshake(WHO, &key, None, &number)));
+        self.outputs.push_back((to, handshake(WHO, &key, None, &number)));
         let at = now;
         self.peer(now, to).question = Some(Question { at, number, key });
         true
@@ -399,8 +392,7 @@ impl Sessions {
         }
         let sealed: Vec<Vec<u8>> = waiting.iter().map(|it| session.seal(it)).collect();
         peer.former = peer.current.replace(session);
-        self.outputs
-            .extend(sealed.into_iter().map(|bytes| (addr, bytes)));
+        self.outputs.extend(sealed.into_iter().map(|bytes| (addr, bytes)));
     }
 
     fn open_data(&mut self, now: Time, from: SocketAddr, bytes: &[u8]) -> Opened {
@@ -537,9 +529,7 @@ mod tests {
 
         fn texts(&self) -> Vec<&str> {
             let texts = self.delivered.iter();
-            texts
-                .map(|(_, _, message)| std::str::from_utf8(message).expect("text"))
-                .collect()
+            texts.map(|(_, _, message)| std::str::from_utf8(message).expect("text")).collect()
         }
     }
 
@@ -600,11 +590,7 @@ mod tests {
                 }
                 net.run(|| false);
             }
-            assert_eq!(
-                net.delivered.len(),
-                before,
-                "after the restart of {restarted:?}"
-            );
+            assert_eq!(net.delivered.len(), before, "after the restart of {restarted:?}");
         }
     }
 

@@ -163,9 +163,7 @@ fn read(path: &Path) -> Result<Vec<Key>, KeyError> {
     }
     let mut bytes = Vec::new();
     let limit = (KEYS_MAX * KEY_LENGTH + 1) as u64;
-    file.take(limit)
-        .read_to_end(&mut bytes)
-        .map_err(io_error(path))?;
+    file.take(limit).read_to_end(&mut bytes).map_err(io_error(path))?;
     let (keys, rest) = bytes.as_chunks::<KEY_LENGTH>();
     if keys.is_empty() || !rest.is_empty() || keys.len() > KEYS_MAX {
         let (path, found) = (path.into(), bytes.len());
@@ -212,10 +210,8 @@ mod tests {
                 std::thread::spawn(move || Keyring::load_or_create(&path).expect("made").keys())
             })
             .collect();
-        let keys: Vec<_> = threads
-            .into_iter()
-            .map(|thread| thread.join().expect("no panic"))
-            .collect();
+        let keys: Vec<_> =
+            threads.into_iter().map(|thread| thread.join().expect("no panic")).collect();
         assert!(keys.iter().all(|found| found == &keys[0]));
         assert_eq!(keys[0].len(), 1);
         assert_ne!(keys[0][0].bytes(), &[0; 32]);
@@ -236,9 +232,7 @@ mod tests {
             (&[1; 32], 0o604, "chmod 600"),
         ] {
             write(&path, bytes, mode);
-            let error = Keyring::load_or_create(&path)
-                .expect_err("refused")
-                .to_string();
+            let error = Keyring::load_or_create(&path).expect_err("refused").to_string();
             assert!(error.contains(said), "{error}");
             assert!(error.contains(&path.display().to_string()), "{error}");
             assert_eq!(fs::read(&path).expect("read"), bytes);

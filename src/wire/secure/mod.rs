@@ -22,10 +22,7 @@ pub use datagrams::{Opened, Sessions};
 pub use keyring::{Key, KeyError, Keyring};
 
 /// The cryptography for TLS, with which the program talks to browsers and web sites.
-#[expect(
-    deprecated,
-    reason = "the other provider needs cmake, and minutes to compile"
-)]
+#[expect(deprecated, reason = "the other provider needs cmake, and minutes to compile")]
 pub fn tls_provider() -> rustls::crypto::CryptoProvider {
     rustls::crypto::ring::default_provider()
 }

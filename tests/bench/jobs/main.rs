@@ -151,11 +151,7 @@ fn run_jobs(cluster: &Cluster, workload: &Workload, batch: usize) -> f64 {
     let dataset = format!("{}.{}", workload.stem, workload.extension);
     let words = ["infer", workload.model, &dataset, &batch.to_string()];
     let start = Instant::now();
-    let submit = || {
-        cluster.json("n1", &words)["job"]
-            .as_u64()
-            .expect("a number")
-    };
+    let submit = || cluster.json("n1", &words)["job"].as_u64().expect("a number");
     let submitted: Vec<u64> = (0..workload.jobs).map(|_| submit()).collect();
     let mut elapsed = Duration::ZERO;
     wait_until("every input has its row", TIMEOUT, || {

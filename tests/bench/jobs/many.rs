@@ -13,12 +13,8 @@ const INPUTS: usize = 1_000_000;
 const SMALL_JOBS: usize = 999;
 const SMALL_INPUTS: usize = 1_000;
 const REPETITIONS: usize = 20;
-const COMMANDS: [&[&str]; 4] = [
-    &["job_stats"],
-    &["job_info"],
-    &["tail", "0", "10"],
-    &["ls", "digit7.png"],
-];
+const COMMANDS: [&[&str]; 4] =
+    [&["job_stats"], &["job_info"], &["tail", "0", "10"], &["ls", "digit7.png"]];
 const TIMEOUT: Duration = Duration::from_secs(900);
 
 pub fn measure(dir: &Path) {

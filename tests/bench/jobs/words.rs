@@ -58,10 +58,7 @@ pub fn judge(dir: &Path) {
     let is_met = verdict(misnamed >= named - 1.0);
     println!("with exchanged names: {misnamed:.1} % {is_met}");
     let few = teach(&cluster, &kinds, &[("tulip", 4, 8), ("rose", 2, 40)], 1);
-    println!(
-        "8 tulips beside 40 roses: {few:.1} % {}",
-        verdict(few >= 92.0)
-    );
+    println!("8 tulips beside 40 roses: {few:.1} % {}", verdict(few >= 92.0));
 }
 
 /// Trains on classes with a name, a kind and a number of examples. Returns the percentage of right answers for the other
@@ -82,10 +79,7 @@ fn teach(
             copy(&files[..*count], &folder.path().join(name));
             others.push((*name, files.split_off(*count)));
         }
-        cluster.ok(
-            "n1",
-            &["train", "taught", &folder.path().display().to_string()],
-        );
+        cluster.ok("n1", &["train", "taught", &folder.path().display().to_string()]);
         for (name, files) in &others[..judged] {
             let labels = labels(cluster, &["--model", "taught"], files);
             answers.extend(labels.iter().map(|label| label == name));
@@ -115,16 +109,11 @@ pub fn time_first_question(dir: &Path, script: &Script) {
         let mut cluster = Cluster::new(&dir.join(format!("first-{nodes}-{threads}")));
         for node in 1..=nodes {
             let options = ["--join", "--threads", threads];
-            cluster
-                .start_with(&format!("n{node}"), &options)
-                .expect("started");
+            cluster.start_with(&format!("n{node}"), &options).expect("started");
         }
         cluster.wait_for_members(nodes);
         let time = seconds(|| drop(labels(&cluster, &[], std::slice::from_ref(&folder))));
-        (
-            time,
-            memory(&cluster.nodes["n1"].child.id().to_string(), "VmHWM") >> 10,
-        )
+        (time, memory(&cluster.nodes["n1"].child.id().to_string(), "VmHWM") >> 10)
     };
     let ratio = on(1, "1").0 / on(2, "1").0;
     println!(
@@ -132,10 +121,7 @@ pub fn time_first_question(dir: &Path, script: &Script) {
         verdict(ratio >= 1.8)
     );
     let (_, megabytes) = on(1, "16");
-    println!(
-        "a node with 16 threads: {megabytes} MiB {}",
-        verdict(megabytes < 3800)
-    );
+    println!("a node with 16 threads: {megabytes} MiB {}", verdict(megabytes < 3800));
 }
 
 /// Questions about photographs whose numbers are kept.
@@ -148,18 +134,14 @@ pub fn time_second_question(dir: &Path) {
     for (count, limits) in [(10_000, [1.0, 4.0]), (100_000, [1.5, 5.0])] {
         let folder = cluster.dir.join(count.to_string());
         pretend_to_know(&cache, &folder, count);
-        for question in [
-            &["classify"][..],
-            &["classify", "--labels", "ROUND, tulip"],
-            &["find", "ROUND"],
-        ] {
+        for question in
+            [&["classify"][..], &["classify", "--labels", "ROUND, tulip"], &["find", "ROUND"]]
+        {
             let ask = |round: usize, is_running: bool| {
                 // The node has not seen this text before.
                 let text = format!("rose {count} {round} {is_running} {}", question.len());
-                let words: Vec<String> = question
-                    .iter()
-                    .map(|it| it.replace("ROUND", &text))
-                    .collect();
+                let words: Vec<String> =
+                    question.iter().map(|it| it.replace("ROUND", &text)).collect();
                 let words: Vec<&str> = words.iter().map(String::as_str).collect();
                 let path = folder.display().to_string();
                 seconds(|| match is_running {
@@ -181,26 +163,15 @@ pub fn time_second_question(dir: &Path) {
 /// Writes different files, and keeps the numbers of one real photograph for each. To compute them would take hours.
 fn pretend_to_know(cache: &Path, folder: &Path, count: usize) {
     let is_features = |path: &PathBuf| path.to_string_lossy().contains("/features-");
-    let kept = files_in(&cache.join("dlc/answers"))
-        .into_iter()
-        .find(is_features)
-        .expect("kept");
+    let kept = files_in(&cache.join("dlc/answers")).into_iter().find(is_features).expect("kept");
     let record = std::fs::read(&kept).expect("readable")[32..36 + 2 * 768].to_vec();
-    let mut kept = std::fs::File::options()
-        .append(true)
-        .open(kept)
-        .expect("writable");
+    let mut kept = std::fs::File::options().append(true).open(kept).expect("writable");
     for number in 0..count {
-        let bytes = [
-            b"\xff\xd8\xff\xe0",
-            format!("{count} {number:64}").as_bytes(),
-        ]
-        .concat();
+        let bytes = [b"\xff\xd8\xff\xe0", format!("{count} {number:64}").as_bytes()].concat();
         let album = folder.join(format!("album {}", number / 500));
         std::fs::create_dir_all(&album).expect("made");
         std::fs::write(album.join(format!("IMG_{number}.jpg")), &bytes).expect("written");
-        kept.write_all(&[&Digest::of(&bytes).0[..], &record].concat())
-            .expect("written");
+        kept.write_all(&[&Digest::of(&bytes).0[..], &record].concat()).expect("written");
     }
 }
 
@@ -208,36 +179,20 @@ fn pretend_to_know(cache: &Path, folder: &Path, count: usize) {
 fn alone(cache: &Path, words: &[&str], folder: &Path) {
     let mut command = Command::new(executable("dlc"));
     command.args(words).arg(folder).current_dir(cache);
-    let output = command
-        .env("XDG_CACHE_HOME", cache)
-        .env("XDG_CONFIG_HOME", cache)
-        .output();
-    assert!(
-        output.as_ref().is_ok_and(|it| it.status.success()),
-        "{output:?}"
-    );
+    let output = command.env("XDG_CACHE_HOME", cache).env("XDG_CONFIG_HOME", cache).output();
+    assert!(output.as_ref().is_ok_and(|it| it.status.success()), "{output:?}");
 }
 
 fn labels(cluster: &Cluster, options: &[&str], paths: &[PathBuf]) -> Vec<String> {
     let paths = paths.iter().map(|path| path.to_str().expect("UTF-8"));
-    let words: Vec<&str> = ["classify"]
-        .iter()
-        .chain(options)
-        .copied()
-        .chain(paths)
-        .collect();
+    let words: Vec<&str> = ["classify"].iter().chain(options).copied().chain(paths).collect();
     let rows = cluster.ok("n1", &words);
-    rows.lines()
-        .skip(1)
-        .map(|row| row.rsplit(',').nth(2).expect("a label").into())
-        .collect()
+    rows.lines().skip(1).map(|row| row.rsplit(',').nth(2).expect("a label").into()).collect()
 }
 
 fn files_in(folder: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(folder).expect("a folder").flatten();
-    BTreeSet::from_iter(entries.map(|entry| entry.path()))
-        .into_iter()
-        .collect()
+    BTreeSet::from_iter(entries.map(|entry| entry.path())).into_iter().collect()
 }
 
 fn copy(files: &[PathBuf], folder: &Path) {

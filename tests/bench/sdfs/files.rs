@@ -46,19 +46,9 @@ pub fn measure(dir: &Path) {
         eprintln!("{what}: puts {puts:.3?}, limits {put_limits:.3?}");
         eprintln!("{what}: gets {gets:.3?}, limits {get_limits:.3?}");
         let (put, limit) = (median(puts), median(put_limits));
-        report(
-            &format!("put {what} (four copies, synced)"),
-            put,
-            limit,
-            1.5 * limit,
-        );
+        report(&format!("put {what} (four copies, synced)"), put, limit, 1.5 * limit);
         let (get, limit) = (median(gets), median(get_limits));
-        report(
-            &format!("get {what} (warm copy and hash)"),
-            get,
-            limit,
-            1.5 * limit + GET_OVERHEAD,
-        );
+        report(&format!("get {what} (warm copy and hash)"), get, limit, 1.5 * limit + GET_OVERHEAD);
         if bytes == SMALL {
             get_25 = get;
         }

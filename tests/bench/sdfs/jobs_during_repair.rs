@@ -45,9 +45,7 @@ pub fn measure(dir: &Path) {
     let victim = names.iter().find(|name| **name != leader).expect("others");
     let mut client = client(cluster.nodes[&leader].addr);
     cluster.kill(victim);
-    wait_until("the failure is detected", TIMEOUT, || {
-        missing_copies(&mut client) > 0
-    });
+    wait_until("the failure is detected", TIMEOUT, || missing_copies(&mut client) > 0);
     let copies = missing_copies(&mut client);
     let (before, _) = progress(&mut client);
     let start = Instant::now();
@@ -59,10 +57,7 @@ pub fn measure(dir: &Path) {
     let (repaired, _) = progress(&mut client);
     std::thread::sleep(AFTER);
     let (end, total) = progress(&mut client);
-    assert!(
-        end < total,
-        "the jobs ended before the rate after the repair was measured"
-    );
+    assert!(end < total, "the jobs ended before the rate after the repair was measured");
     let during = (repaired - before) as f64 / seconds;
     let after = (end - repaired) as f64 / AFTER.as_secs_f64();
     let share = during / after;
@@ -83,9 +78,9 @@ fn missing_copies(client: &mut Client) -> u64 {
 /// Finished queries and inputs of all jobs.
 fn progress(client: &mut Client) -> (u64, u64) {
     match client.request(ReadRequest::Jobs) {
-        Ok(Reply::Jobs(jobs)) => jobs.iter().fold((0, 0), |sum, (_, job)| {
-            (sum.0 + job.count, sum.1 + job.total)
-        }),
+        Ok(Reply::Jobs(jobs)) => {
+            jobs.iter().fold((0, 0), |sum, (_, job)| (sum.0 + job.count, sum.1 + job.total))
+        }
         other => panic!("{other:?}"),
     }
 }

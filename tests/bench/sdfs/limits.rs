@@ -15,9 +15,7 @@ pub fn four_copies(dir: &Path, source: &Path) -> f64 {
                 scope.spawn(move || {
                     let to = dir.join(format!("limit-{number}"));
                     std::fs::copy(source, &to).expect("copied");
-                    File::open(&to)
-                        .and_then(|it| it.sync_all())
-                        .expect("synced");
+                    File::open(&to).and_then(|it| it.sync_all()).expect("synced");
                 });
             }
         });

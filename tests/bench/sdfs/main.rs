@@ -80,8 +80,7 @@ fn memory_growth(cluster: &Cluster, before: &[u64]) -> u64 {
 /// Memory of each node in MiB, without the files that it maps.
 fn memory(cluster: &Cluster) -> Vec<u64> {
     let ids = cluster.nodes.values().map(|node| node.child.id());
-    ids.map(|id| figures::memory(&id.to_string(), "RssAnon") / 1024)
-        .collect()
+    ids.map(|id| figures::memory(&id.to_string(), "RssAnon") / 1024).collect()
 }
 
 /// Polls `figure` until it is `Some`; `None` after `timeout`.

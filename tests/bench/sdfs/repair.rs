@@ -75,17 +75,11 @@ fn kill_holder(cluster: &mut Cluster, file: &str) -> Repair {
     cluster.start(victim);
     cluster.wait_for_members(NODES);
     wait_for_repair(cluster, &leader);
-    Repair {
-        detected,
-        seconds,
-        copies,
-    }
+    Repair { detected, seconds, copies }
 }
 
 fn missing(cluster: &Cluster, node: &str) -> f64 {
-    cluster.json(node, &["under"])["total"]
-        .as_f64()
-        .expect("a number")
+    cluster.json(node, &["under"])["total"].as_f64().expect("a number")
 }
 
 fn wait_for_repair(cluster: &Cluster, node: &str) -> Instant {

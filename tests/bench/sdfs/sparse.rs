@@ -19,10 +19,7 @@ pub fn measure(dir: &Path) {
     let put = time(|| receipt = cluster.json("n1", &["put", "source", "sparse"]));
     let mut got = serde_json::Value::Null;
     let get = time(|| got = cluster.json("n1", &["get", "sparse", "got"]));
-    assert_eq!(
-        (&receipt["bytes"], &receipt["digest"]),
-        (&BYTES.into(), &got["digest"])
-    );
+    assert_eq!((&receipt["bytes"], &receipt["digest"]), (&BYTES.into(), &got["digest"]));
     let length = std::fs::metadata(dir.join("got")).expect("there").len();
     assert_eq!(length, BYTES);
     let growth = memory_growth(&cluster, &before);

@@ -185,13 +185,9 @@ impl Cluster {
     /// Starts an introducer without any knowledge. It replaces the one that ran there.
     pub fn start_introducer(&mut self, index: usize) {
         let core = Introducer::new(self.seed, self.now);
-        let introducer = IntroducerProcess {
-            core,
-            up: true,
-            sessions: new_sessions(self.now.0 + index as u64),
-        };
-        self.introducers
-            .insert(Self::introducer_addr(index), introducer);
+        let introducer =
+            IntroducerProcess { core, up: true, sessions: new_sessions(self.now.0 + index as u64) };
+        self.introducers.insert(Self::introducer_addr(index), introducer);
     }
 
     pub fn stop_introducer(&mut self, index: usize) {
@@ -326,10 +322,7 @@ impl Cluster {
 
     /// Addresses of the running nodes.
     pub fn running(&self) -> Vec<SocketAddr> {
-        let on = self
-            .nodes
-            .iter()
-            .filter(|(_, p)| p.state == ProcessState::Running);
+        let on = self.nodes.iter().filter(|(_, p)| p.state == ProcessState::Running);
         on.map(|(addr, _)| *addr).collect()
     }
 
@@ -380,9 +373,7 @@ impl Cluster {
 
     /// The id of the cluster that the nodes belong to.
     pub fn id(&self) -> Option<ClusterId> {
-        self.nodes
-            .values()
-            .find_map(|process| process.core.cluster())
+        self.nodes.values().find_map(|process| process.core.cluster())
     }
 
     pub fn run(&mut self, span: Duration) {

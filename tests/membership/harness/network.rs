@@ -157,10 +157,8 @@ impl Cluster {
             }
             NetworkEvent::Wake(_) | NetworkEvent::Result(..) | NetworkEvent::Closed { .. } => {}
         }
-        while let Some((target, datagram)) = self
-            .introducers
-            .get_mut(&to)
-            .and_then(|introducer| introducer.core.poll_output())
+        while let Some((target, datagram)) =
+            self.introducers.get_mut(&to).and_then(|introducer| introducer.core.poll_output())
         {
             self.trace.note(now, to, &datagram);
             self.send(to, target, datagram);
@@ -285,12 +283,8 @@ impl Cluster {
         id: ExchangeId,
         request: MembershipRequest,
     ) {
-        let mut question = Question {
-            from,
-            id,
-            boot: self.nodes[&from].boot,
-            until: self.now + CONNECT_TIMEOUT,
-        };
+        let mut question =
+            Question { from, id, boot: self.nodes[&from].boot, until: self.now + CONNECT_TIMEOUT };
         let probe = matches!(request, MembershipRequest::Probe { .. });
         let works = !probe || self.probes_connect;
         if !works || self.is_blocked(from, to) || self.is_lost() || self.is_lost() {

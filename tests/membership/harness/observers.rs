@@ -26,12 +26,7 @@ impl Cluster {
         if old.keys().eq(new.keys()) {
             return;
         }
-        let change = |node: &NodeId, gone| ViewChange {
-            at,
-            observer,
-            node: node.clone(),
-            gone,
-        };
+        let change = |node: &NodeId, gone| ViewChange { at, observer, node: node.clone(), gone };
         for (node, _) in old.extract_if(.., |node, _| !new.contains_key(node)) {
             self.view_changes.push(change(&node, true));
         }

@@ -23,11 +23,7 @@ impl Sim {
             return;
         }
         process.ping_timer = None;
-        if process
-            .membership
-            .poll_timeout()
-            .is_some_and(|at| at <= now)
-        {
+        if process.membership.poll_timeout().is_some_and(|at| at <= now) {
             process.membership.handle_timeout(now);
         }
         self.drain_ping(id);
@@ -71,9 +67,7 @@ impl Sim {
             }
         };
         self.trace.bytes(&message);
-        self.trace.note(self.now, id, "datagram", || {
-            format!("from node-{from} {datagram:?}")
-        });
+        self.trace.note(self.now, id, "datagram", || format!("from node-{from} {datagram:?}"));
         match &mut self.hosts[id].running {
             Running::Nothing => {}
             Running::Node(process) => {
@@ -92,17 +86,12 @@ impl Sim {
     }
 
     fn drain_ping(&mut self, id: HostId) {
-        while let Some(output) = self.hosts[id]
-            .process_mut()
-            .and_then(|process| process.membership.poll_output())
+        while let Some(output) =
+            self.hosts[id].process_mut().and_then(|process| process.membership.poll_output())
         {
             match output {
                 Output::Transmit { to, datagram } => self.transmit(id, to, &datagram),
-                Output::Exchange {
-                    id: exchange,
-                    to,
-                    request,
-                } => {
+                Output::Exchange { id: exchange, to, request } => {
                     self.exchange(id, exchange, to, request);
                 }
                 Output::ViewChanged => {
@@ -149,9 +138,8 @@ impl Sim {
     fn publish_view(&mut self, id: HostId, view: View) {
         self.trace.note(self.now, id, "view", || {
             let members = view.members.values();
-            let names: Vec<String> = members
-                .map(|m| format!("{}#{}{:?}", m.node, m.incarnation.0, m.state))
-                .collect();
+            let names: Vec<String> =
+                members.map(|m| format!("{}#{}{:?}", m.node, m.incarnation.0, m.state)).collect();
             names.join(" ")
         });
         self.watch_view(id, &view);

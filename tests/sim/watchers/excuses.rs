@@ -25,10 +25,7 @@ impl Watchers {
         let is_cut_off = |id: HostId| {
             // A leader that is cut off from a bad disk may have heard nothing of it for long.
             let bad = self.nodes[id].hung.iter().chain(&self.nodes[id].slow);
-            let was_bad = |at| {
-                bad.clone()
-                    .any(|(begin, end)| (*begin..=*end).contains(&at))
-            };
+            let was_bad = |at| bad.clone().any(|(begin, end)| (*begin..=*end).contains(&at));
             // It has never heard of one that started meanwhile.
             let is_new = |cut: &Cut| self.nodes[id].joined.is_some_and(|at| at >= cut.begin);
             let is_long = |cut: &&Cut| {
@@ -60,11 +57,9 @@ impl Watchers {
         let known = known.find(|cut| cut.end.is_none() && cut.links.contains(&(from, to)));
         match known {
             Some(cut) if is_reachable => cut.end = Some(now),
-            None if !is_reachable => self.unconnected.push(Cut {
-                begin: now,
-                end: None,
-                links: [(from, to)].into(),
-            }),
+            None if !is_reachable => {
+                self.unconnected.push(Cut { begin: now, end: None, links: [(from, to)].into() })
+            }
             _ => {}
         }
     }

@@ -33,10 +33,7 @@ pub fn collect<'a>(images: &[Shown<'a>]) -> Vec<Photograph<'a>> {
     let folders: BTreeSet<&Path> = images.keys().filter_map(|path| path.parent()).collect();
     let beside = folders.into_iter().flat_map(std::fs::read_dir).flatten();
     let beside = beside.flatten().map(|entry| entry.path());
-    let files = images
-        .keys()
-        .cloned()
-        .chain(beside.filter(|it| is_sidecar(it)));
+    let files = images.keys().cloned().chain(beside.filter(|it| is_sidecar(it)));
     let files: Vec<PathBuf> = files.collect();
     // `cat.jpg` and `cat.png` are two photographs. With `cat.nef` or `cat.xmp`, they are one.
     let joins =

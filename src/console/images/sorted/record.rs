@@ -35,11 +35,7 @@ pub fn read(folder: &Path) -> io::Result<Copies> {
     let parse = |row: csv::ByteRecord| {
         let path = |column| Some(PathBuf::from(OsStr::from_bytes(row.get(column)?)));
         let stamp = |column| String::from_utf8_lossy(row.get(column).unwrap_or_default()).into();
-        let copy = Copy {
-            path: path(0)?,
-            original: stamp(2),
-            own: stamp(3),
-        };
+        let copy = Copy { path: path(0)?, original: stamp(2), own: stamp(3) };
         let parts: Vec<Component> = copy.path.components().collect();
         let is_inside = matches!(parts[..], [Component::Normal(_), Component::Normal(_)]);
         is_inside.then_some((path(1)?, copy))
@@ -76,9 +72,7 @@ pub fn write(folder: &Path, copies: &Copies) -> io::Result<()> {
 pub fn follow<'a>(copies: &mut Copies, files: impl Iterator<Item = &'a PathBuf>, around: &Path) {
     let key =
         |file: &Path, stamp: &str| Some((file.file_name()?.to_os_string(), stamp.to_string()));
-    let gone = copies
-        .iter()
-        .filter(|(file, _)| !around.join(file).exists());
+    let gone = copies.iter().filter(|(file, _)| !around.join(file).exists());
     let gone = gone.filter_map(|(file, copy)| Some((key(file, &copy.original)?, file.clone())));
     let mut gone: HashMap<_, PathBuf> = gone.collect();
     for file in files {

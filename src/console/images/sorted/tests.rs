@@ -49,18 +49,16 @@ impl Photographs {
                 Some((labels[place].1.into(), 1.0 / (1 + place) as f32))
             })
             .collect();
-        let shown = found.iter().zip(&best).map(|(file, best)| Shown {
-            file,
-            best: best.as_ref().ok_or("it is broken"),
-        });
+        let shown = found
+            .iter()
+            .zip(&best)
+            .map(|(file, best)| Shown { file, best: best.as_ref().ok_or("it is broken") });
         sorted.sort(&shown.collect::<Vec<_>>(), &Interruptible::begin())
     }
 
     /// The files in the sorted folder, with their contents.
     fn sorted(&self) -> Vec<(String, String)> {
-        let files = WalkDir::new(self.at("sorted"))
-            .min_depth(2)
-            .sort_by_file_name();
+        let files = WalkDir::new(self.at("sorted")).min_depth(2).sort_by_file_name();
         let read = |file: walkdir::DirEntry| {
             let name = file.path().strip_prefix(self.at("sorted")).expect("inside");
             let content = std::fs::read_to_string(file.path()).expect("read");
@@ -83,8 +81,7 @@ fn photographs_with_one_name_arrive_once_and_move_with_their_label() {
     let original = photographs.at("day1/IMG_1.jpg");
     let file = File::options().write(true).open(&original).expect("there");
     file.set_modified(old).expect("set");
-    file.set_permissions(Permissions::from_mode(0o640))
-        .expect("set");
+    file.set_permissions(Permissions::from_mode(0o640)).expect("set");
     for _ in 0..2 {
         photographs.sort(&[("IMG", "rose")], false).expect("sorted");
         photographs.check(&[
@@ -178,9 +175,7 @@ fn all_files_of_a_photograph_stay_together() {
     // Another label changes the keyword too.
     photographs.write("a/DSC_1.JPG.xmp", "daisy");
     photographs.write("b/DSC_1.xmp", "new");
-    photographs
-        .sort(&[("DSC", "daisy")], false)
-        .expect("sorted");
+    photographs.sort(&[("DSC", "daisy")], false).expect("sorted");
     let daisies = [
         ("daisy/DSC_1-2.NEF", "b/DSC_1.NEF"),
         ("daisy/DSC_1-2.xmp", "new"),
@@ -227,20 +222,13 @@ fn a_lost_or_damaged_record_leads_to_no_second_copies() {
     let outside = photographs.at("outside").display().to_string();
     let half = std::fs::read_to_string(photographs.at("sorted").join(RECORD)).expect("there");
     let half = &half[..half.len() / 2];
-    for damaged in [
-        "",
-        "\0\u{fffd}\n\"",
-        half,
-        &format!("../outside,a/1.jpg\n{outside},b/1.jpg"),
-    ] {
+    for damaged in ["", "\0\u{fffd}\n\"", half, &format!("../outside,a/1.jpg\n{outside},b/1.jpg")] {
         photographs.write("sorted/.dlc-sorted.csv", damaged);
         photographs.sort(&[("jpg", "rose")], false).expect("sorted");
         assert_eq!(photographs.sorted(), expected, "{damaged}");
         assert!(photographs.at("outside").exists());
     }
-    photographs
-        .sort(&[("jpg", "tulip")], false)
-        .expect("sorted");
+    photographs.sort(&[("jpg", "tulip")], false).expect("sorted");
     let moved = expected.into_iter();
     let moved = moved.map(|(path, content)| (path.replace("rose", "tulip"), content));
     assert_eq!(photographs.sorted(), moved.collect::<Vec<_>>());
@@ -251,9 +239,7 @@ fn links_are_made_only_if_somebody_asks_for_them() {
     let photographs = Photographs::new(&["a.jpg", "inner/b.jpg"]);
     symlink("inner/b.jpg", photographs.at("link.jpg")).expect("made");
     for has_links in [true, false, true] {
-        photographs
-            .sort(&[("", "rose")], has_links)
-            .expect("sorted");
+        photographs.sort(&[("", "rose")], has_links).expect("sorted");
         photographs.check(&[
             ("rose/a.jpg", "a.jpg"),
             ("rose/b.jpg", "inner/b.jpg"),
@@ -276,9 +262,7 @@ fn too_little_room_is_noticed_before_the_first_copy() {
     if copies::shares_blocks(&photographs.at("b.jpg"), photographs.0.path()) {
         return test_support::skipped("copies take no room on this file system");
     }
-    let error = photographs
-        .sort(&[("", "rose")], false)
-        .expect_err("no room");
+    let error = photographs.sort(&[("", "rose")], false).expect_err("no room");
     assert!(error.to_string().contains("--link"), "{error}");
     photographs.check(&[]);
     photographs.sort(&[("b", "rose")], true).expect("links fit");
@@ -294,12 +278,7 @@ fn only_one_command_sorts_into_a_folder() {
     photographs.sort(&[("", "rose")], false).expect("sorted");
     let inside = [photographs.at("sorted/rose/a.jpg")];
     let error = Sorted::open(&photographs.at("sorted"), &inside, false).err();
-    assert!(
-        error
-            .expect("refused")
-            .to_string()
-            .contains("name another folder")
-    );
+    assert!(error.expect("refused").to_string().contains("name another folder"));
 }
 
 #[test]
@@ -330,15 +309,11 @@ fn labels_become_folders_on_every_disk() {
 #[test]
 fn another_photograph_with_the_same_name_replaces_nothing() {
     let photographs = Photographs::new(&["card/1.jpg", "card/1.jpg.xmp"]);
-    photographs
-        .sort(&[("1.jpg", "daisy")], false)
-        .expect("sorted");
+    photographs.sort(&[("1.jpg", "daisy")], false).expect("sorted");
     std::fs::remove_file(photographs.at("card/1.jpg.xmp")).expect("there");
     photographs.write("card/1.jpg", "the next day");
     for _ in 0..2 {
-        photographs
-            .sort(&[("1.jpg", "daisy")], false)
-            .expect("sorted");
+        photographs.sort(&[("1.jpg", "daisy")], false).expect("sorted");
         photographs.check(&[
             ("daisy/1-2.jpg", "the next day"),
             ("daisy/1.jpg", "card/1.jpg"),

@@ -159,3 +159,32 @@ fn a_folder_of_examples_becomes_a_network() {
     let right = rows.lines().filter(|row| row.contains(",red,")).count();
     assert!(right >= 28, "{rows}");
 }
+
+/// `classify` prints a few thousand rows at a time. It once failed if the cluster was done before the last of them.
+#[test]
+fn many_rows_may_wait_for_one_image() {
+    const LINKS: usize = 20_000;
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::with_nodes(dir.path(), 1);
+    let folder = dir.path().join("digits");
+    if write_digits(&folder, Split::Test, 2).is_none() {
+        return;
+    }
+    let first = folder.join("digit0.png");
+    for number in 0..LINKS {
+        std::fs::hard_link(&first, folder.join(format!("link{number}.png"))).unwrap();
+    }
+    // Only this image is new in the last run.
+    let last = dir.path().join("digit1.png");
+    std::fs::rename(folder.join("digit1.png"), &last).unwrap();
+    let classify = ["classify", "--model", "lenet", "--out", "rows.csv"];
+    let is_known = || {
+        cluster.ok("n1", &[&classify[..], &["digits"]].concat());
+        let known = std::fs::metadata(dir.path().join("cache/dlc/answers/files"));
+        known.unwrap().len() > 64 * LINKS as u64
+    };
+    wait_until("the files are old enough to be known without reading them", TIMEOUT, is_known);
+    cluster.ok("n1", &[&classify[..], &["digit1.png", "digits"]].concat());
+    let rows = std::fs::read_to_string(dir.path().join("rows.csv")).unwrap();
+    assert_eq!(rows.lines().count(), LINKS + 3);
+}

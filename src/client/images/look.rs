@@ -26,6 +26,8 @@ pub struct Look<'a> {
     known: Records,
     /// By the indexes of the files.
     identities: Vec<Option<Digest>>,
+    /// Everything is known about the files before this index.
+    done: usize,
     /// `None` if nothing is left to compute.
     computation: Option<Computation<'a>>,
     pub interruptible: Interruptible,
@@ -65,7 +67,17 @@ impl<'a> Look<'a> {
             let images: HashSet<Digest> = answers.images().collect();
             Some(Computation::start(client, order, contents, images)?)
         };
-        Ok(Look { files, answers, bar, read, known, identities, computation, interruptible })
+        Ok(Look {
+            files,
+            answers,
+            bar,
+            read,
+            known,
+            identities,
+            done: 0,
+            computation,
+            interruptible,
+        })
     }
 
     /// Waits a little for news.
@@ -87,15 +99,18 @@ impl<'a> Look<'a> {
             self.read[index] = Some(read);
         }
         self.known.add(known);
+        while self.has(self.done) {
+            self.done += 1;
+        }
+        // The caller may go on asking while it prints the rest.
+        self.computation.take_if(|_| self.done == self.files.len());
         Ok(())
     }
 
     /// Waits until all photographs have their answers.
     pub fn finish(&mut self) -> Result<(), ClientError> {
-        for index in 0..self.files.len() {
-            while !self.has(index) {
-                self.wait()?;
-            }
+        while self.computation.is_some() {
+            self.wait()?;
         }
         self.bar.finish_and_clear();
         Ok(())

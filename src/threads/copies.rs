@@ -96,7 +96,7 @@ impl CopyChecker {
     /// The caller draws the folder `first` at random, so that a node which restarts often still
     /// checks every folder.
     pub(super) fn scrub(self, period: Duration, first: u8) -> Result<(), String> {
-        Priority::Background.apply();
+        Priority::Copying.apply();
         let slot = period / u32::from(SURVEY_FOLDERS);
         let mut folder = first;
         let mut begun = self.shared.clock.now();

@@ -35,7 +35,7 @@ pub(super) fn run(
     results: Sender<NodeEvent>,
     shared: &Shared,
 ) -> Result<(), String> {
-    Priority::Background.apply();
+    Priority::Computing.apply();
     for task in tasks {
         shared.inference.begin_batch();
         let answers = classify(&task.loaded, &task.pixels, task.indices.len(), task.wanted);

@@ -111,7 +111,7 @@ pub(super) struct LoadThread {
 
 impl LoadThread {
     pub(super) fn run(mut self, commands: Receiver<LoadCommand>) -> Result<(), String> {
-        Priority::Background.apply();
+        Priority::Computing.apply();
         for command in commands {
             let result = match command {
                 LoadCommand::Load(files, needed) => self.load(&files, &needed),

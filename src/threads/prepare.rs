@@ -14,7 +14,6 @@ use super::Shared;
 use super::infer::Task;
 use super::load::Networks;
 use super::prefetch::{Decoded, Prefetcher, want};
-use super::priority::Priority;
 use super::reader::{Reader, read_here};
 use crate::models::manifest::Manifest;
 use crate::models::prepare::{FILE_BYTES_MAX, prepare};
@@ -35,7 +34,6 @@ pub(super) struct PrepareThread {
 impl PrepareThread {
     /// A task comes with the time when this node got it.
     pub(super) fn run(mut self, tasks: Receiver<(Assignment, Time)>) -> Result<(), String> {
-        Priority::Preparing.apply();
         loop {
             let task = if self.prefetcher.is_idle() {
                 tasks.recv().map_err(|_| TryRecvError::Disconnected)

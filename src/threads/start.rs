@@ -260,7 +260,7 @@ fn start_lanes(count: usize) {
     let lanes = rayon::ThreadPoolBuilder::new().num_threads(count);
     let lanes = lanes.thread_name(|number| format!("lane-{number}"));
     // Fails if another node of this process, in a test, has started them.
-    let _ = lanes.start_handler(|_| Priority::Background.apply()).build_global();
+    let _ = lanes.start_handler(|_| Priority::Computing.apply()).build_global();
 }
 
 fn start_load(

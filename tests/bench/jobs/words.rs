@@ -121,7 +121,10 @@ pub fn time_first_question(dir: &Path, script: &Script) {
         verdict(ratio >= 1.8)
     );
     let (_, megabytes) = on(1, "16");
-    println!("a node with 16 threads: {megabytes} MiB {}", verdict(megabytes < 3800));
+    println!(
+        "a node with --threads 16, but one lane for each core at most: {megabytes} MiB {}",
+        verdict(megabytes < 3800)
+    );
 }
 
 /// Questions about photographs whose numbers are kept.

@@ -18,18 +18,14 @@ use dlc::threads::{Running, Stopper};
 use dlc::types::NodeId;
 use dlc::wire::secure::Keyring;
 use dlc::{http, threads};
-use networks::texts::Texts;
-use networks::{Engines, engine, trial};
+use networks::{Engines, engine, risky};
 
 /// Tasks and result rows need thousands of small allocations a second.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // A node starts this executable again to try out a new model in a process of its own.
-    if let Some(code) = trial::run_if_child() {
-        return code;
-    }
+    risky::run_if_isolated();
     terminal::start_log("info");
     let arguments = NodeArguments::parse();
     if let Err(error) = engine::restart_with_settings() {
@@ -58,9 +54,7 @@ fn run(arguments: &NodeArguments) -> anyhow::Result<()> {
     let running = threads::start(arguments, keyring.clone(), bound, Box::new(engines))?;
     threads::stop_on_signals(running.stopper())?;
     let addr = running.addr();
-    let texts = Texts::new(arguments.models.clone());
-    let encode = move |these: &[String]| texts.encode(these).map_err(|why| format!("{why:#}"));
-    running.set_encoder(Box::new(encode));
+    running.set_encoder(risky::encoder(&arguments.models));
     start_web(arguments, keyring.clone(), &running);
     if let Some(users) = &arguments.while_locked {
         stop_without_users(users, running.stopper())?;

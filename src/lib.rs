@@ -69,6 +69,7 @@
 //! | [`models`] | device: manifests, images and data sets | |
 //! | `networks` | a package of its own, because it needs libtorch and ONNX Runtime: inference and training | |
 //! | `scaling` | a package of its own, because it must be compiled as one unit to be fast: scales images | |
+//! | [`isolated`] | a separate process with limits, for networks and images of strangers | |
 //! | [`config`] | command lines, and where the key file is | |
 //! | [`terminal`], [`signals`] | logs and notices for people; Ctrl-C | |
 //! | [`client`] | how a program uses a cluster: requests, files, networks and images | |
@@ -147,6 +148,7 @@ pub mod console;
 pub mod coordinator;
 pub mod disk;
 pub mod http;
+pub mod isolated;
 pub mod membership;
 pub mod models;
 pub mod node;

@@ -268,7 +268,7 @@ fn invalid_files() -> Vec<(String, Vec<u8>, &'static str)> {
     add("BMP", b"BM\x1a\0\0\0\0\0\0\0\x1a\0\0\0\x0c\0\0\0", "BMP");
     add("TIFF", b"II*\0\x08\0\0\0", "TIFF");
     add("HEIC", b"\0\0\0\x18ftypheic\0\0\0\0", "HEIC");
-    for (width, height) in [(30_000, 30_000), (16_385, 1), (1, 16_385), (16_384, 4_097)] {
+    for (width, height) in [(30_000, 30_000), (65_000, 5_000), (16_384, 4_097)] {
         let name = format!("{width}x{height}");
         let header = png(&[png_header(width, height, 1, 0, false)]);
         add(&name, &header, "too many");
@@ -277,6 +277,7 @@ fn invalid_files() -> Vec<(String, Vec<u8>, &'static str)> {
         let reason = if height == 4_097 { "damaged" } else { "too many" };
         add(&name, &jpeg, reason);
     }
+    add("long PNG", &png(&[png_header(65_536, 1, 1, 0, false)]), "too many");
     add("huge WebP", &webp_header(1 << 24, 1 << 24), "");
     add("WebP without pixels", &webp_header(9, 9), "WebP");
     add("PNG of no size", &png(&[png_header(0, 5, 8, 0, false)]), "PNG");
@@ -375,7 +376,7 @@ fn expensive_files() -> Vec<(String, Vec<u8>)> {
     let mut sampled = large(5000, 4000, 3, (4, 4));
     sampled.progressive = true;
     add("progressive JPEG, colours sampled by 4", sampled.encode());
-    for (width, height) in [(1, 16_384), (16_384, 1)] {
+    for (width, height) in [(1, 65_500), (65_500, 1)] {
         let mut strip = large(width, height, 3, (2, 2));
         add("strip", strip.encode());
         strip.progressive = true;

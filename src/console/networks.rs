@@ -4,9 +4,8 @@ use serde_json::json;
 
 use super::{Answer, answer, tables};
 use crate::client::networks::local::publish_local;
-use crate::client::networks::{local_manifests, published};
+use crate::client::networks::{self, local_manifests, published};
 use crate::client::{Client, ClientError};
-use crate::wire::client::{ChangeRequest, Refusal};
 
 /// Publishes the model `only` (a name or an alias), or all models.
 pub fn train(client: &mut Client, only: Option<&str>) -> Result<Answer, ClientError> {
@@ -44,6 +43,7 @@ pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
     });
     let is_published = |name: &String| models.iter().any(|it| it.model.name == *name);
     let kept = local_manifests::names().into_iter().filter(|name| !is_published(name));
+    let kept = kept.filter(|name| !networks::was_removed(client, name));
     let kept = kept.map(|name| {
         let source = "you have trained it: its first use publishes it".into();
         vec![name, String::new(), String::new(), String::new(), source]
@@ -61,10 +61,6 @@ pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
 
 /// `models remove`.
 pub fn remove(client: &mut Client, name: &str) -> Result<Answer, ClientError> {
-    let was_kept = local_manifests::forget(name);
-    match client.change(ChangeRequest::RemoveModel(name.into())) {
-        Err(ClientError::Refused(Refusal::UnknownModel { .. })) if was_kept => {}
-        result => drop(result?),
-    }
+    networks::remove(client, name)?;
     answer(format!("{name} is removed. Jobs that have begun go on"), json!({ "removed": name }))
 }

@@ -4,7 +4,7 @@
 //! to `train`, which proposes names for all others. `find` searches them.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -18,9 +18,10 @@ use crate::client::images::files::{self, Image};
 use crate::client::images::labels::{self, EASE, Labels, Word};
 use crate::client::networks::{self, FEATURES, WORDS, taught};
 use crate::client::{Client, ClientError};
+use crate::isolated::Isolated;
 use crate::models::layer::Layer;
 use crate::models::manifest::{self, NOT_SURE};
-use crate::models::prepare::{Format, ImageError};
+use crate::models::prepare::Format;
 use crate::types::Digest;
 use crate::wire::client::PublishedModel;
 use crate::wire::schedule::{Model, Outcome, RANKING_MAX, Wanted};
@@ -37,6 +38,8 @@ pub type Refused = (u16, Value);
 
 pub struct Images {
     client: Client,
+    /// Only one request at a time publishes a network.
+    finder: Mutex<Client>,
     sessions: Arc<Sessions>,
     examples: Mutex<Option<Examples>>,
     folders: Folders,
@@ -61,6 +64,9 @@ struct Lesson {
     images: Vec<String>,
     /// Publishes the network under this name.
     name: Option<String>,
+    /// Whether it may replace a network with this name.
+    #[serde(default)]
+    replace: bool,
 }
 
 /// A search among images that the cluster knows.
@@ -76,6 +82,7 @@ impl Images {
         Images {
             folders,
             sessions: Sessions::new(client.clone()),
+            finder: Mutex::new(client.clone()),
             client,
             examples: Mutex::default(),
             lesson: Mutex::default(),
@@ -116,27 +123,31 @@ impl Images {
             return Err(refuse(400, &why));
         }
         let Some(words) = parameter("labels") else {
-            let answer = self.sessions.ask(name, Wanted::Ranking, image(body)?);
-            let (model, outcome) = answer.map_err(|(status, why)| refuse(status, &why))?;
+            let (model, outcome) = self.ask(name, Wanted::Ranking, image(body)?)?;
             return Ok(labels::row_json(None, &labels::ranking(outcome), top, &model));
         };
         let words = labels::list(words);
         if words.is_empty() {
             return Err(refuse(400, "name some labels, as in labels=rose,tulip"));
         }
-        let answer = self.sessions.ask(WORDS, Wanted::Features, image(body)?);
-        let (model, outcome) = answer.map_err(|(status, why)| refuse(status, &why))?;
+        let (model, outcome) = self.ask(WORDS, Wanted::Features, image(body)?)?;
         let labels = self.replace_labels(&model, words, 0.0)?;
         let ranked = labels.rank(vec![outcome]).swap_remove(0);
         Ok(labels::row_json(None, &ranked, top, &model))
+    }
+
+    /// The network that has this name now, and its answer.
+    fn ask(&self, name: &str, wanted: Wanted, image: Image) -> Result<(Model, Outcome), Refused> {
+        let model = networks::find(&mut self.finder.lock(), name).map_err(failed)?.model;
+        let outcome = self.sessions.ask(&model, wanted, image);
+        Ok((model, outcome.map_err(|(status, why)| refuse(status, &why))?))
     }
 
     /// Computes the features of an image. Returns its name for `train`, and its label in everyday words.
     fn add_example(&self, body: Vec<u8>) -> Result<Value, Refused> {
         let image = image(body)?;
         let digest = image.digest;
-        let answer = self.sessions.ask(WORDS, Wanted::Features, image);
-        let (network, outcome) = answer.map_err(|(status, why)| refuse(status, &why))?;
+        let (network, outcome) = self.ask(WORDS, Wanted::Features, image)?;
         let mut examples = self.examples.lock();
         let known = self.known(&mut examples, &network)?;
         let ranked = known.labels.rank(vec![outcome.clone()]).swap_remove(0);
@@ -225,7 +236,20 @@ impl Images {
                 "these are too many images or labels for a page: use `dlc train NAME FOLDER`",
             ));
         }
+        let odd = labels
+            .iter()
+            .map(|it| manifest::check_label(it))
+            .chain(lesson.name.as_deref().map(networks::check_name));
+        odd.collect::<Result<(), _>>().map_err(|why| refuse(400, &why))?;
         let mut client = self.client.clone();
+        if let Some(name) = lesson.name.as_ref().filter(|_| !lesson.replace)
+            && taught::is_taken(&mut client, name).map_err(failed)?
+        {
+            let why = format!(
+                "a network has the name {name}: use another one, or send \"replace\": true"
+            );
+            return Err((409, json!({ "error": why, "taken": name })));
+        }
         let base = match &lesson.name {
             Some(name) => taught::find_base(&mut client, name),
             None => networks::find(&mut client, WORDS),
@@ -248,7 +272,6 @@ impl Images {
             let source = format!("{}on a page", networks::TAUGHT);
             let published = taught::publish(&mut client, name, source, base, labels.clone(), layer);
             published.map_err(failed)?;
-            self.sessions.forget(name);
         }
         Ok(json!({ "labels": labels, "proposals": proposals, "model": lesson.name }))
     }
@@ -269,8 +292,6 @@ impl Images {
             }
         }
         if !missing.is_empty() {
-            // Its session may still use an earlier network.
-            self.sessions.forget(WORDS);
             let why = "some images are not known: send them to /api/examples";
             return Err((409, json!({ "error": why, "missing": missing })));
         }
@@ -288,11 +309,13 @@ pub fn refuse(status: u16, why: &str) -> Refused {
 }
 
 pub fn image(body: Vec<u8>) -> Result<Image, Refused> {
-    let format = match Format::of(&body) {
-        // Its decoder is no place for the files of others.
-        Ok(Format::Heif) => Err(ImageError::Heif),
-        format => format,
+    static HEIF: LazyLock<Isolated> = LazyLock::new(|| Isolated::new(&["heif"]));
+    let image = match Format::of(&body) {
+        Ok(Format::Heif) => {
+            HEIF.ask(&[&body]).and_then(|jpeg| files::image(Format::Jpeg, jpeg, None))
+        }
+        Ok(format) => files::image(format, body, None),
+        Err(why) => Err(why.to_string()),
     };
-    let format = format.map_err(|why| refuse(400, &why.to_string()))?;
-    files::image(format, body, None).map_err(|why| refuse(400, &why))
+    image.map_err(|why| refuse(400, &why))
 }

@@ -9,16 +9,16 @@ use parking_lot::Mutex;
 
 use crate::client::images::batches::{Computation, Order};
 use crate::client::images::files::{Content, Image};
-use crate::client::{Client, ClientError, networks};
+use crate::client::{Client, ClientError};
 use crate::types::Digest;
 use crate::wire::client::Refusal;
-use crate::wire::schedule::{Model, Outcome, Wanted};
+use crate::wire::schedule::{Model, ModelKey, Outcome, Wanted};
 
-/// For how long requests join a session. The next one finds out whether the network has been replaced.
+/// For how long requests join a session.
 const SESSION_TIME: Duration = Duration::from_secs(60);
 /// Images that wait to be uploaded.
 const IMAGES_MAX: usize = 8;
-/// Time for an answer, also if the network has to be published first.
+/// Time for an answer, also if the network has to be loaded first.
 const ANSWER_TIME: Duration = Duration::from_secs(120);
 
 pub struct Sessions {
@@ -28,7 +28,7 @@ pub struct Sessions {
 }
 
 /// A network, and whether its labels or its features are wanted.
-type Key = (String, bool);
+type Key = (ModelKey, bool);
 
 /// Images for one network, whose requests came at about the same time.
 struct Session {
@@ -38,7 +38,6 @@ struct Session {
 
 #[derive(Default)]
 struct Answers {
-    model: Option<Model>,
     known: HashMap<Digest, Outcome>,
     /// The requests for images that have no answer yet.
     waiting: HashMap<Digest, Vec<Sender<Outcome>>>,
@@ -81,7 +80,7 @@ impl Drop for Ending {
 }
 
 impl Session {
-    fn ask(&self, image: Image) -> Result<(Model, Outcome), Failure> {
+    fn ask(&self, image: Image) -> Result<Outcome, Failure> {
         let deadline = Instant::now() + ANSWER_TIME;
         let (sender, answer) = bounded(1);
         let is_new = {
@@ -102,15 +101,10 @@ impl Session {
             // If this fails, the answer says why.
             let _ = self.images.send_deadline((0, Content::Image(image)), deadline);
         }
-        let outcome = answer.recv_deadline(deadline);
-        let answers = self.answers.lock();
-        match (outcome, &answers.model) {
-            (Ok(outcome), Some(model)) => Ok((model.clone(), outcome)),
-            _ => {
-                let late = || (503, "the cluster did not answer in time".into());
-                Err(answers.failed.clone().unwrap_or_else(late))
-            }
-        }
+        answer.recv_deadline(deadline).map_err(|_| {
+            let late = || (503, "the cluster did not answer in time".into());
+            self.answers.lock().failed.clone().unwrap_or_else(late)
+        })
     }
 }
 
@@ -119,26 +113,16 @@ impl Sessions {
         Arc::new(Sessions { client, open: Mutex::default() })
     }
 
-    /// Waits for the answer of the network with this name.
+    /// Waits for the answer of a network.
     ///
     /// *Errors*: say why there is none.
     pub fn ask(
         self: &Arc<Self>,
-        model: &str,
+        model: &Model,
         wanted: Wanted,
         image: Image,
-    ) -> Result<(Model, Outcome), Failure> {
-        let key = (model.into(), wanted == Wanted::Features);
-        match self.session(&key).ask(image.clone()) {
-            // The network was replaced: the next session uses the new one.
-            Err((409, _)) => self.session(&key).ask(image),
-            answer => answer,
-        }
-    }
-
-    /// The network with this name was replaced.
-    pub fn forget(&self, model: &str) {
-        self.open.lock().retain(|key, _| key.0 != model);
+    ) -> Result<Outcome, Failure> {
+        self.session(&(model.key(), wanted == Wanted::Features)).ask(image)
     }
 
     fn session(self: &Arc<Self>, key: &Key) -> Arc<Session> {
@@ -178,13 +162,11 @@ impl Sessions {
         images: Receiver<(usize, Content)>,
     ) -> Result<(), ClientError> {
         let mut client = self.client.clone();
-        let model_found = networks::find(&mut client, &key.0)?.model;
         let order = Order {
-            model: model_found.key(),
+            model: key.0.clone(),
             title: "images from HTTP".into(),
             wanted: if key.1 { Wanted::Features } else { Wanted::Ranking },
         };
-        session.answers.lock().model = Some(model_found);
         let mut computation = Computation::start(&mut client, order, images, HashSet::new())?;
         let until = Instant::now() + SESSION_TIME;
         loop {

@@ -153,7 +153,7 @@ async function learn(network) {
     if (network) throw new Error("The cluster has not yet seen the photographs with names. Wait a moment, and try again.");
     return draw();
   }
-  const body = JSON.stringify({ labels: named, images: others.map(it => it.image), name: network });
+  const body = JSON.stringify({ labels: named, images: others.map(it => it.image), name: network, replace: true });
   const answer = await insist(() => lesson === lessons, "train", body).catch(error => {
     // The node has lost what it knew.
     const missing = new Set(error.missing);

@@ -31,7 +31,9 @@ const LEAD: f32 = 3.0;
 /// A label with this many times the probability of [`NOT_SURE`] needs no lead: a photograph can show a dog and a beach.
 const CLEAR_SHARES: f32 = 50.0;
 const INPUT_SIDE_MAX: u32 = 4096;
-const LABELS_MAX: usize = 100_000;
+/// A node holds the decoded images of several tasks, with 12 bytes for each pixel.
+const INPUT_PIXELS_MAX: u32 = 2 << 20;
+pub const LABELS_MAX: usize = 100_000;
 const LABEL_LENGTH_MAX: usize = 200;
 
 /// Networks that come with the program. Users cannot give these names to theirs.
@@ -63,6 +65,15 @@ pub fn check_name(name: &str) -> Result<(), String> {
     }
 }
 
+pub fn check_label(label: &str) -> Result<(), String> {
+    if label.is_empty() || label.len() > LABEL_LENGTH_MAX || label.chars().any(char::is_control) {
+        return Err(format!(
+            "{label:?}: a label has 1 to {LABEL_LENGTH_MAX} bytes and no control characters"
+        ));
+    }
+    Ok(())
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Architecture {
@@ -83,7 +94,7 @@ impl Architecture {
 }
 
 /// Shape of one input, and how an image is scaled to it. At the end, the centre is cut out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Input {
     /// 1 (grey) or 3 (red, green, blue).
@@ -94,6 +105,9 @@ pub struct Input {
     pub resize: Option<Resize>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub filter: Filter,
+    /// Whether a margin of the crop that ends in half a pixel is rounded down, as by Hugging Face. Otherwise as by torchvision.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rounds_down: bool,
 }
 
 /// The size to which an image is scaled, in pixels.
@@ -106,7 +120,7 @@ pub enum Resize {
     Exact([u32; 2]),
 }
 
-/// How an image is scaled, as in Pillow.
+/// How an image is scaled. All but the last one are as in Pillow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Filter {
@@ -117,6 +131,8 @@ pub enum Filter {
     Hamming,
     Bicubic,
     Lanczos,
+    /// Between the four nearest pixels, however many are skipped: what TensorFlow and OpenCV call bilinear.
+    Linear,
 }
 
 impl Input {
@@ -268,6 +284,9 @@ impl Manifest {
                 return Err(format!("{side} = {pixels}: use 1 to {INPUT_SIDE_MAX} pixels"));
             }
         }
+        if height * width > INPUT_PIXELS_MAX {
+            return Err(format!("{width} x {height}: use at most 2 megapixels"));
+        }
         let sides = match self.input.scaling() {
             Resize::Shorter(side) => [side; 2],
             Resize::Exact(sides) => sides,
@@ -319,17 +338,7 @@ impl Manifest {
                 self.labels.len()
             ));
         }
-        let is_invalid = |label: &&String| {
-            label.is_empty()
-                || label.len() > LABEL_LENGTH_MAX
-                || label.chars().any(char::is_control)
-        };
-        match self.labels.iter().find(is_invalid) {
-            Some(label) => Err(format!(
-                "{label:?}: a label has 1 to {LABEL_LENGTH_MAX} bytes and no control characters"
-            )),
-            None => Ok(()),
-        }
+        self.labels.iter().try_for_each(|label| check_label(label))
     }
 
     fn check_layer(&self) -> Result<(), String> {
@@ -391,6 +400,11 @@ impl Manifest {
         let fits =
             |(label, share): &&(String, f32)| label != NOT_SURE && *share >= best / FITTING_SHARES;
         ranked.truncate(ranked.iter().take_while(fits).count().max(1));
+    }
+
+    /// Whether its weights come with the program. No file of a user is published under such a name.
+    pub fn has_own_weights(&self) -> bool {
+        OWN.contains(&self.weights.strip_suffix(self.architecture.extension()).unwrap_or_default())
     }
 
     /// Whether the layer takes the roots of the features, with their signs: so people have taught networks until version 0.1.

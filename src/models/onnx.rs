@@ -3,132 +3,22 @@
 //! An ONNX file can keep weights in other files, which it names. A client packs them into the file. A node refuses
 //! them, or a network could read the node's files.
 //!
-//! *Source*: `onnx.proto` of ONNX, for the numbers of fields and types; "Encoding" in the documentation of Protocol
-//! Buffers.
+//! *Source*: `onnx.proto` of ONNX, for the numbers of fields and types.
+
+mod adapt;
+mod describe;
+mod fields;
 
 use std::borrow::Cow;
-use std::collections::{HashMap, HashSet};
+
+pub use adapt::{Wishes, adapt};
+pub use describe::{Description, Scaling, describe};
+use fields::{MALFORMED, Value, fields, header, last};
 
 /// ONNX files are messages of Protocol Buffers, which are not longer.
 pub const FILE_BYTES_MAX: u64 = i32::MAX as u64;
 /// Deeper messages are refused, because each level takes a part of the stack.
 const DEPTH_MAX: usize = 100;
-const MALFORMED: &str =
-    "it is not an ONNX file, or a part of it is missing: export the network again";
-
-/// A field of a message.
-struct Field<'a> {
-    number: u64,
-    value: Value<'a>,
-    /// Where it begins and ends in the message.
-    begin: usize,
-    end: usize,
-}
-
-#[derive(Clone, Copy)]
-enum Value<'a> {
-    Number(u64),
-    /// A text, or a message.
-    Bytes(&'a [u8]),
-}
-
-/// Iterates over the fields of a message.
-struct Fields<'a> {
-    message: &'a [u8],
-    place: usize,
-}
-
-fn fields(message: &[u8]) -> Fields<'_> {
-    Fields { message, place: 0 }
-}
-
-impl<'a> Fields<'a> {
-    fn number(&mut self) -> Option<u64> {
-        let mut number = 0;
-        for shift in (0..64).step_by(7) {
-            let byte = *self.message.get(self.place)?;
-            self.place += 1;
-            number |= u64::from(byte & 0x7f) << shift;
-            if byte & 0x80 == 0 {
-                return Some(number);
-            }
-        }
-        None
-    }
-
-    fn bytes(&mut self, length: u64) -> Option<Value<'a>> {
-        let end = self.place.checked_add(usize::try_from(length).ok()?)?;
-        let bytes = self.message.get(self.place..end)?;
-        self.place = end;
-        Some(Value::Bytes(bytes))
-    }
-
-    fn field(&mut self) -> Option<Field<'a>> {
-        let begin = self.place;
-        let key = self.number()?;
-        let value = match key & 7 {
-            0 => Value::Number(self.number()?),
-            1 => self.bytes(8)?,
-            2 => {
-                let length = self.number()?;
-                self.bytes(length)?
-            }
-            5 => self.bytes(4)?,
-            _ => return None,
-        };
-        Some(Field { number: key >> 3, value, begin, end: self.place })
-    }
-}
-
-impl<'a> Iterator for Fields<'a> {
-    type Item = Result<Field<'a>, String>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        (self.place < self.message.len()).then(|| self.field().ok_or_else(|| MALFORMED.into()))
-    }
-}
-
-/// The texts or messages in the fields with this number.
-fn all(message: &[u8], number: u64) -> Result<Vec<&[u8]>, String> {
-    let mut found = Vec::new();
-    for field in fields(message) {
-        let field = field?;
-        if let (true, Value::Bytes(bytes)) = (field.number == number, field.value) {
-            found.push(bytes);
-        }
-    }
-    Ok(found)
-}
-
-/// The last of them. Empty if there is none, as if it had no fields.
-fn last(message: &[u8], number: u64) -> Result<&[u8], String> {
-    Ok(all(message, number)?.pop().unwrap_or_default())
-}
-
-fn varint(mut number: u64) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    while number > 0x7f {
-        bytes.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    bytes.push(number as u8);
-    bytes
-}
-
-/// Begins a field whose content has this length.
-fn header(number: u64, length: usize) -> Vec<u8> {
-    [varint(number << 3 | 2), varint(length as u64)].concat()
-}
-
-/// A field with a text or a message.
-pub fn field(number: u64, content: &[u8]) -> Vec<u8> {
-    [&header(number, content.len()), content].concat()
-}
-
-/// A field with an integer.
-pub fn integer(number: u64, value: u64) -> Vec<u8> {
-    [varint(number << 3), varint(value)].concat()
-}
 
 /// Messages that can contain tensors.
 #[derive(Clone, Copy)]
@@ -240,74 +130,6 @@ fn pack_tensor<'a>(tensor: &'a [u8], read: Read) -> Result<Option<Parts<'a>>, St
     Ok(Some(parts))
 }
 
-/// What a network takes and gives.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Description {
-    /// The sides of the input. `None` where any size is possible.
-    pub input: Vec<Option<u64>>,
-    /// The number of the labels, if the file says it.
-    pub labels: Option<u64>,
-    /// Whether the first output has probabilities. Otherwise it has logits.
-    pub gives_probabilities: bool,
-}
-
-pub fn describe(file: &[u8]) -> Result<Description, String> {
-    let graph = last(file, 7)?;
-    let name = |message| last(message, 1);
-    // Older exporters list the weights as inputs too.
-    let weights = all(graph, 5)?.into_iter().map(|tensor| last(tensor, 8));
-    let weights: HashSet<&[u8]> = weights.collect::<Result<_, _>>()?;
-    let mut inputs = all(graph, 11)?.into_iter();
-    let input = inputs.find(|input| name(input).is_ok_and(|name| !weights.contains(name)));
-    let output = all(graph, 12)?.into_iter().next();
-    let (Some(input), Some(output)) = (input, output) else {
-        return Err(MALFORMED.into());
-    };
-    Ok(Description {
-        input: sides(input)?,
-        labels: sides(output)?.pop().flatten(),
-        gives_probabilities: gives_probabilities(graph, name(output)?)?,
-    })
-}
-
-/// The sides of an input or an output.
-fn sides(value: &[u8]) -> Result<Vec<Option<u64>>, String> {
-    let tensor = last(last(value, 2)?, 1)?;
-    let mut sides = Vec::new();
-    for side in all(last(tensor, 2)?, 1)? {
-        let mut length = None;
-        for field in fields(side) {
-            if let (1, Value::Number(number)) = (field.as_ref()?.number, field?.value) {
-                length = Some(number);
-            }
-        }
-        sides.push(length);
-    }
-    Ok(sides)
-}
-
-/// Whether the output with this name comes from a softmax or a sigmoid.
-fn gives_probabilities(graph: &[u8], output: &[u8]) -> Result<bool, String> {
-    let mut nodes = HashMap::new();
-    for node in all(graph, 1)? {
-        for output in all(node, 2)? {
-            nodes.insert(output, node);
-        }
-    }
-    let mut name = output;
-    while let Some(node) = nodes.remove(name) {
-        match last(node, 4)? {
-            b"Softmax" | b"Sigmoid" => return Ok(true),
-            // These change no number.
-            b"Identity" | b"Reshape" | b"Flatten" | b"Squeeze" | b"Unsqueeze" | b"Cast" => {
-                name = all(node, 1)?.first().copied().unwrap_or_default();
-            }
-            _ => break,
-        }
-    }
-    Ok(false)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -330,9 +152,10 @@ mod tests {
             let outputs = [value("out", 1, &[-1, 37]), value("more", 1, &[5])];
             file(graph(&nodes, &[weights("w", 1, &[7], vec![0; 28])], &inputs, &outputs))
         };
-        let found = describe(&network("Relu")).expect("valid");
+        let file = network("Relu");
+        let found = describe(&file).expect("valid");
         assert_eq!(found.input, [None, Some(3), Some(96), Some(128)]);
-        assert_eq!((found.labels, found.gives_probabilities), (Some(37), false));
+        assert_eq!((found.outputs, found.gives_probabilities), (Some(37), false));
         for last in ["Softmax", "Sigmoid"] {
             assert!(describe(&network(last)).expect("valid").gives_probabilities);
         }

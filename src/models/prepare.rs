@@ -37,14 +37,14 @@ pub const DECODING: u32 = 2;
 /// Larger files are refused.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Images with a longer side are refused.
-pub const SIDE_MAX: u32 = 16_384;
+pub const SIDE_MAX: u32 = 65_535;
 /// Images with more pixels are refused.
 pub const PIXELS_MAX: u64 = 64 << 20;
 /// Memory for a decoded image, including what the decoder holds at the same time:
-/// [`PIXELS_MAX`] of 8 bytes.
-pub const DECODED_BYTES_MAX: u64 = 8 * PIXELS_MAX;
+/// [`PIXELS_MAX`] of 8 bytes, twice.
+pub const DECODED_BYTES_MAX: u64 = 16 * PIXELS_MAX;
 /// Images that take more memory are decoded one at a time.
-const LARGE_BYTES: u64 = DECODED_BYTES_MAX / 8;
+const LARGE_BYTES: u64 = PIXELS_MAX;
 /// A JPEG file is decoded at least this many times as large as the network needs it, so that the filter for scaling
 /// decides what the pixels look like. Source: Pillow's `reducing_gap`.
 const REDUCING_GAP: u32 = 2;
@@ -80,10 +80,10 @@ pub enum ImageError {
 }
 
 /// Held while a large image is in memory.
-type Turn = Option<MutexGuard<'static, ()>>;
+pub type Turn = Option<MutexGuard<'static, ()>>;
 
 /// Refuses an image by its size when decoded, before any pixel is. `bytes` is the memory that this takes at once.
-fn check_size((width, height): (u32, u32), bytes: u64) -> Result<Turn, ImageError> {
+pub fn check_size((width, height): (u32, u32), bytes: u64) -> Result<Turn, ImageError> {
     static LARGE: Mutex<()> = Mutex::new(());
     let pixels = u64::from(width) * u64::from(height);
     if width.max(height) > SIDE_MAX || pixels > PIXELS_MAX || bytes > DECODED_BYTES_MAX {
@@ -188,9 +188,11 @@ impl Span {
 
     /// The range that becomes the middle `wanted` pixels if `whole` pixels are scaled to
     /// `scaled`.
-    fn middle(whole: u32, scaled: u32, wanted: u32) -> Span {
+    fn middle(whole: u32, scaled: u32, wanted: u32, rounds_down: bool) -> Span {
         let scale = f64::from(whole) / f64::from(scaled);
-        let from = f64::from(margin(scaled, wanted)) * scale;
+        let margin =
+            if rounds_down { scaled.saturating_sub(wanted) / 2 } else { margin(scaled, wanted) };
+        let from = f64::from(margin) * scale;
         Span { from, length: f64::from(wanted) * scale }.within(whole)
     }
 
@@ -249,6 +251,8 @@ fn transformation(orientation: Orientation) -> (bool, bool, bool) {
 /// Smallest side of an image that is decoded for `input`.
 fn side_min(input: &Input) -> u32 {
     let side = match input.scaling() {
+        // These filters take single pixels, which a smaller image does not have.
+        _ if matches!(input.filter, Filter::Nearest | Filter::Linear) => u32::MAX,
         Resize::Shorter(side) => side,
         Resize::Exact([height, width]) => height.max(width),
     };
@@ -270,8 +274,8 @@ fn kept(
         Resize::Shorter(side) => scaled_size(size.0, size.1, side),
         Resize::Exact([height, width]) => (width, height),
     };
-    let across = Span::middle(upright.0, scaled.0, input.width);
-    let down = Span::middle(upright.1, scaled.1, input.height);
+    let across = Span::middle(upright.0, scaled.0, input.width, input.rounds_down);
+    let down = Span::middle(upright.1, scaled.1, input.height, input.rounds_down);
     let (mut columns, mut rows) = turned((across, down), transposed);
     if columns_reversed {
         columns = columns.mirrored(stored.0);
@@ -333,6 +337,7 @@ fn scale(
 ) -> Result<DynamicImage, ImageError> {
     let algorithm = match filter {
         Filter::Nearest => ResizeAlg::Nearest,
+        Filter::Linear => ResizeAlg::Interpolation(FilterType::Bilinear),
         Filter::Box => ResizeAlg::Convolution(FilterType::Box),
         Filter::Bilinear => ResizeAlg::Convolution(FilterType::Bilinear),
         Filter::Hamming => ResizeAlg::Convolution(FilterType::Hamming),

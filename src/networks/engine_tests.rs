@@ -22,7 +22,7 @@ pub(crate) fn committed(name: &str) -> (Manifest, Vec<u8>) {
 }
 
 fn load(manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Network>> {
-    Engines::new("cpu")?.load_known(manifest, weights)
+    Engines::new("cpu")?.start(manifest, weights, true)
 }
 
 pub(crate) fn labelled_digits() -> Option<Vec<Labelled>> {

@@ -1,5 +1,5 @@
 //! Networks. Each engine has one task: libtorch trains and runs the project's two networks, LeNet and ResNet-50.
-//! ONNX Runtime runs all others.
+//! ONNX Runtime runs all others: those of strangers in processes of their own.
 //!
 //! This is a package of its own, so that everything else is compiled without libtorch.
 //! Manifests and images are in `dlc::models`.
@@ -10,19 +10,20 @@ mod folded;
 mod lenet;
 mod onnx;
 mod resnet50;
-pub mod texts;
+pub mod risky;
+mod texts;
 pub mod training;
-pub mod trial;
 mod weights;
 pub mod words;
 
 use anyhow::{Error, Result, ensure};
-use dlc::models::manifest::{Architecture, Manifest, OWN};
+use dlc::models::manifest::{Architecture, Manifest};
 use dlc::threads::{Network, NetworkLoader};
 use dlc::types::Digest;
 
 use engine::Engine;
 use onnx::OnnxLoader;
+use risky::IsolatedNetwork;
 
 /// Loads each network into its engine.
 pub struct Engines {
@@ -37,10 +38,15 @@ impl Engines {
         Ok(Engines { device, onnx })
     }
 
-    /// Loads a network that needs no trial, and runs it once.
+    /// Loads a network, and runs it once. One that `is_trusted` runs in this process.
     ///
     /// *Errors*: say what is wrong with the weights, or does not fit the manifest.
-    pub fn load_known(&mut self, manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Network>> {
+    pub fn start(
+        &mut self,
+        manifest: &Manifest,
+        weights: &[u8],
+        is_trusted: bool,
+    ) -> Result<Box<dyn Network>> {
         let digest = Digest::of(weights);
         let wanted = manifest.weights_digest().unwrap_or(digest);
         ensure!(
@@ -48,7 +54,10 @@ impl Engines {
             "the weights have digest {digest} instead of {wanted}: fetch or train them again"
         );
         let network: Box<dyn Network> = match manifest.architecture {
-            Architecture::Onnx => Box::new(self.onnx.load(manifest.input, weights, digest)?),
+            Architecture::Onnx if is_trusted => {
+                Box::new(self.onnx.load(manifest.input, weights, digest)?)
+            }
+            Architecture::Onnx => Box::new(IsolatedNetwork::start(weights, manifest.input)?),
             _ => Box::new(Engine::start(manifest, weights, self.device)?),
         };
         checked(network, manifest)
@@ -77,11 +86,7 @@ fn checked(network: Box<dyn Network>, manifest: &Manifest) -> Result<Box<dyn Net
 
 impl NetworkLoader for Engines {
     fn load(&mut self, manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Network>, String> {
-        let is_harmless = manifest.architecture != Architecture::Onnx
-            || OWN.contains(&&manifest.name[..])
-            || self.onnx.knows(&Digest::of(weights));
-        let trial = if is_harmless { Ok(()) } else { trial::run(weights, &manifest.input) };
-        let loaded = trial.and_then(|()| self.load_known(manifest, weights));
+        let loaded = self.start(manifest, weights, manifest.has_own_weights());
         loaded.map_err(|error| format!("network {}: {error}", manifest.name))
     }
 

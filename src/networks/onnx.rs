@@ -6,9 +6,11 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
-use dlc::models::manifest::Input;
+use dlc::isolated::{TimeLimit, own_memory};
+use dlc::models::manifest::{Input, LABELS_MAX};
 use dlc::models::onnx;
 use dlc::models::outputs::softmax;
 use dlc::threads::{Network, free_memory};
@@ -18,6 +20,7 @@ use ort::session::Session;
 use ort::value::{Outlet, TensorElementType, TensorRef, ValueType};
 use parking_lot::Mutex;
 use rayon::prelude::*;
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::engine::lanes;
 use crate::error::first_line;
@@ -29,6 +32,15 @@ const MEMORY_SHARE: u64 = 2;
 const STARTING_MAX: usize = 4;
 /// Images that a session computes together, at most.
 const TOGETHER: usize = 8;
+/// In an isolated process, fewer if they would need more time or memory than this.
+const TOGETHER_TIME: Duration = Duration::from_millis(250);
+const TOGETHER_BYTES: u64 = 256 << 20;
+/// Images may take so many times the time and the memory of those in the trial, and a little more time.
+const TIME_FACTOR: u32 = 8;
+const MEMORY_FACTOR: u64 = 4;
+/// An image may seem to need nothing, because it has used memory that was free.
+const IMAGE_BYTES_MIN: u64 = 4 << 20;
+const TIME_MIN: Duration = Duration::from_millis(300);
 /// The name of the output with the numbers before the last layer.
 const FEATURES: &str = "features";
 
@@ -39,8 +51,8 @@ pub struct OnnxLoader {
 }
 
 pub struct OnnxNetwork {
-    input: Input,
-    sessions: Arc<Sessions>,
+    pub(super) input: Input,
+    pub(super) sessions: Arc<Sessions>,
 }
 
 /// What runs a network.
@@ -49,25 +61,30 @@ pub(super) struct Sessions {
     wide: Mutex<Session>,
     /// They compute at the same time. Empty if there is one lane, or no room for two.
     narrow: Vec<Mutex<Session>>,
-    /// Whether the network accepts several images at once.
-    takes_batches: bool,
+    /// Images that a session computes at once, at most.
+    together: usize,
     gives_probabilities: bool,
+    /// What a session needs for itself.
+    session_bytes: u64,
+    /// What an image has needed in the trial, on all threads together.
+    image_bytes: u64,
+    image_time: Duration,
+    /// Whether this process ends if images take much longer.
+    is_limited: bool,
 }
 
 impl OnnxLoader {
-    /// Whether a network with this file is loaded, so that the file is known to be harmless.
-    pub fn knows(&self, digest: &Digest) -> bool {
-        let loaded = self.loaded.get(digest);
-        loaded.is_some_and(|sessions| sessions.strong_count() > 0)
-    }
-
     /// `digest` is that of the file.
     ///
     /// *Errors*: as [`Sessions::start`].
     pub fn load(&mut self, input: Input, file: &[u8], digest: Digest) -> Result<OnnxNetwork> {
         let sessions = match self.loaded.get(&digest).and_then(Weak::upgrade) {
             Some(sessions) => sessions,
-            None => Arc::new(Sessions::start(file, &input)?),
+            None => {
+                let mut sessions = Sessions::start(file, &input)?;
+                sessions.add_lanes(file)?;
+                Arc::new(sessions)
+            }
         };
         self.loaded.retain(|_, sessions| sessions.strong_count() > 0);
         self.loaded.insert(digest, Arc::downgrade(&sessions));
@@ -94,21 +111,16 @@ impl OnnxNetwork {
     fn compute(&self, batch: &[f32], count: usize, output: Output) -> Result<Vec<Vec<f32>>> {
         let (each, narrow) = (self.input.len(), &self.sessions.narrow);
         if narrow.is_empty() || count < narrow.len() {
-            let together = if self.sessions.takes_batches { TOGETHER } else { 1 };
             let mut session = self.sessions.wide.lock();
-            let parts = batch.chunks(together * each);
-            let numbers = parts.map(|images| run(&mut session, images, &self.input, output));
+            let parts = batch.chunks(self.sessions.together * each);
+            let numbers = parts.map(|images| self.run(&mut session, images, output));
             return Ok(numbers.collect::<Result<Vec<_>>>()?.concat());
         }
         // The parts get smaller, so that all lanes end at about the same time.
         let next = Mutex::new(0..count);
         let take = || {
             let mut rest = next.lock();
-            let together = if self.sessions.takes_batches {
-                (rest.len() / (2 * narrow.len())).clamp(1, TOGETHER)
-            } else {
-                1
-            };
+            let together = (rest.len() / (2 * narrow.len())).clamp(1, self.sessions.together);
             let part = rest.start..count.min(rest.start + together);
             rest.start = part.end;
             (!part.is_empty()).then_some(part)
@@ -117,7 +129,7 @@ impl OnnxNetwork {
             let mut session = narrow[lane].lock();
             let parts = std::iter::from_fn(take).map(|part| {
                 let images = &batch[part.start * each..part.end * each];
-                Ok((part.start, run(&mut session, images, &self.input, output)?))
+                Ok((part.start, self.run(&mut session, images, output)?))
             });
             parts.collect::<Result<Vec<_>>>()
         };
@@ -125,6 +137,13 @@ impl OnnxNetwork {
         let mut parts = lanes.map(compute).collect::<Result<Vec<_>>>()?.concat();
         parts.sort_by_key(|(first, _)| *first);
         Ok(parts.into_iter().flat_map(|(_, numbers)| numbers).collect())
+    }
+
+    fn run(&self, session: &mut Session, images: &[f32], output: Output) -> Result<Vec<Vec<f32>>> {
+        let count = (images.len() / self.input.len()) as u32;
+        let time = TIME_MIN + TIME_FACTOR * count * self.sessions.image_time;
+        let _limit = self.sessions.is_limited.then(|| TimeLimit::of_thread(time)).transpose()?;
+        run(session, images, &self.input, output)
     }
 }
 
@@ -135,6 +154,8 @@ enum Output {
 }
 
 impl Sessions {
+    /// Starts the wide session, and tries it with two images of noise.
+    ///
     /// *Errors*: say what is wrong with the file, or what does not fit.
     pub(super) fn start(file: &[u8], input: &Input) -> Result<Sessions> {
         let refuse = |external: onnx::External| {
@@ -145,14 +166,19 @@ impl Sessions {
         };
         onnx::pack(file, &mut { refuse }).map_err(anyhow::Error::msg)?;
         let description = onnx::describe(file).map_err(anyhow::Error::msg)?;
-        let (mut wide, narrow) = start_sessions(file)?;
+        let before = own_memory("VmRSS:");
+        let mut wide = start_session(file, lanes())?;
+        // While a session starts, it holds the weights twice.
+        let session_bytes = own_memory("VmRSS:").saturating_sub(before).max(2 * file.len() as u64);
+        release_freed_memory();
         let is_single = check_input(wide.inputs(), input)?;
         let mut random = Rng::new(2);
         let images: Vec<f32> = (0..2 * input.len()).map(|_| 4.0 * random.unit() - 2.0).collect();
         let mut run = |images: &[f32]| run(&mut wide, images, input, Output::Answers);
+        let (bytes, time) = (own_memory("VmData:"), own_time());
         let (first, second) = images.split_at(input.len());
         let together = if is_single { None } else { run(&images).ok() };
-        let takes_batches = together.is_some();
+        let most = if together.is_some() { TOGETHER } else { 1 };
         let answers = match together {
             Some(answers) => answers,
             None => match run(first)? {
@@ -160,6 +186,8 @@ impl Sessions {
                 answers => answers,
             },
         };
+        let image_bytes = own_memory("VmData:").saturating_sub(bytes).max(IMAGE_BYTES_MIN);
+        let image_time = (own_time() - time) / answers.len() as u32;
         let gives_probabilities =
             description.gives_probabilities || answers.iter().all(|it| is_distribution(it));
         ensure!(
@@ -168,29 +196,38 @@ impl Sessions {
         );
         Ok(Sessions {
             wide: Mutex::new(wide),
-            narrow: narrow.into_iter().map(Mutex::new).collect(),
-            takes_batches,
+            narrow: Vec::new(),
+            together: most,
             gives_probabilities,
+            session_bytes,
+            image_bytes,
+            image_time,
+            is_limited: false,
         })
     }
-}
 
-/// Returns a session with the threads of all lanes, and as many narrow ones as the free memory allows.
-fn start_sessions(file: &[u8]) -> Result<(Session, Vec<Session>)> {
-    let before = own_memory();
-    let wide = start_session(file, lanes())?;
-    // While a session starts, it holds the weights twice.
-    let each = own_memory().saturating_sub(before).max(2 * file.len() as u64);
-    release_freed_memory();
-    let room = free_memory().map_or(u64::MAX, |free| free / MEMORY_SHARE / each);
-    let (copies, mut narrow) = (lanes().min(room as usize), Vec::new());
-    while copies > 1 && narrow.len() < copies {
-        let next = (narrow.len()..copies.min(narrow.len() + STARTING_MAX)).into_par_iter();
-        let next = next.map(|_| start_session(file, lanes() / copies));
-        narrow.extend(next.collect::<Result<Vec<_>>>()?);
-        release_freed_memory();
+    /// Starts as many narrow sessions as the free memory allows.
+    pub(super) fn add_lanes(&mut self, file: &[u8]) -> Result<()> {
+        let each = self.session_bytes + self.image_bytes;
+        let room = free_memory().map_or(u64::MAX, |free| free / MEMORY_SHARE / each);
+        let (copies, narrow) = (lanes().min(room as usize), &mut self.narrow);
+        while copies > 1 && narrow.len() < copies {
+            let next = (narrow.len()..copies.min(narrow.len() + STARTING_MAX)).into_par_iter();
+            let next = next.map(|_| start_session(file, lanes() / copies).map(Mutex::new));
+            narrow.extend(next.collect::<Result<Vec<_>>>()?);
+            release_freed_memory();
+        }
+        Ok(())
     }
-    Ok((wide, narrow))
+
+    /// Limits the time of images from now on. Returns the bytes that all sessions together may need for them.
+    pub(super) fn limit(&mut self) -> u64 {
+        let fitting = TOGETHER_TIME.div_duration_f32(self.image_time) as usize;
+        self.together =
+            fitting.min((TOGETHER_BYTES / self.image_bytes) as usize).clamp(1, self.together);
+        self.is_limited = true;
+        MEMORY_FACTOR * self.image_bytes * (self.together * (self.narrow.len() + 1)) as u64
+    }
 }
 
 fn release_freed_memory() {
@@ -198,11 +235,9 @@ fn release_freed_memory() {
     unsafe { libc::malloc_trim(0) };
 }
 
-/// The memory of this process, in bytes. 0 if the system does not tell.
-fn own_memory() -> u64 {
-    let statistics = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let pages = statistics.split(' ').nth(1).and_then(|it| it.parse().ok());
-    pages.unwrap_or(0) * rustix::param::page_size() as u64
+/// For how long this process has computed.
+fn own_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
 /// Whether the numbers are probabilities that add up to one, as after a softmax in any form. Rounding to 8 bits may
@@ -259,7 +294,12 @@ fn run(
     output: Output,
 ) -> Result<Vec<Vec<f32>>> {
     let count = images.len() / input.len();
-    let failed = |error: ort::Error| anyhow!("ONNX Runtime fails: {}", first_line(error.message()));
+    let failed = |error: ort::Error| match error.message() {
+        why if why.contains("Failed to allocate") || why.contains("bad_alloc") => {
+            anyhow!("it needs too much memory")
+        }
+        why => anyhow!("ONNX Runtime fails: {}", first_line(why)),
+    };
     let [channels, height, width] =
         [input.channels, input.height, input.width].map(|it| it as usize);
     let tensor =
@@ -281,7 +321,7 @@ fn run(
     ensure!(
         shape.len() >= 2
             && shape[0] == count as i64
-            && shape[1] > 0
+            && (1..=LABELS_MAX as i64).contains(&shape[1])
             && shape[2..].iter().all(|side| *side == 1),
         unusable()
     );

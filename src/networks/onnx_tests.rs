@@ -6,7 +6,7 @@ use test_support::onnx::{columns, external, file, graph, integer, integers, node
 
 fn input(channels: u32, side: u32) -> Input {
     let (height, width) = (side, side);
-    Input { channels, height, width, resize: None, filter: Default::default() }
+    Input { channels, height, width, ..Input::default() }
 }
 
 fn load(input: Input, file: &[u8]) -> Result<OnnxNetwork> {
@@ -98,12 +98,11 @@ fn files_that_cannot_be_used_are_refused_with_a_reason() {
 fn networks_with_the_same_file_share_its_sessions() {
     let (mut loader, file) = (OnnxLoader::default(), columns(3, 2));
     let digest = Digest::of(&file);
-    assert!(!loader.knows(&digest));
     let first = loader.load(input(3, 2), &file, digest).expect("valid");
     let second = loader.load(input(3, 2), &file, digest).expect("valid");
     assert!(Arc::ptr_eq(&first.sessions, &second.sessions));
     drop((first, second));
-    assert!(!loader.knows(&digest));
+    assert_eq!(loader.loaded[&digest].strong_count(), 0);
 }
 
 /// Largest allowed difference of a logit.

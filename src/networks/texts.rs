@@ -23,23 +23,19 @@ impl Texts {
         Texts { models, loaded: Mutex::default() }
     }
 
-    /// Returns the numbers of each text, as a vector of the length 1.
+    /// Returns the numbers of a text, as a vector of the length 1.
     ///
     /// *Errors*: the network is missing, or does not work.
-    pub fn encode(&self, texts: &[String]) -> Result<Vec<Vec<f32>>> {
+    pub fn encode(&self, text: &str) -> Result<Vec<f32>> {
         let mut loaded = self.loaded.lock();
         let (tokens, session) = match loaded.take() {
             Some(known) => loaded.insert(known),
             None => loaded.insert(load(&self.models)?),
         };
-        let encoded = texts.iter().map(|text| {
-            let tokens = tokens.of(text);
-            let tensor = TensorRef::from_array_view(([1, LENGTH], &tokens[..]))?;
-            let results = session.run(ort::inputs![tensor])?;
-            let (_, numbers) = results[0].try_extract_tensor::<f32>()?;
-            Ok(numbers.to_vec())
-        });
-        encoded.collect()
+        let tokens = tokens.of(text);
+        let tensor = TensorRef::from_array_view(([1, LENGTH], &tokens[..]))?;
+        let results = session.run(ort::inputs![tensor])?;
+        Ok(results[0].try_extract_tensor::<f32>()?.1.to_vec())
     }
 }
 

@@ -22,8 +22,8 @@ pub fn write(models: &Path) -> Result<usize> {
     let words = parse_words(&models.join("everyday.txt").display().to_string())?;
     let encoder = Texts::new(models.into());
     let rows = words.iter().map(|word| {
-        let sentences: Vec<String> = word.texts.iter().map(|it| sentence(it)).collect();
-        Ok(direction(encoder.encode(&sentences)?.into_iter(), SCALE))
+        let texts = word.texts.iter().map(|it| encoder.encode(&sentence(it)));
+        Ok(direction(texts.collect::<Result<Vec<_>>>()?.into_iter(), SCALE))
     });
     let mut rows = rows.collect::<Result<Vec<Vec<f32>>>>()?;
     // The label for photographs that no word fits.

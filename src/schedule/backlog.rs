@@ -3,7 +3,7 @@
 //! Decides: the [`State`] of each input without a row. Leaves to others: which job is served, and
 //! every rule about nodes.
 //!
-//! A node gets inputs in this order: failed and returned ones; fresh ones that it was told to
+//! A node gets inputs in this order: failed ones, one by one; returned ones; fresh ones that it was told to
 //! prefetch; fresh ones that it holds; other fresh ones; fresh ones that another node was told
 //! to prefetch. Last, and one by one, come quarantined inputs.
 //!
@@ -161,10 +161,13 @@ impl Backlog {
         count: usize,
         holds: &dyn Fn(u32) -> bool,
     ) -> Vec<u32> {
+        // Alone, because its neighbour in a task may have caused the error.
+        if let Some(failed) = self.retries(node, is_alone).next() {
+            return vec![failed];
+        }
         let is_foreign = |state: &State| matches!(state, Hinted(other) if other != node);
         let foreign = self.states.iter().filter(|(_, state)| is_foreign(state));
-        let order = (self.retries(node, is_alone))
-            .chain(self.inputs(&Returned))
+        let order = (self.inputs(&Returned))
             .chain(self.inputs(&Hinted(node.clone())))
             .chain(self.fresh(holds))
             .chain(foreign.map(|(input, _)| *input));

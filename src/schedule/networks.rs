@@ -108,7 +108,7 @@ impl Networks {
         Some((files, needed.chain(trials).collect()))
     }
 
-    /// These networks had to make room for another one.
+    /// These networks had to make room for another one, or their processes have ended.
     pub fn handle_unloaded(&mut self, networks: &[ModelKey]) {
         self.loaded.retain(|key| !networks.contains(key));
     }

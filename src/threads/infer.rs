@@ -8,18 +8,19 @@ use crossbeam_channel::{Receiver, Sender};
 
 use super::Shared;
 use super::counters::{add, count};
-use super::load::Loaded;
+use super::load::{Loaded, Networks};
 use super::priority::Priority;
 use crate::models::layer::Matrix;
 use crate::models::outputs::pack_features;
 use crate::node::io::NodeEvent;
 use crate::types::Time;
-use crate::wire::schedule::{Outcome, TaskResult, Wanted};
+use crate::wire::schedule::{ModelKey, Outcome, TaskResult, Wanted};
 
 /// A task whose inputs are decoded.
 pub(super) struct Task {
     /// So far it has the rows of the inputs that could not be read or decoded.
     pub(super) result: TaskResult,
+    pub(super) model: ModelKey,
     pub(super) loaded: Arc<Loaded>,
     pub(super) wanted: Wanted,
     /// For each input in `pixels`, its index in the job.
@@ -33,6 +34,7 @@ pub(super) struct Task {
 pub(super) fn run(
     tasks: Receiver<Task>,
     results: Sender<NodeEvent>,
+    networks: &Networks,
     shared: &Shared,
 ) -> Result<(), String> {
     Priority::Computing.apply();
@@ -52,6 +54,11 @@ pub(super) fn run(
         let (answers, mut result) = (answers.unwrap_or_else(failed), task.result);
         result.rows.extend(task.indices.into_iter().zip(answers));
         result.rows.sort_by_key(|(index, _)| *index);
+        if task.loaded.network.has_ended() {
+            // Other jobs go on while the node loads it again. Sending fails if the process stops.
+            networks.remove(&task.model);
+            let _ = results.send(NodeEvent::Unloaded(vec![task.model]));
+        }
         if results.send(NodeEvent::TaskDone(result)).is_err() {
             break;
         }

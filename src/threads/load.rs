@@ -28,6 +28,8 @@ const MODEL_BYTES_MAX: u64 = 2 << 30;
 const TABLE_BYTES_MAX: u64 = 1 << 30;
 /// A loaded network takes up to this many times the bytes of its file, and once more for each lane.
 const MEMORY_FOR_FILE: u64 = 3;
+/// And so many bytes for its process and its images.
+const MEMORY_MIN: u64 = 256 << 20;
 
 /// Loads networks.
 pub trait NetworkLoader: Send {
@@ -47,6 +49,11 @@ pub trait Network: Send + Sync {
 
     /// As `classify`, but returns the numbers before the last layer.
     fn features(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String>;
+
+    /// Whether the process of this network has ended, so that it must be loaded again.
+    fn has_ended(&self) -> bool {
+        false
+    }
 }
 
 pub(super) enum LoadCommand {
@@ -83,6 +90,10 @@ impl Networks {
     pub(super) fn insert(&self, key: ModelKey, now: Time, loaded: Loaded) {
         let loaded = Arc::new(loaded);
         self.0.lock().insert(key, Entry { loaded, used: now });
+    }
+
+    pub(super) fn remove(&self, key: &ModelKey) {
+        self.0.lock().remove(key);
     }
 
     /// Unloads networks until there is room: the one that was idle longest comes first. Those in `needed` stay.
@@ -130,7 +141,7 @@ impl LoadThread {
     fn load(&mut self, files: &ModelFiles, needed: &BTreeSet<ModelKey>) -> NodeEvent {
         let network = files.key();
         let copies = MEMORY_FOR_FILE + rayon::current_num_threads() as u64;
-        let wanted = copies * files.weights.blob.bytes;
+        let wanted = MEMORY_MIN + copies * files.weights.blob.bytes;
         let unloaded =
             self.networks.make_room(needed, || free_memory().is_none_or(|free| free >= wanted));
         if !unloaded.is_empty() {

@@ -30,6 +30,8 @@
 //! | `users` | stops a node that `dlc` has started for itself, when no command uses it any more | `bin/node.rs` |
 //! | `console` | runs the commands that are typed at the node's prompt | `console::stdin` |
 //!
+//! `load` and `infer` also wait for the processes of users' networks ([`crate::isolated`]).
+//!
 //! An introducer has only `ping`, `keys`, `connections` and `connection-N` (`introducer`).
 //!
 //! # Channels
@@ -122,7 +124,7 @@ use wake::Waker;
 pub use address::outside;
 pub use introducer::start_introducer;
 pub use load::{Network, NetworkLoader};
-pub use memory::free_memory;
+pub use memory::{free_memory, number_in};
 pub use sockets::{BindError, Bound, bind, listen_everywhere};
 pub use start::{own_address, replace_identity, start};
 

@@ -61,7 +61,7 @@ impl PrepareThread {
         let (rows, waited) = Default::default();
         let mut result = TaskResult { id, rows, waited };
         let Some(loaded) = self.networks.get(&model, assigned) else {
-            // It has just made room for another one.
+            // It has just ended, or made room for another one.
             let why = format!("network {} is not loaded on this node", model.0);
             let row = |input: &AssignedInput| (input.index, Outcome::Unread(why.clone()));
             result.rows.extend(inputs.iter().map(row));
@@ -90,7 +90,8 @@ impl PrepareThread {
         if indices.is_empty() {
             return self.results.send(NodeEvent::TaskDone(result)).is_ok();
         }
-        let task = Task { result, loaded, wanted: assignment.wanted, indices, pixels, assigned };
+        let task =
+            Task { result, model, loaded, wanted: assignment.wanted, indices, pixels, assigned };
         self.infer.send(task).is_ok()
     }
 

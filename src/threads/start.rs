@@ -295,13 +295,13 @@ fn start_inference(
         shared: shared.clone(),
         results: results.clone(),
         infer,
-        networks,
+        networks: networks.clone(),
         prefetcher: Prefetcher::default(),
     };
     let supervisor = &shared.supervisor;
     supervisor.spawn("prepare", move || thread.run(assignments))?;
     let (own, results) = (shared.clone(), results.clone());
-    supervisor.spawn("infer", move || infer::run(tasks, results, &own))?;
+    supervisor.spawn("infer", move || infer::run(tasks, results, &networks, &own))?;
     Ok(prepare)
 }
 

@@ -463,12 +463,20 @@ impl Row {
     /// The row as a line of the result file, with its line break (RFC 4180 quoting).
     pub fn to_csv(&self) -> String {
         let (label, confidence, error) = match self.outcome.label() {
-            Ok((label, confidence)) => (label, format!("{confidence:.6}"), ""),
-            Err(error) => ("", String::new(), error),
+            Ok((label, confidence)) => (csv_label(label), format!("{confidence:.6}"), ""),
+            Err(error) => (String::new(), String::new(), error),
         };
-        let line = csv_line([self.file.as_str(), label, &confidence, error]);
+        let line = csv_line([self.file.as_str(), &label, &confidence, error]);
         String::from_utf8(line).expect("all fields are text")
     }
+}
+
+/// A label in a table. A stranger's network may have one that a spreadsheet would run as a formula.
+pub fn csv_label(label: &str) -> String {
+    let text = label.trim_start();
+    let is_formula =
+        text.starts_with('=') || text.starts_with(['+', '-', '@']) && text.contains(['(', '|']);
+    format!("{}{label}", if is_formula { "'" } else { "" })
 }
 
 /// A line of CSV with its line break. The fields are bytes, because paths need not be UTF-8.

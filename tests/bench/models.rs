@@ -93,7 +93,7 @@ fn runners(
     threads: usize,
 ) -> Result<Vec<(&'static str, Run)>> {
     let bytes = std::fs::read(weights).with_context(|| weights.display().to_string())?;
-    let network = Engines::new("cpu")?.load_known(manifest, &bytes)?;
+    let network = Engines::new("cpu")?.start(manifest, &bytes, manifest.has_own_weights())?;
     let mut runners = vec![("ours", ours(network, manifest))];
     if manifest.architecture == Architecture::Onnx {
         for name in ["onnxruntime", "openvino"] {
@@ -109,6 +109,7 @@ fn runners(
 
 fn main() -> Result<()> {
     // As `node` does.
+    networks::risky::run_if_isolated();
     engine::restart_with_settings().ok();
     let only = std::env::args().nth(1);
     if let Some(file) = only.as_ref().filter(|only| only.ends_with(".onnx")) {
@@ -131,7 +132,8 @@ fn main() -> Result<()> {
 
 /// A manifest for an ONNX file without labels.
 fn describe(file: &Path) -> Result<Manifest> {
-    let found = onnx::describe(&std::fs::read(file)?).map_err(anyhow::Error::msg)?;
+    let bytes = std::fs::read(file)?;
+    let found = onnx::describe(&bytes).map_err(anyhow::Error::msg)?;
     let side = found.input.last().copied().flatten().unwrap_or(224);
     let text = format!(
         "name = \"user\"\narchitecture = \"onnx\"\nweights = \"user.onnx\"\n\

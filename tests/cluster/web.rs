@@ -294,10 +294,45 @@ fn a_few_named_images_give_proposals_for_the_others() {
     assert!(rows.matches(",daisy,").count() > rows.lines().count() / 2);
 
     assert_eq!(lesson(2, None).0, 200);
-    assert_eq!(lesson(5, Some("photo")).0, 400);
+    for odd in ["photo", "", "../x", "a b", "x.onnx", "resnet"] {
+        assert_eq!(lesson(5, Some(odd)).0, 400, "{odd}");
+    }
+    assert_eq!(lesson(4, Some("flowers")).0, 409);
+    let again = serde_json::json!({ "labels": { "a": daisies, "b": tulips }, "name": "flowers", "replace": true });
+    assert_eq!(post("train", again.to_string().as_bytes()).0, 200);
+
+    // Another user removes it. The node and this user have a copy, which does not bring it back.
+    let daisy =
+        std::fs::read(dir.path().join("daisy").read_dir().unwrap().next().unwrap().unwrap().path())
+            .unwrap();
+    let classify =
+        || send(addr, format!("/api/classify?model=flowers&token={token}"), "", &daisy).0;
+    assert_eq!(classify(), 200);
+    let mut remove = test_support::dlc_command(
+        cluster.nodes["n1"].addr,
+        dir.path(),
+        &["models", "remove", "flowers"],
+    );
+    assert!(
+        remove.env("XDG_DATA_HOME", dir.path().join("other")).output().unwrap().status.success()
+    );
+    assert_eq!(classify(), 404);
+    cluster.refused("n1", &["classify", "--model", "flowers", "daisy"]);
+    assert!(!cluster.ok("n1", &["models"]).contains("flowers"));
+
+    // A process of its own decodes what iPhones write. A bad file costs nothing.
+    let heic = include_bytes!("../../src/client/images/half-red.heic");
+    assert_eq!(post("examples", &heic[..heic.len() / 2]).0, 400);
+    match post("examples", heic) {
+        (400, why) if why.to_string().contains("libheif1") => {
+            test_support::skipped("libheif is not installed")
+        }
+        (status, json) => assert_eq!(status, 200, "{json}"),
+    }
     for (lesson, status) in [
         ("{}", 400),
         (r#"{"labels": {"a": ["x"]}}"#, 400),
+        (r#"{"labels": {"a\n": ["x"], "b": ["y"]}}"#, 400),
         (r#"{"labels": {"a": ["x"], "b": ["y"]}}"#, 409),
     ] {
         assert_eq!(post("train", lesson.as_bytes()).0, status, "{lesson}");

@@ -79,7 +79,8 @@ const RESNET50: &[u8] = include_bytes!("../../models/resnet50.toml");
 
 fn onnx_file(bytes: &[u8]) {
     let _ = onnx::pack(bytes, &mut |external| Ok(external.file.into()));
-    let _ = onnx::describe(bytes);
+    let wishes = onnx::Wishes { is_blue_first: true, has_several_labels: true };
+    let _ = onnx::describe(bytes).and_then(|it| onnx::adapt(bytes, &it, wishes));
 }
 
 fn keyring() -> Keyring {

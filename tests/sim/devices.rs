@@ -224,8 +224,14 @@ impl Sim {
             spent += self.streams.devices.span(service, service * 2);
         }
         let (life, task) = (self.life(id), assignment.id);
+        // Sometimes the process of the network ends.
+        let ended = (self.streams.devices.below(50) == 0).then(|| assignment.model.clone());
         self.after_in(spent, life, move |sim| {
-            sim.hosts[id].process_mut().expect("runs").running = None;
+            let process = sim.hosts[id].process_mut().expect("runs");
+            process.running = None;
+            if let Some(ended) = ended.filter(|it| process.networks.remove(it)) {
+                sim.handle_node(id, NodeEvent::Unloaded(vec![ended]));
+            }
             let waited = Duration::ZERO;
             sim.handle_node(id, NodeEvent::TaskDone(TaskResult { id: task, rows, waited }));
         });

@@ -95,6 +95,10 @@ pub fn weights(name: &str, kind: i64, sides: &[i64], content: Vec<u8>) -> Vec<u8
     message(sides.chain(fields))
 }
 
+pub fn floats(name: &str, sides: &[i64], numbers: &[f32]) -> Vec<u8> {
+    weights(name, 1, sides, numbers.iter().flat_map(|it| it.to_le_bytes()).collect())
+}
+
 /// Weights in another file.
 pub fn external(name: &str, sides: &[i64], file: &str, offset: u64) -> Vec<u8> {
     let entry = |key: &str, value: &str| message([(1, key.into()), (2, value.into())]);

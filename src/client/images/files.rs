@@ -19,9 +19,7 @@ use walkdir::{DirEntry, WalkDir};
 use super::heif;
 use crate::client::ClientError;
 use crate::models::manifest::Input;
-use crate::models::prepare::{
-    FILE_BYTES_MAX, Format, ImageError, crop, decode, preview, put_on_white,
-};
+use crate::models::prepare::{FILE_BYTES_MAX, Format, ImageError, crop, decode, preview};
 use crate::store::names::compare_natural;
 use crate::terminal::notice;
 use crate::types::{Digest, FileName};
@@ -30,10 +28,10 @@ use crate::types::{Digest, FileName};
 pub const RECORD: &str = ".dlc-sorted.csv";
 /// Bytes that tell what a file is.
 const HEADER_BYTES: u64 = 64;
-/// Larger files are refused. Those that are too large for the nodes are converted.
-pub const UNCONVERTED_BYTES_MAX: u64 = 4 * FILE_BYTES_MAX;
+/// Larger files are refused: 64 megapixels need less in any format. Those that are too large for the nodes are converted.
+pub const UNCONVERTED_BYTES_MAX: u64 = 17 * FILE_BYTES_MAX;
 /// Of images that nodes get as JPEG files.
-const QUALITY: u8 = 95;
+pub const QUALITY: u8 = 95;
 const READERS_MAX: usize = 8;
 /// Files that wait to be uploaded.
 const CONTENTS_MAX: usize = 8;
@@ -249,11 +247,7 @@ pub fn image(format: Format, bytes: Vec<u8>, name: Option<&str>) -> Result<Image
 /// Makes a JPEG file of an image that nodes cannot decode, or that is much smaller so. `None` if it travels as it is.
 fn convert(format: Format, bytes: &[u8]) -> Result<Option<Vec<u8>>, String> {
     match format {
-        Format::Heif => {
-            let mut image = heif::decode(bytes)?.into();
-            put_on_white(&mut image);
-            Ok(Some(to_jpeg(image, QUALITY)))
-        }
+        Format::Heif => heif::to_jpeg(bytes).map(Some),
         Format::Raw => {
             let why = "this raw file has no preview: convert it to JPEG, and run this again";
             Ok(Some(preview(bytes).ok_or(why)?))
@@ -269,8 +263,7 @@ fn convert(format: Format, bytes: &[u8]) -> Result<Option<Vec<u8>>, String> {
 
 /// The middle of an image as a JPEG file with `side` pixels in each direction.
 pub fn small_copy(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageError> {
-    let input =
-        Input { channels: 3, height: side, width: side, resize: None, filter: Default::default() };
+    let input = Input { channels: 3, height: side, width: side, ..Input::default() };
     Ok(to_jpeg(crop(image, &input)?, quality))
 }
 
@@ -283,7 +276,7 @@ pub fn whole_copy(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, Image
     Ok(to_jpeg(image, quality))
 }
 
-fn to_jpeg(image: DynamicImage, quality: u8) -> Vec<u8> {
+pub fn to_jpeg(image: DynamicImage, quality: u8) -> Vec<u8> {
     let mut jpeg = Vec::new();
     let encoder = JpegEncoder::new_with_quality(&mut jpeg, quality);
     let written = image.into_rgb8().write_with_encoder(encoder);

@@ -142,6 +142,10 @@ impl Labels {
         Labels(Manifest { labels, layer: Some(Layer { weights, biases }), ..self.0.clone() })
     }
 
+    pub fn is_of_a_user(&self) -> bool {
+        !self.0.has_own_weights()
+    }
+
     /// What the cluster is to find out about each photograph.
     pub fn wanted(&self) -> Wanted {
         match self.0.layer {
@@ -167,10 +171,11 @@ impl Labels {
         blocks.collect()
     }
 
-    /// Those of the labels that are good keywords: all that fit, if the network knows when none does.
+    /// Those of the labels that are good keywords: all that fit, if the network knows when none does. Otherwise the
+    /// best one, and others above one half, which only labels that do not exclude each other can be.
     pub fn keywords<'a>(&self, ranked: &'a [(String, f32)]) -> Vec<&'a str> {
-        let most = if self.0.knows_none() { ranked.len() } else { 1 };
-        let labels = ranked.iter().take(most).map(|(label, _)| &label[..]);
+        let most = ranked.iter().filter(|it| self.0.knows_none() || it.1 > 0.5).count();
+        let labels = ranked.iter().take(most.max(1)).map(|(label, _)| &label[..]);
         labels.filter(|it| *it != NOT_SURE).collect()
     }
 }

@@ -12,6 +12,6 @@
 pub mod answers;
 pub mod batches;
 pub mod files;
-mod heif;
+pub mod heif;
 pub mod labels;
 pub mod look;

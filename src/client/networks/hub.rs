@@ -13,7 +13,9 @@ use tempfile::TempDir;
 use ureq::http::StatusCode;
 use ureq::tls::{RootCerts, TlsConfig};
 
+use super::folder::SETTINGS_BYTES_MAX;
 use crate::client::{ClientError, progress};
+use crate::models::onnx::FILE_BYTES_MAX;
 use crate::signals::Interruptible;
 use crate::wire::secure::tls_provider;
 
@@ -24,7 +26,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 const NETWORK: &str = "onnx/model.onnx";
 /// The settings beside the network, and the weights of one that has them in a file of their own.
-const OPTIONAL: [&str; 3] = ["config.json", "preprocessor_config.json", "onnx/model.onnx_data"];
+const SETTINGS: [&str; 2] = ["config.json", "preprocessor_config.json"];
+const WEIGHTS: &str = "onnx/model.onnx_data";
 const PART_BYTES: usize = 1 << 20;
 
 /// `OWNER/NAME` or `OWNER/NAME@REVISION`.
@@ -71,23 +74,26 @@ impl<'a> Repository<'a> {
         let files = folder.path().join(format!("{owner}-{name}"));
         std::fs::create_dir_all(files.join("onnx")).map_err(local)?;
         let network = files.join("onnx").join(format!("{name}.onnx"));
-        if !self.fetch(NETWORK, &network, &interruptible)? {
+        if !self.fetch(NETWORK, &network, FILE_BYTES_MAX, &interruptible)? {
             return Err(self.error(format!(
                 "has no file {NETWORK}: check the name, or make the file with `optimum-cli export onnx --model {owner}/{name} FOLDER` \
                  and use FOLDER/model.onnx"
             )));
         }
-        for name in OPTIONAL {
-            self.fetch(name, &files.join(name), &interruptible)?;
+        for name in SETTINGS {
+            self.fetch(name, &files.join(name), SETTINGS_BYTES_MAX, &interruptible)?;
         }
+        let left = FILE_BYTES_MAX - network.metadata().map_err(local)?.len();
+        self.fetch(WEIGHTS, &files.join(WEIGHTS), left, &interruptible)?;
         Ok((folder, network))
     }
 
-    /// Returns whether there is such a file.
+    /// Returns whether there is such a file. It may have `most` bytes.
     fn fetch(
         &self,
         name: &str,
         path: &Path,
+        most: u64,
         interruptible: &Interruptible,
     ) -> Result<bool, ClientError> {
         let endpoint = std::env::var("HF_ENDPOINT").unwrap_or_else(|_| ENDPOINT.into());
@@ -98,7 +104,7 @@ impl<'a> Repository<'a> {
         let (sender, ended) = bounded(1);
         let (path, shown) = (path.to_path_buf(), bar.clone());
         // A read can take for ever, and nothing interrupts it.
-        std::thread::spawn(move || sender.send(save(&endpoint, &url, &path, &shown)));
+        std::thread::spawn(move || sender.send(save(&endpoint, &url, &path, most, &shown)));
         let (mut bytes, mut heard) = (0, Instant::now());
         let result = loop {
             if let Ok(result) = ended.recv_timeout(POLL_PERIOD) {
@@ -124,7 +130,13 @@ fn unstored(error: std::io::Error) -> String {
 }
 
 /// Writes the file at `url` to `path`, unless somebody finishes `bar` first. Returns whether there is such a file.
-fn save(endpoint: &str, url: &str, path: &Path, bar: &ProgressBar) -> Result<bool, String> {
+fn save(
+    endpoint: &str,
+    url: &str,
+    path: &Path,
+    most: u64,
+    bar: &ProgressBar,
+) -> Result<bool, String> {
     let mut request = agent().get(url);
     if let Ok(token) = std::env::var("HF_TOKEN") {
         request = request.header("Authorization", format!("Bearer {token}"));
@@ -151,6 +163,11 @@ fn save(endpoint: &str, url: &str, path: &Path, bar: &ProgressBar) -> Result<boo
     while !bar.is_finished()
         && let count @ 1.. = reader.read(&mut part).map_err(cut)?
     {
+        if bar.length().unwrap_or(0).max(bar.position() + count as u64) > most {
+            return Err(format!(
+                "is too large ({url}): a network has at most 2 GB, and its settings 32 MB. Choose a smaller one"
+            ));
+        }
         file.write_all(&part[..count]).map_err(unstored)?;
         bar.inc(count as u64);
     }

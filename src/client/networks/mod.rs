@@ -4,11 +4,15 @@
 //! |---|---|
 //! | [`import`] | publishes a user's ONNX file |
 //! | [`hub`] | downloads one from Hugging Face |
-//! | [`preprocessor`] | reads what the files beside it say |
+//! | [`folder`] | reads it, and the files beside it, within limits |
+//! | [`exporters`] | knows what each exporter says about its networks, and where |
+//! | [`preprocessor`] | turns that into the steps that prepare an image |
 //! | [`local_manifests`] | keeps the networks that this user has trained |
 //! | [`local`] | publishes the networks in the model directory of a node |
 //! | [`taught`] | publishes a network that somebody has taught |
 
+mod exporters;
+mod folder;
 mod hub;
 pub mod import;
 pub mod local;
@@ -67,7 +71,8 @@ fn is_file(name: &str) -> bool {
 pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientError> {
     let path = Path::new(name);
     if is_file(name) {
-        return import::import(client, path, name);
+        let whole = std::path::absolute(path).map_err(|error| ClientError::local(path, error))?;
+        return import::import(client, path, name, &whole.to_string_lossy());
     }
     let name = manifest::resolve_alias(name);
     let mut models = published(client)?;
@@ -78,11 +83,16 @@ pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientErr
         None => it.model.name == name,
     };
     if let Some(place) = models.iter().position(is_wanted) {
-        return Ok(models.swap_remove(place));
+        return import::add_labels(client, models.swap_remove(place));
     }
     if let Some(repository) = repository {
         let (_folder, path) = repository.download()?;
-        return import::import(client, &path, &repository.to_string());
+        let source = repository.to_string();
+        return import::import(client, &path, &source, &source);
+    }
+    if was_removed(client, name) {
+        let known = models.into_iter().map(|it| it.model.name).collect();
+        return Err(Refusal::UnknownModel { model: name.into(), known }.into());
     }
     if let Some(kept) = local_manifests::publish(client, name)? {
         return Ok(kept);
@@ -99,6 +109,26 @@ pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientErr
     let known: BTreeSet<String> = known.chain(local_manifests::names()).collect();
     let (model, known) = (name.into(), known.into_iter().collect());
     Err(Refusal::UnknownModel { model, known }.into())
+}
+
+/// Removes a network. An empty version of its manifest stays, so that no node and no user publishes an old copy by using its name.
+pub fn remove(client: &mut Client, name: &str) -> Result<(), ClientError> {
+    if published(client)?.iter().any(|it| it.model.name == name) {
+        let file = FileName::new(&format!("models/{name}.toml"))?;
+        transfer::put_one(client, Content::Bytes(Default::default(), Digest::of(&[])), &file)?;
+    }
+    let was_kept = local_manifests::forget(name);
+    match client.change(ChangeRequest::RemoveModel(name.into())) {
+        Err(ClientError::Refused(Refusal::UnknownModel { .. })) if was_kept => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+/// Those that come with the program return when somebody needs them.
+pub fn was_removed(client: &mut Client, name: &str) -> bool {
+    let file = FileName::new(&format!("models/{name}.toml")).ok();
+    let newest = file.and_then(|file| transfer::locate(client, &file, 1).ok()?.pop());
+    !manifest::OWN.contains(&name) && newest.is_some_and(|(_, file)| file.blob.bytes == 0)
 }
 
 pub fn read_manifest(

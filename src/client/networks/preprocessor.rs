@@ -1,8 +1,5 @@
-//! What the files beside a network say of its images and its labels: `preprocessor_config.json` and `config.json`, as
-//! Hugging Face and timm write them.
-
-use std::io::ErrorKind;
-use std::path::Path;
+//! Turns what exporters say about the images of a network into the steps that prepare them. The names of the settings are
+//! those of Hugging Face and timm.
 
 use serde_json::Value;
 
@@ -16,38 +13,29 @@ const CROP: f64 = 0.875;
 const MEAN: [f32; 3] = [0.485, 0.456, 0.406];
 const STD: [f32; 3] = [0.229, 0.224, 0.225];
 
-pub struct Preprocessor {
-    /// `preprocessor_config.json`, or `pretrained_cfg` in timm's `config.json`. `Null` if there is neither.
-    images: Value,
-    config: Value,
-}
+pub const HUGGING_FACE: &str = "preprocessor_config.json";
+/// The settings that belong together. One place says all of them.
+const SIZES: [&str; 4] = ["size", "crop_size", "input_size", "crop_pct"];
+const FILTERS: [&str; 2] = ["resample", "interpolation"];
+const COLOURS: [&str; 8] = [
+    "image_mean",
+    "image_std",
+    "mean",
+    "std",
+    "do_normalize",
+    "do_rescale",
+    "rescale_factor",
+    FLIP,
+];
+const FLIP: &str = "do_flip_channel_order";
 
-impl Preprocessor {
-    /// Reads the files in the folder of a network, or beside the folder if that is called `onnx`.
-    pub fn read(folder: &Path) -> Result<Preprocessor, String> {
-        let outer = folder.parent().filter(|_| folder.ends_with("onnx"));
-        let read = |name: &str| {
-            for folder in [Some(folder), outer].into_iter().flatten() {
-                let path = folder.join(name);
-                let failed = |why| {
-                    format!("has a bad {name} beside it ({why}): correct or remove that file")
-                };
-                match std::fs::read(&path) {
-                    Ok(bytes) => {
-                        let value = serde_json::from_slice(&bytes);
-                        return value.map_err(|error| failed(error.to_string()));
-                    }
-                    Err(error) if error.kind() == ErrorKind::NotFound => {}
-                    Err(error) => return Err(failed(error.to_string())),
-                }
-            }
-            Ok(Value::Null)
-        };
-        let (mut images, config) = (read("preprocessor_config.json")?, read("config.json")?);
-        if images.is_null() {
-            images = config["pretrained_cfg"].clone();
-        }
-        Ok(Preprocessor { images, config })
+/// The settings, and where each one is from. The first place counts that says something about a matter.
+pub struct Preprocessor<'a>(pub &'a [(Value, &'static str)]);
+
+impl Preprocessor<'_> {
+    fn about(&self, matter: &[&str]) -> (&Value, &str) {
+        let found = self.0.iter().find(|(said, _)| matter.iter().any(|key| !said[key].is_null()));
+        found.map_or((&Value::Null, "a guess, as for ImageNet"), |(said, place)| (said, place))
     }
 
     /// `graph` has the sides of the network's input, as far as they are fixed. They win over the settings.
@@ -59,9 +47,9 @@ impl Preprocessor {
             ));
         };
         if !matches!(channels, None | Some(1 | 3)) {
-            return Err("does not take the channels first: export it with an input of [images, 3, height, width]".into());
+            return Err("does not take 1 or 3 channels: export it with an input of [images, 3, height, width]".into());
         }
-        let images = &self.images;
+        let (images, place) = self.about(&SIZES);
         let size = sides(&images["size"]).or(sides(&images["input_size"]));
         let crop = sides(&images["crop_size"]).filter(|_| images["do_center_crop"] != false);
         let shorter = number(&images["size"]["shortest_edge"]);
@@ -77,8 +65,13 @@ impl Preprocessor {
         // timm does not write the usual share.
         let is_plain = images.is_null() || images.get("input_size").is_some();
         let share = images["crop_pct"].as_f64().or(is_plain.then_some(CROP));
+        let is_convnext =
+            images["image_processor_type"].as_str().is_some_and(|it| it.starts_with("ConvNext"));
         let resize = match share {
-            _ if images["crop_mode"] == "squash" => Resize::Exact(found),
+            Some(share) if images["crop_mode"] == "squash" => {
+                Resize::Exact(found.map(|side| (f64::from(side) / share) as u32))
+            }
+            _ if is_convnext && larger >= 384.0 => Resize::Exact(found),
             // Whoever trains a network on rectangles usually squeezes the images into them.
             _ if images.is_null() && found[0] != found[1] => Resize::Exact(found),
             Some(share) if crop.is_none() => Resize::Shorter((larger / share) as u32),
@@ -93,34 +86,42 @@ impl Preprocessor {
             width: found[1],
             resize: Some(resize),
             filter: self.filter(),
+            rounds_down: place == HUGGING_FACE,
         })
     }
 
     fn filter(&self) -> Filter {
-        let name = &self.images["interpolation"];
+        let (images, _) = self.about(&FILTERS);
         // As Pillow numbers them.
-        match (self.images["resample"].as_u64(), name.as_str()) {
+        match (images["resample"].as_u64(), images["interpolation"].as_str()) {
             (Some(0), _) | (None, Some("nearest")) => Filter::Nearest,
             (Some(1), _) | (None, Some("lanczos")) => Filter::Lanczos,
             (Some(3), _) | (None, Some("bicubic")) => Filter::Bicubic,
             (Some(4), _) | (None, Some("box")) => Filter::Box,
             (Some(5), _) | (None, Some("hamming")) => Filter::Hamming,
+            (None, Some("linear")) => Filter::Linear,
             _ => Filter::Bilinear,
         }
     }
 
     /// Mean and standard deviation of each channel, for values from 0 to 1.
     pub fn normalisation(&self, channels: u32) -> [Vec<f32>; 2] {
-        let images = &self.images;
+        let (images, _) = self.about(&COLOURS);
         let numbers = |names: [&str; 2], usual: [f32; 3], plain: f32| {
-            let found = names.iter().find_map(|name| images[*name].as_array());
-            let numbers = found.map(|it| it.iter().flat_map(Value::as_f64).map(|it| it as f32));
-            match numbers {
-                _ if images["do_normalize"] == false => vec![plain; channels as usize],
-                Some(numbers) => numbers.collect(),
-                None if channels == 3 => usual.into(),
-                None => vec![plain; channels as usize],
-            }
+            let found = names.iter().map(|name| &images[*name]).find(|it| !it.is_null());
+            let numbers = match found.map(list) {
+                _ if images["do_normalize"] == false => vec![plain],
+                Some(numbers) => numbers.into_iter().map(|it| it as f32).collect(),
+                // MobileViT, which names this setting, has no mean.
+                None if channels == 3
+                    && images[FLIP].is_null()
+                    && images["do_rescale"] != false =>
+                {
+                    usual.into()
+                }
+                None => vec![plain],
+            };
+            if numbers.len() == 1 { numbers.repeat(channels as usize) } else { numbers }
         };
         let mean = numbers(["image_mean", "mean"], MEAN, 0.0);
         let std = numbers(["image_std", "std"], STD, 1.0);
@@ -133,20 +134,8 @@ impl Preprocessor {
         [mean, std].map(|numbers| numbers.iter().map(|it| it / factor as f32).collect())
     }
 
-    /// The labels in the order of the outputs.
-    pub fn labels(&self) -> Result<Option<Vec<String>>, String> {
-        let text = |label: &Value| label.as_str().map_or_else(|| label.to_string(), Into::into);
-        let numbered = &self.config["id2label"];
-        if let Some(labels) = numbered.as_object() {
-            let label = |number: usize| labels.get(&number.to_string()).map(text);
-            let labels: Option<_> = (0..labels.len()).map(label).collect();
-            let gap =
-                "has a gap in `id2label` of config.json: give each output a label, from \"0\" on";
-            return labels.map(Some).ok_or_else(|| gap.into());
-        }
-        let lists = [numbered, &self.config["label_names"], &self.images["label_names"]];
-        let list = lists.into_iter().find_map(Value::as_array);
-        Ok(list.map(|labels| labels.iter().map(text).collect()))
+    pub fn is_blue_first(&self) -> bool {
+        self.about(&COLOURS).0[FLIP] == true
     }
 
     /// Tells how images are prepared.
@@ -157,15 +146,23 @@ impl Preprocessor {
             Resize::Exact([height, width]) => format!("{width}x{height}"),
             Resize::Shorter(side) => format!("a shorter side of {side}"),
         };
-        let note = format!("images scaled to {size} ({filter}), centre of {width}x{height}");
-        if self.images.is_null() {
-            format!(
-                "there is no preprocessor_config.json beside it, so {note}, colours as for ImageNet"
-            )
-        } else {
-            note
-        }
+        let [mean, std] = self.normalisation(input.channels);
+        let [black, white] = [0.0, 1.0].map(|value| {
+            ((value - mean.first().unwrap_or(&0.0)) / std.first().unwrap_or(&1.0) * 10.0).round()
+                / 10.0
+        });
+        let order = if self.is_blue_first() { ", blue first" } else { "" };
+        let [(_, sizes), (_, colours)] = [self.about(&SIZES), self.about(&COLOURS)];
+        format!(
+            "images scaled to {size} ({filter}), centre of {width}x{height} ({sizes}), colours from {black} to {white}{order} ({colours})"
+        )
     }
+}
+
+/// One number, or one for each channel.
+pub fn list(value: &Value) -> Vec<f64> {
+    let all = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+    all.iter().flat_map(Value::as_f64).collect()
 }
 
 fn number(value: &Value) -> Option<u32> {
@@ -186,10 +183,6 @@ fn sides(value: &Value) -> Option<[u32; 2]> {
 mod tests {
     use super::*;
     use serde_json::json;
-
-    fn settings(images: Value, config: Value) -> Preprocessor {
-        Preprocessor { images, config }
-    }
 
     #[test]
     fn images_are_scaled_as_the_settings_say() {
@@ -230,31 +223,26 @@ mod tests {
                 json!({"input_size": [3, 224, 224], "crop_mode": "squash"}),
                 any,
                 224,
-                Resize::Exact([224; 2]),
+                Resize::Exact([256; 2]),
             ),
         ] {
-            let found = settings(images.clone(), Value::Null).input(&graph).expect("valid");
+            let found = Preprocessor(&[(images.clone(), "")]).input(&graph).expect("valid");
             let expected = (side, side, Some(resize));
             assert_eq!((found.height, found.width, found.resize), expected, "{images}");
         }
     }
 
     #[test]
-    fn colours_and_labels_are_those_of_the_settings() {
-        let plain = settings(json!({"do_normalize": false}), Value::Null).normalisation(3);
-        assert_eq!(plain, [vec![0.0; 3], vec![1.0; 3]]);
-        let images = json!({"image_mean": [0.5], "image_std": [0.25], "do_rescale": false});
-        let [mean, std] = settings(images, Value::Null).normalisation(1);
+    fn colours_are_those_of_the_first_place_that_names_them() {
+        let colours = |images: Value, channels| {
+            let places =
+                [(json!({"size": 9}), ""), (images, ""), (json!({"mean": 7, "std": 7}), "")];
+            Preprocessor(&places).normalisation(channels)
+        };
+        assert_eq!(colours(json!({"do_normalize": false}), 3), [vec![0.0; 3], vec![1.0; 3]]);
+        assert_eq!(colours(json!({}), 3), [vec![7.0; 3], vec![7.0; 3]]);
+        let [mean, std] =
+            colours(json!({"image_mean": [0.5], "image_std": [0.25], "do_rescale": false}), 1);
         assert!((mean[0] - 0.5 / 255.0).abs() < 1e-9 && (std[0] - 0.25 / 255.0).abs() < 1e-9);
-        let labels = |config| settings(Value::Null, config).labels();
-        let names = |names: &[&str]| Ok(Some(names.iter().map(|name| name.to_string()).collect()));
-        assert_eq!(
-            labels(json!({"id2label": {"10": "k", "0": "a"}})).map(drop),
-            Err("has a gap in `id2label` of config.json: give each output a label, from \"0\" on"
-                .into())
-        );
-        assert_eq!(labels(json!({"id2label": {"1": "b", "0": "a"}})), names(&["a", "b"]));
-        assert_eq!(labels(json!({"label_names": ["x", "y"]})), names(&["x", "y"]));
-        assert_eq!(labels(Value::Null), Ok(None));
     }
 }

@@ -28,6 +28,13 @@ pub fn find_base(client: &mut Client, name: &str) -> Result<PublishedModel, Clie
     })
 }
 
+/// Whether a published network has this name, or one that this user keeps.
+pub fn is_taken(client: &mut Client, name: &str) -> Result<bool, ClientError> {
+    let is_kept =
+        local_manifests::names().iter().any(|it| it == name) && !super::was_removed(client, name);
+    Ok(is_kept || super::published(client)?.iter().any(|it| it.model.name == name))
+}
+
 /// A row for the name of each class, with so many columns. Zeros if the node cannot read texts: then the examples must do.
 pub fn read_names(
     client: &mut Client,

@@ -21,6 +21,14 @@ const SKIPPED_MAX: usize = 10;
 /// Images whose rows are printed together, at most.
 const TOGETHER: usize = 4096;
 
+/// Answers are nearly the same if there are so many, and if the logarithms of their odds have a smaller standard deviation.
+const ALIKE_MIN: usize = 5;
+const ALIKE_SPREAD: f32 = 0.25;
+const ALIKE_ADVICE: &str = r#"If they show different things, it needs other colours. Write one of these lines into a file preprocessor_config.json beside its ONNX file, and use that file again:
+  from 0 to 255: {"do_rescale": false, "do_normalize": false}
+  from 0 to 1:   {"do_normalize": false}
+  from -1 to 1:  {"image_mean": 0.5, "image_std": 0.5}"#;
+
 /// The arguments of `classify`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct ClassifyArguments {
@@ -99,6 +107,18 @@ fn find_model(
         }
         found => found,
     }
+}
+
+/// Whether a network hardly sees a difference between the images. Most do not if they get colours on another scale than they
+/// have learned.
+fn are_alike(shown: &[Shown]) -> bool {
+    let best: Vec<&(String, f32)> = shown.iter().filter_map(|it| it.best.ok()).collect();
+    let odds = best.iter().map(|(_, share)| (share / (1.0 - share).max(f32::EPSILON)).ln());
+    let mean = odds.clone().sum::<f32>() / best.len() as f32;
+    let variance = odds.map(|it| (it - mean).powi(2)).sum::<f32>() / best.len() as f32;
+    best.len() >= ALIKE_MIN
+        && best.iter().all(|it| it.0 == best[0].0)
+        && variance.sqrt() < ALIKE_SPREAD
 }
 
 /// What is printed, and what is known of the files after that.
@@ -198,6 +218,11 @@ impl Run<'_, '_, '_> {
         let answer = self.rows.finish(shown.len())?;
         // The sidecars have their keywords now.
         let failed = self.failed + results.write(model, &shown, &self.look.interruptible)?;
+        if self.labels.is_of_a_user() && are_alike(&shown) {
+            terminal::notice(&format!(
+                "{model} gives nearly the same answer for all these photographs. {ALIKE_ADVICE}"
+            ));
+        }
         let unsure = shown.iter().filter(|it| it.best.is_ok_and(|best| best.0 == NOT_SURE));
         if let unsure @ 1.. = unsure.count() {
             terminal::notice(&format!(

@@ -18,7 +18,7 @@ use crate::console::{Answer, Caller, answer};
 use crate::signals::Interruptible;
 use crate::terminal;
 use crate::types::Digest;
-use crate::wire::client::csv_line;
+use crate::wire::client::{csv_label, csv_line};
 use crate::wire::schedule::Model;
 
 /// Bytes that tell who has written a file.
@@ -140,7 +140,7 @@ impl<'a, 'b> Rows<'a, 'b> {
             let mut fields = vec![path.as_os_str().as_bytes().to_vec()];
             for place in 0..self.top {
                 let (label, share) = match labels.get(place) {
-                    Some((label, share)) => (label.clone(), format!("{share:.6}")),
+                    Some((label, share)) => (csv_label(label), format!("{share:.6}")),
                     None => Default::default(),
                 };
                 fields.extend([label.into_bytes(), share.into_bytes()]);

@@ -15,7 +15,7 @@ use image::metadata::Orientation;
 use super::orientation::in_tiff;
 use super::pixels::{Decoded, from_pixels};
 use super::{ImageError, PIXELS_MAX, check_size, damaged, rows_needed, side_min};
-use crate::models::manifest::Input;
+use crate::models::manifest::{Filter, Input};
 
 /// `make libtorch` and `make dist` put it where the program looks for it.
 const LIBRARY: &str = "libjpeg.so.62";
@@ -37,6 +37,9 @@ const CMYK: c_int = 4;
 const YCCK: c_int = 5;
 /// Four bytes for each pixel. The last has no meaning.
 const RGB_PADDED: c_int = 7;
+
+/// TensorFlow decodes with this less exact method. Small networks notice the difference.
+const FAST_TRANSFORM: c_int = 1;
 
 /// Value of `Decompress::phase` while the scans of a file that has several are read.
 const READS_AHEAD: c_int = 203;
@@ -60,7 +63,9 @@ struct Decompress {
     scale: c_uint,
     scale_divisor: c_uint,
     gamma: f64,
-    settings: [c_int; 12],
+    buffers: [c_int; 2],
+    transform: c_int,
+    settings: [c_int; 9],
     output_width: c_uint,
     output_height: c_uint,
     colour_components: c_int,
@@ -177,6 +182,9 @@ pub(super) fn decode(bytes: &[u8], input: Option<&Input>) -> Result<Decoded, Ima
         (RGB | YCBCR, _) => RGB,
         _ => return Err(damaged("JPEG", "its colours are unknown")),
     };
+    if input.is_some_and(|input| input.filter == Filter::Linear) {
+        state.transform = FAST_TRANSFORM;
+    }
     let shorter = state.width.min(state.height);
     let fits = |by: &u32| input.is_some_and(|input| shorter / by >= side_min(input));
     state.scale_divisor = [8, 4, 2].into_iter().find(fits).unwrap_or(1);

@@ -25,7 +25,7 @@ impl Plain {
         let models = root().join("models");
         let manifest = Manifest::read(&models.join(format!("{model}.toml"))).expect("a good model");
         let weights = std::fs::read(models.join(&manifest.weights)).expect("the model's weights");
-        let load = || Engines::new("cpu")?.load_known(&manifest, &weights);
+        let load = || Engines::new("cpu")?.start(&manifest, &weights, true);
         let start_lane = |_| {
             let pool = ThreadPoolBuilder::new().num_threads(1).build();
             let pool = pool.expect("a thread");

@@ -1,0 +1,198 @@
+//! Networks as people export them. Each one here gives the mean of each colour, so its answers show what it has got.
+
+use std::path::Path;
+
+use image::{Rgb, RgbImage};
+use test_support::Cluster;
+use test_support::onnx::{file, floats, graph, integer, integers, message, node, value, weights};
+
+/// Red, green and blue of the image, whose left and right quarters are black.
+const COLOUR: [f32; 3] = [204.0, 102.0, 51.0];
+const FIRST: [i64; 4] = [-1, 3, 8, 8];
+const LAST: [i64; 4] = [-1, 8, 8, 3];
+
+/// Makes the mean colours `m` of `x`. The operator `first` with its constant comes before, and `more` makes `y` of them.
+fn network(
+    input: Vec<u8>,
+    axes: &[i64],
+    first: (&str, f32),
+    more: &[Vec<u8>],
+    outputs: &[Vec<u8>],
+) -> Vec<u8> {
+    let mean = [integers("axes", axes), integer("keepdims", 0)];
+    let nodes = [
+        node("Cast", &["x"], &["f"], &[integer("to", 1)]),
+        node(first.0, &["f", "c"], &["s"], &[]),
+        node("ReduceMean", &["s"], &["m"], &mean),
+    ];
+    let zero = weights("zero", 7, &[1], vec![0; 8]);
+    let constants = [floats("c", &[], &[first.1]), floats("small", &[], &[0.01]), zero];
+    file(graph(&[&nodes, more].concat(), &constants, &[input], outputs))
+}
+
+/// The mean colours are its scores.
+fn plain(sides: [i64; 4], kind: i64, first: (&str, f32)) -> Vec<u8> {
+    let axes: &[i64] = if sides == FIRST { &[2, 3] } else { &[1, 2] };
+    network(value("x", kind, &sides), axes, first, &[], &[value("m", 1, &[-1, 3])])
+}
+
+fn with_metadata(file: Vec<u8>, entries: &[(&str, &str)]) -> Vec<u8> {
+    let entry = |(key, value): &(&str, &str)| {
+        (14, message([(1, (*key).into()), (2, (*value).into())]).into())
+    };
+    [file, message(entries.iter().map(entry))].concat()
+}
+
+fn by_keras(file: Vec<u8>) -> Vec<u8> {
+    [file, message([(2, "tf2onnx".into())])].concat()
+}
+
+/// Its output is a list of maps.
+fn custom_vision() -> Vec<u8> {
+    let keys = message([
+        (1, "classlabels_strings".into()),
+        (20, 8.into()),
+        (9, "b".into()),
+        (9, "g".into()),
+        (9, "r".into()),
+    ]);
+    let map =
+        [node("ZipMap", &["p"], &["loss"], &[keys]), message([(7, "ai.onnx.ml".into())])].concat();
+    let more =
+        [node("Mul", &["m", "small"], &["l"], &[]), node("Softmax", &["l"], &["p"], &[]), map];
+    let file = network(
+        value("x", 1, &FIRST),
+        &[2, 3],
+        ("Mul", 1.0),
+        &more,
+        &[message([(1, "loss".into())])],
+    );
+    [file, message([(8, message([(1, "ai.onnx.ml".into()), (2, 1.into())]).into())])].concat()
+}
+
+/// Its only output is the red.
+fn single(last: &str) -> Vec<u8> {
+    let more = [
+        node("Gather", &["m", "zero"], &["r"], &[integer("axis", 1)]),
+        node(last, &["r"], &["y"], &[]),
+    ];
+    network(value("x", 1, &FIRST), &[2, 3], ("Div", 255.0), &more, &[value("y", 1, &[-1, 1])])
+}
+
+fn softmax(scores: [f32; 3]) -> Vec<f32> {
+    scores.map(|it| it.exp() / scores.map(f32::exp).iter().sum::<f32>()).into()
+}
+
+fn sigmoid(score: f32) -> f32 {
+    1.0 / (1.0 + (-score).exp())
+}
+
+/// Its file, the files beside it, and its labels with their confidences.
+type Case = (Vec<u8>, Vec<(&'static str, &'static str)>, &'static str, Vec<f32>);
+
+fn cases() -> Vec<Case> {
+    let (unit, same) = (COLOUR.map(|it| it / 255.0), ("Mul", 1.0));
+    // Half of a squeezed image is black.
+    let (squeezed, rgb) = (unit.map(|it| it / 2.0), vec![("labels.txt", "r\ng\nb\n")]);
+    let imagenet =
+        [(unit[0] - 0.485) / 0.229, (unit[1] - 0.456) / 0.224, (unit[2] - 0.406) / 0.225];
+    let ultralytics =
+        [("task", "classify"), ("imgsz", "[8, 8]"), ("names", "{0: 'r', 1: 'g', 2: 'b'}")];
+    let newer =
+        [("Image.BitmapPixelFormat", "Rgb8"), ("Image.NominalPixelRange", "Normalized_0_1")];
+    let several = r#"{"id2label": {"0": "r", "1": "g", "2": "b"}, "problem_type": "multi_label_classification"}"#;
+    let timm = r#"{"label_names": ["r", "g", "b"], "pretrained_cfg": {"input_size": [3, 8, 8], "mean": [0, 0, 0], "std": [1, 1, 1]}}"#;
+    let hub = r#"{"config": {"image_size": [8, 8], "scale": 0.00784314, "offset": -1.0}}"#;
+    let two = vec![1.0 - sigmoid(unit[0]), sigmoid(unit[0])];
+    vec![
+        (plain(FIRST, 1, same), rgb.clone(), "r,g,b", softmax(imagenet)),
+        (plain(FIRST, 1, same), vec![("config.json", timm)], "r,g,b", softmax(unit)),
+        (
+            plain(FIRST, 1, same),
+            vec![("config.json", several)],
+            "r,g,b",
+            imagenet.map(sigmoid).into(),
+        ),
+        (plain(FIRST, 1, ("Sub", 0.5)), rgb.clone(), "r,g,b", softmax(unit)),
+        (with_metadata(plain(FIRST, 1, same), &ultralytics), vec![], "r,g,b", softmax(unit)),
+        // Keras: with the channels first, as it exports itself, with bytes, with 16-bit floats, and from its hub.
+        (by_keras(plain(FIRST, 1, ("Mul", 1.0 / 255.0))), vec![], "0,1,2", softmax(squeezed)),
+        (
+            by_keras(plain(LAST, 1, ("Div", 255.0))),
+            vec![("labels.txt", "0 r\n1 g\n2 b")],
+            "r,g,b",
+            softmax(squeezed),
+        ),
+        (plain(LAST, 2, ("Div", 255.0)), rgb.clone(), "r,g,b", softmax(squeezed)),
+        (plain(LAST, 10, same), rgb.clone(), "r,g,b", softmax(squeezed)),
+        (
+            plain(LAST, 1, same),
+            vec![("image_converter.json", hub)],
+            "0,1,2",
+            softmax(unit.map(|it| 2.0 * it)),
+        ),
+        (custom_vision(), vec![], "b,g,r", softmax([2, 1, 0].map(|it| COLOUR[it] / 200.0))),
+        (with_metadata(plain(FIRST, 1, same), &newer), rgb, "r,g,b", softmax(squeezed)),
+        (single("Identity"), vec![("labels.txt", "cat\ndog")], "cat,dog", two.clone()),
+        (single("Sigmoid"), vec![("labels.txt", "red")], "not red,red", two),
+    ]
+}
+
+fn write_case(folder: &Path, file: &[u8], beside: &[(&str, &str)]) -> String {
+    std::fs::create_dir(folder).unwrap();
+    for (name, content) in beside {
+        std::fs::write(folder.join(name), content).unwrap();
+    }
+    std::fs::write(folder.join("model.onnx"), file).unwrap();
+    folder.join("model.onnx").display().to_string()
+}
+
+#[test]
+fn each_network_gets_the_images_and_the_labels_that_its_exporter_means() {
+    let dir = tempfile::tempdir().unwrap();
+    let pixel = |x, _| Rgb(COLOUR.map(|it| if (64..192).contains(&x) { it as u8 } else { 0 }));
+    RgbImage::from_fn(256, 100, pixel).save(dir.path().join("image.png")).unwrap();
+    let cluster = Cluster::with_nodes(dir.path(), 1);
+    for (number, (file, beside, labels, shares)) in cases().into_iter().enumerate() {
+        let model = write_case(&dir.path().join(format!("case{number}")), &file, &beside);
+        let row = cluster.json("n1", &["classify", "--top", "3", "--model", &model, "image.png"]);
+        for (label, share) in labels.split(',').zip(shares) {
+            let mut found = row["top"].as_array().unwrap().iter().filter(|it| it["label"] == label);
+            let found = found.next().and_then(|it| it["confidence"].as_f64()).unwrap_or(-1.0);
+            assert!(
+                (found as f32 - share).abs() < 0.005,
+                "case {number}: {label} should have {share}: {row}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_network_that_gives_all_photographs_the_same_answer_is_noticed() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("reds")).unwrap();
+    for red in [120, 140, 160, 200, 250] {
+        RgbImage::from_pixel(8, 8, Rgb([red, 0, 0]))
+            .save(dir.path().join(format!("reds/{red}.png")))
+            .unwrap();
+    }
+    let cluster = Cluster::with_nodes(dir.path(), 1);
+    // It needs colours from 0 to 255, which nothing shows.
+    let more = [node("Mul", &["m", "small"], &["y"], &[])];
+    let file =
+        network(value("x", 1, &FIRST), &[2, 3], ("Mul", 1.0), &more, &[value("y", 1, &[-1, 3])]);
+    let model = write_case(&dir.path().join("net"), &file, &[]);
+    let classify = || {
+        test_support::dlc(
+            cluster.nodes["n1"].addr,
+            dir.path(),
+            &["classify", "--model", &model, "reds"],
+        )
+    };
+    let notice = classify().stderr;
+    let advice =
+        notice.lines().find_map(|line| line.strip_prefix("  from 0 to 255: ")).expect(&notice);
+    std::fs::write(dir.path().join("net/preprocessor_config.json"), advice).unwrap();
+    let output = classify();
+    assert!(output.status == 0 && !output.stderr.contains("nearly the same"), "{output:?}");
+}

@@ -18,6 +18,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::memory::own_memory;
+
 /// The first argument of the process. The kind of its work follows.
 pub const FLAG: &str = "--isolated";
 /// The process limits the time in which it computes. This limit ends one that waits for ever.
@@ -125,11 +127,6 @@ pub fn limit_memory(more: Option<u64>) {
     let wanted = more.map(|more| more.saturating_add(own_memory("VmData:")));
     let current = [wanted, maximum].into_iter().flatten().min();
     setrlimit(Resource::Data, Rlimit { current, maximum }).expect("it is within the maximum");
-}
-
-/// The bytes in a line of `/proc/self/status`. 0 if the system does not tell.
-pub fn own_memory(line: &str) -> u64 {
-    crate::threads::number_in("/proc/self/status".as_ref(), line).unwrap_or(0) << 10
 }
 
 /// Ends this process unless it is dropped in time. Only the time on a processor counts, so that a busy machine ends nothing.

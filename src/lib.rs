@@ -70,6 +70,7 @@
 //! | `networks` | a package of its own, because it needs libtorch and ONNX Runtime: inference and training | |
 //! | `scaling` | a package of its own, because it must be compiled as one unit to be fast: scales images | |
 //! | [`isolated`] | a separate process with limits, for networks and images of strangers | |
+//! | [`memory`] | how much memory is free, also in a container | |
 //! | [`config`] | command lines, and where the key file is | |
 //! | [`terminal`], [`signals`] | logs and notices for people; Ctrl-C | |
 //! | [`client`] | how a program uses a cluster: requests, files, networks and images | |
@@ -150,6 +151,7 @@ pub mod disk;
 pub mod http;
 pub mod isolated;
 pub mod membership;
+pub mod memory;
 pub mod models;
 pub mod node;
 pub mod planted;

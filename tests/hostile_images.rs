@@ -84,8 +84,9 @@ impl Harness {
         let result = prepare(bytes, manifest);
         let took = started.elapsed();
         let memory = memory("VmHWM").saturating_sub(before);
+        // None of these files has more than 4 bytes for a pixel.
         assert!(
-            memory <= DECODED_BYTES_MAX as usize + OTHER_MEMORY_MAX,
+            memory <= DECODED_BYTES_MAX as usize / 4 + OTHER_MEMORY_MAX,
             "{name}: {memory} bytes of memory"
         );
         assert!(took <= TIME_MAX, "{name}: {took:?}");
@@ -359,6 +360,7 @@ fn expensive_files() -> Vec<(String, Vec<u8>)> {
         add(&name, png(&[header(), inflating, pixels.clone()]));
     }
     add("PNG of 64 megapixels", black_png(16_384, 4096, 8, 6, false));
+    add("panorama", black_png(30_000, 2000, 8, 0, false));
     add("interlaced PNG of 64 megapixels", black_png(8192, 8192, 1, 0, true));
     let large = |width, height, components: usize, sampling: (u8, u8)| {
         let mut flat = FlatJpeg::new(8, 8, &[0; 4][..components]);

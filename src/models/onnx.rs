@@ -162,6 +162,25 @@ mod tests {
     }
 
     #[test]
+    fn smaller_numbers_hide_neither_the_scaling_nor_the_sigmoid() {
+        let nodes = [
+            node("Mul", &["x", "c"], &["a"], &[]),
+            node("QLinearSigmoid", &["a"], &["b"], &[]),
+            node("DequantizeLinear", &["b"], &["y"], &[]),
+        ];
+        // 1 / 255 in 16 bits.
+        let factor = weights("c", 10, &[], vec![0x04, 0x1c]);
+        let file = file(graph(
+            &nodes,
+            &[factor],
+            &[value("x", 10, &[1, 3, 9, 9])],
+            &[value("y", 1, &[1, 1])],
+        ));
+        let found = describe(&file).expect("valid");
+        assert_eq!((found.scaling, found.gives_probabilities), (Some(Scaling::Bytes), true));
+    }
+
+    #[test]
     fn weights_in_other_files_are_packed_wherever_they_are() {
         let inner = |tensor: Vec<u8>| {
             let body = graph(&[], &[tensor], &[], &[]);

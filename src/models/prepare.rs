@@ -19,6 +19,7 @@ use parking_lot::{Mutex, MutexGuard};
 use scaling::{FilterType, ResizeAlg};
 
 use super::manifest::{Filter, Input, Manifest, Resize};
+use crate::memory::free_memory;
 
 mod decode;
 mod jpeg;
@@ -41,8 +42,8 @@ pub const SIDE_MAX: u32 = 65_535;
 /// Images with more pixels are refused.
 pub const PIXELS_MAX: u64 = 64 << 20;
 /// Memory for a decoded image, including what the decoder holds at the same time:
-/// [`PIXELS_MAX`] of 8 bytes, twice.
-pub const DECODED_BYTES_MAX: u64 = 16 * PIXELS_MAX;
+/// [`PIXELS_MAX`] of 16 bytes, twice.
+pub const DECODED_BYTES_MAX: u64 = 32 * PIXELS_MAX;
 /// Images that take more memory are decoded one at a time.
 const LARGE_BYTES: u64 = PIXELS_MAX;
 /// A JPEG file is decoded at least this many times as large as the network needs it, so that the filter for scaling
@@ -71,6 +72,10 @@ pub enum ImageError {
         "{width}x{height} pixels are too many: scale it to at most {SIDE_MAX} a side and 64 megapixels"
     )]
     TooLarge { width: u32, height: u32 },
+    #[error(
+        "it needs {0} MiB of memory, and less is free: close other programs, or convert it to JPEG"
+    )]
+    NoMemory(u64),
     #[error("the {0} file is truncated: use the whole file")]
     Truncated(&'static str),
     #[error("the {format} file is damaged ({reason}): use an intact copy")]
@@ -89,7 +94,11 @@ pub fn check_size((width, height): (u32, u32), bytes: u64) -> Result<Turn, Image
     if width.max(height) > SIDE_MAX || pixels > PIXELS_MAX || bytes > DECODED_BYTES_MAX {
         return Err(ImageError::TooLarge { width, height });
     }
-    Ok((bytes > LARGE_BYTES).then(|| LARGE.lock()))
+    let turn = (bytes > LARGE_BYTES).then(|| LARGE.lock());
+    if turn.is_some() && free_memory().is_some_and(|free| free < bytes) {
+        return Err(ImageError::NoMemory(bytes >> 20));
+    }
+    Ok(turn)
 }
 
 /// Reduces a decoder's message to one short line.

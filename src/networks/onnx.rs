@@ -9,11 +9,12 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
-use dlc::isolated::{TimeLimit, own_memory};
+use dlc::isolated::TimeLimit;
+use dlc::memory::{free_memory, own_memory};
 use dlc::models::manifest::{Input, LABELS_MAX};
 use dlc::models::onnx;
 use dlc::models::outputs::softmax;
-use dlc::threads::{Network, free_memory};
+use dlc::threads::Network;
 use dlc::types::{Digest, Rng};
 use ort::environment::Environment;
 use ort::session::Session;
@@ -272,7 +273,10 @@ pub(super) fn start_session(file: &[u8], threads: usize) -> Result<Session> {
 /// Checks that the network takes images of this size. Returns whether it takes only one at once.
 fn check_input(inputs: &[Outlet], input: &Input) -> Result<bool> {
     let [outlet] = inputs else {
-        bail!("it has {} inputs: export a network that takes only images", inputs.len());
+        bail!(
+            "it has {} inputs: export a network that takes only images. For Keras, export a SavedModel, and convert that with tf2onnx",
+            inputs.len()
+        );
     };
     let wanted = [1, input.channels, input.height, input.width].map(i64::from);
     let ValueType::Tensor { ty: TensorElementType::Float32, shape, .. } = outlet.dtype() else {

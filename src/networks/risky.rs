@@ -15,8 +15,9 @@ use anyhow::{Context as _, Error, Result, bail};
 use bytemuck::{cast_slice, pod_collect_to_vec};
 use dlc::client::images::heif;
 use dlc::isolated::{FLAG, Isolated, TimeLimit, limit_memory, serve};
+use dlc::memory::free_memory;
 use dlc::models::manifest::Input;
-use dlc::threads::{Encoder, Network, free_memory};
+use dlc::threads::{Encoder, Network};
 
 use crate::engine::lanes;
 use crate::onnx::{OnnxNetwork, Sessions};

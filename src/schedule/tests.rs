@@ -437,6 +437,13 @@ fn a_failed_input_is_tried_once_more_and_by_another_node_if_there_is_one() {
 }
 
 #[test]
+fn failed_inputs_are_tried_again_one_by_one() {
+    let mut leader = Leader::new(2, 2, "a");
+    assert_eq!(leader.ends('a', Outcome::Error("it took too long".into())), [0]);
+    assert_eq!(leader.answers('a'), [1]);
+}
+
+#[test]
 fn an_input_without_a_readable_copy_is_tried_again_for_a_minute() {
     let mut leader = Leader::new(2, 1, "a");
     let unread = Outcome::Unread("no copy".into());

@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use parking_lot::Mutex;
 
-use super::memory::free_memory;
 use super::priority::Priority;
 use super::reader::Reader;
+use crate::memory::free_memory;
 use crate::models::accuracy::accuracy;
 use crate::models::manifest::Manifest;
 use crate::node::io::NodeEvent;
@@ -30,6 +31,8 @@ const TABLE_BYTES_MAX: u64 = 1 << 30;
 const MEMORY_FOR_FILE: u64 = 3;
 /// And so many bytes for its process and its images.
 const MEMORY_MIN: u64 = 256 << 20;
+/// The process of a user's network ends if no task has needed it for this long. Somebody may have removed the network.
+const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// Loads networks.
 pub trait NetworkLoader: Send {
@@ -96,6 +99,13 @@ impl Networks {
         self.0.lock().remove(key);
     }
 
+    fn remove_idle(&self, now: Time) -> Vec<ModelKey> {
+        let is_idle = |_: &ModelKey, it: &mut Entry| {
+            it.used + IDLE_MAX <= now && !it.loaded.manifest.has_own_weights()
+        };
+        self.0.lock().extract_if(.., is_idle).map(|(key, _)| key).collect()
+    }
+
     /// Unloads networks until there is room: the one that was idle longest comes first. Those in `needed` stay.
     fn make_room(&self, needed: &BTreeSet<ModelKey>, has_room: impl Fn() -> bool) -> Vec<ModelKey> {
         let mut unloaded = Vec::new();
@@ -123,19 +133,22 @@ pub(super) struct LoadThread {
 impl LoadThread {
     pub(super) fn run(mut self, commands: Receiver<LoadCommand>) -> Result<(), String> {
         Priority::Computing.apply();
-        for command in commands {
-            let result = match command {
-                LoadCommand::Load(files, needed) => self.load(&files, &needed),
-                LoadCommand::ComputeAccuracy(job, labels) => NodeEvent::AccuracyComputed {
+        loop {
+            let result = match commands.recv_timeout(IDLE_MAX / 4) {
+                Ok(LoadCommand::Load(files, needed)) => self.load(&files, &needed),
+                Ok(LoadCommand::ComputeAccuracy(job, labels)) => NodeEvent::AccuracyComputed {
                     job: job.id,
                     accuracy: self.compute_accuracy(&job, &labels),
                 },
+                Err(RecvTimeoutError::Timeout) => NodeEvent::Unloaded(
+                    self.networks.remove_idle(self.reader.copies.shared.clock.now()),
+                ),
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
             if self.results.send(result).is_err() {
-                break;
+                return Ok(());
             }
         }
-        Ok(())
     }
 
     fn load(&mut self, files: &ModelFiles, needed: &BTreeSet<ModelKey>) -> NodeEvent {
@@ -205,5 +218,7 @@ mod tests {
         assert_eq!(networks.make_room(&needed, count(2)), [key("c"), key("d")]);
         assert_eq!(networks.make_room(&needed, count(0)), [key("a")]);
         assert!(networks.get(&key("b"), Time(9)).is_some());
+        assert_eq!(networks.remove_idle(Time(8) + IDLE_MAX), []);
+        assert_eq!(networks.remove_idle(Time(9) + IDLE_MAX), [key("b")]);
     }
 }

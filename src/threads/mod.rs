@@ -81,7 +81,6 @@ mod infer;
 mod introducer;
 mod load;
 mod membership_driver;
-mod memory;
 mod names;
 mod node_driver;
 mod node_service;
@@ -124,7 +123,6 @@ use wake::Waker;
 pub use address::outside;
 pub use introducer::start_introducer;
 pub use load::{Network, NetworkLoader};
-pub use memory::{free_memory, number_in};
 pub use sockets::{BindError, Bound, bind, listen_everywhere};
 pub use start::{own_address, replace_identity, start};
 

@@ -279,10 +279,11 @@ fn workers(blobs: Arc<Blobs>) -> Workers {
         results: results.clone(),
     };
     let (supervisor, counted) = (&shared.supervisor, shared.clone());
+    let networks = preparing.networks.clone();
     let started = [
         supervisor.spawn("load", move || loading.run(commands)),
         supervisor.spawn("prepare", move || preparing.run(assignments)),
-        supervisor.spawn("infer", move || infer::run(decoded, results, &counted)),
+        supervisor.spawn("infer", move || infer::run(decoded, results, &networks, &counted)),
     ];
     assert!(started.iter().all(Result::is_ok));
     Workers { load, tasks, results: done, loads, reports, shared }

@@ -121,7 +121,15 @@ fn read(client: &mut Client, path: &Path) -> Result<Network, String> {
             ),
         },
     };
-    let note = format!("{}, {labelled}", preprocessor.note(&input));
+    let output = match (
+        description.gives_probabilities,
+        said.has_several_labels || description.outputs == Some(1),
+    ) {
+        (true, _) => "as probabilities",
+        (false, true) => "after a sigmoid",
+        (false, false) => "after a softmax",
+    };
+    let note = format!("{}, its first output {output}, {labelled}", preprocessor.note(&input));
     let manifest = Manifest {
         name: String::new(),
         architecture: Architecture::Onnx,

@@ -6,11 +6,22 @@ use super::fields::{MALFORMED, all, last, number, text};
 
 // Types of numbers.
 pub(super) const FLOAT: u64 = 1;
+const HALF: u64 = 10;
 const BYTE: u64 = 2;
-const FLOATS: [u64; 3] = [FLOAT, 10, 11];
-/// Operators that change no number.
-const PLAIN: [&str; 8] =
-    ["Identity", "Reshape", "Flatten", "Squeeze", "Unsqueeze", "Cast", "Transpose", "Slice"];
+const FLOATS: [u64; 3] = [FLOAT, HALF, 11];
+/// Operators that change no number, or only round it.
+const PLAIN: [&str; 10] = [
+    "Identity",
+    "Reshape",
+    "Flatten",
+    "Squeeze",
+    "Unsqueeze",
+    "Cast",
+    "Transpose",
+    "Slice",
+    "QuantizeLinear",
+    "DequantizeLinear",
+];
 /// So many operators at the beginning may scale the colours.
 const SCALING_STEPS: usize = 8;
 
@@ -164,13 +175,17 @@ fn scaling<'a>(
 /// The largest amount in a tensor that has a float for each channel, or one for all.
 fn largest(tensor: &[u8]) -> Option<f32> {
     let parts = [all(tensor, 4).ok()?, all(tensor, 9).ok()?].concat();
-    let numbers = parts.iter().flat_map(|part| part.as_chunks().0);
-    let numbers: Vec<f32> = numbers.take(4).map(|it| f32::from_le_bytes(*it).abs()).collect();
-    numbers
-        .iter()
-        .copied()
-        .reduce(f32::max)
-        .filter(|_| numbers.len() <= 3 && number(tensor, 2) == Some(FLOAT))
+    let bytes: Vec<u8> = parts.into_iter().flatten().copied().take(16).collect();
+    // The same bits as a 32-bit float, whose exponent begins 112 lower.
+    let half = |it: &[u8; 2]| {
+        f32::from_bits(u32::from(u16::from_le_bytes(*it) & 0x7fff) << 13) * 2f32.powi(112)
+    };
+    let numbers: Vec<f32> = match number(tensor, 2)? {
+        FLOAT => bytes.as_chunks().0.iter().map(|it| f32::from_le_bytes(*it).abs()).collect(),
+        HALF => bytes.as_chunks().0.iter().map(half).collect(),
+        _ => return None,
+    };
+    numbers.iter().copied().reduce(f32::max).filter(|_| numbers.len() <= 3)
 }
 
 /// Whether the output with this name comes from a softmax or a sigmoid.
@@ -178,7 +193,7 @@ fn gives_probabilities<'a>(nodes: &[Node<'a>], mut name: &'a [u8]) -> bool {
     let mut nodes: HashMap<&[u8], &Node> = nodes.iter().map(|node| (node.output, node)).collect();
     while let Some(node) = nodes.remove(name) {
         if !PLAIN.contains(&node.operator) {
-            return matches!(node.operator, "Softmax" | "Sigmoid");
+            return matches!(node.operator.trim_start_matches("QLinear"), "Softmax" | "Sigmoid");
         }
         name = node.inputs.first().copied().unwrap_or_default();
     }

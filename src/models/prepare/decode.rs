@@ -12,7 +12,7 @@ use std::io::{Cursor, ErrorKind};
 use std::panic::catch_unwind;
 
 use image::error::ImageError as Failure;
-use image::{DynamicImage, ImageFormat, ImageReader, Limits};
+use image::{DynamicImage, ImageDecoder as _, ImageFormat, ImageReader, Limits};
 use image_webp::WebPDecoder;
 use png::{DecodingError, Transformations};
 
@@ -21,8 +21,8 @@ use super::pixels::{Decoded, from_pixels, put_on_white};
 use super::{DECODED_BYTES_MAX, ImageError, check_size, damaged, jpeg, raw};
 use crate::models::manifest::Input;
 
-/// Memory of the PNG decoder besides the pixels: a row or two, and chunks.
-const PNG_BYTES_MAX: usize = 16 << 20;
+/// Memory of a decoder besides the pixels: a row or two, and chunks.
+const OTHER_BYTES_MAX: usize = 16 << 20;
 
 /// Decodes an image file and turns it upright. The result has 8 bits a channel: grey, grey and alpha, colour, or colour
 /// and alpha. Alpha has no meaning any more.
@@ -148,7 +148,7 @@ fn decode_png(bytes: &[u8]) -> Result<Decoded, ImageError> {
 }
 
 fn decode_complete_png(bytes: &[u8]) -> Result<Decoded, ImageError> {
-    let limits = png::Limits { bytes: PNG_BYTES_MAX };
+    let limits = png::Limits { bytes: OTHER_BYTES_MAX };
     let mut decoder = png::Decoder::new_with_limits(Cursor::new(bytes), limits);
     decoder.ignore_checksums(true);
     // A compressed profile could expand to any size. Texts stay compressed.
@@ -204,12 +204,14 @@ fn decode_other(
         error => damaged(name, &error.to_string()),
     };
     let open = || ImageReader::with_format(Cursor::new(bytes), format);
-    let (width, height) = open().into_dimensions().map_err(refuse)?;
-    // Up to 16 bytes a pixel, and as much again in the decoder.
-    let turn = check_size((width, height), 8 * u64::from(width) * u64::from(height))?;
+    let decoder = open().into_decoder().map_err(refuse)?;
+    let ((width, height), length) = (decoder.dimensions(), decoder.total_bytes());
+    // The decoder holds the pixels a second time.
+    let turn = check_size((width, height), length.saturating_mul(2))?;
     let mut reader = open();
     let mut limits = Limits::default();
-    limits.max_alloc = Some(DECODED_BYTES_MAX);
+    // It also counts the part of the file that it reads, and a fourth colour.
+    limits.max_alloc = Some(3 * length + bytes.len() as u64 + OTHER_BYTES_MAX as u64);
     reader.limits(limits);
     let image = match reader.decode() {
         Err(Failure::Limits(_)) => return Err(ImageError::TooLarge { width, height }),

@@ -199,8 +199,11 @@ pub(super) fn decode(bytes: &[u8], input: Option<&Input>) -> Result<Decoded, Ima
     // SAFETY: the header was read.
     let has_scans = unsafe { (functions.has_scans)(state) } != 0;
     let kept = if has_scans { 2 * stored * state.components as u64 } else { 0 };
-    let turn = check_size(size, length as u64 + kept).ok().filter(|_| stored <= PIXELS_READ_MAX);
-    let turn = turn.ok_or(ImageError::TooLarge { width, height })?;
+    let turn = match check_size(size, length as u64 + kept) {
+        Ok(turn) if stored <= PIXELS_READ_MAX && kept <= 8 * PIXELS_MAX => turn,
+        Err(error @ ImageError::NoMemory(_)) => return Err(error),
+        _ => return Err(ImageError::TooLarge { width, height }),
+    };
     let orientation = decoder.orientation();
     let rows = input.map_or(size.1, |input| rows_needed(size, (width, height), orientation, input));
     let state = &mut *decoder.state;

@@ -14,15 +14,20 @@ pub fn free_memory() -> Option<u64> {
     free_below(Path::new("/"))
 }
 
+/// The bytes in a line of `/proc/self/status`. 0 if the system does not tell.
+pub fn own_memory(line: &str) -> u64 {
+    number(Path::new("/proc/self/status"), line).unwrap_or(0) << 10
+}
+
 fn free_below(root: &Path) -> Option<u64> {
-    let mut free = number_in(&root.join("proc/meminfo"), "MemAvailable:")? << 10;
+    let mut free = number(&root.join("proc/meminfo"), "MemAvailable:")? << 10;
     let own = std::fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     for [name, top, limit, used] in GROUPS {
         let mut groups = own.lines().filter_map(|line| line.split_once(&format!(":{name}:/")));
         let groups = groups.next().into_iter().flat_map(|(_, group)| Path::new(group).ancestors());
         for folder in groups.map(|group| root.join(top).join(group)) {
-            let limit = number_in(&folder.join(limit), "").unwrap_or(u64::MAX);
-            let used = number_in(&folder.join("memory.stat"), used).unwrap_or(0);
+            let limit = number(&folder.join(limit), "").unwrap_or(u64::MAX);
+            let used = number(&folder.join("memory.stat"), used).unwrap_or(0);
             free = free.min(limit.saturating_sub(used));
         }
     }
@@ -30,7 +35,7 @@ fn free_below(root: &Path) -> Option<u64> {
 }
 
 /// The number on the line of `file` that begins with `start`.
-pub fn number_in(file: &Path, start: &str) -> Option<u64> {
+fn number(file: &Path, start: &str) -> Option<u64> {
     let text = std::fs::read_to_string(file).ok()?;
     let rest = text.lines().find_map(|line| line.strip_prefix(start))?;
     rest.split_whitespace().next()?.parse().ok()

@@ -48,6 +48,7 @@ data: ## downloads MNIST, and photographs if possible (232 MB), into data/; FLOW
 	@data/fetch.sh mnist
 	@FLOWERS="$(FLOWERS)" data/fetch.sh flowers-if-there
 	@data/fetch.sh photographs
+	@data/fetch.sh axe
 
 data-flowers: ## like `data`, for the flowers only; fails if they cannot be downloaded
 	@FLOWERS="$(FLOWERS)" data/fetch.sh flowers
@@ -90,7 +91,7 @@ bench-models: libtorch models ## inference speed, for ONNX files compared with O
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models -- $(MODEL)
 
-bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (many photographs words first-question second-question lenet resnet50), NODES=, BATCHES=, ROUNDS=
+bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (many photographs words first-question second-question page lenet resnet50), NODES=, BATCHES=, ROUNDS=
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs -- $(PARTS)
 
 bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files sparse small repair beside), ROUNDS=

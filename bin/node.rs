@@ -88,16 +88,16 @@ fn start_web(arguments: &NodeArguments, keyring: Keyring, running: &Running) {
         None => None,
     };
     let client = Client::inside(running.addr(), keyring, running.handle.clone());
-    let photos = arguments.photos.clone();
-    let web = LazyLock::new(move || http::start(at, client, api::answer, photos));
+    let (photos, outside) = (arguments.photos.clone(), running.outside());
+    let web = LazyLock::new(move || http::start(at, outside, client, api::answer, photos));
     if arguments.while_locked.is_none() {
         match &*web {
-            Ok(web) => eprintln!("dashboard {}", web.dashboard(running.outside())),
+            Ok(web) => eprintln!("dashboard {}", web.dashboard(&arguments.token_file())),
             // The node works without it.
             Err(why) => return log::warn!("{why}"),
         }
     }
-    let page = move |to| web.as_ref().map_err(String::clone)?.set_open(to);
+    let page = move |wish, to| web.as_ref().map_err(String::clone)?.page(wish, to);
     running.set_page(Box::new(page));
 }
 

@@ -12,6 +12,8 @@
 #   fetch.sh photographs       a cat, a coffee, a rocket … for the demo, from the
 #                              Python package scikit-image. Their photographers
 #                              gave up all rights. A failed download is not an error
+#   fetch.sh axe               axe-core, with which tests check the pages for people
+#                              with disabilities. A failed download is not an error
 #
 # Downloads stay in the user's cache for the next clone. Folders are filled under
 # a temporary name and then renamed, so a killed run leaves nothing incomplete.
@@ -29,6 +31,9 @@ PHOTOGRAPHS_PACKAGE=scikit-image==0.26.0
 PHOTOGRAPHS="camera.png chelsea.png coffee.png rocket.jpg"
 # Of all these files together.
 PHOTOGRAPHS_DIGEST=4cbfbf85d301984cff1b5b06cf1004228bc6fd2963dfeaeb3874b0c75b40db10
+
+AXE_PACKAGE=axe-core@4.14.1
+AXE_DIGEST=29348999450cdf2849a8e70b7912fc2da85a849da39c0d0d5394f51d4a9ed95c
 
 CACHE=$(cache_dir)
 
@@ -178,6 +183,19 @@ fetch_photographs() {
     say "photographs: in data/photographs"
 }
 
+fetch_axe() {
+    local part
+    [ ! -f axe/axe.min.js ] || [ "$(digest_of axe/axe.min.js)" != "$AXE_DIGEST" ] || return 0
+    part=$(mktemp -d axe-new.XXXXXX)
+    if (cd "$part" && npm pack --ignore-scripts --loglevel=error "$AXE_PACKAGE" >/dev/null && tar -xzf ./*.tgz && mv package/axe.min.js .) &&
+        [ "$(digest_of "$part/axe.min.js")" = "$AXE_DIGEST" ]; then
+        replace_folder "$part" axe
+    else
+        rm -rf "$part"
+        say "axe-core: not available. The tests go without it"
+    fi
+}
+
 FLOWERS=${FLOWERS:+$(cd "$OLDPWD" && realpath "$FLOWERS")}
 mkdir -p "$CACHE"
 take_lock "$CACHE/data.lock"
@@ -185,6 +203,7 @@ case ${1:-} in
 mnist) fetch_mnist ;;
 flowers) fetch_flowers ;;
 photographs) fetch_photographs ;;
+axe) fetch_axe ;;
 flowers-if-there)
     # After `||` or `if`, bash would ignore `set -e` within the subshell.
     set +e
@@ -195,5 +214,5 @@ flowers-if-there)
     [ $status = 0 ] || [ -z "${FLOWERS:-}" ] || exit $status
     [ $status = 0 ] || say "flowers: not available. The demo and the tests draw synthetic flowers instead"
     ;;
-*) fail "unknown data set '${1:-}'" "usage: data/fetch.sh mnist|flowers|flowers-if-there|photographs" ;;
+*) fail "unknown data set '${1:-}'" "usage: data/fetch.sh mnist|flowers|flowers-if-there|photographs|axe" ;;
 esac

@@ -94,6 +94,11 @@ impl NodeArguments {
         self.data_dir.clone().unwrap_or_else(default)
     }
 
+    /// Has the token with which scripts use the web server.
+    pub fn token_file(&self) -> PathBuf {
+        self.data_directory().join("token")
+    }
+
     /// Where to listen.
     ///
     /// *Errors*: other machines could not reach the node.

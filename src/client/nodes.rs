@@ -6,7 +6,7 @@ use super::{Client, ClientError, ask};
 use crate::wire::client::{NodeRequest, Reply};
 
 /// The members of the cluster, one of which answers.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Nodes {
     /// Those that were not asked yet.
     others: Vec<SocketAddr>,

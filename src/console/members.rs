@@ -9,7 +9,9 @@ use super::{Answer, Caller, answer, tables};
 use crate::client::{Client, ClientError, ask, progress};
 use crate::signals::Interruptible;
 use crate::types::{DiskState, NodeId};
-use crate::wire::client::{ConnectionRequest, MemberInfo, NodeRequest, Refusal, Reply, Role};
+use crate::wire::client::{
+    ConnectionRequest, MemberInfo, NodeRequest, PageWish, Refusal, Reply, Role,
+};
 
 /// How soon Ctrl-C ends the page.
 const POLL_PERIOD: Duration = Duration::from_millis(200);
@@ -50,28 +52,29 @@ pub fn leave(client: &mut Client) -> Result<Answer, ClientError> {
 }
 
 /// `page`: opens the node's web server to other machines, or closes it.
-pub fn page(client: &mut Client, open: bool) -> Result<Answer, ClientError> {
-    let request = ConnectionRequest::Page(open);
-    let Reply::Page(here, elsewhere) = client.request(request)? else {
-        return Err(client.unexpected());
-    };
-    let text = match &elsewhere {
-        Some(elsewhere) => format!(
+pub fn page(client: &mut Client, wish: PageWish) -> Result<Answer, ClientError> {
+    let found = ask!(client.request(ConnectionRequest::Page(wish)), Reply::Page)?;
+    let here = &found.here;
+    let text = match found.elsewhere.as_ref().zip(found.fingerprint.as_ref()) {
+        Some((elsewhere, fingerprint)) => format!(
             "On other machines: {elsewhere}\nOn this machine:   {here}\nBrowsers on other machines warn once, because nobody has \
-             signed the certificate of this node. Everybody who has an address may use the cluster. `page off` closes the first one"
+             signed the certificate of this node. Its fingerprint (SHA-256) is\n{fingerprint}\nEverybody who has an address may use \
+             the cluster. `page off` ends both"
         ),
-        None if open => format!(
+        None if wish == PageWish::Everywhere => format!(
             "Other machines cannot open the page, because this machine has no network with a way to them. On this machine: {here}"
         ),
-        None => format!("The page is closed to other machines. On this machine: {here}"),
+        None => format!(
+            "The page is closed to other machines, and its addresses have ended. A new one for this machine: {here}"
+        ),
     };
-    answer(text, json!({ "here": here, "elsewhere": elsewhere }))
+    answer(text, json!(found))
 }
 
 /// `page` with a node that ends with this command: shows the address, and waits for Ctrl-C.
 pub fn serve_page(client: &mut Client, caller: &mut Caller) -> Result<Answer, ClientError> {
     let interruptible = Interruptible::begin();
-    let Answer { json, .. } = page(client, false)?;
+    let Answer { json, .. } = page(client, PageWish::Here)?;
     let text = match caller.wants_json {
         true => format!("{json}\n"),
         false => format!(

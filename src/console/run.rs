@@ -15,6 +15,7 @@ use super::{
 };
 use crate::client::{Client, ClientError};
 use crate::types::FileName;
+use crate::wire::client::PageWish;
 use crate::wire::schedule::JobControl;
 
 /// Runs `command` on the node of `client`. Local paths are on the machine of this process.
@@ -31,7 +32,8 @@ pub fn run(
         Command::Why { name } => members::why(client, name),
         Command::Status { watch } => status(client, *watch, caller),
         Command::Stats => members::stats(client),
-        Command::Page { off } => members::page(client, off.is_none()),
+        Command::Page { off: None } => members::page(client, PageWish::Everywhere),
+        Command::Page { .. } => members::page(client, PageWish::Off),
 
         Command::Put { local, sdfs } => files::put(client, local, sdfs),
         Command::Get { stale, sdfs, local } => files::get(client, sdfs, local, *stale),

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::members::cannot_connect;
 use super::{Answer, Caller, answer, tables};
+use crate::client::images::batches::PAGE;
 use crate::client::nodes::Nodes;
 use crate::client::{Client, ClientError, ask};
 use crate::signals::Interruptible;
@@ -95,7 +96,7 @@ impl State {
         let jobs = self.cluster.iter().flat_map(|cluster| &cluster.jobs);
         let jobs = jobs.map(|(info, stats)| {
             json!({
-                "job": info.job, "type": info.model, "dataset": info.dataset,
+                "job": info.job, "page": page_of(info).map(|[page, ..]| page), "type": info.model, "dataset": info.dataset,
                 "status": info.status, "batch_size": info.batch, "weight": info.weight,
                 "count": stats.count, "total": stats.total, "errors": stats.errors,
                 "rate_10s": stats.rate_10s, "rate_total": stats.rate_total,
@@ -137,7 +138,7 @@ impl Cluster {
         let under = ReadRequest::UnderReplicated;
         Ok(Cluster {
             files: ask!(client.request(under), Reply::UnderReplicated)?,
-            jobs: ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?,
+            jobs: join_pages(ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?),
             late: ask!(client.request(ReadRequest::LateNodes), Reply::LateNodes)?,
         })
     }
@@ -189,6 +190,31 @@ impl Cluster {
         let titles = ["Job", "Network", "Status", "Done", "Images/s", "Time left"];
         tables::table(&titles, rows)
     }
+}
+
+/// The numbers in the title of a page's job: see [`PAGE`].
+fn page_of(info: &JobInfo) -> Option<[u64; 3]> {
+    let numbers =
+        info.dataset.strip_prefix(PAGE)?.split(',').map(|it| it.parse::<u32>().ok().map(u64::from));
+    numbers.collect::<Option<Vec<_>>>()?.try_into().ok()
+}
+
+/// A page sends its photographs in parts. People see them as one job.
+fn join_pages(jobs: Vec<(JobInfo, JobStats)>) -> Vec<(JobInfo, JobStats)> {
+    let mut joined: Vec<(JobInfo, JobStats)> = Vec::new();
+    for (info, mut stats) in jobs {
+        if let Some([page, before, total]) = page_of(&info) {
+            let is_same = |other: &JobInfo| page_of(other).is_some_and(|it| it[0] == page);
+            if let Some((_, first)) = joined.iter_mut().find(|(other, _)| is_same(other)) {
+                (first.count, first.total) = (first.count + stats.count, total);
+                first.rate_10s += stats.rate_10s;
+                continue;
+            }
+            (stats.count, stats.total) = (stats.count + before, total);
+        }
+        joined.push((info, stats));
+    }
+    joined
 }
 
 /// Until the job is done, at the present rate.

@@ -1,18 +1,23 @@
-//! `POST /api/photos`: photographs on the disk of this node, in the folders that its option `--photos` names.
+//! Copies for the page. `POST /api/copy` makes one of its body, and `/api/photos` of photographs on the disk of this node, in the folders that its option `--photos` names.
 
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::UNIX_EPOCH;
 
+use crossbeam_channel::{Receiver, Sender, bounded};
 use serde_json::{Value, json};
 use walkdir::{DirEntry, WalkDir};
 
-use super::images::{self, EXAMPLES_MAX, Refused, refuse};
-use super::message::Response;
-use crate::client::images::files::{self, is_of_a_program, is_photograph};
+use super::images::{self, EXAMPLES_MAX};
+use super::message::{Refused, Request, Response, refuse};
+use crate::client::images::files::{self, Image, is_of_a_program, is_photograph};
 use crate::models::prepare::FILE_BYTES_MAX;
 
-/// Longer side of a copy, in pixels. The network needs less.
+/// Longer side of a copy, in pixels. The network needs less. Somebody who looks closely gets a larger one.
 const SIDE: u32 = 480;
+const LARGE_SIDE: u32 = 2048;
+/// The raw files of some cameras are larger than other images may be.
+pub const ORIGINAL_BYTES_MAX: u64 = 4 * FILE_BYTES_MAX;
 const QUALITY: u8 = 90;
 
 pub struct Folders(pub Vec<PathBuf>);
@@ -20,8 +25,8 @@ pub struct Folders(pub Vec<PathBuf>);
 impl Folders {
     /// A folder answers with its photographs, and a photograph with a small copy. Without a `path`, these are the folders that may
     /// be used.
-    pub fn answer(&self, path: Option<&String>) -> Result<Response, Refused> {
-        let Some(path) = path else {
+    pub fn answer(&self, request: &Request) -> Result<Response, Refused> {
+        let Some(path) = request.query.get("path") else {
             return Ok(Response::json(200, &json!({ "folders": self.0 })));
         };
         // Links and `..` may lead to other folders.
@@ -32,28 +37,34 @@ impl Folders {
         let real = Path::new(path).canonicalize().ok().filter(is_allowed);
         let why =
             format!("{path:?} does not exist in the folders that the node may show (--photos)");
-        let real = real.ok_or_else(|| refuse(403, &why))?;
+        let real = real.ok_or_else(|| refuse(403, why))?;
         if real.is_dir() {
             return list(&real).map(|found| Response::json(200, &found));
         }
-        // As many at once as there are cores, because of the memory.
-        rayon::scope(|_| {
-            let size = real.metadata().map(|it| (it.is_file(), it.len()));
-            let bytes = match size {
-                Ok((true, ..=FILE_BYTES_MAX)) => std::fs::read(&real),
-                Ok(_) => return Err(refuse(400, "it is too large: convert it to JPEG")),
-                Err(error) => Err(error),
-            };
-            copy(bytes.map_err(|error| refuse(400, &error.to_string()))?)
+        copy(request, || match real.metadata().map(|it| (it.is_file(), it.len())) {
+            Ok((true, ..=ORIGINAL_BYTES_MAX)) => {
+                std::fs::read(&real).map_err(|error| error.to_string())
+            }
+            _ => Err("it is too large, or no file: convert it to JPEG".into()),
         })
     }
 }
 
-/// A small copy of an image, for the page.
-pub fn copy(bytes: Vec<u8>) -> Result<Response, Refused> {
-    let copy = files::whole_copy(&images::image(bytes)?.bytes, SIDE, QUALITY);
-    let copy = copy.map_err(|why| refuse(400, &why.to_string()))?;
-    Ok(Response::new(200, "image/jpeg", copy))
+/// A small copy of the image that `read` returns.
+pub fn copy(
+    request: &Request,
+    read: impl FnOnce() -> Result<Vec<u8>, String>,
+) -> Result<Response, Refused> {
+    // As many at once as there are lanes, because of the memory. No lane waits for a disk or for another process.
+    static TURNS: LazyLock<(Sender<()>, Receiver<()>)> =
+        LazyLock::new(|| bounded(rayon::current_num_threads()));
+    let side = if request.query.contains_key("large") { LARGE_SIDE } else { SIDE };
+    let shrink = |image: Image| rayon::scope(|_| files::whole_copy(&image.bytes, side, QUALITY));
+    let _ = TURNS.0.send(());
+    let copy =
+        read().and_then(images::image).and_then(|it| shrink(it).map_err(|why| why.to_string()));
+    let _ = TURNS.1.recv();
+    Ok(Response::new(200, "image/jpeg", copy.map_err(|why| refuse(400, why))?))
 }
 
 /// The photographs in a folder and below it. Links are left out, because they may lead to other folders.
@@ -66,7 +77,7 @@ fn list(folder: &Path) -> Result<Value, Refused> {
     let files: Vec<DirEntry> = files.take(EXAMPLES_MAX + 1).collect();
     if files.len() > EXAMPLES_MAX {
         let why = format!("{} has too many files: name a folder in it", folder.display());
-        return Err(refuse(413, &why));
+        return Err(refuse(413, why));
     }
     let describe = |file: DirEntry| {
         let metadata = file.metadata().ok().filter(|it| it.is_file())?;

@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use serde_json::Value;
+use serde_json::{Value, json};
+
+use crate::client::ClientError;
+use crate::wire::client::Refusal;
 
 const HEAD_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
@@ -33,6 +36,28 @@ pub struct Request {
     pub length: Option<u64>,
     /// The client sends the body only when it is asked to.
     pub waits: bool,
+}
+
+/// The status and the answer of a refusal.
+#[derive(Clone)]
+pub struct Refused(pub u16, pub Value);
+
+pub fn refuse(status: u16, why: impl ToString) -> Refused {
+    Refused(status, json!({ "error": why.to_string() }))
+}
+
+impl From<ClientError> for Refused {
+    /// The status tells scripts whether to try again.
+    fn from(error: ClientError) -> Refused {
+        let status = match error {
+            ClientError::Refused(Refusal::UnknownModel { .. }) => 404,
+            ClientError::Refused(_)
+            | ClientError::NoNode { .. }
+            | ClientError::ConnectionLost { .. } => 503,
+            _ => 400,
+        };
+        refuse(status, error)
+    }
 }
 
 #[derive(Clone)]

@@ -2,29 +2,39 @@
 //!
 //! It is a client of its own node, which it asks through a [`Handle`](crate::wire::client::Handle). Answers are kept for a
 //! second: many open dashboards cost the cluster as much as one.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | [`server`], [`slots`], [`message`] | HTTP and HTTPS, within limits |
+//! | [`access`], `door.js` | who may ask what, and how a page knows that it talks to its node |
+//! | [`pages`], [`metrics`], `dashboard.html` | what only reads |
+//! | [`images`], [`lesson`], [`folders`], [`waiting`] | what computes |
+//! | `teach.html`, `teach.js`, `kept.js`, `zip.js` | the page that sorts photographs |
 
 mod access;
 mod folders;
 mod images;
+mod lesson;
 mod message;
 mod metrics;
 mod pages;
 mod server;
-mod sessions;
 mod slots;
+mod waiting;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use access::Access;
+use access::{Access, hex};
 use folders::Folders;
 use images::Images;
-use message::Method;
+use message::{Method, Response};
 use pages::{Commands, Pages};
 use parking_lot::Mutex;
 use rcgen::CertifiedKey;
+use ring::digest::{SHA256, digest};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
 use server::{Listener, Site};
@@ -32,7 +42,8 @@ use server::{Listener, Site};
 use crate::client::Client;
 use crate::config::host_name;
 use crate::threads::listen_everywhere;
-use crate::wire::secure::{Keyring, tls_provider};
+use crate::wire::client::{PageAddresses, PageWish};
+use crate::wire::secure::tls_provider;
 
 /// The address of this machine for its own browsers.
 const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -46,21 +57,29 @@ const MORE_PORTS: u16 = 100;
 
 /// A running web server.
 pub struct Web {
-    keyring: Keyring,
+    access: Arc<Access>,
     site: Site,
     /// Where it always listens.
-    addr: SocketAddr,
-    _listener: Listener,
-    /// While other machines may use it: where, with HTTPS.
-    open: Mutex<Option<(SocketAddr, Listener)>>,
+    own: Door,
+    /// While other machines may use the page.
+    open: Mutex<Option<Door>>,
 }
 
-/// Starts the server of the node of `client`. Without the address `at`, it is for this machine only. People may use the
-/// photographs in the folders `photos`.
+struct Door {
+    /// Where browsers reach it.
+    addr: SocketAddr,
+    /// Of its certificate, if other machines reach it.
+    fingerprint: Option<String>,
+    _listener: Listener,
+}
+
+/// Starts the server of the node of `client`. Without the address `at`, it is for this machine only. Other machines reach this one
+/// at `outside`. People may use the photographs in the folders `photos`.
 ///
 /// *Errors*: name the address that cannot be used.
 pub fn start(
     at: Option<SocketAddr>,
+    outside: Option<IpAddr>,
     client: Client,
     commands: Commands,
     photos: Vec<PathBuf>,
@@ -74,18 +93,42 @@ pub fn start(
         let addr = at.unwrap_or((HERE, PORT).into());
         format!("the dashboard cannot listen at {addr}: {error}: give another address with --http, or --http off")
     })?;
-    let addr = listener.local_addr().map_err(|error| error.to_string())?;
-    let keyring = client.keyring().clone();
+    let access = Arc::new(Access::new(client.keyring().clone()));
     let (pages, images) =
         (Pages::new(client.clone(), commands), Images::new(client, Folders(photos)));
-    let site: Site = Arc::new(move |request, body| match request.method {
-        Method::Get | Method::Head => pages.answer(&request.path),
+    let keeper = access.clone();
+    let site: Site = Arc::new(move |request, body, has_token| match request.method {
+        Method::Get | Method::Head => pages.answer(&request.path, has_token),
+        Method::Post if request.path == ["api", "key"] => {
+            Response::json(200, &keeper.kept_key(&body))
+        }
         Method::Post => images.answer(request, body),
     });
-    let access = Access::new(addr.ip(), false, keyring.clone());
-    let listener = server::start(listener, None, access, site.clone())
-        .map_err(|error| format!("the dashboard cannot start: {error}"))?;
-    Ok(Web { keyring, site, addr, _listener: listener, open: Mutex::default() })
+    let own = Door::open(listener, outside.unwrap_or(HERE), &access, &site);
+    let own = own.map_err(|error| format!("the dashboard cannot start: {error}"))?;
+    Ok(Web { access, site, own, open: Mutex::default() })
+}
+
+impl Door {
+    /// If the listener has all addresses of this machine, others use `outside`.
+    fn open(
+        listener: TcpListener,
+        outside: IpAddr,
+        access: &Arc<Access>,
+        site: &Site,
+    ) -> anyhow::Result<Door> {
+        let own = listener.local_addr()?;
+        let addr =
+            if own.ip().is_unspecified() { SocketAddr::new(outside, own.port()) } else { own };
+        let (tls, fingerprint) =
+            (!own.ip().is_loopback()).then(|| certify(addr.ip())).transpose()?.unzip();
+        let _listener = server::start(listener, tls, access.clone(), site.clone())?;
+        Ok(Door { addr, fingerprint, _listener })
+    }
+
+    fn link(&self) -> String {
+        format!("{}://{}/", if self.fingerprint.is_some() { "https" } else { "http" }, self.addr)
+    }
 }
 
 /// Takes the first free port, with `bind`.
@@ -95,68 +138,55 @@ fn listen(first: u16, bind: impl Fn(u16) -> io::Result<TcpListener>) -> io::Resu
 }
 
 impl Web {
-    /// The address of the dashboard. Only other machines need its token. They reach this one at `outside`.
-    pub fn dashboard(&self, outside: Option<IpAddr>) -> String {
-        if self.addr.ip().is_loopback() {
-            return format!("http://{}/", self.addr);
+    /// The address of the dashboard, and what other machines need for it. `token` is the file with the token of scripts.
+    pub fn dashboard(&self, token: &Path) -> String {
+        let (link, token) = (self.own.link(), token.display());
+        match &self.own.fingerprint {
+            None => link,
+            Some(_) if self.own.addr.ip().is_loopback() => {
+                format!(
+                    "{link}\nThis machine has no network with a way to others, so they cannot open the dashboard"
+                )
+            }
+            Some(print) => format!(
+                "{link}\nAdd ?token= and the content of {token}. The certificate has the fingerprint {print}"
+            ),
         }
-        let addr = self.shown(outside.unwrap_or(HERE));
-        let mut text = self.link("http", addr, "");
-        if addr.ip().is_loopback() {
-            text += "\nThis machine has no network with a way to others, so they cannot open the dashboard";
-        }
-        text
     }
 
-    /// Opens the server with HTTPS to other machines, which reach this one at `outside`, or closes it to them. Returns its address
-    /// here, and the one elsewhere.
-    pub fn set_open(&self, outside: Option<IpAddr>) -> Result<(String, Option<String>), String> {
+    /// Opens the page to other machines, which reach this one at `outside`, or closes it. Returns its addresses.
+    pub fn page(&self, wish: PageWish, outside: Option<IpAddr>) -> Result<PageAddresses, String> {
         let mut open = self.open.lock();
-        // The certificate names the address, which may have changed.
-        if open.as_ref().map(|(addr, _)| addr.ip()) != outside {
+        if wish == PageWish::Off {
             // Dropping the listener closes it.
             *open = None;
-            if let Some(ip) = outside {
-                let listener = listen(OPEN_PORT, listen_everywhere).map_err(|error| {
-                    format!("cannot open port {OPEN_PORT} for the page: {error}")
-                })?;
-                let addr = listener.local_addr().map_err(|error| error.to_string())?;
-                let access = Access::new(ip, true, self.keyring.clone());
-                let tls = Some(Arc::new(certify(ip)?));
-                let listener = server::start(listener, tls, access, self.site.clone())
-                    .map_err(|error| error.to_string())?;
-                *open = Some((SocketAddr::new(ip, addr.port()), listener));
-            }
+            self.access.replace_page_token();
         }
-        let elsewhere = open.as_ref().map(|(addr, _)| self.link("https", *addr, TEACH));
-        Ok((self.link("http", self.shown(HERE), TEACH), elsewhere))
-    }
-
-    /// Where a browser opens it that reaches this machine at `ip`.
-    fn shown(&self, ip: IpAddr) -> SocketAddr {
-        if self.addr.ip().is_unspecified() {
-            SocketAddr::new(ip, self.addr.port())
-        } else {
-            self.addr
+        // The certificate names the address, which may have changed.
+        if wish == PageWish::Everywhere && open.as_ref().map(|door| door.addr.ip()) != outside {
+            *open = None;
+            let start = |ip| {
+                Door::open(listen(OPEN_PORT, listen_everywhere)?, ip, &self.access, &self.site)
+            };
+            let door = outside.map(start).transpose();
+            *open = door
+                .map_err(|error| format!("cannot open port {OPEN_PORT} for the page: {error}"))?;
         }
-    }
-
-    fn link(&self, scheme: &str, addr: SocketAddr, page: &str) -> String {
-        let access = Access::new(addr.ip(), false, self.keyring.clone());
-        format!("{scheme}://{addr}/{page}?token={}", access.tokens()[0])
+        let link =
+            |door: &Door| format!("{}{TEACH}?token={}", door.link(), self.access.page_token());
+        let fingerprint = open.as_ref().and_then(|door| door.fingerprint.clone());
+        Ok(PageAddresses { here: link(&self.own), elsewhere: open.as_ref().map(link), fingerprint })
     }
 }
 
-/// TLS with a new certificate for this machine, which only this node has signed.
-fn certify(ip: IpAddr) -> Result<ServerConfig, String> {
+/// TLS with a new certificate for this machine, which only this node has signed. Also returns its SHA-256, as browsers show it.
+fn certify(ip: IpAddr) -> anyhow::Result<(Arc<ServerConfig>, String)> {
     let names = vec![host_name().to_string(), ip.to_string()];
-    let CertifiedKey { cert, signing_key } =
-        rcgen::generate_simple_self_signed(names).map_err(|error| error.to_string())?;
+    let CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(names)?;
     let key = PrivateKeyDer::Pkcs8(signing_key.serialize_der().into());
-    let config = ServerConfig::builder_with_provider(Arc::new(tls_provider()))
-        .with_safe_default_protocol_versions()
-        .and_then(|builder| {
-            builder.with_no_client_auth().with_single_cert(vec![cert.der().clone()], key)
-        });
-    config.map_err(|error| error.to_string())
+    let builder = ServerConfig::builder_with_provider(Arc::new(tls_provider()));
+    let builder = builder.with_safe_default_protocol_versions()?.with_no_client_auth();
+    let config = builder.with_single_cert(vec![cert.der().clone()], key)?;
+    let bytes: Vec<String> = digest(&SHA256, cert.der()).as_ref().chunks(1).map(hex).collect();
+    Ok((Arc::new(config), bytes.join(":").to_uppercase()))
 }

@@ -14,13 +14,22 @@ use crate::types::MemberState;
 use crate::wire::client::{ConnectionRequest, NodeRequest, Refusal, Reply, Role};
 
 const HTML: &str = "text/html; charset=utf-8";
-const DASHBOARD: &str =
-    concat!("<!doctype html>", include_str!("start.html"), include_str!("dashboard.html"));
+const DASHBOARD: &str = concat!(
+    "<!doctype html>",
+    include_str!("start.html"),
+    "<script>",
+    include_str!("door.js"),
+    "</script>",
+    include_str!("dashboard.html")
+);
 const TEACH: &str = concat!(
     "<!doctype html>",
     include_str!("start.html"),
     include_str!("teach.html"),
     "<script>",
+    include_str!("door.js"),
+    include_str!("kept.js"),
+    include_str!("zip.js"),
     include_str!("teach.js"),
     "</script>"
 );
@@ -33,13 +42,13 @@ const ANSWERS_MAX: usize = 100;
 /// An answer and when it was made. Its lock is held by the request that makes it, and the others wait.
 type Kept = Arc<Mutex<Option<(Instant, Response)>>>;
 
-/// Runs the command that a path below `/api` names. Returns the status and the answer.
-pub type Commands = fn(&mut Client, &[String]) -> (u16, Value);
+/// Runs the command that a path below `/api` names. Returns the status and the answer, with or without names.
+pub type Commands = fn(&mut Client, &[String], bool) -> (u16, Value);
 
 pub struct Pages {
     commands: Commands,
     client: Client,
-    answers: Mutex<HashMap<Vec<String>, Kept>>,
+    answers: Mutex<HashMap<(Vec<String>, bool), Kept>>,
     stored: Mutex<Option<(Instant, u64)>>,
 }
 
@@ -48,17 +57,18 @@ impl Pages {
         Pages { commands, client, answers: Mutex::default(), stored: Mutex::default() }
     }
 
-    pub fn answer(&self, path: &[String]) -> Response {
+    pub fn answer(&self, path: &[String], has_token: bool) -> Response {
+        let key = (path.to_vec(), has_token);
         let words: Vec<&str> = path.iter().map(String::as_str).collect();
         match words[..] {
             [] => Response::new(200, HTML, DASHBOARD),
             ["teach"] => Response::new(200, HTML, TEACH),
-            ["api", _, ..] => self.fresh(path, |client| {
-                let (status, json) = (self.commands)(client, path);
+            ["api", _, ..] => self.fresh(key, |client| {
+                let (status, json) = (self.commands)(client, path, has_token);
                 Response::json(status, &json)
             }),
-            ["metrics"] => self.fresh(path, |client| self.metrics(client)),
-            ["healthz"] => self.fresh(path, health),
+            ["metrics"] => self.fresh(key, |client| self.metrics(client)),
+            ["healthz"] => self.fresh(key, health),
             _ => Response::text(
                 404,
                 "there are only /, /teach, /metrics, /healthz and /api/COMMAND\n",
@@ -67,7 +77,11 @@ impl Pages {
     }
 
     /// The answer that somebody got just now, or a new one.
-    fn fresh(&self, path: &[String], make: impl FnOnce(&mut Client) -> Response) -> Response {
+    fn fresh(
+        &self,
+        key: (Vec<String>, bool),
+        make: impl FnOnce(&mut Client) -> Response,
+    ) -> Response {
         let kept = {
             let mut answers = self.answers.lock();
             // Nobody needs what is older, and it may be large.
@@ -79,7 +93,7 @@ impl Pages {
             if answers.len() >= ANSWERS_MAX {
                 return Response::text(503, "too many questions at once\n");
             }
-            answers.entry(path.to_vec()).or_default().clone()
+            answers.entry(key).or_default().clone()
         };
         let mut kept = kept.lock();
         if let Some((at, response)) = &*kept

@@ -9,7 +9,8 @@ use std::time::Duration;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use socket2::SockRef;
 
-use super::access::Access;
+use super::access::{Access, Way};
+use super::folders::ORIGINAL_BYTES_MAX;
 use super::message::{Method, Request, Response, read_head};
 use super::slots::{START_TIME, Slot, Slots};
 use crate::models::prepare::FILE_BYTES_MAX;
@@ -20,9 +21,11 @@ const PART_BYTES: usize = 64 << 10;
 const ANSWER_BYTES: usize = 8 << 10;
 /// For what a client still sends after its answer.
 const REST_TIME: Duration = Duration::from_millis(500);
+/// The first byte of an encrypted connection.
+const TLS_START: u8 = 22;
 
-/// Answers a request with this body.
-pub type Site = Arc<dyn Fn(&Request, Vec<u8>) -> Response + Send + Sync>;
+/// Answers a request with this body, and with or without a token.
+pub type Site = Arc<dyn Fn(&Request, Vec<u8>, bool) -> Response + Send + Sync>;
 
 /// Dropping it ends the server. Requests that have begun are still answered.
 pub struct Listener(TcpListener);
@@ -35,17 +38,18 @@ impl Drop for Listener {
 }
 
 struct Server {
+    /// `None` if it listens only to this machine.
     tls: Option<Arc<ServerConfig>>,
-    access: Access,
+    access: Arc<Access>,
     site: Site,
     slots: Slots,
 }
 
-/// Starts the thread `http`. With `tls`, clients must use HTTPS.
+/// Starts the thread `http`. With `tls`, clients on other machines must use HTTPS.
 pub fn start(
     listener: TcpListener,
     tls: Option<Arc<ServerConfig>>,
-    access: Access,
+    access: Arc<Access>,
     site: Site,
 ) -> io::Result<Listener> {
     let (own, slots) = (listener.try_clone()?, Slots::default());
@@ -76,14 +80,19 @@ impl Server {
 
     /// Fails if the client has gone, or is too slow.
     fn serve(&self, slot: &Slot) -> io::Result<()> {
-        if let Some(tls) = self.tls.clone() {
+        let (own, other) = (slot.stream.local_addr()?, slot.stream.peer_addr()?.ip());
+        let is_here = other.to_canonical().is_loopback() || other == own.ip();
+        let way = Way { is_local: self.tls.is_none(), is_private: is_here, port: own.port() };
+        if let Some(tls) = self.tls.clone()
+            && slot.peek()? == TLS_START
+        {
             let connection = ServerConnection::new(tls).map_err(io::Error::other)?;
             let mut stream = StreamOwned::new(connection, slot);
-            self.exchange(&mut stream, slot)?;
+            self.exchange(&mut stream, slot, Way { is_private: true, ..way })?;
             stream.conn.send_close_notify();
             stream.flush()?;
         } else {
-            self.exchange(&mut { slot }, slot)?;
+            self.exchange(&mut { slot }, slot, way)?;
         }
         // A client that still sends would get a reset instead of the answer.
         slot.stream.shutdown(Shutdown::Write)?;
@@ -91,16 +100,16 @@ impl Server {
         io::copy(&mut { slot }, &mut io::sink()).map(drop)
     }
 
-    fn exchange(&self, stream: &mut (impl Read + Write), slot: &Slot) -> io::Result<()> {
+    fn exchange(&self, stream: &mut (impl Read + Write), slot: &Slot, way: Way) -> io::Result<()> {
         let (request, mut body) = read_head(stream)?;
         let is_head = request.as_ref().is_ok_and(|it| it.method == Method::Head);
         let response = request.and_then(|request| {
-            self.access.check(&request)?;
+            let has_token = self.access.check(&request, way)?;
             if request.method == Method::Post {
                 self.read_body(stream, slot, &request, &mut body)?;
             }
             slot.allow(None);
-            Ok((self.site)(&request, body))
+            Ok((self.site)(&request, body, has_token))
         });
         let response = response.unwrap_or_else(|refusal| refusal);
         slot.allow(Some(START_TIME));
@@ -122,8 +131,10 @@ impl Server {
     ) -> Result<(), Response> {
         let unknown = "the header Content-Length is missing: send one image as the body\n";
         let length = request.length.ok_or_else(|| Response::text(411, unknown))?;
-        if length > FILE_BYTES_MAX {
-            return Err(Response::text(413, "an image has at most 64 MiB\n"));
+        let most =
+            if request.path == ["api", "copy"] { ORIGINAL_BYTES_MAX } else { FILE_BYTES_MAX };
+        if length > most {
+            return Err(Response::text(413, &format!("an image has at most {} MiB\n", most >> 20)));
         }
         let late = |_| Response::text(408, "the image came too slowly: send it again\n");
         if request.waits {

@@ -88,6 +88,13 @@ impl Slot {
         }
     }
 
+    /// The next byte, which stays to be read.
+    pub fn peek(&self) -> io::Result<u8> {
+        let mut byte = [0];
+        self.stream.set_read_timeout(self.time_left()?)?;
+        self.stream.peek(&mut byte).map(|_| byte[0])
+    }
+
     fn time_left(&self) -> io::Result<Option<Duration>> {
         let deadline = self.state.lock().deadline;
         match deadline.map(|it| it.saturating_duration_since(Instant::now())) {

@@ -1,22 +1,35 @@
-"use strict";
+
+// The page that sorts photographs. Its texts are for people who have never seen a terminal.
+
 // Photographs of each label, until somebody wants to see the others too.
 const SHOWN = 20;
 // Longer side of the copies, in pixels. The network needs less.
 const SIDE = 480;
 // Pixels between photographs, and rows outside of the window that are ready.
-const GAP = 8, ROWS_AROUND = 4;
-// Names that are buttons.
-const KNOWN_SHOWN = 8;
-// Milliseconds between two tries if the cluster does not answer, and before what has arrived is drawn.
+const GAP = 8, ROWS_AROUND = 2;
+// Names that are buttons, and names that the page proposes.
+const KNOWN_SHOWN = 16, PROPOSED = 8;
+// Milliseconds between two tries if the node does not answer, and before what has changed is drawn.
 const RETRY_TIME = 2000, DRAW_TIME = 300;
+// A request has as many copies as the cluster computes in about so many milliseconds, and at most so many.
+const REQUEST_TIME = 3000, REQUEST_MAX = 200;
+// Milliseconds of a long touch, and pixels of a swipe.
+const TOUCH_TIME = 500, SWIPE = 50;
+const NOT_SURE = "not sure";
 const $ = id => document.getElementById(id);
-const token = new URLSearchParams(location.search).get("token") ?? "";
 const number = value => value.toLocaleString("en");
-// key → { key, file, source, copy, image, label, share, name, error }: `source` is a file of this browser, or the path of one that a
-// node can read. `image` is the name of the copy in the cluster, and `name` what a person has called the photograph.
+const several = (count, thing) => `${number(count)} ${thing}${count === 1 ? "" : "s"}`;
+// key → { id, key, file, isLocal, source, copy, image, guess, label, share, name, error }. `source` is a file of this browser until a
+// reload, or the path of one that a node can read. `id` is its name in the browser's store, and `image` that of its copy in the cluster. `guess` is an
+// everyday word for it, `name` what a person has called it, and `label` follows from the words and the names.
 const photographs = new Map();
+// What a person has said is on the photographs.
+let words = [];
 // Somebody may have removed a photograph while it was on its way.
 const isThere = photograph => photographs.get(photograph.key) === photograph;
+const isWaiting = photograph => !photograph.image && !photograph.error;
+const allNames = () => [...new Set([...words, ...[...photographs.values()].flatMap(it => it.name ?? [])])];
+const canSort = () => words.length > 0 || allNames().length > 1;
 
 // Names come from other people, so they become text and never HTML.
 function element(tag, attributes, ...children) {
@@ -25,52 +38,37 @@ function element(tag, attributes, ...children) {
   return made;
 }
 
-// ---- What the browser keeps, so that a reload continues
+// ---- What the browser keeps
 
-const database = new Promise(resolve => {
-  const request = indexedDB.open("photographs", 1);
-  request.onupgradeneeded = () => ["photographs", "copies"].forEach(name => request.result.createObjectStore(name));
-  request.onsuccess = () => resolve(request.result);
-  // A private window may have none.
-  request.onerror = () => resolve(null);
-});
-let saving = 0, isFull = false;
-async function change(name, use) {
-  const transaction = (await database)?.transaction(name, "readwrite");
-  if (!transaction) return;
-  saving += 1;
-  use(transaction.objectStore(name));
-  await new Promise(resolve => {
-    transaction.oncomplete = resolve;
-    transaction.onabort = () => { isFull = true; resolve(); };
-  });
-  saving -= 1;
-}
-const keep = all => change("photographs", store => {
-  for (const { copy, tile, source, ...rest } of all.filter(isThere)) store.put(typeof source === "string" ? { ...rest, source } : rest, rest.key);
-});
-const keepCopies = all => change("copies", store => {
-  for (const { copy, key } of all.filter(isThere)) if (copy) store.put(copy, key);
-});
-async function read(name) {
-  const store = (await database)?.transaction(name).objectStore(name);
-  if (!store) return new Map();
-  const requests = [store.getAllKeys(), store.getAll()];
-  await new Promise(resolve => { requests[1].onsuccess = resolve; });
-  return new Map(requests[0].result.map((key, place) => [key, requests[1].result[place]]));
-}
+const record = ({ key, file, isLocal, source, image, guess, name, error }) => ({ key, file, isLocal, image, guess, name, error, source: isLocal ? undefined : source });
+const keep = all => kept.put("records", all.map(it => [it.id, isThere(it) ? record(it) : null]));
+const keepCopies = all => kept.put("copies", all.map(it => [it.id, isThere(it) && it.copy || null]));
+// The bytes of a copy are in memory only while it is on its way, or cannot be kept.
+const copyOf = async photograph => photograph.copy ?? kept.copy(photograph.id);
+// A URL of a blob would be shorter, but the page stands still while the browser makes one.
+const urlOf = bytes => `data:image/jpeg;base64,${bytes.toBase64?.() ?? btoa(Array.from(bytes, byte => String.fromCharCode(byte)).join(""))}`;
 
-// ---- The cluster
+// Takes over what was kept, or what another tab has changed.
+function restore(records) {
+  const known = new Map([...photographs.values()].map(it => [it.id, it]));
+  for (const [id, found] of records) {
+    const old = known.get(id);
+    if (id === "words") $("words").value = (words = found ?? words).join(", ");
+    else if (found) photographs.set(found.key, Object.assign(old ?? { id }, { name: undefined, error: undefined }, found));
+    else if (old) [photographs.delete(old.key), selected.delete(old)];
+  }
+}
+kept.others.onmessage = async ({ data }) => {
+  await started;
+  restore(await kept.records(data));
+  sortAgain();
+};
+
+// ---- The node
 
 let trouble = "", news = "";
-async function ask(path, body, method = "POST") {
-  const response = await fetch(`/api/${path}`, { method, body, headers: { Authorization: `Bearer ${token}` } });
-  if (response.ok) return response.headers.get("Content-Type") === "image/jpeg" ? response.blob() : response.json();
-  const answer = await response.json().catch(() => ({ error: `the cluster answered ${response.status}` }));
-  throw Object.assign(new Error(answer.error), answer, { status: response.status });
-}
 
-// Asks until the cluster answers, or until nobody wants the answer any more.
+// Asks until the node answers, or until nobody wants the answer any more.
 async function insist(isWanted, path, body) {
   while (isWanted()) {
     try {
@@ -79,8 +77,8 @@ async function insist(isWanted, path, body) {
       return answer;
     } catch (error) {
       if (![undefined, 401, 503].includes(error.status)) throw error;
-      trouble = error.status === 401 ? "This address has no valid token: run `dlc page`, and open the address that it prints."
-        : "The cluster does not answer, and is asked again. If you have stopped `dlc page`, start it again.";
+      trouble = error.status === 503 ? "The sorting computer cannot work at the moment. This page tries again."
+        : `${error.status ? "This address has ended, or is not complete." : "The sorting computer does not answer."} Ask for a new address: the command “dlc page” prints it. What you have done is kept.`;
       say();
       await new Promise(resolve => setTimeout(resolve, RETRY_TIME));
     }
@@ -88,35 +86,55 @@ async function insist(isWanted, path, body) {
   trouble = "";
 }
 const attempt = promise => promise.catch(error => { news = error.message; say(); });
+const plain = why => why.includes("libheif1") ? "The sorting computer cannot read iPhone photographs yet. Ask the person who looks after it."
+  : why.includes("libheif") ? "This file is damaged." : why;
 
-// Handles the photographs that are pushed to it, a few at once.
-function queue(atOnce, handle) {
+// Passes the photographs that are pushed to it to `handle`: at most `size()` in each call, and a few calls at once.
+function queue(atOnce, size, handle) {
   const waiting = [];
   let working = 0;
   const next = () => {
     while (working < atOnce && waiting.length) {
-      const photograph = waiting.shift();
+      const some = waiting.splice(0, size()).filter(isThere);
+      if (!some.length) continue;
       working += 1;
-      handle(photograph).catch(error => { photograph.error = error.message; }).finally(() => {
+      handle(some).catch(error => some.forEach(it => { it.error = plain(error.message); })).finally(() => {
         working -= 1;
-        keep([photograph]);
+        keep(some.filter(it => !isWaiting(it)));
         next();
         draw();
-        if (!copies.left() && !labels.left()) attempt(learn());
       });
     }
   };
-  return { push: photograph => { waiting.push(photograph); next(); }, left: () => waiting.length + working };
+  return { push: photograph => { waiting.push(photograph); queueMicrotask(next); } };
+}
+
+// The photographs since the page last had nothing to do: when they began, how many there are, and how many the node has got.
+const run = { id: Math.floor(Math.random() * 1e9), began: 0, total: 0, sent: 0 };
+function look(some) {
+  if (!run.total) Object.assign(run, { began: Date.now(), sent: 0 });
+  run.total += some.length;
+  some.forEach(copies.push);
 }
 
 // Makes the small copies.
-const copies = queue(4, async photograph => {
-  const { source } = photograph, isWanted = () => isThere(photograph);
-  photograph.copy = typeof source === "string" ? await insist(isWanted, `photos?path=${encodeURIComponent(source)}`)
-    : await shrink(source) ?? await insist(isWanted, "copy", source);
-  keepCopies([photograph]);
-  if (isWanted()) labels.push(photograph);
+const copies = queue(3, () => 1, async ([photograph]) => {
+  const { source } = photograph;
+  if (!(photograph.copy = await copyOf(photograph))) {
+    if (!source) throw new Error("The page was closed too early. Add this photograph again.");
+    const copy = source instanceof Blob && await shrink(source) || await copyByNode(photograph, "");
+    photograph.copy = copy && new Uint8Array(await copy.arrayBuffer());
+    keepCopies([photograph]);
+  }
+  examples.push(photograph);
 });
+async function copyByNode(photograph, option) {
+  const { isLocal, source } = photograph, isWanted = () => isThere(photograph);
+  if (!isLocal) return insist(isWanted, `photos?${option}&path=${encodeURIComponent(source)}`);
+  // A request with a file that is gone fails like one to a node that is gone.
+  const bytes = await source.arrayBuffer().catch(() => { throw new Error("This file cannot be opened. Is its disk still there?"); });
+  return insist(isWanted, `copy?${option}`, bytes);
+}
 
 // `null` if this browser cannot decode the file.
 async function shrink(file) {
@@ -134,67 +152,154 @@ async function shrink(file) {
   return new Promise(resolve => canvas.toBlob(resolve, "image/jpeg", 0.9));
 }
 
-// Has the cluster look at the copies.
-const labels = queue(6, async photograph => {
-  const answer = await insist(() => isThere(photograph), "examples", photograph.copy);
-  if (answer) Object.assign(photograph, { image: answer.image, label: answer.label, share: answer.confidence, error: undefined });
+// Has the cluster look at the copies. One request is computed while the next one travels.
+let together = 8;
+const examples = queue(2, () => together, async some => {
+  const began = Date.now(), path = `examples?sizes=${some.map(it => it.copy.length)}&page=${run.id},${run.sent},${run.total}`;
+  run.sent += some.length;
+  const answer = await insist(() => some.some(isThere), path, new Blob(some.map(it => it.copy)));
+  answer?.images.forEach(({ image, label, error }, place) => Object.assign(some[place], { image, guess: label, error }));
+  kept.turn.then(() => some.forEach(it => { if (!kept.isFull && isThere(it)) it.copy = undefined; }));
+  together = Math.min(REQUEST_MAX, 2 * together, Math.max(4, Math.ceil(some.length * REQUEST_TIME / (Date.now() - began + 1))));
+  sortAgain();
 });
 
-// Learns from the names that people have given, and sorts the others. Publishes that as a network if it has a name.
-let lessons = 0;
-async function learn(network) {
-  const lesson = ++lessons, named = Object.create(null), others = [];
+// The node has lost what it knew of some photographs.
+function lookAgain(missing) {
+  const gone = new Set(missing), some = [...photographs.values()].filter(it => gone.has(it.image));
+  some.forEach(it => { it.image = undefined; });
+  look(some);
+}
+
+// Counts the changes after which the photographs must be sorted again, and those after which they are.
+let changes = 0, sorted = 0;
+async function sortAgain() {
+  const isSorting = sorted < changes++;
+  if (isSorting) return;
+  say();
+  while (sorted < changes) {
+    const change = changes;
+    await learn().catch(error => {
+      for (const photograph of photographs.values()) photograph.label = undefined;
+      if (error.missing) lookAgain(error.missing); else news = error.message;
+    });
+    sorted = change;
+    if (selected.size) say(); else show();
+  }
+}
+
+// Sorts the photographs without a name by the words and by those with a name. `more` is added to the request.
+async function learn(more) {
+  const named = Object.create(null), others = [];
   for (const photograph of photographs.values()) {
     if (!photograph.image) continue;
     if (photograph.name) (named[photograph.name] ??= []).push(photograph.image);
     else others.push(photograph);
   }
-  if (Object.keys(named).length < 2) {
-    if (network) throw new Error("The cluster has not yet seen the photographs with names. Wait a moment, and try again.");
-    return draw();
-  }
-  const body = JSON.stringify({ labels: named, images: others.map(it => it.image), name: network, replace: true });
-  const answer = await insist(() => lesson === lessons, "train", body).catch(error => {
-    // The node has lost what it knew.
-    const missing = new Set(error.missing);
-    for (const photograph of photographs.values()) {
-      if (!missing.has(photograph.image)) continue;
-      photograph.image = undefined;
-      labels.push(photograph);
-    }
-    throw missing.size ? new Error("The cluster looks at the photographs again, and sorts them then.") : error;
-  });
-  // A newer lesson is on its way.
-  if (lesson !== lessons) return;
+  const isPossible = words.length || Object.keys(named).length > 1;
+  if (!isPossible || !others.length && !more) return others.forEach(it => { it.label = it.share = undefined; });
+  const answer = await insist(() => true, "train", JSON.stringify({ words, labels: named, images: others.map(it => it.image), ...more }));
   answer.proposals.forEach(({ label, confidence }, place) => Object.assign(others[place], { label, share: confidence }));
-  news = "";
-  if (selected.size) say(); else show();
 }
+
+// ---- Words
+
+// A name as the page already writes it, if it does.
+function spelled(text, known = allNames()) {
+  const name = text.replace(/[\s\p{Cc}]+/gu, " ").trim().slice(0, 60).toWellFormed();
+  return known.find(it => it.toLowerCase() === name.toLowerCase()) ?? name;
+}
+async function useWords(text) {
+  await started;
+  const known = allNames().filter(it => !words.includes(it) || [...photographs.values()].some(({ name }) => name === it)), found = [];
+  for (const word of text.split(/[,;，、]/)) found.push(spelled(word, [...known, ...found]));
+  const wanted = [...new Set(found)].filter(it => it && it !== NOT_SURE);
+  if (wanted.join() === words.join()) return;
+  $("words").value = (words = wanted).join(", ");
+  kept.put("records", [["words", words]]);
+  news = "";
+  sortAgain();
+}
+$("wording").onsubmit = $("words").onchange = event => {
+  event.preventDefault();
+  useWords($("words").value);
+};
+
+// Proposes the everyday words of most photographs. A name stands for the word that most of its photographs have.
+function propose(all) {
+  const counts = new Map(), known = allNames().map(it => it.toLowerCase());
+  for (const [label, some] of Map.groupBy(all.filter(it => it.guess && it.guess !== NOT_SURE), it => it.name ?? it.label ?? NOT_SURE)) {
+    const guesses = [...Map.groupBy(some, it => it.guess)].sort((a, b) => b[1].length - a[1].length);
+    if (label !== NOT_SURE) known.push(guesses[0][0]);
+    for (const [guess, { length }] of guesses) counts.set(guess, (counts.get(guess) ?? 0) + length);
+  }
+  const many = [...counts].filter(([word, count]) => count > all.length / 50 && !known.some(it => it.startsWith(word)));
+  const best = many.sort((a, b) => b[1] - a[1]).slice(0, PROPOSED).map(it => it[0]).sort();
+  $("proposed").hidden = !best.length;
+  buttons($("proposed"), best, word => { useWords(`${$("words").value}, ${word}`); $("wording").querySelector("button").focus(); }, "+ ");
+}
+
+// Gives `parent` a button for each text, unless it has these already.
+function buttons(parent, texts, use, start = "") {
+  if (parent.texts === texts.join("\n")) return;
+  parent.texts = texts.join("\n");
+  parent.replaceChildren(...texts.map(text => element("button", { type: "button", onclick: () => use(text) }, start + text)));
+}
+
+// ---- Search
+
+// `null`, or the text with the photographs that fit it, the best first.
+let found = null;
+async function search() {
+  const text = $("search").value.trim(), all = [...photographs.values()], seen = all.filter(it => it.image);
+  const isWanted = () => text && text === $("search").value.trim();
+  const answer = await insist(isWanted, "find", JSON.stringify({ text, images: seen.map(it => it.image) })).catch(error => {
+    if (!error.missing) throw error;
+    lookAgain(error.missing);
+    throw new Error("The photographs are looked at again. Search when that is done.");
+  });
+  if (text && !isWanted()) return;
+  const byImage = Map.groupBy(seen, it => it.image), small = text.toLowerCase();
+  const called = all.filter(it => it.name?.toLowerCase() === small || it.file.slice(it.file.lastIndexOf("/") + 1).toLowerCase().includes(small));
+  found = text ? { text, photographs: [...new Set([...called, ...answer.found.flatMap(it => byImage.get(it.image))])] } : null;
+  news = "";
+  show();
+}
+$("searching").onsubmit = event => { event.preventDefault(); attempt(search()); };
+$("search").oninput = () => { if (!$("search").value) attempt(search()); };
 
 // ---- Photographs come in
 
 // The same file may come alone, and in its folder. Keys end with the name of the file, its size and its time.
 const brief = key => key.slice(key.lastIndexOf("/") + 1);
 const isSame = (a, b) => a === b || a.endsWith(`/${b}`) || b.endsWith(`/${a}`);
+// What other programs have noted beside photographs, by its path in small letters. It goes into the saved folders with them.
+const notes = new Map(), isNote = path => /\.(xmp|aae)$/i.test(path);
 async function add(all) {
   await started;
   // Sorted folders have copies. Who adds one alone wants to see them.
   const sorted = all.flatMap(it => /^(.+\/.+\/)\.dlc-sorted\.csv$/.exec(it.path)?.[1] ?? []);
-  const files = all.filter(({ path }) => !path.endsWith(".dlc-sorted.csv") && !sorted.some(folder => path.startsWith(folder)));
-  const known = new Map([...photographs.values()].filter(it => !it.error).map(it => [brief(it.key), it.key])), added = [];
+  const isHidden = path => /^[^/].*\/(\.|@eaDir\/|__MACOSX\/)/.test(path) || path.endsWith(".dlc-sorted.csv");
+  const files = all.filter(({ path }) => !isHidden(path) && !sorted.some(folder => path.startsWith(folder)));
+  const known = Map.groupBy(photographs.values(), it => brief(it.key)), added = [], again = [];
   for (const { source, path, size, modified } of files) {
-    const key = `${path}|${size}|${modified}`, other = known.get(brief(key));
-    if (other && isSame(key, other)) continue;
-    added.push({ key, file: path, source });
-    photographs.set(key, added.at(-1));
+    if (isNote(path)) { notes.set(path.toLowerCase(), source); continue; }
+    const key = `${path}|${size}|${modified}`, alike = known.get(brief(key));
+    // After a reload, somebody may choose the same files from another folder above them.
+    const old = photographs.get(key) ?? alike?.find(it => isSame(key, it.key) || !it.source);
+    const photograph = Object.assign(old ?? { id: hex(random(12)), key, file: path }, { source, path, isLocal: source instanceof Blob });
+    photographs.set(photograph.key, photograph);
+    if (!old || old.error) added.push(Object.assign(photograph, { error: undefined }));
+    else again.push(old);
   }
   keep(added);
-  added.forEach(copies.push);
-  news = added.length ? "" : "There is no photograph that is not here already.";
+  look(added);
+  news = added.length ? "" : again.length ? "These photographs are here already." : "There are no photographs among these files.";
   show();
+  if ($("again").open) saveFolders();
 }
 // Or the record of a sorted folder.
-const isUseful = file => file.type.startsWith("image/") || /\.(hei[cf]|avif|arw|cr[23]|dng|nef|orf|raf|rw2|dlc-sorted\.csv)$/i.test(file.name);
+const isUseful = ({ type, name }) => type.startsWith("image/") || /\.(hei[cf]|hif|avif|dlc-sorted\.csv)$/i.test(name) || isRaw(name) || isNote(name);
 const local = (source, path) => ({ source, path, size: source.size, modified: source.lastModified });
 
 // A folder that was dropped has its files below it. What cannot be read is left out.
@@ -212,6 +317,7 @@ async function entries(entry, path = "") {
   }
 }
 
+for (const button of document.querySelectorAll("[data-opens]")) button.onclick = () => $(button.dataset.opens).click();
 $("files").onchange = $("folder").onchange = event => {
   add([...event.target.files].filter(isUseful).map(file => local(file, file.webkitRelativePath || file.name)));
   event.target.value = "";
@@ -234,44 +340,52 @@ $("far").onclick = async () => {
 // ---- What is shown
 
 const main = document.querySelector("main");
-const near = new IntersectionObserver(changes => {
-  for (const { target, isIntersecting } of changes) {
-    if (!isIntersecting) continue;
-    target.src = URL.createObjectURL(target.shown);
+const near = new IntersectionObserver(async changes => {
+  for (const { target } of changes.filter(it => it.isIntersecting)) {
     near.unobserve(target);
+    copyOf(target.photograph).then(copy => { if (copy) target.src = urlOf(copy); });
   }
 }, { rootMargin: "600px" });
 
+const certainty = share => share >= 0.9 ? "sure" : share >= 0.5 ? "likely" : "perhaps";
 function tile(photograph) {
   photograph.tile ??= element("button", { type: "button", className: "tile", role: "option", photograph });
-  const made = photograph.tile, { name, label, share, copy, source, error, file } = photograph;
-  // Until there is a copy, the browser shows the file itself if it can.
-  const shown = copy ?? (error || typeof source === "string" ? undefined : source), picture = made.firstChild;
-  if (!picture || picture.shown !== shown && !(copy && picture.naturalWidth)) {
-    const image = shown ? element("img", { alt: "", decoding: "async", shown }) : element("i", {}, error ?? "");
-    if (shown) near.observe(image);
-    made.replaceChildren(image, element("div"));
+  const made = photograph.tile, { name, label, share, copy, image, error, file } = photograph, picture = copy || image ? "copy" : error ?? "";
+  if (made.picture !== picture) {
+    made.picture = picture;
+    made.replaceChildren(copy || image ? element("img", { alt: "", decoding: "async", photograph }) : element("i", {}, picture), element("div"));
+    if (copy || image) near.observe(made.firstChild);
   }
-  const word = share >= 0.9 ? "sure" : share >= 0.5 ? "likely" : "perhaps";
-  const certainty = name ? "✓ " : share == null || label === "not sure" ? "" : `${word}: `, text = file.split("/").pop();
-  if (made.lastChild.textContent !== certainty + text) {
-    made.lastChild.replaceChildren(element("span", { className: !name && share < 0.5 ? "warn" : "" }, certainty), text);
+  const start = name ? "named" : !label || label === NOT_SURE ? "" : `${certainty(share)}: `, text = file.split("/").pop();
+  if (made.lastChild.textContent !== start + text) {
+    made.lastChild.replaceChildren(element(name ? "b" : "span", { className: !name && share < 0.5 ? "warn" : "" }, start), text);
   }
   made.title = error ? `${file}: ${error}` : file;
   made.ariaSelected = selected.has(photograph);
   return made;
 }
 
-// label → its section
+// The kinds of sections, in their order.
+const KINDS = ["found", "own", "guess", "unsure", "waiting", "broken"];
+// The kind and the title of the section of a photograph, with a colon between them.
+function sectionOf({ name, label, guess, image, error }, isSorted) {
+  const word = isSorted ? label : guess;
+  if (name) return `own:${name}`;
+  if (error) return "broken:Cannot be read";
+  if (!image || !word) return "waiting:Not sorted yet";
+  return word === NOT_SURE ? "unsure:Not sure" : isSorted ? `own:${word}` : `guess:${word}?`;
+}
+
 const sections = new Map();
-function section(label) {
-  let made = sections.get(label);
+function section(key) {
+  let made = sections.get(key);
   if (made) return made;
+  const [, className, label] = /(\w+):(.*)/s.exec(key);
   const count = element("span", { className: "dim" }), all = element("button", { type: "button", ariaLabel: `Select all: ${label}` }, "Select all");
   const tiles = element("div", { className: "tiles", role: "listbox", ariaMultiSelectable: true, ariaLabel: label });
   const more = element("button", { type: "button", className: "more" });
   const title = element("div", { className: "title" }, element("h2", { title: label }, `${label} `, count), all);
-  made = element("section", { tiles, more, count, all, most: SHOWN }, title, tiles, more);
+  made = element("section", { className, tiles, more, count, all, most: className === "found" ? Infinity : SHOWN }, title, tiles, more);
   more.onclick = () => {
     made.most = Infinity;
     made.style.width = "100%";
@@ -279,7 +393,7 @@ function section(label) {
     tiles.firstChild?.focus({ preventScroll: true });
   };
   all.onclick = () => pick(made.photographs, made.photographs.some(it => !selected.has(it)));
-  sections.set(label, made);
+  sections.set(key, made);
   return made;
 }
 
@@ -289,8 +403,14 @@ function focus(focused) {
 }
 function fill(parent, children) {
   if (children.length === parent.children.length && children.every((child, place) => child === parent.children[place])) return;
-  const focused = document.activeElement;
-  parent.replaceChildren(...children);
+  const focused = document.activeElement, wanted = new Set(children);
+  for (const child of [...parent.children]) {
+    if (wanted.has(child)) continue;
+    child.remove();
+    // Its image takes memory.
+    if (child.photograph && child !== focused) child.photograph.tile = undefined;
+  }
+  children.forEach((child, place) => { if (parent.children[place] !== child) parent.insertBefore(child, parent.children[place] ?? null); });
   focus(focused);
 }
 
@@ -312,7 +432,8 @@ function place(made) {
 }
 let cell = { offsetWidth: 136, offsetHeight: 158 };
 function grid() {
-  const { offsetWidth, offsetHeight } = cell = document.querySelector(".tile") ?? cell, style = getComputedStyle(main);
+  const { offsetWidth, offsetHeight } = document.querySelector(".tile") ?? cell, style = getComputedStyle(main);
+  cell = { offsetWidth, offsetHeight };
   const width = main.clientWidth - parseFloat(style.paddingLeft) - parseFloat(style.paddingRight);
   return { columns: Math.floor((width + GAP) / (offsetWidth + GAP)), height: offsetHeight + GAP };
 }
@@ -327,21 +448,18 @@ window.onscroll = window.onresize = () => {
 };
 
 function show() {
-  const groups = new Map(), names = new Set();
-  for (const photograph of photographs.values()) {
-    const label = photograph.name ?? photograph.label ?? (photograph.error || photograph.image ? "Without a label" : "Arriving");
-    if (!groups.has(label)) groups.set(label, []);
-    groups.get(label).push(photograph);
-    if (photograph.name) names.add(label);
-  }
-  for (const label of sections.keys()) if (!groups.has(label)) sections.delete(label);
-  // What people have named stays in its place. Of the other labels, the one with most photographs comes first.
-  const sorted = [...groups].sort(([a, some], [b, others]) => names.has(b) - names.has(a) || !names.has(a) && others.length - some.length || a.localeCompare(b));
+  const isSorted = canSort(), focused = document.activeElement, everything = [...photographs.values()];
   // The least certain photographs come first, and those with a name come last.
-  const certainty = it => it.name ? 2 : it.share ?? 0, focused = document.activeElement;
-  fill(main, sorted.map(([label, all]) => {
-    const made = section(label);
-    made.photographs = all.sort((a, b) => certainty(a) - certainty(b));
+  const rank = it => it.name ? 2 : it.share ?? 0;
+  const groups = found ? Map.groupBy(found.photographs.filter(isThere), () => `found:${found.text}`)
+    : Map.groupBy(everything.toSorted((a, b) => rank(a) - rank(b)), it => sectionOf(it, isSorted));
+  for (const key of sections.keys()) if (!groups.has(key)) sections.delete(key);
+  // What people have named stays in its place. Of the guesses, the one with most photographs comes first.
+  const kind = key => KINDS.indexOf(key.split(":")[0]);
+  const order = ([a, some], [b, others]) => kind(a) - kind(b) || a.startsWith("guess") && others.length - some.length || a.localeCompare(b);
+  fill(main, [...groups].sort(order).map(([key, all]) => {
+    const made = section(key);
+    made.photographs = all;
     made.count.textContent = number(all.length);
     made.all.hidden = all.length < 3;
     made.more.hidden = all.length <= made.most;
@@ -350,6 +468,7 @@ function show() {
   }));
   for (const made of main.children) place(made);
   focus(focused);
+  propose(everything);
   say();
 }
 
@@ -360,26 +479,43 @@ function draw() {
 }
 
 function say() {
-  const all = [...photographs.values()], names = new Map(), left = copies.left() + labels.left();
-  for (const { name } of all) if (name) names.set(name, (names.get(name) ?? 0) + 1);
+  const all = [...photographs.values()], names = allNames(), left = all.filter(isWaiting).length, isSorted = canSort();
+  if (!left) run.total = 0;
+  document.body.classList.toggle("empty", !all.length);
   $("empty").hidden = all.length > 0;
-  for (const id of ["table", "script"]) $(id).hidden = !all.length;
-  $("publish").hidden = names.size < 2;
+  $("results").hidden = $("searching").hidden = !all.length;
+  $("folders").hidden = !all.some(it => it.isLocal);
+  $("script").hidden = all.every(it => it.isLocal);
+  // Nothing is saved that the next answer would change.
+  const isDone = !left && sorted === changes && !all.some(it => isSorted && !it.name && !it.label && !it.error);
+  for (const id of ["folders", "script", "table", "publish"]) $(id).disabled = !isDone || isPacking;
+  $("publish").hidden = !isSorted;
   $("undo").hidden = !past.length;
   $("naming").hidden = !selected.size;
   $("count").textContent = `${number(selected.size)} selected:`;
-  const known = [...names].sort((a, b) => b[1] - a[1]).slice(0, KNOWN_SHOWN).map(it => it[0]).sort();
-  if (known.join("\n") !== $("known").names) {
-    $("known").names = known.join("\n");
-    $("known").replaceChildren(...known.map(name => element("button", { type: "button", onclick: () => call(name) }, name)));
-  }
-  Object.assign($("progress"), { hidden: !left, max: all.length, value: all.length - left });
-  const hint = left ? "" : names.size === 0 ? "Select a few of a kind, and give them a name." : names.size === 1
-    ? "Now name a few of another kind, and the others are sorted." : "The least certain ones come first. Select those that are wrong, and give them the right name.";
-  const full = isFull ? "This browser has no room for more: what you do now is lost after a reload. " : "";
-  const text = full + (trouble || news || (all.length ? `${number(all.length)} photographs. ${hint}` : ""));
+  buttons($("known"), names.slice(0, KNOWN_SHOWN).sort(), call);
+  const total = Math.max(run.total, left);
+  Object.assign($("progress"), { hidden: isDone && !isPacking, ...isPacking ? {} : { max: total || 1, value: total - left } });
+  const full = kept.isFull ? "This browser has no room for more: what you do now is lost after a reload. " : "";
+  const text = full + (trouble || news || (left ? progress(total - left, total) : !all.length ? "" : !isDone ? "Sorting …" : hint(all, names)));
   // Only a change is read aloud.
   if ($("state").textContent !== text) $("state").textContent = text;
+  if ($("large").open) describe();
+  if (wantsFolders && isDone) pack();
+}
+
+function progress(done, total) {
+  const seconds = (Date.now() - run.began) / 1000 / done * (total - done), minutes = Math.round(seconds / 60);
+  const time = !run.total || done < 10 ? "" : seconds < 55 ? `, ${10 * Math.ceil(seconds / 10)} seconds left` : `, ${several(minutes, "minute")} left`;
+  return `${number(done)} of ${number(total)}${time}`;
+}
+
+function hint(all, names) {
+  if (found) return `${found.photographs.length ? `Found ${several(found.photographs.length, "photograph")}, the best first.` : "No photograph fits. Try other words."} Empty the field to see all again.`;
+  const enlarge = matchMedia("(pointer: coarse)").matches ? "Touch one for a while" : "Double-click one";
+  const unsure = all.filter(it => !it.name && it.label === NOT_SURE).length;
+  return `${several(all.length, "photograph")}${unsure ? `, ${number(unsure)} of them under “Not sure” at the end` : ""}. ` + (canSort() ? `The least certain ones come first. Select those that are wrong, and give them the right name. ${enlarge} to see it large.`
+    : names.length ? "Now name a few of another kind, and the others are sorted." : "The headings with a ? are guesses. Write your own names, or select a few of a kind and name them.");
 }
 
 // ---- Selecting and naming
@@ -401,60 +537,62 @@ function pick(some, isOn) {
 
 main.onclick = event => {
   const photograph = event.target.closest(".tile")?.photograph;
-  if (!photograph) return;
+  if (!photograph || $("large").open) return;
   const shown = event.shiftKey ? [...main.children].flatMap(it => it.photographs.slice(0, it.most)) : [photograph];
   const ends = [photograph, shown.includes(last) ? last : photograph].map(it => shown.indexOf(it)).sort((a, b) => a - b);
   pick(shown.slice(ends[0], ends[1] + 1), event.shiftKey || !selected.has(photograph));
   last = photograph;
 };
 
-// Changes the selected photographs, and sorts the others anew.
-function apply(use) {
-  const some = [...selected];
+// Changes some photographs, and sorts the others anew.
+function apply(some, use) {
   past.push(some.map(it => [it, it.name]));
   some.forEach(use);
-  selected.clear();
-  finish();
-  return some;
+  finish(some);
 }
-function finish() {
-  attempt(learn());
+function finish(changed) {
+  keep(changed);
+  if (!$("large").open) selected.clear();
+  news = "";
+  sortAgain();
   show();
   // The button that had the focus may be gone.
   if (!document.activeElement.checkVisibility()) document.querySelector(".tile")?.focus({ preventScroll: true });
 }
-function call(name) {
-  $("name").value = "";
-  keep(apply(photograph => { photograph.name = name; }));
+function call(text, some = [...selected]) {
+  const name = spelled(text);
+  $("name").value = $("other").value = "";
+  if (name) apply(some, photograph => { photograph.name = name; });
 }
 $("naming").onsubmit = event => {
   event.preventDefault();
-  const name = $("name").value.trim();
-  if (name) call(name); else $("name").focus();
+  if ($("name").value.trim()) call($("name").value); else $("name").focus();
 };
-$("remove").onclick = () => {
-  const removed = apply(({ key }) => photographs.delete(key));
-  for (const name of ["photographs", "copies"]) change(name, store => removed.forEach(({ key }) => store.delete(key)));
-};
+async function remove(some) {
+  // `Undo` needs the copies.
+  await Promise.all(some.map(async it => { it.copy = await copyOf(it); }));
+  apply(some, ({ key }) => photographs.delete(key));
+  keepCopies(some);
+}
+$("remove").onclick = () => remove([...selected]);
+$("clear").onclick = () => remove([...photographs.values()]);
+$("none").onclick = () => pick([...selected], false);
 $("undo").onclick = () => {
   const changed = past.pop(), lost = changed.map(it => it[0]).filter(it => !isThere(it));
-  for (const [photograph, name] of changed) {
-    photographs.set(photograph.key, photograph);
-    photograph.name = name;
-  }
-  keep(changed.map(it => it[0]));
+  for (const [photograph, name] of changed) photographs.set(photograph.key, Object.assign(photograph, { name }));
   keepCopies(lost);
-  for (const photograph of lost) if (!photograph.image && photograph.copy) labels.push(photograph);
-  selected.clear();
-  finish();
+  look(lost.filter(isWaiting));
+  finish(changed.map(it => it[0]));
 };
 
 document.onkeydown = event => {
   const focused = document.activeElement, { key } = event, isShortcut = event.ctrlKey || event.metaKey;
-  if (document.querySelector("dialog").open) return;
+  if ($("large").open && focused.id !== "other") turn({ ArrowLeft: -1, ArrowRight: 1 }[key]);
+  if (document.querySelector("dialog[open]")) return;
   if (key === "Escape") return pick([...selected], false);
-  if (isShortcut && key === "z" && past.length && focused.id !== "name") return $("undo").click();
+  if (isShortcut && key === "z" && past.length && !focused.matches("input")) return $("undo").click();
   if (!focused.matches(".tile") || isShortcut || event.altKey) return;
+  if (key === "Enter") return event.preventDefault(), enlarge(focused.photograph);
   // Who types gives a name.
   if (key.length === 1 && key !== " " && selected.size) return $("name").focus();
   const made = focused.closest("section"), all = made.photographs.slice(0, made.most), at = all.indexOf(focused.photograph), { columns, height } = grid();
@@ -472,61 +610,170 @@ document.onkeydown = event => {
   if (event.shiftKey) pick([focused.photograph, all[to]], true);
 };
 
+// ---- One photograph, large
+
+// The photographs as they stood on the page when it opened, and the place of the one that is shown.
+const large = { all: [], at: 0 };
+function enlarge(photograph) {
+  if (!photograph || $("large").open) return;
+  large.all = [...main.children].flatMap(it => it.photographs);
+  large.at = large.all.indexOf(photograph);
+  $("large").showModal();
+  turn(0);
+}
+
+// Shows the small copy at once, and then the file itself, or a large copy if this browser cannot decode it.
+async function turn(step) {
+  const photograph = large.all[large.at + step], picture = $("picture");
+  if (!photograph) return;
+  large.at += step;
+  describe();
+  const isShown = () => large.all[large.at] === photograph, { source } = photograph;
+  const load = async blob => {
+    if (!(blob instanceof Blob) || !isShown()) return false;
+    const url = URL.createObjectURL(blob), isGood = await element("img", { src: url }).decode().then(() => isShown(), () => false);
+    URL.revokeObjectURL(isGood ? picture.src : url);
+    if (isGood) picture.src = url;
+    return isGood;
+  };
+  picture.removeAttribute("src");
+  const copy = await copyOf(photograph);
+  if (copy && isShown()) picture.src = urlOf(copy);
+  if (source && !await load(source) && isShown() && !photograph.error) await load(await copyByNode(photograph, "large=1").catch(() => null));
+}
+
+function describe() {
+  const { file, name, label, share, guess, error } = large.all[large.at];
+  const sorted = name ? `You named it “${name}”.` : !label ? "" : label === NOT_SURE ? "No name fits well." : `Sorted as “${label}” (${certainty(share)}).`;
+  const text = `${file}, ${number(large.at + 1)} of ${number(large.all.length)}. ${error ?? sorted} ${guess && guess !== NOT_SURE ? `Everyday guess: ${guess}.` : ""}`;
+  if ($("about").textContent !== text) $("about").textContent = text;
+  $("picture").alt = name ?? label ?? guess ?? "";
+  buttons($("choices"), allNames().slice(0, KNOWN_SHOWN).sort(), name => call(name, [large.all[large.at]]));
+  for (const button of $("choices").children) button.ariaPressed = button.textContent === name;
+}
+$("previous").onclick = () => turn(-1);
+$("next").onclick = () => turn(1);
+$("close").onclick = () => $("large").close();
+$("large").onclose = () => focus(large.all[large.at].tile ?? main);
+$("renaming").onsubmit = event => { event.preventDefault(); call($("other").value, [large.all[large.at]]); };
+$("enlarge").onclick = () => enlarge([...selected].findLast(it => it.tile?.isConnected));
+main.ondblclick = event => enlarge(event.target.closest(".tile")?.photograph);
+let touch = null;
+document.onpointerdown = event => {
+  const { target, clientX, pointerType } = event;
+  touch = { target, clientX, timer: pointerType !== "mouse" && setTimeout(() => enlarge(target.closest(".tile")?.photograph), TOUCH_TIME) };
+};
+document.onpointerup = document.onpointercancel = event => {
+  const moved = event.clientX - touch?.clientX;
+  clearTimeout(touch?.timer);
+  if (event.type === "pointerup" && touch?.target === $("picture") && Math.abs(moved) > SWIPE) turn(-Math.sign(moved));
+};
+// The browser has a menu of its own for a long touch.
+document.oncontextmenu = event => { if (touch?.timer && touch.target.closest(".tile")) event.preventDefault(); };
+
 // ---- Results
 
 // Resolves with what a person has answered, or with nothing. An answer fits `pattern`, which `rule` explains.
 function inquire(question, value, pattern = ".*", rule = "") {
-  const dialog = document.querySelector("dialog");
+  const dialog = $("inquiry");
   $("question").textContent = question;
   Object.assign($("answer"), { value, pattern, title: rule });
   dialog.returnValue = "";
   dialog.showModal();
   return new Promise(resolve => { dialog.onclose = () => resolve(dialog.returnValue && $("answer").value.trim()); });
 }
+document.querySelector("details div").onclick = () => { document.querySelector("details").open = false; };
 $("publish").onclick = async () => {
-  const question = "Name for what the cluster has learned. With it, the command `dlc classify --model NAME FOLDER` sorts like this page:";
+  const question = "Give this sorting a name. Then the command “dlc classify --model NAME FOLDER” sorts like this page.";
   const name = await inquire(question, "", "[A-Za-z0-9_][A-Za-z0-9._\\-]{0,62}", "Letters without accents, digits, and . _ -");
-  if (!name) return;
-  const save = async () => {
-    const { models } = await ask("models", undefined, "GET");
-    if (models.some(it => it.name === name) && !confirm(`There is a network ${name}. Replace it?`)) return;
-    await learn(name);
-    news = `${name} is ready: dlc classify --model ${name} FOLDER`;
-    say();
-  };
-  attempt(save());
+  const save = replace => learn({ name, replace }).then(() => { news = `It is kept: dlc classify --model ${name} FOLDER`; say(); }, error => {
+    if (!error.taken) throw error.status === 400 ? new Error(`The name ${name} cannot be used. Choose another one.`) : error;
+    if (confirm(`The name ${name} is taken. Replace what has it?`)) return save(true);
+  });
+  if (name) attempt(save(false));
 };
-function download(name, text, hint = "") {
-  const link = element("a", { href: URL.createObjectURL(new Blob([text])), download: name });
-  link.click();
-  setTimeout(() => URL.revokeObjectURL(link.href), 1000);
+function download(name, content, hint = "") {
+  element("a", { href: URL.createObjectURL(new Blob([content])), download: name }).click();
   news = `${name} is in your downloads. ${hint}`;
   say();
 }
-const labelled = () => [...photographs.values()].map(it => [it.file, it.name ?? it.label ?? "", it.name ? 1 : it.share ?? ""]);
-const quoted = text => /[",\n\r]/.test(text) ? `"${String(text).replaceAll('"', '""')}"` : text;
-$("table").onclick = () => download("labels.csv", ["file,label,confidence", ...labelled().map(row => row.map(quoted).join(","))].join("\n") + "\n");
 
-// What the script sorts: for each photograph, the folder of its label and then its files. A raw file and its JPEG are one photograph.
-const isRaw = file => /\.(arw|cr[23]|dng|nef|orf|raf|rw2)$/i.test(file), stem = file => file.replace(/\.[^./]*$/, "");
-function places() {
-  const all = labelled(), raw = new Set(all.map(row => row[0]).filter(isRaw).map(stem)), groups = new Map();
-  for (const row of all) {
-    const key = raw.has(stem(row[0])) ? stem(row[0]) : row[0];
-    groups.set(key, [...groups.get(key) ?? [], row]);
+// The browser keeps only small copies, so after a reload a person must show it the files again.
+let isPacking = false, wantsFolders = false;
+function saveFolders() {
+  const own = [...photographs.values()].filter(it => it.isLocal), lacking = own.filter(it => !it.source);
+  $("lacking").textContent = `After a reload, this page has only small copies. Show it your files again: it needs ${several(lacking.length, "photograph")}, such as ${lacking[0]?.file}.`;
+  $("without").hidden = lacking.length === own.length;
+  if (lacking.length) return $("again").open || $("again").showModal();
+  $("again").close();
+  pack();
+}
+$("folders").onclick = saveFolders;
+$("without").onclick = pack;
+
+async function pack() {
+  // The folder that was chosen again may have had new photographs.
+  if ((wantsFolders = $("folders").disabled)) return;
+  const files = zipped([...photographs.values()].filter(it => it.source instanceof Blob));
+  const report = done => {
+    Object.assign($("progress"), { max: files.length, value: done });
+    if (done % 50 === 0) $("state").textContent = news = `Packing the folders: ${number(done)} of ${number(files.length)}`;
+  };
+  isPacking = true;
+  report(0);
+  say();
+  await attempt(zip(files, report).then(file => download("sorted.zip", file, "Open it: it has a folder for each name.")));
+  isPacking = false;
+  say();
+}
+
+// Pairs of a path in the ZIP file and its content. The files of one photograph keep a common name.
+function zipped(some) {
+  const taken = new Set();
+  return places(some).flatMap(([folder, all]) => {
+    const start = stem(all[0].path), wanted = `${folder}/${portable(start.split("/").pop())}`;
+    let name = wanted;
+    for (let count = 2; taken.has(name.normalize().toLowerCase()); count++) name = `${wanted}-${count}`;
+    taken.add(name.normalize().toLowerCase());
+    const endings = all.map(it => [it.path.slice(stem(it.path).length), it.source]);
+    // Two cameras may have used the same names.
+    for (const [place, pair] of endings.entries()) if (endings.findIndex(it => it[0].toLowerCase() === pair[0].toLowerCase()) < place) pair[0] = `_${place + 1}${pair[0]}`;
+    const beside = [".xmp", ".AAE", ...endings.map(([ending]) => `${ending}.xmp`)].map(ending => [ending, notes.get((start + ending).toLowerCase())]);
+    return [...endings, ...beside].filter(it => it[1]).map(([ending, file]) => [name + ending.replace(/[^\w.]/g, "_"), file]);
+  });
+}
+
+const labelled = it => it.name ?? it.label ?? it.guess ?? "cannot be read";
+// A spreadsheet would compute a cell that begins like a formula. The mark at the start tells Excel that the letters are UTF-8.
+const quoted = text => `${text}`.replace(/^[=+\-@\t\r]/, "'$&").replace(/^.*[",;\n\r].*$/s, all => `"${all.replaceAll('"', '""')}"`);
+$("table").onclick = () => {
+  const rows = [...photographs.values()].map(it => [it.file, labelled(it), it.name ? 1 : it.share?.toFixed(3) ?? ""].map(quoted).join(","));
+  download("labels.csv", `\uFEFF${["file,label,confidence", ...rows].join("\r\n")}\r\n`);
+};
+
+const isRaw = file => /\.(3fr|arw|cr[23w]|dcr|dng|erf|fff|iiq|kdc|mef|mos|mrw|nef|nrw|orf|pef|raf|raw|rw[2l]|sr[2fw]|x3f)$/i.test(file);
+const stem = file => file.replace(/\.[^./]*$/, "");
+// A name that is good on Linux, Windows and macOS.
+const portable = name => name.replace(/[/\\:*?"<>|\p{Cc}]/gu, "_").replace(/^[. ]+|[. ]+$/g, "").replace(/^((aux|con|nul|prn|com\d|lpt\d)(\..*)?)?$/i, "$&_");
+// For each photograph, the folder of its label and its files. A raw file and its JPEG are one photograph.
+function places(all) {
+  const raw = new Set(all.map(it => it.file).filter(isRaw).map(stem)), groups = new Map();
+  for (const photograph of all) {
+    const key = raw.has(stem(photograph.file)) ? stem(photograph.file) : photograph.key ?? photograph.file;
+    groups.set(key, [...groups.get(key) ?? [], photograph]);
   }
   // Windows and macOS take names that differ only in capital letters for one.
   const folders = new Map(), taken = new Set();
-  for (const label of [...new Set(all.map(row => row[1]))].sort()) {
-    let name = label.replace(/[/\\:*?"<>|\p{Cc}]/gu, "_").replace(/^[. ]+|[. ]+$/g, "").replace(/^((aux|con|nul|prn|com\d|lpt\d)(\..*)?)?$/i, "$&_");
+  for (const label of [...new Set(all.map(labelled))].sort()) {
+    let name = portable(label);
     while (taken.has(name.toLowerCase())) name += "-2";
     taken.add(name.toLowerCase());
     folders.set(label, name);
   }
-  const best = rows => rows.reduce((a, b) => b[2] > a[2] ? b : a)[1];
-  return [...groups.values()].filter(best).map(rows => [folders.get(best(rows)), ...rows.map(row => row[0].replace(/^-/, "./-"))]);
+  const weight = it => it.name ? 2 : it.error ? -1 : it.share ?? 0;
+  return [...groups.values()].map(some => [folders.get(labelled(some.reduce((a, b) => weight(b) > weight(a) ? b : a))), some]);
 }
-// What the scripts begin with. Each line after that sorts one photograph.
+// What the script for photographs on a node's disk begins with. Each line after that sorts one photograph.
 const SHELL = `#!/bin/sh
 # Copies photographs into a folder for each label. After labels have changed, it moves the copies.
 # What somebody has changed, moved or removed there stays so. No file is deleted or replaced.
@@ -579,103 +826,30 @@ put() { # LABEL FILE… (the files of one photograph, such as IMG.NEF and IMG.JP
   done
 }
 `;
-const POWERSHELL = `# Copies photographs into a folder for each label. After labels have changed, it moves the copies.
-# What somebody has changed, moved or removed there stays so. No file is deleted or replaced.
-$ErrorActionPreference = "Stop"
-
-# Says which copy belongs to which photograph.
-$Record = "sorted/.dlc-sorted.csv"
-$Copies = @{}
-
-function Open-Sorted($File) {
-  if (-not (Test-Path -LiteralPath $File)) { Set-Location .. }
-  if (-not (Test-Path -LiteralPath $File)) { throw "Run this in the folder that has the photographs." }
-  New-Item -Force -ItemType Directory -Path sorted | Out-Null
-  # An empty folder is filled again, so its old record does not count.
-  if ((Test-Path $Record) -and (Get-ChildItem -Directory sorted)) {
-    Import-Csv $Record -Header "Copy", "File" -Encoding UTF8 | ForEach-Object { $Copies[$_.File] = $_.Copy }
-  }
-}
-
-function Test-Same($File, $Copy) {
-  (Test-Path -LiteralPath $Copy) -and (Get-FileHash -LiteralPath $File).Hash -eq (Get-FileHash -LiteralPath $Copy).Hash
-}
-
-# The files in the sorted folder with this name and any ending.
-function Get-Named($Name) {
-  $Folder, $Start = $Name -split "/"
-  if (Test-Path -LiteralPath "sorted/$Folder") { Get-ChildItem -LiteralPath "sorted/$Folder" -Filter "$Start.*" }
-}
-
-# The label, and the files of one photograph, such as IMG.NEF and IMG.JPG.
-function Put($Label) {
-  $Name = $args[0] -replace "\\.[^./]*$"
-  $Old = ""
-  foreach ($File in $args) {
-    $Copy = $Copies[$File]
-    if (-not $Copy) { continue }
-    if (-not (Test-Same $File "sorted/$Copy")) { return }
-    $Old = $Copy -replace "\\.[^./]*$"
-  }
-  $Wanted = $New = "$Label/" + ($Name -split "/")[-1]
-  $Ending = $args[0].Substring($Name.Length)
-  for ($Number = 2; $New -ne $Old -and (Get-Named $New); $Number++) {
-    if (-not $Old -and (Test-Same $args[0] "sorted/$New$Ending")) { break }
-    $New = "$Wanted-$Number"
-  }
-  New-Item -Force -ItemType Directory -Path "sorted/$Label" | Out-Null
-  if ($Old -and $New -ne $Old) {
-    $Folder, $Start = $Old -split "/"
-    Get-Named $Old | ForEach-Object { Move-Item -LiteralPath $_.FullName -Destination ("sorted/$New" + $_.Name.Substring($Start.Length)) }
-    if (-not (Get-ChildItem -LiteralPath "sorted/$Folder")) { Remove-Item -LiteralPath "sorted/$Folder" }
-  }
-  $Sidecars = @("$Name.xmp", "$Name.AAE") + @($args | ForEach-Object { "$_.xmp" })
-  foreach ($File in @($args) + @($Sidecars | Where-Object { Test-Path -LiteralPath $_ })) {
-    $Copy = $New + $File.Substring($Name.Length)
-    if (-not (Test-Path -LiteralPath "sorted/$Copy")) {
-      Copy-Item -LiteralPath $File -Destination sorted/.part
-      Move-Item -LiteralPath sorted/.part -Destination "sorted/$Copy"
-    }
-    Add-Content -LiteralPath $Record -Encoding UTF8 -Value "\`"$Copy\`",\`"$File\`""
-  }
-}
-`;
-// The scripts are saved among the photographs. Those of a folder have its name in their paths, which then begin above it.
-const HINT = "Move it to the folder of the photographs, and run it there:";
 $("script").onclick = () => {
-  const all = places();
-  if (!all.length) return;
-  const script = (start, begin, quote) => `${start}
-${begin} ${quote(all[0][1])}
-${all.map(words => `put ${words.map(quote).join(" ")}`).join("\n")}
-echo "The photographs are in $PWD/sorted"
-`;
-  // Paths that begin with a slash are those of a node.
-  if (navigator.userAgent.includes("Windows") && !all.some(([, file]) => file.startsWith("/"))) {
-    // PowerShell takes these four for quotation marks too. It needs the mark at the start to read letters with accents.
-    const quote = text => `'${text.replaceAll(/['\u2018-\u201b]/g, "$&$&")}'`;
-    download("sort.ps1", `\uFEFF${script(POWERSHELL, "Open-Sorted", quote)}`, `${HINT} powershell -ExecutionPolicy Bypass -File sort.ps1`);
-  } else {
-    const quote = text => `'${text.replaceAll("'", "'\\''")}'`;
-    download("sort.sh", script(SHELL, "begin", quote), `${HINT} sh sort.sh`);
-  }
+  const quote = text => `'${text.replaceAll("'", "'\\''")}'`;
+  const all = places([...photographs.values()].filter(it => !it.isLocal));
+  const lines = all.map(([folder, some]) => [folder, ...some.map(it => it.file.replace(/^-/, "./-"))].map(quote));
+  const script = `${SHELL}\nbegin ${lines[0][1]}\n${lines.map(words => `put ${words.join(" ")}`).join("\n")}\necho "The photographs are in $PWD/sorted"\n`;
+  download("sort.sh", script, "Run it on the sorting computer, where you want the folders: sh sort.sh");
 };
 
 // ---- The start
 
-window.onbeforeunload = event => { if (saving || copies.left()) event.preventDefault(); };
+window.onbeforeunload = event => { if (kept.saving || run.total || isPacking) event.preventDefault(); };
 $("cluster").href = `/?token=${token}`;
-const started = Promise.all([read("photographs"), read("copies")]).then(([known, stored]) => {
-  for (const photograph of known.values()) {
-    const { key, image, source } = photograph;
-    photographs.set(key, photograph);
-    photograph.copy = stored.get(key);
-    if (image) continue;
-    if (photograph.copy) labels.push(photograph);
-    else if (source) copies.push(photograph);
-    else photograph.error ??= "The page was closed too early: add this photograph again.";
-  }
+const started = (async () => {
+  await kept.open(async salt => (await insist(() => true, "key", salt)).key);
+  await kept.convert((old, copy) => {
+    const id = hex(random(12));
+    kept.put("records", [[id, record({ ...old, isLocal: !old.source, image: undefined })]]);
+    kept.put("copies", [[id, copy]]);
+  });
+  const typed = $("words").value;
+  restore(await kept.records());
+  if (typed) $("words").value = typed;
+  look([...photographs.values()].filter(isWaiting));
+  sortAgain();
   show();
-  attempt(learn());
-});
+})();
 attempt(insist(() => true, "photos").then(({ folders }) => Object.assign($("far"), { folders, hidden: !folders.length })));

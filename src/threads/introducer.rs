@@ -104,7 +104,7 @@ pub fn start_introducer(bound: Bound, keyring: Keyring) -> Result<Running, Start
         shared: shared.clone(),
     };
     let service = IntroducerService { shared: shared.clone(), ping };
-    start_keys(&shared, stopped)?;
+    start_keys(&shared, None, stopped)?;
     shared.supervisor.spawn("ping", move || thread.run())?;
     connections::start(bound.listener, &shared, Arc::new(service))?;
     Ok(Running {

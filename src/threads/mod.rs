@@ -26,7 +26,7 @@
 //! | `prepare` | reads and decodes the images of a task | `prepare` |
 //! | `infer` | runs the networks, one task at a time | `infer` |
 //! | `lane-N` | decodes images for `prepare` and computes for `infer`; one for each processor core | `start` |
-//! | `http`, `http-client` | serve browsers and scripts; each session of images has a thread without a name | `http` |
+//! | `http`, `http-client` | serve browsers and scripts | `http` |
 //! | `users` | stops a node that `dlc` has started for itself, when no command uses it any more | `bin/node.rs` |
 //! | `console` | runs the commands that are typed at the node's prompt | `console::stdin` |
 //!
@@ -99,6 +99,7 @@ mod writers;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -110,7 +111,7 @@ use crate::disk::DiskError;
 use crate::signals;
 use crate::types::{ClusterId, NodeId, Server, Time};
 use crate::wire::WireError;
-use crate::wire::client::Handle;
+use crate::wire::client::{Handle, PageAddresses, PageWish};
 use crate::wire::secure::Keyring;
 use clock::Clock;
 use connections::Connections;
@@ -156,10 +157,9 @@ pub(crate) struct Shared {
     warned: Mutex<BTreeMap<&'static str, Time>>,
 }
 
-/// Opens the web server to other machines, which reach this one at the given address, or closes it. Returns its address here, and
-/// the one elsewhere.
+/// Opens the page to other machines, which reach this one at the given address, or closes it.
 pub type Page =
-    Box<dyn Fn(Option<IpAddr>) -> Result<(String, Option<String>), String> + Send + Sync>;
+    Box<dyn Fn(PageWish, Option<IpAddr>) -> Result<PageAddresses, String> + Send + Sync>;
 
 /// Turns texts into numbers that can be compared with the features of photographs.
 pub type Encoder = Box<dyn Fn(&[String]) -> Result<Vec<Vec<f32>>, String> + Send + Sync>;
@@ -347,15 +347,31 @@ impl Drop for Running {
     }
 }
 
-/// Starts the thread `keys`. It ends when `stop` closes.
-fn start_keys(shared: &Arc<Shared>, stop: Receiver<()>) -> Result<(), String> {
+/// Starts the thread `keys`. It keeps the token of scripts in the file `token`, and ends when `stop` closes.
+fn start_keys(
+    shared: &Arc<Shared>,
+    token: Option<PathBuf>,
+    stop: Receiver<()>,
+) -> Result<(), String> {
     let own = shared.clone();
     shared.supervisor.spawn("keys", move || {
+        let write_token = || {
+            if let Some(path) = &token
+                && let Err(error) = own.keyring.write_token(path)
+            {
+                log::warn!(
+                    "scripts have no token, because {} cannot be written: {error}",
+                    path.display()
+                );
+            }
+        };
+        write_token();
         while stop.recv_timeout(KEY_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             match own.keyring.reload() {
                 Ok(true) => {
                     log::info!("the cluster keys in {} have changed", own.keyring.path().display());
                     own.connections.end_removed_keys(&own.keyring);
+                    write_token();
                 }
                 Err(error) if own.may_warn("keys") => {
                     log::warn!("the cluster keys stay as they are: {error}");

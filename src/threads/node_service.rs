@@ -226,16 +226,12 @@ impl NodeService {
                 Reply::Events(self.shared.history.lines(name.as_deref()))
             }
             ConnectionRequest::LocalModels => self.models.list(),
-            ConnectionRequest::Page(open) => {
+            ConnectionRequest::Page(wish) => {
                 let page = self.shared.page.get();
                 let page = page.ok_or("this node has no web server: start it without --http off");
-                let announced = self.shared.announced.read().ip();
-                let to = open.then(|| outside(announced)).flatten();
-                let addresses = page.map_err(Into::into).and_then(|page| page(to));
-                match addresses {
-                    Ok((here, elsewhere)) => Reply::Page(here, elsewhere),
-                    Err(why) => Reply::Refused(Refusal::Failed(why)),
-                }
+                let to = outside(self.shared.announced.read().ip());
+                let addresses = page.map_err(Into::into).and_then(|page| page(wish, to));
+                addresses.map_or_else(|why| Reply::Refused(Refusal::Failed(why)), Reply::Page)
             }
             ConnectionRequest::Survey(folder) => self.survey(folder),
             ConnectionRequest::Verify => self.verify(connection)?,

@@ -103,7 +103,7 @@ pub fn start(
     let driver =
         MembershipDriver::new(membership, shared.clone(), events, views, disk, own, has_fixed_name);
     start_ping(driver, bound.socket, (&ping, ping_commands), &stopped, &shared)?;
-    start_keys(&shared, stopped.clone())?;
+    start_keys(&shared, Some(arguments.token_file()), stopped.clone())?;
     let (hosts, stop_names, names_ping) = (arguments.clone(), stopped.clone(), ping.clone());
     shared.supervisor.spawn("names", move || names::run(&hosts, &stop_names, &names_ping))?;
     start_scrub(arguments.scrub_period(), &copies)?;

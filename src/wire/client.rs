@@ -58,8 +58,8 @@ pub enum ConnectionRequest {
     Why(Option<String>),
     /// The models in this node's model directory.
     LocalModels,
-    /// Opens the node's web server to other machines, or closes it.
-    Page(bool),
+    /// The addresses of the node's page for photographs.
+    Page(PageWish),
     /// Bytes of a file in the model directory from an offset, at most [`super::CHUNK_MAX`].
     ReadLocalModel { file: String, offset: u64 },
     /// Turn texts into numbers like those of photographs. At most [`TEXTS_MAX`], of at most
@@ -356,6 +356,25 @@ pub struct LogState {
     pub is_rebuilding: bool,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PageWish {
+    /// Changes nothing.
+    Here,
+    /// Opens the page to other machines.
+    Everywhere,
+    /// Closes it to them, and ends all addresses so far.
+    Off,
+}
+
+/// With the token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PageAddresses {
+    pub here: String,
+    /// For other machines, with the fingerprint of the certificate there.
+    pub elsewhere: Option<String>,
+    pub fingerprint: Option<String>,
+}
+
 /// A model in a node's model directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalModel {
@@ -513,8 +532,7 @@ pub enum Reply {
     /// To `Why`: one line for each event, oldest first.
     Events(Vec<String>),
     LocalModels(Vec<LocalModel>),
-    /// The addresses of the web server with its token: on this machine, and on others if it is open to them.
-    Page(String, Option<String>),
+    Page(PageAddresses),
     LogState(LogState),
     /// To `Survey`: the node and its blobs.
     Survey(Server, Vec<Blob>),

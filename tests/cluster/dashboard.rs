@@ -3,26 +3,25 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use serde_json::Value;
 use test_support::digits::{Split, write_digits};
 use test_support::{Browser, Cluster, TIMEOUT, wait_until};
 
-/// Starts the node `name` with its server at `http`. Returns the address that it prints, and what the path of a page
-/// must end with.
+/// Starts the node `name` with its server at `http`. Returns the address that it prints, and the token of scripts.
 fn start(cluster: &mut Cluster, dir: &Path, name: &str, http: &str) -> (SocketAddr, String) {
-    let arguments = ["--join", "--http", http];
-    cluster.start_with(name, &arguments).unwrap();
+    cluster.start_with(name, &["--join", "--http", http]).unwrap();
+    let read = |file| std::fs::read_to_string(dir.join(file)).unwrap_or_default();
     let mut found = None;
     wait_until("the node prints the address", TIMEOUT, || {
-        let log = std::fs::read_to_string(dir.join(format!("{name}.log"))).unwrap();
-        let mut urls = log.lines().filter_map(|line| line.strip_prefix("dashboard http://"));
-        found = urls
-            .next()
-            .and_then(|url| url.split_once('/'))
-            .map(|(addr, end)| (addr.parse().unwrap(), end.into()));
-        found.is_some()
+        let (log, token) = (read(format!("{name}.log")), read(format!("{name}/token")));
+        let url = log.lines().find_map(|line| line.strip_prefix("dashboard ")?.split('/').nth(2));
+        found = url
+            .filter(|_| token.ends_with('\n'))
+            .map(|addr| (addr.parse().unwrap(), token.trim().to_string()));
+        found.as_ref().is_some_and(|(_, token)| !log.contains(token))
     });
     found.unwrap()
 }
@@ -69,7 +68,7 @@ fn the_server_tells_what_commands_tell_and_changes_nothing() {
         return;
     }
     let mut cluster = Cluster::new(dir);
-    let (addr, _) = start(&mut cluster, dir, "n1", "127.0.0.1:0");
+    let (addr, token) = start(&mut cluster, dir, "n1", "127.0.0.1:0");
     wait_until("the node is healthy", TIMEOUT, || get(addr, "/healthz").0 == 200);
     assert_eq!(cluster.dlc("n1", &["classify", "--model", "lenet", "digits"]).status, 0);
     cluster.ok("n1", &["put", "digits/digit0.png", "a b/1.png"]);
@@ -87,7 +86,7 @@ fn the_server_tells_what_commands_tell_and_changes_nothing() {
     assert_eq!(values["dlc_members{state=\"alive\"}"], 1.0);
 
     let api = |path: &str| {
-        let (status, body) = get(addr, path);
+        let (status, body) = get(addr, &format!("{path}?token={token}"));
         (status, serde_json::from_str::<Value>(&body).unwrap())
     };
     assert_eq!(api("/api/ls/a%20b%2F1.png"), (200, cluster.json("n1", &["ls", "a b/1.png"])));
@@ -107,6 +106,21 @@ fn the_server_tells_what_commands_tell_and_changes_nothing() {
     ] {
         assert_eq!(get(addr, path).0, expected, "{path}");
     }
+    // Other accounts of this machine see figures, and no names.
+    cluster.ok("n1", &["upload_data", "digits/digit.png", "3"]);
+    let job = cluster.json("n1", &["infer", "lenet", "digit.png", "1"])["job"].take();
+    cluster.wait_for_jobs("n1", TIMEOUT);
+    cluster.ok("n1", &["delete", "digit0.png"]);
+    for command in ["ls", "store", "job_info", "status", "why/n1", &format!("tail/{job}/9")] {
+        let path = format!("/api/{command}");
+        wait_until(&path, TIMEOUT, || api(&path).1.to_string().contains("digit"));
+        let (status, body) = get(addr, &path);
+        assert!(
+            status == 200 && !body.contains("digit") && !body.contains("\"label\":\""),
+            "{path}: {body}"
+        );
+    }
+    assert_eq!(get(addr, "/api/ls/digit1.png").0, 401);
     let foreign = "GET /api/ls HTTP/1.1\r\nHost: attacker.example\r\n\r\n";
     assert_eq!(send(addr, foreign).0, 403);
     for (method, status) in [("PUT", 405), ("POST", 401)] {
@@ -125,11 +139,13 @@ fn other_machines_need_the_token() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::without_models(dir.path());
     let (addr, token) = start(&mut cluster, dir.path(), "n1", "0.0.0.0:0");
-    for (path, status) in [("/".into(), 401), ("/?token=x".into(), 401), (format!("/{token}"), 200)]
+    for (path, status) in
+        [("/".into(), 401), ("/?token=x".into(), 401), (format!("/?token={token}"), 200)]
     {
         assert_eq!(get(addr, &path).0, status, "{path}");
     }
-    let token = token.strip_prefix("?token=").unwrap();
+    let mode = dir.path().join("n1/token").metadata().unwrap().mode();
+    assert_eq!(mode & 0o007, 0);
     let bearer = format!("GET / HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n");
     assert_eq!(send(addr, &bearer).0, 200);
 }
@@ -173,6 +189,7 @@ fn an_open_page_shows_moving_jobs_a_failure_and_the_repair() {
     cluster.kill("n3");
     let says = |text| format!("document.body.innerText.includes('{text}')");
     pages[0].wait_for(&says("need copies"));
+    pages[0].check_access("jobs and a repair");
     // The repair leaves most of the time to jobs.
     for job in ["0", "1"] {
         cluster.ok("n1", &["cancel", job]);
@@ -182,6 +199,7 @@ fn an_open_page_shows_moving_jobs_a_failure_and_the_repair() {
         page.wait_for(&says("all copies are there"));
         page.wait_for("document.querySelectorAll('.ended').length === 2");
         assert_eq!(page.evaluate("document.documentElement.scrollWidth > innerWidth"), false);
+        page.check_access("at rest");
         assert!(page.console.is_empty(), "{:?}", page.console);
     }
 }

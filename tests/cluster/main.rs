@@ -18,6 +18,7 @@ mod jobs;
 mod moving;
 mod odd_files;
 mod own_model;
+mod page;
 mod reach;
 mod recovery;
 mod terminal;

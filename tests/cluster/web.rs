@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::Value;
 use test_support::digits::{Split, write_digits};
 use test_support::namespaces::{self, inside, run_in_hub};
-use test_support::{Browser, Cluster, Process, TIMEOUT, executable, wait_until, write_examples};
+use test_support::{Cluster, Process, TIMEOUT, executable, wait_until, write_examples};
 
 /// A request that sends `body`.
 struct Post<'a> {
@@ -130,6 +130,13 @@ fn scripts_classify_images_and_strangers_do_not() {
     let closed = cluster.json("n1", &["page", "off"]);
     assert_eq!(closed["elsewhere"], Value::Null);
     assert_eq!(curl(elsewhere).unwrap(), "000");
+    // An earlier guest stays outside.
+    assert_eq!(post(&with_token, "", &image(0)).0, 401);
+    let again = cluster.json("n1", &["page"]);
+    let new = again["elsewhere"].as_str().unwrap();
+    assert_eq!(curl(new).unwrap(), "200");
+    assert_eq!(curl(&format!("{}?{with_token}", new.split('?').next().unwrap())).unwrap(), "401");
+    assert_eq!(again["fingerprint"].as_str().map(str::len), Some(95));
 }
 
 /// How a node on machine 1 starts, and the address that machine 2 must get.
@@ -164,10 +171,16 @@ fn other_machines_open_the_printed_addresses() {
         let (_node, dashboard) = start_open(dir.path(), option);
         let page = page(dir.path());
         let elsewhere = page["elsewhere"].as_str().unwrap();
-        for (url, scheme) in [(elsewhere, "https"), (&dashboard, "http")] {
-            let start = format!("{scheme}://{expected}:");
-            assert!(url.starts_with(&start), "{option}: {url}");
+        let token = std::fs::read_to_string(dir.path().join("n1/token")).unwrap();
+        let dashboard = format!("{dashboard}?token={}", token.trim());
+        for url in [elsewhere, &dashboard] {
+            assert!(url.starts_with(&format!("https://{expected}:")), "{option}: {url}");
             assert_eq!(namespaces::open(2, url), "200", "{option}: {url}");
+            assert_eq!(
+                namespaces::open(2, &url.replace("https:", "http:")),
+                "403",
+                "{option}: {url}"
+            );
         }
     }
     ip(1, "link set eth0 down");
@@ -332,132 +345,10 @@ fn a_few_named_images_give_proposals_for_the_others() {
     for (lesson, status) in [
         ("{}", 400),
         (r#"{"labels": {"a": ["x"]}}"#, 400),
+        (r#"{"words": ["a\tb"]}"#, 400),
         (r#"{"labels": {"a\n": ["x"], "b": ["y"]}}"#, 400),
         (r#"{"labels": {"a": ["x"], "b": ["y"]}}"#, 409),
     ] {
         assert_eq!(post("train", lesson.as_bytes()).0, status, "{lesson}");
     }
-}
-
-/// On the page, somebody names five photographs of each kind.
-#[test]
-fn a_page_sorts_photographs_after_a_few_have_names() {
-    if !test_support::root().join("models/siglip.onnx").exists() {
-        return test_support::skipped("models/siglip.onnx is missing; `make models` fetches it");
-    }
-    let dir = tempfile::tempdir().unwrap();
-    let kinds = ["daisy", "dandelion", "roses", "sunflowers", "tulips"];
-    let examples = |kind| write_examples(kind, 20, dir.path());
-    let photographs = kinds.map(examples).concat();
-    let mut cluster = Cluster::new(dir.path());
-    cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0"]).unwrap();
-    cluster.wait_for_members(1);
-    let here = cluster.json("n1", &["page", "off"])["here"].take();
-    let url = here.as_str().unwrap();
-    let Some(mut page) = Browser::open(url, 390) else {
-        return test_support::skipped("chromium is not installed");
-    };
-    page.wait_for("typeof photographs === 'object' && !$('empty').hidden");
-    page.choose("#files", &photographs);
-    let all = "[...photographs.values()]";
-    page.wait_for(&format!("photographs.size === 100 && {all}.every(it => it.image && it.label)"));
-    for kind in kinds {
-        page.evaluate(&format!(
-            "{all}.filter(it => /^[0-4]-{kind}/.test(it.file)).forEach(it => {{ tile(it); selected.add(it); }}); say();
-             $('name').value = '{kind}'; $('naming').requestSubmit()"
-        ));
-    }
-    let others = format!("{all}.filter(it => !it.name)");
-    page.wait_for(&format!(
-        "{others}.length === 75 && {others}.every(it => {kinds:?}.includes(it.label))"
-    ));
-    let right = format!("{others}.filter(it => it.file.includes(it.label)).length");
-    page.wait_for(&format!("{right} >= 65"));
-    page.wait_for("document.documentElement.scrollWidth <= innerWidth");
-    page.wait_for("saving === 0");
-    page.reload();
-    page.wait_for(&format!(
-        "typeof photographs === 'object' && {all}.filter(it => it.name).length === 25"
-    ));
-    page.wait_for("document.querySelector('.tile img')?.naturalWidth > 0");
-    assert!(page.console.is_empty(), "{:?}", page.console);
-}
-
-/// Two days have the same file names. Somebody corrects a name, and runs the sorting script again.
-#[test]
-fn the_sorting_script_puts_each_photograph_into_one_folder() {
-    let dir = tempfile::tempdir().unwrap();
-    let trip = dir.path().join("trip");
-    let files = [
-        "day1/IMG_1.jpg",
-        "day1/IMG_1.jpg.xmp",
-        "day2/IMG_1.jpg",
-        "day2/it's.JPG",
-        "day2/it's.NEF",
-    ];
-    for file in files {
-        std::fs::create_dir_all(trip.join(file).parent().unwrap()).unwrap();
-        std::fs::write(trip.join(file), file).unwrap();
-    }
-    let mut cluster = Cluster::without_models(dir.path());
-    let options = ["--join", "--http", "127.0.0.1:0"];
-    cluster.start_with("n1", &options).unwrap();
-    cluster.wait_for_members(1);
-    let here = cluster.json("n1", &["page", "off"])["here"].take();
-    let Some(mut page) = Browser::open(here.as_str().unwrap(), 390) else {
-        return test_support::skipped("chromium is not installed");
-    };
-    page.wait_for("typeof photographs === 'object' && !$('empty').hidden");
-    let mut sort = |names: &[(&str, &str)]| {
-        for (file, name) in names {
-            page.evaluate(&format!(
-                "photographs.set({file:?}, {{ key: {file:?}, file: 'trip/' + {file:?}, name: {name:?} }})"
-            ));
-        }
-        let script = "download = (name, text) => { saved = text; }; $('script').onclick(); saved";
-        let script = page.evaluate(script);
-        std::fs::write(trip.join("sort.sh"), script.as_str().unwrap()).unwrap();
-        let mut shell = Command::new("sh");
-        let output = shell.arg("sort.sh").current_dir(&trip).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-        let sorted = dir.path().join("sorted");
-        let found = walkdir::WalkDir::new(&sorted).min_depth(2).sort_by_file_name();
-        let read = |file: walkdir::DirEntry| {
-            let name = file.path().strip_prefix(&sorted).unwrap();
-            let content = std::fs::read_to_string(file.path()).unwrap();
-            format!("{}: {content}", name.display())
-        };
-        let found = found.into_iter().map(|file| read(file.unwrap()));
-        found.collect::<Vec<String>>()
-    };
-    let sorted = sort(&[
-        ("day1/IMG_1.jpg", "rose"),
-        ("day2/IMG_1.jpg", ".sun/flower"),
-        ("day2/it's.JPG", "rose"),
-        ("day2/it's.NEF", "tulip"),
-    ]);
-    let expected = [
-        "rose/IMG_1.jpg: day1/IMG_1.jpg",
-        "rose/IMG_1.jpg.xmp: day1/IMG_1.jpg.xmp",
-        "rose/it's.JPG: day2/it's.JPG",
-        "rose/it's.NEF: day2/it's.NEF",
-        "sun_flower/IMG_1.jpg: day2/IMG_1.jpg",
-    ];
-    assert_eq!(sorted, expected);
-    // Somebody has cropped a copy.
-    std::fs::write(dir.path().join("sorted/rose/it's.JPG"), "cropped").unwrap();
-    let sorted = sort(&[("day2/IMG_1.jpg", "rose"), ("day2/it's.JPG", "tulip")]);
-    let expected = [
-        "rose/IMG_1-2.jpg: day2/IMG_1.jpg",
-        "rose/IMG_1.jpg: day1/IMG_1.jpg",
-        "rose/IMG_1.jpg.xmp: day1/IMG_1.jpg.xmp",
-        "rose/it's.JPG: cropped",
-        "rose/it's.NEF: day2/it's.NEF",
-    ];
-    assert_eq!(sorted, expected);
-    let sorted = sort(&[("day1/IMG_1.jpg", "tulip")]);
-    assert_eq!(
-        sorted[3..],
-        ["tulip/IMG_1.jpg: day1/IMG_1.jpg", "tulip/IMG_1.jpg.xmp: day1/IMG_1.jpg.xmp"]
-    );
 }

@@ -1,7 +1,7 @@
 //! An open page in a headless Chromium, which is controlled over a pipe (Chrome DevTools Protocol).
 
 use std::io::{BufRead, BufReader, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use serde_json::{Value, json};
@@ -54,7 +54,7 @@ impl Browser {
     }
 
     /// Sends a request and returns the result.
-    fn call(&mut self, method: &str, params: Value) -> Value {
+    pub fn call(&mut self, method: &str, params: Value) -> Value {
         self.count += 1;
         let mut request = json!({ "id": self.count, "method": method, "params": params });
         if let Some(session) = &self.session {
@@ -94,7 +94,8 @@ impl Browser {
 
     /// The value of a JavaScript expression on the page.
     pub fn evaluate(&mut self, expression: &str) -> Value {
-        let params = json!({ "expression": expression, "returnByValue": true });
+        let params =
+            json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
         self.call("Runtime.evaluate", params)["result"]["value"].take()
     }
 
@@ -104,6 +105,94 @@ impl Browser {
         let found = self.call("Runtime.evaluate", json!({ "expression": expression }));
         let input = &found["result"]["objectId"];
         self.call("DOM.setFileInputFiles", json!({ "files": files, "objectId": input }));
+    }
+
+    /// The middle of the first element that fits `selector`, after it has come into view.
+    fn point(&mut self, selector: &str) -> (f64, f64) {
+        let found = self.evaluate(&format!(
+            "{{ const it = document.querySelector({selector:?}); it.scrollIntoView({{ block: 'center' }});
+               const box = it.getBoundingClientRect(); [box.x + box.width / 2, box.y + box.height / 2] }}"
+        ));
+        (found[0].as_f64().expect(selector), found[1].as_f64().expect(selector))
+    }
+
+    /// Clicks so many times with the mouse.
+    pub fn click(&mut self, selector: &str, times: u8) {
+        let (x, y) = self.point(selector);
+        for count in 1..=times {
+            for kind in ["mousePressed", "mouseReleased"] {
+                self.call(
+                    "Input.dispatchMouseEvent",
+                    json!({ "type": kind, "x": x, "y": y, "button": "left", "clickCount": count }),
+                );
+            }
+        }
+    }
+
+    /// Puts a finger on an element, moves it so many pixels to the right, and lifts it when the expression `until` is true.
+    pub fn touch(&mut self, selector: &str, right: f64, until: &str) {
+        let (x, y) = self.point(selector);
+        for (kind, x) in [("touchStart", x), ("touchMove", x + right)] {
+            self.call(
+                "Input.dispatchTouchEvent",
+                json!({ "type": kind, "touchPoints": [{ "x": x, "y": y }] }),
+            );
+        }
+        self.wait_for(until);
+        self.call("Input.dispatchTouchEvent", json!({ "type": "touchEnd", "touchPoints": [] }));
+    }
+
+    /// Presses `Enter`, `Escape` or `ArrowRight`.
+    pub fn press(&mut self, key: &str) {
+        let (code, text) = match key {
+            "Enter" => (13, "\r"),
+            "Escape" => (27, ""),
+            _ => (39, ""),
+        };
+        for kind in ["keyDown", "keyUp"] {
+            self.call(
+                "Input.dispatchKeyEvent",
+                json!({ "type": kind, "key": key, "windowsVirtualKeyCode": code, "text": text }),
+            );
+        }
+    }
+
+    /// Types a text into a field, and presses Enter.
+    pub fn enter(&mut self, selector: &str, text: &str) {
+        self.click(selector, 3);
+        self.call("Input.insertText", json!({ "text": text }));
+        self.press("Enter");
+    }
+
+    /// Returns the content of the file `path`, which the browser saves after `cause`.
+    pub fn download(&mut self, path: &Path, cause: impl FnOnce(&mut Browser)) -> Vec<u8> {
+        let _ = std::fs::remove_file(path);
+        self.call(
+            "Page.setDownloadBehavior",
+            json!({ "behavior": "allow", "downloadPath": path.parent() }),
+        );
+        cause(self);
+        wait_until("the download", TIMEOUT, || path.metadata().is_ok_and(|it| it.len() > 0));
+        std::fs::read(path).expect("it is there")
+    }
+
+    /// Checks the page as it is now with axe-core against WCAG 2.2 AA, in both colour schemes.
+    pub fn check_access(&mut self, state: &str) {
+        let Ok(axe) = std::fs::read_to_string(crate::root().join("data/axe/axe.min.js")) else {
+            return crate::skipped("axe-core is missing; `make data` fetches it");
+        };
+        if self.evaluate("typeof axe") == "undefined" {
+            self.evaluate(&axe);
+        }
+        for scheme in ["dark", "light"] {
+            let features = json!([{ "name": "prefers-color-scheme", "value": scheme }]);
+            self.call("Emulation.setEmulatedMedia", json!({ "features": features }));
+            let findings = self.evaluate(
+                "axe.run({ runOnly: ['wcag2a', 'wcag2aa', 'wcag21a', 'wcag21aa', 'wcag22aa'] })
+                    .then(found => found.violations.map(it => `${it.id}: ${it.nodes[0].html} ${it.nodes[0].failureSummary}`))",
+            );
+            assert_eq!(findings, json!([]), "{state}, {scheme}");
+        }
     }
 
     /// Waits until the expression is true.

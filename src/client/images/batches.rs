@@ -3,7 +3,7 @@
 //! While the cluster computes, the next images gather. So the first rows come soon, and later jobs are
 //! large.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, never, select};
@@ -26,6 +26,11 @@ const BYTES_MAX: usize = 64 << 20;
 /// How often the cluster is asked for rows.
 const POLL_PERIOD: Duration = Duration::from_millis(40);
 const EVENTS_MAX: usize = 1024;
+/// Time for the answers of [`compute`], also if the network has to be loaded first.
+const ANSWER_TIME: Duration = Duration::from_secs(120);
+/// Begins the title of a job that is a part of what a page has. Three numbers follow, with commas: the page's own one, how many of
+/// its photographs have gone into earlier jobs, and how many it has.
+pub const PAGE: &str = "page ";
 
 enum Event {
     /// The file with this index was read.
@@ -35,7 +40,7 @@ enum Event {
 }
 
 /// What the cluster is to do with the images.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 pub struct Order {
     /// Name and digest of the network.
     pub model: (String, Digest),
@@ -119,6 +124,30 @@ impl Batch {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Waits for the answers for a few images, which are one job, or more if they are too many for that.
+pub fn compute(
+    client: &mut Client,
+    order: &Order,
+    images: Vec<Image>,
+) -> Result<HashMap<Digest, Outcome>, ClientError> {
+    let (mut nodes, mut answers, began) = (Nodes::default(), HashMap::new(), Instant::now());
+    for images in images.chunks(PUT_FILES_MAX) {
+        let images = images.iter().map(|image| (image.name.clone(), image.clone()));
+        let mut batch = Batch::submit(client, &mut nodes, order, images.collect())?;
+        while !batch.images.is_empty() && began.elapsed() < ANSWER_TIME {
+            let asked = Instant::now();
+            std::thread::sleep(POLL_PERIOD / 2);
+            answers.extend(batch.poll(client, &mut nodes, order, asked.elapsed())?);
+        }
+        let is_late = !batch.images.is_empty();
+        batch.end(client, &mut nodes)?;
+        if is_late {
+            return Err(Refusal::Failed("the cluster did not answer in time".into()).into());
+        }
+    }
+    Ok(answers)
 }
 
 /// What has happened since the last question.

@@ -17,7 +17,7 @@ use crate::types::Digest;
 use crate::wire::client::{ConnectionRequest, PublishedModel, Reply, TEXTS_MAX};
 use crate::wire::schedule::{Model, Outcome, Wanted};
 
-const WORDS_MAX: usize = 1_000;
+pub const WORDS_MAX: usize = 1_000;
 /// A search shows the best photographs first, so it may show some that hardly fit. Broad words such as "building" need that.
 pub const EASE: f32 = 2.0;
 /// Photographs are alike if the cosine between their numbers is larger than this.
@@ -139,7 +139,16 @@ impl Labels {
         biases.push(limit);
         labels.push(NOT_SURE.into());
         let weights = Matrix::try_from(rows).expect("texts and photographs have as many numbers");
-        Labels(Manifest { labels, layer: Some(Layer { weights, biases }), ..self.0.clone() })
+        self.with_layer(labels, Layer { weights, biases })
+    }
+
+    pub fn with_layer(&self, labels: Vec<String>, layer: Layer) -> Labels {
+        Labels(Manifest { labels, layer: Some(layer), ..self.0.clone() })
+    }
+
+    /// What [`Labels::with_layer`] was given.
+    pub fn into_parts(self) -> (Vec<String>, Layer) {
+        (self.0.labels, self.0.layer.expect("it has a layer"))
     }
 
     pub fn is_of_a_user(&self) -> bool {

@@ -6,7 +6,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -124,6 +124,22 @@ impl Keyring {
     /// The keys, with the one to send with first.
     pub fn keys(&self) -> Arc<[Key]> {
         self.0.keys.read().clone()
+    }
+
+    /// The tokens for the web server, one for each key. The key cannot be computed from its token.
+    pub fn tokens(&self) -> Vec<String> {
+        let derive = |key: &Key| blake3::derive_key("dlc 2026-12 token of the dashboard", &key.0);
+        self.keys()
+            .iter()
+            .map(|key| blake3::Hash::from(derive(key)).to_hex()[..32].into())
+            .collect()
+    }
+
+    /// Writes the first token to a file that only this user and its group can read.
+    pub fn write_token(&self, path: &Path) -> io::Result<()> {
+        let mut options = File::options();
+        let mut file = options.create(true).write(true).truncate(true).mode(0o640).open(path)?;
+        file.write_all(format!("{}\n", self.tokens()[0]).as_bytes())
     }
 
     pub fn has(&self, key: &Key) -> bool {

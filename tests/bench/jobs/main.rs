@@ -91,6 +91,9 @@ fn main() {
     if wanted("second-question") {
         words::time_second_question(dir.path());
     }
+    if wanted("page") {
+        words::time_page(dir.path());
+    }
     if wanted("lenet") && write_digits(&files, Split::Training, LENET.count).is_some() {
         compare(&LENET, dir.path());
     }

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use dlc::types::{Digest, Rng};
 use test_support::figures::{median, memory, number, verdict};
-use test_support::{Cluster, executable, flowers, photographs, root};
+use test_support::{Browser, Cluster, executable, flowers, photographs, root};
 
 use crate::photographs::Script;
 
@@ -163,19 +163,76 @@ pub fn time_second_question(dir: &Path) {
     }
 }
 
-/// Writes different files, and keeps the numbers of one real photograph for each. To compute them would take hours.
-fn pretend_to_know(cache: &Path, folder: &Path, count: usize) {
+/// The page with 10,000 photographs whose numbers are kept: scrolling, and searches.
+pub fn time_page(dir: &Path) {
+    let mut cluster = Cluster::new(&dir.join("page"));
+    cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0"]).expect("started");
+    cluster.wait_for_members(1);
+    let photograph: Vec<PathBuf> =
+        photographs(1).iter().take(1).flat_map(|it| it.canonicalize()).collect();
+    if labels(&cluster, &[], &photograph).is_empty() {
+        return;
+    }
+    let images = pretend_to_know(&cluster.dir.join("cache"), &cluster.dir.join("made-up"), 10_000);
+    let here = cluster.json("n1", &["page", "off"])["here"].take();
+    let Some(mut page) = Browser::open(here.as_str().expect("an address"), 1600) else {
+        return test_support::skipped("chromium is not installed");
+    };
+    page.wait_for("typeof started === 'object' && started.then(() => true)");
+    page.choose("#files", &photograph);
+    page.wait_for("photographs.size === 1 && !$('table').disabled");
+    page.evaluate(&format!(
+        "copyOf(photographs.values().next().value).then(copy => {{ const [first] = photographs.values(), all = {images:?}.map((image, n) => ({{ ...first, copy, tile: null, id: `${{n}}`, key: `${{n}}`, image }}));
+           all.forEach(it => photographs.set(it.key, it)); keep(all); keepCopies(all); return useWords('daisy, rose').then(() => kept.turn) }})"
+    ));
+    let is_done =
+        "typeof photographs === 'object' && photographs.size > 10000 && !$('table').disabled";
+    let reload = seconds(|| {
+        page.reload();
+        page.wait_for(is_done);
+    });
+    println!("a reload with 10,000 photographs, until they are sorted: {reload:.1} s");
+    let long = page.evaluate(
+        "(async () => {
+            const frame = () => new Promise(requestAnimationFrame), long = [];
+            document.querySelector('.more').click();
+            await frame(); await frame();
+            new PerformanceObserver(list => long.push(...list.getEntries().map(it => it.duration))).observe({ type: 'longtask' });
+            for (let step = 0; step < 600; step++) { scrollBy(0, step % 100 ? 100 : 20000); await frame(); }
+            return long;
+        })()",
+    );
+    println!(
+        "tasks over 50 ms in 600 steps of scrolling: {long} {}",
+        verdict(long == serde_json::json!([]))
+    );
+    let search = |number| {
+        // As a person who goes to the field, and types.
+        page.evaluate(&format!(
+            "$('search').focus(); $('search').value = 'a white flower, {number}'"
+        ));
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        seconds(|| drop(page.evaluate("search().then(() => new Promise(requestAnimationFrame))")))
+    };
+    let times: Vec<f64> = (0..8).map(search).collect();
+    println!("searches: {times:.2?} s {}", verdict(times[1..].iter().all(|it| *it < 0.3)));
+}
+
+/// Writes different files, and keeps the numbers of one real photograph for each. To compute them would take hours. Returns their digests.
+fn pretend_to_know(cache: &Path, folder: &Path, count: usize) -> Vec<String> {
     let is_features = |path: &PathBuf| path.to_string_lossy().contains("/features-");
     let kept = files_in(&cache.join("dlc/answers")).into_iter().find(is_features).expect("kept");
     let record = std::fs::read(&kept).expect("readable")[32..36 + 2 * 768].to_vec();
     let mut kept = std::fs::File::options().append(true).open(kept).expect("writable");
-    for number in 0..count {
+    let write = |number| {
         let bytes = [b"\xff\xd8\xff\xe0", format!("{count} {number:64}").as_bytes()].concat();
         let album = folder.join(format!("album {}", number / 500));
         std::fs::create_dir_all(&album).expect("made");
         std::fs::write(album.join(format!("IMG_{number}.jpg")), &bytes).expect("written");
         kept.write_all(&[&Digest::of(&bytes).0[..], &record].concat()).expect("written");
-    }
+        Digest::of(&bytes).to_string()
+    };
+    (0..count).map(write).collect()
 }
 
 /// Runs `dlc` where no node runs.

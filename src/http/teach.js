@@ -15,7 +15,7 @@ const RETRY_TIME = 2000, DRAW_TIME = 300;
 const REQUEST_TIME = 3000, REQUEST_MAX = 200;
 // Milliseconds of a long touch, and pixels of a swipe.
 const TOUCH_TIME = 500, SWIPE = 50;
-const NOT_SURE = "not sure";
+const NOT_SURE = "not sure", TOO_EARLY = "The page was closed too early. Add this photograph again.";
 const $ = id => document.getElementById(id);
 const number = value => value.toLocaleString("en");
 const several = (count, thing) => `${number(count)} ${thing}${count === 1 ? "" : "s"}`;
@@ -121,7 +121,7 @@ function look(some) {
 const copies = queue(3, () => 1, async ([photograph]) => {
   const { source } = photograph;
   if (!(photograph.copy = await copyOf(photograph))) {
-    if (!source) throw new Error("The page was closed too early. Add this photograph again.");
+    if (!source) throw new Error(TOO_EARLY);
     const copy = source instanceof Blob && await shrink(source) || await copyByNode(photograph, "");
     photograph.copy = copy && new Uint8Array(await copy.arrayBuffer());
     keepCopies([photograph]);
@@ -207,7 +207,7 @@ async function learn(more) {
 // A name as the page already writes it, if it does.
 function spelled(text, known = allNames()) {
   const name = text.replace(/[\s\p{Cc}]+/gu, " ").trim().slice(0, 60).toWellFormed();
-  return known.find(it => it.toLowerCase() === name.toLowerCase()) ?? name;
+  return [NOT_SURE, ...known].find(it => it.toLowerCase() === name.toLowerCase()) ?? name;
 }
 async function useWords(text) {
   await started;
@@ -215,7 +215,10 @@ async function useWords(text) {
   for (const word of text.split(/[,;，、]/)) found.push(spelled(word, [...known, ...found]));
   const wanted = [...new Set(found)].filter(it => it && it !== NOT_SURE);
   if (wanted.join() === words.join()) return;
+  const [gone, come] = [words.filter(it => !wanted.includes(it)), wanted.filter(it => !words.includes(it))];
+  const named = [...photographs.values()].filter(it => it.name && it.name === gone[0]);
   $("words").value = (words = wanted).join(", ");
+  if (named.length && gone.length === 1 && come.length === 1 && confirm(`You have named ${several(named.length, "photograph")} “${gone}”. Change that to “${come}” too?`)) call(come[0], named);
   kept.put("records", [["words", words]]);
   news = "";
   sortAgain();
@@ -261,7 +264,9 @@ async function search() {
   if (text && !isWanted()) return;
   const byImage = Map.groupBy(seen, it => it.image), small = text.toLowerCase();
   const called = all.filter(it => it.name?.toLowerCase() === small || it.file.slice(it.file.lastIndexOf("/") + 1).toLowerCase().includes(small));
-  found = text ? { text, photographs: [...new Set([...called, ...answer.found.flatMap(it => byImage.get(it.image))])] } : null;
+  // The name of a file, such as IMG_12, says nothing about what it shows.
+  const fitting = called.length && /[\d_]/.test(text) ? [] : answer?.found.flatMap(it => byImage.get(it.image));
+  found = text ? { text, photographs: [...new Set([...called, ...fitting])] } : null;
   news = "";
   show();
 }
@@ -294,7 +299,7 @@ async function add(all) {
   }
   keep(added);
   look(added);
-  news = added.length ? "" : again.length ? "These photographs are here already." : "There are no photographs among these files.";
+  news = added.length || $("again").open ? "" : again.length ? "These photographs are here already." : "There are no photographs among these files.";
   show();
   if ($("again").open) saveFolders();
 }
@@ -356,7 +361,7 @@ function tile(photograph) {
     made.replaceChildren(copy || image ? element("img", { alt: "", decoding: "async", photograph }) : element("i", {}, picture), element("div"));
     if (copy || image) near.observe(made.firstChild);
   }
-  const start = name ? "named" : !label || label === NOT_SURE ? "" : `${certainty(share)}: `, text = file.split("/").pop();
+  const start = name ? (found ? name : "named") : !label || label === NOT_SURE ? "" : `${found ? label : certainty(share)}: `, text = file.split("/").pop();
   if (made.lastChild.textContent !== start + text) {
     made.lastChild.replaceChildren(element(name ? "b" : "span", { className: !name && share < 0.5 ? "warn" : "" }, start), text);
   }
@@ -370,8 +375,8 @@ const KINDS = ["found", "own", "guess", "unsure", "waiting", "broken"];
 // The kind and the title of the section of a photograph, with a colon between them.
 function sectionOf({ name, label, guess, image, error }, isSorted) {
   const word = isSorted ? label : guess;
-  if (name) return `own:${name}`;
-  if (error) return "broken:Cannot be read";
+  if (name) return name === NOT_SURE ? "unsure:Not sure" : `own:${name}`;
+  if (error) return error === TOO_EARLY ? "waiting:Add these again" : "broken:Cannot be read";
   if (!image || !word) return "waiting:Not sorted yet";
   return word === NOT_SURE ? "unsure:Not sure" : isSorted ? `own:${word}` : `guess:${word}?`;
 }
@@ -513,6 +518,8 @@ function progress(done, total) {
 function hint(all, names) {
   if (found) return `${found.photographs.length ? `Found ${several(found.photographs.length, "photograph")}, the best first.` : "No photograph fits. Try other words."} Empty the field to see all again.`;
   const enlarge = matchMedia("(pointer: coarse)").matches ? "Touch one for a while" : "Double-click one";
+  const early = all.filter(it => it.error === TOO_EARLY).length;
+  if (early) return `The page was closed before it had read ${several(early, "photograph")}. Add your photographs again, and it goes on.`;
   const unsure = all.filter(it => !it.name && it.label === NOT_SURE).length;
   return `${several(all.length, "photograph")}${unsure ? `, ${number(unsure)} of them under “Not sure” at the end` : ""}. ` + (canSort() ? `The least certain ones come first. Select those that are wrong, and give them the right name. ${enlarge} to see it large.`
     : names.length ? "Now name a few of another kind, and the others are sorted." : "The headings with a ? are guesses. Write your own names, or select a few of a kind and name them.");
@@ -619,6 +626,8 @@ function enlarge(photograph) {
   large.all = [...main.children].flatMap(it => it.photographs);
   large.at = large.all.indexOf(photograph);
   $("large").showModal();
+  // The browser's Back closes it.
+  history.pushState("large", "");
   turn(0);
 }
 
@@ -654,7 +663,11 @@ function describe() {
 $("previous").onclick = () => turn(-1);
 $("next").onclick = () => turn(1);
 $("close").onclick = () => $("large").close();
-$("large").onclose = () => focus(large.all[large.at].tile ?? main);
+window.onpopstate = () => { if (large.isLeft) large.isLeft = false; else $("large").close(); };
+$("large").onclose = () => {
+  if ((large.isLeft = history.state === "large")) history.back();
+  focus(large.all[large.at].tile ?? main);
+};
 $("renaming").onsubmit = event => { event.preventDefault(); call($("other").value, [large.all[large.at]]); };
 $("enlarge").onclick = () => enlarge([...selected].findLast(it => it.tile?.isConnected));
 main.ondblclick = event => enlarge(event.target.closest(".tile")?.photograph);
@@ -722,7 +735,8 @@ async function pack() {
   isPacking = true;
   report(0);
   say();
-  await attempt(zip(files, report).then(file => download("sorted.zip", file, "Open it: it has a folder for each name.")));
+  const hint = canSort() ? "Open it: it has a folder for each name." : "It has a folder for each guess. For fewer folders, write your own names, and save again.";
+  await attempt(zip(files, report).then(file => download("sorted.zip", file, hint)));
   isPacking = false;
   say();
 }

@@ -167,7 +167,7 @@ fn look_closely(page: &mut Browser) {
     page.touch(".tile", 0.0, &shows(1));
     page.touch("#picture", -100.0, "true");
     page.wait_for(&shows(2));
-    page.click("#close", 1);
+    page.evaluate("history.back()");
     page.wait_for("!$('large').open && !selected.size");
 }
 

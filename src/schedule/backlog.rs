@@ -280,13 +280,13 @@ impl Backlog {
         u64::from(input) < job.total && unfinished
     }
 
-    /// Returns whether the outcome that `node` has reported becomes the row of `input`. The first error does not, and
-    /// an input that cannot be read is tried again for [`DEFER_MAX`].
+    /// Returns whether the outcome that `node` has reported becomes the row of `input`. The first error does not, nor
+    /// one that a neighbour in the task may have caused. An input that cannot be read is tried again for [`DEFER_MAX`].
     pub(super) fn accept(
         &mut self,
         now: Time,
         job: &Job,
-        node: &NodeId,
+        (node, ran_alone): (&NodeId, bool),
         (input, outcome): &(u32, Outcome),
     ) -> bool {
         if !self.needs_row(job, *input) {
@@ -294,7 +294,9 @@ impl Backlog {
         }
         let trouble = self.troubles.entry(*input);
         let is_row = match outcome {
-            Outcome::Error(_) => trouble.or_default().failed_on.replace(node.clone()).is_some(),
+            Outcome::Error(_) => {
+                trouble.or_default().failed_on.replace(node.clone()).is_some() && ran_alone
+            }
             Outcome::Unread(_) => {
                 *trouble.or_default().unreadable_since.get_or_insert(now) + DEFER_MAX <= now
             }

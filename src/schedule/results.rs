@@ -68,7 +68,8 @@ impl Scheduler {
             return;
         };
         let rows = result.rows.into_iter().take(task.inputs.len());
-        let rows = rows.filter(|row| active.backlog.accept(now, job, node, row));
+        let rows =
+            rows.filter(|row| active.backlog.accept(now, job, (node, task.inputs.len() == 1), row));
         let rows: Vec<_> = rows.map(|(input, it)| (input, shortened(it))).collect();
         let (elapsed, queries) = (now.since(task.dispatched), task.inputs.len().max(1) as u32);
         active.slowest_query = active.slowest_query.max(Some(elapsed / queries));

@@ -444,6 +444,19 @@ fn failed_inputs_are_tried_again_one_by_one() {
 }
 
 #[test]
+fn a_task_that_fails_on_two_nodes_at_once_blames_none_of_its_inputs() {
+    let mut leader = Leader::new(4, 2, "ab");
+    leader.wait(100);
+    leader.answers('b');
+    leader.wait(100);
+    assert_eq!([leader.inputs('a'), leader.inputs('b')], [[0, 1], [0, 1]]);
+    for name in ['a', 'b'] {
+        leader.ends(name, Outcome::Error("it took too long".into()));
+    }
+    assert_eq!([leader.inputs('a'), leader.answers('a')], [[0], [1]]);
+}
+
+#[test]
 fn an_input_without_a_readable_copy_is_tried_again_for_a_minute() {
     let mut leader = Leader::new(2, 1, "a");
     let unread = Outcome::Unread("no copy".into());

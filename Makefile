@@ -94,7 +94,7 @@ bench-models: libtorch models ## inference speed, for ONNX files compared with O
 bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (many photographs words first-question second-question page lenet resnet50), NODES=, BATCHES=, ROUNDS=
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs -- $(PARTS)
 
-bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files sparse small repair beside), ROUNDS=
+bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files sparse small planner repair beside), ROUNDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-sdfs -- $(PARTS)
 
 bench-network: build models ## SDFS between hosts with links of 1 Gbit; PARTS= (put many classify killed frozen), ROUNDS= (needs root and tc)

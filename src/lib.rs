@@ -96,8 +96,8 @@
 //! 2. `coordinator::commands` answers `PutBegin` with a blob id, up to four targets, and a spare one.
 //! 3. [`wire::push`] sends the bytes to the first target. `threads::incoming` writes them there, and passes them on to the next one
 //!    at the same time. If a target fails, those behind it get everything again, and the spare one too.
-//! 4. The client sends `PutCommit`, which names the targets that stored the file. The coordinator has missing copies made
-//!    ([`store::new_files`]), proposes the file to the log, and answers when the entry is applied and durable.
+//! 4. The client sends `CatalogCommand::Put`, which names the targets that stored the file. The coordinator has missing copies made
+//!    ([`store::planner`]), proposes the file to the log, and answers when the entry is applied and durable.
 //! 5. The thread `log` writes the entry to [`disk`], and every member applies it in [`node::state`] to [`store::catalog`].
 //!
 //! # The path of a `get`
@@ -108,7 +108,7 @@
 //!
 //! # The path of a task
 //!
-//! 1. `console::jobs` sends `ChangeRequest::Submit`. `coordinator::commands` proposes it to the log, and every member applies
+//! 1. `console::jobs` sends `JobCommand::Submit`. `coordinator::commands` proposes it to the log, and every member applies
 //!    it in [`node::state`].
 //! 2. Each node loads the networks of unfinished jobs: `schedule::networks` chooses the next one, and the thread `load`
 //!    loads it.
@@ -116,7 +116,7 @@
 //! 4. On that node, [`schedule::worker`] accepts it. The thread `prepare` has the lanes decode the images, and
 //!    the thread `infer` has them run the network.
 //! 5. `schedule::results` collects the rows, and the coordinator proposes them as `JobCommand::Finished`.
-//! 6. Once all rows are there, `coordinator::result_files` has `JOB.csv` written, copied and committed.
+//! 6. Once all rows are there, `coordinator::result_files` has `JOB.csv` pushed and committed like an upload.
 //!
 //! # The path of a failure
 //!
@@ -125,7 +125,7 @@
 //! 2. `threads::membership_driver` passes the new view to [`node::Node::handle_view`].
 //! 3. If the coordinator is gone, [`consensus`] elects another one.
 //! 4. On the coordinator, `Scheduler::handle_members` takes back the member's task for other nodes.
-//! 5. [`store::repair`] orders new copies of the member's files, and `coordinator::voters` gives its vote to another
+//! 5. [`store::planner`] orders new copies of the member's files, and `coordinator::voters` gives its vote to another
 //!    member.
 //!
 //! # Cores

@@ -44,6 +44,8 @@ pub enum Bug {
     CommitShort,
     /// A node deletes copies that its catalog does not list yet (against P3).
     SweptInHaste,
+    /// The leader permits the deletion of a copy while a change of copies waits in the log (against P3).
+    ReleasedInHaste,
     /// The versions of a file start at 0 again after a delete (against P4).
     NumberedAnew,
     /// A leader whose disk hangs does not give up leadership (against P13).

@@ -14,9 +14,10 @@ use dlc::config::NodeArguments;
 use dlc::models::manifest::Manifest;
 use dlc::threads::{self, Network, NetworkLoader, Running};
 use dlc::types::{BlobId, ClusterId, Digest, FileName, NodeId, RequestId, Server, StorageId, Term};
-use dlc::wire::client::{ChangeRequest, ConnectionRequest, NodeRequest, Refusal, Reply, Request};
+use dlc::wire::client::{ConnectionRequest, NodeRequest, Refusal, Reply, Request};
 use dlc::wire::peer::{BlobHeader, BlobReply, BlobRequest, Hello, Purpose};
 use dlc::wire::secure::{Channel, Key, Keyring};
+use dlc::wire::store::CatalogCommand;
 use dlc::wire::{
     self, CHUNK_MAX, Frame, PROTOCOL_VERSION, read_frame, read_message, write_chunk, write_message,
 };
@@ -413,7 +414,7 @@ fn why_names_the_client_that_asked_for_a_delete() {
         let from = client.stream().local_addr().expect("connected");
         let id = RequestId { client: 1, sequence: 1 };
         let name = FileName::new("f").expect("a valid name");
-        ask(&mut client, Request::Change(id, ChangeRequest::Delete(vec![name])));
+        ask(&mut client, Request::Change(id, CatalogCommand::Delete(vec![name]).into()));
         let Reply::Events(events) = ask(&mut client, ConnectionRequest::Why(Some("n1".into())))
         else {
             panic!("no events");

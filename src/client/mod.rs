@@ -25,8 +25,8 @@ use std::time::{Duration, Instant};
 use crate::signals::Interrupted;
 use crate::store::upload::ATTEMPTS_MAX;
 use crate::types::{NameError, RequestId};
-use crate::wire::client::{ChangeRequest, Handle, NodeRequest, Refusal, Reply, Request, Role};
-use crate::wire::peer::Purpose;
+use crate::wire::client::{Handle, NodeRequest, Refusal, Reply, Request, Role};
+use crate::wire::peer::{Change, Purpose};
 use crate::wire::secure::{Channel, Keyring};
 use crate::wire::{Dialer, WireError, dial, read_message, write_message};
 
@@ -224,9 +224,9 @@ impl Client {
     }
 
     /// Sends a request that changes the cluster. The same as [`Client::request`] otherwise.
-    pub fn change(&mut self, change: ChangeRequest) -> Result<Reply, ClientError> {
+    pub fn change(&mut self, change: impl Into<Change>) -> Result<Reply, ClientError> {
         let id = self.request_id();
-        self.request(Request::Change(id, change))
+        self.request(Request::Change(id, change.into()))
     }
 
     /// Returns the next reply to the last request, if that has several.

@@ -7,8 +7,8 @@ use super::{Answer, answer, tables};
 use crate::client::{Client, ClientError, ask, progress};
 use crate::store::names::compare_natural;
 use crate::types::{FileName, Version};
-use crate::wire::client::{ChangeRequest, ReadRequest, Refusal, Reply};
-use crate::wire::store::Located;
+use crate::wire::client::{ReadRequest, Refusal, Reply};
+use crate::wire::store::{CatalogCommand, Located};
 
 /// Calls `handle` with the files of a data set, some at a time. An empty name means all files.
 pub fn for_each_page(
@@ -50,7 +50,7 @@ pub fn delete(client: &mut Client, dataset: &str) -> Result<Answer, ClientError>
         bar.inc_length(count);
         let names = files.into_iter().map(|(_, file)| file.blob.name);
         let names = names.chain(labels.take()).collect();
-        match client.change(ChangeRequest::Delete(names)) {
+        match client.change(CatalogCommand::Delete(names)) {
             Ok(_) => bar.inc(count),
             // Somebody else has deleted them meanwhile.
             Err(ClientError::Refused(Refusal::NotFound(_))) => {}

@@ -11,7 +11,8 @@ use super::{Answer, answer, jobs, tables};
 use crate::client::transfer::{self, Downloaded};
 use crate::client::{Client, ClientError, ask};
 use crate::types::{Blob, FileName, Member, Version};
-use crate::wire::client::{ChangeRequest, NodeRequest, ReadRequest, Reply, UnderReplicated};
+use crate::wire::client::{NodeRequest, ReadRequest, Reply, UnderReplicated};
+use crate::wire::store::CatalogCommand;
 
 pub fn put(client: &mut Client, local: &str, name: &FileName) -> Result<Answer, ClientError> {
     let content = transfer::Content::file(local.as_ref())?;
@@ -87,7 +88,7 @@ pub fn get_versions(
 }
 
 pub fn delete(client: &mut Client, name: &FileName) -> Result<Answer, ClientError> {
-    let delete = ChangeRequest::Delete(vec![name.clone()]);
+    let delete = CatalogCommand::Delete(vec![name.clone()]);
     let versions = ask!(client.change(delete), Reply::Deleted)?;
     let json = json!({ "file": name, "versions": versions });
     answer("File deleted successfully", json)
@@ -117,7 +118,7 @@ pub fn keep_versions(
 ) -> Result<Answer, ClientError> {
     let newest = match retention {
         None => ask!(client.request(ReadRequest::Kept), Reply::Kept)?,
-        Some(Retention(newest)) => client.change(ChangeRequest::Keep(newest)).map(|_| newest)?,
+        Some(Retention(newest)) => client.change(CatalogCommand::Keep(newest)).map(|_| newest)?,
     };
     let text = match newest {
         Some(count) => format!("Versions kept of each file: the newest {count}"),

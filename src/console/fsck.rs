@@ -1,6 +1,6 @@
 //! `fsck`: has every node read and check its copies, all at once.
 //!
-//! Leaves to others: the check itself (`threads::copies`) and the repair (`store::repair`).
+//! Leaves to others: the check itself (`threads::copies`) and the repair (`store::planner`).
 
 use indicatif::{DecimalBytes, ProgressBar};
 use serde_json::json;

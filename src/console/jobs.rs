@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use super::{Answer, answer, tables};
 use crate::client::{Client, ClientError, ask, atomic_file, networks, transfer};
-use crate::types::{Digest, FileName, JobId};
-use crate::wire::client::{ChangeRequest, JobInfo, JobStats, ROWS_MAX, ReadRequest, Reply, Row};
-use crate::wire::schedule::{Accuracy, JobControl, Outcome};
+use crate::types::{Digest, FileName, JobId, WallTime};
+use crate::wire::client::{JobInfo, JobStats, ROWS_MAX, ReadRequest, Reply, Row};
+use crate::wire::schedule::{Accuracy, JobCommand, JobControl, Outcome};
 
 const INFO_COLUMNS: [(&str, &str); 5] = [
     ("Job ID", "job"),
@@ -46,7 +46,8 @@ pub fn infer(
     } else {
         model.into()
     };
-    let submit = ChangeRequest::Submit { model, dataset: dataset.into(), batch, weight };
+    let submit =
+        JobCommand::Submit { model, dataset: dataset.into(), batch, weight, at: WallTime(0) };
     let job = ask!(client.change(submit), Reply::Submitted)?;
     let mut text = format!("Inference job submitted\njob {job}");
     if std::io::stdout().is_terminal() {
@@ -61,7 +62,7 @@ pub fn control(
     job: JobId,
     control: JobControl,
 ) -> Result<Answer, ClientError> {
-    let change = ChangeRequest::Control { job, control };
+    let change = JobCommand::Control { job, control };
     let status = ask!(client.change(change), Reply::Status)?;
     let text = match control {
         JobControl::Weight(weight) => format!("job {job} has weight {weight}"),

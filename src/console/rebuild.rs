@@ -16,10 +16,10 @@ use super::{Answer, answer};
 use crate::client::{Client, ClientError, ask};
 use crate::types::{Blob, BlobId};
 use crate::wire::client::{
-    ChangeRequest, ConnectionRequest, LogState, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal,
-    Reply, Role, SURVEY_FOLDERS,
+    ConnectionRequest, LogState, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply, Role,
+    SURVEY_FOLDERS,
 };
-use crate::wire::store::UploadedFile;
+use crate::wire::store::{CatalogCommand, UploadedFile};
 
 struct Survivor {
     member: MemberInfo,
@@ -48,9 +48,10 @@ pub fn rebuild(
     let target = &mut survivors[chosen].client;
     target.request(NodeRequest::ForceNewCluster)?;
     // The empty list ends the rebuild.
-    for files in lost.chunks(PUT_FILES_MAX).chain([&[][..]]) {
-        target.change(ChangeRequest::Adopt(files.to_vec()))?;
+    for files in lost.chunks(PUT_FILES_MAX) {
+        target.change(CatalogCommand::Adopt(files.to_vec()))?;
     }
+    target.change(CatalogCommand::Rebuilt)?;
     let files = log_state(target)?.files;
     let text = format!("Catalog rebuilt: {files} files");
     answer(text, json!({ "files": files }))

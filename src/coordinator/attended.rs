@@ -10,8 +10,7 @@ use crate::node::context::Context;
 use crate::planted::{self, Bug};
 use crate::types::{JobId, Time};
 use crate::wire::client::SILENCE_MAX;
-use crate::wire::peer::Change;
-use crate::wire::schedule::{JobCommand, JobControl};
+use crate::wire::schedule::JobCommand;
 
 /// For each attended job, when it is cancelled unless its client asks again.
 #[derive(Default)]
@@ -34,23 +33,14 @@ impl Coordinator {
     /// Cancels the attended jobs whose clients are gone.
     pub(super) fn cancel_unattended(&mut self, ctx: &mut Context) {
         let now = ctx.now;
-        let jobs = ctx.state.jobs.unfinished();
-        let attended = jobs.filter(|job| job.is_attended && !job.cancelled);
-        let known = std::mem::take(&mut self.attended.0);
-        let mut late = Vec::new();
-        for job in attended.map(|job| job.id) {
-            let until = known.get(&job).copied().unwrap_or(now + SILENCE_MAX);
-            let is_late = until <= now;
-            if is_late && !planted::is(Bug::ClientAwaited) {
-                late.push(job);
+        let attended = ctx.state.jobs.unfinished().filter(|job| job.is_attended && !job.cancelled);
+        let until = |job| (job, self.attended.0.get(&job).copied().unwrap_or(now + SILENCE_MAX));
+        self.attended.0 = attended.map(|job| until(job.id)).collect();
+        for (job, until) in self.attended.0.iter_mut().filter(|it| *it.1 <= now) {
+            *until = now + SILENCE_MAX;
+            if !planted::is(Bug::ClientAwaited) {
+                ctx.propose(None, JobCommand::Finish(*job));
             }
-            // The proposal may be lost.
-            let until = if is_late { now + SILENCE_MAX } else { until };
-            self.attended.0.insert(job, until);
-        }
-        for job in late {
-            let control = JobControl::Cancel;
-            ctx.propose(None, Change::Job(JobCommand::Control { job, control }));
         }
     }
 }

@@ -12,10 +12,10 @@ use crate::node::context::Context;
 use crate::node::state::{Applied, rebuild_refusal};
 use crate::planted::{self, Bug};
 use crate::schedule::jobs::{BATCH_MAX, WEIGHT_MAX};
-use crate::store::{Candidates, NewFiles};
+use crate::store::Candidates;
 use crate::types::{BlobId, Index, RequestId, Server};
 use crate::wire::client::{
-    ChangeRequest, LOCATED_MAX, PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest,
+    LOCATED_MAX, PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest,
 };
 use crate::wire::peer::{Change, PeerMessage};
 use crate::wire::schedule::{JobCommand, JobControl};
@@ -32,7 +32,7 @@ type ReplyTo = (Server, u64);
 #[derive(Default)]
 pub(super) struct Commands {
     /// Changes that are not applied yet.
-    changes: BTreeMap<RequestId, (ChangeRequest, Vec<ReplyTo>)>,
+    changes: BTreeMap<RequestId, (Change, Vec<ReplyTo>)>,
     /// Answers that wait until this entry is durable.
     answers: BTreeMap<ReplyTo, (Index, Reply)>,
     durable: Index,
@@ -105,14 +105,11 @@ impl Coordinator {
         match request {
             UploadRequest::PutBegin { .. } if ctx.state.is_rebuilding => Err(rebuild_refusal()),
             UploadRequest::PutBegin { names, failed } => {
-                let members = Candidates {
-                    view: &ctx.view,
-                    unreachable: &self.repair.unreachable,
-                    last: BTreeSet::new(),
-                };
-                let uploads = &mut self.uploads;
-                let placements = uploads.begin(ctx.now, names, failed, from, &members)?;
-                Ok(Reply::Placements(placements))
+                if let Some(name) = names.iter().find(|name| name.is_reserved()) {
+                    return Err(Refusal::Reserved(name.clone()));
+                }
+                let members = Candidates::new(&ctx.view, &self.unreachable);
+                self.uploads.begin(ctx.now, names, failed, from, &members).map(Reply::Placements)
             }
             UploadRequest::PutAbort(blobs) => {
                 self.uploads.abort(&blobs);
@@ -122,7 +119,7 @@ impl Coordinator {
     }
 
     /// Proposes a change, unless that was done before.
-    fn change(&mut self, ctx: &mut Context, to: ReplyTo, id: RequestId, request: ChangeRequest) {
+    fn change(&mut self, ctx: &mut Context, to: ReplyTo, id: RequestId, request: Change) {
         if let Some((index, outcome)) = ctx.state.outcome(&id).cloned() {
             let reply = self.outcome_reply(ctx, &request, outcome);
             return self.answer_when_durable(ctx, index, to, reply);
@@ -137,15 +134,10 @@ impl Coordinator {
             }
             return;
         }
-        let accepted = if request.uploads().is_empty() {
-            let change = self.admit(ctx, &request, Vec::new());
-            change.map(|change| ctx.propose(Some(id), change))
-        } else {
-            self.admit_uploads(ctx, &request).map(|()| {
-                let files = NewFiles::new(request.uploads().to_vec());
-                self.new_files.insert(Commit::Upload(id), files);
-            })
-        };
+        let accepted = self.admit(ctx, &request).map(|()| match request.uploads() {
+            [] => self.propose_change(ctx, id, request.clone()),
+            files => drop(self.new_files.insert(Commit::Upload(id), self.planner.add_new(files))),
+        });
         match accepted {
             Ok(()) => drop(self.commands.changes.insert(id, (request, vec![to]))),
             Err(refusal) => answer(ctx, to, Reply::Refused(refusal)),
@@ -159,99 +151,64 @@ impl Coordinator {
         id: RequestId,
         files: Vec<UploadedFile>,
     ) {
-        let request = self.commands.changes.get(&id);
-        let change = request.map(|(request, _)| self.admit(ctx, request, files));
-        if let Some(Ok(change)) = change {
-            ctx.propose(Some(id), change);
+        if let Some((change, _)) = self.commands.changes.get(&id) {
+            self.propose_change(ctx, id, change.clone().with_uploads(files));
         }
     }
 
-    /// The change to propose for a command, or why there is none.
-    ///
+    /// Adds what only the coordinator knows: the time, and the size of the tasks.
+    fn propose_change(&self, ctx: &mut Context, id: RequestId, mut change: Change) {
+        match &mut change {
+            Change::Job(JobCommand::Submit { at, .. }) => *at = ctx.wall_now(),
+            Change::Job(JobCommand::Attend { inputs, batch, at, .. }) => {
+                (*batch, *at) =
+                    (batch_for(inputs.len(), self.scheduler.capacity()), ctx.wall_now());
+            }
+            _ => {}
+        }
+        ctx.propose(Some(id), change);
+    }
+
     /// Refuses bad arguments, and what depends on this coordinator. Everything else is judged when the
     /// entry is applied, and remembered with the request id: a repeated request that was refused before must
     /// not be carried out.
-    fn admit(
-        &self,
-        ctx: &Context,
-        request: &ChangeRequest,
-        uploads: Vec<UploadedFile>,
-    ) -> Result<Change, Refusal> {
-        match request {
-            ChangeRequest::PutCommit(_) => Ok(Change::Catalog(CatalogCommand::Put(uploads))),
-            ChangeRequest::Classify { model, wanted, title, .. } => {
-                Ok(Change::Job(JobCommand::Attend {
-                    wanted: *wanted,
-                    batch: batch_for(uploads.len(), self.scheduler.capacity()),
-                    model: model.clone(),
-                    title: title.clone(),
-                    inputs: uploads,
-                    at: ctx.wall_now(),
-                }))
-            }
-            ChangeRequest::Delete(names) if names.len() > LOCATED_MAX + 1 => Err(Refusal::Busy),
-            ChangeRequest::Delete(names) => {
-                Ok(Change::Catalog(CatalogCommand::Delete(names.clone())))
-            }
-            ChangeRequest::Adopt(files) => {
-                if !ctx.state.is_rebuilding {
-                    let why = "the catalog is complete: another `rebuild` has ended meanwhile";
-                    return Err(Refusal::Failed(why.into()));
+    fn admit(&mut self, ctx: &Context, change: &Change) -> Result<(), Refusal> {
+        use {CatalogCommand::*, JobCommand::*};
+        let bad = |why: &str| Err(Refusal::BadArgument(why.into()));
+        match change {
+            Change::Catalog(Put(files)) | Change::Job(Attend { inputs: files, .. }) => {
+                let are_inputs = matches!(change, Change::Job(_));
+                let mut names = files.iter().map(|file| &file.blob.name);
+                match names.find(|name| name.is_reserved() || name.input().is_some() != are_inputs)
+                {
+                    Some(name) => Err(Refusal::Reserved(name.clone())),
+                    None => self.uploads.commit(ctx.now, files),
                 }
-                if files.len() > PUT_FILES_MAX {
-                    return Err(Refusal::Busy);
-                }
-                Ok(Change::Catalog(if files.is_empty() {
-                    CatalogCommand::Rebuilt
-                } else {
-                    CatalogCommand::Adopt(files.clone())
-                }))
             }
-            ChangeRequest::Keep(Some(0)) => {
-                let why = "cannot keep 0 versions: keep at least 1, or `all`";
-                Err(Refusal::BadArgument(why.into()))
+            Change::Catalog(Delete(names)) if names.len() > LOCATED_MAX + 1 => Err(Refusal::Busy),
+            Change::Catalog(Adopt(_) | Rebuilt) if !ctx.state.is_rebuilding => {
+                Err(Refusal::Failed(
+                    "the catalog is complete: another `rebuild` has ended meanwhile".into(),
+                ))
             }
-            ChangeRequest::Keep(newest) => Ok(Change::Catalog(CatalogCommand::Keep(*newest))),
-            ChangeRequest::Publish { model, is_new } => {
-                let (model, is_new) = (model.clone(), *is_new);
-                Ok(Change::Job(JobCommand::Publish { model, is_new }))
+            Change::Catalog(Adopt(files)) if files.len() > PUT_FILES_MAX => Err(Refusal::Busy),
+            Change::Catalog(Keep(Some(0))) => {
+                bad("cannot keep 0 versions: keep at least 1, or `all`")
             }
-            ChangeRequest::RemoveModel(name) => Ok(Change::Job(JobCommand::Remove(name.clone()))),
-            ChangeRequest::Finish(job) => {
-                let found = ctx.state.jobs.job(*job).filter(|job| job.is_attended);
-                let job = found.ok_or(Refusal::UnknownJob(*job))?.id;
-                let control = JobControl::Cancel;
-                Ok(Change::Job(JobCommand::Control { job, control }))
+            Change::Job(Control { control: JobControl::Weight(weight), .. }) => {
+                check_range("weight", *weight, WEIGHT_MAX)
             }
-            ChangeRequest::Control { job, control } => {
-                if let JobControl::Weight(weight) = control {
-                    check_range("weight", *weight, WEIGHT_MAX)?;
-                }
-                let (job, control) = (*job, *control);
-                Ok(Change::Job(JobCommand::Control { job, control }))
+            Change::Job(Submit { batch, weight, .. }) => {
+                check_range("batch size", *batch, BATCH_MAX)
+                    .and(check_range("weight", *weight, WEIGHT_MAX))
             }
-            ChangeRequest::Submit { model, dataset, batch, weight } => {
-                check_range("batch size", *batch, BATCH_MAX)?;
-                check_range("weight", *weight, WEIGHT_MAX)?;
-                Ok(Change::Job(JobCommand::Submit {
-                    model: model.clone(),
-                    dataset: dataset.clone(),
-                    batch: *batch,
-                    weight: *weight,
-                    at: ctx.wall_now(),
-                }))
+            Change::Catalog(Replicas(_) | Rebuilding)
+            | Change::Job(Finished(_) | Completed { .. }) => {
+                bad("only the coordinator makes this change")
             }
+            Change::Catalog(Delete(_) | Adopt(_) | Rebuilt | Keep(_))
+            | Change::Job(Publish { .. } | Remove(_) | Control { .. } | Finish(_)) => Ok(()),
         }
-    }
-
-    /// Checks files that were uploaded as the inputs of an attended job, or as files of a user.
-    fn admit_uploads(&mut self, ctx: &Context, request: &ChangeRequest) -> Result<(), Refusal> {
-        let are_inputs = matches!(request, ChangeRequest::Classify { .. });
-        let mut files = request.uploads().iter();
-        if let Some(file) = files.find(|file| file.blob.name.input().is_some() != are_inputs) {
-            return Err(Refusal::Reserved(file.blob.name.clone()));
-        }
-        self.uploads.commit(ctx.now, request.uploads())
     }
 
     /// The change of this request was applied by entry `index`.

@@ -10,7 +10,7 @@
 //! | [`commands`] | which commands of clients are proposed, and when their answers are safe |
 //! | [`queries`] | how the state becomes an answer |
 //! | [`attended`] | when the client of an attended job is gone |
-//! | [`result_files`] | who writes the result file of a finished job, and when the job ends |
+//! | [`result_files`] | when the result file of a finished job is stored, and when the job ends |
 //! | [`voters`] | which servers vote |
 //!
 //! The rules of placement and repair are in `store`, those of fairness in `schedule`. The
@@ -31,19 +31,18 @@ use crate::node::context::Context;
 use crate::node::state::{Applied, State};
 use crate::planted::{self, Bug};
 use crate::schedule::{ScheduleOutput, Scheduler};
-use crate::store::Candidates;
-use crate::store::new_files::{NewFiles, Progress};
 use crate::store::pending_uploads::PendingUploads;
-use crate::store::repair::{Repair, RepairOutput};
+use crate::store::planner::{NewFiles, Orders, Planner};
+use crate::store::{Candidates, Ring};
 use crate::types::{
     Blob, BlobId, Index, JobId, Member, NodeId, RequestId, Server, Term, Time, Version, View,
 };
-use crate::wire::peer::{Change, PeerMessage};
+use crate::wire::peer::PeerMessage;
 use crate::wire::schedule::{Assignment, JobCommand, Report, ScheduleMessage};
-use crate::wire::store::{CatalogCommand, Located, ReplicaChange, StoreMessage, UploadedFile};
+use crate::wire::store::{CatalogCommand, Located, StoreMessage, UploadedFile};
 use attended::AttendedJobs;
 use commands::Commands;
-use result_files::ResultFiles;
+use result_files::Step;
 
 /// While clients wait for files to be stored, every disk gets something to write this often.
 const TOUCH_PERIOD: Duration = Duration::from_secs(1);
@@ -67,14 +66,17 @@ pub struct Coordinator {
     uploads: PendingUploads,
     /// The files that wait for enough copies.
     new_files: BTreeMap<Commit, NewFiles>,
-    repair: Repair,
+    planner: Planner,
+    /// Members that get no copies, because this node does not reach them.
+    unreachable: BTreeSet<Server>,
     /// The log entry of the newest change of replica sets.
     replicas_changed: Index,
     /// When the members' disks were last given something to write for an upload.
     disks_touched: Time,
     /// A server is about to become a voter, as soon as its disk has this entry.
     disk_proof: Option<Index>,
-    result_files: ResultFiles,
+    /// The jobs that have all their rows, and have not ended.
+    results: BTreeMap<JobId, Step>,
     commands: Commands,
     attended: AttendedJobs,
 }
@@ -88,11 +90,12 @@ impl Coordinator {
             scheduler: Scheduler::new(term, ctx.now),
             uploads: PendingUploads::new(term),
             new_files: BTreeMap::new(),
-            repair: Repair::default(),
+            planner: Planner::default(),
+            unreachable: BTreeSet::new(),
             replicas_changed: Index(0),
             disks_touched: Time(0),
             disk_proof: None,
-            result_files: ResultFiles::default(),
+            results: BTreeMap::new(),
             commands: Commands::default(),
             attended: AttendedJobs::default(),
         };
@@ -120,6 +123,7 @@ impl Coordinator {
         self.begin_reads(ctx);
         self.update_unreachable(ctx);
         self.uploads.handle_timeout(ctx.now);
+        self.planner.handle_timeout(ctx.now);
         self.commit_new_files(ctx);
         self.cancel_unattended(ctx);
         self.publish_results(ctx);
@@ -134,8 +138,8 @@ impl Coordinator {
             self.scheduler.poll_timeout(),
             self.uploads.poll_timeout(),
             self.new_files.values().map(NewFiles::poll_timeout).min(),
-            self.repair.poll_timeout(),
-            self.result_files.poll_timeout(),
+            self.planner.poll_timeout(self.is_settled(ctx)),
+            self.results.values().filter_map(Step::poll_timeout).min(),
             self.attended.poll_timeout(),
         ];
         let next = times.into_iter().flatten().min();
@@ -156,8 +160,7 @@ impl Coordinator {
     fn update_unreachable(&mut self, ctx: &Context) {
         let members = ctx.view.members.values().map(Member::server);
         let silent = members.filter(|server| !ctx.consensus.is_answering(server));
-        let unreachable = silent.chain(ctx.unreachable.iter().cloned());
-        self.repair.handle_unreachable(unreachable.collect());
+        self.unreachable = silent.chain(ctx.unreachable.iter().cloned()).collect();
     }
 
     /// Gives the members' disks something to write, because only that shows which of them hang.
@@ -173,85 +176,58 @@ impl Coordinator {
         if self.new_files.is_empty() {
             return;
         }
-        let members = Candidates {
-            view: &ctx.view,
-            unreachable: &self.repair.unreachable,
-            last: self.uploads.missed().cloned().collect(),
+        let last = self.uploads.missed().cloned().collect();
+        let members =
+            (&Candidates::new(&ctx.view, &self.unreachable), &Ring::new(&ctx.view, &last));
+        let mut orders = Orders::new();
+        let advance = |(commit, files): (&Commit, _)| {
+            Some((*commit, self.planner.advance(ctx.now, files, members, &mut orders)?))
         };
-        let new_files = self.new_files.iter_mut();
-        let advance =
-            |(commit, files): (&Commit, &mut NewFiles)| (*commit, files.advance(ctx.now, &members));
-        for (commit, progress) in new_files.map(advance).collect::<Vec<_>>() {
-            let files = match progress {
-                Progress::Copying(orders) => {
-                    self.touch_disks(ctx);
-                    for (to, blobs) in orders {
-                        self.order_copies(ctx, to, blobs);
-                    }
-                    continue;
-                }
-                Progress::Complete(files) => Ok(files),
-                Progress::Failed(refusal) => Err(refusal),
-            };
+        for (commit, files) in self.new_files.iter_mut().filter_map(advance).collect::<Vec<_>>() {
             self.new_files.remove(&commit);
             match (commit, files) {
                 (Commit::Upload(id), Ok(files)) => self.propose_upload(ctx, id, files),
                 (Commit::Upload(id), Err(refusal)) => {
-                    self.handle_outcome(ctx, id, Index(0), Applied::Refused(refusal));
+                    self.handle_outcome(ctx, id, Index(0), Applied::Refused(refusal))
                 }
-                (Commit::Result(_), Ok(files)) => {
-                    ctx.propose(None, Change::Catalog(CatalogCommand::Put(files)));
-                }
-                (Commit::Result(job), Err(_)) => self.result_files.write_again(ctx.now, job),
+                (Commit::Result(_), Ok(files)) => ctx.propose(None, CatalogCommand::Put(files)),
+                (Commit::Result(job), Err(_)) => self.set_step(job, Step::again(ctx.now)),
             }
+        }
+        if !self.new_files.is_empty() {
+            self.touch_disks(ctx);
+        }
+        self.send_orders(ctx, orders);
+    }
+
+    fn send_orders(&self, ctx: &mut Context, orders: Orders) {
+        for (to, blobs) in orders {
+            ctx.send(to, PeerMessage::Store(StoreMessage::Pull { term: self.term, blobs }));
         }
     }
 
-    fn order_copies(&self, ctx: &mut Context, to: Server, blobs: Vec<Located>) {
-        let term = self.term;
-        ctx.send(to, PeerMessage::Store(StoreMessage::Pull { term, blobs }));
+    /// Whether the catalog shows all changes of the planner.
+    fn is_settled(&self, ctx: &Context) -> bool {
+        self.replicas_changed <= ctx.state.applied
     }
 
     /// A member's report about the copies on its disk.
     pub fn handle_store_report(&mut self, ctx: &mut Context, from: Server, report: StoreMessage) {
+        let catalog = &ctx.state.catalog;
         match report {
             StoreMessage::Stored(blobs) => {
-                let new_files = self.new_files.values_mut();
-                new_files.for_each(|files| files.handle_stored(&from, &blobs));
-                self.list_copies(ctx, &from, &blobs);
+                self.planner.handle_stored(&from, &blobs, catalog, &ctx.view)
             }
             StoreMessage::Missing(blobs) => {
-                self.result_files.handle_missing(&blobs);
-                let new_files = self.new_files.values_mut();
-                new_files.for_each(|files| files.handle_missing(&from, &blobs));
-                let (catalog, view) = (&ctx.state.catalog, &ctx.view);
-                let repair = &mut self.repair;
-                let changes = repair.handle_missing(ctx.now, &from, &blobs, catalog, view);
-                self.propose_replicas(ctx, changes);
-            }
-            StoreMessage::Written(blob) => {
-                if let Some((job, file)) = self.result_files.handle_written(from, blob) {
-                    let files = NewFiles::new(vec![file]);
-                    self.new_files.insert(Commit::Result(job), files);
-                }
+                self.planner.handle_missing(ctx.now, &from, &blobs, catalog)
             }
             StoreMessage::Unlisted { question, blobs } => {
-                self.handle_unlisted(ctx, from, question, &blobs)
+                self.handle_unlisted(ctx, from, question, blobs)
             }
             StoreMessage::Discarded(files) => self.adopt(ctx, &from, files),
             // Orders, which only nodes carry out.
-            StoreMessage::Pull { .. }
-            | StoreMessage::Release { .. }
-            | StoreMessage::WriteResultFile { .. } => {}
+            StoreMessage::Pull { .. } | StoreMessage::Release { .. } => {}
         }
-    }
-
-    /// Has the catalog list those of the copies on `from` that are wanted.
-    fn list_copies(&mut self, ctx: &mut Context, from: &Server, blobs: &[BlobId]) {
-        let (catalog, view) = (&ctx.state.catalog, &ctx.view);
-        let repair = &mut self.repair;
-        let changes = repair.handle_stored(ctx.now, from, blobs, catalog, view);
-        self.propose_replicas(ctx, changes);
     }
 
     /// Adds the files of a log that `rebuild` has replaced, as the newest versions.
@@ -267,8 +243,7 @@ impl Coordinator {
             blob: file.blob,
             replicas: file.sources.iter().map(Member::server).collect(),
         });
-        let adopt = CatalogCommand::Adopt(adopted.collect());
-        ctx.propose(None, Change::Catalog(adopt));
+        ctx.propose(None, CatalogCommand::Adopt(adopted.collect()));
     }
 
     /// A member asks which of its unlisted copies it may delete. Copies that were ordered, and last copies,
@@ -278,18 +253,22 @@ impl Coordinator {
         ctx: &mut Context,
         from: Server,
         question: u64,
-        blobs: &[BlobId],
+        blobs: Vec<BlobId>,
     ) {
         if !self.is_active(ctx) {
             return;
         }
-        let unneeded = |blob: &BlobId| !self.may_list(&ctx.state, blob);
-        let mut released: Vec<BlobId> = blobs.iter().copied().filter(unneeded).collect();
-        // An entry that is not applied yet may still list another copy.
-        if self.replicas_changed <= ctx.state.applied {
-            self.list_copies(ctx, &from, blobs);
-            let (catalog, view) = (&ctx.state.catalog, &ctx.view);
-            released.extend(self.repair.releasable(&from, blobs, catalog, view));
+        let (catalog, view) = (&ctx.state.catalog, &ctx.view);
+        let (listed, mut released): (Vec<_>, Vec<_>) =
+            blobs.into_iter().partition(|it| catalog.record(it).is_some());
+        released.retain(|blob| !self.may_list(&ctx.state, blob));
+        // An entry that is not applied yet may list this copy, or take another one from the list.
+        if self.is_settled(ctx) || planted::is(Bug::ReleasedInHaste) {
+            self.planner.handle_stored(&from, &listed, catalog, view);
+            let goes = |blob: &BlobId| {
+                catalog.record(blob).is_some_and(|it| self.planner.may_release(&from, it, view))
+            };
+            released.extend(listed.into_iter().filter(goes));
         }
         if !released.is_empty() {
             let release = StoreMessage::Release { term: self.term, question, blobs: released };
@@ -300,7 +279,7 @@ impl Coordinator {
     /// Whether the catalog lists `blob`, or may list it later. Copies of all other blobs can be deleted.
     pub fn may_list(&self, state: &State, blob: &BlobId) -> bool {
         let is_listed = state.catalog.record(blob).is_some();
-        let is_uploaded = self.uploads.has(blob) || self.result_files.has(blob);
+        let is_uploaded = self.uploads.has(blob);
         // `rebuild` adds the blobs that it finds on the disks. While the catalog has never had a file, it can still begin, and
         // only the uploads that this coordinator has begun are surely not among them.
         let is_new = self.uploads.has_issued(blob);
@@ -351,7 +330,7 @@ impl Coordinator {
                     }
                 }
                 Some(ScheduleOutput::Propose(tasks)) => {
-                    ctx.propose(None, Change::Job(JobCommand::Finished(tasks)));
+                    ctx.propose(None, JobCommand::Finished(tasks));
                 }
                 None => return,
             }
@@ -359,18 +338,16 @@ impl Coordinator {
     }
 
     fn repair(&mut self, ctx: &mut Context) {
-        for output in self.repair.plan(ctx.now, &ctx.state.catalog, &ctx.view) {
-            match output {
-                RepairOutput::Pull { .. } if planted::is(Bug::NoRepair) => {}
-                RepairOutput::Pull { to, blobs } => self.order_copies(ctx, to, blobs),
-                RepairOutput::Change(changes) => self.propose_replicas(ctx, changes),
-            }
+        if !self.is_settled(ctx) {
+            return;
         }
-    }
-
-    fn propose_replicas(&mut self, ctx: &mut Context, changes: Vec<ReplicaChange>) {
+        let (members, mut orders) = (Candidates::new(&ctx.view, &self.unreachable), Orders::new());
+        let changes = self.planner.plan(ctx.now, &ctx.state.catalog, &members, &mut orders);
+        if !planted::is(Bug::NoRepair) {
+            self.send_orders(ctx, orders);
+        }
         if !changes.is_empty() {
-            ctx.propose(None, Change::Catalog(CatalogCommand::Replicas(changes)));
+            ctx.propose(None, CatalogCommand::Replicas(changes));
             self.replicas_changed = ctx.consensus.last_index();
         }
     }
@@ -407,7 +384,6 @@ impl Coordinator {
             panic!("{broken}");
         }
         self.commands.check_invariants();
-        self.repair.check_invariants();
     }
 }
 

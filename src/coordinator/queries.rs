@@ -6,10 +6,11 @@ use crate::node::state::Applied;
 use crate::schedule::jobs::Job;
 use crate::types::{FileName, JobId};
 use crate::wire::client::{
-    ChangeRequest, JobInfo, JobStats, JobStatus, LOCATED_MAX, PublishedModel, ROWS_MAX,
-    ReadRequest, Refusal, Reply, Row, UNDER_MAX, UnderReplicated, UnderReplicatedFile,
+    JobInfo, JobStats, JobStatus, LOCATED_MAX, PublishedModel, ROWS_MAX, ReadRequest, Refusal,
+    Reply, Row, UNDER_MAX, UnderReplicated, UnderReplicatedFile,
 };
-use crate::wire::schedule::LoadFailure;
+use crate::wire::peer::Change;
+use crate::wire::schedule::{JobCommand, LoadFailure};
 use crate::wire::store::{Located, UploadedFile};
 
 impl Coordinator {
@@ -72,13 +73,13 @@ impl Coordinator {
         let mut under = UnderReplicated {
             versions,
             stored,
-            rate: self.repair.rate(ctx.now),
+            rate: self.planner.rate(ctx.now),
             disks: bad_disks.map(|it| (it.node.clone(), it.condition.disk)).collect(),
             unreachable: unreachable.map(|it| (it.node.clone(), it.addr)).collect(),
             ..UnderReplicated::default()
         };
-        for (record, copies, wanted) in self.repair.under_replicated(&ctx.state.catalog, &ctx.view)
-        {
+        let shortage = |record| Some((record, self.planner.shortage(record, &ctx.view)?));
+        for (record, (copies, wanted)) in ctx.state.catalog.records().filter_map(shortage) {
             under.total += 1;
             // A version without any copy cannot be copied.
             if copies > 0 {
@@ -111,30 +112,24 @@ impl Coordinator {
     }
 
     /// The answer to a change that was applied.
-    pub(super) fn outcome_reply(
-        &self,
-        ctx: &Context,
-        request: &ChangeRequest,
-        outcome: Applied,
-    ) -> Reply {
+    pub(super) fn outcome_reply(&self, ctx: &Context, request: &Change, outcome: Applied) -> Reply {
         match (outcome, request) {
             (Applied::Refused(refusal), _) => Reply::Refused(refusal),
             (Applied::Deleted(versions), _) => Reply::Deleted(versions),
             (Applied::Published(version), _) => Reply::Published(version),
             (Applied::Submitted(job), _) => Reply::Submitted(job),
             // The coordinator knows of the first task before the log shows a row.
-            (Applied::Controlled(JobStatus::Queued), ChangeRequest::Control { job, .. })
-                if self.scheduler.started(*job) =>
-            {
-                Reply::Status(JobStatus::InProgress)
-            }
+            (
+                Applied::Controlled(JobStatus::Queued),
+                Change::Job(JobCommand::Control { job, .. }),
+            ) if self.scheduler.started(*job) => Reply::Status(JobStatus::InProgress),
             (Applied::Controlled(status), _) => Reply::Status(status),
-            (Applied::Put(versions), ChangeRequest::PutCommit(files)) => {
+            (Applied::Put(versions), _) => {
                 let versions = versions.into_iter().map(|(_, _, version)| version);
-                let files = files.iter().map(|file| locate_new(ctx, file));
+                let files = request.uploads().iter().map(|file| locate_new(ctx, file));
                 Reply::Located(versions.zip(files).collect())
             }
-            (Applied::Put(_) | Applied::Done, _) => Reply::Done,
+            (Applied::Done, _) => Reply::Done,
         }
     }
 }
@@ -156,7 +151,7 @@ fn published_models(ctx: &Context) -> Vec<PublishedModel> {
 fn locate_new(ctx: &Context, file: &UploadedFile) -> Located {
     let record = ctx.state.catalog.record(&file.blob.id);
     let replicas = record.map_or(&file.replicas, |record| &record.replicas);
-    ctx.located_at(&file.blob, replicas)
+    Located::at(&file.blob, replicas, &ctx.view)
 }
 
 fn locate_data(ctx: &Context, dataset: &str, after: Option<&FileName>) -> Reply {

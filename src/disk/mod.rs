@@ -5,6 +5,7 @@
 //! DIR/format          version of this layout
 //! DIR/identity.json   node name, storage id, incarnation, cluster, known members
 //! DIR/address         where the node listened last
+//! DIR/token           what scripts show to the web server; for the node's user and group only
 //! DIR/history         what `why` prints: one line for each event
 //! DIR/log             the replicated log (`journal`)
 //! DIR/blobs/XX/T-C    one blob: term T, counter C; XX is the low byte of the counter

@@ -9,7 +9,7 @@ use super::io::{Output, RequestToken};
 use super::state::State;
 use crate::consensus::Consensus;
 use crate::store::catalog::VersionRecord;
-use crate::types::{Blob, FileName, RequestId, Server, Time, Version, View, WallTime};
+use crate::types::{FileName, RequestId, Server, Time, Version, View, WallTime};
 use crate::wire::client::{Refusal, Reply};
 use crate::wire::peer::{Change, LogCommand, PeerMessage};
 use crate::wire::schedule::{Model, ModelFiles};
@@ -45,8 +45,8 @@ impl Context {
 
     /// Proposes a change to the log. Fails silently where this node has just lost the leadership:
     /// then the consensus core announces that.
-    pub fn propose(&mut self, request: Option<RequestId>, change: Change) {
-        let command = self.command(request, change);
+    pub fn propose(&mut self, request: Option<RequestId>, change: impl Into<Change>) {
+        let command = self.command(request, change.into());
         let _ = self.consensus.propose(self.now, command);
     }
 
@@ -78,13 +78,7 @@ impl Context {
 
     /// A blob and its live holders.
     pub fn located(&self, record: &VersionRecord) -> Located {
-        self.located_at(&record.blob, &record.replicas)
-    }
-
-    /// A blob, and those of its `holders` that are live.
-    pub fn located_at(&self, blob: &Blob, holders: &[Server]) -> Located {
-        let live = holders.iter().filter_map(|server| self.view.server(server));
-        Located { blob: blob.clone(), sources: live.cloned().collect() }
+        Located::at(&record.blob, &record.replicas, &self.view)
     }
 
     pub fn located_version(&self, record: &VersionRecord) -> (Version, Located) {

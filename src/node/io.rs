@@ -8,13 +8,11 @@ use std::time::Duration;
 
 use crate::consensus::{LogWrite, Recovered};
 use crate::schedule::jobs::Job;
-use crate::types::{
-    Blob, BlobId, ClusterId, Condition, FileName, JobId, Member, Server, View, WallTime,
-};
-use crate::wire::client::{Reply, Request};
+use crate::types::{BlobId, ClusterId, Condition, JobId, Member, Server, View, WallTime};
+use crate::wire::client::{Placement, Reply, Request};
 use crate::wire::peer::PeerMessage;
 use crate::wire::schedule::{Accuracy, Assignment, LoadFailure, ModelFiles, ModelKey, TaskResult};
-use crate::wire::store::Located;
+use crate::wire::store::{Located, UploadedFile};
 
 /// Names a client's request until its [`Output::Reply`]. The driver chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -76,12 +74,8 @@ pub enum NodeEvent {
     Persisted(u64),
     /// End of an [`Output::Fetch`]: whether each blob is on disk with the right digest.
     Fetched(Vec<(BlobId, bool)>),
-    /// End of an [`Output::WriteResultFile`].
-    Written {
-        blob: BlobId,
-        /// The file, or the disk's error.
-        result: Result<Blob, String>,
-    },
+    /// End of an [`Output::PushResult`]: the file, and those of the targets that have it.
+    Pushed(UploadedFile),
     /// End of an [`Output::Remove`].
     Removed(Vec<BlobId>),
     /// This node's copy of the blob failed its check, or is gone.
@@ -125,15 +119,8 @@ pub enum Output {
         /// The catalog does not list them yet, because a client waits until they are copied.
         are_new: bool,
     },
-    /// Write the result file of this job ([`Job::csv`]) to this node's disk as a blob, and fsync it.
-    /// Ends with `Written`.
-    WriteResultFile {
-        blob: BlobId,
-        /// Kept beside the bytes.
-        name: FileName,
-        /// With all its rows. Formatting them takes long: that is work for another thread, too.
-        job: Box<Job>,
-    },
+    /// Have these targets store the result file of this job ([`Job::csv`]), as a client does. Ends with `Pushed`.
+    PushResult(Box<Job>, Placement),
     /// Remove these blobs from this node's disk.
     Remove(Vec<BlobId>),
     /// Read, decode and classify the inputs of this task. Ends with `TaskDone`. There is one task

@@ -169,7 +169,7 @@ impl Node {
             }
             NodeEvent::Persisted(ticket) => self.ctx.consensus.handle_persisted(now, ticket),
             NodeEvent::Fetched(results) => self.handle_fetched(results),
-            NodeEvent::Written { blob, result } => self.handle_result_written(blob, result),
+            NodeEvent::Pushed(file) => self.as_leader(|it, ctx| it.handle_pushed(ctx, file)),
             NodeEvent::Removed(blobs) => self.copies.handle_removed(&blobs),
             NodeEvent::Corrupt(_) if planted::is(Bug::DecayIgnored) => {}
             NodeEvent::Corrupt(blob) => {

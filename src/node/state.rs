@@ -17,7 +17,7 @@ use crate::types::{Blob, BlobId, FileName, Index, JobId, RequestId, Term, Versio
 use crate::wire::WireError;
 use crate::wire::client::{JobStatus, Refusal};
 use crate::wire::peer::{Change, LogCommand};
-use crate::wire::schedule::{JobCommand, Model};
+use crate::wire::schedule::{JobCommand, JobControl, Model};
 use crate::wire::store::CatalogCommand;
 
 /// Maximum number of outcomes that are kept for repeated requests, counted in files. The oldest ones are
@@ -206,6 +206,10 @@ impl State {
             JobCommand::Control { job, control } => {
                 return self.jobs.control(job, control).map(Applied::Controlled);
             }
+            JobCommand::Finish(job) => {
+                self.jobs.job(job).filter(|it| it.is_attended).ok_or(Refusal::UnknownJob(job))?;
+                self.jobs.control(job, JobControl::Cancel)?;
+            }
             JobCommand::Completed { job, at, accuracy } => {
                 let blobs: Vec<BlobId> = self.jobs.pinned_blobs(job).collect();
                 let models = self.jobs.model_blobs();
@@ -306,7 +310,6 @@ mod tests {
     use super::*;
     use crate::store::tests::{blob, name, put};
     use crate::types::{Digest, WallTime};
-    use crate::wire::schedule::JobControl;
 
     const FILES: u64 = 3;
 

@@ -8,8 +8,8 @@ use super::io::{NodeEvent, Output, RequestToken, Start};
 use crate::consensus::Recovered;
 use crate::store::tests::{blob, member, name, server, upload, view};
 use crate::types::{BlobId, ClusterId, MemberState, RequestId, Time, WallTime};
-use crate::wire::client::{ChangeRequest, NodeRequest, Refusal, Reply, Request, UploadRequest};
-use crate::wire::store::UploadedFile;
+use crate::wire::client::{NodeRequest, Refusal, Reply, Request, UploadRequest};
+use crate::wire::store::{CatalogCommand, UploadedFile};
 
 /// Longer than an election and several reports of the node's copies.
 const SOON: Duration = Duration::from_secs(10);
@@ -91,7 +91,12 @@ impl Cluster {
 
     fn adopt(&mut self, files: &[UploadedFile]) -> Reply {
         let request = RequestId { client: 1, sequence: self.requests };
-        self.ask(Request::Change(request, ChangeRequest::Adopt(files.to_vec())))
+        let change = if files.is_empty() {
+            CatalogCommand::Rebuilt
+        } else {
+            CatalogCommand::Adopt(files.to_vec())
+        };
+        self.ask(Request::Change(request, change.into()))
     }
 }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 
 use crate::planted::{self, Bug};
 use crate::wire::schedule::Outcome;
@@ -19,7 +20,7 @@ enum Cell {
     Error,
     /// `texts` has the labels with their confidences, as JSON.
     Ranking,
-    /// `texts` has the numbers, as JSON.
+    /// `texts` has the numbers as they travel. Earlier versions wrote JSON, for clients that are gone by now.
     Features,
 }
 
@@ -33,7 +34,7 @@ pub struct Rows {
     order: Vec<u32>,
     labels: Vec<String>,
     label_indexes: BTreeMap<String, u32>,
-    texts: BTreeMap<u32, String>,
+    texts: BTreeMap<u32, ByteBuf>,
 }
 
 impl Rows {
@@ -56,15 +57,16 @@ impl Rows {
                 Cell::Label(self.label_index(label), *confidence)
             }
             Outcome::Error(reason) | Outcome::Unread(reason) => {
-                self.texts.insert(input, reason.clone());
+                self.texts.insert(input, ByteBuf::from(reason.clone()));
                 Cell::Error
             }
             Outcome::Ranking(labels) => {
-                self.texts.insert(input, json(labels));
+                let json = serde_json::to_vec(labels).expect("texts and numbers");
+                self.texts.insert(input, json.into());
                 Cell::Ranking
             }
             Outcome::Features(numbers) => {
-                self.texts.insert(input, json(numbers));
+                self.texts.insert(input, numbers.clone().into());
                 Cell::Features
             }
         };
@@ -97,15 +99,13 @@ impl Rows {
                 let label = self.labels[index as usize].clone();
                 Some(Outcome::Label { label, confidence })
             }
-            Cell::Error => Some(Outcome::Error(self.texts.get(&input)?.clone())),
+            Cell::Error => {
+                Some(Outcome::Error(String::from_utf8_lossy(self.texts.get(&input)?).into()))
+            }
             Cell::Ranking => {
-                let labels = serde_json::from_str(self.texts.get(&input)?);
-                Some(Outcome::Ranking(labels.ok()?))
+                serde_json::from_slice(self.texts.get(&input)?).ok().map(Outcome::Ranking)
             }
-            Cell::Features => {
-                let numbers = serde_json::from_str(self.texts.get(&input)?);
-                Some(Outcome::Features(numbers.ok()?))
-            }
+            Cell::Features => Some(Outcome::Features(self.texts.get(&input)?.to_vec())),
         }
     }
 
@@ -114,10 +114,6 @@ impl Rows {
         let skipped = self.order.len().saturating_sub(count);
         self.order[skipped..].iter().copied()
     }
-}
-
-fn json<T: Serialize>(value: &T) -> String {
-    serde_json::to_string(value).expect("texts and numbers")
 }
 
 /// Makes room for `wanted` items. It doubles the capacity, but not beyond `most` items: a

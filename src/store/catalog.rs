@@ -3,7 +3,7 @@
 //! It is a deterministic state machine on the replicated log, and every member has all of it.
 //! Decides: version numbers (assigned when a put is applied), what remains after a delete, and
 //! what stays known because a job has pinned it. Leaves to others: whether an upload may be
-//! committed (`pending_uploads`), which replicas to add or remove (`repair`), and when to pin (the
+//! committed (`pending_uploads`), which replicas to add or remove (`planner`), and when to pin (the
 //! jobs).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -62,10 +62,6 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    pub fn new() -> Catalog {
-        Catalog::default()
-    }
-
     /// Shares the names and the servers again that a snapshot repeats.
     pub fn intern_all(&mut self) {
         for record in self.blobs.values_mut() {
@@ -206,10 +202,7 @@ impl Catalog {
                 forgotten.push(record.blob.id);
             }
         });
-        for blob in forgotten {
-            self.remove_record(blob);
-            self.record_change(blob);
-        }
+        self.remove_versions(&forgotten);
     }
 
     /// Visits the records of `blobs`. The blobs of a data set were mostly put one after
@@ -239,6 +232,10 @@ impl Catalog {
     /// All records, sorted by blob.
     pub fn records(&self) -> impl Iterator<Item = &VersionRecord> {
         self.blobs.values()
+    }
+
+    pub fn records_from(&self, first: BlobId) -> impl Iterator<Item = &VersionRecord> {
+        self.blobs.range(first..).map(|(_, record)| record)
     }
 
     /// The versions that name `server` as a holder, including pinned ones of deleted files.
@@ -350,7 +347,9 @@ impl Catalog {
         self.record_change(upload.blob.id);
         let record =
             VersionRecord { blob: upload.blob.clone(), version, replicas, deleted: false, pins: 0 };
-        self.insert_record(record)
+        self.remove_record(record.blob.id);
+        self.bytes += record.blob.bytes;
+        self.blobs.entry(record.blob.id).or_insert(record)
     }
 
     /// Drops the versions of `name` beyond the number to keep.
@@ -363,12 +362,6 @@ impl Catalog {
         let surplus = file.versions.len().saturating_sub(keep);
         let old: Vec<BlobId> = file.versions.drain(..surplus).collect();
         self.remove_versions(&old);
-    }
-
-    fn insert_record(&mut self, record: VersionRecord) -> &mut VersionRecord {
-        self.remove_record(record.blob.id);
-        self.bytes += record.blob.bytes;
-        self.blobs.entry(record.blob.id).or_insert(record)
     }
 
     fn remove_record(&mut self, blob: BlobId) {
@@ -405,9 +398,6 @@ impl Catalog {
     }
 
     fn change(&mut self, change: &ReplicaChange) {
-        if !self.blobs.contains_key(&change.blob) {
-            return;
-        }
         let add: Vec<Server> = change.add.iter().map(|s| self.intern(s)).collect();
         let Some(record) = self.blobs.get_mut(&change.blob) else {
             return;
@@ -420,7 +410,7 @@ impl Catalog {
         replicas.extend(add);
         replicas.sort_unstable();
         replicas.dedup();
-        // A server that was removed and added again counts as a change: `repair` waits for it.
+        // A server that was removed and added again counts as a change: the planner looks at it again.
         if kept < before || kept < replicas.len() {
             self.record_change(change.blob);
         }

@@ -2,7 +2,7 @@
 //!
 //! Decides: when a copy on this disk may be deleted, which ordered copies are fetched, and what
 //! is reported to the leader. Leaves to others: moving the bytes (the driver), what should be
-//! copied (`repair`), and repeating reports (`node`).
+//! copied (`planner`), and repeating reports (`node`).
 //!
 //! A copy is deleted only in these cases:
 //!
@@ -13,7 +13,6 @@
 //!   for the blob cancels the permission, even if the permission arrives after the order.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Unbounded};
 
 use super::catalog::Catalog;
 use crate::planted::{self, Bug};
@@ -169,9 +168,7 @@ impl LocalCopies {
     /// The copy of `blob` failed its check. It no longer counts as held, and
     /// [`LocalCopies::missing`] reports it if it is listed. Returns whether it was held.
     pub fn handle_corrupt(&mut self, blob: BlobId) -> bool {
-        if let Some(is_unwanted) = self.in_flight.get_mut(&blob) {
-            *is_unwanted = true;
-        }
+        self.in_flight.entry(blob).and_modify(|is_unwanted| *is_unwanted = true);
         let was_held = self.held.remove(&blob);
         if was_held && !self.unlisted.remove(&blob) {
             self.lost.insert(blob);
@@ -183,12 +180,8 @@ impl LocalCopies {
     /// call continues after them.
     #[must_use]
     pub fn missing(&mut self) -> Vec<BlobId> {
-        let absent = |blob: &BlobId| !self.in_flight.contains_key(blob);
-        let after = self
-            .cursor
-            .map_or(0, |cursor| self.lost.iter().take_while(|blob| **blob <= cursor).count());
-        let round = self.lost.iter().skip(after).chain(self.lost.iter().take(after));
-        let missing: Vec<BlobId> = round.copied().filter(absent).take(MISSING_MAX).collect();
+        let absent = round(&self.lost, self.cursor).filter(|it| !self.in_flight.contains_key(it));
+        let missing: Vec<BlobId> = absent.take(MISSING_MAX).collect();
         self.cursor = missing.last().copied();
         missing
     }
@@ -204,14 +197,7 @@ impl LocalCopies {
     #[must_use]
     pub fn ask_of_unlisted(&mut self, question: u64) -> Vec<BlobId> {
         let last = self.last_question.1.last().copied();
-        let behind = last.map(|last| self.unlisted.range((Excluded(last), Unbounded)));
-        let behind = behind.into_iter().flatten();
-        let blobs: Vec<BlobId> = behind.copied().take(MISSING_MAX).collect();
-        let blobs = if blobs.is_empty() {
-            self.unlisted.iter().copied().take(MISSING_MAX).collect()
-        } else {
-            blobs
-        };
+        let blobs: Vec<BlobId> = round(&self.unlisted, last).take(MISSING_MAX).collect();
         self.last_question = (question, blobs.iter().copied().collect());
         blobs
     }
@@ -247,9 +233,7 @@ impl LocalCopies {
         self.held.remove(blob);
         self.unlisted.remove(blob);
         self.removing.insert(*blob);
-        if let Some(is_unwanted) = self.in_flight.get_mut(blob) {
-            *is_unwanted = true;
-        }
+        self.in_flight.entry(*blob).and_modify(|is_unwanted| *is_unwanted = true);
     }
 
     /// The driver has deleted these copies.
@@ -276,4 +260,10 @@ impl LocalCopies {
         };
         false
     }
+}
+
+/// All of `blobs`, beginning after `last`.
+fn round(blobs: &BTreeSet<BlobId>, last: Option<BlobId>) -> impl Iterator<Item = BlobId> {
+    let before = blobs.iter().take_while(move |blob| Some(**blob) <= last);
+    blobs.iter().skip(before.clone().count()).chain(before).copied()
 }

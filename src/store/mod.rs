@@ -5,30 +5,35 @@
 //!
 //! Decides: which versions exist and who holds them (`catalog`, a state machine on the
 //! replicated log), where new replicas go (`placement`), which uploads go on (`pending_uploads`),
-//! when new files have enough copies (`new_files`), what is copied or removed to keep four replicas (`repair`), what a node keeps
-//! on its own disk (`local_copies`), and the client's side of a put (`upload`). Leaves to others: the log (`consensus`), who is live (`membership`), the bytes
-//! themselves (`disk` and the drivers), and connecting the parts (`node`).
+//! who should have a copy of a new or a listed file (`planner`, with its table `asked`), what a node keeps on its own disk
+//! (`local_copies`), and the client's side of a put (`upload`). Leaves to others: the log (`consensus`), who is live (`membership`), the
+//! bytes themselves (`disk` and the drivers), and connecting the parts (`node`).
 //!
-//! The catalog is the truth about replicas; the ring only chooses targets for new ones.
-//! `Catalog` and `LocalCopies` live on every member. `PendingUploads`, `NewFiles` and `Repair` belong to the leader, and
-//! each term starts with new ones. `Repair` learns its state from the catalog, the view and the nodes' reports. Clients
-//! start unfinished uploads over.
+//! The catalog is the truth about replicas; the ring only chooses targets for new ones. `Catalog` and `LocalCopies` live on every
+//! member. `PendingUploads` and `Planner` belong to the leader, and each term starts with new ones. `Planner` learns its state from the
+//! catalog, the view and the nodes' reports. Clients start unfinished uploads over.
+//!
+//! # Why nodes do not decide for themselves
+//!
+//! Every node has the catalog and sees who is alive, so each one could make and delete its own copies. But an order is also the proof
+//! that a report is fresh. Without it, a late "I have it" lists a copy that is gone, and a good one is then deleted as surplus. And a
+//! machine that was off when its copy was taken from the list cannot know whether that copy is the last one by now. So the coordinator
+//! decides, and a node asks it at the moment of deletion.
 
+mod asked;
 pub mod catalog;
 pub mod local_copies;
 pub mod names;
-pub mod new_files;
 pub mod pending_uploads;
 pub mod placement;
-pub mod repair;
+pub mod planner;
 pub mod upload;
 
 pub use catalog::{Catalog, VersionRecord};
 pub use local_copies::{FetchReport, LocalCopies};
-pub use new_files::NewFiles;
 pub use pending_uploads::PendingUploads;
 pub use placement::{Candidates, Ring};
-pub use repair::{Repair, RepairOutput};
+pub use planner::Planner;
 pub use upload::{Upload, UploadOutput};
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! It is volatile: each term starts with an empty table. Uploads of a former leader are unknown
 //! here, and their clients start over. Decides: blob ids, targets, and when an upload is abandoned.
-//! Leaves to others: whether enough copies are on disk (`new_files`), the version (the catalog assigns it),
+//! Leaves to others: whether enough copies are on disk (`planner`), the version (the catalog assigns it),
 //! and repeated commands (`coordinator::commands` answers them from the applied state).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,25 +69,14 @@ impl PendingUploads {
         blob.term == self.term && blob.counter < self.counter
     }
 
-    /// Number of pending uploads.
-    pub fn len(&self) -> usize {
+    #[cfg(test)]
+    pub fn count(&self) -> usize {
         self.pending.len()
     }
 
     /// Whether this upload is pending.
     pub fn has(&self, blob: &BlobId) -> bool {
         self.pending.contains_key(blob)
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.pending.is_empty()
-    }
-
-    /// A new blob id, for bytes that the leader itself writes.
-    pub fn next_blob(&mut self) -> BlobId {
-        let blob = BlobId { term: self.term, counter: self.counter };
-        self.counter += 1;
-        blob
     }
 
     /// Members that have just failed to store an upload, as far as clients could tell. They should be chosen last.
@@ -103,7 +92,7 @@ impl PendingUploads {
     /// expire.
     ///
     /// Errors: `Failed` if fewer than half of the members have a disk that takes copies,
-    /// `Reserved` for the name of a job's result file, `BadArgument` for too many names, `Busy`
+    /// `BadArgument` for too many names, `Busy`
     /// if too many uploads are pending or the forwarding node is not a live member.
     pub fn begin(
         &mut self,
@@ -115,9 +104,6 @@ impl PendingUploads {
     ) -> Result<Vec<Placement>, Refusal> {
         if let Some(placements) = self.begun.get(begin_id) {
             return Ok(placements.clone());
-        }
-        if let Some(name) = names.iter().find(|name| name.is_reserved()) {
-            return Err(Refusal::Reserved(name.clone()));
         }
         if names.len() > PUT_FILES_MAX {
             return Err(too_many_files());
@@ -136,15 +122,14 @@ impl PendingUploads {
                 closed.join(", ")
             )));
         }
-        let is_member = |server: &Server| members.view.server(server).is_some();
-        self.miss(now, failed.into_iter().filter(is_member));
-        let last = members.last.iter().chain(self.missed.keys());
-        let last = last.cloned().collect();
+        self.miss(now, failed.into_iter().filter(|it| members.view.server(it).is_some()));
+        let last = self.missed.keys().cloned().collect();
         let ring = Ring::new(members.view, &last);
         let mut placements = Vec::with_capacity(names.len());
         for name in names {
-            let blob = self.next_blob();
-            let is_open = |server: &Server| members.is_open(server);
+            let blob = BlobId { term: self.term, counter: self.counter };
+            self.counter += 1;
+            let is_open = |server: &Server| members.is_open(server).then_some(false);
             let targets = ring.targets(name.as_str(), [], is_open, name.replicas() + SPARES);
             let mut targets: Vec<Member> = targets.into_iter().cloned().collect();
             let copies = name.replicas().min(targets.len());
@@ -199,59 +184,43 @@ impl PendingUploads {
     /// These targets did not store an upload.
     fn miss(&mut self, now: Time, servers: impl IntoIterator<Item = Server>) {
         self.missed.retain(|_, until| *until > now);
-        let missed = servers.into_iter().map(|it| (it, now + MISSED_TIME));
-        self.missed.extend(missed);
+        self.missed.extend(servers.into_iter().map(|it| (it, now + MISSED_TIME)));
     }
 
     /// The members changed. Abandons the uploads whose clients were connected to a node that is
     /// gone or has restarted.
     pub fn handle_view(&mut self, view: &View) {
-        let mut cut_off = Vec::new();
-        for (blob, upload) in &self.pending {
-            let member = view.server(&upload.begun_by.0);
-            if member.is_none_or(|member| member.joined != upload.joined) {
-                cut_off.push(*blob);
-            }
-        }
-        self.abort(&cut_off);
+        self.abandon(|it| view.server(&it.begun_by.0).is_none_or(|node| node.joined != it.joined));
     }
 
     /// These uploads are committed, or were refused.
     pub fn finished(&mut self, blobs: &[BlobId]) {
-        for blob in blobs {
-            self.remove(blob);
+        for upload in blobs.iter().filter_map(|blob| self.pending.remove(blob)) {
+            self.begun.remove(&upload.begun_by);
         }
     }
 
     /// The client abandons these uploads. Those that are being committed stay.
     pub fn abort(&mut self, blobs: &[BlobId]) {
-        for blob in blobs {
-            let upload = self.pending.get(blob);
-            if upload.is_some_and(|upload| !upload.committing) {
-                self.remove(blob);
-            }
-        }
+        let is_idle = |blob: &BlobId| self.pending.get(blob).is_some_and(|it| !it.committing);
+        self.finished(&blobs.iter().copied().filter(is_idle).collect::<Vec<_>>());
     }
 
     /// Abandons the uploads that have taken longer than [`UPLOAD_MAX`].
     pub fn handle_timeout(&mut self, now: Time) {
-        if self.next_expiry.is_none_or(|due| now < due) {
-            return;
+        if self.next_expiry.is_some_and(|due| due <= now) {
+            self.abandon(|upload| upload.expires <= now);
+            let waiting = self.pending.values().filter(|upload| !upload.committing);
+            self.next_expiry = waiting.map(|upload| upload.expires).min();
         }
-        let idle = self.pending.iter().filter(|(_, upload)| !upload.committing);
-        let old = idle.filter(|(_, upload)| upload.expires <= now);
-        let blobs: Vec<BlobId> = old.map(|(blob, _)| *blob).collect();
-        self.abort(&blobs);
-        let waiting = self.pending.values().filter(|upload| !upload.committing);
-        self.next_expiry = waiting.map(|upload| upload.expires).min();
     }
 
     pub fn poll_timeout(&self) -> Option<Time> {
         self.next_expiry
     }
 
-    fn remove(&mut self, blob: &BlobId) {
-        if let Some(upload) = self.pending.remove(blob) {
+    fn abandon(&mut self, is_gone: impl Fn(&PendingUpload) -> bool) {
+        for (_, upload) in self.pending.extract_if(.., |_, it| !it.committing && is_gone(it)) {
             self.begun.remove(&upload.begun_by);
         }
     }

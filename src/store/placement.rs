@@ -8,18 +8,20 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::types::{Member, MemberState, NodeId, Server, View, ring_position};
+use crate::types::{Member, MemberState, Server, View, ring_position};
 
 /// The members, as the placement of new files needs them.
 pub struct Candidates<'a> {
     pub view: &'a View,
     /// Members that the coordinator does not reach.
     pub unreachable: &'a BTreeSet<Server>,
-    /// These are chosen last.
-    pub last: BTreeSet<Server>,
 }
 
-impl Candidates<'_> {
+impl<'a> Candidates<'a> {
+    pub fn new(view: &'a View, unreachable: &'a BTreeSet<Server>) -> Candidates<'a> {
+        Candidates { view, unreachable }
+    }
+
     /// The fewest copies of a file. It must not depend on the last good disk.
     pub fn half(&self) -> usize {
         self.view.members.len().div_ceil(2)
@@ -41,7 +43,7 @@ impl Candidates<'_> {
 #[derive(Clone, Debug)]
 pub struct Ring<'a> {
     view: &'a View,
-    members: Vec<(u64, &'a NodeId, &'a Member)>,
+    members: Vec<(u64, &'a Member)>,
     /// These come last, like suspects and members that do not keep their copies.
     last: &'a BTreeSet<Server>,
     /// The machines of all other members.
@@ -51,13 +53,11 @@ pub struct Ring<'a> {
 impl<'a> Ring<'a> {
     /// The ring of all members of `view`. Those in `last` are chosen last.
     pub fn new(view: &'a View, last: &'a BTreeSet<Server>) -> Ring<'a> {
-        let place =
-            |(node, member): (&'a NodeId, &'a Member)| (ring_position(node.as_str()), node, member);
-        let mut members: Vec<_> = view.members.iter().map(place).collect();
-        members.sort_by(|a, b| (a.0, a.1).cmp(&(b.0, b.1)));
+        let place = |member: &'a Member| (ring_position(member.node.as_str()), member);
+        let mut members: Vec<_> = view.members.values().map(place).collect();
+        members.sort_by_key(|it| it.0);
         let mut ring = Ring { view, members, last, machines: BTreeSet::new() };
-        let open = ring.members.iter().map(|(.., member)| *member);
-        let open = open.filter(|member| !ring.comes_last(member));
+        let open = view.members.values().filter(|member| !ring.comes_last(member));
         ring.machines = open.map(Member::machine).collect();
         ring
     }
@@ -68,48 +68,30 @@ impl<'a> Ring<'a> {
         let position = ring_position(name);
         let start = self.members.partition_point(|entry| entry.0 < position);
         let (before, after) = self.members.split_at(start);
-        after.iter().chain(before).map(|entry| entry.2)
+        after.iter().chain(before).map(|entry| entry.1)
     }
 
-    /// Up to `count` members for copies of `name`, among those that are `allowed`. Each copy goes to a machine with as
+    /// Up to `count` members for copies of `name`, among those for which `is_last` has an answer. Each copy goes to a machine with as
     /// few copies as possible; `holders` have one already. Suspects and members that do not keep their copies come last,
     /// so they are chosen only if nobody else is left.
     pub fn targets<'b>(
         &self,
         name: &str,
         holders: impl IntoIterator<Item = &'b Server>,
-        allowed: impl Fn(&Server) -> bool,
+        is_last: impl Fn(&Server) -> Option<bool>,
         count: usize,
     ) -> Vec<&'a Member> {
         let mut used = self.machines_of(holders);
-        let mut chosen: Vec<&Member> = Vec::new();
-        for last in [false, true] {
-            // Copies that a machine may have before it gets another one.
-            for crowd in 0.. {
-                let mut is_skipped = false;
-                let members = self.after(name);
-                for member in members.filter(|member| self.comes_last(member) == last) {
-                    let server = member.server();
-                    if chosen.len() == count {
-                        return chosen;
-                    }
-                    if !allowed(&server) || chosen.iter().any(|it| it.server() == server) {
-                        continue;
-                    }
-                    let machine = member.machine();
-                    if used.iter().filter(|it| **it == machine).count() > crowd {
-                        is_skipped = true;
-                        continue;
-                    }
-                    used.push(machine);
-                    chosen.push(member);
-                }
-                if !is_skipped {
-                    break;
-                }
-            }
-        }
-        chosen
+        let allowed = self.after(name).filter_map(|it| Some((is_last(&it.server())?, it)));
+        let mut left: Vec<(bool, &Member)> = allowed.collect();
+        let next = || {
+            let crowd = |member: &Member| used.iter().filter(|it| **it == member.machine()).count();
+            let rank = |(is_last, it): (bool, &Member)| (is_last, self.comes_last(it), crowd(it));
+            let (_, best) = left.remove((0..left.len()).min_by_key(|it| rank(left[*it]))?);
+            used.push(best.machine());
+            Some(best)
+        };
+        std::iter::from_fn(next).take(count).collect()
     }
 
     /// The machine of each of these servers that is a member.

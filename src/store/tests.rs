@@ -71,13 +71,13 @@ pub fn view_of_machines(number: u64, machines: &[(u64, u8)]) -> View {
 
 /// All members of `view` may get new files.
 pub fn candidates(view: &View) -> Candidates<'_> {
-    Candidates { view, unreachable: &NOBODY, last: BTreeSet::new() }
+    Candidates::new(view, &NOBODY)
 }
 
 /// Where the first copies of a new file go.
 pub fn first_targets(name: &str, view: &View, count: usize) -> Vec<Member> {
     let ring = Ring::new(view, &NOBODY);
-    let targets = ring.targets(name, [], |_| true, count);
+    let targets = ring.targets(name, [], |_| Some(false), count);
     targets.into_iter().cloned().collect()
 }
 

@@ -3,7 +3,7 @@
 //!
 //! The same state machine runs in `dlc`, on a node's console and in the simulation. Decides: which files travel together, when a busy
 //! node is asked again, and when to start over. Leaves to others: reading the local files (the driver), who has stored them
-//! (`wire::push`), and when there are enough copies (`new_files`).
+//! (`wire::push`), and when there are enough copies (`planner`).
 //!
 //! Contract: after each `handle_*` call the driver drains [`Upload::poll_output`], then waits
 //! for [`Upload::poll_timeout`]. Late and unknown events are ignored.
@@ -11,14 +11,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use crate::types::{
-    Blob, BlobId, Digest, FileName, JobId, Member, RequestId, Server, Time, Version,
-};
-use crate::wire::client::{
-    ChangeRequest, PUT_FILES_MAX, Placement, Refusal, Reply, Request, UploadRequest,
-};
-use crate::wire::schedule::Wanted;
-use crate::wire::store::{Located, UploadedFile};
+use crate::types::{Blob, BlobId, Digest, FileName, Member, RequestId, Server, Time};
+use crate::wire::client::{PUT_FILES_MAX, Placement, Refusal, Reply, Request, UploadRequest};
+use crate::wire::peer::Change;
+use crate::wire::store::UploadedFile;
 
 /// Maximum number of attempts of one upload. Each uses one request id. An upload starts over whenever
 /// the coordinator changes, or no target has stored one of the files.
@@ -49,24 +45,8 @@ pub enum UploadOutput {
     Abort(Vec<BlobId>),
     /// Have the targets store the files: each passes them on to the next. Then call `handle_transfer`.
     Transfer(Transfer),
-    /// The upload has ended: with what became of the files, or the reason why nothing did.
-    Done(Result<Uploaded, Refusal>),
-}
-
-/// What the files are for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Purpose {
-    /// Each becomes the newest version of its name.
-    Store,
-    /// They are the inputs of an attended job. Their names are from [`FileName::of_input`].
-    Classify { model: (String, Digest), wanted: Wanted, title: String },
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Uploaded {
-    /// The new version of each file, in order.
-    Files(Vec<(Version, Located)>),
-    Job(JobId),
+    /// The upload has ended: with the reply to its commit, or the reason why there is none.
+    Done(Result<Reply, Refusal>),
 }
 
 /// The requests that an upload makes to the node.
@@ -79,7 +59,8 @@ enum Step {
 #[derive(Clone, Debug)]
 pub struct Upload {
     request: RequestId,
-    purpose: Purpose,
+    /// What the files are for. They are added to it once they are stored.
+    commit: Change,
     attempt: u64,
     /// Their names, and their lengths before they were read.
     files: Vec<(FileName, u64)>,
@@ -103,10 +84,10 @@ pub struct Upload {
 impl Upload {
     /// Starts to upload `files`, at most [`PUT_FILES_MAX`], given with their lengths. The upload may use `request` and the
     /// [`ATTEMPTS_MAX`] - 1 numbers after it.
-    pub fn new(files: Vec<(FileName, u64)>, purpose: Purpose, request: RequestId) -> Upload {
+    pub fn new(files: Vec<(FileName, u64)>, commit: Change, request: RequestId) -> Upload {
         let mut upload = Upload {
             request,
-            purpose,
+            commit,
             attempt: 0,
             files,
             blobs: Vec::new(),
@@ -120,7 +101,7 @@ impl Upload {
             done: false,
         };
         if upload.files.is_empty() {
-            upload.finish(Ok(Uploaded::Files(Vec::new())));
+            upload.finish(Ok(Reply::Located(Vec::new())));
         } else if upload.files.len() > PUT_FILES_MAX {
             upload.finish(Err(too_many_files()));
         } else {
@@ -148,10 +129,9 @@ impl Upload {
                 self.start_transfers(placements);
             }
             (Step::Commit, Reply::Pending) => {}
-            (Step::Commit, Reply::Located(versions)) if versions.len() == self.files.len() => {
-                self.finish(Ok(Uploaded::Files(versions)));
+            (Step::Commit, reply @ (Reply::Located(_) | Reply::Submitted(_))) => {
+                self.finish(Ok(reply))
             }
-            (Step::Commit, Reply::Submitted(job)) => self.finish(Ok(Uploaded::Job(job))),
             (step, Reply::Refused(refusal)) => self.handle_refusal(now, step, refusal),
             _ => {
                 let why = "the node's reply does not fit the request: run the same version on client and node";
@@ -200,9 +180,6 @@ impl Upload {
     }
 
     pub fn handle_timeout(&mut self, now: Time) {
-        if self.done {
-            return;
-        }
         if self.send_at.is_some_and(|at| at <= now) {
             self.send();
         }
@@ -242,12 +219,9 @@ impl Upload {
         let request = match self.current_step {
             None => return,
             Some(Step::Begin) => {
-                let names = self.files.iter().map(|(name, _)| name.clone());
-                UploadRequest::PutBegin {
-                    names: names.collect(),
-                    failed: self.failed.iter().cloned().collect(),
-                }
-                .into()
+                let names = self.files.iter().map(|(name, _)| name.clone()).collect();
+                let failed = self.failed.iter().cloned().collect();
+                UploadRequest::PutBegin { names, failed }.into()
             }
             Some(Step::Commit) => {
                 let id = RequestId {
@@ -255,13 +229,7 @@ impl Upload {
                     sequence: self.request.sequence + self.attempt,
                 };
                 let files = self.stored.values().cloned().collect();
-                let commit = match self.purpose.clone() {
-                    Purpose::Store => ChangeRequest::PutCommit(files),
-                    Purpose::Classify { model, wanted, title } => {
-                        ChangeRequest::Classify { model, wanted, title, files }
-                    }
-                };
-                Request::Change(id, commit)
+                Request::Change(id, self.commit.clone().with_uploads(files))
             }
         };
         self.outputs.push_back(UploadOutput::Request(request));
@@ -328,7 +296,7 @@ impl Upload {
         self.finish(Err(why));
     }
 
-    fn finish(&mut self, end: Result<Uploaded, Refusal>) {
+    fn finish(&mut self, end: Result<Reply, Refusal>) {
         self.done = true;
         (self.current_step, self.send_at) = (None, None);
         self.outputs.push_back(UploadOutput::Done(end));

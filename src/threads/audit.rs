@@ -1,45 +1,32 @@
 //! Which requests of clients others may want to know about: to stop, delete or replace something.
 
-use crate::wire::client::{ChangeRequest, NodeRequest, Request};
-use crate::wire::schedule::JobControl;
+use crate::wire::client::{NodeRequest, Request};
+use crate::wire::peer::Change::{Catalog, Job};
+use crate::wire::schedule::{JobCommand, JobControl};
+use crate::wire::store::CatalogCommand;
 
 /// What `request` asks for, beginning with a verb. `None` if only the client needs to know.
 pub(super) fn noteworthy(request: &Request) -> Option<String> {
-    match request {
-        Request::Node(request) => match request {
-            NodeRequest::Leave => Some("leave".into()),
-            NodeRequest::ForceNewCluster => Some("rebuild the cluster".into()),
-            NodeRequest::Join { .. }
-            | NodeRequest::Members
-            | NodeRequest::Identity
-            | NodeRequest::Holdings
-            | NodeRequest::LocateStale { .. }
-            | NodeRequest::LogState
-            | NodeRequest::TryModel(_)
-            | NodeRequest::FolderCopies(_) => None,
-        },
-        Request::Change(_, request) => match request {
-            ChangeRequest::Delete(names) => names.first().map(|first| match names.len() {
-                1 => format!("delete {first:?}"),
-                count => format!("delete {count} files from {first:?} on"),
-            }),
-            ChangeRequest::Keep(newest) => {
-                newest.map(|newest| format!("keep only the newest {newest} versions of each file"))
-            }
-            ChangeRequest::Publish { model, .. } => {
-                Some(format!("publish the network {:?}", model.name))
-            }
-            ChangeRequest::RemoveModel(name) => Some(format!("remove the network {name:?}")),
-            ChangeRequest::Control { job, control } => match control {
-                JobControl::Cancel => Some(format!("cancel job {job}")),
-                JobControl::Pause | JobControl::Resume | JobControl::Weight(_) => None,
+    Some(match request {
+        Request::Node(NodeRequest::Leave) => "leave".into(),
+        Request::Node(NodeRequest::ForceNewCluster) => "rebuild the cluster".into(),
+        Request::Change(_, change) => match change {
+            Catalog(CatalogCommand::Delete(names)) => match (names.len(), names.first()?) {
+                (1, first) => format!("delete {first:?}"),
+                (count, first) => format!("delete {count} files from {first:?} on"),
             },
-            ChangeRequest::PutCommit(_)
-            | ChangeRequest::Adopt(_)
-            | ChangeRequest::Submit { .. }
-            | ChangeRequest::Classify { .. }
-            | ChangeRequest::Finish(_) => None,
+            Catalog(CatalogCommand::Keep(Some(newest))) => {
+                format!("keep only the newest {newest} versions of each file")
+            }
+            Job(JobCommand::Publish { model, .. }) => {
+                format!("publish the network {:?}", model.name)
+            }
+            Job(JobCommand::Remove(name)) => format!("remove the network {name:?}"),
+            Job(JobCommand::Control { job, control: JobControl::Cancel }) => {
+                format!("cancel job {job}")
+            }
+            _ => return None,
         },
-        Request::Connection(_) | Request::Upload(_) | Request::Read(_) => None,
-    }
+        _ => return None,
+    })
 }

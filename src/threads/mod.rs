@@ -13,12 +13,13 @@
 //! | `dial-N` | makes membership's requests over TCP | `dial` |
 //! | `node` | owns the `node` core: replicated log, files, jobs, and the coordinator while this node leads | `node_driver` |
 //! | `log` | appends to the log on disk and syncs it | `writers` |
-//! | `disk` | writes the node's identity, the history of events and result files, removes blobs, watches the free space | `writers` |
+//! | `disk` | writes the node's identity, and the history of events, removes blobs, watches the free space | `writers` |
 //! | `connections` | accepts TCP connections, and limits those of strangers | `connections`, `greetings` |
 //! | `connection-N` | makes the handshake, and serves one connection: a member's messages, a client's commands, or file bytes, also for another member | `node_service` |
 //! | `pass-on`, `sync` | for a `connection-N` with an upload: send it to other nodes, and sync it to this disk | `node_service` |
 //! | `peer-N` | sends this node's messages to one other member | `peers` |
 //! | `fetch-N` | copies files from other nodes to this disk | `fetch` |
+//! | `results` | sends the result files of jobs to their holders | `result_files` |
 //! | `names` | looks up the hosts that the user named | `names` |
 //! | `keys` | reads the file of the cluster key again, so that the key can be changed | here |
 //! | `scrub` | reads all copies on this disk again and again to find corrupt ones | `copies` |
@@ -43,7 +44,8 @@
 //! | `ping` | `node` | how a join or a leave proceeds | 16 | `ping` queues them |
 //! | `ping` | `node` | the newest view | 1 | the newer view replaces the older one |
 //! | `ping` | `dial-N` | TCP requests | 64 | the request counts as timed out |
-//! | `ping`, `node` | `disk` | disk commands | 64 | the sender queues them; for a result file, the core is told that the write failed |
+//! | `ping`, `node` | `disk` | disk commands | 64 | the sender queues them |
+//! | `node` | `results` | finished jobs | 1 | `node` queues them |
 //! | `node`, `disk`, `dial-N`, `peer-N`, `connection-N`, `names` | `ping` | ping commands | 256 | `node` queues them, `peer-N` drops them, the others wait |
 //! | `connection-N` | `node` | messages from members | 256 | the connection waits |
 //! | `connection-N`, `scrub`, `lane-N`, `load` | `node` | core requests | 256 | after 1 s the client is told `Busy`, and a report of a lost copy is dropped |
@@ -55,7 +57,7 @@
 //! | `node` | `load` | networks, jobs whose accuracy is to be computed | 4 | `node` queues the jobs, and has one network loaded at a time |
 //! | `node` | `prepare` | tasks | 1 | cannot happen: there is one task at a time |
 //! | `prepare` | `infer` | decoded tasks | 1 | `prepare` waits |
-//! | `log`, `disk`, `fetch-N`, `load`, `prepare`, `infer`, `peer-N` | `node` | results | 64 | the sender waits |
+//! | `log`, `disk`, `fetch-N`, `results`, `load`, `prepare`, `infer`, `peer-N` | `node` | results | 64 | the sender waits |
 //! | any | main | why the process ends | 1 | dropped: the first reason counts |
 //!
 //! **No deadlock.** `node` and `ping` never wait for room in a channel. All other threads wait
@@ -90,6 +92,7 @@ mod prefetch;
 mod prepare;
 mod priority;
 mod reader;
+mod result_files;
 mod sockets;
 mod start;
 mod supervisor;

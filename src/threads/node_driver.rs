@@ -17,6 +17,7 @@ use super::counters::{add, count};
 use super::load::LoadCommand;
 use super::peers::PeerHandle;
 use super::ping::{PingCommand, PingHandle, send_queued};
+use super::result_files;
 use super::supervisor::Ending;
 use super::writers::DiskCommand;
 use crate::consensus::LogWrite;
@@ -66,6 +67,7 @@ pub(super) struct Devices {
     pub(super) fetch: Sender<Vec<Located>>,
     /// To threads of their own, because clients wait for new files.
     pub(super) fetch_new: Sender<Vec<Located>>,
+    pub(super) result_files: Sender<result_files::Order>,
     pub(super) load: Sender<LoadCommand>,
     pub(super) prepare: Sender<(Assignment, Time)>,
     /// To this thread, from `peer-N`.
@@ -92,6 +94,8 @@ pub(super) struct NodeDriver {
     ping_commands: VecDeque<PingCommand>,
     /// Ended jobs whose accuracy is not computed yet.
     accuracies: VecDeque<LoadCommand>,
+    /// Those for which there was no room in the channel to `results`.
+    result_files: VecDeque<result_files::Order>,
 }
 
 impl NodeDriver {
@@ -115,6 +119,7 @@ impl NodeDriver {
             disk_commands: VecDeque::new(),
             ping_commands: VecDeque::new(),
             accuracies: VecDeque::new(),
+            result_files: VecDeque::new(),
         }
     }
 
@@ -156,6 +161,7 @@ impl NodeDriver {
         }
         let nothing_queued = self.disk_commands.is_empty()
             && self.ping_commands.is_empty()
+            && self.result_files.is_empty()
             && self.accuracies.is_empty();
         let longest = if nothing_queued { WAIT_MAX } else { RETRY_INTERVAL };
         let wait = self.shared.clock.until(self.node.poll_timeout(), longest);
@@ -267,6 +273,7 @@ impl NodeDriver {
             self.handle_output(output)?;
         }
         send_queued(&mut self.disk_commands, &self.devices.disk);
+        send_queued(&mut self.result_files, &self.devices.result_files);
         self.devices.ping.send_queued(&mut self.ping_commands);
         // Only one at a time is in the channel, so that it always has room for a network.
         if self.devices.load.is_empty()
@@ -303,13 +310,7 @@ impl NodeDriver {
                     self.report_failure(NodeEvent::Fetched(failed.collect()));
                 }
             }
-            Output::WriteResultFile { blob, name, job } => {
-                let command = DiskCommand::WriteResultFile { blob, name, job };
-                if self.devices.disk.try_send(command).is_err() {
-                    let result = Err("too many writes wait for the disk".into());
-                    self.report_failure(NodeEvent::Written { blob, result });
-                }
-            }
+            Output::PushResult(job, placement) => self.result_files.push_back((job, placement)),
             Output::SaveCluster(cluster) => {
                 self.disk_commands.push_back(DiskCommand::Cluster(cluster));
             }

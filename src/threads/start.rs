@@ -23,7 +23,9 @@ use super::priority::Priority;
 use super::reader::Reader;
 use super::sockets::Bound;
 use super::writers::DiskCommand;
-use super::{Running, Shared, StartError, address, dial, fetch, random, start_keys, writers};
+use super::{
+    Running, Shared, StartError, address, dial, fetch, random, result_files, start_keys, writers,
+};
 use crate::config::{Host, NamedAddresses, NodeArguments};
 use crate::consensus::{LogWrite, Recovered};
 use crate::disk::{Blobs, DataDirectory, Journal};
@@ -32,6 +34,7 @@ use crate::models::local::LocalModels;
 use crate::node::Node;
 use crate::node::io::{NodeEvent, RequestToken, Start};
 use crate::types::{BlobId, NodeId, Server, StorageId, Time};
+use crate::wire::Dialer;
 use crate::wire::client::NodeRequest;
 use crate::wire::schedule::Assignment;
 use crate::wire::secure::{Keyring, Sessions};
@@ -87,7 +90,11 @@ pub fn start(
         core_requests: core_requests.clone(),
     };
     let networks = Networks::default();
+    let ((finished, orders), pushed) = (bounded(1), results.clone());
+    let dialer = Dialer::new(shared.keyring.clone(), Some(bound.addr));
+    shared.supervisor.spawn("results", move || result_files::run(orders, &dialer, pushed))?;
     let devices = Devices {
+        result_files: finished,
         log: start_log(journal, &blobs, &shared, &results)?,
         disk: start_disk(directory, &blobs, &shared, &results, &ping)?,
         fetch: start_fetchers(0, arguments.repair_share, &blobs, &shared, &results)?,

@@ -443,6 +443,7 @@ fn jobs_whose_accuracy_is_computed_leave_room_for_networks() {
         disk: bounded(1).0,
         fetch: bounded(1).0,
         fetch_new: bounded(1).0,
+        result_files: bounded(1).0,
         load,
         prepare: bounded(1).0,
         results: bounded(1).0,

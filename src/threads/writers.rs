@@ -16,8 +16,7 @@ use super::ping::{PingCommand, PingHandle};
 use crate::consensus::LogWrite;
 use crate::disk::{Blobs, DataDirectory, DiskError, Journal};
 use crate::node::io::NodeEvent;
-use crate::schedule::jobs::Job;
-use crate::types::{Blob, BlobId, ClusterId, FileName, Incarnation};
+use crate::types::{BlobId, ClusterId, Incarnation};
 
 /// Consensus never has more than two writes in flight.
 pub(super) const WRITES_MAX: usize = 4;
@@ -33,8 +32,6 @@ const FREE_BYTES_FOR_COPIES: u64 = 16 << 20;
 pub(super) const COMMANDS_MAX: usize = 64;
 
 pub(super) enum DiskCommand {
-    /// Writes a job's result file, then reports [`NodeEvent::Written`].
-    WriteResultFile { blob: BlobId, name: FileName, job: Box<Job> },
     /// Removes these blobs, then reports [`NodeEvent::Removed`].
     Remove(Vec<BlobId>),
     /// Saves the id of the cluster, then tells membership that it is on disk.
@@ -132,13 +129,6 @@ pub(super) fn run_disk(
             Err(RecvTimeoutError::Disconnected) => break,
         };
         match command {
-            DiskCommand::WriteResultFile { blob, name, job } => {
-                let written = write(&blobs, blob, name, &job.csv());
-                let result = written.map_err(|error| error.to_string());
-                if results.send(NodeEvent::Written { blob, result }).is_err() {
-                    break;
-                }
-            }
             DiskCommand::Remove(removed) => {
                 if let Err(error) = blobs.remove(&removed) {
                     log::warn!("{error}. The next start removes the file");
@@ -165,12 +155,4 @@ fn is_full(blobs: &Blobs, was_full: bool) -> bool {
     let wanted = if was_full { 2 * FREE_BYTES_FOR_COPIES } else { FREE_BYTES_FOR_COPIES };
     // The state stays as it was if the disk does not answer.
     blobs.free_bytes().map_or(was_full, |free| free < wanted)
-}
-
-fn write(blobs: &Blobs, id: BlobId, name: FileName, content: &[u8]) -> Result<Blob, DiskError> {
-    let bytes = content.len() as u64;
-    let mut writer = blobs.create(id, &name, bytes)?;
-    writer.write(content)?;
-    let digest = writer.finish()?;
-    Ok(Blob { id, name, bytes, digest })
 }

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::schedule::{Accuracy, JobControl, Model, ModelFiles, Outcome, Wanted};
-use super::store::{Located, UploadedFile};
+use super::peer::Change;
+use super::schedule::{Accuracy, Model, ModelFiles, Outcome};
+use super::store::Located;
 use crate::types::{
     Blob, BlobId, Digest, DiskState, FileName, Incarnation, Index, JobId, Member, MemberState,
     NodeId, RequestId, Server, Term, Version,
@@ -33,8 +34,8 @@ pub enum Request {
     /// Answered by the coordinator after it has confirmed its leadership.
     Read(ReadRequest),
     /// Answered by the coordinator once the change is durable. A repeated command has the same id, and is not
-    /// carried out twice.
-    Change(RequestId, ChangeRequest),
+    /// carried out twice. The log keeps it as it is, with the coordinator's time.
+    Change(RequestId, Change),
 }
 
 impl Request {
@@ -148,59 +149,6 @@ pub enum ReadRequest {
     Progress(JobId),
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum ChangeRequest {
-    /// Create versions from uploaded blobs, which are on these servers' disks. The coordinator has the missing copies
-    /// made first.
-    PutCommit(Vec<UploadedFile>),
-    /// Delete all versions of these files, at most [`LOCATED_MAX`] and their labels. Those that do not exist are skipped, unless none does.
-    Delete(Vec<FileName>),
-    /// Add files that lie on the nodes' disks to a catalog that has lost them: oldest first, at
-    /// most [`PUT_FILES_MAX`]. An empty list ends the rebuild.
-    Adopt(Vec<UploadedFile>),
-    /// From now on keep this many of the newest versions of each file, at least 1. `None` keeps
-    /// all.
-    Keep(Option<u64>),
-    /// Make a model, whose files are in SDFS, available to jobs. A new one is refused if another one has its name.
-    Publish { model: Model, is_new: bool },
-    /// Remove the published model with this name.
-    RemoveModel(String),
-    /// Start a job.
-    Submit {
-        /// Name or alias.
-        model: String,
-        /// Data set pattern.
-        dataset: String,
-        /// Inputs in one task.
-        batch: u32,
-        /// Share relative to other jobs.
-        weight: u32,
-    },
-    /// Start a job whose client waits for the rows. The uploaded files are its inputs, and go with it.
-    Classify {
-        /// Name and digest.
-        model: (String, Digest),
-        wanted: Wanted,
-        /// What `job_info` shows as its data set.
-        title: String,
-        files: Vec<UploadedFile>,
-    },
-    /// The client of an attended job needs it no more.
-    Finish(JobId),
-    /// Pause, resume or cancel a job, or change its weight.
-    Control { job: JobId, control: JobControl },
-}
-
-impl ChangeRequest {
-    /// The finished uploads that this change makes use of.
-    pub fn uploads(&self) -> &[UploadedFile] {
-        match self {
-            ChangeRequest::PutCommit(files) | ChangeRequest::Classify { files, .. } => files,
-            _ => &[],
-        }
-    }
-}
-
 macro_rules! impl_from_groups {
     ($($group:ident($request:ident)),*) => {$(
         impl From<$request> for Request {
@@ -228,7 +176,7 @@ pub const TEXTS_MAX: usize = 16;
 pub const SURVEY_FOLDERS: u16 = 256;
 /// Maximum number of files in the answer to `LocateData`.
 pub const LOCATED_MAX: usize = 1_000;
-/// Maximum number of files in one `PutBegin`, `PutCommit`, `Classify` or `Adopt`.
+/// Maximum number of files in one `PutBegin`, `Put`, `Attend` or `Adopt`.
 pub const PUT_FILES_MAX: usize = 1_000;
 
 /// The client of an attended job is gone if it has not asked for rows for this long. It asks several times a second, but may have
@@ -270,7 +218,7 @@ pub struct Placement {
     pub blob: BlobId,
     /// The first ones get copies. Another one only gets a copy if one of these fails.
     pub targets: Vec<Member>,
-    /// How many copies the file should have. `store::new_files` decides how many are enough.
+    /// How many copies the file should have. `store::planner` decides how many are enough.
     pub copies: u8,
 }
 
@@ -547,7 +495,7 @@ pub enum Reply {
     /// To `Encode`: the numbers of each text.
     Encoded(Vec<Vec<f32>>),
     /// To `Locate` and `LocateStale`: newest first. To `LocateData`: empty after the last file. To `Replicas`: the newest
-    /// version. To `PutCommit`: in the order of the files.
+    /// version. To `Put`: in the order of the files.
     Located(Vec<(Version, Located)>),
     /// To `Locate` of the result file of a job that has not ended: `Rows` reads its rows.
     LocatedJob {
@@ -556,7 +504,7 @@ pub enum Reply {
     },
     /// To `PutBegin`, in the order of the names.
     Placements(Vec<Placement>),
-    /// Not yet, ask again. To `PutCommit` and `Classify`: copies are still being made. To `TryModel`: the model is still loading.
+    /// Not yet, ask again. To `Put` and `Attend`: copies are still being made. To `TryModel`: the model is still loading.
     Pending,
     /// To `Delete`: how many versions there were.
     Deleted(u64),

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::client::{Reply, Request};
 use super::consensus;
 use super::schedule::{JobCommand, ScheduleMessage};
-use super::store::{CatalogCommand, StoreMessage};
+use super::store::{CatalogCommand, StoreMessage, UploadedFile};
 use crate::types::{BlobId, ClusterId, FileName, NodeId, RequestId, Server, WallTime};
 
 /// The first frame of every TCP connection, from the side that connects.
@@ -98,11 +98,44 @@ pub struct LogCommand {
     pub change: Change,
 }
 
-/// A change of one of the two replicated state machines.
+/// A change of one of the two replicated state machines. Clients ask for it in these words, and the log on disk knows each variant
+/// by its position: a new one comes last.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Change {
     Catalog(CatalogCommand),
     Job(JobCommand),
+}
+
+impl From<CatalogCommand> for Change {
+    fn from(command: CatalogCommand) -> Change {
+        Change::Catalog(command)
+    }
+}
+
+impl From<JobCommand> for Change {
+    fn from(command: JobCommand) -> Change {
+        Change::Job(command)
+    }
+}
+
+impl Change {
+    /// The finished uploads that this change makes use of.
+    pub fn uploads(&self) -> &[UploadedFile] {
+        match self {
+            Change::Catalog(CatalogCommand::Put(files))
+            | Change::Job(JobCommand::Attend { inputs: files, .. }) => files,
+            _ => &[],
+        }
+    }
+
+    pub fn with_uploads(mut self, uploads: Vec<UploadedFile>) -> Change {
+        if let Change::Catalog(CatalogCommand::Put(files))
+        | Change::Job(JobCommand::Attend { inputs: files, .. }) = &mut self
+        {
+            *files = uploads;
+        }
+        self
+    }
 }
 
 impl LogCommand {

@@ -113,7 +113,7 @@ pub struct FinishedTask {
 }
 
 /// A change of the jobs. Every member applies it in the order of the log. `at` is the leader's wall
-/// clock.
+/// clock, whatever a client has written there.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum JobCommand {
     /// Replaces an earlier network with the same name, unless it must be new.
@@ -154,9 +154,12 @@ pub enum JobCommand {
         /// What `job_info` shows as its data set.
         title: String,
         inputs: Vec<UploadedFile>,
+        /// The coordinator chooses it.
         batch: u32,
         at: WallTime,
     },
+    /// The client of an attended job needs it no more.
+    Finish(JobId),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Blob, BlobId, FileName, JobId, Member, Server, Term, Version};
+use crate::types::{Blob, BlobId, FileName, Member, Server, Term, Version, View};
 
 /// A file of a finished upload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +51,18 @@ pub struct Located {
     pub sources: Vec<Member>,
 }
 
+impl Located {
+    /// With those of its `holders` that are live.
+    pub fn at<'a>(
+        blob: &Blob,
+        holders: impl IntoIterator<Item = &'a Server>,
+        view: &View,
+    ) -> Located {
+        let live = holders.into_iter().filter_map(|server| view.server(server));
+        Located { blob: blob.clone(), sources: live.cloned().collect() }
+    }
+}
+
 /// Messages between the leader and the members. They are repeated until the catalog shows their
 /// effect. `term` is that of the leader which sends the message: a member refuses a lower term than
 /// it knows.
@@ -72,17 +84,7 @@ pub enum StoreMessage {
     Discarded(Vec<(Version, Located)>),
     /// To a member: the reply to `Unlisted`, with the blobs to delete.
     Release { term: Term, question: u64, blobs: Vec<BlobId> },
-    /// To the leader: these blobs could not be written or copied, or the catalog lists a copy here
+    /// To the leader: these blobs could not be copied, or the catalog lists a copy here
     /// that is not on this disk.
     Missing(Vec<BlobId>),
-    /// To a member: write the result file of this job to your disk. The reply is `Written`.
-    WriteResultFile {
-        term: Term,
-        /// Every member that writes the file uses this id.
-        blob: BlobId,
-        /// The job, which gets no more rows.
-        job: JobId,
-    },
-    /// To the leader: the result file is synced to my disk.
-    Written(Blob),
 }

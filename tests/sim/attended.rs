@@ -3,12 +3,11 @@
 //! Some clients die on the way. `convergence` checks that nothing is left of their jobs.
 
 use super::clients::model_digest;
-use crate::wire::schedule::Wanted;
+use crate::wire::schedule::{JobCommand, Wanted};
 use std::time::Duration;
 
-use crate::store::upload::{Purpose, Uploaded};
-use crate::types::{FileName, JobId};
-use crate::wire::client::{ChangeRequest, ReadRequest, Refusal, Reply, Request};
+use crate::types::{FileName, JobId, WallTime};
+use crate::wire::client::{ReadRequest, Refusal, Reply, Request};
 
 use super::clients::Content;
 use super::cluster::Sim;
@@ -32,19 +31,22 @@ impl Sim {
         self.clients.attended += 1;
         let name = |number| FileName::of_input(&format!("{number}.png")).expect("a name");
         let files: Vec<Content> = (0..count).map(|n| self.content(name(n), 100)).collect();
-        let purpose = Purpose::Classify {
+        let attend = JobCommand::Attend {
+            inputs: Vec::new(),
+            batch: 0,
+            at: WallTime(0),
             model: ("lenet".into(), model_digest("lenet")),
             wanted: Wanted::Ranking,
             title: "photographs".into(),
         };
         let uploaded = files.clone();
         let done = Box::new(move |sim: &mut Sim, _: &[_], result| {
-            if let Ok(Uploaded::Job(job)) = result {
+            if let Ok(Reply::Submitted(job)) = result {
                 let files = uploaded;
                 sim.ask_for_rows(Client { job, files, life });
             }
         });
-        self.upload(host, files, purpose, done);
+        self.upload(host, files, attend.into(), done);
     }
 
     fn ask_for_rows(&mut self, mut client: Client) {
@@ -81,9 +83,9 @@ impl Sim {
         let Some(host) = self.some_member() else {
             return again(self);
         };
-        let request = Request::Change(self.request_id(), ChangeRequest::Finish(job));
+        let request = Request::Change(self.request_id(), JobCommand::Finish(job).into());
         self.ask(host, request, move |sim, reply| match reply {
-            Some(Reply::Status(_) | Reply::Refused(Refusal::UnknownJob(_))) => {
+            Some(Reply::Done | Reply::Refused(Refusal::UnknownJob(_))) => {
                 sim.succeed("classify");
             }
             _ => again(sim),

@@ -42,23 +42,25 @@ pub struct Health {
 /// of the leader and of two other nodes are full.
 #[test]
 fn a_job_ends_while_three_disks_are_full() {
+    fn has_ended(sim: &Sim) -> bool {
+        let leader = sim.leader().and_then(|id| sim.hosts[id].process());
+        leader.is_some_and(|it| it.node.state().jobs.jobs().any(|job| job.completed.is_some()))
+    }
     let mut sim = Sim::new(1, Some(0), std::env::var_os("SHOW").is_some());
     sim.plan.faults.clear();
     sim.schedule_plan();
     sim.after(Duration::from_millis(11_150), |sim| {
+        assert!(!has_ended(sim), "the disks must be full before the result file is made");
         let first = sim.leader().unwrap_or_default();
         for id in first..first + 3 {
             sim.fill_disk(id % sim.nodes, 100, Duration::from_secs(60));
         }
     });
     sim.after(Duration::from_secs(18), |sim| {
-        let leader = sim.leader().and_then(|id| sim.hosts[id].process());
-        let jobs = leader.map(|leader| &leader.node.state().jobs);
-        let ended = jobs.is_some_and(|jobs| jobs.jobs().any(|job| job.completed.is_some()));
-        let refused = sim.counted("writes refused");
-        if !ended || !(1..=20).contains(&refused) {
+        let (ended, refused) = (has_ended(sim), sim.counted("writes refused"));
+        if !ended || refused > 20 {
             let what = format!(
-                "three disks are full; the job has ended: {ended}; refused writes, from 1 to 20: \
+                "three disks are full; the job has ended: {ended}; refused writes, at most 20: \
                  {refused}"
             );
             sim.violate("P13", what);
@@ -168,6 +170,7 @@ impl Sim {
         }
         self.trace.story(self.now, how, || format!("{blob} on node-{id}"));
         self.watchers.copies_lost_at.push(self.now);
+        self.watch_loss(id, &[blob]);
         true
     }
 

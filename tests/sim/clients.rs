@@ -9,9 +9,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::types::{Digest, FileName, JobId, RequestId, Version};
-use crate::wire::client::{ChangeRequest, NodeRequest, ReadRequest, Refusal, Reply, Request};
-use crate::wire::schedule::Model;
+use crate::types::{Digest, FileName, JobId, RequestId, Version, WallTime};
+use crate::wire::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
+use crate::wire::schedule::{JobCommand, Model};
+use crate::wire::store::CatalogCommand;
 
 use super::cluster::Sim;
 use super::controls::Controls;
@@ -118,7 +119,7 @@ impl Sim {
     pub fn delete(&mut self, host: HostId, name: FileName) {
         self.begin("delete");
         let id = self.clients.histories.begin_delete(self.now, &name);
-        let request = Request::Change(self.request_id(), ChangeRequest::Delete(vec![name]));
+        let request = Request::Change(self.request_id(), CatalogCommand::Delete(vec![name]).into());
         self.ask(host, request, move |sim, reply| match reply {
             Some(Reply::Deleted(count)) => {
                 sim.clients.histories.end_delete(id, sim.now, count);
@@ -136,7 +137,7 @@ impl Sim {
     pub fn keep_versions(&mut self, host: HostId, newest: u64) {
         self.begin("keep-versions");
         self.clients.histories.begin_keep(newest);
-        let request = Request::Change(self.request_id(), ChangeRequest::Keep(Some(newest)));
+        let request = Request::Change(self.request_id(), CatalogCommand::Keep(Some(newest)).into());
         self.ask(host, request, |sim, reply| {
             if reply == Some(Reply::Done) {
                 sim.succeed("keep-versions");
@@ -191,8 +192,8 @@ impl Sim {
                     source: String::new(),
                     labels: 0,
                 };
-                let publish = ChangeRequest::Publish { model, is_new: false };
-                let request = Request::Change(sim.request_id(), publish);
+                let publish = JobCommand::Publish { model, is_new: false };
+                let request = Request::Change(sim.request_id(), publish.into());
                 sim.ask(host, request, move |sim, reply| match reply {
                     Some(Reply::Published(_)) => sim.succeed("train"),
                     _ => sim.after(Duration::from_millis(500), move |sim| sim.publish_model(name)),
@@ -207,9 +208,14 @@ impl Sim {
         let name = Digest::of(format!("{id:?}").as_bytes());
         let submissions = &mut self.clients.submissions;
         let submission = submissions.begin(began, Some(Response::Put(name, None)));
-        let submit =
-            ChangeRequest::Submit { model: model.into(), dataset: dataset.clone(), batch, weight };
-        self.ask(host, Request::Change(id, submit), move |sim, reply| {
+        let submit = JobCommand::Submit {
+            model: model.into(),
+            dataset: dataset.clone(),
+            batch,
+            weight,
+            at: WallTime(0),
+        };
+        self.ask(host, Request::Change(id, submit.into()), move |sim, reply| {
             let submissions = &mut sim.clients.submissions;
             if let Some(Reply::Refused(Refusal::UnknownModel { .. } | Refusal::EmptyDataset(_))) =
                 reply

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::types::{JobId, Rng};
-use crate::wire::client::{ChangeRequest, JobInfo, JobStats, JobStatus, Refusal, Reply, Request};
-use crate::wire::schedule::JobControl;
+use crate::wire::client::{JobInfo, JobStats, JobStatus, Refusal, Reply, Request};
+use crate::wire::schedule::{JobCommand, JobControl};
 
 use super::cluster::Sim;
 use super::network::HostId;
@@ -146,7 +146,7 @@ impl Sim {
         };
         self.begin(command);
         let number = self.clients.controls.begin(job);
-        let request = ChangeRequest::Control { job, control };
+        let request = JobCommand::Control { job, control }.into();
         let request = Request::Change(self.request_id(), request);
         self.ask(host, request, move |sim, reply| match reply {
             Some(Reply::Status(status)) => {

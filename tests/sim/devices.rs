@@ -5,21 +5,25 @@
 //! digest of the input, so that `convergence` can check every row.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::consensus::LogWrite;
 use crate::node::io::NodeEvent;
+use crate::schedule::jobs::Job;
 use crate::types::{Blob, BlobId, Digest, FileName, NodeId};
+use crate::wire::client::Placement;
 use crate::wire::pull::{ATTEMPTS, by_source};
 use crate::wire::schedule::{
     AssignedInput, Assignment, LoadFailure, ModelFiles, ModelKey, Outcome, TaskResult,
 };
-use crate::wire::store::Located;
+use crate::wire::store::{Located, UploadedFile};
 
 use super::cluster::Sim;
 use super::host::Channel;
 use super::network::HostId;
+use super::pushes::Heard;
 
 /// A reader gives up a holder that makes no progress for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -164,28 +168,24 @@ impl Sim {
         });
     }
 
-    /// The disk thread writes a result file.
-    pub fn write_result(&mut self, id: HostId, blob: BlobId, name: FileName, bytes: Vec<u8>) {
-        self.trace.note(self.now, id, "write", || format!("{blob} {} bytes", bytes.len()));
-        let written =
-            Blob { id: blob, name, bytes: bytes.len() as u64, digest: Digest::of(&bytes) };
-        if self.write_fails(id) {
-            let result = Err("no space left".into());
-            return self.write(self.life(id), move |sim| {
-                sim.handle_node(id, NodeEvent::Written { blob, result });
-            });
-        }
-        let disk = &mut self.hosts[id].disk;
-        disk.write_blob(blob, bytes.into(), written.digest);
-        let life = self.life(id);
-        self.write(life, move |sim| {
-            sim.hosts[id].disk.blob_synced(blob);
-            let hop = sim.hop_delay();
-            sim.after_in(hop, life, move |sim| {
-                let result = Ok(written);
-                sim.handle_node(id, NodeEvent::Written { blob, result });
-            });
-        });
+    /// The thread `results` sends a result file to its holders.
+    pub fn push_result(&mut self, id: HostId, job: &Job, placement: Placement) {
+        let (content, name, life) = (job.csv(), FileName::of_job(job.id), self.life(id));
+        self.trace.note(self.now, id, "push", || format!("{name} {placement:?}"));
+        let (bytes, digest) = (content.len() as u64, Digest::of(&content));
+        let blob = Blob { id: placement.blob, name, bytes, digest };
+        let parcels = vec![(blob.id, content.into(), digest)];
+        let Placement { targets, copies, .. } = placement;
+        let addresses: Vec<_> = targets.iter().map(|target| target.addr).collect();
+        let heard = move |sim: &mut Sim, heard: Heard| {
+            if let Heard::End(answers) = heard {
+                let replicas = answers.iter().filter(|it| it.1).map(|it| targets[it.0].server());
+                let file = UploadedFile { blob: blob.clone(), replicas: replicas.collect() };
+                let hop = sim.hop_delay();
+                sim.after_in(hop, life, move |sim| sim.handle_node(id, NodeEvent::Pushed(file)));
+            }
+        };
+        self.send_blobs(id, Some(life), (&addresses, copies.into()), parcels, Rc::new(heard));
     }
 
     /// The infer thread runs a task: it reads the inputs and classifies them.

@@ -415,6 +415,7 @@ impl Sim {
     /// A crash after which the node restarts on an empty disk.
     pub fn wipe_disk(&mut self, id: HostId, span: Duration) {
         self.watchers.copies_lost_at.push(self.now);
+        self.watch_loss(id, &self.hosts[id].disk.held());
         self.watch_detection(id, CRASH_DETECTION_MAX);
         self.crash(id, "crash");
         self.after(span, move |sim| sim.start_empty(id));

@@ -466,7 +466,10 @@ impl Sim {
 
     fn handle_output(&mut self, id: HostId, output: Output) {
         match output {
-            Output::Send { to, message } => self.send(id, to, message),
+            Output::Send { to, message } => {
+                self.watch_release(id, &to, &message);
+                self.send(id, to, message)
+            }
             Output::Reply { token, reply } => {
                 self.trace.note(self.now, id, "reply", || format!("{reply:?}"));
                 let process = self.hosts[id].process_mut();
@@ -480,15 +483,15 @@ impl Sim {
                 self.change_identity(id, |it| it.cluster = Some(cluster))
             }
             Output::Fetch { blobs, .. } => self.fetch(id, blobs),
-            Output::WriteResultFile { blob, name, job } => {
-                self.write_result(id, blob, name, job.csv())
-            }
+            Output::PushResult(job, placement) => self.push_result(id, &job, placement),
             Output::Remove(blobs) => {
                 self.trace.note(self.now, id, "remove", || format!("{blobs:?}"));
+                self.watch_deletion(id, &blobs);
                 let (delay, life) = (self.write_time(id), self.life(id));
                 self.once_written(self.now + delay, life, move |sim| {
                     let disk = &mut sim.hosts[id].disk;
                     blobs.iter().for_each(|blob| disk.remove_blob(*blob));
+                    sim.watchers.deletions.ended(life, &blobs);
                     sim.handle_node(id, NodeEvent::Removed(blobs));
                 });
             }

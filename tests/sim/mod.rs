@@ -21,6 +21,7 @@ mod cluster;
 mod connections;
 mod controls;
 mod convergence;
+mod deletions;
 mod devices;
 mod disk;
 mod faults;

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::types::{Blob, BlobId, FileName};
-use crate::wire::client::{ChangeRequest, NodeRequest, Reply, Request};
-use crate::wire::store::UploadedFile;
+use crate::wire::client::{NodeRequest, Reply, Request};
+use crate::wire::store::{CatalogCommand, UploadedFile};
 
 use super::cluster::Sim;
 use super::faults::Fault;
@@ -174,8 +174,8 @@ impl Sim {
         files.iter().for_each(|file| self.clients.histories.adopt(file.blob.digest));
         self.trace.story(self.now, "adopt", || format!("{files:?}"));
         let request = self.request_id();
-        self.ask(chosen, Request::Change(request, ChangeRequest::Adopt(files)), |sim, _| {
-            sim.rebuild(true)
-        });
+        let change =
+            if files.is_empty() { CatalogCommand::Rebuilt } else { CatalogCommand::Adopt(files) };
+        self.ask(chosen, Request::Change(request, change.into()), |sim, _| sim.rebuild(true));
     }
 }

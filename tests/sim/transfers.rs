@@ -8,9 +8,11 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::store::upload::{Purpose, Upload, UploadOutput, Uploaded};
+use crate::store::upload::{Upload, UploadOutput};
 use crate::types::{BlobId, Digest, FileName, Time, Version};
 use crate::wire::client::{ReadRequest, Refusal, Reply, Request, UploadRequest};
+use crate::wire::peer::Change;
+use crate::wire::store::CatalogCommand;
 use crate::wire::store::Located;
 
 use super::clients::Content;
@@ -31,7 +33,7 @@ pub type PutHandler = Box<dyn FnOnce(&mut Sim, PutResult)>;
 type GetHandler = Box<dyn FnOnce(&mut Sim, bool)>;
 
 /// Gets the blobs of the last commit request.
-type UploadHandler = Box<dyn FnOnce(&mut Sim, &[BlobId], Result<Uploaded, Refusal>)>;
+type UploadHandler = Box<dyn FnOnce(&mut Sim, &[BlobId], Result<Reply, Refusal>)>;
 
 struct RunningUpload {
     upload: Upload,
@@ -76,19 +78,19 @@ impl Sim {
         let put = Put { host, files: files.clone(), history };
         let ended: UploadHandler =
             Box::new(move |sim, blobs, result| sim.end_put(put, blobs, result, done));
-        self.upload(host, files, Purpose::Store, ended);
+        self.upload(host, files, CatalogCommand::Put(Vec::new()).into(), ended);
     }
 
     pub fn upload(
         &mut self,
         host: HostId,
         files: Vec<Content>,
-        purpose: Purpose,
+        commit: Change,
         done: UploadHandler,
     ) {
         let described = files.iter().map(|file| (file.name.clone(), file.bytes.len() as u64));
         let id = self.request_id();
-        let upload = Upload::new(described.collect(), purpose, id);
+        let upload = Upload::new(described.collect(), commit, id);
         let running =
             RunningUpload { upload, host, files, blobs: Vec::new(), timer: None, done: Some(done) };
         self.drain_upload(&Rc::new(RefCell::new(running)));
@@ -167,7 +169,7 @@ impl Sim {
         &mut self,
         put: Put,
         blobs: &[BlobId],
-        result: Result<Uploaded, Refusal>,
+        result: Result<Reply, Refusal>,
         done: PutHandler,
     ) {
         let now = self.now;
@@ -175,10 +177,8 @@ impl Sim {
         let began = self.clients.histories.began(history[0]);
         self.watch_service("put", host, began, result.is_ok());
         let versions = match result {
-            Ok(Uploaded::Files(versions)) => versions,
-            Ok(Uploaded::Job(job)) => {
-                return self.violate("P7", format!("a put started job {job}"));
-            }
+            Ok(Reply::Located(versions)) => versions,
+            Ok(other) => return self.violate("P7", format!("a put was answered with {other:?}")),
             Err(refusal) => {
                 let is_certain =
                     matches!(refusal, Refusal::UnknownUpload | Refusal::TooFewCopies { .. });

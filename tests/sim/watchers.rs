@@ -160,6 +160,7 @@ pub struct Watchers {
     pub has_two_logs: bool,
     /// When good copies were lost or became corrupt.
     pub copies_lost_at: Vec<Time>,
+    pub deletions: super::deletions::Deletions,
     /// How many of the last checks are still running.
     pub auditing: usize,
     /// A hunt in which something never happens does not test it.

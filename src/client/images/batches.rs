@@ -7,14 +7,15 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, never, select};
+use indicatif::ProgressBar;
 
 use super::files::{Content, Image};
 use crate::client::nodes::Nodes;
 use crate::client::{Client, ClientError, ask, transfer};
-use crate::store::upload::Purpose;
-use crate::types::{Digest, FileName, JobId};
-use crate::wire::client::{ChangeRequest, PUT_FILES_MAX, ReadRequest, Refusal, Reply, SILENCE_MAX};
-use crate::wire::schedule::{Outcome, Wanted};
+use crate::types::{Digest, FileName, JobId, WallTime};
+use crate::wire::client::{PUT_FILES_MAX, ReadRequest, Refusal, Reply, SILENCE_MAX};
+use crate::wire::peer::Change;
+use crate::wire::schedule::{JobCommand, Outcome, Wanted};
 
 /// Images that a job has at least, unless there are no more, for each number of jobs that run already. The first rows come soon,
 /// and few jobs cost little. Two jobs end at about the same time, because they share the nodes evenly. The third one is read and
@@ -73,9 +74,12 @@ impl Batch {
         let files: Vec<_> = images.iter().map(describe).collect();
         let names = files.iter().map(|(name, _)| name.clone()).collect();
         let Order { model, title, wanted } = order.clone();
-        let purpose = Purpose::Classify { model, wanted, title };
-        let submit = |client: &mut Client| transfer::submit(client, files.clone(), purpose.clone());
-        let job = nodes.run(client, submit)?;
+        let (inputs, batch, at, bar) = (Vec::new(), 0, WallTime(0), ProgressBar::hidden());
+        let attend = Change::Job(JobCommand::Attend { model, wanted, title, inputs, batch, at });
+        let submit = |it: &mut Client| transfer::upload(it, files.clone(), attend.clone(), &bar);
+        let Reply::Submitted(job) = nodes.run(client, submit)? else {
+            return Err(client.unexpected());
+        };
         Ok(Batch { job, names, images })
     }
 
@@ -118,7 +122,7 @@ impl Batch {
 
     /// Makes the cluster forget the job and its inputs.
     fn end(self, client: &mut Client, nodes: &mut Nodes) -> Result<(), ClientError> {
-        let finish = |client: &mut Client| client.change(ChangeRequest::Finish(self.job));
+        let finish = |client: &mut Client| client.change(JobCommand::Finish(self.job));
         match nodes.run(client, finish) {
             Ok(_) | Err(ClientError::Refused(Refusal::UnknownJob(_))) => Ok(()),
             Err(error) => Err(error),
@@ -251,7 +255,7 @@ impl Drop for Computation<'_> {
             _ => None,
         });
         for batch in self.batches.drain(..).chain(unread) {
-            let end = ChangeRequest::Finish(batch.job);
+            let end = JobCommand::Finish(batch.job);
             if self.client.change(end).is_err() {
                 return;
             }

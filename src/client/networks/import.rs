@@ -12,8 +12,9 @@ use crate::models::manifest::{Architecture, Manifest};
 use crate::models::onnx::{self, Wishes};
 use crate::terminal;
 use crate::types::{Digest, FileName};
-use crate::wire::client::{ChangeRequest, PublishedModel, Refusal};
+use crate::wire::client::{PublishedModel, Refusal};
 use crate::wire::schedule::Model;
+use crate::wire::store::CatalogCommand;
 
 /// Names that are tried for a network.
 const NAMES_MAX: usize = 1_000;
@@ -72,7 +73,7 @@ pub fn import(
             let files = ["onnx", "toml"].map(|it| FileName::new(&format!("models/{name}.{it}")));
             let files = files.into_iter().collect::<Result<_, _>>()?;
             // The user needs the first error.
-            let _ = client.change(ChangeRequest::Delete(files));
+            let _ = client.change(CatalogCommand::Delete(files));
         }
     }
     published

@@ -30,10 +30,8 @@ use super::{Client, ClientError, ask};
 use crate::models::manifest::{self, Manifest};
 use crate::terminal;
 use crate::types::{Digest, FileName};
-use crate::wire::client::{
-    ChangeRequest, NodeRequest, PublishedModel, ReadRequest, Refusal, Reply,
-};
-use crate::wire::schedule::{Model, ModelFiles};
+use crate::wire::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
+use crate::wire::schedule::{JobCommand, Model, ModelFiles};
 use crate::wire::store::Located;
 
 /// Others may store files with the same name at the same time.
@@ -118,7 +116,7 @@ pub fn remove(client: &mut Client, name: &str) -> Result<(), ClientError> {
         transfer::put_one(client, Content::Bytes(Default::default(), Digest::of(&[])), &file)?;
     }
     let was_kept = local_manifests::forget(name);
-    match client.change(ChangeRequest::RemoveModel(name.into())) {
+    match client.change(JobCommand::Remove(name.into())) {
         Err(ClientError::Refused(Refusal::UnknownModel { .. })) if was_kept => Ok(()),
         result => result.map(drop),
     }
@@ -198,7 +196,7 @@ pub fn publish(
         }
         std::thread::sleep(POLL_PERIOD);
     }
-    let publish = |model| ChangeRequest::Publish { model, is_new };
+    let publish = |model| JobCommand::Publish { model, is_new };
     let version = ask!(client.change(publish(model.clone())), Reply::Published)?;
     Ok(PublishedModel { model, version, weights: files.weights, manifest: files.manifest })
 }

@@ -8,7 +8,7 @@ mod download;
 mod upload;
 
 pub use download::{Downloaded, LocalFiles, get, read};
-pub use upload::{Content, put, put_one, submit};
+pub use upload::{Content, put, put_one, upload};
 
 use super::{Client, ClientError, ask};
 use crate::types::{FileName, Version};

@@ -14,12 +14,12 @@ use crossbeam_channel::{Sender, bounded};
 use indicatif::ProgressBar;
 
 use crate::client::{Client, ClientError, progress};
-use crate::store::upload::{Purpose, Transfer, Upload, UploadOutput, Uploaded};
-use crate::types::{BlobId, Digest, FileName, JobId, Time, Version};
+use crate::store::upload::{Transfer, Upload, UploadOutput};
+use crate::types::{BlobId, Digest, FileName, Time, Version};
 use crate::wire::client::{Refusal, Reply, UploadRequest};
-use crate::wire::peer::BlobHeader;
+use crate::wire::peer::{BlobHeader, Change};
 use crate::wire::push::{News, PushSink, Source, push};
-use crate::wire::store::Located;
+use crate::wire::store::{CatalogCommand, Located};
 use crate::wire::{CHUNK_MAX, Dialer, WireError};
 
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -118,34 +118,24 @@ pub fn put(
     files: Vec<(FileName, Content)>,
     bar: &ProgressBar,
 ) -> Result<Vec<(Version, Located)>, ClientError> {
-    match upload(client, files, Purpose::Store, bar)? {
-        Uploaded::Files(versions) => Ok(versions),
-        Uploaded::Job(_) => Err(client.unexpected()),
-    }
+    let commit = CatalogCommand::Put(Vec::new()).into();
+    let Reply::Located(versions) = upload(client, files, commit, bar)? else {
+        return Err(client.unexpected());
+    };
+    Ok(versions)
 }
 
-/// Starts an attended job on `files`, at most [`crate::wire::client::PUT_FILES_MAX`].
-pub fn submit(
+/// Uploads `files`, and returns the reply to `commit`, which gets them.
+pub fn upload(
     client: &mut Client,
     files: Vec<(FileName, Content)>,
-    purpose: Purpose,
-) -> Result<JobId, ClientError> {
-    match upload(client, files, purpose, &ProgressBar::hidden())? {
-        Uploaded::Job(job) => Ok(job),
-        Uploaded::Files(_) => Err(client.unexpected()),
-    }
-}
-
-fn upload(
-    client: &mut Client,
-    files: Vec<(FileName, Content)>,
-    purpose: Purpose,
+    commit: Change,
     bar: &ProgressBar,
-) -> Result<Uploaded, ClientError> {
+) -> Result<Reply, ClientError> {
     let started = Instant::now();
     let now = || Time(started.elapsed().as_nanos() as u64);
     let described = files.iter().map(|(name, content)| (name.clone(), content.bytes()));
-    let mut upload = Upload::new(described.collect(), purpose, client.request_id());
+    let mut upload = Upload::new(described.collect(), commit, client.request_id());
     let (mut local_error, mut target_error) = (None, None);
     let files: Arc<[(FileName, Content)]> = files.into();
     let (sender, events) = bounded(EVENTS_MAX);

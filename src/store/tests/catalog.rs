@@ -12,7 +12,7 @@ use crate::wire::store::CatalogCommand;
 /// `rebuild` adds newer blobs to the catalog. It must not bring a deleted file back.
 #[test]
 fn the_newest_blob_is_remembered_after_its_file_is_deleted() {
-    let mut catalog = Catalog::new();
+    let mut catalog = Catalog::default();
     catalog.apply(&put("a", blob(1, 7), &[1]));
     catalog.apply(&CatalogCommand::Delete(vec![name("a")]));
     let copy: Catalog = crate::wire::decode(&crate::wire::encode(&catalog)).expect("decoded");
@@ -22,7 +22,7 @@ fn the_newest_blob_is_remembered_after_its_file_is_deleted() {
 /// Two catalogs with the same beginning, as after a `rebuild` on one side of a cut network.
 #[test]
 fn a_catalog_tells_deleted_versions_from_those_that_it_never_had() {
-    let mut ours = Catalog::new();
+    let mut ours = Catalog::default();
     ours.apply(&put("deleted", blob(1, 0), &[1]));
     ours.apply(&put("kept", blob(1, 1), &[1]));
     let mut theirs = ours.clone();
@@ -39,7 +39,7 @@ fn a_catalog_tells_deleted_versions_from_those_that_it_never_had() {
 
 #[test]
 fn keep_limits_the_versions_of_each_file() {
-    let mut catalog = Catalog::new();
+    let mut catalog = Catalog::default();
     for number in 0..4 {
         catalog.apply(&put("a", blob(1, number), &[1]));
     }
@@ -66,7 +66,7 @@ fn keep_limits_the_versions_of_each_file() {
 
 #[test]
 fn pin_reaches_each_blob_once_in_any_order() {
-    let mut catalog = Catalog::new();
+    let mut catalog = Catalog::default();
     let wanted = [3, 4, 5, 9, 0, 1, 7, 6, 20, 2];
     for number in wanted.iter().filter(|number| **number != 7) {
         catalog.apply(&put(&format!("x{number}"), blob(1, *number), &[1]));
@@ -87,7 +87,7 @@ fn pin_reaches_each_blob_once_in_any_order() {
 
 #[test]
 fn a_data_set_lists_newest_versions_in_natural_order() {
-    let mut catalog = Catalog::new();
+    let mut catalog = Catalog::default();
     let files = ["lenet10.png", "lenet2.png", "lenet.jpg", "len.png", "3.csv", "30.csv", "3x.csv"];
     for (i, file) in files.iter().enumerate() {
         catalog.apply(&put(file, blob(1, i as u64), &[1]));
@@ -112,7 +112,7 @@ fn a_data_set_lists_newest_versions_in_natural_order() {
 
 #[test]
 fn changes_are_remembered_up_to_a_bound() {
-    let mut catalog = Catalog::new();
+    let mut catalog = Catalog::default();
     catalog.apply(&put("a", blob(1, 0), &[1]));
     let then = catalog.revision();
     catalog.apply(&put("b", blob(1, 1), &[1]));
@@ -216,7 +216,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #[test]
     fn agrees_with_a_naive_model(steps in prop::collection::vec(step(), 0..80)) {
-        let mut catalog = Catalog::new();
+        let mut catalog = Catalog::default();
         let mut model = Model::default();
         for step in &steps {
             match (step, model.step(step)) {

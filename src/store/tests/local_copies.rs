@@ -15,7 +15,7 @@ struct Node {
 
 impl Node {
     fn new(held: &[BlobId]) -> Node {
-        Node { replica: LocalCopies::new(server(ME), held.to_vec()), catalog: Catalog::new() }
+        Node { replica: LocalCopies::new(server(ME), held.to_vec()), catalog: Catalog::default() }
     }
 
     /// Returns the copies to delete.
@@ -113,7 +113,8 @@ fn all_unlisted_copies_are_asked_about_in_turn() {
         node.apply(&put(&id.to_string(), *id, &[2, 3]));
     }
     assert_eq!(node.replica.ask_of_unlisted(1), held[..MISSING_MAX]);
-    assert_eq!(node.replica.ask_of_unlisted(2), held[MISSING_MAX..]);
+    let round = [&held[MISSING_MAX..], &held[..MISSING_MAX - 1]].concat();
+    assert_eq!(node.replica.ask_of_unlisted(2), round);
     assert_eq!(node.replica.ask_of_unlisted(3), held[..MISSING_MAX]);
 }
 
@@ -129,7 +130,7 @@ fn orders_are_bounded() {
         replica.handle_fetched(vec![(blob(1, 0), true), (blob(1, 1), false), (blob(7, 7), true)]);
     assert_eq!((report.stored, report.missing), (vec![blob(1, 0)], vec![blob(1, 1)]));
     assert!(!replica.holds(&blob(7, 7)), "never ordered");
-    replica.check_invariants(&Catalog::new());
+    replica.check_invariants(&Catalog::default());
 }
 
 #[test]
@@ -178,7 +179,7 @@ fn a_catalog_that_starts_over_deletes_nothing_by_itself() {
     }
     assert_eq!(node.replica.ask_of_unlisted(1), []);
     // The leader has another log, in which `lost` was never put.
-    node.catalog = Catalog::new();
+    node.catalog = Catalog::default();
     node.replica.handle_restored();
     node.replica.check_invariants(&node.catalog);
     assert_eq!(node.apply(&put("a", kept, &[ME, 2])), []);

@@ -3,13 +3,54 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{blob, candidates, server, servers, upload, view};
-use crate::store::new_files::{NewFiles, Progress};
+use super::{NOBODY, blob, candidates, server, servers, upload, view};
+use crate::store::planner::{self, Orders, Planner};
+use crate::store::{Candidates, Catalog, Ring};
 use crate::types::{BlobId, Server, StorageId, Time, View};
 use crate::wire::client::Refusal;
-use crate::wire::store::Located;
+use crate::wire::store::{Located, UploadedFile};
 
 const NOW: Time = Time(1_000);
+
+/// A planner with the files of one commit.
+struct NewFiles(Planner, planner::NewFiles);
+
+#[derive(Debug, PartialEq)]
+enum Progress {
+    Copying(Orders),
+    Complete(Vec<UploadedFile>),
+    Failed(Refusal),
+}
+
+impl NewFiles {
+    fn new(files: Vec<UploadedFile>) -> NewFiles {
+        let mut planner = Planner::default();
+        let files = planner.add_new(&files);
+        NewFiles(planner, files)
+    }
+
+    fn advance(&mut self, now: Time, members: &Candidates) -> Progress {
+        let mut orders = Orders::new();
+        self.0.handle_timeout(now);
+        match self.0.advance(
+            now,
+            &mut self.1,
+            (members, &Ring::new(members.view, &NOBODY)),
+            &mut orders,
+        ) {
+            Some(ended) => ended.map_or_else(Progress::Failed, Progress::Complete),
+            None => Progress::Copying(orders),
+        }
+    }
+
+    fn handle_stored(&mut self, from: &Server, blobs: &[BlobId]) {
+        self.0.handle_stored(from, blobs, &Catalog::default(), &View::default());
+    }
+
+    fn handle_missing(&mut self, from: &Server, blobs: &[BlobId]) {
+        self.0.handle_missing(NOW, from, blobs, &Catalog::default());
+    }
+}
 
 /// The blobs that each member is to copy.
 fn orders(files: &mut NewFiles, now: Time, view: &View) -> BTreeMap<Server, Vec<BlobId>> {
@@ -53,7 +94,7 @@ fn many_files_are_ordered_together_and_again_until_they_are_there() {
     let order = BTreeMap::from([(server(3), blobs.clone())]);
     assert_eq!(orders(&mut files, NOW, &all), order);
     assert_eq!(orders(&mut files, NOW, &all), BTreeMap::new(), "not at once");
-    let later = files.poll_timeout();
+    let later = files.1.poll_timeout();
     assert_eq!(orders(&mut files, later, &all), order, "it may be lost");
     files.handle_stored(&server(3), &blobs[1..]);
     assert_eq!(orders(&mut files, later, &all), BTreeMap::new(), "one is on its way");

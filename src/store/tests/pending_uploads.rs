@@ -44,8 +44,7 @@ fn commit(text: &str, blob: BlobId, replicas: &[Server]) -> Vec<UploadedFile> {
 fn ids_are_of_the_term_and_never_repeat() {
     let mut uploads = PendingUploads::new(Term(7));
     assert_eq!(begin(&mut uploads, "a", &[1, 2]).blob, blob(7, 0));
-    assert_eq!(uploads.next_blob(), blob(7, 1));
-    assert_eq!(begin(&mut uploads, "a", &[1, 2]).blob, blob(7, 2));
+    assert_eq!(begin(&mut uploads, "a", &[1, 2]).blob, blob(7, 1));
 }
 
 #[test]
@@ -66,8 +65,6 @@ fn invalid_and_excess_uploads_are_refused() {
         let begun = begin_all(&mut uploads, names, &question(1), &view(1, live, &[]));
         begun.map(|placements| placements.len())
     };
-    let reserved = begin(vec![name("a"), name("007.csv")], &[1]);
-    assert_eq!(reserved, Err(Refusal::Reserved(name("007.csv"))));
     let files = |count| vec![name("a"); count];
     let too_many = begin(files(PUT_FILES_MAX + 1), &[1]);
     assert!(matches!(too_many, Err(Refusal::BadArgument(_))));
@@ -87,7 +84,7 @@ fn a_repeated_begin_starts_nothing_new() {
     let names = || vec![name("a"), name("b")];
     let mut begin = |asked: &BeginId, live: &View| {
         let begun = begin_all(&mut uploads, names(), asked, live);
-        (begun.expect("begins"), uploads.len())
+        (begun.expect("begins"), uploads.count())
     };
     let (first, pending) = begin(&asked, &live);
     assert_eq!(pending, 2);
@@ -168,7 +165,7 @@ fn idle_uploads_expire_but_not_those_in_the_log() {
     assert!(uploads.has(&idle));
     uploads.handle_timeout(due);
     assert!(!uploads.has(&idle));
-    assert_eq!((uploads.len(), uploads.poll_timeout()), (1, None));
+    assert_eq!((uploads.count(), uploads.poll_timeout()), (1, None));
     assert!(uploads.has(&proposed));
 }
 
@@ -181,7 +178,7 @@ fn an_upload_is_abandoned_when_the_node_of_its_client_is_gone() {
     let files = commit("b", proposed, &[server(0)]);
     assert_eq!(uploads.commit(NOW, &files), Ok(()));
     uploads.handle_view(&view(2, &[0, 1], &[]));
-    assert_eq!(uploads.len(), 3);
+    assert_eq!(uploads.count(), 3);
     let mut restarted = view(3, &[0, 1], &[]);
     let member = restarted.members.get_mut(&server(1).node).unwrap();
     member.joined.0 += 1;

@@ -10,7 +10,7 @@ use crate::types::{Member, Server, View, ring_position};
 fn placed(name: &str, live: &[u64], suspect: &[u64], exclude: &[u64], count: usize) -> Vec<Server> {
     let (view, exclude) = (view(1, live, suspect), servers(exclude));
     let ring = Ring::new(&view, &NOBODY);
-    let targets = ring.targets(name, [], |server| !exclude.contains(server), count);
+    let targets = ring.targets(name, [], |it| (!exclude.contains(it)).then_some(false), count);
     targets.into_iter().map(Member::server).collect()
 }
 

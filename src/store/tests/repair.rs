@@ -1,12 +1,12 @@
-//! Decisions of the repair planner that the simulator cannot judge: order, pace and rare reports.
+//! Decisions of the planner that the simulator cannot judge: order, pace and rare reports.
 //! The simulator checks the result: the number of copies, their machines, and that no surplus stays.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{blob, first_targets, name, put, server, servers, upload, view, view_of_machines};
-use crate::store::repair::{TARGET_BLOBS_MAX, TARGET_BYTES_MAX};
-use crate::store::{Catalog, Repair, RepairOutput};
-use crate::types::{BlobId, Condition, DiskState, Term, Time, View};
+use crate::store::planner::{Orders, Planner, TARGET_BLOBS_MAX, TARGET_BYTES_MAX};
+use crate::store::{Candidates, Catalog};
+use crate::types::{BlobId, Condition, DiskState, Server, Term, Time, View};
 use crate::wire::store::{CatalogCommand, ReplicaChange};
 
 const FIRST: BlobId = BlobId { term: Term(1), counter: 0 };
@@ -14,7 +14,8 @@ const FIRST: BlobId = BlobId { term: Term(1), counter: 0 };
 /// The planner with its inputs. Members are known by their numbers.
 #[derive(Default)]
 struct Leader {
-    repair: Repair,
+    planner: Planner,
+    unreachable: BTreeSet<Server>,
     catalog: Catalog,
     view: View,
     now: Time,
@@ -37,21 +38,19 @@ impl Leader {
         leader
     }
 
-    /// Plans until nothing more is due at once.
+    /// Plans until nothing more is due at once, or a change must be applied.
     fn plan(&mut self) -> Plan {
         let mut plan = Plan::default();
         for _ in 0..100 {
-            for output in self.repair.plan(self.now, &self.catalog, &self.view) {
-                match output {
-                    RepairOutput::Pull { to, blobs } => {
-                        let orders = plan.orders.entry(to.storage.0 as u64).or_default();
-                        orders.extend(blobs.iter().map(|it| it.blob.id));
-                    }
-                    RepairOutput::Change(changes) => plan.changes.extend(changes),
-                }
+            let (members, mut orders) =
+                (Candidates::new(&self.view, &self.unreachable), Orders::new());
+            self.planner.handle_timeout(self.now);
+            plan.changes = self.planner.plan(self.now, &self.catalog, &members, &mut orders);
+            for (to, blobs) in orders {
+                let orders = plan.orders.entry(to.storage.0 as u64).or_default();
+                orders.extend(blobs.iter().map(|it| it.blob.id));
             }
-            self.repair.check_invariants();
-            if self.repair.poll_timeout() != Some(Time(0)) {
+            if self.planner.poll_timeout(plan.changes.is_empty()) != Some(Time(0)) {
                 return plan;
             }
         }
@@ -69,28 +68,32 @@ impl Leader {
     fn wait(&mut self) -> u64 {
         assert!(self.targets().is_empty(), "it did not wait");
         let before = self.now;
-        self.now = self.repair.poll_timeout().expect("a deadline");
+        self.now = self.planner.poll_timeout(true).expect("a deadline");
         self.now.since(before).as_secs()
     }
 
+    /// Returns the changes that follow from the report.
     fn stored(&mut self, from: u64, blobs: &[BlobId]) -> Vec<ReplicaChange> {
-        let Leader { repair, now, .. } = self;
-        repair.handle_stored(*now, &server(from), blobs, &self.catalog, &self.view)
+        self.planner.handle_stored(&server(from), blobs, &self.catalog, &self.view);
+        self.plan().changes
     }
 
-    fn missing(&mut self, from: u64, blobs: &[BlobId]) -> Vec<ReplicaChange> {
-        let Leader { repair, now, .. } = self;
-        repair.handle_missing(*now, &server(from), blobs, &self.catalog, &self.view)
+    fn missing(&mut self, from: u64, blobs: &[BlobId]) -> Plan {
+        self.planner.handle_missing(self.now, &server(from), blobs, &self.catalog);
+        self.plan()
     }
 
     fn apply(&mut self, changes: Vec<ReplicaChange>) {
         self.catalog.apply(&CatalogCommand::Replicas(changes));
     }
 
-    /// A member reports copies, and the catalog lists them.
-    fn copy(&mut self, from: u64, blobs: &[BlobId]) {
-        let changes = self.stored(from, blobs);
+    /// A member reports copies, and the catalog lists them. Returns the blobs that it must copy next.
+    fn copy(&mut self, from: u64, blobs: &[BlobId]) -> Vec<BlobId> {
+        self.planner.handle_stored(&server(from), blobs, &self.catalog, &self.view);
+        let Plan { mut orders, changes } = self.plan();
+        assert_eq!(changes.len(), blobs.len());
         self.apply(changes);
+        orders.remove(&from).unwrap_or_default()
     }
 
     /// The condition of a member, in a new view.
@@ -141,8 +144,8 @@ fn a_late_order_moves_no_other_copy() {
 fn a_leaving_member_is_a_source_but_no_target_and_no_holder() {
     let mut leader = Leader::new(&[&[0, 1, 2, 3], &[0]], &[0, 1, 2, 3, 4]);
     leader.condition(0).is_leaving = true;
-    let under = leader.repair.under_replicated(&leader.catalog, &leader.view);
-    assert_eq!(under.count(), 2);
+    let under = leader.catalog.records().filter_map(|it| leader.planner.shortage(it, &leader.view));
+    assert_eq!(under.collect::<Vec<_>>(), [(3, 4), (0, 4)]);
     assert_eq!(leader.targets(), [1, 2, 3, 4]);
     leader.copy(4, &[FIRST]);
     assert_eq!(leader.plan().changes, [], "the fifth copy is no surplus");
@@ -151,20 +154,15 @@ fn a_leaving_member_is_a_source_but_no_target_and_no_holder() {
 }
 
 #[test]
-fn an_ordered_copy_replaces_a_dead_one_and_is_proposed_until_it_is_listed() {
+fn only_an_ordered_copy_replaces_a_dead_one() {
     let mut leader = Leader::new(&[&[0, 1, 2, 9]], &[0, 1, 2, 3]);
-    assert_eq!(leader.stored(3, &[FIRST]), [], "not ordered");
-    leader.plan();
+    assert_eq!(leader.stored(3, &[FIRST]), [], "it was ordered after this report");
     let changes = leader.stored(3, &[FIRST]);
     assert_eq!(changes[0].add, servers(&[3]));
     assert_eq!(changes[0].remove, servers(&[9]));
-    assert_eq!(leader.stored(3, &[FIRST]), [], "once");
-    leader.wait();
-    let again = leader.plan();
-    assert!(again.changes == changes && again.orders.is_empty());
     leader.apply(changes);
-    assert!(leader.targets().is_empty());
-    assert_eq!(leader.repair.poll_timeout(), None, "nothing is left to do");
+    assert_eq!(leader.stored(3, &[FIRST]), [], "once");
+    assert_eq!(leader.planner.poll_timeout(true), None, "nothing is left to do");
     let mut leader = Leader::new(&[&[0, 1]], &[2]);
     assert_eq!(leader.stored(2, &[FIRST]).len(), 1, "the last copy counts");
 }
@@ -178,9 +176,11 @@ fn surplus_copies_go_in_ring_order_after_those_of_suspects_but_never_below_four(
     assert_eq!(surplus[0].remove, [ring[4].server()]);
     // One of the four turns out to be missing before the removal is in the log.
     let first = ring[0].storage.0 as u64;
-    let lost = leader.missing(first, &[FIRST]);
-    assert_eq!(leader.plan().changes, []);
-    leader.apply([surplus, lost].concat());
+    leader.planner.handle_missing(leader.now, &server(first), &[FIRST], &leader.catalog);
+    leader.apply(surplus);
+    let lost = leader.plan().changes;
+    assert_eq!(lost[0].remove, [server(first)]);
+    leader.apply(lost);
     assert_eq!(leader.targets().len(), 1, "back to four");
     let mut leader = Leader::new(&[&all], &all);
     leader.view = view(1, &all, &[first]);
@@ -190,8 +190,7 @@ fn surplus_copies_go_in_ring_order_after_those_of_suspects_but_never_below_four(
 #[test]
 fn a_copy_is_released_only_where_there_are_enough_and_nothing_names_it() {
     let is_released = |it: &Leader, from| {
-        let (from, asked) = (server(from), [FIRST, blob(9, 9)]);
-        it.repair.releasable(&from, &asked, &it.catalog, &it.view) == [FIRST]
+        it.planner.may_release(&server(from), it.catalog.record(&FIRST).expect("listed"), &it.view)
     };
     let all = [0, 1, 2, 3, 4];
     let full = Leader::new(&[&[0, 1, 2, 3]], &all);
@@ -202,7 +201,7 @@ fn a_copy_is_released_only_where_there_are_enough_and_nothing_names_it() {
     assert_eq!(short.targets(), [4]);
     (short.catalog, short.view) = (full.catalog, full.view);
     assert!(!is_released(&short, 4), "it is ordered");
-    assert_eq!(short.stored(4, &[FIRST]).len(), 1);
+    short.planner.handle_stored(&server(4), &[FIRST], &short.catalog, &short.view);
     assert!(!is_released(&short, 4), "it is about to be listed");
 }
 
@@ -211,10 +210,8 @@ fn orders_are_bounded_by_blobs_and_by_bytes() {
     let mut leader = Leader::new(&[&[0][..]; 200], &[0, 1]);
     let first = &leader.plan().orders[&1];
     assert_eq!(first.len(), TARGET_BLOBS_MAX);
-    leader.copy(1, &first[..10]);
-    assert!(leader.targets().is_empty(), "not for a few");
-    leader.copy(1, &first[10..TARGET_BLOBS_MAX / 2]);
-    assert_eq!(leader.plan().orders[&1].len(), TARGET_BLOBS_MAX / 2);
+    assert_eq!(leader.copy(1, &first[..10]), [], "not for a few");
+    assert_eq!(leader.copy(1, &first[10..TARGET_BLOBS_MAX / 2]).len(), TARGET_BLOBS_MAX / 2);
 
     let mut leader = Leader::new(&[], &[0, 1]);
     for (counter, tenths) in [(0, 100), (1, 6), (2, 6)] {
@@ -222,9 +219,9 @@ fn orders_are_bounded_by_blobs_and_by_bytes() {
         file.blob.bytes = TARGET_BYTES_MAX / 10 * tenths;
         leader.catalog.apply(&CatalogCommand::Put(vec![file]));
     }
-    for id in [0, 1, 2].map(|counter| blob(1, counter)) {
-        assert_eq!(leader.plan().orders[&1], [id], "one at a time");
-        leader.copy(1, &[id]);
+    assert_eq!(leader.plan().orders[&1], [FIRST]);
+    for counter in [0, 1] {
+        assert_eq!(leader.copy(1, &[blob(1, counter)]), [blob(1, counter + 1)], "one at a time");
     }
 }
 
@@ -239,18 +236,19 @@ fn a_silent_or_dead_member_loses_its_orders_to_another() {
 }
 
 #[test]
-fn a_failed_copy_is_retried_with_backoff_at_each_member_in_turn() {
+fn a_failed_copy_goes_to_the_next_member_and_each_member_pauses_longer() {
     let mut leader = Leader::new(&[&[0, 1, 2, 9]], &[0, 1, 2, 3, 4, 5]);
-    let mut fail = || {
-        let target = leader.targets()[0];
-        assert_eq!(leader.missing(target, &[FIRST]), []);
-        (target, leader.wait())
-    };
-    let (asked, waits): (Vec<u64>, Vec<u64>) = (0..6).map(|_| fail()).unzip();
-    assert_eq!(waits[..4], [1, 2, 4, 8]);
-    for round in asked.chunks(3) {
-        assert_eq!(BTreeSet::from_iter(round), [&3, &4, &5].into());
+    let mut waits = Vec::new();
+    for _ in 0..4 {
+        let (mut next, mut asked) = (leader.targets().pop(), BTreeSet::new());
+        while let Some(target) = next {
+            assert!(asked.insert(target), "{target} got no pause");
+            next = leader.missing(target, &[FIRST]).orders.into_keys().next();
+        }
+        assert_eq!(asked, [3, 4, 5].into());
+        waits.push(leader.wait());
     }
+    assert_eq!(waits, [1, 2, 4, 8]);
 }
 
 #[test]
@@ -258,7 +256,7 @@ fn one_failed_copy_does_not_order_the_others_twice() {
     let mut leader = Leader::new(&[&[0]], &[0, 1, 2, 3]);
     assert_eq!(leader.targets(), [1, 2, 3]);
     for failed in 1..=3 {
-        assert_eq!(leader.missing(failed, &[FIRST]), []);
+        assert!(leader.missing(failed, &[FIRST]).orders.is_empty());
         leader.wait();
         assert_eq!(leader.targets(), [failed]);
     }
@@ -270,22 +268,22 @@ fn files_that_no_member_can_take_hold_up_no_others() {
     leader.catalog.apply(&put("newer", blob(2, 0), &[0, 1, 3]));
     leader.condition(3).disk = DiskState::Full;
     assert_eq!(leader.plan().orders, [(2, vec![blob(2, 0)])].into());
-    leader.repair.handle_unreachable([server(3)].into());
+    leader.unreachable = [server(3)].into();
     leader.condition(3).disk = DiskState::Ok;
     assert!(leader.targets().is_empty());
-    leader.repair.handle_unreachable(BTreeSet::new());
+    leader.unreachable.clear();
     assert_eq!(leader.plan().orders[&3].len(), TARGET_BLOBS_MAX);
 }
 
 #[test]
 fn a_lost_copy_is_removed_unless_it_is_the_last() {
     let mut leader = Leader::new(&[&[0, 1, 9]], &[0, 1]);
-    let changes = leader.missing(0, &[FIRST, blob(5, 5)]);
+    let changes = leader.missing(0, &[FIRST, blob(5, 5)]).changes;
     assert_eq!((changes.len(), &changes[0].remove), (1, &servers(&[0])));
-    assert_eq!(leader.missing(0, &[FIRST]), [], "once");
-    assert_eq!(leader.missing(1, &[FIRST]), [], "the last live copy stays");
-    assert!(leader.targets().is_empty(), "nothing is copied from it");
     leader.apply(changes);
+    let last = leader.missing(1, &[FIRST]);
+    assert_eq!(last.changes, [], "the last live copy stays");
+    assert!(last.orders.is_empty(), "nothing is copied from it");
     leader.wait();
     assert_eq!(leader.targets(), [0], "the report may have been outdated");
 }
@@ -299,7 +297,6 @@ fn pinned_blobs_of_deleted_files_are_repaired_and_forgotten_ones_are_not() {
     let delete = CatalogCommand::Delete(vec![name("a")]);
     leader.catalog.apply(&delete);
     leader.plan();
-    assert_eq!(leader.repair.in_flight(), 1);
     let changes = leader.stored(1, both);
     assert_eq!((changes.len(), changes[0].blob), (1, FIRST));
 }

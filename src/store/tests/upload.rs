@@ -1,17 +1,19 @@
 //! How the client's side of a put reacts to each reply. The simulator runs it against real nodes.
 
 use super::{blob, member, name};
-use crate::store::upload::{ATTEMPTS_MAX, Purpose};
+use crate::store::upload::ATTEMPTS_MAX;
 use crate::store::{Upload, UploadOutput};
 use crate::types::{Digest, MemberState, RequestId, Time};
 use crate::wire::client::{Placement, Refusal, Reply, Request};
+use crate::wire::store::CatalogCommand;
 
 const ID: RequestId = RequestId { client: 5, sequence: 10 };
 
 /// Uploads `files` files, and returns what the upload did, in words. It gets `replies` to its requests, and
 /// ends when they run out. `stores` says whether the targets store the files.
 fn transcript(files: usize, replies: Vec<Reply>, stores: bool) -> String {
-    let mut upload = Upload::new(vec![(name("a"), 1); files], Purpose::Store, ID);
+    let mut upload =
+        Upload::new(vec![(name("a"), 1); files], CatalogCommand::Put(Vec::new()).into(), ID);
     let (mut now, mut replies, mut words) = (Time(0), replies.into_iter(), Vec::new());
     loop {
         match upload.poll_output() {

@@ -1,7 +1,7 @@
 //! `make bench-sdfs`: SDFS on six nodes that share this machine's disk. Each figure is compared
 //! with what plain file operations need in the same run.
 //!
-//! `PARTS` selects from `files`, `sparse`, `small`, `repair` and `beside` (jobs during a repair).
+//! `PARTS` selects from `files`, `sparse`, `small`, `planner`, `repair` and `beside` (jobs during a repair).
 //! `ROUNDS` (5) is the number of repetitions, of which the median counts. The times include the
 //! start of `dlc`.
 
@@ -10,6 +10,7 @@ mod client;
 mod files;
 mod jobs_during_repair;
 mod limits;
+mod planner;
 mod repair;
 mod small;
 mod sparse;
@@ -28,10 +29,11 @@ const GROWTH_MAX: u64 = 64;
 fn main() {
     let wanted: Vec<String> = std::env::args().skip(1).collect();
     type Measure = fn(&Path);
-    let parts: [(&str, Measure); 5] = [
+    let parts: [(&str, Measure); 6] = [
         ("files", files::measure),
         ("sparse", sparse::measure),
         ("small", small::measure),
+        ("planner", planner::measure),
         ("repair", repair::measure),
         ("beside", jobs_during_repair::measure),
     ];

@@ -99,9 +99,10 @@ impl Sim {
         let talk =
             |a: HostId, b: HostId| self.network.connects(a, b) && self.network.connects(b, a);
         let reaches_leader = |id: HostId| leader.is_none_or(|leader| talk(id, leader));
-        // What two nodes cannot send each other, they get through others, as long as there is a leader that both reach.
+        // What two nodes cannot send each other, they get through a leader that both reach. A file needs its disk for that.
+        let passes_on = leader.is_some_and(|leader| self.is_disk_healthy(leader, self.now));
         let has_way = |a: HostId, b: HostId| {
-            talk(a, b) || (leader.is_some() && reaches_leader(a) && reaches_leader(b))
+            talk(a, b) || (passes_on && reaches_leader(a) && reaches_leader(b))
         };
         // Drop the nodes with the most blocked links, until all others reach each other.
         loop {

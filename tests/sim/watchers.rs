@@ -43,8 +43,8 @@ const DISK_HANGS: Duration = Duration::from_millis(3_950);
 /// P3: the leader stops waiting for a member that it alone cannot reach. The cores allow 6 s since its last
 /// answer. A lost packet may have held back the answers just before the cut.
 const UNREACHABLE: Duration = Duration::from_millis(5_200);
-/// After a cut, a leader hears from all members within this time.
-const HEARD_AGAIN: Duration = Duration::from_millis(500);
+/// After a cut, a leader hears from all members within this time: an attempt to connect times out, and the next one follows a pause.
+const HEARD_AGAIN: Duration = Duration::from_millis(1_500);
 /// A good disk finishes every write within this time.
 const DISK_USUAL: Duration = Duration::from_millis(500);
 /// P3: all nodes know within this time that a disk works again.

@@ -7,12 +7,15 @@ use std::process::Stdio;
 use test_support::digits::{Split, write_digits};
 use test_support::{Cluster, TIMEOUT, dlc_command, wait_until, write_examples};
 
-/// How many images the nodes have classified.
-fn inferences(cluster: &Cluster) -> u64 {
+/// The sum of a counter over all nodes.
+fn total(cluster: &Cluster, counter: &str) -> u64 {
     let nodes = cluster.nodes.keys();
     let stats = nodes.map(|node| cluster.json(node, &["stats"]));
-    let classified = stats.map(|stats| stats["images_classified"].as_u64().unwrap());
-    classified.sum()
+    stats.map(|stats| stats[counter].as_u64().unwrap()).sum()
+}
+
+fn inferences(cluster: &Cluster) -> u64 {
+    total(cluster, "images_classified")
 }
 
 #[test]
@@ -62,13 +65,16 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
     // An idle node may repeat the task of a slow one, once.
     assert!((60..=120).contains(&before), "{before}");
 
+    // Such a task may end long after its job. So from here on the uploads count: nodes compute only what they have got.
+    let before = total(&cluster, "blob_bytes_stored");
     let fresh = dir.path().join("fresh");
     write_digits(&fresh, Split::Test, 61).expect("there are some");
     std::fs::rename(fresh.join("digit60.png"), at("my digits/new.png")).unwrap();
     let second = cluster.dlc("n2", &classify);
     assert_eq!(second.stdout.lines().count(), rows.len() + 1);
-    let new = inferences(&cluster) - before;
-    assert!((1..4).contains(&new), "{new}");
+    let new = total(&cluster, "blob_bytes_stored") - before;
+    let one = std::fs::metadata(at("my digits/new.png")).unwrap().len();
+    assert!([one, 2 * one, 3 * one].contains(&new), "{new} bytes for an image of {one}");
     // The folder may be among those that are classified, also when it has images.
     let sort = ["--sort-into", "my digits/sorted"];
     for _ in 0..2 {
@@ -80,7 +86,7 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
         let row = good[0].split(',').nth(1).unwrap();
         assert!(links.contains(&at(&format!("my digits/sorted/{row}/digit0.png"))));
     }
-    assert_eq!(inferences(&cluster) - before, new);
+    assert_eq!(total(&cluster, "blob_bytes_stored") - before, new);
     let refused = cluster.refused("n1", &["classify", "--sort-into", ".", "my digits"]);
     assert!(refused.contains("name another folder"), "{refused}");
     let jobs = cluster.json("n3", &["job_info"]);

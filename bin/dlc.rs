@@ -18,6 +18,7 @@ use dlc::console::temporary_node::{self, TemporaryNode};
 use dlc::console::{Answer, Caller, members, run, stdin};
 use dlc::signals;
 use dlc::terminal::{notice, plain, print};
+use dlc::wire::client::{ReadRequest, Refusal};
 use dlc::wire::peer::Purpose;
 use dlc::wire::secure::{KeyError, Keyring};
 use dlc::wire::{WireError, dial};
@@ -83,7 +84,7 @@ fn main() -> ExitCode {
         }
     });
     let mut caller =
-        Caller { confirm: &mut confirm, print: &mut stdin::print_part, wants_json: arguments.json };
+        Caller { ask: &mut ask, print: &mut stdin::print_part, wants_json: arguments.json };
     let is_page = matches!(arguments.command, Command::Page { .. });
     let result = match &node {
         Some(_) if is_page => members::serve_page(&mut client, &mut caller),
@@ -93,7 +94,11 @@ fn main() -> ExitCode {
         let why = "the node for this command has ended, perhaps because memory was short: run the same command again to continue";
         return fail(1, why);
     }
-    if node.is_some() && !is_page && !matches!(result, Err(ClientError::Interrupted)) {
+    if node.is_some()
+        && !is_page
+        && !Path::new(INSTALLED).exists()
+        && !matches!(result, Err(ClientError::Interrupted))
+    {
         recommend_a_second_machine(started.elapsed());
     }
     end(result, arguments.json)
@@ -126,10 +131,11 @@ fn written(result: std::io::Result<()>) -> ExitCode {
 }
 
 /// Asks on stderr and reads the answer from stdin.
-fn confirm(text: &str) -> bool {
-    eprint!("{}\nyes or no> ", plain(text));
+fn ask(text: &str) -> String {
+    eprint!("{}\n> ", plain(text));
     let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer).is_ok() && stdin::is_yes(&answer)
+    let _ = std::io::stdin().read_line(&mut answer);
+    answer
 }
 
 fn fail(status: u8, why: &str) -> ExitCode {
@@ -137,8 +143,8 @@ fn fail(status: u8, why: &str) -> ExitCode {
     ExitCode::from(status)
 }
 
-/// Finds the node for the command: the one that was named, or a running one of this machine. Where there is none, commands that
-/// need no cluster get a node for themselves.
+/// Finds the node for the command: the one that was named, or a running one of this machine. Where there is none, or no
+/// coordinator, commands that need no cluster get a node for themselves.
 fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), String> {
     let keyring = arguments.key.load();
     let running = match (&arguments.node, &keyring) {
@@ -152,13 +158,20 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
         (None, Err(_)) => None,
     };
     let has_no_cluster = arguments.key.cluster_key.is_none() && !Path::new(INSTALLED).exists();
+    let alone = || TemporaryNode::use_one().map(|(node, client)| (client, Some(node)));
     match (running, keyring) {
-        (Some(addr), Ok(keyring)) => Ok((Client::new(addr, keyring), None)),
+        (Some(addr), Ok(keyring)) => {
+            let mut client = Client::new(addr, keyring);
+            if arguments.command.is_private() && lacks_coordinator(&mut client) {
+                notice("the cluster has no coordinator, so this machine works alone: `list_mem` shows who is there");
+                return alone();
+            }
+            Ok((client, None))
+        }
         (None, Ok(_) | Err(KeyError::Missing(_) | KeyError::NoHome))
             if has_no_cluster && arguments.command.works_alone() =>
         {
-            let (node, client) = TemporaryNode::use_one()?;
-            Ok((client, Some(node)))
+            alone()
         }
         (None, Err(error @ KeyError::Missing(_))) => Err(format!(
             "no node runs on this machine. `classify`, `models`, `page` and `train NAME FOLDER` work without one, and the other commands \
@@ -169,6 +182,12 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
             it is not installed), or name one with --node HOST:PORT or $DLC_NODE"
             .into()),
     }
+}
+
+/// The node waits some seconds for an election before it says so.
+fn lacks_coordinator(client: &mut Client) -> bool {
+    let reply = client.request(ReadRequest::Kept);
+    matches!(reply, Err(ClientError::Refused(Refusal::NoQuorum(_) | Refusal::Joining(_))))
 }
 
 /// Says what another machine would change, if that is worth the trouble.

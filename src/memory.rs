@@ -14,6 +14,13 @@ pub fn free_memory() -> Option<u64> {
     free_below(Path::new("/"))
 }
 
+/// Whether a network whose file has so many `bytes` surely fits. It takes up to three times its file, once more for each lane, and
+/// 256 MiB for its process and its images.
+pub fn has_room_for_network(bytes: u64) -> bool {
+    let wanted = (256 << 20) + (3 + rayon::current_num_threads() as u64) * bytes;
+    free_memory().is_none_or(|free| free >= wanted)
+}
+
 /// The bytes in a line of `/proc/self/status`. 0 if the system does not tell.
 pub fn own_memory(line: &str) -> u64 {
     number(Path::new("/proc/self/status"), line).unwrap_or(0) << 10

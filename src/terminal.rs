@@ -2,8 +2,10 @@
 //! control a terminal.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
 use parking_lot::Mutex;
@@ -13,6 +15,10 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetat
 /// Longest text of waiting log lines. More than that goes to stderr although it damages the line being typed: the
 /// editor does not draw while it shows a list of completions.
 const WAITING_MAX: usize = 1 << 20;
+
+/// A message of the log is not repeated within this time. So many different ones are remembered.
+const REPEAT_TIME: Duration = Duration::from_secs(60);
+const RECENT_MAX: usize = 1000;
 
 /// Set while a person types a line.
 static TYPING: Mutex<Option<Typing>> = Mutex::new(None);
@@ -170,14 +176,42 @@ fn write_log(line: &str) -> std::io::Result<()> {
     }
 }
 
+/// When each message was logged last.
+#[derive(Default)]
+struct Recent(BTreeMap<String, Instant>);
+
+impl Recent {
+    /// Warnings and errors are the same if they differ only in numbers, addresses, paths and the names of files.
+    fn is_new(&mut self, now: Instant, level: log::Level, text: &str) -> bool {
+        let is_name = |word: &&str| word.starts_with(char::is_alphabetic);
+        let words = text.split(' ').filter(is_name).filter_map(|word| word.split('/').next());
+        let key = match level {
+            log::Level::Debug | log::Level::Trace => return true,
+            log::Level::Info => text.into(),
+            _ => words.collect(),
+        };
+        if self.0.get(&key).is_some_and(|last| now < *last + REPEAT_TIME) {
+            return false;
+        } else if self.0.len() == RECENT_MAX {
+            self.0.clear();
+        }
+        self.0.insert(key, now);
+        true
+    }
+}
+
 /// Starts the log on stderr. `RUST_LOG` can set another level.
 pub fn start_log(level: &str) {
     let settings = env_logger::Env::default().default_filter_or(level);
     let mut builder = env_logger::Builder::from_env(settings);
     let (has_journal, is_terminal) = (is_journal(), std::io::stderr().is_terminal());
+    let recent = Mutex::new(Recent::default());
     builder.format(move |out, record| {
         // A further line that looks like a new entry could be a lie from another machine.
         let text = plain(&record.args().to_string()).replace('\n', "\n    ");
+        if !recent.lock().is_new(Instant::now(), record.level(), &text) {
+            return Ok(());
+        }
         let (level, style) = (record.level(), out.default_level_style(record.level()));
         // A person at a terminal knows the date and the time zone.
         let time = if is_terminal {
@@ -225,6 +259,23 @@ mod tests {
         let text = "short\n  a few words more\n| a long row of a table |";
         let expected = "short\n  a few\n  words\n  more\n| a long row of a table |";
         assert_eq!(fit(text, 8), expected);
+    }
+
+    #[test]
+    fn a_message_comes_once_a_minute() {
+        let (mut recent, start) = (Recent::default(), Instant::now());
+        let mut is_new =
+            |seconds, level, text| recent.is_new(start + Duration::from_secs(seconds), level, text);
+        assert!(is_new(0, log::Level::Error, "n1 at 10.0.0.1:512 cannot create blobs/0a/3-10"));
+        assert!(!is_new(59, log::Level::Error, "n1 at 10.0.0.1:9 cannot create blobs/ff/3-255"));
+        assert!(is_new(59, log::Level::Error, "n2 at 10.0.0.1:9 cannot create blobs/0b/3-11"));
+        assert!(is_new(60, log::Level::Error, "n1 at 10.0.0.1:9 cannot create blobs/0b/3-11"));
+        assert!(
+            is_new(60, log::Level::Warn, "the disk of pc-1 is full")
+                && is_new(60, log::Level::Warn, "the disk of pc-2 is full")
+        );
+        assert!(is_new(60, log::Level::Info, "term 1") && is_new(60, log::Level::Info, "term 2"));
+        assert!(!is_new(61, log::Level::Info, "term 2"));
     }
 
     #[test]

@@ -372,7 +372,7 @@ pub struct Member {
 impl Member {
     /// Whether its disk takes new copies of files.
     pub fn takes_copies(&self) -> bool {
-        self.condition.disk == DiskState::Ok
+        matches!(self.condition.disk, DiskState::Ok | DiskState::Failing)
     }
 
     /// Whether its copies of files count: they stay, and its disk answers.
@@ -421,6 +421,13 @@ impl View {
     pub fn server(&self, server: &Server) -> Option<&Member> {
         self.members.get(&server.node).filter(|member| member.storage == server.storage)
     }
+
+    /// Whether new files do without this member, because its link is slow or its disk fails (P17). That holds only while fewer than half
+    /// of the members are like that: otherwise it is no worse than the others.
+    pub fn avoids(&self, member: &Member) -> bool {
+        let is_bad = |it: &&Member| it.condition.is_slow || it.condition.disk == DiskState::Failing;
+        is_bad(&member) && 2 * self.members.values().filter(is_bad).count() < self.members.len()
+    }
 }
 
 /// What a member says about itself.
@@ -429,7 +436,12 @@ pub struct Condition {
     /// It was told to leave, and hands over its files first.
     pub is_leaving: bool,
     pub disk: DiskState,
+    /// See [`SLOW_LINK`].
+    pub is_slow: bool,
 }
+
+/// What people read after the name of a member whose link is slow.
+pub const SLOW_LINK: &str = "gets less than 1 MB a second from the other machines, so it gets its files last: check its link";
 
 /// Whether a node's disk can take part in the cluster's work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -442,6 +454,8 @@ pub enum DiskState {
     Full,
     /// Writes do not finish.
     Hanging,
+    /// It has damaged or lost several copies.
+    Failing,
 }
 
 impl std::fmt::Display for DiskState {
@@ -450,6 +464,7 @@ impl std::fmt::Display for DiskState {
             DiskState::Ok => "works again",
             DiskState::Full => "is full: new files go to other nodes until there is room",
             DiskState::Hanging => "does not finish its writes: other nodes take over until it does",
+            DiskState::Failing => "damages or loses files, so new files go to other nodes: check or replace it, then restart its node",
         })
     }
 }

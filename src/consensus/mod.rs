@@ -222,6 +222,8 @@ struct Members {
     live: BTreeSet<Server>,
     /// Members whose disks finish no write. No client waits for them.
     hanging_disks: BTreeSet<Server>,
+    /// Nor for these, which are fewer than half of the members.
+    slow_links: BTreeSet<Server>,
     /// Time of the last message from each voter and live member.
     last_heard: BTreeMap<Server, Time>,
 }
@@ -342,6 +344,11 @@ impl Consensus {
     /// Reports the members whose disks finish no write at the moment.
     pub fn handle_hanging_disks(&mut self, hanging: BTreeSet<Server>) {
         self.members.hanging_disks = hanging;
+    }
+
+    /// Reports the members that are behind slower links than most others.
+    pub fn handle_slow_links(&mut self, slow: BTreeSet<Server>) {
+        self.members.slow_links = slow;
     }
 
     /// Handles a message. An invalid one is dropped and counted.

@@ -237,7 +237,8 @@ impl Consensus {
         if self.role != Role::Leader || self.leader_state.durable == self.applied {
             return None;
         }
-        let answering = self.members.live.iter().filter(|member| self.is_answering(member));
+        let fast = self.members.live.difference(&self.members.slow_links);
+        let answering = fast.filter(|member| self.is_answering(member));
         let on_disk: Vec<Index> = answering.map(|member| self.matched(member)).collect();
         let copied = reached_by(copies_needed(on_disk.len()), on_disk.into_iter())?;
         let durable = if planted::is(Bug::AnsweredAtCommit) {

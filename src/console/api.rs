@@ -32,7 +32,8 @@ pub fn answer(client: &mut Client, path: &[String], has_token: bool) -> (u16, Va
         }
         Err(why) => return refuse(400, why.to_string()),
     };
-    let mut caller = Caller { confirm: &mut |_| false, print: &mut |_| Ok(()), wants_json: true };
+    let mut caller =
+        Caller { ask: &mut |_| String::new(), print: &mut |_| Ok(()), wants_json: true };
     match run::run(client, &command, &mut caller) {
         Ok(found) if has_token => (200, found.json),
         Ok(found) => (200, without_names(found.json, "")),

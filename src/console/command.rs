@@ -152,20 +152,16 @@ pub enum Command {
     Pause { job: JobId },
     /// Continue a paused job
     Resume { job: JobId },
-    /// End a job; its result keeps the rows that are finished
-    Cancel { job: JobId },
+    /// End a job, or `all`; a result keeps the rows that are finished
+    Cancel { job: Cancelled },
     /// Set a job's share of the cluster relative to other jobs
     Weight {
         job: JobId,
         #[arg(value_name = "W", value_parser = value_parser!(u32).range(1..))]
         weight: u32,
     },
-    /// Continue after most voters are permanently lost; asks first
-    Rebuild {
-        /// Do not ask
-        #[arg(long)]
-        yes: bool,
-    },
+    /// Continue after most voters are permanently lost; asks for the name of one
+    Rebuild,
     /// Show who suspected or removed a member, and on what evidence
     Why { name: String },
     /// Show the whole cluster: members, files and jobs
@@ -190,17 +186,29 @@ pub enum Command {
     },
 }
 
+/// The argument of `cancel`. `None` means all jobs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Cancelled(pub Option<JobId>);
+
+impl std::str::FromStr for Cancelled {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Cancelled, &'static str> {
+        let job = (text != "all").then(|| text.parse()).transpose();
+        job.map(Cancelled).map_err(|_| "use a number from `job_info`, or `all`")
+    }
+}
+
 impl Command {
+    /// Whether it only looks at the user's own photographs, so that it does not wait for a cluster without a coordinator.
+    pub fn is_private(&self) -> bool {
+        matches!(self, Command::Classify(_) | Command::Find(_) | Command::Page { off: None })
+    }
+
     /// Whether it needs no files or networks of a cluster, so that any node can run it.
     pub fn works_alone(&self) -> bool {
-        matches!(
-            self,
-            Command::Classify(_)
-                | Command::Find(_)
-                | Command::Models { .. }
-                | Command::Page { off: None }
-                | Command::Train { folder: Some(_), .. }
-        )
+        self.is_private()
+            || matches!(self, Command::Models { .. } | Command::Train { folder: Some(_), .. })
     }
 
     /// Whether it changes neither the cluster nor a file, and ends soon.

@@ -138,7 +138,7 @@ pub fn under_replicated(client: &mut Client) -> Result<Answer, ClientError> {
     let json = json!({
         "files": under.files, "eta_s": eta, "total": under.total,
         "bytes": under.bytes, "rate": under.rate, "disks": disks.collect::<Vec<_>>(),
-        "unreachable": unreachable.collect::<Vec<_>>(),
+        "unreachable": unreachable.collect::<Vec<_>>(), "slow": under.slow,
     });
     answer(describe_repair(&under, eta), json)
 }
@@ -169,11 +169,14 @@ fn describe_repair(under: &UnderReplicated, eta: Option<u64>) -> String {
              the files again"
         );
     }
-    for (node, disk) in &under.disks {
-        text += &format!("\nthe disk of {node} {disk}");
-    }
-    for (node, addr) in &under.unreachable {
-        text += &format!("\n{}", cannot_connect("the coordinator", node, *addr));
-    }
-    text
+    text + &describe_troubles(under)
+}
+
+/// A further line for each member that does not get files as the others do.
+pub fn describe_troubles(under: &UnderReplicated) -> String {
+    let disks = under.disks.iter().map(|(node, disk)| format!("the disk of {node} {disk}"));
+    let slow = under.slow.iter().map(|node| format!("{node} {}", crate::types::SLOW_LINK));
+    let cut =
+        under.unreachable.iter().map(|(node, addr)| cannot_connect("the coordinator", node, *addr));
+    disks.chain(slow).chain(cut).map(|line| format!("\n{line}")).collect()
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::{Answer, answer, tables};
 use crate::client::{Client, ClientError, ask, atomic_file, networks, transfer};
 use crate::types::{Digest, FileName, JobId, WallTime};
-use crate::wire::client::{JobInfo, JobStats, ROWS_MAX, ReadRequest, Reply, Row};
+use crate::wire::client::{JobInfo, JobStats, JobStatus, ROWS_MAX, ReadRequest, Reply, Row};
 use crate::wire::schedule::{Accuracy, JobCommand, JobControl, Outcome};
 
 const INFO_COLUMNS: [(&str, &str); 5] = [
@@ -69,6 +69,12 @@ pub fn control(
         _ => format!("job {job} is {}", tables::cell(&status)),
     };
     answer(text, json!({ "job": job, "status": status }))
+}
+
+pub fn cancel_all(client: &mut Client) -> Result<Answer, ClientError> {
+    client.change(JobCommand::CancelAll)?;
+    let text = "every job that was waiting or running is CANCELLED";
+    answer(text, json!({ "job": "all", "status": JobStatus::Cancelled }))
 }
 
 pub fn job_info(client: &mut Client) -> Result<Answer, ClientError> {

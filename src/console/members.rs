@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{Answer, Caller, answer, tables};
 use crate::client::{Client, ClientError, ask, progress};
 use crate::signals::Interruptible;
-use crate::types::{DiskState, NodeId};
+use crate::types::{DiskState, NodeId, SLOW_LINK};
 use crate::wire::client::{
     ConnectionRequest, MemberInfo, NodeRequest, PageWish, Refusal, Reply, Role,
 };
@@ -29,9 +29,10 @@ pub fn leave(client: &mut Client) -> Result<Answer, ClientError> {
     let mut bar = None;
     loop {
         match client.request(NodeRequest::Leave)? {
-            Reply::Leaving { left } => {
-                let bar = bar.get_or_insert_with(|| progress::files(left, "hand over"));
-                bar.set_position(bar.length().unwrap_or(left).saturating_sub(left));
+            Reply::Leaving { left, moved } => {
+                let bar = bar.get_or_insert_with(|| progress::bytes(left, "hand over"));
+                let all = bar.length().unwrap_or(left);
+                bar.set_position(moved.clamp(all.saturating_sub(left), all));
             }
             Reply::Left { only_here, .. } if only_here > 0 => {
                 return Err(ClientError::OnlyHere(only_here));
@@ -106,6 +107,9 @@ pub fn list_members(client: &mut Client) -> Result<Answer, ClientError> {
         if member.disk != DiskState::Ok {
             text += &format!("; its disk {}", member.disk);
         }
+        if member.slow {
+            text += &format!("; it {SLOW_LINK}");
+        }
         if !member.reachable {
             text += &format!("; {}", cannot_connect("this node", name, addr));
         }
@@ -114,7 +118,7 @@ pub fn list_members(client: &mut Client) -> Result<Answer, ClientError> {
         }
     }
     if !members.iter().any(|it| it.role == Role::Coordinator) {
-        text += "\nNo coordinator is known: only `get --stale` works";
+        text += "\nNo coordinator is known: only `classify`, `find`, `page` and `get --stale` work";
     }
     answer(text, json!({ "members": members }))
 }

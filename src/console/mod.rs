@@ -39,8 +39,8 @@ pub struct Answer {
 
 /// The person or the program that runs a command.
 pub struct Caller<'a> {
-    /// Shows a person the text and returns whether the answer is yes.
-    pub confirm: &'a mut dyn FnMut(&str) -> bool,
+    /// Shows a person the text and returns the line that they type. It is empty if they type nothing.
+    pub ask: &'a mut dyn FnMut(&str) -> String,
     /// Prints a part of the answer before the command has ended.
     pub print: &'a mut dyn FnMut(&[u8]) -> std::io::Result<()>,
     /// JSON instead of text.

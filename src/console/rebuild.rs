@@ -29,7 +29,7 @@ struct Survivor {
 
 pub fn rebuild(
     client: &mut Client,
-    confirm: &mut dyn FnMut(&str) -> bool,
+    ask: &mut dyn FnMut(&str) -> String,
 ) -> Result<Answer, ClientError> {
     let mut survivors = find_survivors(client)?;
     let mut chosen = choose(&survivors)?;
@@ -39,7 +39,10 @@ pub fn rebuild(
     if log.has_quorum && !log.is_rebuilding && lost.is_empty() {
         return Err(Refusal::HasQuorum.into());
     }
-    if !confirm(&describe_plan(&survivors, chosen, lost.len())) {
+    let gone: Vec<&str> = log.missing.iter().map(|name| name.as_str()).collect();
+    let typed = ask(&describe_plan(&survivors, chosen, lost.len(), &gone));
+    // A name makes the person think of that machine. Nobody is gone if only the logs were lost.
+    if !(gone.contains(&typed.trim()) || gone.is_empty() && typed.trim() == "yes") {
         return Err(ClientError::Other("nothing was changed".into()));
     }
     // While the person was thinking, a coordinator may have come back and changed the logs.
@@ -125,25 +128,21 @@ fn find_lost_uploads(
     Ok(lost.into_values().collect())
 }
 
-fn describe_plan(survivors: &[Survivor], chosen: usize, lost: usize) -> String {
+fn describe_plan(survivors: &[Survivor], chosen: usize, lost: usize, gone: &[&str]) -> String {
     let Survivor { member, log, .. } = &survivors[chosen];
     let (name, count, files) = (&member.name, survivors.len(), log.files);
-    let missing: Vec<&str> = log.missing.iter().map(|name| name.as_str()).collect();
-    let missing = if missing.is_empty() {
-        String::new()
-    } else {
-        format!(
-            "\nVoters that are gone: {}. They may also be alive, and this machine be cut off: run `status` on \
-             one of them. If you can reach or start enough of them again, answer no and do that. If you \
-             answer yes, they follow the log of {name} when they come back. Files that only they have are \
-             added then; their deletions and jobs are lost.",
-            missing.join(", ")
-        )
+    let question = match gone.join(", ").as_str() {
+        "" => "To continue, type yes:".into(),
+        gone => format!(
+            "Voters that are gone: {gone}. They may also be alive, and this machine be cut off: run `status` on one of them. If they \
+             come back after a `rebuild`, their newer deletions, jobs and results are undone; files that only they have are added.\n\
+             To continue, type the name of one that is gone for good. Anything else changes nothing:"
+        ),
     };
     format!(
-        "Live nodes: {count}. {name} has the most complete log; files in its catalog: {files}.\
-         {missing}\nIf you answer yes, {name} becomes the coordinator. Uploads on the nodes' disks that \
-         are missing from its catalog ({lost} at most) become the newest versions of their files. \
-         Files without a copy on a live node stay lost. Continue?"
+        "`classify`, `find` and `page` work without `rebuild`. It is only for machines or disks that are lost for good.\n\
+         Live nodes: {count}. {name} has the most complete log; files in its catalog: {files}. It would become the coordinator. \
+         Uploads on the nodes' disks that are missing from its catalog ({lost} at most) become the newest versions of their files. \
+         Files without a copy on a live node stay lost.\n{question}"
     )
 }

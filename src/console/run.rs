@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::command::{Command, ModelsCommand};
+use super::command::{Cancelled, Command, ModelsCommand};
 use super::images::classify::classify;
 use super::images::find::find;
 use super::images::learn::learn;
@@ -50,8 +50,7 @@ pub fn run(
         Command::KeepVersions { retention } => files::keep_versions(client, *retention),
         Command::Under => files::under_replicated(client),
         Command::Fsck => fsck::fsck(client),
-        Command::Rebuild { yes: true } => rebuild::rebuild(client, &mut |_| true),
-        Command::Rebuild { yes: false } => rebuild::rebuild(client, caller.confirm),
+        Command::Rebuild => rebuild::rebuild(client, caller.ask),
         Command::UploadData { dataset, count } => upload_data::upload_data(client, dataset, *count),
         Command::DownloadData { dataset, dir } => {
             download_data::download_data(client, dataset, dir)
@@ -74,7 +73,10 @@ pub fn run(
         Command::Wait { job } => wait(client, *job),
         Command::Pause { job } => jobs::control(client, *job, JobControl::Pause),
         Command::Resume { job } => jobs::control(client, *job, JobControl::Resume),
-        Command::Cancel { job } => jobs::control(client, *job, JobControl::Cancel),
+        Command::Cancel { job: Cancelled(Some(job)) } => {
+            jobs::control(client, *job, JobControl::Cancel)
+        }
+        Command::Cancel { .. } => jobs::cancel_all(client),
         Command::Weight { job, weight } => jobs::control(client, *job, JobControl::Weight(*weight)),
 
         Command::Help { text } => help(text),

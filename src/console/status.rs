@@ -6,6 +6,7 @@ use std::time::Duration;
 use indicatif::{DecimalBytes, HumanCount, HumanDuration};
 use serde_json::{Value, json};
 
+use super::files::describe_troubles;
 use super::members::cannot_connect;
 use super::{Answer, Caller, answer, tables};
 use crate::client::images::batches::PAGE;
@@ -157,10 +158,7 @@ impl Cluster {
             (total, Some(seconds)) => format!("{total} with too few copies, {seconds} s left"),
             (total, None) => format!("{total} with too few copies: see `under`"),
         };
-        let mut lines = vec![format!("Files: {count} versions, {bytes}, {copies}")];
-        let unreachable = files.unreachable.iter();
-        lines.extend(unreachable.map(|(to, addr)| cannot_connect("The coordinator", to, *addr)));
-        lines.join("\n")
+        format!("Files: {count} versions, {bytes}, {copies}{}", describe_troubles(files))
     }
 
     fn describe_jobs(&self) -> String {

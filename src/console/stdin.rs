@@ -61,12 +61,13 @@ fn run_pipe(client: &mut Client, mut lines: impl BufRead) -> End {
             Ok(0) | Err(_) => return End::Input,
             Ok(_) => {}
         }
-        let mut confirm = |text: &str| {
+        let mut ask = |text: &str| {
             show(text);
             let mut answer = String::new();
-            lines.read_line(&mut answer).is_ok() && is_yes(&answer)
+            let _ = lines.read_line(&mut answer);
+            answer
         };
-        if let Some(end) = run_line(client, &String::from_utf8_lossy(&line), &mut confirm) {
+        if let Some(end) = run_line(client, &String::from_utf8_lossy(&line), &mut ask) {
             return end;
         }
     }
@@ -82,12 +83,11 @@ fn run_terminal(client: &mut Client) -> End {
             Ok(line) => {
                 is_warned = false;
                 let _ = prompt.editor.add_history_entry(&line);
-                let mut confirm = |text: &str| {
+                let mut ask = |text: &str| {
                     show(text);
-                    let answer = prompt.read_line("yes or no> ");
-                    answer.is_ok_and(|answer| is_yes(&answer))
+                    prompt.read_line("> ").unwrap_or_default()
                 };
-                if let Some(end) = run_line(client, &line, &mut confirm) {
+                if let Some(end) = run_line(client, &line, &mut ask) {
                     return end;
                 }
             }
@@ -140,7 +140,7 @@ impl Prompt {
 }
 
 /// Runs one line and prints its answer or error. Returns `Some` after a successful `leave`.
-fn run_line(client: &mut Client, line: &str, confirm: &mut dyn FnMut(&str) -> bool) -> Option<End> {
+fn run_line(client: &mut Client, line: &str, ask: &mut dyn FnMut(&str) -> String) -> Option<End> {
     let command = match command::parse_line(line.trim_end_matches(['\n', '\r'])) {
         Ok(command) => command?,
         Err(text) => {
@@ -149,7 +149,7 @@ fn run_line(client: &mut Client, line: &str, confirm: &mut dyn FnMut(&str) -> bo
         }
     };
     let is_leave = command == Command::Leave;
-    let mut caller = Caller { confirm, print: &mut print_part, wants_json: false };
+    let mut caller = Caller { ask, print: &mut print_part, wants_json: false };
     match run::run(client, &command, &mut caller) {
         Ok(answer) if answer.json.is_null() => {}
         Ok(answer) => show(&answer.text),
@@ -162,10 +162,6 @@ fn run_line(client: &mut Client, line: &str, confirm: &mut dyn FnMut(&str) -> bo
         }
     }
     is_leave.then_some(End::Left)
-}
-
-pub fn is_yes(answer: &str) -> bool {
-    ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
 }
 
 /// Ignores errors: the node goes on if its stdout is closed.

@@ -3,7 +3,8 @@
 //! Data set `DIR/lenet.png` means every local file `DIR/lenet*.png`, in natural order. They become
 //! the SDFS files `lenet0.png`, `lenet1.png`, …. If the user asks for more files than there are, the
 //! local files repeat. A `labels.csv` beside them (columns `file` and `label`) is uploaded too, with
-//! the new names. Jobs over the data set compute their accuracy from it.
+//! the new names. Jobs over the data set compute their accuracy from it. A file that SDFS has already is skipped, so an interrupted
+//! upload continues.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -14,13 +15,14 @@ use indicatif::ProgressBar;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::data_sets::for_each_page;
 use super::{Answer, answer};
 use crate::client::transfer::{self, Content};
 use crate::client::{Client, ClientError, progress};
 use crate::store::names::{Pattern, compare_natural};
 use crate::terminal::notice;
-use crate::types::{FileName, Version};
-use crate::wire::client::PUT_FILES_MAX;
+use crate::types::{Digest, FileName, Version};
+use crate::wire::client::{PUT_FILES_MAX, Refusal};
 
 /// A batch of files is sent when it has this many bytes. If a target fails, one batch is sent again.
 const BATCH_BYTES: u64 = 64 << 20;
@@ -30,9 +32,12 @@ pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<Ans
     let (folder, dataset) = split_folder(dataset);
     let files = find_files(Path::new(folder), dataset)?;
     let bar = progress::files(count, "upload");
-    let replaced = upload_files(client, dataset, &files, &bar).inspect_err(|_| {
+    let (replaced, skipped) = upload_files(client, dataset, &files, &bar).inspect_err(|_| {
         bar.abandon();
-        notice(&format!("{} of {count} files are stored", bar.position()));
+        notice(&format!(
+            "{} of {count} files are stored: the same command continues",
+            bar.position()
+        ));
     })?;
     bar.finish_and_clear();
     let mut text = format!("dataset uploaded successfully\n{count} files");
@@ -41,6 +46,9 @@ pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<Ans
     }
     if count > files.len() as u64 {
         text += &format!(" (only {} are in {folder}, so they repeat)", files.len());
+    }
+    if skipped > 0 {
+        text += &format!("; {skipped} of them were there already");
     }
     if replaced > 0 {
         text +=
@@ -67,7 +75,7 @@ pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<Ans
     }
     answer(
         text,
-        json!({ "dataset": dataset, "uploaded": count, "replaced": replaced, "labels": labelled }),
+        json!({ "dataset": dataset, "uploaded": count, "replaced": replaced, "skipped": skipped, "labels": labelled }),
     )
 }
 
@@ -116,21 +124,45 @@ fn name_files<'a>(
     })
 }
 
-/// Uploads as many files as `bar` is long. Returns how many of them are new versions.
+/// The length and the digest of each file of the data set that can be read in SDFS.
+fn find_stored(
+    client: &mut Client,
+    dataset: &str,
+) -> Result<HashMap<FileName, (u64, Digest)>, ClientError> {
+    let mut stored = HashMap::new();
+    let listed = for_each_page(client, dataset, |_, page| {
+        let blobs = page.into_iter().filter(|it| !it.1.sources.is_empty()).map(|it| it.1.blob);
+        stored.extend(blobs.map(|blob| (blob.name, (blob.bytes, blob.digest))));
+        Ok(())
+    });
+    match listed {
+        Ok(()) | Err(ClientError::Refused(Refusal::EmptyDataset(_))) => Ok(stored),
+        Err(error) => Err(error),
+    }
+}
+
+/// Uploads as many files as `bar` is long. Returns how many of them are new versions, and how many were there already.
 fn upload_files(
     client: &mut Client,
     dataset: &str,
     files: &[PathBuf],
     bar: &ProgressBar,
-) -> Result<usize, ClientError> {
+) -> Result<(usize, usize), ClientError> {
     let count = bar.length().unwrap_or_default();
     let mut batch: Vec<(FileName, Content)> = Vec::new();
-    let (mut bytes, mut replaced) = (0, 0);
+    let (mut bytes, mut replaced, mut skipped) = (0, 0, 0);
+    let stored = find_stored(client, dataset)?;
     let mut named = name_files(dataset, files, count).peekable();
     while let Some((name, path)) = named.next() {
-        let content = Content::file(path)?;
-        bytes += content.bytes();
-        batch.push((FileName::new(&name)?, content));
+        let (name, content) = (FileName::new(&name)?, Content::file(path)?);
+        let known = stored.get(&name).filter(|it| it.0 == content.bytes());
+        if known.is_some_and(|it| Some(it.1) == content.digest()) {
+            skipped += 1;
+            bar.inc(1);
+        } else {
+            bytes += content.bytes();
+            batch.push((name, content));
+        }
         if batch.len() == PUT_FILES_MAX || bytes >= BATCH_BYTES || named.peek().is_none() {
             let uploaded = batch.len() as u64;
             let versions =
@@ -141,7 +173,7 @@ fn upload_files(
             bytes = 0;
         }
     }
-    Ok(replaced)
+    Ok((replaced, skipped))
 }
 
 /// Returns the labels of the uploaded files as CSV with their SDFS names, and how many files have

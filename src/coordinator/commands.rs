@@ -207,7 +207,9 @@ impl Coordinator {
                 bad("only the coordinator makes this change")
             }
             Change::Catalog(Delete(_) | Adopt(_) | Rebuilt | Keep(_))
-            | Change::Job(Publish { .. } | Remove(_) | Control { .. } | Finish(_)) => Ok(()),
+            | Change::Job(Publish { .. } | Remove(_) | Control { .. } | Finish(_) | CancelAll) => {
+                Ok(())
+            }
         }
     }
 

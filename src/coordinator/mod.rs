@@ -225,8 +225,9 @@ impl Coordinator {
                 self.handle_unlisted(ctx, from, question, blobs)
             }
             StoreMessage::Discarded(files) => self.adopt(ctx, &from, files),
-            // Orders, which only nodes carry out.
-            StoreMessage::Pull { .. } | StoreMessage::Release { .. } => {}
+            // These are for nodes.
+            StoreMessage::Copying(_) | StoreMessage::Pull { .. } | StoreMessage::Release { .. } => {
+            }
         }
     }
 
@@ -360,7 +361,14 @@ impl Coordinator {
             |server: &Server| ctx.consensus.caught_up(server) && ctx.consensus.is_answering(server);
         let leaving =
             members().filter(|it| it.condition.is_leaving && !planted::is(Bug::VoteLeftBehind));
-        let leaving = leaving.map(Member::server).collect();
+        let mut leaving: BTreeSet<Server> = leaving.map(Member::server).collect();
+        // Every command would cross a slow link of the coordinator. Its successor may make it a standby.
+        let me = ctx.view.server(&ctx.me);
+        if ctx.stopping.is_some()
+            || me.is_some_and(|it| it.condition.is_slow && ctx.view.avoids(it))
+        {
+            leaving.insert(ctx.me.clone());
+        }
         let next = voters::next(&voters, &live, &caught_up, &ctx.me, &leaving);
         let added = next.iter().flat_map(|next| next.difference(&voters)).next();
         // A voter whose disk hangs could hold up every commit, this change included.

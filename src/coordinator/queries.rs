@@ -4,7 +4,8 @@ use super::Coordinator;
 use crate::node::context::Context;
 use crate::node::state::Applied;
 use crate::schedule::jobs::Job;
-use crate::types::{FileName, JobId};
+use crate::store::catalog::VersionRecord;
+use crate::types::{DiskState, FileName, JobId, Version};
 use crate::wire::client::{
     JobInfo, JobStats, JobStatus, LOCATED_MAX, PublishedModel, ROWS_MAX, ReadRequest, Refusal,
     Reply, Row, UNDER_MAX, UnderReplicated, UnderReplicatedFile,
@@ -24,10 +25,12 @@ impl Coordinator {
         };
         Ok(match request {
             ReadRequest::Locate { name, newest } => ctx.locate(name, *newest),
-            ReadRequest::LocateData { dataset, after } => locate_data(ctx, dataset, after.as_ref()),
+            ReadRequest::LocateData { dataset, after } => {
+                self.locate_data(ctx, dataset, after.as_ref())
+            }
             ReadRequest::Replicas(name) => {
                 let record = catalog.newest(name).ok_or(Refusal::NotFound(name.clone()));
-                Reply::Located(vec![ctx.located_version(record?)])
+                Reply::Located(vec![self.readable(ctx, record?)])
             }
             ReadRequest::UnderReplicated => Reply::UnderReplicated(self.under_replicated(ctx)),
             ReadRequest::Kept => Reply::Kept(catalog.kept()),
@@ -48,6 +51,23 @@ impl Coordinator {
         })
     }
 
+    /// A version, without the holders that have found their copies corrupt.
+    fn readable(&self, ctx: &Context, record: &VersionRecord) -> (Version, Located) {
+        let holders = self.planner.readable(record, &ctx.view);
+        (record.version, Located::at(&record.blob, holders, &ctx.view))
+    }
+
+    fn locate_data(&self, ctx: &Context, dataset: &str, after: Option<&FileName>) -> Reply {
+        let found = ctx.state.catalog.matching_after(dataset, after);
+        let located =
+            Vec::from_iter(found.take(LOCATED_MAX).map(|record| self.readable(ctx, record)));
+        if located.is_empty() && after.is_none() && !dataset.is_empty() {
+            Reply::Refused(Refusal::EmptyDataset(dataset.into()))
+        } else {
+            Reply::Located(located)
+        }
+    }
+
     /// Fails if a job will not go on, because every live node has refused its network.
     fn check_network(&self, ctx: &Context, job: &Job) -> Result<(), Refusal> {
         let status = job.status(self.scheduler.started(job.id));
@@ -65,8 +85,8 @@ impl Coordinator {
     }
 
     fn under_replicated(&self, ctx: &Context) -> UnderReplicated {
-        let members = ctx.view.members.values();
-        let bad_disks = members.filter(|it| !it.takes_copies());
+        let members = || ctx.view.members.values();
+        let bad_disks = members().filter(|it| it.condition.disk != DiskState::Ok);
         let unreachable = ctx.unreachable.iter();
         let unreachable = unreachable.filter_map(|server| ctx.view.server(server));
         let (versions, stored) = ctx.state.catalog.size();
@@ -75,6 +95,7 @@ impl Coordinator {
             stored,
             rate: self.planner.rate(ctx.now),
             disks: bad_disks.map(|it| (it.node.clone(), it.condition.disk)).collect(),
+            slow: members().filter(|it| it.condition.is_slow).map(|it| it.node.clone()).collect(),
             unreachable: unreachable.map(|it| (it.node.clone(), it.addr)).collect(),
             ..UnderReplicated::default()
         };
@@ -152,15 +173,4 @@ fn locate_new(ctx: &Context, file: &UploadedFile) -> Located {
     let record = ctx.state.catalog.record(&file.blob.id);
     let replicas = record.map_or(&file.replicas, |record| &record.replicas);
     Located::at(&file.blob, replicas, &ctx.view)
-}
-
-fn locate_data(ctx: &Context, dataset: &str, after: Option<&FileName>) -> Reply {
-    let found = ctx.state.catalog.matching_after(dataset, after);
-    let found = found.take(LOCATED_MAX).map(|record| ctx.located_version(record));
-    let located: Vec<_> = found.collect();
-    if located.is_empty() && after.is_none() && !dataset.is_empty() {
-        Reply::Refused(Refusal::EmptyDataset(dataset.into()))
-    } else {
-        Reply::Located(located)
-    }
 }

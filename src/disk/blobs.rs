@@ -25,6 +25,8 @@ use crate::types::{Blob, BlobId, Digest, FileName, Term};
 
 /// Uploads always leave this many bytes free, so that the log can still be written.
 pub const FREE_BYTES_MIN: u64 = 64 << 20;
+/// And room for this many files, which a disk counts as inodes.
+const FREE_FILES_MIN: u64 = 32;
 /// Each time this many bytes are written, the kernel is asked to write them to disk, so that the final sync is short.
 const WRITE_BACK_BYTES: u64 = 1 << 20;
 /// End of every blob file.
@@ -51,6 +53,7 @@ pub struct Blobs {
     log_reserve: AtomicU64,
     /// Bytes that are reserved for uploads and not written yet.
     reserved: Mutex<u64>,
+    written: AtomicU64,
 }
 
 impl Blobs {
@@ -66,6 +69,7 @@ impl Blobs {
             has_folder: (0..FOLDERS).map(|_| AtomicBool::new(false)).collect(),
             log_reserve: AtomicU64::new(FREE_BYTES_MIN),
             reserved: Mutex::new(0),
+            written: AtomicU64::new(0),
         };
         for folder in [&blobs.blobs, &blobs.incoming, &blobs.corrupt, &blobs.unreadable] {
             fs::create_dir_all(folder).map_err(io_error("create the directory", folder))?;
@@ -141,8 +145,20 @@ impl Blobs {
     fn free_besides(&self, reserved: u64) -> Result<u64, DiskError> {
         let space = rustix::fs::statvfs(&self.blobs)
             .map_err(|errno| io_error("read the free space of", &self.blobs)(errno.into()))?;
-        let free = space.f_bavail.saturating_mul(space.f_frsize);
+        // Some file systems have no limit on files, and say 0.
+        let has_files = space.f_files == 0 || space.f_favail >= FREE_FILES_MIN;
+        let free = if has_files { space.f_bavail.saturating_mul(space.f_frsize) } else { 0 };
         Ok(free.saturating_sub(self.log_reserve.load(Ordering::Relaxed) + reserved))
+    }
+
+    /// Whether a blob has begun to arrive, and is not complete.
+    pub fn awaits_bytes(&self) -> bool {
+        *self.reserved.lock() > 0
+    }
+
+    /// Bytes of blobs that this process has written.
+    pub fn written(&self) -> u64 {
+        self.written.load(Ordering::Relaxed)
     }
 
     /// Reserves disk space for an upload.
@@ -483,6 +499,7 @@ impl BlobWriter<'_> {
     pub fn write(&mut self, chunk: &[u8]) -> Result<(), DiskError> {
         self.file.write_all(chunk).map_err(io_error("write", &self.temporary.0))?;
         self.reservation.release(chunk.len() as u64);
+        self.reservation.blobs.written.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         self.hasher.update(chunk);
         self.bytes += chunk.len() as u64;
         let waiting = self.bytes - self.write_back_started;

@@ -416,7 +416,7 @@ fn a_new_condition_is_broadcast_once_with_a_higher_incarnation() {
     send_updates(&mut core, now, vec![Update::own(&other)]);
     while core.poll_output().is_some() {}
     let before = core.me().clone();
-    let leaving = Condition { is_leaving: true, disk: DiskState::Full };
+    let leaving = Condition { is_leaving: true, disk: DiskState::Full, is_slow: true };
     core.handle_condition(now, leaving);
     core.handle_condition(now, leaving);
     let news = core.view().members[&before.node].clone();

@@ -17,6 +17,7 @@ mod weights;
 pub mod words;
 
 use anyhow::{Error, Result, ensure};
+use dlc::memory::has_room_for_network;
 use dlc::models::manifest::{Architecture, Manifest};
 use dlc::threads::{Network, NetworkLoader};
 use dlc::types::Digest;
@@ -86,7 +87,12 @@ fn checked(network: Box<dyn Network>, manifest: &Manifest) -> Result<Box<dyn Net
 
 impl NetworkLoader for Engines {
     fn load(&mut self, manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Network>, String> {
-        let loaded = self.start(manifest, weights, manifest.has_own_weights());
+        let is_own = manifest.has_own_weights();
+        let is_tight = is_own
+            && !has_room_for_network(weights.len() as u64)
+            && !self.onnx.has(&Digest::of(weights));
+        let tried = if is_tight { risky::try_own(manifest, weights) } else { Ok(()) };
+        let loaded = tried.and_then(|()| self.start(manifest, weights, is_own));
         loaded.map_err(|error| format!("network {}: {error}", manifest.name))
     }
 

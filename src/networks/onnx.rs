@@ -75,6 +75,11 @@ pub(super) struct Sessions {
 }
 
 impl OnnxLoader {
+    /// Whether the file with this digest is loaded.
+    pub fn has(&self, digest: &Digest) -> bool {
+        self.loaded.get(digest).is_some_and(|it| it.strong_count() > 0)
+    }
+
     /// `digest` is that of the file.
     ///
     /// *Errors*: as [`Sessions::start`].

@@ -3,6 +3,7 @@
 //! | work | first question | other questions | limits |
 //! |---|---|---|---|
 //! | `network` | the ONNX file, for a trial | images | follow from what the trial needed |
+//! | `own` | one of the project's networks, for a trial where memory is short | | the free memory |
 //! | `texts` | | a text | fixed |
 //! | `heif` | | a HEIC or AVIF file | fixed |
 //!
@@ -16,9 +17,10 @@ use bytemuck::{cast_slice, pod_collect_to_vec};
 use dlc::client::images::heif;
 use dlc::isolated::{FLAG, Isolated, TimeLimit, limit_memory, serve};
 use dlc::memory::free_memory;
-use dlc::models::manifest::Input;
+use dlc::models::manifest::{Input, Manifest};
 use dlc::threads::{Encoder, Network};
 
+use crate::Engines;
 use crate::engine::lanes;
 use crate::onnx::{OnnxNetwork, Sessions};
 use crate::texts::Texts;
@@ -28,6 +30,9 @@ const TRIAL_TIME: Duration = Duration::from_secs(8);
 const TRIAL_BYTES: u64 = 5 << 20;
 /// A process may take this share of the memory that is free.
 const MEMORY_SHARE: u64 = 2;
+/// The trial of one of the project's networks ends when fewer bytes are free, before the kernel has to end some process.
+const FREE_MIN: u64 = 48 << 20;
+const WATCH_PERIOD: Duration = Duration::from_millis(2);
 /// Limits for a text, and for an image of 64 megapixels.
 const FIXED_TIME: Duration = Duration::from_secs(60);
 const FIXED_BYTES: u64 = 2 << 30;
@@ -41,6 +46,7 @@ pub fn run_if_isolated() {
     // Each one ends with an error when the node has gone.
     let _ = match arguments[..] {
         [FLAG, "network", lanes, input] => serve_network(lanes, input),
+        [FLAG, "own", lanes, length] => serve_own(lanes, length),
         [FLAG, "texts", lanes, models] => serve_texts(lanes, models),
         [FLAG, "heif"] => {
             serve_fixed(|file| heif::to_jpeg(&file).map_err(Error::msg)).map_err(Error::from)
@@ -75,6 +81,45 @@ fn serve_texts(lanes: &str, models: &str) -> Result<()> {
     start_lanes(lanes)?;
     let texts = Texts::new(models.into());
     Ok(serve_fixed(|text| Ok(cast_slice(&texts.encode(str::from_utf8(&text)?)?).into()))?)
+}
+
+/// Finds out whether one of the project's networks fits into the memory, without a risk for the node.
+pub fn try_own(manifest: &Manifest, weights: &[u8]) -> Result<()> {
+    let (free, text) = (free_memory().unwrap_or_default() / 1_000_000, manifest.to_bytes());
+    let process = Isolated::new(&["own", &lanes().to_string(), &text.len().to_string()]);
+    match process.ask(&[&text, weights]) {
+        Ok(_) => Ok(()),
+        Err(why) if process.is_running() => bail!(why),
+        Err(_) => bail!(
+            "it needs more memory than the {free} MB that are free on this machine: end other programs, use a larger machine, or a \
+             smaller network such as `photo`"
+        ),
+    }
+}
+
+/// The question is a manifest of this `length`, and the weights.
+fn serve_own(count: &str, length: &str) -> Result<()> {
+    start_lanes(count)?;
+    // A limit on addresses would not do: libtorch reserves many that it never uses.
+    std::thread::Builder::new().spawn(|| {
+        while free_memory().is_none_or(|free| free >= FREE_MIN) {
+            std::thread::sleep(WATCH_PERIOD);
+        }
+        dlc::threads::exit(1)
+    })?;
+    Ok(serve(|question| {
+        let (manifest, weights) =
+            question.split_at_checked(length.parse()?).context("no manifest")?;
+        let manifest = Manifest::parse(manifest, "the manifest")?;
+        let network = Engines::new("cpu")?.start(&manifest, weights, true)?;
+        drop(question);
+        // As large as the tasks of `classify`.
+        let images = 4 * lanes();
+        let compute = if manifest.layer.is_some() { Network::features } else { Network::classify };
+        compute(&*network, &vec![0.5; images * manifest.input.len()], images)
+            .map_err(Error::msg)?;
+        Ok(Vec::new())
+    })?)
 }
 
 /// A network in a process of its own.

@@ -27,6 +27,8 @@ pub struct Context {
     pub view: View,
     /// The members to which this node cannot connect.
     pub unreachable: BTreeSet<Server>,
+    /// While this node is about to be shut down: who waits for that, and until when.
+    pub stopping: Option<(RequestToken, Time)>,
     pub outputs: VecDeque<Output>,
     /// Messages of this node to itself.
     pub(super) local: VecDeque<PeerMessage>,

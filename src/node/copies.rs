@@ -34,6 +34,7 @@ impl Node {
                 let removed = self.copies.handle_release(question, &blobs);
                 self.remove(removed);
             }
+            StoreMessage::Copying(bytes) => self.handle_copying(bytes),
             report => self.as_leader(|it, ctx| it.handle_store_report(ctx, from, report)),
         }
     }

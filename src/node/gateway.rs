@@ -4,7 +4,7 @@
 //! is told that there is no coordinator. Commands may be repeated because each change carries a
 //! request id.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Node;
@@ -148,22 +148,20 @@ impl Node {
     /// have a disk that hangs.
     fn missing_voters(&self) -> Vec<NodeId> {
         let (consensus, view) = (&self.ctx.consensus, &self.ctx.view);
-        let silent = match consensus.leader() {
-            Some(_) => Vec::new(),
-            None => consensus.unreachable(self.ctx.now),
-        };
         let is_missing = |voter: &&Server| {
-            let member = view.server(voter);
-            member.is_none_or(|it| it.condition.disk == DiskState::Hanging)
-                || silent.contains(voter)
+            view.server(voter).is_none_or(|it| it.condition.disk == DiskState::Hanging)
         };
         let missing = consensus.voters().iter().filter(is_missing);
-        let mut missing: Vec<NodeId> = missing.map(|voter| voter.node.clone()).collect();
+        let mut missing: BTreeSet<NodeId> = missing.map(|voter| voter.node.clone()).collect();
+        // Only a voter hears from the other voters.
+        if consensus.leader().is_none() && consensus.voters().contains(&self.ctx.me) {
+            missing.extend(consensus.unreachable(self.ctx.now).into_iter().map(|voter| voter.node));
+        }
         if consensus.voters().is_empty() {
             // Without the log this node knows no voters. They are among the members that failed.
             missing.extend(view.failed.iter().cloned());
         }
-        missing
+        missing.into_iter().collect()
     }
 }
 

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use crate::consensus::{LogWrite, Recovered};
 use crate::schedule::jobs::Job;
-use crate::types::{BlobId, ClusterId, Condition, JobId, Member, Server, View, WallTime};
+use crate::types::{
+    BlobId, ClusterId, Condition, DiskState, JobId, Member, Server, View, WallTime,
+};
 use crate::wire::client::{Placement, Reply, Request};
 use crate::wire::peer::PeerMessage;
 use crate::wire::schedule::{Accuracy, Assignment, LoadFailure, ModelFiles, ModelKey, TaskResult};
@@ -72,6 +74,8 @@ pub enum NodeEvent {
     Stored { token: RequestToken, blobs: Vec<BlobId> },
     /// The log write with this ticket, and all before it, are fsynced.
     Persisted(u64),
+    /// So many more bytes of an [`Output::Fetch`] have arrived. Sent about twice a second while they do.
+    Fetching(u64),
     /// End of an [`Output::Fetch`]: whether each blob is on disk with the right digest.
     Fetched(Vec<(BlobId, bool)>),
     /// End of an [`Output::PushResult`]: the file, and those of the targets that have it.
@@ -80,8 +84,10 @@ pub enum NodeEvent {
     Removed(Vec<BlobId>),
     /// This node's copy of the blob failed its check, or is gone.
     Corrupt(BlobId),
-    /// Whether the disk has no room for further copies. False at the start, sent at each change.
-    DiskFull(bool),
+    /// Whether the disk has room for further copies, or fails to tell. `Ok` at the start, sent at each change.
+    Disk(DiskState),
+    /// Whether this node gets bytes slowly from all other machines. False at the start, sent at each change.
+    SlowLink(bool),
     /// End of an [`Output::Run`].
     TaskDone(TaskResult),
     /// End of an [`Output::ComputeAccuracy`].

@@ -7,17 +7,16 @@ use std::time::Duration;
 
 use super::Node;
 use super::io::{Output, RequestToken};
-use crate::types::Time;
+use crate::types::{DiskState, Time};
 use crate::wire::client::Reply;
+use crate::wire::peer::PeerMessage;
+use crate::wire::store::StoreMessage;
 
-/// The node leaves anyway if nothing has moved for this long, plus the time that its largest needed
-/// file takes.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// The lowest speed, in bytes a second, at which a file is copied.
-const BYTES_PER_SECOND_MIN: u64 = 4 << 20;
+/// The node leaves anyway if no byte has moved for this long. The coordinator gives an order to another member before that.
+const PATIENCE: Duration = Duration::from_secs(10);
 /// Time between two checks of the copies that are left.
 const CHECK_PERIOD: Duration = Duration::from_millis(250);
-/// After this time a client hears how many files are left, and asks again.
+/// After this time a client hears how much is left, and asks again.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
 
 /// The copies here that others do not have.
@@ -25,10 +24,10 @@ const ANSWER_TIME: Duration = Duration::from_secs(2);
 struct NeededCopies {
     /// Versions that would have too few copies without this node's, among the members that stay.
     short: usize,
-    /// Versions of which no other live member has a copy.
+    /// Versions of which no other live member has a copy on a disk that answers.
     only_here: usize,
-    /// The length of the largest one of `short`.
-    largest: u64,
+    /// The bytes of `short`.
+    bytes: u64,
 }
 
 /// A leave that is under way.
@@ -36,6 +35,8 @@ pub(super) struct Leaving {
     /// The clients that wait, and when each one gets an answer.
     clients: Vec<(RequestToken, Time)>,
     copies: NeededCopies,
+    /// See [`Reply::Leaving`].
+    moved: u64,
     check_at: Time,
     /// The node leaves at this time, even if some files still lack copies.
     give_up: Time,
@@ -65,11 +66,27 @@ impl Node {
         let leaving = self.leaving.get_or_insert(Leaving {
             clients: Vec::new(),
             copies: NeededCopies { short: usize::MAX, ..NeededCopies::default() },
+            moved: 0,
             check_at: now,
             give_up: now + PATIENCE,
             is_told: false,
         });
         leaving.clients.push((client, now + ANSWER_TIME));
+    }
+
+    /// So many bytes of copies have arrived here. Those who wait to leave cannot see that: the bytes may come from any holder.
+    pub(super) fn tell_leaving_members(&mut self, bytes: u64) {
+        let leaving = self.ctx.view.members.values().filter(|it| it.condition.is_leaving);
+        for server in Vec::from_iter(leaving.map(|it| it.server())) {
+            self.ctx.send(server, PeerMessage::Store(StoreMessage::Copying(bytes)));
+        }
+    }
+
+    pub(super) fn handle_copying(&mut self, bytes: u64) {
+        if let Some(leaving) = self.leaving.as_mut().filter(|it| it.copies.short > 0) {
+            leaving.moved = leaving.moved.saturating_add(bytes);
+            leaving.give_up = self.ctx.now + PATIENCE;
+        }
     }
 
     /// Leaves once nothing depends on this node any more, or nothing has moved for long.
@@ -82,15 +99,14 @@ impl Node {
             leaving.check_at = now + CHECK_PERIOD;
             let copies = self.needed_copies();
             if copies.short < leaving.copies.short {
-                let copying = Duration::from_secs(copies.largest / BYTES_PER_SECOND_MIN);
-                leaving.give_up = now + PATIENCE + copying;
+                leaving.give_up = now + PATIENCE;
             }
             leaving.copies = copies;
         }
         let is_due = |(_, at): &mut (RequestToken, Time)| *at <= now;
         for (client, _) in leaving.clients.extract_if(.., is_due) {
-            let left = leaving.copies.short as u64;
-            self.ctx.reply(client, Reply::Leaving { left });
+            self.ctx
+                .reply(client, Reply::Leaving { left: leaving.copies.bytes, moved: leaving.moved });
         }
         // The coordinator gives its vote to another member.
         let is_voter = self.ctx.consensus.voters().contains(&self.ctx.me);
@@ -120,16 +136,19 @@ impl Node {
 
     fn needed_copies(&self) -> NeededCopies {
         let (me, view) = (&self.ctx.me, &self.ctx.view);
-        let left = view.members.len().saturating_sub(1);
+        let staying =
+            view.members.values().filter(|it| it.node != me.node && it.keeps_copies()).count();
         let mut needed = NeededCopies::default();
         for record in self.ctx.state.catalog.held_by(me) {
-            let holders = record.replicas.iter();
-            let others = holders.filter(|it| *it != me && view.server(it).is_some());
-            let others = others.count();
-            needed.only_here += usize::from(others == 0);
-            if others < record.blob.name.replicas().min(left) {
+            let others =
+                || record.replicas.iter().filter(|it| *it != me).filter_map(|it| view.server(it));
+            let is_only_here = others().all(|it| it.condition.disk == DiskState::Hanging);
+            needed.only_here += usize::from(is_only_here);
+            if others().filter(|it| it.keeps_copies()).count()
+                < record.blob.name.replicas().min(staying)
+            {
                 needed.short += 1;
-                needed.largest = needed.largest.max(record.blob.bytes);
+                needed.bytes += record.blob.bytes;
             }
         }
         needed

@@ -12,8 +12,8 @@
 //! | `copies` | carries out the coordinator's orders about files |
 //! | `discarded` | keeps the files of a log that `rebuild` has replaced |
 //! | [`state`] | applies the entries of the log |
-//! | `joining`, `leaving` | how this node becomes a member, and how it leaves |
-//! | `condition` | tells the members when this node's disk is full or hangs, and knows who cannot be reached |
+//! | `joining`, `leaving`, `stopping` | how this node becomes a member, how it leaves, and what it does before it is shut down |
+//! | `condition` | tells the members what is wrong with this node's disk or link, and knows who cannot be reached |
 //! | [`io`] | what the node and its driver tell each other |
 //! | [`context`] | what the node and its coordinator share |
 //!
@@ -33,6 +33,7 @@ mod joining;
 mod leaving;
 mod requests;
 pub mod state;
+mod stopping;
 #[cfg(test)]
 mod tests;
 
@@ -43,7 +44,7 @@ use crate::coordinator::Coordinator;
 use crate::planted::{self, Bug};
 use crate::schedule::worker::Worker;
 use crate::store::local_copies::LocalCopies;
-use crate::types::{BlobId, DiskState, Member, Server, Term, Time, Version, View};
+use crate::types::{BlobId, DiskState, Member, SLOW_LINK, Server, Term, Time, Version, View};
 use crate::wire::client::Reply;
 use crate::wire::peer::PeerMessage;
 use crate::wire::schedule::ScheduleMessage;
@@ -73,10 +74,13 @@ pub struct Node {
     question: u64,
     /// Copies that were found to be corrupt or gone since the start.
     lost_copies: u64,
+    /// When the last of them were found, the newest first.
+    losses: VecDeque<Time>,
     /// The files of a discarded log which the catalog may never have had.
     discarded: Vec<(Version, Located)>,
-    /// See [`NodeEvent::DiskFull`].
-    disk_full: bool,
+    /// See [`NodeEvent::Disk`] and [`NodeEvent::SlowLink`].
+    disk: DiskState,
+    is_slow: bool,
     /// See [`Start::snapshot_bytes`].
     snapshot_bytes: usize,
 }
@@ -127,7 +131,9 @@ impl Node {
             question: seeds.next_u64(),
             lost_copies: 0,
             discarded: Vec::new(),
-            disk_full: false,
+            losses: VecDeque::new(),
+            disk: DiskState::Ok,
+            is_slow: false,
             snapshot_bytes: start.snapshot_bytes,
             ctx: Context {
                 me: start.me,
@@ -138,6 +144,7 @@ impl Node {
                 state,
                 view: View::default(),
                 unreachable: BTreeSet::new(),
+                stopping: None,
                 outputs: VecDeque::new(),
                 local: VecDeque::new(),
             },
@@ -168,17 +175,19 @@ impl Node {
                 self.ctx.reply(token, Reply::Done);
             }
             NodeEvent::Persisted(ticket) => self.ctx.consensus.handle_persisted(now, ticket),
+            NodeEvent::Fetching(bytes) => self.tell_leaving_members(bytes),
             NodeEvent::Fetched(results) => self.handle_fetched(results),
             NodeEvent::Pushed(file) => self.as_leader(|it, ctx| it.handle_pushed(ctx, file)),
             NodeEvent::Removed(blobs) => self.copies.handle_removed(&blobs),
             NodeEvent::Corrupt(_) if planted::is(Bug::DecayIgnored) => {}
             NodeEvent::Corrupt(blob) => {
                 if self.copies.handle_corrupt(blob) {
-                    self.lost_copies += 1;
+                    self.count_loss();
                     self.report_missing(vec![blob]);
                 }
             }
-            NodeEvent::DiskFull(is_full) => self.disk_full = is_full,
+            NodeEvent::Disk(state) => self.disk = state,
+            NodeEvent::SlowLink(is_slow) => self.is_slow = is_slow,
             NodeEvent::AccuracyComputed { job, accuracy } => {
                 self.as_leader(|coordinator, ctx| coordinator.end_job(ctx, job, accuracy))
             }
@@ -217,6 +226,7 @@ impl Node {
             self.gateway.poll_timeout(consensus.leader().is_some()),
             self.joining.poll_timeout(),
             self.leaving.as_ref().and_then(Leaving::poll_timeout),
+            self.ctx.stopping.map(|(_, deadline)| deadline),
             self.has_copies_to_report().then_some(self.report_at),
             coordinator.and_then(|coordinator| coordinator.poll_timeout(&self.ctx)),
         ];
@@ -302,6 +312,7 @@ impl Node {
         self.as_leader(|coordinator, ctx| coordinator.advance(ctx));
         self.answer_rebuilding();
         self.advance_leave();
+        self.advance_stop();
         self.compact_log();
     }
 
@@ -341,10 +352,15 @@ impl Node {
         };
         let hanging = members().filter(hangs).map(Member::server).collect();
         self.ctx.consensus.handle_hanging_disks(hanging);
-        for (node, member) in &view.members {
-            let (old, disk) = (self.ctx.view.members.get(node), member.condition.disk);
-            if disk != old.map_or(DiskState::Ok, |it| it.condition.disk) {
-                log::warn!("the disk of {node} {disk}");
+        let slow = members().filter(|it| it.condition.is_slow && view.avoids(it));
+        self.ctx.consensus.handle_slow_links(slow.map(Member::server).collect());
+        for (node, Member { condition: new, .. }) in &view.members {
+            let old = self.ctx.view.members.get(node).map(|it| it.condition).unwrap_or_default();
+            if new.disk != old.disk {
+                log::warn!("the disk of {node} {}", new.disk);
+            }
+            if new.is_slow != old.is_slow {
+                log::warn!("{node} {}", if new.is_slow { SLOW_LINK } else { "keeps up again" });
             }
         }
         let unreachable = &mut self.ctx.unreachable;

@@ -17,6 +17,7 @@ impl Node {
         let reply = match request {
             Request::Node(NodeRequest::Join { is_new }) => return self.join(token, is_new),
             Request::Node(NodeRequest::Leave) => return self.leave(token),
+            Request::Node(NodeRequest::PrepareStop) => return self.prepare_stop(token),
             _ if self.joining.member.is_none() => {
                 let status = self.joining.status.clone();
                 Reply::Refused(status.map_or(Refusal::NotJoined, Refusal::Joining))
@@ -70,6 +71,7 @@ impl Node {
                 incarnation: member.incarnation,
                 role,
                 disk: member.condition.disk,
+                slow: member.condition.is_slow,
                 reachable: !self.ctx.unreachable.contains(&server),
                 gets_datagrams: !self.joining.lacks_datagrams || server != self.ctx.me,
             }

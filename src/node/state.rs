@@ -192,7 +192,7 @@ impl State {
                 if published.digest != model.1 {
                     return Err(Refusal::ModelReplaced(published.name));
                 }
-                self.check_room_for(inputs.len())?;
+                self.check_room(true, inputs.len())?;
                 let inputs = self.catalog.put_inputs(&inputs).into();
                 let job = self.jobs.submit(&published, &title, batch, 1, at, inputs);
                 self.jobs.attend(job, wanted);
@@ -209,6 +209,12 @@ impl State {
             JobCommand::Finish(job) => {
                 self.jobs.job(job).filter(|it| it.is_attended).ok_or(Refusal::UnknownJob(job))?;
                 self.jobs.control(job, JobControl::Cancel)?;
+            }
+            JobCommand::CancelAll => {
+                for job in Vec::from_iter(self.jobs.unfinished().map(|job| job.id)) {
+                    // A job that has all its rows ends by itself.
+                    let _ = self.jobs.control(job, JobControl::Cancel);
+                }
             }
             JobCommand::Completed { job, at, accuracy } => {
                 let blobs: Vec<BlobId> = self.jobs.pinned_blobs(job).collect();
@@ -258,24 +264,18 @@ impl State {
         Refusal::UnknownModel { model, known }
     }
 
-    /// The network that `model` means, if another job may start.
     fn model_for_job(&self, model: &str) -> Result<Model, Refusal> {
-        match self.jobs.model(model) {
-            None => Err(self.unknown_model(model)),
-            Some(published) if self.jobs.has_room() => Ok(published.model.clone()),
-            Some(_) => Err(Refusal::BadArgument(format!(
-                "{UNFINISHED_MAX} jobs have not ended yet, which is the limit: wait for one to end"
-            ))),
-        }
+        let published = self.jobs.model(model).ok_or_else(|| self.unknown_model(model))?;
+        Ok(published.model.clone())
     }
 
-    fn check_room_for(&self, inputs: usize) -> Result<(), Refusal> {
-        if self.jobs.has_room_for(inputs as u64) {
+    fn check_room(&self, is_attended: bool, inputs: usize) -> Result<(), Refusal> {
+        if self.jobs.has_room(is_attended, inputs as u64) {
             return Ok(());
         }
         Err(Refusal::BadArgument(format!(
-            "with these {inputs} inputs the jobs that have not ended would have more than \
-             {UNFINISHED_INPUTS_MAX}, which is the limit: wait for one to end"
+            "at most {UNFINISHED_MAX} jobs with {UNFINISHED_INPUTS_MAX} inputs can wait, and this one does not fit: wait for one to \
+             end, or use `cancel JOB` or `cancel all`"
         )))
     }
 
@@ -288,7 +288,7 @@ impl State {
         } else if count > most {
             return Err(Refusal::DatasetTooLarge(dataset.into(), count, most));
         }
-        self.check_room_for(blobs.len())?;
+        self.check_room(false, blobs.len())?;
         // The first job over a file list pins its blobs. The last job to finish unpins them.
         Ok(match self.jobs.shared_inputs(&blobs) {
             Some(list) => list,

@@ -390,15 +390,12 @@ impl Jobs {
         self.unfinished.iter().filter_map(|id| self.jobs.get(id))
     }
 
-    /// Whether another job may start ([`UNFINISHED_MAX`]).
-    pub fn has_room(&self) -> bool {
-        self.unfinished.len() < UNFINISHED_MAX
-    }
-
-    /// Whether a job of `count` inputs may start ([`UNFINISHED_INPUTS_MAX`]).
-    pub fn has_room_for(&self, count: u64) -> bool {
-        let inputs: u64 = self.unfinished().map(|job| job.total).sum();
-        inputs + count <= UNFINISHED_INPUTS_MAX
+    /// Whether a job of `count` inputs may start. Attended jobs have these limits for themselves, so that a long queue keeps no
+    /// photograph out.
+    pub fn has_room(&self, is_attended: bool, count: u64) -> bool {
+        let others = || self.unfinished().filter(|job| job.is_attended == is_attended);
+        others().count() < UNFINISHED_MAX
+            && others().map(|job| job.total).sum::<u64>() + count <= UNFINISHED_INPUTS_MAX
     }
 
     /// The rows of `job_info`; `started` as in [`Job::status`].

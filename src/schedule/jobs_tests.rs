@@ -204,11 +204,11 @@ fn jobs_over_the_same_files_share_a_list_and_the_last_one_gives_up_their_bytes()
 #[test]
 fn all_jobs_together_have_a_bounded_number_of_inputs() {
     let mut jobs = one_job(1_000, 1);
-    assert!(jobs.has_room_for(UNFINISHED_INPUTS_MAX - 1_000));
-    assert!(!jobs.has_room_for(UNFINISHED_INPUTS_MAX - 999));
+    assert!(jobs.has_room(false, UNFINISHED_INPUTS_MAX - 1_000));
+    assert!(!jobs.has_room(false, UNFINISHED_INPUTS_MAX - 999));
     jobs.control(JobId(0), JobControl::Cancel).unwrap();
     jobs.complete(JobId(0), WallTime(0), None);
-    assert!(jobs.has_room_for(UNFINISHED_INPUTS_MAX));
+    assert!(jobs.has_room(false, UNFINISHED_INPUTS_MAX));
 }
 
 #[test]

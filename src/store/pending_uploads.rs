@@ -125,11 +125,15 @@ impl PendingUploads {
         self.miss(now, failed.into_iter().filter(|it| members.view.server(it).is_some()));
         let last = self.missed.keys().cloned().collect();
         let ring = Ring::new(members.view, &last);
+        // No slow link lies between a client and its own node.
+        let is_near = |server: &Server| *server == begin_id.0 && member.condition.is_slow;
+        let is_target =
+            |it: &Server| members.is_open(it) && (!members.is_avoided(it) || is_near(it));
         let mut placements = Vec::with_capacity(names.len());
         for name in names {
             let blob = BlobId { term: self.term, counter: self.counter };
             self.counter += 1;
-            let is_open = |server: &Server| members.is_open(server).then_some(false);
+            let is_open = |server: &Server| is_target(server).then_some(false);
             let targets = ring.targets(name.as_str(), [], is_open, name.replicas() + SPARES);
             let mut targets: Vec<Member> = targets.into_iter().cloned().collect();
             let copies = name.replicas().min(targets.len());

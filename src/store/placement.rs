@@ -33,6 +33,11 @@ impl<'a> Candidates<'a> {
             && !self.unreachable.contains(server)
     }
 
+    /// See [`View::avoids`].
+    pub fn is_avoided(&self, server: &Server) -> bool {
+        self.view.server(server).is_some_and(|it| self.view.avoids(it))
+    }
+
     pub fn open(&self) -> impl Iterator<Item = Server> {
         let members = self.view.members.values().map(Member::server);
         members.filter(|server| self.is_open(server))
@@ -72,7 +77,7 @@ impl<'a> Ring<'a> {
     }
 
     /// Up to `count` members for copies of `name`, among those for which `is_last` has an answer. Each copy goes to a machine with as
-    /// few copies as possible; `holders` have one already. Suspects and members that do not keep their copies come last,
+    /// few copies as possible; `holders` have one already. Suspects, avoided members and those that do not keep their copies come last,
     /// so they are chosen only if nobody else is left.
     pub fn targets<'b>(
         &self,
@@ -103,6 +108,7 @@ impl<'a> Ring<'a> {
     fn comes_last(&self, member: &Member) -> bool {
         member.state == MemberState::Suspect
             || !member.keeps_copies()
+            || self.view.avoids(member)
             || (!self.last.is_empty() && self.last.contains(&member.server()))
     }
 }

@@ -17,7 +17,7 @@ use super::asked::{Asked, State};
 use super::catalog::{Catalog, VersionRecord};
 use super::placement::{Candidates, Ring};
 use crate::planted::{self, Bug};
-use crate::types::{Blob, BlobId, Condition, Member, RecentRate, Server, Time, View};
+use crate::types::{Blob, BlobId, Condition, DiskState, Member, RecentRate, Server, Time, View};
 use crate::wire::client::Refusal;
 use crate::wire::store::{Located, ReplicaChange, UploadedFile};
 
@@ -78,6 +78,8 @@ pub struct Planner {
     may_order: bool,
     /// Until when each member is chosen last.
     late: BTreeMap<Server, Time>,
+    /// The members whose disks fail, with the newest blob at the time when they began to. They get no newer one.
+    failing: BTreeMap<Server, Option<BlobId>>,
     /// Bytes of finished copies.
     copied: RecentRate,
 }
@@ -233,7 +235,7 @@ impl Planner {
     }
 
     /// Returns the file if it has enough copies: one on each member that has one or is able to, up to the usual number, and at least
-    /// on half of all members.
+    /// on half of all members. Avoided members are needed only for that half, and for a second copy.
     fn advance_file(
         &mut self,
         now: Time,
@@ -250,7 +252,9 @@ impl Planner {
         let (others, asked): (Vec<Server>, Vec<Server>) = able.partition(|it| state(it).is_none());
         let (copies, able) = (located.sources.len(), others.len() + asked.len());
         let most = if planted::is(Bug::CommitShort) { 1 } else { blob.name.replicas() };
-        let wanted = (copies + able).max(members.half()).min(most);
+        let good = |servers: &[Server]| servers.iter().filter(|it| !members.is_avoided(it)).count();
+        let least = members.half().max((copies + able).min(2));
+        let wanted = (copies + good(&others) + good(&asked)).max(least).min(most);
         if copies >= wanted {
             return Ok(Some(UploadedFile { blob: blob.clone(), replicas }));
         } else if copies == 0 {
@@ -265,7 +269,7 @@ impl Planner {
         }
         let (taken, count) = (
             Vec::from_iter(replicas.iter().chain(&asked)),
-            wanted.saturating_sub(copies + asked.len()),
+            wanted.saturating_sub(copies + good(&asked)),
         );
         for server in self.choose(blob, &taken, ring, |it| others.contains(it), count) {
             self.order(now, server, &located, orders);
@@ -323,6 +327,13 @@ impl Planner {
             let now = members.view.members.values().map(describe).collect();
             self.revision.take_if(|_| now != self.members);
             (self.view, self.members) = (members.view.number, now);
+            let failing = self.members.iter().filter(|(server, it)| {
+                it.0.disk == DiskState::Failing && members.is_avoided(server)
+            });
+            let since = |server: &Server| {
+                self.failing.get(server).copied().unwrap_or_else(|| catalog.newest_blob())
+            };
+            self.failing = failing.map(|(server, _)| (server.clone(), since(server))).collect();
         }
         match self.revision.replace(catalog.revision()).and_then(|it| catalog.changed_since(it)) {
             Some(changed) => self.unchecked.extend(changed),
@@ -444,7 +455,11 @@ impl Planner {
         let is_apart =
             |server: &Server| ring.machines_of([server]).iter().all(|it| !used.contains(it));
         let allowed = |it: &Server| {
-            members.is_open(it) && !record.replicas.contains(it) && (!is_move || is_apart(it))
+            let is_old = self.failing.get(it).is_none_or(|newest| Some(record.blob.id) <= *newest);
+            members.is_open(it)
+                && is_old
+                && !record.replicas.contains(it)
+                && (!is_move || is_apart(it))
         };
         self.choose(&record.blob, &holders, ring, allowed, self.missing(record, members.view, ring))
     }
@@ -478,7 +493,7 @@ impl Planner {
     }
 
     /// The listed holders that are live, and have not lost their copies.
-    fn readable<'a>(
+    pub fn readable<'a>(
         &self,
         record: &'a VersionRecord,
         view: &View,

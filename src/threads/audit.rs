@@ -25,6 +25,7 @@ pub(super) fn noteworthy(request: &Request) -> Option<String> {
             Job(JobCommand::Control { job, control: JobControl::Cancel }) => {
                 format!("cancel job {job}")
             }
+            Job(JobCommand::CancelAll) => "cancel all jobs".into(),
             _ => return None,
         },
         _ => return None,

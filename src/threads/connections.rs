@@ -56,10 +56,8 @@ pub(super) struct Connections {
     open: Mutex<BTreeMap<usize, (Arc<TcpStream>, Key)>>,
 }
 
-fn warn(shared: &Shared, from: SocketAddr, what: &'static str) {
-    if shared.may_warn(what) {
-        log::warn!("connection from {from} refused: {what} (`stats` counts them)");
-    }
+fn warn(from: SocketAddr, what: &str) {
+    log::warn!("connection from {from} refused: {what} (`stats` counts them)");
 }
 
 impl Connections {
@@ -145,9 +143,7 @@ fn run<S: Service>(
             .and_then(|(stream, from)| start_one(stream, canonical(from), &shared, &service));
         // The caller has gone, or a resource is short for a moment, for example threads.
         if let Err(error) = started {
-            if shared.may_warn("accept") {
-                log::warn!("cannot serve a connection: {error}");
-            }
+            log::warn!("cannot serve a connection: {error}");
             std::thread::sleep(ACCEPT_PAUSE);
         }
     }
@@ -183,7 +179,7 @@ fn report(error: &WireError, from: SocketAddr, shared: &Shared) {
         WireError::Stranger => {
             count(&shared.counters.strangers_refused);
             let what = "it does not have the cluster key of this process";
-            warn(shared, from, what);
+            warn(from, what);
         }
         error => {
             count(&shared.counters.frames_bad);
@@ -202,7 +198,7 @@ fn serve(
     let Some(open) = OpenConnection::new(shared, channel.stream(), channel.key()) else {
         count(&shared.counters.connections_refused);
         let what = "too many connections are open, so close some clients";
-        warn(shared, from, what);
+        warn(from, what);
         return Ok(());
     };
     // The thread that ended connections a moment ago may have missed this one.

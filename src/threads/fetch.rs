@@ -4,6 +4,7 @@
 //! new files, for which clients wait. `store` decides which blobs to copy.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
 
@@ -11,6 +12,7 @@ use super::Shared;
 use super::throttle::Throttle;
 use crate::disk::{BlobBatch, BlobWriter, Blobs, DiskError};
 use crate::node::io::NodeEvent;
+use crate::types::Time;
 use crate::wire::Dialer;
 use crate::wire::pull::{PullError, PullSink, Puller};
 use crate::wire::store::Located;
@@ -19,6 +21,8 @@ use crate::wire::store::Located;
 pub(super) const FETCHERS: usize = 2;
 /// Capacity of the channel to the threads.
 pub(super) const ORDERS_MAX: usize = 64;
+/// How often the core hears that bytes arrive.
+const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 pub(super) fn run(
     orders: Receiver<Vec<Located>>,
@@ -31,7 +35,7 @@ pub(super) fn run(
         let is_here = |it: &Located| blobs.keeps(it.blob.id, it.blob.digest);
         let (here, new): (Vec<Located>, Vec<Located>) = order.into_iter().partition(is_here);
         let throttle = Throttle::new(&shared, share);
-        let copied = copy(&new, &blobs, &shared, throttle).unwrap_or_else(|error| {
+        let copied = copy(&new, &blobs, &shared, throttle, &results).unwrap_or_else(|error| {
             log::warn!("cannot copy files to this disk: {error}");
             vec![false; new.len()]
         });
@@ -51,9 +55,11 @@ fn copy(
     blobs: &Blobs,
     shared: &Shared,
     throttle: Throttle<'_>,
+    results: &Sender<NodeEvent>,
 ) -> Result<Vec<bool>, DiskError> {
+    let (batch, untold) = (blobs.batch()?, (0, shared.clock.now()));
     let mut copies =
-        NewCopies { new, blobs, shared, throttle, writer: None, batch: blobs.batch()? };
+        NewCopies { new, blobs, shared, throttle, results, untold, writer: None, batch };
     let mut copied = Vec::with_capacity(new.len());
     let mut reader =
         Puller::new(Dialer::new(shared.keyring.clone(), None), Some(shared.me.clone()));
@@ -73,6 +79,9 @@ struct NewCopies<'a> {
     blobs: &'a Blobs,
     shared: &'a Shared,
     throttle: Throttle<'a>,
+    results: &'a Sender<NodeEvent>,
+    /// The bytes of which the core has not heard, and since when.
+    untold: (u64, Time),
     writer: Option<BlobWriter<'a>>,
     batch: BlobBatch<'a>,
 }
@@ -92,6 +101,13 @@ impl PullSink for NewCopies<'_> {
         stopping.map_err(|error| error.to_string())?;
         let writer = self.writer.as_mut().expect("begun");
         writer.write(bytes).map_err(|error| error.to_string())?;
+        self.untold.0 += bytes.len() as u64;
+        let now = self.shared.clock.now();
+        if self.untold.1 + PROGRESS_PERIOD <= now
+            && self.results.try_send(NodeEvent::Fetching(self.untold.0)).is_ok()
+        {
+            self.untold = (0, now);
+        }
         self.throttle.pause();
         Ok(())
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::net::{Shutdown, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,6 +47,16 @@ impl Uploads {
             open.insert(blob, stream);
         }
         turn
+    }
+
+    /// Ends the uploads that come from other machines.
+    pub(super) fn end_all(&self) {
+        let ip = |addr: std::io::Result<SocketAddr>| addr.map(|it| it.ip()).ok();
+        for stream in
+            self.open.lock().values().filter(|it| ip(it.peer_addr()) != ip(it.local_addr()))
+        {
+            let _ = stream.shutdown(Shutdown::Both);
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::priority::Priority;
 use super::reader::Reader;
-use crate::memory::free_memory;
+use crate::memory::has_room_for_network;
 use crate::models::accuracy::accuracy;
 use crate::models::manifest::Manifest;
 use crate::node::io::NodeEvent;
@@ -27,10 +27,6 @@ pub(super) const COMMANDS_MAX: usize = 4;
 // Largest files, in bytes.
 const MODEL_BYTES_MAX: u64 = 2 << 30;
 const TABLE_BYTES_MAX: u64 = 1 << 30;
-/// A loaded network takes up to this many times the bytes of its file, and once more for each lane.
-const MEMORY_FOR_FILE: u64 = 3;
-/// And so many bytes for its process and its images.
-const MEMORY_MIN: u64 = 256 << 20;
 /// The process of a user's network ends if no task has needed it for this long. Somebody may have removed the network.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
@@ -153,10 +149,8 @@ impl LoadThread {
 
     fn load(&mut self, files: &ModelFiles, needed: &BTreeSet<ModelKey>) -> NodeEvent {
         let network = files.key();
-        let copies = MEMORY_FOR_FILE + rayon::current_num_threads() as u64;
-        let wanted = MEMORY_MIN + copies * files.weights.blob.bytes;
         let unloaded =
-            self.networks.make_room(needed, || free_memory().is_none_or(|free| free >= wanted));
+            self.networks.make_room(needed, || has_room_for_network(files.weights.blob.bytes));
         if !unloaded.is_empty() {
             // It fails if the process stops.
             let _ = self.results.send(NodeEvent::Unloaded(unloaded));

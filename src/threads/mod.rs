@@ -19,6 +19,7 @@
 //! | `pass-on`, `sync` | for a `connection-N` with an upload: send it to other nodes, and sync it to this disk | `node_service` |
 //! | `peer-N` | sends this node's messages to one other member | `peers` |
 //! | `fetch-N` | copies files from other nodes to this disk | `fetch` |
+//! | `link` | measures whether this machine is behind a slow link | `link` |
 //! | `results` | sends the result files of jobs to their holders | `result_files` |
 //! | `names` | looks up the hosts that the user named | `names` |
 //! | `keys` | reads the file of the cluster key again, so that the key can be changed | here |
@@ -47,8 +48,8 @@
 //! | `ping`, `node` | `disk` | disk commands | 64 | the sender queues them |
 //! | `node` | `results` | finished jobs | 1 | `node` queues them |
 //! | `node`, `disk`, `dial-N`, `peer-N`, `connection-N`, `names` | `ping` | ping commands | 256 | `node` queues them, `peer-N` drops them, the others wait |
-//! | `connection-N` | `node` | messages from members | 256 | the connection waits |
-//! | `connection-N`, `scrub`, `lane-N`, `load` | `node` | core requests | 256 | after 1 s the client is told `Busy`, and a report of a lost copy is dropped |
+//! | `connection-N`, `link` | `node` | messages from members, and whether the link is slow | 256 | the connection waits |
+//! | `connection-N`, `link`, `scrub`, `lane-N`, `load` | `node` | core requests | 256 | after 1 s the client is told `Busy`, and a report of a lost copy is dropped |
 //! | `node`, `ping` | `connection-N` | the reply to a request | 1 | cannot happen |
 //! | `pass-on`, `sync` | `connection-N` | who has stored an upload | 9 | cannot happen |
 //! | `node` | `peer-N` | messages | 256 | the message is lost; the core repeats what matters |
@@ -64,7 +65,7 @@
 //! only for these two, except that `prepare` also waits for `infer`, and both wait for the lanes.
 //! `pass-on` waits for other nodes, but each node of an upload only for those behind it.
 //!
-//! **Stopping.** The connections end first, while `node` still answers their requests. Then
+//! **Stopping.** The only voter gives its vote away (`node::stopping`). The connections end next, while `node` still answers their requests. Then
 //! `node` and `ping` end. That closes the channels on which the other threads wait.
 
 mod address;
@@ -81,6 +82,7 @@ mod history;
 mod incoming;
 mod infer;
 mod introducer;
+mod link;
 mod load;
 mod membership_driver;
 mod names;
@@ -100,7 +102,6 @@ mod throttle;
 mod wake;
 mod writers;
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -108,13 +109,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 
 use crate::disk::DiskError;
 use crate::signals;
-use crate::types::{ClusterId, NodeId, Server, Time};
+use crate::types::{ClusterId, NodeId, Server};
 use crate::wire::WireError;
-use crate::wire::client::{Handle, PageAddresses, PageWish};
+use crate::wire::client::{Handle, NodeRequest, PageAddresses, PageWish};
 use crate::wire::secure::Keyring;
 use clock::Clock;
 use connections::Connections;
@@ -132,8 +133,6 @@ pub use start::{own_address, replace_identity, start};
 
 /// How often the file of the cluster key is read again.
 const KEY_INTERVAL: Duration = Duration::from_millis(200);
-/// How often a warning is repeated while its cause lasts.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Time for connections to finish the reply that they are sending.
 const CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for all other threads to end.
@@ -156,8 +155,6 @@ pub(crate) struct Shared {
     keyring: Keyring,
     page: OnceLock<Page>,
     encoder: OnceLock<Encoder>,
-    /// When each of the warnings was logged last.
-    warned: Mutex<BTreeMap<&'static str, Time>>,
 }
 
 /// Opens the page to other machines, which reach this one at the given address, or closes it.
@@ -190,20 +187,8 @@ impl Shared {
             keyring,
             page: OnceLock::new(),
             encoder: OnceLock::new(),
-            warned: Mutex::default(),
         };
         (Arc::new(shared), endings)
-    }
-
-    /// Whether to log the warning `what`. It is not logged again for a while.
-    fn may_warn(&self, what: &'static str) -> bool {
-        let (now, mut warned) = (self.clock.now(), self.warned.lock());
-        let last = warned.get(what);
-        let is_due = last.is_none_or(|last| *last + WARNING_INTERVAL <= now);
-        if is_due {
-            warned.insert(what, now);
-        }
-        is_due
     }
 
     fn fail_if_stopping(&self) -> Result<(), WireError> {
@@ -306,6 +291,9 @@ impl Running {
     /// live node has its identity, returns the name under which it must start again as a new node, and that node's address. An error names the thread that failed.
     pub fn wait(mut self) -> Result<Option<(NodeId, SocketAddr)>, String> {
         let ending = self.endings.recv().unwrap_or(Ending::Requested);
+        if ending == Ending::Requested {
+            (self.handle)(NodeRequest::PrepareStop.into());
+        }
         let late = self.stop_threads();
         match ending {
             Ending::Failed(error) => Err(error),
@@ -376,10 +364,10 @@ fn start_keys(
                     own.connections.end_removed_keys(&own.keyring);
                     write_token();
                 }
-                Err(error) if own.may_warn("keys") => {
+                Err(error) => {
                     log::warn!("the cluster keys stay as they are: {error}");
                 }
-                Ok(false) | Err(_) => {}
+                Ok(false) => {}
             }
         }
         Ok(())

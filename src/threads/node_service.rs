@@ -19,7 +19,7 @@ use super::core_request::{CoreRequest, ask};
 use super::counters::{add, count};
 use super::incoming::{Incoming, StoreError, Uploads};
 use super::ping::{PingCommand, PingHandle};
-use super::{Shared, audit, outside};
+use super::{Shared, audit, link, outside};
 use crate::disk::{BlobBatch, Blobs, DiskError};
 use crate::models::local::LocalModels;
 use crate::node::io::NodeEvent;
@@ -33,8 +33,8 @@ use crate::wire::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMess
 use crate::wire::push::{News, push};
 use crate::wire::schedule::TEXT_MAX;
 use crate::wire::{
-    CHUNK_MAX, CONNECT_TIMEOUT, Dialer, Frame, WireError, decode, read_frame, read_message,
-    send_message, set_options, write_chunk, write_message,
+    CHUNK_MAX, CONNECT_TIMEOUT, Dialer, Frame, WireError, connect, decode, read_frame,
+    read_message, send_message, write_chunk, write_message,
 };
 
 /// Connections that only other members may use, so that clients cannot keep them out.
@@ -331,9 +331,8 @@ impl NodeService {
         if !matches!(&members, Some(Reply::Members(members)) if is_member(members)) {
             return Ok(());
         }
-        let other = TcpStream::connect_timeout(&addr, CONNECT_TIMEOUT)?;
+        let other = connect(addr, CONNECT_TIMEOUT)?;
         log::info!("connecting {} to {addr}", connection.from);
-        set_options(&other)?;
         answer(connection, &())?;
         let own = connection.channel.stream().clone();
         own.set_read_timeout(None)?;
@@ -363,6 +362,10 @@ impl NodeService {
                     connection.channel.flush()?;
                 }
                 BlobRequest::Check(blobs) if blobs.len() <= PUT_FILES_MAX => self.check(&blobs)?,
+                // A slow reader ends the connection early.
+                BlobRequest::Sample => {
+                    return link::send_sample(&mut connection.channel).or(Ok(()));
+                }
                 BlobRequest::Read(_) | BlobRequest::Check(_) => {
                     return Err(too_many_files());
                 }

@@ -24,7 +24,8 @@ use super::reader::Reader;
 use super::sockets::Bound;
 use super::writers::DiskCommand;
 use super::{
-    Running, Shared, StartError, address, dial, fetch, random, result_files, start_keys, writers,
+    Running, Shared, StartError, address, dial, fetch, link, random, result_files, start_keys,
+    writers,
 };
 use crate::config::{Host, NamedAddresses, NodeArguments};
 use crate::consensus::{LogWrite, Recovered};
@@ -115,7 +116,7 @@ pub fn start(
     shared.supervisor.spawn("names", move || names::run(&hosts, &stop_names, &names_ping))?;
     start_scrub(arguments.scrub_period(), &copies)?;
     let inputs = Inputs {
-        stop: stopped,
+        stop: stopped.clone(),
         events: member_events,
         views: newest_view,
         results: device_results,
@@ -134,6 +135,8 @@ pub fn start(
         copies,
         models: LocalModels(arguments.models.clone()),
     });
+    let own = service.clone();
+    shared.supervisor.spawn("link", move || link::run(&own, &stopped))?;
     connections::start(bound.listener, &shared, service.clone())?;
     Ok(Running {
         handle: Arc::new(move |request| service.handle(request)),

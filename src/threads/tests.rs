@@ -618,7 +618,7 @@ fn thread_disk_notes_the_identity_once_a_full_disk_has_room() {
     });
     let is_full = || loop {
         match told.recv_timeout(PATIENCE) {
-            Ok(NodeEvent::DiskFull(is_full)) => return is_full,
+            Ok(NodeEvent::Disk(state)) => return state == crate::types::DiskState::Full,
             Ok(NodeEvent::Removed(_)) => {}
             other => panic!("{other:?}"),
         }
@@ -635,7 +635,7 @@ fn thread_disk_notes_the_identity_once_a_full_disk_has_room() {
     let noted = commanded.recv_timeout(PATIENCE).expect("noted");
     assert!(matches!(noted, PingCommand::Entered(ClusterId(5))));
     // The space that is free now is reserved for the log.
-    let has_room = |event: NodeEvent| matches!(event, NodeEvent::DiskFull(_));
+    let has_room = |event: NodeEvent| matches!(event, NodeEvent::Disk(_));
     assert!(!told.try_iter().any(has_room));
     disk.clear();
     assert!(!is_full());

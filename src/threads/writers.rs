@@ -16,7 +16,7 @@ use super::ping::{PingCommand, PingHandle};
 use crate::consensus::LogWrite;
 use crate::disk::{Blobs, DataDirectory, DiskError, Journal};
 use crate::node::io::NodeEvent;
-use crate::types::{BlobId, ClusterId, Incarnation};
+use crate::types::{BlobId, ClusterId, DiskState, Incarnation};
 
 /// Consensus never has more than two writes in flight.
 pub(super) const WRITES_MAX: usize = 4;
@@ -45,15 +45,11 @@ pub(super) enum DiskCommand {
 /// Returns whether `what` was written. False means that the disk is full.
 ///
 /// *Errors*: any other error of the disk.
-fn is_written(
-    shared: &Shared,
-    what: &'static str,
-    result: Result<(), DiskError>,
-) -> Result<bool, String> {
+fn is_written(what: &str, result: Result<(), DiskError>) -> Result<bool, String> {
     match &result {
         Err(error) if !error.is_full() => return Err(error.to_string()),
-        Err(error) if shared.may_warn(what) => log::error!("{error}. The {what} waits for room"),
-        _ => {}
+        Err(error) => log::error!("{error}. The {what} waits for room"),
+        Ok(()) => {}
     }
     Ok(result.is_ok())
 }
@@ -68,7 +64,7 @@ pub(super) fn run_log(
 ) -> Result<(), String> {
     blobs.set_reserve(journal.reserve());
     for mut write in writes {
-        while !is_written(shared, "log", append(&mut journal, &mut write))? {
+        while !is_written("log", append(&mut journal, &mut write))? {
             if shared.supervisor.is_stopping() {
                 return Ok(());
             }
@@ -108,21 +104,21 @@ pub(super) fn run_disk(
 ) -> Result<(), String> {
     // Membership waits until this id is on disk.
     let mut unsaved_cluster = None;
-    let mut was_full = false;
+    let mut state = DiskState::Ok;
     loop {
         if let Some(history) = shared.history.take_unsaved() {
             directory.set_history(history);
         }
-        if is_written(shared, "node's identity", directory.save())?
+        if is_written("node's identity", directory.save())?
             && let Some(cluster) = unsaved_cluster.take()
         {
             ping.send(PingCommand::Entered(cluster), ENTERED_TIMEOUT);
         }
-        let is_full = is_full(&blobs, was_full);
-        if is_full != was_full && results.send(NodeEvent::DiskFull(is_full)).is_err() {
+        let new = disk_state(&blobs, state == DiskState::Full);
+        if new != std::mem::replace(&mut state, new) && results.send(NodeEvent::Disk(new)).is_err()
+        {
             break;
         }
-        was_full = is_full;
         let command = match commands.recv_timeout(RETRY_INTERVAL) {
             Ok(command) => command,
             Err(RecvTimeoutError::Timeout) => continue,
@@ -148,11 +144,15 @@ pub(super) fn run_disk(
     if let Some(history) = shared.history.take_unsaved() {
         directory.set_history(history);
     }
-    is_written(shared, "node's identity", directory.save()).map(|_| ())
+    is_written("node's identity", directory.save()).map(|_| ())
 }
 
-fn is_full(blobs: &Blobs, was_full: bool) -> bool {
+fn disk_state(blobs: &Blobs, was_full: bool) -> DiskState {
     let wanted = if was_full { 2 * FREE_BYTES_FOR_COPIES } else { FREE_BYTES_FOR_COPIES };
-    // The state stays as it was if the disk does not answer.
-    blobs.free_bytes().map_or(was_full, |free| free < wanted)
+    match blobs.free_bytes() {
+        Ok(free) if free < wanted => DiskState::Full,
+        Ok(_) => DiskState::Ok,
+        // The folder is gone.
+        Err(_) => DiskState::Failing,
+    }
 }

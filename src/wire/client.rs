@@ -101,6 +101,8 @@ pub enum NodeRequest {
     /// The copies in one of the folders of this node's disk, as its state machine knows them;
     /// below [`SURVEY_FOLDERS`].
     FolderCopies(u8),
+    /// The process is about to stop. `Done` comes once the others can go on without its vote, and after 3 s at the latest.
+    PrepareStop,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -194,6 +196,8 @@ pub struct MemberInfo {
     pub incarnation: Incarnation,
     pub role: Role,
     pub disk: DiskState,
+    /// Whether its link is slow.
+    pub slow: bool,
     /// Whether the node that was asked can connect to it.
     pub reachable: bool,
     /// Whether it gets datagrams that it has not asked for. Only the node itself knows if it does not.
@@ -237,8 +241,9 @@ pub struct UnderReplicated {
     pub versions: u64,
     /// Their bytes, each counted once.
     pub stored: u64,
-    /// The members whose disks take no copies at present.
+    /// The members with disks that are not in order, and those with slow links.
     pub disks: Vec<(NodeId, DiskState)>,
+    pub slow: Vec<NodeId>,
     /// The members to which the coordinator cannot connect.
     pub unreachable: Vec<(NodeId, SocketAddr)>,
 }
@@ -471,8 +476,10 @@ pub enum Reply {
     },
     /// To `Leave`: not yet, ask again.
     Leaving {
-        /// Versions that must be copied first.
+        /// Bytes of the versions that must be copied first.
         left: u64,
+        /// Bytes that the members have copied since the leave began, in unfinished copies too.
+        moved: u64,
     },
     Members(Vec<MemberInfo>),
     Holdings(Vec<(Version, Blob)>),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use socket2::TcpKeepalive;
+use socket2::{Domain, Socket, TcpKeepalive, Type};
 
 use super::peer::{Hello, Purpose};
 use super::secure::{Channel, Keyring};
@@ -19,6 +19,9 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const KEEPALIVE_PROBES: u32 = 3;
 /// So does one whose bytes are not acknowledged for this long. The kernel would try for 15 minutes.
 const ACK_TIMEOUT: Duration = Duration::from_secs(19);
+
+/// Some tunnels drop large packets, and tell nobody. A segment of this size fits into 1,280 bytes, which every IPv6 link must carry.
+const SEGMENT_MAX: u32 = 1220;
 
 /// For a connection to another node. The kernel repeats a lost first packet after 1 s.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -37,12 +40,22 @@ pub fn dial(
     timeout: Duration,
 ) -> Result<Channel, WireError> {
     let started = Instant::now();
-    let stream = TcpStream::connect_timeout(&addr, connect_timeout)?;
-    set_options(&stream)?;
+    let stream = connect(addr, connect_timeout)?;
     // Not `addr`: a connection to 0.0.0.0 arrives at 127.0.0.1.
     let to = canonical(stream.peer_addr()?);
     let left = connect_timeout.saturating_sub(started.elapsed());
     greet(stream, to, purpose, keyring, left, timeout)
+}
+
+/// Opens a connection, and sets its options. The size of the segments holds for both directions.
+pub fn connect(addr: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
+    let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)?;
+    if source_towards(addr) != Some(canonical(addr).ip()) && !addr.ip().is_unspecified() {
+        socket.set_tcp_mss(SEGMENT_MAX)?;
+    }
+    socket.connect_timeout(&addr.into(), timeout)?;
+    let stream = socket.into();
+    set_options(&stream).map(|()| stream)
 }
 
 /// Makes the handshake with the node at `to`, and sends the [`Hello`].

@@ -33,7 +33,7 @@ pub mod store;
 
 pub use datagram::DATAGRAM_MAX;
 pub use dial::{
-    CONNECT_TIMEOUT, Dialer, canonical, datagrams_to, dial, set_options, source_towards,
+    CONNECT_TIMEOUT, Dialer, canonical, connect, datagrams_to, dial, set_options, source_towards,
 };
 pub use frame::{
     CHUNK_MAX, FRAME_MAX, Frame, PROTOCOL_VERSION, WireError, datagram_size, decode,

@@ -157,6 +157,8 @@ pub enum BlobRequest {
     /// These blobs arrived with a wrong digest: check the copies on disk.
     /// There is no reply.
     Check(Vec<BlobId>),
+    /// Send some chunks that mean nothing, so that this side can measure its link.
+    Sample,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -22,7 +22,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECTIONS_MAX: usize = 8;
 
 /// Groups the blobs with these numbers in `wants` by the node to ask in this attempt, from 0. It is never `me`. Blobs for
-/// which no node is left are in no group. The first node differs between blobs, to spread the load, and suspects come last.
+/// which no node is left are in no group. The first node differs between blobs, to spread the load, and suspects and slow ones come last.
 pub fn by_source(
     wants: &[Located],
     numbers: impl Iterator<Item = usize>,
@@ -34,7 +34,7 @@ pub fn by_source(
         let Located { blob, sources } = &wants[number];
         let others = sources.iter().filter(|it| me != Some(&it.server()));
         let (suspects, mut order): (Vec<&Member>, Vec<_>) =
-            others.partition(|it| it.state == MemberState::Suspect);
+            others.partition(|it| it.state == MemberState::Suspect || it.condition.is_slow);
         let first = blob.id.counter % order.len().max(1) as u64;
         order.rotate_left(first as usize);
         order.extend(suspects);

@@ -160,6 +160,7 @@ pub enum JobCommand {
     },
     /// The client of an attended job needs it no more.
     Finish(JobId),
+    CancelAll,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -63,6 +63,29 @@ fn a_full_file_system_stops_no_node() {
 }
 
 #[test]
+fn a_disk_without_inodes_is_full_and_one_without_its_folder_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let Some(disk) = Disk::ext4(&dir.join("n2"), 200) else {
+        return;
+    };
+    let cluster = Cluster::with_nodes(dir, 3);
+    let filler = disk.path().join("filler");
+    fs::create_dir(&filler).unwrap();
+    (0..).find(|number| File::create(filler.join(format!("{number}"))).is_err());
+    let becomes = |state| wait_until(state, TIMEOUT, || disk_state(&cluster, "n1", "n2") == state);
+    becomes("full");
+    fs::write(dir.join("in"), "text").unwrap();
+    cluster.ok("n2", &["put", "in", "a"]);
+    assert_eq!(cluster.holders("n1", "a").len(), 2);
+    fs::remove_dir_all(filler).unwrap();
+    wait_until("it gets its copy", TIMEOUT, || cluster.holders("n1", "a").len() == 3);
+    fs::remove_dir_all(disk.path().join("blobs")).unwrap();
+    becomes("failing");
+    assert!(cluster.ok("n1", &["status"]).contains("the disk of n2 damages or loses files"));
+}
+
+#[test]
 fn a_file_that_is_too_large_for_one_disk_goes_to_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

@@ -45,6 +45,9 @@ dlc/uninstall
 join "$key"
 works
 
+say "the node gives way to the people at its machine"
+grep -x CPUWeight=5 "/etc/systemd/system/$(sed -n 's/^Slice=//p' /etc/systemd/system/dlc-node.service)"
+
 say "another key, on a member"
 fails join "$(head -c 32 /dev/urandom | base64)"
 works

@@ -17,6 +17,7 @@ mod hostile_networks;
 mod jobs;
 mod moving;
 mod odd_files;
+mod ordinary_days;
 mod own_model;
 mod page;
 mod reach;

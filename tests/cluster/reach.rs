@@ -58,6 +58,35 @@ fn a_put_passes_around_a_cut_link() {
     put_at(first, "detour-later", NODES - 1);
 }
 
+/// As behind a VPN, which first drops large packets and then is slow.
+#[test]
+fn a_bad_link_holds_up_no_put() {
+    if !namespaces::is_in_hub() {
+        return run_in_hub("a bad link", "a_bad_link_holds_up_no_put", 3);
+    }
+    for node in 1..=3 {
+        // Otherwise the kernel passes many segments on as one packet.
+        let single = inside(node, "ip").args(["link", "set", "eth0", "gso_max_segs", "1"]).status();
+        assert!(single.unwrap().success());
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = namespaces::cluster(dir.path(), 3);
+    std::fs::write(dir.path().join("local"), vec![7; 2_000_000]).unwrap();
+    let put = |node: &str, name: &str| {
+        cluster.json(node, &["put", "local", name])["replicas"].as_array().unwrap().len()
+    };
+    (1..=3).for_each(|node| filter(node, "meta length > 1280 drop").unwrap());
+    assert_eq!([put("n1", "a"), put("n3", "b")], [3, 3]);
+
+    namespaces::limit_to(3, "tbf rate 1mbit burst 8kb latency 200ms");
+    // Measurements are 10 s apart, and this put lasts longer than that.
+    assert_eq!(put("n1", "c"), 2);
+    let said = cluster.ok("n1", &["under"]);
+    assert!(said.contains("c_v0") && said.contains("\nn3 gets less than 1 MB"), "{said}");
+    namespaces::limit(3);
+    wait_until("it gets its copy", TIMEOUT, || cluster.holders("n1", "c").len() == 3);
+}
+
 /// As behind a tunnel, a forwarded port or a firewall.
 #[test]
 fn a_client_that_reaches_one_node_uses_all_of_them() {

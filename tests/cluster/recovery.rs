@@ -2,7 +2,17 @@
 //! files that are left.
 
 use rustix::process::Signal;
-use test_support::{Cluster, TIMEOUT, wait_until};
+use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};
+
+/// Runs `rebuild` as a script does, with `typed` as its input. Returns the number of files, or `None` if it is refused.
+fn rebuild(cluster: &Cluster, node: &str, typed: &str) -> Option<u64> {
+    let input = cluster.dir.join("typed");
+    std::fs::write(&input, format!("{typed}\n")).unwrap();
+    let mut dlc = dlc_command(cluster.nodes[node].addr, &cluster.dir, &["--json", "rebuild"]);
+    let output = dlc.stdin(std::fs::File::open(input).unwrap()).output().unwrap();
+    eprintln!("{output:?}");
+    serde_json::from_slice::<serde_json::Value>(&output.stdout).ok()?["files"].as_u64()
+}
 
 #[test]
 fn a_catalog_is_rebuilt_when_the_majority_is_gone_for_good() {
@@ -14,19 +24,23 @@ fn a_catalog_is_rebuilt_when_the_majority_is_gone_for_good() {
         std::fs::write(dir.join("in"), text).unwrap();
         cluster.ok("n1", &["put", "in", name]);
     }
-    let error = cluster.refused("n1", &["rebuild", "--yes"]);
+    let error = cluster.refused("n1", &["rebuild"]);
     assert!(error.contains("nothing to rebuild"), "{error}");
     cluster.kill("n2");
     cluster.kill("n3");
     let error = cluster.refused("n1", &["put", "in", "c"]);
     assert!(error.contains("majority"), "{error}");
     let plan = cluster.refused("n1", &["rebuild"]);
+    assert!(plan.starts_with("`classify`, `find` and `page` work without"), "{plan}");
     assert!(plan.contains("Voters that are gone: n"), "{plan}");
     assert!(plan.contains("files in its catalog: 2"), "{plan}");
     assert!(plan.contains("nothing was changed"), "{plan}");
+    for wrong in ["yes", "n1", "n"] {
+        assert_eq!(rebuild(&cluster, "n1", wrong), None);
+    }
     cluster.refused("n1", &["put", "in", "c"]);
     // The refused put of `c` may have reached the log of `n1`.
-    let found = cluster.json("n1", &["rebuild", "--yes"])["files"].clone();
+    let found = rebuild(&cluster, "n1", "n3").unwrap();
     assert!(found == 2 || found == 3, "{found}");
     cluster.ok("n1", &["put", "in", "c"]);
     cluster.ok("n1", &["get-versions", "b", "9", "out"]);
@@ -63,7 +77,7 @@ fn a_rebuild_on_a_node_that_was_out_of_reach_loses_no_file() {
     signal(&["n2", "n3"], Signal::STOP);
     signal(&["n1"], Signal::CONT);
     sees("n1", 1);
-    cluster.ok("n1", &["rebuild", "--yes"]);
+    rebuild(&cluster, "n1", "n2").unwrap();
     cluster.refused("n1", &["get", "new", "out"]);
     signal(&["n2", "n3"], Signal::CONT);
     sees("n1", 3);
@@ -99,7 +113,7 @@ fn files_outlive_the_logs_of_all_nodes() {
     });
     let error = cluster.refused("n1", &["get", "a", "out"]);
     assert!(error.contains("no coordinator"), "{error}");
-    let found = cluster.json("n2", &["rebuild", "--yes"])["files"].clone();
+    let found = rebuild(&cluster, "n2", "yes").unwrap();
     // A kill right after the delete can leave copies of `gone` on the disks.
     assert!(found == 2 || found == 3, "{found}");
     cluster.ok("n1", &["get", "a", "out"]);

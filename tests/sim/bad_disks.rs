@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::node::io::NodeEvent;
 use crate::planted::{self, Bug};
-use crate::types::{BlobId, FileName, Rng, Time};
+use crate::types::{BlobId, DiskState, FileName, Rng, Time};
 
 use super::cluster::{Life, Sim};
 use super::faults::Fault;
@@ -249,7 +249,8 @@ impl Sim {
     pub fn check_disk_space(&mut self, life: Life, was_full: bool) {
         let is_full = self.is_disk_full(life.0);
         if is_full != was_full {
-            self.hop_to_node(life.0, Channel::LogToNode, NodeEvent::DiskFull(is_full));
+            let state = if is_full { DiskState::Full } else { DiskState::Ok };
+            self.hop_to_node(life.0, Channel::LogToNode, NodeEvent::Disk(state));
         }
         self.after_in(RETRY, life, move |sim| sim.check_disk_space(life, is_full));
     }

@@ -220,6 +220,7 @@ impl Sim {
         if connection.buffer.len() >= BUFFER_MAX {
             return;
         }
+        let delay = delay + self.network.slow_time(connection.from.0, connection.to.0, 0);
         let at = (now + delay).max(connection.last + Duration::from_nanos(1));
         connection.last = at;
         connection.buffer.push_back((at, message));

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::types::{Blob, BlobId, FileName, JobId, MemberState, REPLICAS, Server, Time, Version};
+use crate::types::{
+    Blob, BlobId, DiskState, FileName, JobId, MemberState, REPLICAS, Server, Time, Version,
+};
 use crate::wire::client::{ReadRequest, Reply, Row};
 
 use super::cluster::Sim;
@@ -27,7 +29,8 @@ type Failure = (&'static str, String);
 impl Sim {
     /// Polls until the cluster has converged, and starts the last checks.
     pub fn wait_for_convergence(&mut self) {
-        match self.missing_for_convergence() {
+        let replaced = self.replace_failing_disk();
+        match replaced.or_else(|| self.missing_for_convergence()) {
             None => self.audit(),
             Some((watcher, what)) if self.now > Time(0) + DEADLINE => self.violate(watcher, what),
             Some((watcher, what)) => {
@@ -35,6 +38,15 @@ impl Sim {
                 self.after(POLL_INTERVAL, Sim::wait_for_convergence);
             }
         }
+    }
+
+    /// A person does what `list_mem` says about a failing disk. The copies are moved to the new one.
+    fn replace_failing_disk(&mut self) -> Option<Failure> {
+        let id = (0..self.nodes).find(|id| self.condition(*id).disk == DiskState::Failing)?;
+        self.count("failing disks replaced");
+        self.exit(id);
+        self.start(id);
+        Some(("P6", format!("the disk of node-{id} fails")))
     }
 
     fn missing_for_convergence(&self) -> Option<Failure> {

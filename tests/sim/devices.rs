@@ -27,6 +27,8 @@ use super::pushes::Heard;
 
 /// A reader gives up a holder that makes no progress for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a node hears that the bytes of a fetch arrive.
+const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 /// Fetch requests that may wait on a node. Further ones fail at once.
 const FETCHES_MAX: usize = 64;
 
@@ -105,7 +107,8 @@ impl Sim {
                 for number in group {
                     found[number] = self.read_copy(host, &wants[number]);
                     let length = found[number].as_ref().map_or(0, |bytes| bytes.len());
-                    spent += self.network.transfer(length as u64);
+                    spent += self.network.transfer(length as u64)
+                        + self.network.slow_time(id, host, length as u64);
                 }
             }
         }
@@ -153,6 +156,12 @@ impl Sim {
             }
         }
         let synced: Vec<BlobId> = parcels.iter().map(|parcel| parcel.0).collect();
+        let bytes: u64 = parcels.iter().map(|parcel| parcel.1.len() as u64).sum();
+        let steps = if bytes > 0 { spent.div_duration_f64(PROGRESS_PERIOD) as u32 } else { 0 };
+        for step in 1..=steps {
+            let event = NodeEvent::Fetching(bytes / u64::from(steps));
+            self.after_in(PROGRESS_PERIOD * step, life, move |sim| sim.handle_node(id, event));
+        }
         self.after_in(spent, life, move |sim| {
             for (blob, bytes, digest) in parcels {
                 sim.hosts[id].disk.write_blob(blob, bytes, digest);

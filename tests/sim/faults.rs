@@ -53,6 +53,10 @@ pub enum Fault {
     Delay(Duration, Duration),
     /// A crash, after which the node restarts on an empty disk.
     Wipe(HostId, Duration),
+    /// A normal shutdown, and a restart later.
+    Shutdown(HostId, Duration),
+    /// The machine is behind 1 Mbit/s.
+    SlowLink(HostId, Duration),
     /// `leave`, and a restart later.
     Leave(HostId, Duration),
     /// This many copies become corrupt.
@@ -85,7 +89,7 @@ fn choose(random: &mut Rng, nodes: usize, count: u64) -> Vec<HostId> {
 impl Fault {
     /// Draws the faults of a seed with their times. Each seed has only some of the kinds.
     pub fn draw(random: &mut Rng, nodes: usize, introducers: usize) -> Vec<(Duration, Fault)> {
-        let mut kinds: Vec<u64> = (0..24).filter(|_| random.chance(50)).collect();
+        let mut kinds: Vec<u64> = (0..26).filter(|_| random.chance(50)).collect();
         if kinds.is_empty() {
             kinds = vec![0, 3, 6];
         }
@@ -148,6 +152,8 @@ impl Fault {
             }
             22 => Fault::Firewall(host, seconds(random, 5, 20)),
             23 => Fault::Link(host, other, seconds(random, 5, 20)),
+            24 => Fault::Shutdown(host, seconds(random, 0, 12)),
+            25 => Fault::SlowLink(host, seconds(random, 2, 30)),
             15 if random.chance(20) => Fault::CrashAll(seconds(random, 0, 3)),
             _ => Fault::Freeze(host, seconds(random, 4, 12)),
         }
@@ -197,6 +203,12 @@ impl Sim {
                 self.network.conditions.lateness = 30;
                 self.network.conditions.late = late;
                 self.restore_weather_after(span);
+            }
+            Fault::Shutdown(id, span) => self.shut_down(id, span),
+            Fault::SlowLink(id, span) => {
+                self.network.slow[id] = true;
+                self.network.slow_until = self.network.slow_until.max(self.now + span);
+                self.after(span, move |sim| sim.network.slow[id] = false);
             }
             Fault::Wipe(id, span) => self.wipe(id, span),
             Fault::Leave(id, span) => self.leave(id, span),

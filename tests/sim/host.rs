@@ -313,6 +313,7 @@ impl Sim {
         let life = self.life(id);
         self.scrub(life);
         self.check_disk_space(life, false);
+        self.check_link(life, false);
         self.save_identity(life);
         self.submit(id, NodeRequest::Join { is_new: false }.into(), Box::new(|_, _| ()));
     }
@@ -511,7 +512,10 @@ impl Sim {
                 self.watchers.left(self.now, id);
                 self.hop_to_ping(id, PingInput::Leave);
             }
-            Output::Condition(own) => self.hop_to_ping(id, PingInput::Condition(own)),
+            Output::Condition(own) => {
+                self.watchers.says(self.now, id, own);
+                self.hop_to_ping(id, PingInput::Condition(own))
+            }
             Output::Exit => self.exit(id),
         }
     }
@@ -522,7 +526,7 @@ impl Sim {
     }
 
     /// An ordered end of the process, with all log writes synced.
-    fn exit(&mut self, id: HostId) {
+    pub fn exit(&mut self, id: HostId) {
         self.hosts[id].disk.log_synced(u64::MAX);
         self.crash(id, "exit");
     }

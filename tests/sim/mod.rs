@@ -29,6 +29,7 @@ mod history;
 mod host;
 mod linearizability;
 mod network;
+mod ordinary_days;
 mod pushes;
 mod reach;
 mod rebuild;

@@ -4,7 +4,10 @@
 
 use std::time::Duration;
 
-use crate::types::Rng;
+use crate::types::{Rng, Time};
+
+/// The time of a byte on a slow link.
+pub const SLOW_MICROS: u64 = 8;
 
 /// Index of a machine in `Sim::hosts`.
 pub type HostId = usize;
@@ -28,6 +31,10 @@ pub struct Network {
     blocked: Vec<bool>,
     /// The same index: a firewall drops new TCP connections. Open ones go on, and so do datagrams.
     filtered: Vec<bool>,
+    /// The machines that are behind 1 Mbit/s, 100 ms away.
+    pub slow: Vec<bool>,
+    /// When the last of them becomes fast again.
+    pub slow_until: Time,
     pub conditions: Conditions,
     /// The conditions while no fault changes it.
     pub usual: Conditions,
@@ -50,6 +57,8 @@ impl Network {
             hosts,
             blocked: vec![false; hosts * hosts],
             filtered: vec![false; hosts * hosts],
+            slow: vec![false; hosts],
+            slow_until: Time(0),
             conditions: usual,
             usual,
         }
@@ -86,6 +95,7 @@ impl Network {
     pub fn heal(&mut self) {
         self.blocked.fill(false);
         self.filtered.fill(false);
+        self.slow.fill(false);
         self.conditions = self.usual;
     }
 
@@ -125,6 +135,12 @@ impl Network {
             delay += self.random.span(Duration::ZERO, self.conditions.late);
         }
         delay
+    }
+
+    /// What a slow link between two machines adds to the time for `bytes`.
+    pub fn slow_time(&self, a: HostId, b: HostId, bytes: u64) -> Duration {
+        let is_slow = a != b && (self.slow[a] || self.slow[b]);
+        Duration::from_micros(100_000 + SLOW_MICROS * bytes) * is_slow.into()
     }
 
     /// The time to transfer `bytes` at 100 MB/s.

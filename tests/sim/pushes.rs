@@ -92,9 +92,11 @@ impl Sim {
             let sender = sender.clone();
             return self.after(CONNECT_TIMEOUT, move |sim| sim.fail(&sender, number));
         }
-        self.watch(sender.clone(), number, life, Duration::ZERO);
         let bytes = sender.borrow().parcels.iter().map(|it| it.1.len() as u64).sum();
-        let delay = self.network.segment_delay() + self.network.transfer(bytes);
+        // Bytes that move are no silence.
+        let (slow, watched) = (self.network.slow_time(from, life.0, bytes), sender.clone());
+        self.after(slow, move |sim| sim.watch(watched, number, life, Duration::ZERO));
+        let delay = self.network.segment_delay() + self.network.transfer(bytes) + slow;
         let sender = sender.clone();
         self.after(delay, move |sim| {
             if sim.is_open(&sender, number) {

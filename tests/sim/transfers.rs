@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::store::upload::{Upload, UploadOutput};
-use crate::types::{BlobId, Digest, FileName, Time, Version};
+use crate::types::{BlobId, Digest, FileName, REPLICAS, Time, Version};
 use crate::wire::client::{ReadRequest, Refusal, Reply, Request, UploadRequest};
 use crate::wire::peer::Change;
 use crate::wire::store::CatalogCommand;
@@ -19,7 +19,7 @@ use super::clients::Content;
 use super::cluster::Sim;
 use super::devices::Parcel;
 use super::history::{PutId, ReadId};
-use super::network::HostId;
+use super::network::{HostId, SLOW_MICROS};
 use super::pushes::Heard;
 
 /// How often a `get` locates its file, and the pause in between.
@@ -175,7 +175,12 @@ impl Sim {
         let now = self.now;
         let Put { host, files, history } = put;
         let began = self.clients.histories.began(history[0]);
-        self.watch_service("put", host, began, result.is_ok());
+        // Its bytes may have to cross slow links, once for each copy. `ordinary_days` shows when they need not.
+        let bytes: u64 = files.iter().map(|file| file.bytes.len() as u64).sum();
+        let is_slow = result.is_ok() && began < self.network.slow_until;
+        let crossing =
+            Duration::from_micros(REPLICAS as u64 * SLOW_MICROS * bytes) * is_slow.into();
+        self.watch_service("put", host, began + crossing, result.is_ok());
         let versions = match result {
             Ok(Reply::Located(versions)) => versions,
             Ok(other) => return self.violate("P7", format!("a put was answered with {other:?}")),

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use crate::consensus::{Payload, Role};
 use crate::types::{
-    Blob, BlobId, Incarnation, Index, JobId, Member, REPLICAS, Server, Term, Time, View, WallTime,
+    Blob, BlobId, Condition, Incarnation, Index, JobId, Member, REPLICAS, Server, Term, Time, View,
+    WallTime,
 };
 use crate::wire::consensus::{Content, Entry};
 use crate::wire::decode;
@@ -98,6 +99,8 @@ struct Record {
     slow: Vec<(Time, Time)>,
     /// When the disk was full.
     full: Vec<(Time, Time)>,
+    /// When it said that its link is slow or its disk fails.
+    avoided: Vec<(Time, Time)>,
     /// Uploads that the disk refused, or that the node could copy from no holder.
     refused: BTreeSet<BlobId>,
 }
@@ -188,6 +191,7 @@ impl Watchers {
     pub fn stopped(&mut self, now: Time, id: HostId) {
         // The other nodes remember for a while that its disk was hanging.
         self.disk_wrote(id, now, false);
+        self.says(now, id, Condition::default());
         let node = &mut self.nodes[id];
         node.troubled = Some(now);
         if let Some((_, end @ None)) = node.led.last_mut() {

@@ -155,9 +155,13 @@ pub(crate) fn set_link(node: &str, is_up: bool) {
 
 /// Gives the link of node `index` 1 Gbit in each direction.
 pub fn limit(index: usize) {
+    limit_to(index, "tbf rate 1gbit burst 512kb latency 20ms");
+}
+
+/// The same with another queueing discipline of `tc`.
+pub fn limit_to(index: usize, rate: &str) {
     let own = namespace(index);
     for (at, device) in [(own.as_str(), "eth0"), (HUB, &format!("p{index}"))] {
-        let rate = "tbf rate 1gbit burst 512kb latency 20ms";
         let arguments = format!("netns exec {at} tc qdisc replace dev {device} root {rate}");
         ip(&arguments).expect("`tc` works");
     }

@@ -65,6 +65,11 @@ impl Content {
         }
     }
 
+    /// `None` if it cannot be read.
+    pub fn digest(&self) -> Option<Digest> {
+        self.read(&mut |_| Ok(())).ok()?.ok()
+    }
+
     /// Passes the content on to `sink` in parts, and returns its digest. The inner error is that of `sink`.
     fn read(&self, sink: &mut PushSink) -> Result<Result<Digest, WireError>, ClientError> {
         let (path, length) = match self {

@@ -4,10 +4,20 @@ use super::{
     BlobId, Cut, DISK_HANGS, DISK_RECOVERS, HEARD_AGAIN, HostId, Record, Time, UNREACHABLE,
     Watchers,
 };
+use crate::types::{Condition, DiskState};
 
 impl Watchers {
+    /// A node tells the members its condition.
+    pub fn says(&mut self, now: Time, id: HostId, condition: Condition) {
+        let avoided = &mut self.nodes[id].avoided;
+        avoided.iter_mut().for_each(|(_, end)| *end = (now + DISK_RECOVERS).min(*end));
+        if condition.is_slow || condition.disk == DiskState::Failing {
+            avoided.push((now, Time::MAX));
+        }
+    }
+
     /// Counts the disks that a put between `from` and `to` can do without. The first number is for its
-    /// log entry: disks that hung or that a leader could not reach. The second is for its copies: these, and
+    /// log entry: disks that hung, that new files avoid, or that a leader could not reach. The second is for its copies: these, and
     /// disks that were full or could not take `blob`.
     pub(super) fn bad_disks(&self, from: Time, to: Time, blob: BlobId) -> (usize, usize) {
         let within = |spans: &[(Time, Time)]| {
@@ -16,7 +26,7 @@ impl Watchers {
         };
         let has_hung = |node: &Record| {
             let hangs = node.writes_since.map(|since| since + DISK_HANGS);
-            hangs.is_some_and(|hangs| hangs <= to) || within(&node.hung)
+            hangs.is_some_and(|hangs| hangs <= to) || within(&node.hung) || within(&node.avoided)
         };
         let is_bad =
             |node: &Record| has_hung(node) || within(&node.full) || node.refused.contains(&blob);

@@ -1,0 +1,104 @@
+//! What happens on any day, on real processes. `tests/sim/ordinary_days.rs` has the parts about votes, slow links and `leave`.
+
+use std::fs;
+use std::process::Command;
+
+use rustix::process::Signal;
+use test_support::digits::{Split, write_digits};
+use test_support::{Cluster, Process, TIMEOUT};
+
+const CLASSIFY: [&str; 4] = ["classify", "--model", "lenet", "digit0.png"];
+
+#[test]
+fn one_of_two_machines_goes_on_without_the_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    if write_digits(dir, Split::Test, 1).is_none() {
+        return;
+    }
+    let mut cluster = Cluster::with_nodes(dir, 2);
+    let voter = cluster.coordinator("n1").unwrap();
+    let other = if voter == "n1" { "n2" } else { "n1" };
+    let mut stopped = cluster.nodes.remove(&voter).unwrap();
+    stopped.signal(Signal::TERM);
+    assert!(stopped.wait(TIMEOUT).unwrap().success());
+    cluster.ok(other, &["put", "digit0.png", "evening"]);
+
+    cluster.start(&voter);
+    cluster.wait_for_members(2);
+    cluster.kill(other);
+    let alone = cluster.dlc(&voter, &CLASSIFY);
+    assert!(alone.status == 0 && alone.stdout.lines().count() == 2, "{alone:?}");
+    assert!(alone.stderr.contains("this machine works alone"), "{alone:?}");
+    assert!(cluster.refused(&voter, &["models"]).contains(&format!("(missing: {other})")));
+}
+
+#[test]
+fn a_second_upload_sends_only_what_is_new() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let cluster = Cluster::with_nodes(dir, 1);
+    (0..6).for_each(|number| fs::write(dir.join(format!("p{number}.bin")), [number; 999]).unwrap());
+    cluster.ok("n1", &["upload_data", "p.bin", "4"]);
+    fs::write(dir.join("p1.bin"), [9; 999]).unwrap();
+    // Its only copy is gone.
+    let last = crate::upkeep::blobs(dir, "n1").into_iter().max().unwrap();
+    fs::remove_file(last).unwrap();
+    cluster.ok("n1", &["fsck"]);
+    let second = cluster.json("n1", &["upload_data", "p.bin", "6"]);
+    assert_eq!([&second["uploaded"], &second["skipped"], &second["replaced"]], [6, 2, 2]);
+    let files = cluster.json("n1", &["ls"])["files"].clone();
+    let versions = files.as_array().unwrap().iter().map(|file| file["version"].as_u64().unwrap());
+    assert_eq!(Vec::from_iter(versions), [0, 1, 0, 1, 0, 0]);
+    assert_eq!(cluster.json("n1", &["upload_data", "p.bin", "6"])["skipped"], 6);
+}
+
+#[test]
+fn a_photograph_finds_room_beside_a_thousand_jobs() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    if write_digits(dir, Split::Test, 1).is_none() {
+        return;
+    }
+    let mut cluster = Cluster::with_nodes(dir, 1);
+    cluster.ok("n1", &["train", "resnet50"]);
+    // No job ends before the test does.
+    cluster.ok("n1", &["upload_data", "digit.png", "2000"]);
+    let node = cluster.nodes.get_mut("n1").unwrap();
+    (0..1000).for_each(|_| node.write_line("infer resnet50 digit.png 1"));
+    while node.read_line(TIMEOUT).unwrap() != "job 999" {}
+    assert!(cluster.refused("n1", &["infer", "resnet50", "digit.png", "1"]).contains("cancel all"));
+    cluster.ok("n1", &CLASSIFY);
+    cluster.ok("n1", &["cancel", "all"]);
+    let jobs = cluster.json("n1", &["job_info"])["jobs"].clone();
+    let is_cancelled = |job: &&serde_json::Value| job["status"] == "CANCELLED";
+    assert_eq!(jobs.as_array().unwrap().iter().filter(is_cancelled).count(), 1000);
+}
+
+/// The node reads a file of this test in place of `/proc/meminfo`.
+#[test]
+fn a_node_works_without_a_network_that_is_too_large() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    if write_digits(dir, Split::Test, 1).is_none() {
+        return;
+    } else if !rustix::process::geteuid().is_root() {
+        return test_support::skipped("only root can show a node less memory");
+    }
+    let set_free = |megabytes: u64| {
+        fs::write(dir.join("meminfo"), format!("MemAvailable: {megabytes}000 kB\n")).unwrap()
+    };
+    set_free(40);
+    let mut cluster = Cluster::new(dir);
+    let node = cluster.node_command("n1", &["--join"]);
+    let mut small = Command::new("unshare");
+    small.args(["-m", "sh", "-c", "mount --bind meminfo /proc/meminfo && exec \"$@\"", "sh"]);
+    small.current_dir(dir).arg(node.get_program()).args(node.get_args());
+    cluster.nodes.insert("n1".into(), Process::start(small, &dir.join("n1.log")).unwrap());
+    cluster.wait_for_members(1);
+    let why = cluster.refused("n1", &["train", "resnet50"]);
+    assert!(why.contains("resnet50: it needs more memory than the 40 MB"), "{why}");
+    // Little enough for a trial.
+    set_free(200);
+    cluster.ok("n1", &CLASSIFY);
+}

@@ -21,6 +21,11 @@ pub fn has_room_for_network(bytes: u64) -> bool {
     free_memory().is_none_or(|free| free >= wanted)
 }
 
+/// Whether this process may have a limit that it cannot see. Sandboxes hide the control groups.
+pub fn is_limit_hidden() -> bool {
+    !std::fs::read_dir("/sys/fs/cgroup").is_ok_and(|mut groups| groups.next().is_some())
+}
+
 /// The bytes in a line of `/proc/self/status`. 0 if the system does not tell.
 pub fn own_memory(line: &str) -> u64 {
     number(Path::new("/proc/self/status"), line).unwrap_or(0) << 10

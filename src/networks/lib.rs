@@ -17,7 +17,7 @@ mod weights;
 pub mod words;
 
 use anyhow::{Error, Result, ensure};
-use dlc::memory::has_room_for_network;
+use dlc::memory::{has_room_for_network, is_limit_hidden};
 use dlc::models::manifest::{Architecture, Manifest};
 use dlc::threads::{Network, NetworkLoader};
 use dlc::types::Digest;
@@ -88,10 +88,9 @@ fn checked(network: Box<dyn Network>, manifest: &Manifest) -> Result<Box<dyn Net
 impl NetworkLoader for Engines {
     fn load(&mut self, manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Network>, String> {
         let is_own = manifest.has_own_weights();
-        let is_tight = is_own
-            && !has_room_for_network(weights.len() as u64)
-            && !self.onnx.has(&Digest::of(weights));
-        let tried = if is_tight { risky::try_own(manifest, weights) } else { Ok(()) };
+        let is_safe = has_room_for_network(weights.len() as u64) && !is_limit_hidden();
+        let needs_trial = is_own && !is_safe && !self.onnx.has(&Digest::of(weights));
+        let tried = if needs_trial { risky::try_own(manifest, weights) } else { Ok(()) };
         let loaded = tried.and_then(|()| self.start(manifest, weights, is_own));
         loaded.map_err(|error| format!("network {}: {error}", manifest.name))
     }

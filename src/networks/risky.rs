@@ -85,13 +85,13 @@ fn serve_texts(lanes: &str, models: &str) -> Result<()> {
 
 /// Finds out whether one of the project's networks fits into the memory, without a risk for the node.
 pub fn try_own(manifest: &Manifest, weights: &[u8]) -> Result<()> {
-    let (free, text) = (free_memory().unwrap_or_default() / 1_000_000, manifest.to_bytes());
+    let text = manifest.to_bytes();
     let process = Isolated::new(&["own", &lanes().to_string(), &text.len().to_string()]);
     match process.ask(&[&text, weights]) {
         Ok(_) => Ok(()),
         Err(why) if process.is_running() => bail!(why),
         Err(_) => bail!(
-            "it needs more memory than the {free} MB that are free on this machine: end other programs, use a larger machine, or a \
+            "it needs more memory than is free on this machine: end other programs, use a larger machine, or a \
              smaller network such as `photo`"
         ),
     }

@@ -97,7 +97,7 @@ fn a_node_works_without_a_network_that_is_too_large() {
     cluster.nodes.insert("n1".into(), Process::start(small, &dir.join("n1.log")).unwrap());
     cluster.wait_for_members(1);
     let why = cluster.refused("n1", &["train", "resnet50"]);
-    assert!(why.contains("resnet50: it needs more memory than the 40 MB"), "{why}");
+    assert!(why.contains("resnet50: it needs more memory than is free"), "{why}");
     // Little enough for a trial.
     set_free(200);
     cluster.ok("n1", &CLASSIFY);

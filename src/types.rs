@@ -370,11 +370,6 @@ pub struct Member {
 }
 
 impl Member {
-    /// Whether its disk takes new copies of files.
-    pub fn takes_copies(&self) -> bool {
-        matches!(self.condition.disk, DiskState::Ok | DiskState::Failing)
-    }
-
     /// Whether its copies of files count: they stay, and its disk answers.
     pub fn keeps_copies(&self) -> bool {
         !self.condition.is_leaving && self.condition.disk != DiskState::Hanging
@@ -441,7 +436,8 @@ pub struct Condition {
 }
 
 /// What people read after the name of a member whose link is slow.
-pub const SLOW_LINK: &str = "gets less than 1 MB a second from the other machines, so it gets its files last: check its link";
+pub const SLOW_LINK: &str =
+    "gets less than 1 MB a second from the other machines: check the links between them";
 
 /// Whether a node's disk can take part in the cluster's work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

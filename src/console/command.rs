@@ -152,7 +152,7 @@ pub enum Command {
     Pause { job: JobId },
     /// Continue a paused job
     Resume { job: JobId },
-    /// End a job, or `all`; a result keeps the rows that are finished
+    /// End a job, or `all`; results keep the finished rows
     Cancel { job: Cancelled },
     /// Set a job's share of the cluster relative to other jobs
     Weight {
@@ -160,7 +160,7 @@ pub enum Command {
         #[arg(value_name = "W", value_parser = value_parser!(u32).range(1..))]
         weight: u32,
     },
-    /// Continue after most voters are permanently lost; asks for the name of one
+    /// Continue after most voters are permanently lost; asks first
     Rebuild,
     /// Show who suspected or removed a member, and on what evidence
     Why { name: String },

@@ -24,8 +24,9 @@ use crate::terminal::notice;
 use crate::types::{Digest, FileName, Version};
 use crate::wire::client::{PUT_FILES_MAX, Refusal};
 
-/// A batch of files is sent when it has this many bytes. If a target fails, one batch is sent again.
-const BATCH_BYTES: u64 = 64 << 20;
+/// A batch of files should take this many seconds, and have so many bytes. An interruption costs one batch.
+const BATCH_SECONDS: f64 = 3.0;
+const BATCH_BYTES: [u64; 2] = [1 << 20, 64 << 20];
 
 /// Uploads `count` files of `dataset`, which is `[DIR/]DATASET`.
 pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<Answer, ClientError> {
@@ -151,7 +152,7 @@ fn upload_files(
     let count = bar.length().unwrap_or_default();
     let mut batch: Vec<(FileName, Content)> = Vec::new();
     let (mut bytes, mut replaced, mut skipped) = (0, 0, 0);
-    let stored = find_stored(client, dataset)?;
+    let (stored, mut enough) = (find_stored(client, dataset)?, BATCH_BYTES[0]);
     let mut named = name_files(dataset, files, count).peekable();
     while let Some((name, path)) = named.next() {
         let (name, content) = (FileName::new(&name)?, Content::file(path)?);
@@ -163,14 +164,16 @@ fn upload_files(
             bytes += content.bytes();
             batch.push((name, content));
         }
-        if batch.len() == PUT_FILES_MAX || bytes >= BATCH_BYTES || named.peek().is_none() {
-            let uploaded = batch.len() as u64;
+        if batch.len() == PUT_FILES_MAX || bytes >= enough || named.peek().is_none() {
+            let (uploaded, began) = (batch.len() as u64, std::time::Instant::now());
             let versions =
                 transfer::put(client, std::mem::take(&mut batch), &ProgressBar::hidden())?;
             let newer = versions.iter().filter(|(it, _)| *it > Version(0));
             replaced += newer.count();
             bar.inc(uploaded);
-            bytes = 0;
+            let rate = bytes as f64 / began.elapsed().as_secs_f64();
+            (bytes, enough) =
+                (0, ((rate * BATCH_SECONDS) as u64).clamp(BATCH_BYTES[0], BATCH_BYTES[1]));
         }
     }
     Ok((replaced, skipped))

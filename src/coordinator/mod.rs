@@ -225,9 +225,9 @@ impl Coordinator {
                 self.handle_unlisted(ctx, from, question, blobs)
             }
             StoreMessage::Discarded(files) => self.adopt(ctx, &from, files),
-            // These are for nodes.
-            StoreMessage::Copying(_) | StoreMessage::Pull { .. } | StoreMessage::Release { .. } => {
-            }
+            StoreMessage::Copying(_) => self.planner.handle_copying(ctx.now, from),
+            // Orders, which only nodes carry out.
+            StoreMessage::Pull { .. } | StoreMessage::Release { .. } => {}
         }
     }
 

@@ -3,11 +3,13 @@
 //! Decides: that orders of a deposed coordinator are refused (P10). Leaves to others: which copies
 //! stay (`store::local_copies`), and the disk itself (`threads`).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Node;
 use super::io::Output;
 use crate::types::{BlobId, Server};
+use crate::wire::peer::PeerMessage;
 use crate::wire::store::{Located, StoreMessage};
 
 /// Time between two reports of copies that are missing or not in the catalog.
@@ -34,8 +36,22 @@ impl Node {
                 let removed = self.copies.handle_release(question, &blobs);
                 self.remove(removed);
             }
-            StoreMessage::Copying(bytes) => self.handle_copying(bytes),
-            report => self.as_leader(|it, ctx| it.handle_store_report(ctx, from, report)),
+            report => {
+                if let (StoreMessage::Copying(bytes), Some(leaving)) = (&report, &mut self.leaving)
+                {
+                    leaving.handle_copying(self.ctx.now, *bytes);
+                }
+                self.as_leader(|it, ctx| it.handle_store_report(ctx, from, report))
+            }
+        }
+    }
+
+    /// So many bytes of copies have arrived. The coordinator waits while they move, and so do the members that leave.
+    pub(super) fn handle_fetching(&mut self, bytes: u64) {
+        let leaving = self.ctx.view.members.values().filter(|it| it.condition.is_leaving);
+        let waiting = leaving.map(|it| it.server()).chain(self.ctx.consensus.leader().cloned());
+        for server in BTreeSet::from_iter(waiting) {
+            self.ctx.send(server, PeerMessage::Store(StoreMessage::Copying(bytes)));
         }
     }
 

@@ -9,8 +9,6 @@ use super::Node;
 use super::io::{Output, RequestToken};
 use crate::types::{DiskState, Time};
 use crate::wire::client::Reply;
-use crate::wire::peer::PeerMessage;
-use crate::wire::store::StoreMessage;
 
 /// The node leaves anyway if no byte has moved for this long. The coordinator gives an order to another member before that.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -45,6 +43,13 @@ pub(super) struct Leaving {
 }
 
 impl Leaving {
+    /// So many bytes of copies have arrived at some member.
+    pub(super) fn handle_copying(&mut self, now: Time, bytes: u64) {
+        if self.copies.short > 0 {
+            (self.moved, self.give_up) = (self.moved.saturating_add(bytes), now + PATIENCE);
+        }
+    }
+
     /// When the next step is due.
     pub(super) fn poll_timeout(&self) -> Option<Time> {
         let answer = self.clients.iter().map(|(_, at)| *at).min();
@@ -72,21 +77,6 @@ impl Node {
             is_told: false,
         });
         leaving.clients.push((client, now + ANSWER_TIME));
-    }
-
-    /// So many bytes of copies have arrived here. Those who wait to leave cannot see that: the bytes may come from any holder.
-    pub(super) fn tell_leaving_members(&mut self, bytes: u64) {
-        let leaving = self.ctx.view.members.values().filter(|it| it.condition.is_leaving);
-        for server in Vec::from_iter(leaving.map(|it| it.server())) {
-            self.ctx.send(server, PeerMessage::Store(StoreMessage::Copying(bytes)));
-        }
-    }
-
-    pub(super) fn handle_copying(&mut self, bytes: u64) {
-        if let Some(leaving) = self.leaving.as_mut().filter(|it| it.copies.short > 0) {
-            leaving.moved = leaving.moved.saturating_add(bytes);
-            leaving.give_up = self.ctx.now + PATIENCE;
-        }
     }
 
     /// Leaves once nothing depends on this node any more, or nothing has moved for long.

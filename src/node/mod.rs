@@ -175,7 +175,7 @@ impl Node {
                 self.ctx.reply(token, Reply::Done);
             }
             NodeEvent::Persisted(ticket) => self.ctx.consensus.handle_persisted(now, ticket),
-            NodeEvent::Fetching(bytes) => self.tell_leaving_members(bytes),
+            NodeEvent::Fetching(bytes) => self.handle_fetching(bytes),
             NodeEvent::Fetched(results) => self.handle_fetched(results),
             NodeEvent::Pushed(file) => self.as_leader(|it, ctx| it.handle_pushed(ctx, file)),
             NodeEvent::Removed(blobs) => self.copies.handle_removed(&blobs),

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::types::{Member, MemberState, Server, View, ring_position};
+use crate::types::{DiskState, Member, MemberState, Server, View, ring_position};
 
 /// The members, as the placement of new files needs them.
 pub struct Candidates<'a> {
@@ -29,7 +29,8 @@ impl<'a> Candidates<'a> {
 
     /// Whether this member takes copies.
     pub fn is_open(&self, server: &Server) -> bool {
-        self.view.server(server).is_some_and(Member::takes_copies)
+        let disk = self.view.server(server).map(|it| it.condition.disk);
+        matches!(disk, Some(DiskState::Ok | DiskState::Failing))
             && !self.unreachable.contains(server)
     }
 

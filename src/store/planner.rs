@@ -31,8 +31,8 @@ const QUEUED_MAX: usize = 512;
 /// of a member that has died, cannot be reached, or has a disk that hangs.
 const ORDER_TIME: Duration = Duration::from_secs(7);
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
-/// A member makes copies of listed files slowly while it computes: each one that it has yet to make adds this time.
-const LISTED_TIME: Duration = Duration::from_millis(200);
+/// No order of a member times out for this long after it has said that bytes arrive. On a slow link, that is rare.
+const PROGRESS_TIME: Duration = Duration::from_secs(15);
 /// Orders for new files are repeated after this time, because they or their answers may be lost.
 const REPEAT: Duration = Duration::from_secs(1);
 /// A member whose order has timed out is chosen last for this long. For as long, the last copy of a file is not used if its holder
@@ -76,6 +76,8 @@ pub struct Planner {
     queue: BTreeSet<(usize, BlobId)>,
     /// Whether an order for one of them may be possible.
     may_order: bool,
+    /// Until when each member counts as copying.
+    copying: BTreeMap<Server, Time>,
     /// Until when each member is chosen last.
     late: BTreeMap<Server, Time>,
     /// The members whose disks fail, with the newest blob at the time when they began to. They get no newer one.
@@ -96,10 +98,20 @@ impl Planner {
         (is_settled && has_work).then_some(Time(0)).or(self.asked.next().map(|it| it.0))
     }
 
+    /// Bytes of copies arrive at `from`.
+    pub fn handle_copying(&mut self, now: Time, from: Server) {
+        self.copying.insert(from, now + PROGRESS_TIME);
+    }
+
     pub fn handle_timeout(&mut self, now: Time) {
+        self.copying.retain(|_, until| *until > now);
         while let Some((_, blob, server)) = self.asked.next().filter(|it| it.0 <= now).cloned() {
             let state = self.asked.state(blob, &server);
             if let Some(State::Ordered(_)) = state {
+                if let Some(until) = self.copying.get(&server) {
+                    self.asked.set(blob, &server, state, *until);
+                    continue;
+                }
                 self.late.insert(server.clone(), now + DOUBT_TIME);
             }
             self.set(
@@ -183,11 +195,11 @@ impl Planner {
         chosen.into_iter().map(Member::server).collect()
     }
 
-    /// The answer is due at `begin`, and after the time for all the bytes that the member copies.
-    fn order(&mut self, begin: Time, server: Server, located: &Located, orders: &mut Orders) {
+    /// The answer is due after the time for all the bytes that the member copies.
+    fn order(&mut self, now: Time, server: Server, located: &Located, orders: &mut Orders) {
         let Blob { id, bytes, .. } = located.blob;
         let all = self.asked.load(&server).1 + bytes;
-        let until = begin + ORDER_TIME + Duration::from_secs(all / BYTES_PER_SECOND_MIN);
+        let until = now + ORDER_TIME + Duration::from_secs(all / BYTES_PER_SECOND_MIN);
         self.asked.set(id, &server, Some(State::Ordered(bytes)), until);
         orders.entry(server).or_default().push(located.clone());
     }
@@ -432,7 +444,7 @@ impl Planner {
                         self.readable(record, members.view),
                         members.view,
                     );
-                    self.order(now + LISTED_TIME * blobs as u32, server, &located, orders);
+                    self.order(now, server, &located, orders);
                 } else {
                     must_wait = true;
                 }

@@ -39,10 +39,8 @@ pub(super) fn run(service: &NodeService, stop: &Receiver<()>) -> Result<(), Stri
             continue;
         }
         let (began, written) = (clock.now(), blobs.written());
-        let Some(sampled) = measure(service) else {
-            due = clock.now() + PAUSE;
-            continue;
-        };
+        due = began + if is_slow { 3 * PAUSE } else { PAUSE };
+        let Some(sampled) = measure(service) else { continue };
         // Files share the link with the samples. A slow node does not count them, because they may come from its own machine.
         let share = SAMPLE_TIME.div_duration_f64(clock.now().since(began).max(SAMPLE_TIME));
         let files = if is_slow { 0.0 } else { (blobs.written() - written) as f64 * share };
@@ -55,7 +53,6 @@ pub(super) fn run(service: &NodeService, stop: &Receiver<()>) -> Result<(), Stri
                 service.uploads.end_all();
             }
         }
-        due = clock.now() + if is_slow { 3 * PAUSE } else { PAUSE };
     }
     Ok(())
 }

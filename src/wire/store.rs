@@ -87,6 +87,6 @@ pub enum StoreMessage {
     /// To the leader: these blobs could not be copied, or the catalog lists a copy here
     /// that is not on this disk.
     Missing(Vec<BlobId>),
-    /// To the members that wait to leave: so many more bytes of copies have arrived here.
+    /// To the leader, and to the members that wait to leave: so many more bytes of copies have arrived here.
     Copying(u64),
 }

@@ -92,7 +92,7 @@ fn put_while_disks_hang_and_a_voter_leaves(bug: Option<Bug>) -> (u64, Option<Vio
         let leaves = Fault::Leave(voters[2], long);
         sim.after(Duration::from_secs(9), |sim| sim.inject(leaves));
     });
-    for second in [15, 16, 17, 29, 30, 31] {
+    for second in [15, 16, 17, 34, 35, 36] {
         sim.after(Duration::from_secs(second), |sim| {
             let leader = sim.leader().expect("a leader");
             let content = sim.content(FileName::new("file").expect("a name"), 100);

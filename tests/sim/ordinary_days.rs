@@ -202,7 +202,7 @@ fn one_slow_machine_of_three_gets_its_copy_later() {
     assert_eq!(day.under(own).total, 0);
 }
 
-/// P3: nobody is slower than the others then, and one copy is never enough.
+/// P3: nobody is slower than the others then, and one copy is never enough, however long the second one takes.
 #[test]
 fn puts_wait_for_slow_machines_that_are_needed() {
     let mut day = Day::with_nodes(4);
@@ -217,7 +217,7 @@ fn puts_wait_for_slow_machines_that_are_needed() {
     day.0.inject(Fault::SlowLink(slow, LONG));
     day.0.inject(Fault::Full((slow + 1) % 3, 100, LONG));
     day.wait(4);
-    assert!(day.put(own, "the third is full", 100).1.contains(&slow));
+    assert!(day.put(own, "the third is full", 2_000_000).1.contains(&slow));
 }
 
 #[test]

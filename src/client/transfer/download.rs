@@ -70,7 +70,7 @@ pub fn get(
             }
             Some((PullError::Sink(why), _)) => return Err(ClientError::Other(why)),
             Some(_) if locates < LOCATES_MAX => {}
-            Some((error, (version, file))) => return Err(unreadable(&error, *version, file)),
+            Some((_, (version, file))) => return Err(unreadable(*version, file)),
         }
     }
 }
@@ -87,18 +87,12 @@ pub fn read(client: &mut Client, file: &Located) -> Result<Vec<u8>, ClientError>
     Err(ClientError::Other(why))
 }
 
-fn unreadable(error: &PullError, version: Version, file: &Located) -> ClientError {
-    let name = file.blob.name.clone();
-    if *error == PullError::Corrupt {
-        return ClientError::Other(format!(
-            "every copy of {name:?} version {} is corrupt or out of reach. Nodes replace corrupt copies while there is a good \
-             one: try again later",
-            version.0
-        ));
-    }
-    let holders = file.sources.iter().map(|source| source.node.clone());
-    let holders = holders.collect();
-    ClientError::Refused(Refusal::NoCopies { name, version, holders })
+fn unreadable(version: Version, file: &Located) -> ClientError {
+    let (name, version) = (&file.blob.name, version.0);
+    ClientError::Other(format!(
+        "every copy of {name:?} version {version} is corrupt or out of reach. Nodes replace corrupt copies while there is a good \
+         one: try again later, start nodes that are off, or put the file again"
+    ))
 }
 
 /// Local files that are being downloaded.

@@ -82,7 +82,7 @@ fn put_while_disks_hang_and_a_voter_leaves(bug: Option<Bug>) -> (u64, Option<Vio
     sim.plan.faults.clear();
     sim.plan.disk_slowness = 1;
     sim.schedule_plan();
-    sim.after(Duration::from_secs(14), |sim| {
+    sim.after(Duration::from_secs(11), |sim| {
         let leader = sim.leader().expect("a leader");
         let voters: Vec<HostId> = (0..5).filter(|id| *id != leader).collect();
         let long = Duration::from_secs(60);
@@ -92,7 +92,7 @@ fn put_while_disks_hang_and_a_voter_leaves(bug: Option<Bug>) -> (u64, Option<Vio
         let leaves = Fault::Leave(voters[2], long);
         sim.after(Duration::from_secs(9), |sim| sim.inject(leaves));
     });
-    for second in [15, 16, 17, 34, 35, 36] {
+    for second in [12, 13, 14, 30, 31, 32] {
         sim.after(Duration::from_secs(second), |sim| {
             let leader = sim.leader().expect("a leader");
             let content = sim.content(FileName::new("file").expect("a name"), 100);

@@ -55,6 +55,9 @@ impl Sim {
             if !members.contains(&id) {
                 return Some(("rejoin", format!("node-{id} is not a member")));
             }
+            if self.condition(id).is_leaving {
+                return Some(("rejoin", format!("node-{id} is still leaving")));
+            }
             let view = self.watchers.view(id);
             if view.members.len() != self.nodes {
                 return Some(("P1", format!("node-{id} sees {:?}", view.members.keys())));

@@ -34,6 +34,8 @@ pub fn measure(dir: &Path) {
         download_limits.push(FILES as f64 / limits::copy_folder(dir, &got));
         limits::clear(dir);
         std::fs::remove_dir_all(&got).expect("removed");
+        // Otherwise the next round would skip them.
+        cluster.ok("n1", &["delete", "--dataset", "digit.png"]);
     }
     let (rate, limit) = (median(uploads), median(upload_limits));
     println!(

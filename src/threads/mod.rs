@@ -357,10 +357,12 @@ fn start_keys(
             }
         };
         write_token();
+        let (file, mut changes) = (own.keyring.path().display(), 0);
         while stop.recv_timeout(KEY_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             match own.keyring.reload() {
                 Ok(true) => {
-                    log::info!("the cluster keys in {} have changed", own.keyring.path().display());
+                    changes += 1;
+                    log::info!("change {changes}: the cluster keys in {file} have changed");
                     own.connections.end_removed_keys(&own.keyring);
                     write_token();
                 }

@@ -109,7 +109,7 @@ fn a_bulk_upload_repeats_the_local_files_until_it_has_enough() {
         assert_eq!(read(dir, "out"), expected.as_bytes());
     }
     let again = cluster.json("n1", &["upload_data", "set/rose.png", "6"]);
-    assert_eq!(again["replaced"], 5, "{again}");
+    assert_eq!([&again["skipped"], &again["replaced"]], [5, 0], "{again}");
     assert!(cluster.refused("n1", &["upload_data", "set/daisy.png", "5"]).contains("daisy*.png"));
 }
 

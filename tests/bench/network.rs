@@ -177,7 +177,7 @@ fn classify(dir: &Path) {
     println!(
         "sending 500 photographs of 12 megapixels: {sending:.2} s, inference: {inference:.2} s"
     );
-    let ours = time(OUTSIDER, dir, &["classify", "photos"]);
+    let ours = time(OUTSIDER, dir, &["classify", "--model", "photo", "photos"]);
     report("`classify` on them", ours, sending.max(inference), 1.2);
 }
 

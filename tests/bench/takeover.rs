@@ -22,7 +22,7 @@ use dlc::wire::client::{ReadRequest, Reply};
 use test_support::digits::{Split, write_digits};
 use test_support::figures::{median, number, verdict};
 use test_support::namespaces::{self, run_in_hub};
-use test_support::{Cluster, Failure};
+use test_support::{Cluster, Failure, wait_until};
 
 /// The argument that tells this program that it runs inside the hub.
 const INSIDE: &str = "takeover-inside-the-hub";
@@ -33,7 +33,8 @@ const INPUTS: usize = 60_000;
 const JOBS: usize = 10;
 const BATCH: &str = "2";
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
-const TIMEOUT: Duration = Duration::from_secs(120);
+/// Jobs are stuck if they finish no query within this time.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A kind of failure.
 struct Kind {
@@ -151,12 +152,30 @@ fn keep_jobs_running(cluster: &Cluster, node: &str, jobs: &mut u64) {
         if running.iter().all(|count| *count < INPUTS as u64 * 4 / 10) {
             return;
         }
-        cluster.wait_for_jobs(node, TIMEOUT);
+        finish_jobs(cluster, node);
     }
     for _ in 0..JOBS {
         cluster.ok(node, &["infer", "lenet", "digit.png", BATCH]);
         *jobs += 1;
     }
+}
+
+/// Waits as long as the jobs go on. That takes minutes on a slow machine.
+fn finish_jobs(cluster: &Cluster, node: &str) {
+    let mut client = client(cluster.nodes[node].addr);
+    let mut left = || {
+        let counts = counts(&mut client).expect("an answer");
+        counts.iter().map(|count| INPUTS as u64 - count).sum::<u64>()
+    };
+    let (began, all) = (Instant::now(), left());
+    while let before @ 1.. = left() {
+        wait_until("the jobs go on", TIMEOUT, || {
+            std::thread::sleep(Duration::from_millis(200));
+            left() < before
+        });
+    }
+    eprintln!("the last {all} queries took {:.0?}", began.elapsed());
+    cluster.wait_for_jobs(node, TIMEOUT);
 }
 
 /// Finished queries of each job.
@@ -199,7 +218,7 @@ fn recovery(samples: &[Sample], failed: Instant) -> [f64; 2] {
 /// Checks that every job has one row for each input, without errors.
 fn check_results(cluster: &Cluster, jobs: u64) {
     let node = cluster.nodes.keys().next().expect("some run");
-    cluster.wait_for_jobs(node, TIMEOUT);
+    finish_jobs(cluster, node);
     for job in 0..jobs {
         let rows = cluster.result(node, job);
         assert_eq!(rows.len(), INPUTS, "job {job}");

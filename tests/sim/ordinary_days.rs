@@ -18,6 +18,17 @@ const MEASURE_TIME: Duration = Duration::from_secs(2);
 const LONG: Duration = Duration::from_secs(60);
 
 impl Sim {
+    /// So many nodes with fast disks, which start at once. Its plan has no faults and no clients.
+    pub fn without_events(nodes: usize) -> Sim {
+        let mut seeds = (0..).map(|seed| Sim::new(seed, None, std::env::var_os("SHOW").is_some()));
+        let mut sim = seeds.find(|sim| sim.nodes == nodes).expect("one");
+        sim.plan.starts.fill(Duration::ZERO);
+        sim.plan.faults.clear();
+        sim.plan.operations.clear();
+        sim.plan.disk_slowness = 1;
+        sim
+    }
+
     /// The thread `link` tells the node thread when the link becomes slow, and when it is fast again.
     pub fn check_link(&mut self, life: Life, was_slow: bool) {
         let is_slow = self.network.slow[life.0];
@@ -54,12 +65,7 @@ struct Day(Sim);
 
 impl Day {
     fn with_nodes(nodes: usize) -> Day {
-        let seeds = (0..).map(|seed| Sim::new(seed, None, std::env::var_os("SHOW").is_some()));
-        let mut sim = { seeds }.find(|sim| sim.nodes == nodes).expect("one");
-        sim.plan.starts.fill(Duration::ZERO);
-        sim.plan.faults.clear();
-        sim.plan.operations.clear();
-        sim.plan.disk_slowness = 1;
+        let mut sim = Sim::without_events(nodes);
         sim.network.conditions.loss = 0;
         sim.schedule_plan();
         let mut day = Day(sim);

@@ -16,12 +16,7 @@ const LONG: Duration = Duration::from_secs(60);
 /// Runs four nodes without other faults. Four seconds after `fault` begins, each node gets two puts, which must be
 /// answered soon and be on all four nodes. `fault` gets a follower and another one.
 fn put_during(fault: fn(HostId, HostId) -> Fault) {
-    let seeds = (0..).map(|seed| Sim::new(seed, None, std::env::var_os("SHOW").is_some()));
-    let mut sim = { seeds }.find(|sim| sim.nodes == REPLICAS).expect("one");
-    sim.plan.starts.fill(Duration::ZERO);
-    sim.plan.faults.clear();
-    sim.plan.operations.clear();
-    sim.plan.disk_slowness = 1;
+    let mut sim = Sim::without_events(REPLICAS);
     sim.schedule_plan();
     sim.after(Duration::from_secs(12), move |sim| {
         let leader = sim.leader().expect("a leader");

@@ -347,7 +347,7 @@ fn bad_frames_and_datagrams_are_counted_and_dropped() {
         write_chunk(&mut blobs, b"bytes without a header").expect("sent");
         assert_closed(blobs);
         wait_for_counter(addr, "frames_bad", 7);
-        assert_eq!(stats(addr)["strangers_refused"], 2);
+        wait_for_counter(addr, "strangers_refused", 2);
 
         let udp = UdpSocket::bind(localhost()).expect("bound");
         for bytes in [&b""[..], &[PROTOCOL_VERSION], &[99, 1, 2], &[1; 1300], &[1; 40]] {
@@ -424,8 +424,9 @@ fn why_names_the_client_that_asked_for_a_delete() {
     });
 }
 
-fn thread_names() -> Vec<String> {
-    let tasks = std::fs::read_dir("/proc/self/task").expect("listed");
+/// `process` is a process id, or `self`.
+fn thread_names(process: &str) -> Vec<String> {
+    let tasks = std::fs::read_dir(format!("/proc/{process}/task")).expect("listed");
     let name = |task: std::fs::DirEntry| std::fs::read_to_string(task.path().join("comm"));
     let mut names: Vec<String> = tasks
         .filter_map(|task| name(task.expect("an entry")).ok())
@@ -444,7 +445,7 @@ fn has_node_threads() -> bool {
     let is_of_node = |name: &String| {
         names.contains(&name.as_str()) || prefixes.iter().any(|prefix| name.starts_with(prefix))
     };
-    thread_names().iter().any(is_of_node)
+    thread_names("self").iter().any(is_of_node)
 }
 
 #[test]
@@ -462,7 +463,7 @@ fn an_ordered_stop_ends_all_threads() {
     let wanted = ["node", "disk", "connections", "infer", "keys", "log", "ping", "prepare"];
     // A thread sets its name only after it has started.
     wait_until("all threads have their names", TIMEOUT, || {
-        let running = thread_names();
+        let running = thread_names("self");
         wanted.iter().all(|name| running.iter().any(|found| found == name))
     });
     stop(node);
@@ -544,6 +545,10 @@ fn the_introducer_announces_its_port_and_stops_on_signals() {
         wire::dial(introducer.addr, purpose, &keyring, TIMEOUT, TIMEOUT).expect("open");
     let reply: Reply = read_message(&mut client).expect("answered");
     assert!(matches!(reply, Reply::Refused(Refusal::Failed(_))));
+    // It prints its address before it handles signals.
+    wait_until("it handles signals", TIMEOUT, || {
+        thread_names(&introducer.child.id().to_string()).contains(&"signals".into())
+    });
     introducer.signal(Signal::TERM);
     let status = introducer.wait(TIMEOUT).expect("it stops");
     assert_eq!(status.code(), Some(0));

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use test_support::digits::{Split, write_digits};
-use test_support::root;
+use test_support::{own_session, root};
 
 fn archive() -> Option<std::path::PathBuf> {
     let folder = std::fs::read_dir(root().join("target/dist")).ok()?;
@@ -12,6 +12,9 @@ fn archive() -> Option<std::path::PathBuf> {
     let is_archive = |path: &Path| path.extension().is_some_and(|it| it == "gz");
     files.filter(|path| is_archive(path)).max()
 }
+
+/// Seconds after which a script counts as hanging. Each one unpacks or copies libtorch several times.
+const SCRIPT_TIMEOUT: &str = "900";
 
 #[test]
 fn two_machines_start_from_the_archive_without_anything_else() {
@@ -25,14 +28,14 @@ fn two_machines_start_from_the_archive_without_anything_else() {
     };
     std::fs::create_dir(at("second")).unwrap();
     for machine in ["first", "second"] {
-        let copy = at(machine).join(archive.file_name().unwrap());
-        std::fs::copy(&archive, copy).unwrap();
+        let link = at(machine).join(archive.file_name().unwrap());
+        std::os::unix::fs::symlink(&archive, link).unwrap();
     }
     // All processes end with the script.
     let own_network = |command: &str| {
         let mut unshare = Command::new("timeout");
-        unshare.args([
-            "120",
+        own_session(&mut unshare).args([
+            SCRIPT_TIMEOUT,
             "unshare",
             "--user",
             "--map-root-user",
@@ -71,7 +74,7 @@ fn install_and_uninstall_work_in_any_order() {
     let own_machine = |script: &str| {
         let mut unshare = Command::new("timeout");
         let own = ["--mount", "--net", "--pid", "--fork", "--kill-child"];
-        unshare.args(["300", "unshare"]).args(own);
+        own_session(&mut unshare).args([SCRIPT_TIMEOUT, "unshare"]).args(own);
         unshare.args(["bash", "-c", script]).arg(dir.path());
         unshare.arg(root().join("tests/cluster")).output()
     };
@@ -83,7 +86,7 @@ fn install_and_uninstall_work_in_any_order() {
         return test_support::skipped(why);
     }
     let mut unpack = Command::new("tar");
-    unpack.args(["--exclude=*.onnx", "-C"]).arg(dir.path());
+    unpack.args(["--exclude=*.onnx", "--exclude=resnet50*", "-C"]).arg(dir.path());
     assert!(unpack.arg("-xzf").arg(archive).status().unwrap().success());
     let output = own_machine("exec bash \"$1/installer.sh\" \"$0\" \"$1\" 2>&1").unwrap();
     let text = String::from_utf8_lossy(&output.stdout);

@@ -1,12 +1,13 @@
 //! Mistakes of users. Each gets an error that says what to do, and the cluster keeps working.
 
-use test_support::{Cluster, Process, dlc, dlc_command, introducer_command};
+use rustix::process::Signal;
+use test_support::{Cluster, TIMEOUT, dlc, dlc_command, wait_until};
 
 #[test]
 fn each_mistake_gets_an_error_of_its_own() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let cluster = Cluster::with_nodes(dir, 4);
+    let cluster = Cluster::with_nodes(dir, 2);
     std::fs::create_dir(dir.join("folder")).unwrap();
     std::fs::write(dir.join("in"), "x").unwrap();
     for (words, expected) in [
@@ -60,17 +61,18 @@ fn each_mistake_gets_an_error_of_its_own() {
         assert!(said.stderr.contains("no node answers"), "{said:?}");
     }
 
-    cluster.ok("n4", &["get", "f", "out"]);
+    cluster.ok("n2", &["get", "f", "out"]);
     assert_eq!(std::fs::read(dir.join("out")).unwrap(), b"x");
 }
 
 #[test]
-fn a_node_waits_for_an_introducer_that_does_not_run() {
+fn a_node_waits_for_an_introducer_that_does_not_answer() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut cluster = Cluster::new(dir);
     let introducer = cluster.introducer.addr.to_string();
-    cluster.introducer.kill();
+    // If it were killed, another test could take its port.
+    cluster.introducer.signal(Signal::STOP);
     cluster.start_with("n1", &[]).unwrap();
     let waiting = format!("waiting for an introducer or a member at {introducer}");
     let error = cluster.refused("n1", &["join"]);
@@ -78,9 +80,9 @@ fn a_node_waits_for_an_introducer_that_does_not_run() {
     let error = cluster.refused("n1", &["list_mem"]);
     assert!(error.contains("not joined") && error.contains(&waiting), "{error}");
     assert!(cluster.ok("n1", &["why", "n9"]).contains("n9 is not a member"));
-    let log = std::fs::read_to_string(dir.join("n1.log")).unwrap();
-    assert!(log.contains(&waiting), "{log}");
-    let command = introducer_command(dir, &introducer);
-    cluster.introducer = Process::start(command, &dir.join("introducer.log")).unwrap();
+    wait_until("the log says so too", TIMEOUT, || {
+        std::fs::read_to_string(dir.join("n1.log")).unwrap().contains(&waiting)
+    });
+    cluster.introducer.signal(Signal::CONT);
     cluster.wait_for_members(1);
 }

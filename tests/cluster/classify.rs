@@ -1,21 +1,15 @@
 //! `classify` on real processes: LeNet on digits in odd folders.
 
+use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 
 use test_support::digits::{Split, write_digits};
 use test_support::{Cluster, TIMEOUT, dlc_command, wait_until, write_examples};
 
-/// The sum of a counter over all nodes.
-fn total(cluster: &Cluster, counter: &str) -> u64 {
-    let nodes = cluster.nodes.keys();
-    let stats = nodes.map(|node| cluster.json(node, &["stats"]));
-    stats.map(|stats| stats[counter].as_u64().unwrap()).sum()
-}
-
 fn inferences(cluster: &Cluster) -> u64 {
-    total(cluster, "images_classified")
+    cluster.json("n1", &["stats"])["images_classified"].as_u64().unwrap()
 }
 
 #[test]
@@ -37,7 +31,8 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
     std::fs::write(at("my digits/.preview.png"), "of another program").unwrap();
     std::fs::write(at("my digits/x.heic"), b"\0\0\0\x18ftypheic\0\0\0\0").unwrap();
     symlink(at("my digits"), at("my digits/loop")).unwrap();
-    let cluster = Cluster::with_nodes(dir.path(), 3);
+    // One node, because a second one may repeat tasks speculatively.
+    let cluster = Cluster::with_nodes(dir.path(), 1);
     // Nothing was published: `classify` does that.
     let classify = ["classify", "--model", "lenet", "my digits"];
     let first = cluster.dlc("n1", &classify);
@@ -61,20 +56,14 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
         right += usize::from(row.expect(&name).starts_with(&label.to_string()));
     }
     assert!(right >= 135, "{right} of 140 right");
-    let before = inferences(&cluster);
-    // An idle node may repeat the task of a slow one, once.
-    assert!((60..=120).contains(&before), "{before}");
+    assert_eq!(inferences(&cluster), 60);
 
-    // Such a task may end long after its job. So from here on the uploads count: nodes compute only what they have got.
-    let before = total(&cluster, "blob_bytes_stored");
     let fresh = dir.path().join("fresh");
     write_digits(&fresh, Split::Test, 61).expect("there are some");
     std::fs::rename(fresh.join("digit60.png"), at("my digits/new.png")).unwrap();
-    let second = cluster.dlc("n2", &classify);
+    let second = cluster.dlc("n1", &classify);
     assert_eq!(second.stdout.lines().count(), rows.len() + 1);
-    let new = total(&cluster, "blob_bytes_stored") - before;
-    let one = std::fs::metadata(at("my digits/new.png")).unwrap().len();
-    assert!([one, 2 * one, 3 * one].contains(&new), "{new} bytes for an image of {one}");
+    assert_eq!(inferences(&cluster), 61);
     // The folder may be among those that are classified, also when it has images.
     let sort = ["--sort-into", "my digits/sorted"];
     for _ in 0..2 {
@@ -86,10 +75,10 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
         let row = good[0].split(',').nth(1).unwrap();
         assert!(links.contains(&at(&format!("my digits/sorted/{row}/digit0.png"))));
     }
-    assert_eq!(total(&cluster, "blob_bytes_stored") - before, new);
+    assert_eq!(inferences(&cluster), 61);
     let refused = cluster.refused("n1", &["classify", "--sort-into", ".", "my digits"]);
     assert!(refused.contains("name another folder"), "{refused}");
-    let jobs = cluster.json("n3", &["job_info"]);
+    let jobs = cluster.json("n1", &["job_info"]);
     assert_eq!(jobs["jobs"], serde_json::json!([]), "nothing is left");
 }
 
@@ -102,10 +91,6 @@ fn find(folders: &[PathBuf]) -> Vec<PathBuf> {
     [files, below].concat()
 }
 
-fn count_rows(text: &Path) -> usize {
-    std::fs::read_to_string(text).map_or(0, |text| text.lines().count())
-}
-
 #[test]
 fn a_killed_client_and_a_killed_node_cost_almost_nothing() {
     let dir = tempfile::tempdir().unwrap();
@@ -113,28 +98,28 @@ fn a_killed_client_and_a_killed_node_cost_almost_nothing() {
     if write_digits(&dir.join("digits"), Split::Test, 3000).is_none() {
         return;
     }
-    let mut cluster = Cluster::with_nodes(dir, 4);
+    let mut cluster = Cluster::with_nodes(dir, 3);
     cluster.json("n1", &["train", "lenet"]);
     let addr = cluster.nodes["n1"].addr;
-    let rows = dir.join("rows");
+    // The client cannot end before this test reads its rows, because they do not fit into a pipe.
     let start = || {
         let mut client = dlc_command(addr, dir, &["classify", "--model", "lenet", "digits"]);
-        let client = client.stdout(std::fs::File::create(&rows).unwrap());
-        client.stderr(Stdio::piped()).spawn().unwrap()
+        let mut client = client.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut rows = BufReader::new(client.stdout.take().unwrap()).lines().skip(1);
+        rows.next().expect("a first row").unwrap();
+        (client, rows)
     };
-    let mut client = start();
-    wait_until("there are rows", TIMEOUT, || count_rows(&rows) > 500);
+    let (mut client, _rows) = start();
     client.kill().unwrap();
-    client.wait().unwrap();
-    assert!(count_rows(&rows) < 3000, "too fast to be killed");
-    let client = start();
-    // Now the client knows the other nodes.
-    wait_until("there are rows again", TIMEOUT, || count_rows(&rows) > 0);
-    // The client talks to this node, which may be the coordinator.
+    assert_eq!(client.wait().unwrap().code(), None, "it was killed");
+    let (client, other_rows) = start();
+    // The client knows the other nodes by now. It talks to this one, which may be the coordinator.
     cluster.kill("n1");
+    let rows = 1 + other_rows.count();
     let output = client.wait_with_output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    assert_eq!(count_rows(&rows), 3001);
+    assert_eq!(rows, 3000);
+    cluster.wait_for_members(2);
     // The job of the killed client is given up, and its inputs with it.
     wait_until("its job is gone", TIMEOUT, || {
         cluster.json("n2", &["job_info"])["jobs"] == serde_json::json!([])

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::io::Read;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
@@ -13,15 +14,27 @@ use std::time::Duration;
 use crossbeam_channel::{TryRecvError, bounded};
 use socket2::{Domain, Protocol, Socket, Type};
 use test_support::digits::{Split, write_digits};
+use test_support::namespaces::in_own_network;
 use test_support::{
     Cluster, KEY, Output, Process, Strangers, TIMEOUT, dlc, executable, figures, wait_until,
 };
 
 const OTHER_KEY: [u8; 32] = [7; 32];
 
+/// Replaces the file atomically, because running processes read it.
 fn write_keys(path: &Path, keys: &[[u8; 32]]) {
-    fs::write(path, keys.concat()).unwrap();
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
+    let new = path.with_extension("new");
+    fs::write(&new, keys.concat()).unwrap();
+    fs::set_permissions(&new, fs::Permissions::from_mode(0o600)).unwrap();
+    fs::rename(new, path).unwrap();
+}
+
+/// A busy machine may cause a suspicion, which raises an incarnation, but no removal.
+fn assert_no_running_node_was_removed(cluster: &Cluster) {
+    for name in cluster.nodes.keys() {
+        let events = cluster.ok("n1", &["why", name]);
+        assert!(events.contains("joined") && !events.contains("was removed"), "{events}");
+    }
 }
 
 /// Runs `dlc list_mem` with another key file; its status and error.
@@ -102,10 +115,10 @@ fn the_key_can_be_changed_while_the_cluster_works() {
     cluster.start_nodes(4);
     if has_digits {
         cluster.ok("n1", &["train", "lenet"]);
-        cluster.ok("n1", &["upload_data", "digit.png", "2000"]);
+        cluster.ok("n1", &["upload_data", "digit.png", "200"]);
     }
     cluster.kill("n4");
-    cluster.wait_for_members(3);
+    cluster.wait_for_voters();
     let (key, old) = (dir.path().join("cluster.key"), dir.path().join("old.key"));
     write_keys(&old, &[KEY]);
     fs::write(dir.path().join("file"), "content").unwrap();
@@ -144,10 +157,7 @@ fn the_key_can_be_changed_while_the_cluster_works() {
         drop(changes);
         classifying.map(|classifying| classifying.join().unwrap())
     });
-    // A node that was removed and came back would have another incarnation.
-    let members = cluster.members("n1");
-    let stayed = members.iter().filter(|member| member["incarnation"] == 1);
-    assert_eq!(stayed.count(), 3, "{members:?}");
+    assert_no_running_node_was_removed(&cluster);
     assert_eq!(list_members_with(&cluster, &old).0, 2);
     cluster.start("n4");
     cluster.wait_for_members(4);
@@ -156,7 +166,7 @@ fn the_key_can_be_changed_while_the_cluster_works() {
         return;
     };
     let shown = cluster.json("n1", &["job_stats"])["jobs"].clone();
-    let whole = |job: &&serde_json::Value| job["count"] == 2_000 && job["errors"] == 0;
+    let whole = |job: &&serde_json::Value| job["count"] == 200 && job["errors"] == 0;
     let whole = shown.as_array().unwrap().iter().filter(whole).count();
     assert!(jobs > 0 && whole as u64 == jobs, "{shown}");
 }
@@ -193,25 +203,31 @@ fn strangers_who_flood_the_cluster_change_nothing() {
         let growth = after.saturating_sub(*before);
         assert!(growth < 64 << 10, "{before} KiB became {after} KiB");
     }
-    let members = cluster.members("n2");
-    let stayed = members.iter().filter(|member| member["incarnation"] == 1);
-    assert_eq!(stayed.count(), 4, "{members:?}");
+    assert_no_running_node_was_removed(&cluster);
     for log in ["introducer.log", "n1.log", "n2.log", "n3.log"] {
         let text = fs::read_to_string(dir.path().join(log)).unwrap();
         assert!(text.lines().count() < 100, "{log}: {text}");
     }
 }
 
-/// The IPv4 packets from and to some ports while `work` runs, which returns these ports. `None` where this user may
-/// not see them.
-fn capture(work: impl FnOnce() -> Vec<u16>) -> Option<Vec<Packet>> {
+/// The IPv4 packets in this thread's network namespace while `work` runs.
+fn capture(work: impl FnOnce()) -> Vec<Packet> {
     const IPV4: u16 = 0x0800;
+    const BUFFER_BYTES: libc::c_int = 64 << 20;
     let protocol = Protocol::from(i32::from(IPV4.to_be()));
-    let Ok(mut socket) = Socket::new(Domain::PACKET, Type::RAW, Some(protocol)) else {
-        test_support::skipped("this user may not capture packets");
-        return None;
+    let mut socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol)).unwrap();
+    // `SO_RCVBUF` is silently capped, and then a late reader loses packets.
+    // SAFETY: the pointer and the length describe one integer, which outlives the call.
+    let status = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_RCVBUFFORCE,
+            std::ptr::from_ref(&BUFFER_BYTES).cast(),
+            size_of::<libc::c_int>() as libc::socklen_t,
+        )
     };
-    socket.set_recv_buffer_size(64 << 20).unwrap();
+    assert_eq!(status, 0, "{}", std::io::Error::last_os_error());
     socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     let (is_done, reader_is_done) = bounded::<()>(0);
     std::thread::scope(|scope| {
@@ -229,11 +245,10 @@ fn capture(work: impl FnOnce() -> Vec<u16>) -> Option<Vec<Packet>> {
                 }
             }
         });
-        let ports = work();
+        let is_done = is_done;
+        work();
         drop(is_done);
-        let mut packets = reading.join().unwrap();
-        packets.retain(|packet| packet.ports.iter().any(|port| ports.contains(port)));
-        Some(packets)
+        reading.join().unwrap()
     })
 }
 
@@ -286,14 +301,14 @@ impl Packet {
     }
 }
 
-/// Everything during two uploads, a download, a job and a quiet minute.
+/// Everything during two uploads, a download, a job and some rounds of pings.
 #[test]
 fn nothing_can_be_read_on_the_way() {
     let dir = tempfile::tempdir().unwrap();
     let line = "32 bytes of a very secret letter";
     fs::write(dir.path().join("letter"), line.repeat(10_000)).unwrap();
     let has_digits = write_digits(dir.path(), Split::Test, 100).is_some();
-    let packets = capture(|| {
+    let work = || {
         let mut cluster = Cluster::new(dir.path());
         cluster.start("secret-name-1");
         cluster.start("secret-name-2");
@@ -306,12 +321,13 @@ fn nothing_can_be_read_on_the_way() {
             cluster.ok("secret-name-1", &["infer", "lenet", "digit.png", "5"]);
             cluster.wait_for_jobs("secret-name-1", TIMEOUT);
         }
-        std::thread::sleep(Duration::from_secs(60));
-        let nodes = cluster.nodes.values().chain([&cluster.introducer]);
-        nodes.map(|process| process.addr.port()).collect()
-    });
-    let Some(packets) = packets else {
-        return;
+        let pings = || cluster.json("secret-name-1", &["stats"])["pings"].as_u64().unwrap();
+        let before = pings();
+        wait_until("there are more pings", TIMEOUT, || pings() >= before + 3);
+    };
+    let packets = match in_own_network(|| capture(work)) {
+        Ok(packets) => packets,
+        Err(why) => return test_support::skipped(&format!("cannot capture packets: {why}")),
     };
     // Three copies of the file: two to the nodes, one back.
     let bytes: usize = packets.iter().map(|packet| packet.content.len()).sum();

@@ -26,14 +26,14 @@ fn the_console_prints_the_promised_tables() {
         let joined = type_command(&mut cluster, name, "join", 1);
         assert!(joined[0].starts_with(&format!("Joined as {name}:")), "{joined:?}");
     }
-    cluster.wait_for_members(4);
+    cluster.wait_for_voters();
     let own = type_command(&mut cluster, "n1", "list_self", 1);
     assert!(own[0].starts_with("n1:") && own[0].len() == "n1:23:04:40".len(), "{own:?}");
     let members = type_command(&mut cluster, "n1", "list_mem", 8 + 4);
     assert_eq!(members[1], "| Process IDs |");
     assert_eq!(members[3], format!("| {} |", own[0]));
     assert!(members[8].starts_with("n1 at 127.0.0.1:"), "{members:?}");
-    assert!(members[8].contains(": alive, incarnation 1, "), "{members:?}");
+    assert!(members[8].contains(": alive, incarnation "), "{members:?}");
 
     check_files(&mut cluster);
     check_errors(&mut cluster);
@@ -52,6 +52,7 @@ fn check_files(cluster: &mut Cluster) {
     let put = type_command(cluster, "n1", &format!("put {local} vm1.log"), 2);
     assert_eq!(put[0], "File uploaded successfully");
     assert!(put[1].starts_with("version 0, 6 bytes"), "{put:?}");
+    cluster.wait_for_replicas(4);
     assert_eq!(
         type_command(cluster, "n2", &format!("get vm1.log {local}.copy"), 1),
         ["File downloaded successfully"]

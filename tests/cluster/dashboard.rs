@@ -74,16 +74,16 @@ fn the_server_tells_what_commands_tell_and_changes_nothing() {
     cluster.ok("n1", &["put", "digits/digit0.png", "a b/1.png"]);
 
     let values = || parse_metrics(&get(addr, "/metrics").1);
-    wait_until("the newest figures are shown", TIMEOUT, || values()["dlc_queries_total"] == 40.0);
-    let (values, stats) = (values(), cluster.json("n1", &["stats"]));
+    // The server caches its figures.
     for (metric, counter) in [
         ("dlc_queries_total", "images_classified"),
         ("dlc_task_duration_seconds_count", "tasks"),
         ("dlc_received_file_bytes_total", "blob_bytes_stored"),
     ] {
-        assert_eq!(values[metric], stats[counter].as_f64().unwrap(), "{metric}");
+        wait_until(metric, TIMEOUT, || cluster.json("n1", &["stats"])[counter] == values()[metric]);
     }
-    assert_eq!(values["dlc_members{state=\"alive\"}"], 1.0);
+    assert_eq!(values()["dlc_queries_total"], 40.0);
+    assert_eq!(values()["dlc_members{state=\"alive\"}"], 1.0);
 
     let api = |path: &str| {
         let (status, body) = get(addr, &format!("{path}?token={token}"));
@@ -92,10 +92,12 @@ fn the_server_tells_what_commands_tell_and_changes_nothing() {
     assert_eq!(api("/api/ls/a%20b%2F1.png"), (200, cluster.json("n1", &["ls", "a b/1.png"])));
     let (status, state) = api("/api/status");
     assert_eq!((status, &state["coordinator"]), (200, &"n1".into()));
-    let store = cluster.json("n1", &["store"]);
-    let bytes =
-        store["files"].as_array().unwrap().iter().map(|file| file["bytes"].as_u64().unwrap());
-    assert_eq!(state["files"]["bytes"], bytes.sum::<u64>());
+    wait_until("the stored bytes are shown", TIMEOUT, || {
+        let store = cluster.json("n1", &["store"]);
+        let files = store["files"].as_array().unwrap().iter();
+        let bytes: u64 = files.map(|file| file["bytes"].as_u64().unwrap()).sum();
+        api("/api/status").1["files"]["bytes"] == bytes
+    });
     for (path, expected) in [
         ("/api/delete/x", 404),
         ("/api/models", 200),
@@ -170,30 +172,34 @@ fn an_open_page_shows_moving_jobs_a_failure_and_the_repair() {
     for name in ["n2", "n3", "n4", "n5"] {
         cluster.start(name);
     }
-    cluster.wait_for_members(5);
-    cluster.json("n1", &["train", "lenet"]);
-    cluster.ok("n1", &["upload_data", "digits/digit.png", "6000"]);
-    for _ in 0..2 {
-        cluster.json("n1", &["infer", "lenet", "digit.png", "1"]);
-    }
+    cluster.wait_for_voters();
     for page in &mut pages {
         page.wait_for("document.querySelectorAll('[data-state=alive]').length === 5");
-        // Not the graph, which moves with the time alone.
-        let rates = "[0, 1].map(job => document.querySelector(`.job[data-job=\"${job}\"] span`)?.textContent)";
-        page.wait_for(&format!("{rates}.every(rate => rate?.endsWith('images/s'))"));
-        let before = page.evaluate(rates);
-        page.wait_for(&format!(
-            "{rates}.every((rate, job) => rate?.endsWith('images/s') && rate !== {before}[job])"
-        ));
+    }
+    cluster.json("n1", &["train", "lenet"]);
+    // It keeps the jobs in progress, and the cluster under-replicated until it is deleted.
+    cluster.put_unreadable("n1", "digit100.png");
+    cluster.ok("n1", &["upload_data", "digits/digit.png", "100"]);
+    let shows = |job, text| {
+        format!("document.querySelector('.job[data-job=\"{job}\"]')?.innerText.includes('{text}')")
+    };
+    for job in ["0", "1"] {
+        cluster.json("n1", &["infer", "lenet", "digit.png", "1"]);
+        for page in &mut pages {
+            page.wait_for(&format!("{} && {}", shows(job, "images/s"), shows(job, "100 of 101")));
+        }
+        cluster.ok("n1", &["pause", job]);
+        pages[0].wait_for(&shows(job, "paused"));
     }
     cluster.kill("n3");
+    cluster.wait_for_members(4);
     let says = |text| format!("document.body.innerText.includes('{text}')");
     pages[0].wait_for(&says("need copies"));
     pages[0].check_access("jobs and a repair");
-    // The repair leaves most of the time to jobs.
     for job in ["0", "1"] {
         cluster.ok("n1", &["cancel", job]);
     }
+    cluster.ok("n1", &["delete", "digit100.png"]);
     for page in &mut pages {
         page.wait_for("document.querySelector('[data-name=n3]').dataset.state === 'failed'");
         page.wait_for(&says("all copies are there"));

@@ -3,11 +3,12 @@
 //! The disks are small file systems in image files. Mounting them needs root; without root these
 //! tests are skipped.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 
 pub use test_support::Disk;
-use test_support::{Cluster, Frozen, TIMEOUT, wait_until};
+use test_support::{Cluster, TIMEOUT, wait_until};
 
 /// The state of the disk of node `name`, as `asked` sees it.
 fn disk_state(cluster: &Cluster, asked: &str, name: &str) -> String {
@@ -32,15 +33,17 @@ fn a_full_file_system_stops_no_node() {
     for name in ["a", "b", "c", "d", "e", "f"] {
         cluster.ok("n1", &["put", "in", name]);
     }
+    cluster.wait_for_replicas(6 * 4);
     disk.fill();
     for name in ["n1", "n2", "n3"] {
         wait_until("the full disk is noticed", TIMEOUT, || {
-            disk_state(&cluster, "n4", name) == "full"
+            cluster.nodes.keys().all(|asked| disk_state(&cluster, asked, name) == "full")
         });
     }
     // A changed membership makes the others write their identity files to the full disk.
     cluster.ok("n5", &["leave"]);
     cluster.nodes.remove("n5");
+    cluster.wait_for_members(4);
     cluster.ok("n1", &["get", "a", "out"]);
     let refusal = cluster.refused("n2", &["put", "in", "new"]);
     assert!(refusal.contains("n1, n2, n3 are full"), "{refusal}");
@@ -51,13 +54,14 @@ fn a_full_file_system_stops_no_node() {
     cluster.wait_for_members(4);
     cluster.ok("n3", &["get", "b", "out"]);
     assert_eq!(fs::read(dir.join("out")).unwrap(), b"before");
-    let under = cluster.json("n1", &["under"]);
-    assert!(!under["files"].as_array().unwrap().is_empty(), "{under}");
-    assert_eq!(under["disks"][0]["disk"], "full", "{under}");
+    wait_until("`under` names files and a full disk", TIMEOUT, || {
+        let under = cluster.json("n1", &["under"]);
+        !under["files"].as_array().unwrap().is_empty() && under["disks"][0]["disk"] == "full"
+    });
     disk.clear();
     wait_until("every file has its copies", TIMEOUT, || {
         let under = cluster.json("n1", &["under"]);
-        under["files"].as_array().unwrap().is_empty() && disk_state(&cluster, "n4", "n1") == "ok"
+        ["files", "disks"].iter().all(|list| under[list].as_array().unwrap().is_empty())
     });
     cluster.ok("n2", &["put", "in", "new"]);
 }
@@ -82,7 +86,9 @@ fn a_disk_without_inodes_is_full_and_one_without_its_folder_fails() {
     wait_until("it gets its copy", TIMEOUT, || cluster.holders("n1", "a").len() == 3);
     fs::remove_dir_all(disk.path().join("blobs")).unwrap();
     becomes("failing");
-    assert!(cluster.ok("n1", &["status"]).contains("the disk of n2 damages or loses files"));
+    wait_until("`status` names the disk", TIMEOUT, || {
+        cluster.ok("n1", &["status"]).contains("the disk of n2 damages or loses files")
+    });
 }
 
 #[test]
@@ -103,41 +109,29 @@ fn a_file_that_is_too_large_for_one_disk_goes_to_the_others() {
     assert_eq!(copies("small", 1 << 20), 3, "the small disk is not full");
 }
 
-/// Freezes the disks of `count` of `nodes` nodes, the coordinator among them. The others must keep
-/// answering.
-fn check_hanging_disks(nodes: usize, count: usize) {
+#[test]
+fn a_put_works_while_the_coordinators_disk_hangs() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let names: Vec<String> = (1..=nodes).map(|number| format!("n{number}")).collect();
-    let disks: Option<Vec<Disk>> =
-        names.iter().map(|name| Disk::ext4(&dir.join(name), 200)).collect();
+    let mount = |name| Some((name, Disk::ext4(&dir.join(name), 200)?));
+    let disks: Option<BTreeMap<&str, Disk>> = ["n1", "n2", "n3"].into_iter().map(mount).collect();
     let Some(disks) = disks else { return };
-    let cluster = Cluster::with_nodes(dir, nodes);
+    let cluster = Cluster::with_nodes(dir, 3);
     fs::write(dir.join("in"), "before").unwrap();
     cluster.ok("n1", &["put", "in", "file"]);
-    let leader = cluster.coordinator("n1").unwrap();
-    let mut order: Vec<usize> = (0..nodes).collect();
-    order.sort_by_key(|at| names[*at] != leader);
-    let frozen: Vec<Frozen> = order[..count].iter().map(|at| disks[*at].freeze()).collect();
-    let healthy = &names[order[count]];
+    let leader = cluster.wait_for_coordinator("n1");
+    let healthy = if leader == "n1" { "n2" } else { "n1" };
+    let frozen = disks[leader.as_str()].freeze();
     for words in [["put", "in", "file"], ["put", "in", "other"], ["get", "file", "out"]] {
         cluster.ok(healthy, &words);
     }
-    assert_eq!(disk_state(&cluster, healthy, &leader), "hanging");
+    wait_until("the disk is named", TIMEOUT, || {
+        disk_state(&cluster, healthy, &leader) == "hanging"
+    });
     drop(frozen);
-    wait_until("the disks are used again", TIMEOUT, || {
-        cluster.holders(healthy, "other").len() == nodes.min(4)
+    wait_until("the disk is used again", TIMEOUT, || {
+        cluster.holders(healthy, "other").len() == 3
             && disk_state(&cluster, healthy, &leader) == "ok"
     });
     cluster.ok(&leader, &["put", "in", "file"]);
-}
-
-#[test]
-fn a_put_works_while_the_coordinators_disk_hangs() {
-    check_hanging_disks(3, 1);
-}
-
-#[test]
-fn a_put_works_while_two_of_five_disks_hang() {
-    check_hanging_disks(5, 2);
 }

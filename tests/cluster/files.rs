@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use test_support::{Cluster, TIMEOUT, wait_until};
+use test_support::Cluster;
 
 fn random_bytes(length: usize, seed: u64) -> Vec<u8> {
     let mut rng = dlc::types::Rng::new(seed);
@@ -49,18 +49,13 @@ fn files_are_versioned_replicated_and_deleted() {
         3
     );
 
+    cluster.wait_for_replicas(3 * 4);
     assert_eq!(cluster.holders("n1", "data.bin").len(), 4);
-    let copies = || -> usize {
-        let nodes = cluster.nodes.keys();
-        let stored = nodes.map(|node| cluster.json(node, &["store"])["files"].clone());
-        stored.map(|files| files.as_array().unwrap().len()).sum()
-    };
-    assert_eq!(copies(), 12, "three versions, four copies each");
 
     assert_eq!(cluster.json("n4", &["delete", "data.bin"])["versions"], 3);
     assert!(cluster.refused("n1", &["get", "data.bin", "gone.bin"]).contains("data.bin"));
     assert!(!dir.join("gone.bin").exists());
-    wait_until("the copies are gone", TIMEOUT, || copies() == 0);
+    cluster.wait_for_replicas(0);
     write(dir, "local.bin", b"again");
     assert_eq!(
         cluster.json("n1", &["put", "local.bin", "data.bin"])["version"],
@@ -73,7 +68,7 @@ fn files_are_versioned_replicated_and_deleted() {
 fn odd_names_and_sizes_work() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let cluster = Cluster::with_nodes(dir, 4);
+    let cluster = Cluster::with_nodes(dir, 2);
     let long = "x".repeat(300);
     let names = ["with space", "a/b/c.txt", "../up", "naïve-日本.png", &long, "-dash"];
     for (number, name) in names.iter().enumerate() {
@@ -96,7 +91,7 @@ fn odd_names_and_sizes_work() {
 fn a_bulk_upload_repeats_the_local_files_until_it_has_enough() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let cluster = Cluster::with_nodes(dir, 4);
+    let cluster = Cluster::with_nodes(dir, 2);
     std::fs::create_dir(dir.join("set")).unwrap();
     for name in ["rose10.png", "rose2.png", "rose1.png", "tulip1.png"] {
         write(&dir.join("set"), name, name.as_bytes());
@@ -105,7 +100,7 @@ fn a_bulk_upload_repeats_the_local_files_until_it_has_enough() {
     for (number, expected) in
         ["rose1.png", "rose2.png", "rose10.png", "rose1.png", "rose2.png"].iter().enumerate()
     {
-        cluster.ok("n3", &["get", &format!("rose{number}.png"), "out"]);
+        cluster.ok("n2", &["get", &format!("rose{number}.png"), "out"]);
         assert_eq!(read(dir, "out"), expected.as_bytes());
     }
     let again = cluster.json("n1", &["upload_data", "set/rose.png", "6"]);

@@ -56,7 +56,9 @@ fn a_job_classifies_digits_and_names_bad_inputs() {
         (&202.into(), &202.into(), &2.into())
     );
     assert_eq!(stats["assigned_nodes"].as_array().unwrap().len(), 0);
-    let info = cluster.json("n1", &["job_info"])["jobs"][0].clone();
+    let job_info = || cluster.json("n1", &["job_info"])["jobs"][0].take();
+    wait_until("the accuracy is computed", TIMEOUT, || !job_info()["accuracy"].is_null());
+    let info = job_info();
     let (accuracy, labelled) = (info["accuracy"].as_f64().unwrap(), &info["labelled"]);
     assert_eq!(labelled, 200, "{info}");
     assert!((accuracy * 200.0 - right as f64).abs() < 1e-6, "{info}");
@@ -93,8 +95,10 @@ fn jobs_can_be_paused_resumed_and_cancelled_from_any_node() {
     }
     let cluster = Cluster::with_nodes(dir.path(), 2);
     cluster.ok("n1", &["train", "lenet"]);
-    cluster.ok("n1", &["upload_data", "digit.png", "8000"]);
+    cluster.put_unreadable("n1", "digit100.png");
+    cluster.ok("n1", &["upload_data", "digit.png", "100"]);
     cluster.ok("n1", &["infer", "lenet", "digit.png", "1"]);
+    wait_until("the job has a row", TIMEOUT, || cluster.finished_queries("n1")[0] > 0);
     let status = |words: &[&str]| cluster.json("n2", words)["status"].clone();
     assert_eq!(status(&["pause", "0"]), "PAUSED");
     assert_eq!(status(&["weight", "0", "3"]), "PAUSED");

@@ -5,6 +5,8 @@ mod alone;
 mod archive;
 mod bad_input;
 mod classify;
+#[path = "../support/client.rs"]
+mod client;
 mod closed_door;
 mod console;
 mod dashboard;

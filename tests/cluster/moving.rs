@@ -1,7 +1,7 @@
 //! Machines that get their address late or another one, and copies of a machine.
 
+use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
 
 use test_support::namespaces::{self, addr, run_in_hub, set_address};
 use test_support::wait_until;
@@ -25,14 +25,22 @@ fn machines_that_move_wake_late_or_are_copied() {
     a_power_cut(&mut cluster, dir.path());
 }
 
-fn works_at(cluster: &Cluster, members: usize, node: &str, file: &str) {
-    let what = format!("{node} sees {members} members and stores {file}");
-    wait_until(&what, TIMEOUT, || {
-        cluster.members(node).len() == members
-            && cluster.dlc(node, &["put", "in", file]).status == 0
-    });
-    let holders = cluster.holders(node, file).len();
-    assert_eq!(holders, NODES, "copies of {file}");
+/// Waits until all nodes are members and reach each other. Then each of `nodes` must store a file.
+fn assert_works(cluster: &Cluster, nodes: &[&str], prefix: &str) {
+    cluster.wait_for_voters();
+    let addrs: BTreeSet<String> = cluster.nodes.values().map(|it| it.addr.to_string()).collect();
+    for node in cluster.nodes.keys() {
+        wait_until(&format!("{node} reaches {addrs:?}"), TIMEOUT, || {
+            let members = cluster.members(node);
+            let reached = members.iter().filter(|it| it["reachable"] == true);
+            addrs == reached.map(|it| it["addr"].as_str().unwrap().into()).collect()
+        });
+    }
+    for node in nodes {
+        let file = format!("{prefix}-{node}");
+        cluster.ok(node, &["put", "in", &file]);
+        wait_until(&file, TIMEOUT, || cluster.holders(node, &file).len() == NODES);
+    }
 }
 
 /// The machine of node 3 gets the address of a machine that is not there.
@@ -46,12 +54,7 @@ fn another_address(cluster: &mut Cluster) {
     set_address(3, 3, false);
     set_address(3, 9, true);
     cluster.nodes.get_mut("n3").unwrap().addr = addr(9);
-    for node in ["n3", "n1"] {
-        works_at(cluster, NODES, node, &format!("moved-{node}"));
-    }
-    let moved = cluster.members("n1").into_iter();
-    let moved = moved.filter(|it| it["addr"] == addr(9).to_string());
-    assert_eq!(moved.count(), 1);
+    assert_works(cluster, &["n3", "n1"], "moved");
     page_opens(cluster);
 }
 
@@ -64,10 +67,10 @@ fn a_copied_data_directory(cluster: &mut Cluster, dir: &Path) {
     for (index, folder) in [(4, "n4"), (5, "n4-copy")] {
         let node = namespaces::start_node(dir, "n4", folder, index);
         cluster.nodes.insert(folder.into(), node);
+        // If both started at once, either could keep the name.
+        cluster.wait_for_voters();
     }
-    for node in ["n4", "n4-copy", "n1"] {
-        works_at(cluster, NODES + 1, node, &format!("copied-{node}"));
-    }
+    assert_works(cluster, &["n4", "n4-copy", "n1"], "copied");
     let names = cluster.members("n1").into_iter();
     let names: Vec<_> = names.map(|member| member["name"].clone()).collect();
     assert_eq!(names, ["n1", "n2", "n3", "n4", "n4-2"]);
@@ -76,8 +79,7 @@ fn a_copied_data_directory(cluster: &mut Cluster, dir: &Path) {
 /// All machines are faster than the router, which gives them their addresses.
 fn a_power_cut(cluster: &mut Cluster, dir: &Path) {
     cluster.introducer.kill();
-    let names: Vec<String> = cluster.nodes.keys().cloned().collect();
-    names.iter().for_each(|name| cluster.kill(name));
+    cluster.kill_all(&["n1", "n2", "n3", "n4", "n4-copy"]);
     let machines = [(1, 1), (2, 2), (3, 9), (4, 4)];
     let set_all = |is_there| {
         for (index, of) in machines {
@@ -92,10 +94,15 @@ fn a_power_cut(cluster: &mut Cluster, dir: &Path) {
         node.addr = addr(of);
         cluster.nodes.insert(name, node);
     }
-    std::thread::sleep(Duration::from_secs(5));
+    for node in cluster.nodes.keys() {
+        wait_until(&format!("{node} waits for a network"), TIMEOUT, || {
+            let log = std::fs::read_to_string(dir.join(format!("{node}.log"))).unwrap();
+            log.contains("waiting for a network")
+        });
+    }
     set_all(true);
+    assert_works(cluster, &["n1", "n3"], "woken");
     for node in ["n1", "n3"] {
-        works_at(cluster, NODES, node, &format!("woken-{node}"));
         cluster.ok(node, &["get", "before", "out"]);
     }
 }

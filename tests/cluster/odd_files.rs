@@ -1,30 +1,23 @@
 //! Transfers that go wrong: local files that are pipes, that change during a `put` or that do not
 //! fit on the disk; clients that are killed; holders that hang or have corrupt copies.
 
+use std::fs::File;
 use std::os::unix::fs::{FileExt, FileTypeExt, PermissionsExt};
 use std::path::Path;
-use std::process::{Child, Output, Stdio};
 
+use dlc::client::ClientError;
+use dlc::client::transfer::{self, Content};
+use dlc::types::{Digest, FileName};
+use dlc::wire::client::{LOCATED_MAX, Reply, UploadRequest};
+use dlc::wire::peer::{BlobHeader, BlobReply, BlobRequest, Purpose};
+use dlc::wire::{dial, read_message, write_chunk, write_message};
+use indicatif::ProgressBar;
 use rustix::process::Signal;
 use test_support::{Cluster, TIMEOUT, dlc_command, node_names, wait_until};
 
+use crate::client::client;
 use crate::disks::Disk;
-use crate::upkeep::{blobs, flip_a_bit};
-
-/// Starts `dlc --json` without waiting for its end.
-fn spawn_dlc(cluster: &Cluster, node: &str, words: &[&str]) -> Child {
-    let words = [&["--json"], words].concat();
-    let mut command = dlc_command(cluster.nodes[node].addr, &cluster.dir, &words);
-    let command = command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    command.spawn().unwrap()
-}
-
-/// Whether the node has received bytes of an upload that is not complete.
-fn is_receiving(cluster: &Cluster, node: &str) -> bool {
-    let incoming = std::fs::read_dir(cluster.dir.join(node).join("incoming"));
-    let mut files = incoming.unwrap().flatten();
-    files.any(|file| file.metadata().is_ok_and(|it| it.len() > 0))
-}
+use crate::upkeep::flip_a_bit;
 
 fn make_pipe(path: &Path) {
     let mode = rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR;
@@ -42,66 +35,64 @@ fn a_put_of_a_pipe_is_refused() {
     assert!(error.contains("pipe") && error.contains("not a regular file"), "{error}");
 }
 
-/// Runs a `put` of the file `source`, which `change` changes when part of it was sent.
-fn put_with_change(cluster: &Cluster, name: &str, change: impl FnOnce()) -> Output {
-    // The node may still hold bytes of a refused upload.
-    wait_until("no bytes are left", TIMEOUT, || !is_receiving(cluster, "n1"));
-    let put = spawn_dlc(cluster, "n1", &["put", "source", name]);
-    wait_until("bytes arrive", TIMEOUT, || is_receiving(cluster, "n1"));
-    let pid = rustix::process::Pid::from_child(&put);
-    rustix::process::kill_process(pid, Signal::STOP).unwrap();
-    change();
-    rustix::process::kill_process(pid, Signal::CONT).unwrap();
-    put.wait_with_output().unwrap()
+/// Uploads the local file `name`, and calls `change` after it was read and before it is committed.
+///
+/// Two pipes follow it in the same upload. Opening the first one shows that the file has been
+/// read, and the upload cannot go on until the second one is opened.
+fn put_with_change(
+    cluster: &Cluster,
+    name: &str,
+    change: impl FnOnce(&File),
+) -> Result<(), ClientError> {
+    let path = cluster.dir.join(name);
+    let mut files = vec![(FileName::new(name)?, Content::file(&path)?)];
+    let pipes = ["reached", "released"].map(|pipe| format!("{name}-{pipe}"));
+    for pipe in &pipes {
+        make_pipe(&cluster.dir.join(pipe));
+        files.push((FileName::new(pipe)?, Content::File(cluster.dir.join(pipe), 0)));
+    }
+    let mut client = client(cluster.nodes["n1"].addr);
+    let open = |name: &str| File::options().write(true).open(cluster.dir.join(name)).unwrap();
+    let put = std::thread::spawn(move || transfer::put(&mut client, files, &ProgressBar::hidden()));
+    let _reached = open(&pipes[0]);
+    change(&open(name));
+    let _released = open(&pipes[1]);
+    put.join().unwrap().map(drop)
 }
 
 #[test]
 fn a_put_notices_that_its_file_changes() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
+    for name in ["grows", "changes", "shrinks"] {
+        std::fs::write(dir.join(name), "content").unwrap();
+    }
     let cluster = Cluster::with_nodes(dir, 1);
-    let length = 400_000_000;
-    let source = std::fs::File::create(dir.join("source")).unwrap();
-    source.set_len(length).unwrap();
 
-    // The file grows: the bytes that it had at the start are stored.
-    let grow = || source.set_len(length + 5_000_000).unwrap();
-    let output = put_with_change(&cluster, "grows", grow);
-    assert!(output.status.success(), "{output:?}");
-    let receipt: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(receipt["bytes"], length);
+    // The bytes that it had at the start are stored.
+    put_with_change(&cluster, "grows", |file| file.set_len(100).unwrap()).unwrap();
+    cluster.ok("n1", &["get", "grows", "out"]);
+    assert_eq!(std::fs::read(dir.join("out")).unwrap(), b"content");
 
-    // Its first and its last byte change, when only the first was sent: nothing is stored.
-    let output = put_with_change(&cluster, "changes", || {
-        for at in [0, length + 4_999_999] {
-            source.write_all_at(&[1], at).unwrap();
-        }
-    });
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{error}");
-    assert!(error.contains("changed while it was read"), "{error}");
-
-    // The file shrinks: nothing is stored.
-    let shrink = || source.set_len(1000).unwrap();
-    let output = put_with_change(&cluster, "shrinks", shrink);
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{error}");
-    assert!(error.contains("source") && error.contains("shorter"), "{error}");
-    assert!(cluster.refused("n1", &["ls", "shrinks"]).contains("no file"));
-    wait_until("no partial upload is left", TIMEOUT, || {
-        !is_receiving(&cluster, "n1") && cluster.json("n1", &["fsck"])["orphaned"] == 0
-    });
+    let overwrite = |file: &File| file.write_all_at(b"C", 0).unwrap();
+    let error = put_with_change(&cluster, "changes", overwrite).unwrap_err().to_string();
+    assert!(error.contains("changes: changed while it was read"), "{error}");
+    let shrink = |file: &File| file.set_len(1).unwrap();
+    let error = put_with_change(&cluster, "shrinks", shrink).unwrap_err().to_string();
+    assert!(error.contains("shrinks: became shorter"), "{error}");
+    // Only the first upload is left, with its two pipes.
+    cluster.wait_for_replicas(3);
 }
 
 #[test]
 fn a_put_replaces_a_target_that_does_not_read() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let cluster = Cluster::with_nodes(dir, 6);
+    let cluster = Cluster::with_nodes(dir, 5);
     std::fs::write(dir.join("source"), vec![7; 20_000_000]).unwrap();
     let put = || node_names(&cluster.json("n1", &["put", "source", "f"])["replicas"]);
     let first = put();
-    let leader = cluster.coordinator("n1").unwrap();
+    let leader = cluster.wait_for_coordinator("n1");
     let target = first.iter().find(|name| **name != leader && *name != "n1");
     let target = target.expect("one of four").clone();
     // The kernel of a stopped process still accepts connections.
@@ -110,7 +101,7 @@ fn a_put_replaces_a_target_that_does_not_read() {
     cluster.nodes[&target].signal(Signal::CONT);
     assert_eq!(second.len(), 4);
     assert!(!second.contains(&target), "{second:?}");
-    cluster.wait_for_members(6);
+    cluster.wait_for_members(5);
 }
 
 #[test]
@@ -146,44 +137,49 @@ fn a_get_only_replaces_regular_files() {
 }
 
 #[test]
-fn a_killed_client_leaves_no_partial_files() {
+fn the_upload_of_a_client_that_vanishes_before_its_commit_is_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::with_nodes(dir.path(), 1);
+    let mut client = client(cluster.nodes["n1"].addr);
+    let name = FileName::new("f").unwrap();
+    let begin = UploadRequest::PutBegin { names: vec![name.clone()], failed: Vec::new() };
+    let Reply::Placements(placements) = client.request(begin).unwrap() else {
+        panic!("no placements");
+    };
+    let blobs = vec![BlobHeader { blob: placements[0].blob, name, bytes: 4 }];
+    let mut node = dial(client.addr(), Purpose::Blobs, client.keyring(), TIMEOUT, TIMEOUT).unwrap();
+    write_message(&mut node, &BlobRequest::Store { blobs, next: Vec::new(), copies: 0 }).unwrap();
+    write_chunk(&mut node, b"text").unwrap();
+    write_message(&mut node, &vec![Digest::of(b"text")]).unwrap();
+    let reply: BlobReply = read_message(&mut node).unwrap();
+    assert_eq!(reply, BlobReply::Stored(0, Ok(())));
+    assert_eq!(cluster.blobs("n1").len(), 1);
+    drop((client, node));
+    cluster.wait_for_replicas(0);
+    cluster.refused("n1", &["ls", "f"]);
+}
+
+#[test]
+fn an_interrupted_download_leaves_no_partial_files() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let cluster = Cluster::with_nodes(dir, 4);
-    let copies = || -> usize {
-        let nodes = ["n1", "n2", "n3", "n4"].iter();
-        nodes.map(|node| blobs(dir, node).len()).sum()
-    };
-    // A `put` waits for a silent target for a second. Its client dies while the others have the file.
-    std::fs::write(dir.join("small"), "text").unwrap();
-    let leader = cluster.coordinator("n1").unwrap();
-    let silent = if leader == "n2" { "n3" } else { "n2" };
-    cluster.nodes[silent].signal(Signal::STOP);
-    let mut put = spawn_dlc(&cluster, "n1", &["put", "small", "f"]);
-    wait_until("a copy is complete", TIMEOUT, || copies() > 0);
-    put.kill().unwrap();
-    put.wait().unwrap();
-    cluster.nodes[silent].signal(Signal::CONT);
-    wait_until("no copy is left", TIMEOUT, || {
-        copies() == 0 && cluster.json("n1", &["fsck"])["orphaned"] == 0
-    });
-    cluster.refused("n1", &["ls", "f"]);
-
-    let source = std::fs::File::create(dir.join("source")).unwrap();
-    source.set_len(400_000_000).unwrap();
+    let cluster = Cluster::with_nodes(dir, 1);
+    std::fs::write(dir.join("source"), vec![7; 3_000_000]).unwrap();
     cluster.ok("n1", &["put", "source", "f"]);
-    let parts = || {
-        let entries = std::fs::read_dir(dir).unwrap().flatten();
-        let names = entries.map(|entry| entry.file_name().into_string().unwrap());
-        names.filter(|name| name.ends_with(".part")).count()
-    };
-    let mut get = spawn_dlc(&cluster, "n1", &["get", "f", "got"]);
-    wait_until("the download begins", TIMEOUT, || parts() > 0);
-    let pid = rustix::process::Pid::from_child(&get);
-    rustix::process::kill_process(pid, Signal::TERM).unwrap();
+    let oldest = cluster.blobs("n1").remove(0);
+    cluster.ok("n1", &["put", "source", "f"]);
+    // The node sends the newest version, and then hangs when it opens the oldest.
+    std::fs::remove_file(&oldest).unwrap();
+    make_pipe(&oldest);
+    std::fs::create_dir(dir.join("got")).unwrap();
+    let files = || std::fs::read_dir(dir.join("got")).unwrap().count();
+    let mut get = dlc_command(cluster.nodes["n1"].addr, dir, &["get-versions", "f", "2", "got/f"])
+        .spawn()
+        .unwrap();
+    wait_until("the download begins", TIMEOUT, || files() > 0);
+    rustix::process::kill_process(rustix::process::Pid::from_child(&get), Signal::TERM).unwrap();
     assert_eq!(get.wait().unwrap().code(), Some(130));
-    assert_eq!(parts(), 0);
-    assert!(!dir.join("got").exists());
+    assert_eq!(files(), 0);
 }
 
 #[test]
@@ -195,31 +191,35 @@ fn lost_copies_are_counted_and_repaired_while_one_is_left() {
     for name in ["a", "b", "c"] {
         cluster.ok("n1", &["put", "source", name]);
     }
-    let remove_copies = |node: &str| {
-        let files = blobs(dir, node).into_iter();
+    cluster.wait_for_replicas(3 * 4);
+    let remove_copies = |cluster: &Cluster, nodes: &[&str]| {
+        let files = nodes.iter().flat_map(|node| cluster.blobs(node));
         files.for_each(|file| std::fs::remove_file(file).unwrap());
     };
-    ["n1", "n2", "n3"].into_iter().for_each(remove_copies);
+    remove_copies(&cluster, &["n1", "n2", "n3"]);
     let report = cluster.json("n1", &["fsck"]);
     assert_eq!(report["corrupt"], 9, "{report}");
-    wait_until("the copies are replaced", TIMEOUT, || cluster.json("n1", &["under"])["total"] == 0);
+    cluster.wait_for_replicas(3 * 4);
 
     // A node starts although a file that is not a blob lies among its blobs.
     let stray = dir.join("n1/blobs/stray");
     std::fs::write(&stray, "x").unwrap();
     cluster.kill("n1");
     cluster.start("n1");
-    cluster.wait_for_members(4);
+    cluster.wait_for_voters();
     std::fs::remove_file(stray).unwrap();
+    cluster.wait_for_replicas(3 * 4);
 
     // With all copies gone, the error says that the file must be put again.
-    ["n1", "n2", "n3", "n4"].into_iter().for_each(remove_copies);
+    remove_copies(&cluster, &["n1", "n2", "n3", "n4"]);
     let error = cluster.refused("n1", &["get", "a", "out"]);
     assert!(error.contains("\"a\"") || error.contains("lost"), "{error}");
     cluster.ok("n1", &["fsck"]);
     let error = cluster.refused("n1", &["get", "a", "out"]);
     assert!(error.contains("put the file again"), "{error}");
-    assert!(cluster.ok("n1", &["under"]).contains("no copy on a live node"));
+    wait_until("the coordinator knows", TIMEOUT, || {
+        cluster.ok("n1", &["under"]).contains("no copy on a live node")
+    });
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn an_error_names_the_disk_that_is_full() {
     };
     let cluster = Cluster::with_nodes(dir, 1);
     std::fs::write(dir.join("fits"), vec![1; 3_000_000]).unwrap();
-    std::fs::write(dir.join("large"), vec![2; 100_000_000]).unwrap();
+    File::create(dir.join("large")).unwrap().set_len(100_000_000).unwrap();
 
     // The node's disk: the node refuses the file and keeps working.
     let error = cluster.refused("n1", &["put", "large", "large"]);
@@ -256,19 +256,19 @@ fn an_error_names_the_disk_that_is_full() {
 fn a_data_set_is_downloaded_despite_a_dead_node_and_corrupt_copies() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut cluster = Cluster::with_nodes(dir, 5);
-    let count: usize = 1_500;
+    let mut cluster = Cluster::with_nodes(dir, 3);
+    // More than one reply of the coordinator lists.
+    let count = LOCATED_MAX + 100;
     std::fs::create_dir(dir.join("set")).unwrap();
     for number in 0..count {
         let content = format!("{number} ").repeat(20);
         std::fs::write(dir.join(format!("set/x{number}.txt")), content).unwrap();
     }
     cluster.ok("n1", &["upload_data", "set/x.txt", &count.to_string()]);
-    let leader = cluster.coordinator("n1").unwrap();
-    let others = ["n2", "n3", "n4", "n5"].into_iter();
-    let mut others = others.filter(|name| *name != leader);
-    let (corrupt, dead) = (others.next().unwrap(), others.next().unwrap());
-    for path in blobs(dir, corrupt).into_iter().step_by(5) {
+    cluster.wait_for_replicas(count * 3);
+    let leader = cluster.wait_for_coordinator("n1");
+    let (corrupt, dead) = if leader == "n3" { ("n3", "n2") } else { ("n2", "n3") };
+    for path in cluster.blobs(corrupt).into_iter().step_by(5) {
         flip_a_bit(&path);
     }
     // The download starts before the failure is detected.

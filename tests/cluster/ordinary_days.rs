@@ -5,7 +5,7 @@ use std::process::Command;
 
 use rustix::process::Signal;
 use test_support::digits::{Split, write_digits};
-use test_support::{Cluster, Process, TIMEOUT};
+use test_support::{Cluster, Process, TIMEOUT, wait_until};
 
 const CLASSIFY: [&str; 4] = ["classify", "--model", "lenet", "digit0.png"];
 
@@ -17,7 +17,7 @@ fn one_of_two_machines_goes_on_without_the_other() {
         return;
     }
     let mut cluster = Cluster::with_nodes(dir, 2);
-    let voter = cluster.coordinator("n1").unwrap();
+    let voter = cluster.wait_for_coordinator("n1");
     let other = if voter == "n1" { "n2" } else { "n1" };
     let mut stopped = cluster.nodes.remove(&voter).unwrap();
     stopped.signal(Signal::TERM);
@@ -42,9 +42,10 @@ fn a_second_upload_sends_only_what_is_new() {
     cluster.ok("n1", &["upload_data", "p.bin", "4"]);
     fs::write(dir.join("p1.bin"), [9; 999]).unwrap();
     // Its only copy is gone.
-    let last = crate::upkeep::blobs(dir, "n1").into_iter().max().unwrap();
+    let last = cluster.blobs("n1").into_iter().max().unwrap();
     fs::remove_file(last).unwrap();
     cluster.ok("n1", &["fsck"]);
+    wait_until("the coordinator knows", TIMEOUT, || cluster.json("n1", &["under"])["total"] == 1);
     let second = cluster.json("n1", &["upload_data", "p.bin", "6"]);
     assert_eq!([&second["uploaded"], &second["skipped"], &second["replaced"]], [6, 2, 2]);
     let files = cluster.json("n1", &["ls"])["files"].clone();

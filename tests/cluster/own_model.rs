@@ -76,9 +76,7 @@ fn an_onnx_file_is_published_on_its_first_use() {
     for name in ["models/model.onnx", "models/model.toml"] {
         cluster.ok("n1", &["delete", name]);
     }
-    for name in ["n1", "n2", "n3"] {
-        cluster.kill(name);
-    }
+    cluster.kill_all(&["n1", "n2", "n3"]);
     cluster.start_nodes(3);
     std::fs::remove_dir_all(dir.join("cache")).ok();
     assert_eq!(labels("n3", "model", &cluster), "abcd");

@@ -27,7 +27,7 @@ fn a_put_passes_around_a_cut_link() {
         assert!(copies >= least, "{name}: {receipt}");
     };
     let put = |node: usize, name: &str| put_at(node, name, NODES);
-    let leader = cluster.coordinator("n1").unwrap();
+    let leader = cluster.wait_for_coordinator("n1");
     let mut others = (1..=NODES).filter(|node| leader != format!("n{node}"));
     let (first, second) = (others.next().unwrap(), others.next().unwrap());
     for (node, other) in [(first, second), (second, first)] {
@@ -79,10 +79,13 @@ fn a_bad_link_holds_up_no_put() {
     assert_eq!([put("n1", "a"), put("n3", "b")], [3, 3]);
 
     namespaces::limit_to(3, "tbf rate 1mbit burst 8kb latency 200ms");
-    // Measurements are 10 s apart, and this put lasts longer than that.
+    // Measurements are 10 s apart, and this file would take a minute to pass the link.
+    std::fs::write(dir.path().join("local"), vec![7; 8_000_000]).unwrap();
     assert_eq!(put("n1", "c"), 2);
-    let said = cluster.ok("n1", &["under"]);
-    assert!(said.contains("c_v0") && said.contains("\nn3 gets less than 1 MB"), "{said}");
+    wait_until("`under` names the file and the slow node", TIMEOUT, || {
+        let said = cluster.ok("n1", &["under"]);
+        said.contains("c_v0") && said.contains("\nn3 gets less than 1 MB")
+    });
     namespaces::limit(3);
     wait_until("it gets its copy", TIMEOUT, || cluster.holders("n1", "c").len() == 3);
 }

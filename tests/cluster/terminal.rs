@@ -19,7 +19,7 @@ fn a_whole_session_fits_a_terminal_and_log_lines_leave_the_typed_line_alone() {
     check_log_lines(&mut terminal, &mut cluster);
     check_keys(&mut terminal);
     check_files(&mut terminal);
-    check_jobs(&mut terminal);
+    check_jobs(&mut terminal, &cluster);
 
     // Everything fits, except log lines.
     let mut wrapped = terminal.wrapped();
@@ -58,8 +58,16 @@ fn check_keys(terminal: &mut Terminal) {
     }
 }
 
+/// Types each command, whose answer must contain the text beside it.
+fn check_answers(terminal: &mut Terminal, steps: &[(&str, &str)]) {
+    for (command, expected) in steps {
+        let answer = terminal.run(command);
+        assert!(answer.contains(expected), "{command}: {answer}");
+    }
+}
+
 fn check_files(terminal: &mut Terminal) {
-    for (command, expected) in [
+    let steps = [
         ("help", "Networks and jobs"),
         ("stauts", "'status'"),
         ("put digit0.png pets/cat.png", "File uploaded successfully"),
@@ -73,28 +81,29 @@ fn check_files(terminal: &mut Terminal) {
         ("stats", "pings"),
         ("under", "copies"),
         ("fsck", "copies"),
-    ] {
-        let answer = terminal.run(command);
-        assert!(answer.contains(expected), "{command}: {answer}");
-    }
+    ];
+    check_answers(terminal, &steps);
 }
 
-fn check_jobs(terminal: &mut Terminal) {
-    for (command, expected) in [
-        ("upload_data digit.png 6000", "dataset uploaded successfully"),
+fn check_jobs(terminal: &mut Terminal, cluster: &Cluster) {
+    let completed = [
+        ("upload_data digit.png 1000", "dataset uploaded successfully"),
         ("train lenet", "Models are ready for inference"),
-        ("infer lenet digit.png 1", "`wait 0` shows its progress"),
-        ("infer lenet digit.png 1", "job 1"),
+        ("infer lenet digit.png 50", "`wait 0` shows its progress"),
+        ("wait 0", "`get 0.csv LOCAL` downloads its 1,000 rows"),
+        ("tail 0 3", "digit999.png"),
+        ("get 0.csv rows.csv", "File downloaded successfully"),
+    ];
+    check_answers(terminal, &completed);
+    cluster.put_unreadable("n1", "digit1000.png");
+    check_answers(terminal, &[("infer lenet digit.png 50", "job 1")]);
+    wait_until("the job has rows", TIMEOUT, || cluster.finished_queries("n1")[1] > 0);
+    let in_progress = [
         ("job_info", "IN_PROGRESS"),
         ("job_stats", "assigned_nodes"),
         ("status", "Time left"),
-        ("wait 0", "`get 0.csv LOCAL` downloads its 6,000 rows"),
-        ("wait 1", "Job 1 has ended"),
-        ("tail 1 3", "digit5999.png"),
-        ("get 0.csv rows.csv", "File downloaded successfully"),
+        ("cancel 1", "job 1 is CANCELLED"),
         ("why n4", "n4 joined"),
-    ] {
-        let answer = terminal.run(command);
-        assert!(answer.contains(expected), "{command}: {answer}");
-    }
+    ];
+    check_answers(terminal, &in_progress);
 }

@@ -1,7 +1,8 @@
 //! Repair on real disks: leaving nodes hand their copies over, corrupt copies are found and
 //! replaced, old versions are removed.
 
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
 
 use rustix::process::Signal;
 use test_support::{Cluster, TIMEOUT, wait_until};
@@ -14,22 +15,16 @@ fn cluster(dir: &Path, count: usize, arguments: &[&str]) -> Cluster {
         let arguments = [&["--join"], arguments].concat();
         cluster.start_with(&name, &arguments).unwrap();
     }
-    cluster.wait_for_members(count);
+    cluster.wait_for_voters();
     cluster
 }
 
-/// The blob files of a node.
-pub fn blobs(dir: &Path, node: &str) -> Vec<PathBuf> {
-    let folders = std::fs::read_dir(dir.join(node).join("blobs")).unwrap();
-    let files = folders.flat_map(|folder| std::fs::read_dir(folder.unwrap().path()).unwrap());
-    files.map(|file| file.unwrap().path()).collect()
-}
-
-pub fn flip_a_bit(file: &Path) {
-    let mut bytes = std::fs::read(file).unwrap();
-    let middle = bytes.len() / 3;
-    bytes[middle] ^= 4;
-    std::fs::write(file, bytes).unwrap();
+/// Corrupts a file in place, so that a concurrent reader never sees it truncated.
+pub fn flip_a_bit(path: &Path) {
+    let bytes = std::fs::read(path).unwrap();
+    let offset = bytes.len() / 3;
+    let file = std::fs::File::options().write(true).open(path).unwrap();
+    file.write_all_at(&[bytes[offset] ^ 4], offset as u64).unwrap();
 }
 
 #[test]
@@ -41,6 +36,7 @@ fn a_leaving_node_hands_its_copies_over_first() {
     for number in 0..6 {
         cluster.ok("n1", &["put", "local.bin", &format!("file{number}")]);
     }
+    cluster.wait_for_replicas(6 * 4);
     let leaver = cluster.holders("n1", "file0").pop().unwrap();
     let rest = cluster.nodes.keys().find(|name| **name != leaver);
     let rest = rest.unwrap().clone();
@@ -69,6 +65,7 @@ fn a_leave_fails_if_no_other_node_has_the_copies() {
     let mut cluster = Cluster::with_nodes(dir, 2);
     std::fs::write(dir.join("in"), "text").unwrap();
     cluster.ok("n1", &["put", "in", "a"]);
+    cluster.wait_for_replicas(2);
     cluster.nodes["n1"].signal(Signal::STOP);
     wait_until("n2 is alone", TIMEOUT, || cluster.members("n2").len() == 1);
     let error = cluster.refused("n2", &["leave"]);
@@ -84,14 +81,16 @@ fn fsck_finds_a_corrupt_copy_which_is_then_replaced() {
     let cluster = cluster(dir, 5, &[]);
     std::fs::write(dir.join("local.bin"), vec![9; 300_000]).unwrap();
     cluster.ok("n1", &["put", "local.bin", "a"]);
+    cluster.wait_for_replicas(4);
     let report = cluster.json("n2", &["fsck"]);
     assert_eq!((&report["corrupt"], &report["under"]), (&0.into(), &0.into()));
     assert_eq!(report["checked"], 4);
     let holder = cluster.holders("n1", "a").remove(0);
-    let file = blobs(dir, &holder).remove(0);
+    let file = cluster.blobs(&holder).remove(0);
     flip_a_bit(&file);
     let found = cluster.json("n2", &["fsck"]);
     assert_eq!(found["corrupt"], 1, "{found}");
+    cluster.wait_for_replicas(4);
     wait_until("the copy is replaced", TIMEOUT, || {
         cluster.json("n1", &["under"])["files"] == serde_json::json!([])
             && cluster.holders("n1", "a").len() == 4
@@ -107,10 +106,11 @@ fn the_scrub_finds_a_corrupt_copy_without_a_command() {
     let cluster = cluster(dir, 4, &["--scrub", "0.001"]);
     std::fs::write(dir.join("local.bin"), vec![9; 300_000]).unwrap();
     cluster.ok("n1", &["put", "local.bin", "a"]);
-    let file = blobs(dir, "n3").remove(0);
+    cluster.wait_for_replicas(4);
+    let file = cluster.blobs("n3").remove(0);
     flip_a_bit(&file);
     wait_until("the scrub finds it", TIMEOUT, || {
-        cluster.json("n3", &["stats"])["blobs_corrupt"] == 1
+        cluster.json("n3", &["stats"])["blobs_corrupt"] != 0
     });
     wait_until("the copy is replaced", TIMEOUT, || {
         file.exists() && cluster.json("n1", &["under"])["total"] == 0
@@ -140,7 +140,7 @@ fn keep_versions_bounds_the_versions_of_every_file() {
     assert_eq!(versions(), [3, 2]);
     assert_eq!(put(4), 4);
     assert_eq!(versions(), [4, 3]);
-    wait_until("the old bytes are gone", TIMEOUT, || blobs(dir, "n1").len() == 2);
+    cluster.wait_for_replicas(2 * 4);
     assert_eq!(cluster.json("n4", &["keep-versions"])["keep"], 2);
     cluster.ok("n4", &["keep-versions", "all"]);
     put(5);

@@ -129,7 +129,8 @@ fn scripts_classify_images_and_strangers_do_not() {
     assert_eq!(curl(without).unwrap(), "401");
     let closed = cluster.json("n1", &["page", "off"]);
     assert_eq!(closed["elsewhere"], Value::Null);
-    assert_eq!(curl(elsewhere).unwrap(), "000");
+    // Another node on this machine may have taken the port by now.
+    assert_ne!(curl(elsewhere).unwrap(), "200");
     // An earlier guest stays outside.
     assert_eq!(post(&with_token, "", &image(0)).0, 401);
     let again = cluster.json("n1", &["page"]);
@@ -169,8 +170,8 @@ fn other_machines_open_the_printed_addresses() {
     for (option, expected) in PRINTED {
         let dir = tempfile::tempdir().unwrap();
         let (_node, dashboard) = start_open(dir.path(), option);
-        let page = page(dir.path());
-        let elsewhere = page["elsewhere"].as_str().unwrap();
+        let opened = page(dir.path(), &[]);
+        let elsewhere = opened["elsewhere"].as_str().unwrap();
         let token = std::fs::read_to_string(dir.path().join("n1/token")).unwrap();
         let dashboard = format!("{dashboard}?token={}", token.trim());
         for url in [elsewhere, &dashboard] {
@@ -182,22 +183,24 @@ fn other_machines_open_the_printed_addresses() {
                 "{option}: {url}"
             );
         }
+        page(dir.path(), &["off"]);
+        assert_eq!(namespaces::open(2, elsewhere), "000", "{option}: the port is closed");
     }
     ip(1, "link set eth0 down");
     let dir = tempfile::tempdir().unwrap();
     let _node = start_open(dir.path(), "--introducer=127.0.0.1:6000");
-    assert_eq!(page(dir.path())["elsewhere"], Value::Null);
+    assert_eq!(page(dir.path(), &[])["elsewhere"], Value::Null);
 }
 
 /// The answer of `page` to somebody on machine 1.
-fn page(dir: &Path) -> Value {
+fn page(dir: &Path, arguments: &[&str]) -> Value {
     let mut dlc = inside(1, executable("dlc"));
     dlc.current_dir(dir).args(["--cluster-key", "cluster.key", "--json"]).args([
         "--node",
         "127.0.0.1:7000",
         "page",
     ]);
-    let output = dlc.output().unwrap();
+    let output = dlc.args(arguments).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     serde_json::from_slice(&output.stdout).unwrap()
 }

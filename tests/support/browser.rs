@@ -6,7 +6,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::{TIMEOUT, wait_until};
+use crate::{TIMEOUT, own_session, wait_until};
 
 pub struct Browser {
     child: Child,
@@ -27,7 +27,7 @@ impl Browser {
         let script = "exec chromium --headless=new --no-sandbox --disable-gpu --remote-debugging-pipe \
                       about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
         let mut shell = Command::new("sh");
-        let shell = shell.args(["-c", script]);
+        let shell = own_session(&mut shell).args(["-c", script]);
         let mut child =
             shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("a shell");
         let mut browser = Browser {
@@ -50,6 +50,7 @@ impl Browser {
         browser.call("Runtime.enable", json!({}));
         browser.call("Log.enable", json!({}));
         browser.call("Page.navigate", json!({ "url": url }));
+        browser.wait_for("location.href !== 'about:blank' && document.readyState === 'complete'");
         Some(browser)
     }
 

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::key_file;
 use crate::namespaces::set_link;
-use crate::process::{Process, TIMEOUT, executable, root, wait_until};
+use crate::process::{Process, TIMEOUT, executable, own_session, root, wait_until};
 
 /// What `dlc` printed, without the last line break, and its exit status.
 #[derive(Debug)]
@@ -72,12 +72,12 @@ impl Cluster {
         cluster
     }
 
-    /// Starts the nodes `n1` to `n<count>` and waits until all are members.
+    /// Starts the nodes `n1` to `n<count>` and waits until the cluster has all its voters.
     pub fn start_nodes(&mut self, count: usize) {
         for number in 1..=count {
             self.start(&format!("n{number}"));
         }
-        self.wait_for_members(count);
+        self.wait_for_voters();
     }
 
     /// The command line of a node.
@@ -115,6 +115,13 @@ impl Cluster {
         self.nodes.remove(name).unwrap_or_else(|| panic!("node {name} does not run")).kill();
     }
 
+    /// `kill -9` of several nodes at once. If they died one by one, the survivors could commit a
+    /// change of the voters in between.
+    pub fn kill_all(&mut self, names: &[&str]) {
+        names.iter().for_each(|name| self.nodes[*name].signal(Signal::STOP));
+        names.iter().for_each(|name| self.kill(name));
+    }
+
     pub fn fail(&mut self, name: &str, failure: Failure) {
         match failure {
             Failure::Killed => self.kill(name),
@@ -138,6 +145,7 @@ impl Cluster {
     }
 
     /// Runs `dlc`, which must succeed; its stdout.
+    #[track_caller]
     pub fn ok(&self, node: &str, words: &[&str]) -> String {
         let output = self.dlc(node, words);
         assert_eq!(output.status, 0, "{words:?}: {output:?}");
@@ -145,6 +153,7 @@ impl Cluster {
     }
 
     /// Runs `dlc --json`, which must succeed.
+    #[track_caller]
     pub fn json(&self, node: &str, words: &[&str]) -> Value {
         let words = [&["--json"], words].concat();
         let text = self.ok(node, &words);
@@ -152,6 +161,7 @@ impl Cluster {
     }
 
     /// Runs `dlc`, which must fail with status 1; its stderr.
+    #[track_caller]
     pub fn refused(&self, node: &str, words: &[&str]) -> String {
         let output = self.dlc(node, words);
         assert_eq!(output.status, 1, "{words:?}: {output:?}");
@@ -172,7 +182,19 @@ impl Cluster {
         Some(leader["name"].as_str()?.into())
     }
 
+    /// Waits until `node` knows a coordinator, and returns its name.
+    #[track_caller]
+    pub fn wait_for_coordinator(&self, node: &str) -> String {
+        let mut coordinator = None;
+        wait_until("there is a coordinator", TIMEOUT, || {
+            coordinator = self.coordinator(node);
+            coordinator.is_some()
+        });
+        coordinator.expect("found above")
+    }
+
     /// Waits until every node sees `count` members and a coordinator among them.
+    #[track_caller]
     pub fn wait_for_members(&self, count: usize) {
         for node in self.nodes.keys() {
             let what = format!("{node} sees {count} members");
@@ -183,12 +205,66 @@ impl Cluster {
         }
     }
 
-    /// Waits until every member is a voter: the coordinator or a standby.
-    pub fn wait_for_voters(&self, node: &str) {
-        wait_until("every member votes", TIMEOUT, || {
-            let members = self.members(node);
-            !members.is_empty() && members.iter().all(|it| it["role"] != "member")
+    /// Waits until every running node sees all of them as members, a coordinator, and the final
+    /// number of voters. Before that, the failure of a single node can cost the quorum.
+    #[track_caller]
+    pub fn wait_for_voters(&self) {
+        const VOTERS_MAX: usize = 7;
+        let count = self.nodes.len();
+        let voters = (count - usize::from(count.is_multiple_of(2))).min(VOTERS_MAX);
+        for node in self.nodes.keys() {
+            let what = format!("{node} sees {count} members and {voters} voters");
+            wait_until(&what, TIMEOUT, || {
+                let members = self.members(node);
+                let with_role = |role| members.iter().filter(|it| it["role"] == role).count();
+                members.len() == count
+                    && with_role("coordinator") == 1
+                    && with_role("standby") == voters - 1
+            });
+        }
+    }
+
+    /// The blob files in the data directory of `node`.
+    pub fn blobs(&self, node: &str) -> Vec<PathBuf> {
+        let entries = |path: PathBuf| {
+            let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
+            entries.map(|entry| entry.path())
+        };
+        entries(self.dir.join(node).join("blobs")).flat_map(entries).collect()
+    }
+
+    /// Waits until the running nodes hold `count` replicas in total, and no other blobs.
+    ///
+    /// When a `put` is answered, followers may not have applied it yet, and a target that was slow
+    /// may hold a surplus copy that it deletes later.
+    #[track_caller]
+    pub fn wait_for_replicas(&self, count: usize) {
+        let listed = |node: &String| {
+            let store = self.json(node, &["store"]);
+            store["files"].as_array().expect("a list").len()
+        };
+        let on_disk = |node: &String| self.blobs(node).len();
+        wait_until(&format!("there are {count} replicas"), TIMEOUT, || {
+            self.nodes.keys().map(listed).sum::<usize>() == count
+                && self.nodes.keys().map(on_disk).sum::<usize>() == count
         });
+    }
+
+    /// Stores a file under `name`, and deletes all its replicas from the disks.
+    ///
+    /// A job retries such an input for a minute, so it stays in progress on any fast machine.
+    pub fn put_unreadable(&self, node: &str, name: &str) {
+        const CONTENT: &[u8] = b"no replica of this file is left";
+        std::fs::write(self.dir.join("unreadable"), CONTENT).expect("written");
+        self.ok(node, &["put", "unreadable", name]);
+        // Some nodes may not be in `self.nodes`.
+        for entry in std::fs::read_dir(&self.dir).expect("listed").flatten() {
+            for blob in self.blobs(&entry.file_name().to_string_lossy()) {
+                if std::fs::read(&blob).is_ok_and(|bytes| bytes.starts_with(CONTENT)) {
+                    std::fs::remove_file(blob).expect("removed");
+                }
+            }
+        }
     }
 
     /// Names of the nodes that hold the newest version of `file`.
@@ -220,7 +296,6 @@ impl Cluster {
     pub fn wait_for_jobs(&self, node: &str, timeout: Duration) -> usize {
         let mut count = 0;
         wait_until("every job has ended", timeout, || {
-            std::thread::sleep(Duration::from_millis(100));
             let shown = self.json(node, &["job_info"]);
             let jobs = shown["jobs"].as_array().expect("a list");
             count = jobs.len();
@@ -234,6 +309,24 @@ impl Cluster {
         let shown = self.json(node, &["job_stats"]);
         let jobs = shown["jobs"].as_array().expect("a list").iter();
         jobs.map(|job| job["count"].as_u64().expect("a number")).collect()
+    }
+}
+
+impl Drop for Cluster {
+    /// Prints the end of each log if the test has failed, because its directory is about to go.
+    fn drop(&mut self) {
+        const LINES: usize = 25;
+        if !std::thread::panicking() {
+            return;
+        }
+        let entries = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let paths = entries.map(|entry| entry.path());
+        for path in paths.filter(|path| path.extension().is_some_and(|it| it == "log")) {
+            let log = std::fs::read_to_string(&path).unwrap_or_default();
+            let lines: Vec<&str> = log.lines().collect();
+            let end = lines[lines.len().saturating_sub(LINES)..].join("\n");
+            eprintln!("--- {}\n{end}", path.display());
+        }
     }
 }
 
@@ -259,7 +352,7 @@ pub fn introducer_command(dir: &Path, listen: &str) -> Command {
 /// The command line of `dlc` in `dir` against the node at `addr`.
 pub fn dlc_command(addr: SocketAddr, dir: &Path, words: &[&str]) -> Command {
     let mut command = Command::new(executable("dlc"));
-    command
+    own_session(&mut command)
         .current_dir(dir)
         .args(["--node", &addr.to_string()])
         .arg("--cluster-key")

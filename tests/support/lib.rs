@@ -37,7 +37,7 @@ pub use browser::Browser;
 pub use cluster::{Cluster, Failure, Output, dlc, dlc_command, introducer_command, node_names};
 pub use disk::{Disk, Frozen};
 pub use photographs::{enlarged, flowers, photographs, test_photographs, write_examples};
-pub use process::{Process, TIMEOUT, executable, root, wait_until};
+pub use process::{Process, TIMEOUT, executable, own_session, root, wait_until};
 pub use strangers::Strangers;
 pub use terminal::Terminal;
 

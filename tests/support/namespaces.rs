@@ -6,7 +6,6 @@
 //! links between the nodes are cut.
 
 use std::ffi::OsStr;
-use std::fs::File;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -36,66 +35,68 @@ pub fn run_in_hub(what: &str, argument: &str, nodes: usize) {
     if !is_root || !has_tools {
         return crate::skipped(&format!("{what} needs root, `ip` and `nft`"));
     }
-    // The namespaces have fixed names. Others on this machine may run this too.
-    let turn = File::create(std::env::temp_dir().join("dlc-bench.lock")).expect("a file");
-    turn.lock().expect("locked");
-    let namespaces = match Namespaces::create(nodes) {
-        Ok(namespaces) => namespaces,
-        Err(why) => {
-            let why = format!("{what}: network namespaces cannot be created: {why}");
-            return crate::skipped(&why);
-        }
-    };
     let own = std::env::current_exe().expect("own path");
-    let status = Command::new("ip")
-        .args(["netns", "exec", HUB])
-        .arg(own)
-        .arg(argument)
-        .env(IN_HUB, "1")
-        .status();
-    drop(namespaces);
-    assert!(status.expect("ip runs").success(), "the part inside the hub failed");
+    let status = unshared(libc::CLONE_NEWNS, || {
+        create_namespaces(nodes)?;
+        let mut hub = Command::new("ip");
+        hub.args(["netns", "exec", HUB]).arg(own).arg(argument).env(IN_HUB, "1");
+        Ok(hub.status().expect("ip runs"))
+    });
+    match status {
+        Ok(status) => assert!(status.success(), "the part inside the hub failed"),
+        Err(why) => crate::skipped(&format!("{what}: network namespaces cannot be created: {why}")),
+    }
 }
 
-/// Dropping it deletes the namespaces.
-struct Namespaces {
-    nodes: usize,
+/// Runs `work`, and the processes that it starts, with a loopback interface that nobody else uses.
+///
+/// # Errors
+/// If this user may not create a network namespace, or `ip` is missing.
+pub fn in_own_network<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, String> {
+    unshared(libc::CLONE_NEWNET, || {
+        ip("link set lo up")?;
+        Ok(work())
+    })
 }
 
-impl Namespaces {
-    fn create(nodes: usize) -> Result<Namespaces, String> {
-        let namespaces = Namespaces { nodes };
-        namespaces.delete();
-        ip(&format!("netns add {HUB}"))?;
-        ip(&format!("-n {HUB} link add br0 type bridge"))?;
-        ip(&format!("-n {HUB} addr add {HUB_ADDR}/24 dev br0"))?;
-        ip(&format!("-n {HUB} link set br0 up"))?;
-        ip(&format!("-n {HUB} link set lo up"))?;
-        for index in 0..=nodes {
-            let own = namespace(index);
-            ip(&format!("netns add {own}"))?;
-            ip(&format!("link add p{index} netns {HUB} type veth peer name eth0 netns {own}"))?;
-            ip(&format!("-n {HUB} link set p{index} master br0 up"))?;
-            ip(&format!("-n {own} addr add {}/24 dev eth0", addr(index).ip()))?;
-            ip(&format!("-n {own} link set eth0 up"))?;
-            ip(&format!("-n {own} link set lo up"))?;
-            filter(index, "")?;
+/// Runs `work` on a thread that has a new namespace of this `kind`, see `unshare(2)`.
+fn unshared<T: Send>(
+    kind: libc::c_int,
+    work: impl FnOnce() -> Result<T, String> + Send,
+) -> Result<T, String> {
+    let run = || {
+        // SAFETY: the call takes no pointers, and affects only this thread.
+        if unsafe { libc::unshare(kind) } != 0 {
+            return Err(format!("unshare: {}", std::io::Error::last_os_error()));
         }
-        Ok(namespaces)
-    }
-
-    fn delete(&self) {
-        for index in 0..=self.nodes {
-            let _ = ip(&format!("netns del {}", namespace(index)));
-        }
-        let _ = ip(&format!("netns del {HUB}"));
-    }
+        work()
+    };
+    let result = std::thread::scope(|scope| scope.spawn(run).join());
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-impl Drop for Namespaces {
-    fn drop(&mut self) {
-        self.delete();
+/// Creates the hub and the machines. The calling thread must have a mount namespace of its own:
+/// their names are private to it, so tests can run in parallel, and they disappear with it.
+fn create_namespaces(nodes: usize) -> Result<(), String> {
+    std::fs::create_dir_all("/run/netns").map_err(|error| format!("/run/netns: {error}"))?;
+    run("mount", "--make-rprivate /")?;
+    run("mount", "-t tmpfs tmpfs /run/netns")?;
+    ip(&format!("netns add {HUB}"))?;
+    ip(&format!("-n {HUB} link add br0 type bridge"))?;
+    ip(&format!("-n {HUB} addr add {HUB_ADDR}/24 dev br0"))?;
+    ip(&format!("-n {HUB} link set br0 up"))?;
+    ip(&format!("-n {HUB} link set lo up"))?;
+    for index in 0..=nodes {
+        let own = namespace(index);
+        ip(&format!("netns add {own}"))?;
+        ip(&format!("link add p{index} netns {HUB} type veth peer name eth0 netns {own}"))?;
+        ip(&format!("-n {HUB} link set p{index} master br0 up"))?;
+        ip(&format!("-n {own} addr add {}/24 dev eth0", addr(index).ip()))?;
+        ip(&format!("-n {own} link set eth0 up"))?;
+        ip(&format!("-n {own} link set lo up"))?;
+        filter(index, "")?;
     }
+    Ok(())
 }
 
 /// The namespace of node `index`; 0 is a machine without a node.
@@ -109,12 +110,16 @@ pub fn addr(index: usize) -> SocketAddr {
 }
 
 fn ip(arguments: &str) -> Result<(), String> {
-    let output = Command::new("ip").args(arguments.split(' ')).output();
-    let output = output.map_err(|error| error.to_string())?;
+    run("ip", arguments)
+}
+
+fn run(program: &str, arguments: &str) -> Result<(), String> {
+    let output = Command::new(program).args(arguments.split(' ')).output();
+    let output = output.map_err(|error| format!("{program}: {error}"))?;
     if output.status.success() {
         Ok(())
     } else {
-        Err(format!("ip {arguments}: {}", String::from_utf8_lossy(&output.stderr).trim()))
+        Err(format!("{program} {arguments}: {}", String::from_utf8_lossy(&output.stderr).trim()))
     }
 }
 
@@ -200,7 +205,7 @@ pub fn cluster(dir: &Path, count: usize) -> Cluster {
         nodes: (1..=count).map(start).collect(),
         models: root().join("models"),
     };
-    cluster.wait_for_members(count);
+    cluster.wait_for_voters();
     cluster
 }
 

@@ -31,6 +31,22 @@ pub fn executable(name: &str) -> PathBuf {
     path
 }
 
+/// Starts `command` in a session of its own, and kills it when the calling thread ends.
+///
+/// Linux shares the CPU equally between sessions (autogroups, see `sched(7)`), so the process
+/// behaves as if it had a slow machine to itself. Nodes run inference at niceness 19: in a session
+/// with other busy processes, that gets about 1 % of a core.
+pub fn own_session(command: &mut Command) -> &mut Command {
+    // SAFETY: the closure makes two system calls and allocates nothing.
+    unsafe {
+        command.pre_exec(|| {
+            rustix::process::setsid()?;
+            let signal = Some(rustix::process::Signal::KILL);
+            Ok(rustix::process::set_parent_process_death_signal(signal)?)
+        })
+    }
+}
+
 /// A running process. Dropping it kills the process.
 pub struct Process {
     pub child: Child,
@@ -64,15 +80,7 @@ impl Process {
 
     /// Starts `command`, with pipes for stdin and stdout.
     pub fn spawn(mut command: Command) -> Result<Process, String> {
-        command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        // The process also dies when the test program is killed.
-        // SAFETY: the closure makes one system call and allocates nothing.
-        unsafe {
-            command.pre_exec(|| {
-                let signal = Some(rustix::process::Signal::KILL);
-                rustix::process::set_parent_process_death_signal(signal).map_err(Into::into)
-            });
-        }
+        own_session(&mut command).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(|error| format!("{command:?}: {error}"))?;
         let stdin = child.stdin.take();
         let stdout = BufReader::new(child.stdout.take().expect("piped"));
@@ -129,10 +137,16 @@ impl Drop for Process {
 }
 
 /// Polls `is_done` and panics with `what` after `timeout`.
+///
+/// Most polls start a process, so they become rarer during a long wait. The delay stays small
+/// enough for benchmarks: 20 ms, or 2 % of the wait.
+#[track_caller]
 pub fn wait_until(what: &str, timeout: Duration, mut is_done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + timeout;
+    const PAUSE_MIN: Duration = Duration::from_millis(20);
+    const PAUSE_MAX: Duration = Duration::from_millis(200);
+    let started = Instant::now();
     while !is_done() {
-        assert!(Instant::now() < deadline, "not within {timeout:?}: {what}");
-        std::thread::sleep(Duration::from_millis(20));
+        assert!(started.elapsed() < timeout, "not within {timeout:?}: {what}");
+        std::thread::sleep((started.elapsed() / 50).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }

@@ -8,7 +8,7 @@ use std::process::{Child, Command};
 use std::ptr::{null, null_mut};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::{TIMEOUT, wait_until};
+use crate::{TIMEOUT, own_session, wait_until};
 
 /// So many that nothing scrolls away.
 const ROWS: NonZero<u16> = NonZero::new(5_000).expect("above 0");
@@ -35,7 +35,7 @@ impl Terminal {
         };
         let side = || program.try_clone().expect("a descriptor");
         command.stdin(side()).stdout(side()).stderr(side());
-        let child = command.env("TERM", "xterm").spawn().expect("started");
+        let child = own_session(&mut command).env("TERM", "xterm").spawn().expect("started");
         let columns = NonZero::new(columns).expect("above 0");
         let parser = Arc::new(Mutex::new(vt100::Parser::new(ROWS, columns, 0)));
         let (shown, mut output) = (parser.clone(), person.try_clone().expect("a descriptor"));
@@ -58,8 +58,11 @@ impl Terminal {
 
     /// The row of the cursor, and its text.
     pub fn line(&self) -> (usize, String) {
-        let row = self.parser().screen().cursor_position().0.into();
-        (row, self.rows().swap_remove(row))
+        let parser = self.parser();
+        let screen = parser.screen();
+        let row = screen.cursor_position().0.into();
+        let text = screen.rows(0, screen.size().1.get()).nth(row).expect("on the screen");
+        (row, text.trim_end().into())
     }
 
     /// All rows, without blanks at their ends.

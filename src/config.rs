@@ -206,9 +206,6 @@ pub struct IntroducerArguments {
     /// Address to listen on, with the same port for TCP and UDP; port 0 takes a free one
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6000", value_parser = address)]
     pub listen: SocketAddr,
-    /// Ignored: an introducer stores nothing, and learns everything from the members
-    #[arg(long, value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
     #[command(flatten)]
     pub key: KeyArgument,
 }

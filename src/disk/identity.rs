@@ -19,7 +19,7 @@ use crate::types::{ClusterId, Identity, Incarnation, NodeId, StorageId};
 const ADDRESS: &str = "address";
 const HISTORY: &str = "history";
 /// Content of the file `format`: the version of the layout.
-const FORMAT: &str = "dlc data directory, format 7\n";
+const FORMAT: &str = "dlc data directory, format 8\n";
 /// Maximum number of member addresses that are saved.
 const MEMBERS_MAX: usize = 1000;
 
@@ -262,12 +262,8 @@ fn read(path: &Path) -> Result<Option<Identity>, DiskError> {
     if let Some(format) = &format
         && format != FORMAT
     {
-        let problem = format!(
-            "the format is {:?}, but this program reads {FORMAT:?}: use the program that wrote the \
-             directory, or another --data-dir",
-            format.chars().take(80).collect::<String>()
-        );
-        return Err(damaged("format", problem));
+        let found = format.trim_end().chars().take(80).collect();
+        return Err(DiskError::Format { path: path.into(), found, expected: FORMAT.trim_end() });
     }
     let Some(text) = read_text(&path.join("identity.json"))? else {
         if format.is_some() || path.join("log").exists() || path.join("blobs").exists() {

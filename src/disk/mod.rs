@@ -54,6 +54,13 @@ pub enum DiskError {
     Io { action: &'static str, path: PathBuf, cause: io::Error },
     #[error("another process uses {0}: stop that process, or use another --data-dir")]
     InUse(PathBuf),
+    /// Another version of this program wrote the data directory. It was left as it is.
+    #[error(
+        "{path} was written by another version of dlc: it has {found:?}, and this version reads \
+         only {expected:?}. To start with an empty node, delete the directory or use another \
+         --data-dir. To keep its files, first download them with the version that wrote it"
+    )]
+    Format { path: PathBuf, found: String, expected: &'static str },
     /// This program did not write the file like this. It was left as it is.
     #[error("{path}: {problem}")]
     Damaged {

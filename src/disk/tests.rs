@@ -343,7 +343,7 @@ fn two_users_of_one_directory_are_refused() {
 }
 
 #[test]
-fn a_directory_of_another_node_or_format_or_damaged_is_refused() {
+fn a_directory_of_another_node_or_a_damaged_one_is_refused() {
     let at = folder();
     drop(open(at.path(), "n2").expect("opened"));
     let mut directory = open(at.path(), "n1").expect("the name may change before the node joins");
@@ -352,17 +352,26 @@ fn a_directory_of_another_node_or_format_or_damaged_is_refused() {
     drop(directory);
     let error = open(at.path(), "n2").expect_err("belongs to n1");
     assert!(error.to_string().contains("belongs to node n1"), "{error}");
-    for (file, content) in
-        [("format", "dlc data directory, format 1\n"), ("identity.json", "{\"node\": \"n1\"")]
-    {
-        let path = at.path().join(file);
-        let before = fs::read(&path).expect("read");
-        fs::write(&path, content).expect("written");
-        let error = open(at.path(), "n1").expect_err("damaged");
-        assert!(error.to_string().contains(file), "{error}");
-        fs::write(&path, before).expect("written");
-    }
+    fs::write(at.path().join("identity.json"), "{\"node\": \"n1\"").expect("written");
+    let error = open(at.path(), "n1").expect_err("damaged");
+    assert!(error.to_string().contains("identity.json"), "{error}");
     fs::remove_file(at.path().join("identity.json")).expect("removed");
     let error = open(at.path(), "n1").expect_err("identity is gone");
     assert!(error.to_string().contains("the file is missing"), "{error}");
+}
+
+#[test]
+fn a_directory_in_an_older_format_is_refused_with_advice_and_left_unchanged() {
+    let at = folder();
+    drop(open(at.path(), "n1").expect("opened"));
+    fs::write(at.path().join("format"), "dlc data directory, format 7\n").expect("written");
+    fs::write(at.path().join("log"), "old entries").expect("written");
+    let contents =
+        || ["format", "identity.json", "log"].map(|it| fs::read(at.path().join(it)).ok());
+    let before = contents();
+    let error = open(at.path(), "n1").expect_err("too old").to_string();
+    for part in [&at.path().display().to_string(), "format 7", "delete the directory"] {
+        assert!(error.contains(part), "{error}");
+    }
+    assert_eq!(contents(), before);
 }

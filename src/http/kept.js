@@ -61,17 +61,4 @@ const kept = {
     this.saving += 1;
     return this.turn = this.turn.then(store).catch(() => { this.isFull = true; }).finally(() => { this.saving -= 1; });
   },
-
-  // Version 0.1 has kept photographs without encryption. Passes them with their copies to `keep`, and deletes them.
-  async convert(keep) {
-    if (!this.database || !(await indexedDB.databases()).some(it => it.name === "photographs")) return;
-    const old = await settled(indexedDB.open("photographs")), store = name => old.transaction(name).objectStore(name);
-    for (const record of old.objectStoreNames.length ? await settled(store("photographs").getAll()) : []) {
-      const copy = await settled(store("copies").get(record.key));
-      keep(record, copy && new Uint8Array(await copy.arrayBuffer()));
-    }
-    await this.turn;
-    old.close();
-    if (!this.isFull) indexedDB.deleteDatabase("photographs");
-  },
 };

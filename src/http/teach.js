@@ -854,11 +854,6 @@ window.onbeforeunload = event => { if (kept.saving || run.total || isPacking) ev
 $("cluster").href = `/?token=${token}`;
 const started = (async () => {
   await kept.open(async salt => (await insist(() => true, "key", salt)).key);
-  await kept.convert((old, copy) => {
-    const id = hex(random(12));
-    kept.put("records", [[id, record({ ...old, isLocal: !old.source, image: undefined })]]);
-    kept.put("copies", [[id, copy]]);
-  });
   const typed = $("words").value;
   restore(await kept.records());
   if (typed) $("words").value = typed;

@@ -91,8 +91,6 @@ pub struct Job {
     last_row: Duration,
     timing: Timing,
     recent: RecentRate,
-    /// Only the format on disk needs it: earlier versions summed the times of tasks here.
-    unused: BTreeMap<NodeId, (NodeId, [u64; 9])>,
 }
 
 impl Job {
@@ -293,7 +291,6 @@ impl Jobs {
             last_row: self.uptime,
             timing: Timing::default(),
             recent: RecentRate::default(),
-            unused: BTreeMap::new(),
         };
         self.jobs.insert(id, job);
         self.unfinished.insert(id);

@@ -124,7 +124,6 @@ impl Scheduler {
             job: task.job,
             node: node.clone(),
             elapsed: now.since(task.dispatched).as_nanos() as u64,
-            unused: (None, None),
             rows,
         });
     }

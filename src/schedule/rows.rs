@@ -20,7 +20,7 @@ enum Cell {
     Error,
     /// `texts` has the labels with their confidences, as JSON.
     Ranking,
-    /// `texts` has the numbers as they travel. Earlier versions wrote JSON, for clients that are gone by now.
+    /// `texts` has the numbers as they travel.
     Features,
 }
 

@@ -20,13 +20,7 @@ pub fn answer(label: &str) -> Outcome {
 }
 
 pub fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
-    FinishedTask {
-        job: JobId(job),
-        node: node("n0"),
-        elapsed: elapsed.as_nanos() as u64,
-        unused: (None, None),
-        rows,
-    }
+    FinishedTask { job: JobId(job), node: node("n0"), elapsed: elapsed.as_nanos() as u64, rows }
 }
 
 /// Takes the rows of `task`, so many milliseconds after the cluster began.

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use super::datagram::{DATAGRAM_PAYLOAD, Datagram};
 
 /// The version of all messages. Raise it when the format changes.
-pub const PROTOCOL_VERSION: u8 = 32;
+pub const PROTOCOL_VERSION: u8 = 33;
 /// Largest payload of a frame, in bytes. A longer one ends the connection.
 pub const FRAME_MAX: usize = 16 << 20;
 /// Largest value for [`decode_large`], in bytes.

@@ -106,8 +106,6 @@ pub struct FinishedTask {
     pub node: NodeId,
     /// Nanoseconds from dispatch to result, by the leader's clock.
     pub elapsed: u64,
-    /// Only the format on disk needs it: earlier versions had the times of the task's steps here.
-    pub unused: (Option<[u64; 4]>, Option<u64>),
     /// By the inputs' indices in the job. A row for an input that has one already is ignored.
     pub rows: Vec<(u32, Outcome)>,
 }

@@ -14,7 +14,6 @@ mod disks;
 mod exporters;
 mod failures;
 mod files;
-mod format;
 mod hostile_networks;
 mod jobs;
 mod moving;

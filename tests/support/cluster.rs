@@ -340,12 +340,7 @@ pub fn node_names(ids: &Value) -> Vec<String> {
 /// The command line of an introducer that uses the folder `dir`.
 pub fn introducer_command(dir: &Path, listen: &str) -> Command {
     let mut command = Command::new(executable("introducer"));
-    command
-        .args(["--listen", listen])
-        .arg("--data-dir")
-        .arg(dir.join("introducer"))
-        .arg("--cluster-key")
-        .arg(key_file(dir));
+    command.args(["--listen", listen]).arg("--cluster-key").arg(key_file(dir));
     command
 }
 

@@ -188,7 +188,7 @@ fn introducer() -> SocketAddr {
 pub fn start_introducer(dir: &Path) -> Process {
     let mut command = inside(1, executable("introducer"));
     command.args(["--listen", &introducer().to_string()]);
-    start(command, dir, "n0")
+    spawn(command, dir, "n0")
 }
 
 /// A cluster of `count` members, each in its namespace.
@@ -228,9 +228,14 @@ pub fn open(index: usize, url: &str) -> String {
     String::from_utf8(output.expect("there is a shell").stdout).expect("a number")
 }
 
-/// Starts `command`, which is `node` or `introducer`, on the data directory `name` in `dir`.
+/// Starts `command`, which is `node`, on the data directory `name` in `dir`.
 pub fn start(mut command: Command, dir: &Path, name: &str) -> Process {
     command.arg("--data-dir").arg(dir.join(name));
+    spawn(command, dir, name)
+}
+
+/// Starts `node` or `introducer` with the cluster key in `dir`, and logs to `NAME.log` there.
+fn spawn(mut command: Command, dir: &Path, name: &str) -> Process {
     command.arg("--cluster-key").arg(key_file(dir));
     let process = Process::start(command, &dir.join(format!("{name}.log")));
     process.unwrap_or_else(|why| panic!("{name}: {why}"))

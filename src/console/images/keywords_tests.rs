@@ -38,13 +38,8 @@ fn sidecars() -> Vec<Vec<u8>> {
         whole(&description("", &format!("<dc:subject>Grandma</dc:subject>{stars}"))),
         whole(&(description("", &list("Bag")) + &description("", stars))),
         whole(&(description("", stars) + &description("", &list("Bag")))),
-        // As earlier versions have left it.
+        // The same property twice.
         whole(&description("xmp:Rating='5'", &(list("Bag") + &list("Bag")))),
-        whole(&description(
-            "xmp:Rating='5' xmlns:dlc='urn:dlc:classification#'",
-            "<dc:subject><rdf:Bag><rdf:li>Grandma</rdf:li><rdf:li>tulip</rdf:li></rdf:Bag></dc:subject>\
-             <dlc:classification rdf:parseType='Resource'><dlc:label>tulip</dlc:label></dlc:classification>",
-        )),
         format!("<?xml version='1.0' encoding='UTF-8'?>\n<!-- mine -->{}", whole(&bag)),
         format!("\u{feff}{}", whole(&bag)),
         EMPTY.replace("</rdf:RDF>", &format!("{bag}</rdf:RDF>")),

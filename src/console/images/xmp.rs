@@ -59,8 +59,7 @@ fn change_keywords(text: &str, words: &[&str]) -> Result<String, String> {
     let document = parse(text)?;
     let mut data = Data::new(&document)?;
     let added = data.list(ADDED)?;
-    let mut ours = added.words();
-    ours.extend(data.take_earlier_label());
+    let ours = added.words();
     let lists = LISTS.map(|name| data.list(name));
     let lists = lists.into_iter().collect::<Result<Vec<_>, _>>()?;
     let there: Vec<String> = lists.iter().flat_map(List::words).collect();
@@ -337,19 +336,6 @@ impl<'a> Data<'a> {
             }
         }
         Ok(list)
-    }
-
-    /// The label that an earlier version has added, in an element of another form. That goes.
-    fn take_earlier_label(&mut self) -> Option<String> {
-        let earlier = |it: &&Property| it.name == (OWN, "classification");
-        let earlier = self.properties.iter().find(earlier)?;
-        self.edits.push((earlier.place.clone(), String::new()));
-        let element = earlier.element?;
-        let label = element.attribute((OWN, "label")).or_else(|| {
-            let mut parts = element.descendants();
-            parts.find(|it| it.has_tag_name((OWN, "label")))?.text()
-        });
-        label.map(String::from)
     }
 
     /// Makes the list say `words`. What says them already stays as it is.

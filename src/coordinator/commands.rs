@@ -20,10 +20,14 @@ use crate::wire::client::{
 use crate::wire::peer::{Change, PeerMessage};
 use crate::wire::schedule::{JobCommand, JobControl};
 use crate::wire::store::{CatalogCommand, UploadedFile};
+use crate::wire::{self, FRAME_MAX};
 
 /// Maximum number of commands that wait for their answers. Beyond that, the forwarding node must send the command
 /// again.
 const WAITING_MAX: usize = 10_000;
+/// Maximum size of an encoded change from a client. The rest of a frame is left for what the
+/// coordinator adds: the replicas of uploads, and the headers of the entry and of its message.
+const CHANGE_BYTES_MAX: usize = FRAME_MAX / 2;
 
 /// The node that forwarded a command, and that node's number for it.
 type ReplyTo = (Server, u64);
@@ -174,6 +178,7 @@ impl Coordinator {
     /// not be carried out.
     fn admit(&mut self, ctx: &Context, change: &Change) -> Result<(), Refusal> {
         use {CatalogCommand::*, JobCommand::*};
+        check_encoding(change)?;
         let bad = |why: &str| Err(Refusal::BadArgument(why.into()));
         match change {
             Change::Catalog(Put(files)) | Change::Job(Attend { inputs: files, .. }) => {
@@ -296,6 +301,22 @@ fn send_retry(ctx: &mut Context, (server, token): ReplyTo) {
 fn batch_for(images: usize, (nodes, most): (usize, u16)) -> u32 {
     let rounds = 1 + images / (2 * usize::from(most) * nodes).max(1);
     (rounds.min(4) as u32 * u32::from(most)).clamp(1, BATCH_MAX)
+}
+
+/// Refuses a change whose log entry could not be replicated or decoded: once committed, it would
+/// stop every node. Clients inside a node's process bypass the checks of the wire format.
+fn check_encoding(change: &Change) -> Result<(), Refusal> {
+    let bytes = wire::encode(change);
+    let problem = if change.uploads().len() > PUT_FILES_MAX {
+        format!("it has more than {PUT_FILES_MAX} files")
+    } else if bytes.len() > CHANGE_BYTES_MAX {
+        format!("it has {} bytes, and the limit is {CHANGE_BYTES_MAX}", bytes.len())
+    } else if let Err(error) = wire::decode::<Change>(&bytes) {
+        error.to_string()
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::BadArgument(format!("the request cannot be written to the log: {problem}")))
 }
 
 fn check_range(what: &str, value: u32, most: u32) -> Result<(), Refusal> {

@@ -39,7 +39,7 @@ mod tests;
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::consensus::{self, Consensus};
+use crate::consensus::{self, Consensus, DAMAGED_LOG_ADVICE};
 use crate::coordinator::Coordinator;
 use crate::planted::{self, Bug};
 use crate::schedule::worker::Worker;
@@ -431,8 +431,17 @@ impl Node {
         }
     }
 
+    /// # Panics
+    /// If the entry cannot be decoded, which stops the process. Skipping it would make this node's
+    /// state diverge from the others', and the next snapshot would make that permanent.
     fn apply(&mut self, entry: &consensus::Entry) {
-        let outcome = self.ctx.state.apply(entry);
+        let outcome = self.ctx.state.apply(entry).unwrap_or_else(|error| {
+            panic!(
+                "log entry {} cannot be decoded ({error}), so this node stops. Check that all \
+                 nodes run the same version. If they do, {DAMAGED_LOG_ADVICE}",
+                entry.index.0
+            )
+        });
         self.ctx.applied = self.ctx.now;
         self.remove_deleted();
         self.as_leader(|coordinator, ctx| coordinator.handle_applied(ctx, entry, outcome));

@@ -84,20 +84,26 @@ impl State {
     }
 
     /// Applies the next entry. If it is a command, returns its outcome and the client's request.
-    pub fn apply(&mut self, entry: &Entry) -> Option<(Option<RequestId>, Applied)> {
+    ///
+    /// # Errors
+    /// The command cannot be decoded. The state is unchanged, and no later entry may be applied.
+    pub fn apply(
+        &mut self,
+        entry: &Entry,
+    ) -> Result<Option<(Option<RequestId>, Applied)>, WireError> {
+        let command: Option<LogCommand> = match &entry.payload {
+            Payload::Command(bytes) => Some(crate::wire::decode_large(bytes)?),
+            Payload::Empty | Payload::Voters(_) => None,
+        };
         self.applied = entry.index;
         self.term = entry.term;
-        let Payload::Command(bytes) = &entry.payload else {
-            return None;
-        };
-        // All members run the same version. An entry that one of them cannot read is skipped by all.
-        let index = entry.index.0;
-        let skip =
-            |error: &_| log::error!("log entry {index} cannot be read and is skipped: {error}");
-        let command: LogCommand = crate::wire::decode(bytes).inspect_err(skip).ok()?;
+        Ok(command.map(|command| (command.request, self.apply_command(entry.index, command))))
+    }
+
+    fn apply_command(&mut self, index: Index, command: LogCommand) -> Applied {
         self.jobs.uptime = self.jobs.uptime.max(command.uptime);
         if let Some((_, outcome)) = command.request.and_then(|id| self.outcome(&id)) {
-            return Some((command.request, outcome.clone()));
+            return outcome.clone();
         }
         let is_by_rebuild = matches!(
             command.change,
@@ -112,9 +118,9 @@ impl State {
         };
         let outcome = outcome.unwrap_or_else(Applied::Refused);
         if let Some(id) = command.request {
-            self.remember(id, entry.index, outcome.clone());
+            self.remember(id, index, outcome.clone());
         }
-        Some((command.request, outcome))
+        outcome
     }
 
     /// The outcome of an earlier request, and the entry that carried it out.
@@ -404,11 +410,8 @@ mod tests {
                 uptime: Duration::from_secs(seconds),
                 change: Change::Catalog(CatalogCommand::Rebuilt),
             };
-            state.apply(&Entry {
-                index: Index(index),
-                term: Term(index),
-                payload: Payload::Command(command.encode()),
-            });
+            let payload = Payload::Command(command.encode());
+            state.apply(&Entry { index: Index(index), term: Term(index), payload }).unwrap();
             state.jobs.uptime.as_secs()
         };
         assert_eq!([apply(5, 1), apply(3, 2), apply(6, 3)], [5, 5, 6]);

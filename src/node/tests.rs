@@ -1,14 +1,17 @@
 //! A cluster of one node, with its disk. The simulation tests larger ones.
 
 use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use super::Node;
 use super::io::{NodeEvent, Output, RequestToken, Start};
-use crate::consensus::Recovered;
+use crate::consensus::{Entry, Payload, Recovered};
 use crate::store::tests::{blob, member, name, server, upload, view};
-use crate::types::{BlobId, ClusterId, MemberState, RequestId, Time, WallTime};
-use crate::wire::client::{NodeRequest, Refusal, Reply, Request, UploadRequest};
+use crate::types::{BlobId, ClusterId, Index, MemberState, RequestId, Time, WallTime};
+use crate::wire::FRAME_MAX;
+use crate::wire::client::{NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request, UploadRequest};
+use crate::wire::peer::{Change, LogCommand};
 use crate::wire::store::{CatalogCommand, UploadedFile};
 
 /// Longer than an election and several reports of the node's copies.
@@ -90,12 +93,16 @@ impl Cluster {
     }
 
     fn adopt(&mut self, files: &[UploadedFile]) -> Reply {
-        let request = RequestId { client: 1, sequence: self.requests };
         let change = if files.is_empty() {
             CatalogCommand::Rebuilt
         } else {
             CatalogCommand::Adopt(files.to_vec())
         };
+        self.change(change)
+    }
+
+    fn change(&mut self, change: impl Into<Change>) -> Reply {
+        let request = RequestId { client: 1, sequence: self.requests };
         self.ask(Request::Change(request, change.into()))
     }
 }
@@ -190,4 +197,46 @@ fn a_coordinator_that_has_not_joined_permits_no_deletion() {
     cluster.run(SOON);
     let catalog = &cluster.node.state().catalog;
     assert!(catalog.lists(&id, &server(0)), "the last copy counts");
+}
+
+#[test]
+fn an_undecodable_entry_stops_the_node_before_later_entries_are_applied() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.handle(NodeEvent::Enter { cluster: ClusterId(1), begins: true });
+    let last_good = cluster.log.last_index();
+    let term = cluster.log.hard_state.term;
+    let change = CatalogCommand::Keep(Some(1)).into();
+    let later = LogCommand { request: None, uptime: Duration::ZERO, change };
+    for command in [[0xff].into(), later.encode()] {
+        let index = Index(cluster.log.last_index().0 + 1);
+        cluster.log.entries.push(Entry { term, index, payload: Payload::Command(command) });
+    }
+    let panic = catch_unwind(AssertUnwindSafe(|| cluster.restart())).expect_err("it must stop");
+    let message = panic.downcast_ref::<String>().expect("a message");
+    let expected = format!("log entry {} cannot be decoded", last_good.0 + 1);
+    assert!(message.contains(&expected), "{message}");
+    assert_eq!(cluster.node.state().applied, last_good);
+}
+
+#[test]
+fn a_change_that_would_not_decode_never_enters_the_log() {
+    let mut cluster = Cluster::new(&[]);
+    assert_eq!(cluster.ask(NodeRequest::ForceNewCluster), Reply::Done);
+    let mut impossible = upload("a", blob(7, 0), &[0]);
+    impossible.blob.bytes = u64::MAX;
+    // Its request fits into a frame, but an `Append` with its entry does not.
+    let mut oversized = upload("a", blob(7, 0), &[0]);
+    let replica_bytes = crate::wire::encode(&server(0)).len();
+    oversized.replicas = vec![server(0); (FRAME_MAX - 128) / replica_bytes];
+    let too_many = vec![upload("a", blob(7, 0), &[0]); PUT_FILES_MAX + 1];
+    let last_index = cluster.log.last_index();
+    for change in [
+        CatalogCommand::Adopt(vec![impossible]),
+        CatalogCommand::Adopt(vec![oversized]),
+        CatalogCommand::Put(too_many),
+    ] {
+        let reply = cluster.change(change);
+        assert!(matches!(reply, Reply::Refused(Refusal::BadArgument(_))), "{reply:?}");
+        assert_eq!(cluster.log.last_index(), last_index);
+    }
 }

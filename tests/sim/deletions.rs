@@ -59,7 +59,7 @@ impl Sim {
         let mut whole = state.clone();
         let waiting =
             (state.applied.0 + 1..=log.last_index().0).filter_map(|it| log.entry(Index(it)));
-        waiting.for_each(|entry| drop(whole.apply(entry)));
+        waiting.for_each(|entry| drop(whole.apply(entry).expect("the entry decodes")));
         state = &whole;
         let live = process.view.members.values().filter(|it| it.keeps_copies()).count();
         for record in blobs.iter().filter_map(|blob| state.catalog.record(blob)) {

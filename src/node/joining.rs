@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::Node;
 use super::io::{Output, RequestToken};
 use crate::consensus::Role;
-use crate::types::{ClusterId, Index, Member, Time};
+use crate::types::{ClusterId, Index, Member, NodeId, Time};
 use crate::wire::client::{Refusal, Reply};
 
 /// How long a client waits for `join`. The node keeps trying after that.
@@ -23,6 +23,9 @@ pub(super) struct Joining {
     pub(super) lacks_datagrams: bool,
     /// The cluster that this node joins as soon as its log is ready.
     cluster: Option<ClusterId>,
+    /// The last known coordinator, and when it was last known. On a slow link, heartbeats queue
+    /// behind the parts of a snapshot, so consensus forgets a live leader between two parts.
+    coordinator: Option<(NodeId, Time)>,
     /// The clients that wait, and until when.
     clients: Vec<(RequestToken, Time)>,
 }
@@ -74,6 +77,9 @@ impl Node {
         if let Some(cluster) = self.joining.cluster.take_if(|_| is_ready) {
             self.ctx.outputs.push_back(Output::SaveCluster(cluster));
         }
+        if let Some(leader) = self.ctx.consensus.leader() {
+            self.joining.coordinator = Some((leader.node.clone(), self.ctx.now));
+        }
         if self.joining.clients.is_empty() {
             return;
         }
@@ -101,20 +107,33 @@ impl Node {
 
     /// What this node waits for if it is a member without the cluster's log. If all voters have
     /// failed, such a member would look healthy although no command works.
+    ///
+    /// `rebuild` can discard committed changes, so it is mentioned only if no coordinator is heard
+    /// and members have failed. Without the log, this node cannot tell whether those were voters.
     fn lacks_log(&self) -> Option<String> {
         if self.ctx.consensus.commit() > Index(0) {
             return None;
         }
-        let failed = self.ctx.view.failed.iter();
-        let failed: Vec<&str> = failed.map(|node| node.as_str()).collect();
-        let failed = if failed.is_empty() {
-            String::new()
+        if let Some((coordinator, known_at)) = &self.joining.coordinator
+            && self.ctx.now.since(*known_at) < PATIENCE
+        {
+            return Some(format!(
+                "it is still receiving the cluster's state from the coordinator {coordinator}, \
+                 which takes a while for a large cluster or on a slow link"
+            ));
+        }
+        let failed: Vec<&str> = self.ctx.view.failed.iter().map(NodeId::as_str).collect();
+        let advice = if failed.is_empty() {
+            "Check with `list_mem` on another node that there is one, and that it can connect to \
+             this node"
+                .into()
         } else {
-            format!(" Failed: {}.", failed.join(", "))
+            format!(
+                "Failed: {}. Start these nodes again. Run `rebuild` only if they are permanently \
+                 lost and `list_mem` shows no coordinator on any node",
+                failed.join(", ")
+            )
         };
-        Some(format!(
-            "it waits for the coordinator, and no member knows one.{failed} Start the missing \
-             nodes again; if they are permanently lost, run `rebuild`"
-        ))
+        Some(format!("it does not hear from a coordinator. {advice}"))
     }
 }

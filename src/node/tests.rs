@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use super::Node;
 use super::io::{NodeEvent, Output, RequestToken, Start};
-use crate::consensus::{Entry, Payload, Recovered};
+use crate::consensus::{Content, Entry, Message, Payload, Recovered};
 use crate::store::tests::{blob, member, name, server, upload, view};
-use crate::types::{BlobId, ClusterId, Index, MemberState, RequestId, Time, WallTime};
+use crate::types::{BlobId, ClusterId, Index, MemberState, RequestId, Term, Time, WallTime};
 use crate::wire::FRAME_MAX;
 use crate::wire::client::{NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request, UploadRequest};
-use crate::wire::peer::{Change, LogCommand};
+use crate::wire::peer::{Change, LogCommand, PeerMessage};
 use crate::wire::store::{CatalogCommand, UploadedFile};
 
 /// Longer than an election and several reports of the node's copies.
@@ -136,6 +136,51 @@ fn a_member_of_a_cluster_without_voters_says_whom_it_waits_for() {
     };
     let text = refusal.to_string();
     assert!(text.contains("Failed: n1.") && text.contains("`rebuild`"), "{text}");
+}
+
+#[test]
+fn a_new_node_that_receives_a_large_snapshot_does_not_advise_rebuild() {
+    let mut cluster = Cluster::new(&[]);
+    let mut members = view(2, &[0, 1], &[]);
+    members.failed = [server(2).node].into();
+    cluster.handle(NodeEvent::View(members));
+    let request = NodeRequest::Join { is_new: false }.into();
+    cluster.handle(NodeEvent::Request { token: RequestToken(0), request });
+    for offset in 0..4 {
+        let content = Content::Snapshot {
+            index: Index(100),
+            last_term: Term(1),
+            voters: vec![server(1)],
+            bytes: 1 << 30,
+            offset,
+            part: vec![0].into(),
+            round: offset,
+        };
+        let message = PeerMessage::Consensus(Message { term: Term(1), content });
+        cluster.handle(NodeEvent::Message { from: server(1), message });
+        // Longer than an election timeout, as on a slow link.
+        cluster.run(Duration::from_secs(4));
+    }
+    let Some(Reply::Refused(refusal)) = cluster.reply.take() else {
+        panic!("the client still waits, or the node seems to be ready");
+    };
+    let text = refusal.to_string();
+    assert!(text.contains("from the coordinator n1") && !text.contains("rebuild"), "{text}");
+
+    // The coordinator fails in the middle of the transfer.
+    let mut members = view(3, &[0], &[]);
+    members.failed = [server(1).node, server(2).node].into();
+    cluster.handle(NodeEvent::View(members));
+    let reply = cluster.ask(NodeRequest::Join { is_new: false });
+    assert!(format!("{reply:?}").contains("`rebuild`"), "{reply:?}");
+}
+
+#[test]
+fn a_new_node_does_not_advise_rebuild_while_no_member_has_failed() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.handle(NodeEvent::View(view(2, &[0, 1], &[])));
+    let text = format!("{:?}", cluster.ask(NodeRequest::Join { is_new: false }));
+    assert!(text.contains("`list_mem`") && !text.contains("rebuild"), "{text}");
 }
 
 #[test]

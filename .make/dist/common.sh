@@ -80,8 +80,19 @@ take_key() {
 
 # save_key FILE: writes the key that `take_key` has read. Otherwise the one in FILE stays, or there is a new one.
 save_key() {
-    [ -n "${new_key-}" ] || [ -s "$1" ] || new_key=$(head -c 32 /dev/urandom | base64)
-    [ -z "${new_key-}" ] || (umask 077 && base64 -d <<<"$new_key" >"$1.new" && mv "$1.new" "$1")
+    local part
+    [ -n "${new_key-}" ] || [ ! -s "$1" ] || return 0
+    # Machines may share the directory. mktemp gives a unique name and mode 0600.
+    part=$(mktemp "$1.XXXXXXXXXX")
+    if [ -n "${new_key-}" ]; then
+        base64 -d <<<"$new_key" >"$part"
+        mv "$part" "$1"
+    else
+        head -c 32 /dev/urandom >"$part"
+        # `ln` does not replace a key that another machine has created meanwhile.
+        ln "$part" "$1" 2>/dev/null || [ -s "$1" ] || mv "$part" "$1"
+        rm -f "$part"
+    fi
 }
 
 # say_next START INTRODUCER KEY CLASSIFY OPTION...: says how to classify, and how to add a machine. OPTION are those of `node`.

@@ -10,7 +10,6 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use rustix::fs::{XattrFlags, fsetxattr, getxattr, listxattr};
@@ -31,7 +30,7 @@ pub fn remove_unfinished() {
     }
 }
 
-pub fn write(local: &str, bytes: &[u8]) -> Result<(), ClientError> {
+pub fn write(local: impl AsRef<Path>, bytes: &[u8]) -> Result<(), ClientError> {
     let target = AtomicFile::new(local)?;
     let mut file = target.create()?;
     file.write_all(bytes).map_err(|error| target.error(error))?;
@@ -77,10 +76,7 @@ impl AtomicFile {
         if replaced.as_ref().is_some_and(|found| !found.is_file()) {
             return Err(error("is not a regular file: name another"));
         }
-        // Not derived from the file's own name, which may already have the maximal length.
-        static COUNTER: AtomicU64 = AtomicU64::new(0);
-        let number = COUNTER.fetch_add(1, Ordering::Relaxed);
-        let temporary = path.with_file_name(format!(".dlc.{}.{number}.part", std::process::id()));
+        let temporary = path.with_file_name(temporary_name());
         Ok(AtomicFile {
             local,
             path,
@@ -111,7 +107,7 @@ impl AtomicFile {
     pub(crate) fn create(&self) -> Result<File, ClientError> {
         let create = || {
             UNFINISHED.lock().insert(self.temporary.clone());
-            // Somebody who can write to this folder may have put a link there.
+            // Exists if this is called again, as when a download switches to another replica.
             let _ = std::fs::remove_file(&self.temporary);
             let mode = self.mode.unwrap_or(0o666);
             let mut options = File::options();
@@ -141,6 +137,15 @@ impl AtomicFile {
     }
 }
 
+/// A name with 128 random bits, so that a file with this name is always ours. Process ids repeat
+/// across the machines and containers that share a directory. The target's name is not a part of
+/// it, because that may already have the maximum length.
+fn temporary_name() -> String {
+    let mut random = [0; 16];
+    getrandom::fill(&mut random).expect("kernel randomness");
+    format!(".dlc.{:032x}.part", u128::from_le_bytes(random))
+}
+
 /// Gives the file to the owner and the group of another one.
 fn give(file: &File, model: &Metadata) -> io::Result<()> {
     let own = file.metadata()?;
@@ -166,5 +171,41 @@ impl Drop for AtomicFile {
         // Fails after a `commit`, which has renamed it.
         let _ = std::fs::remove_file(&self.temporary);
         UNFINISHED.lock().remove(&self.temporary);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    /// The test runs itself twice as process 1 of a PID namespace. Each run leaves a file that
+    /// is still being written.
+    #[test]
+    fn processes_with_the_same_id_do_not_share_a_temporary_file() {
+        const TARGET: &str = "DLC_TEST_UNFINISHED_FILE";
+        if let Some(path) = std::env::var_os(TARGET) {
+            let target = AtomicFile::new(path).unwrap();
+            target.create().unwrap();
+            return std::mem::forget(target);
+        }
+        let container = || {
+            let mut command = Command::new("unshare");
+            command.args(["--map-root-user", "--pid", "--fork"]);
+            command
+        };
+        if !container().arg("true").output().is_ok_and(|it| it.status.success()) {
+            return test_support::skipped("`unshare` cannot create a PID namespace");
+        }
+        let directory = tempfile::tempdir().unwrap();
+        for name in ["a.csv", "b.csv"] {
+            let mut command = container();
+            command.arg(std::env::current_exe().unwrap());
+            command.arg("processes_with_the_same_id_do_not_share_a_temporary_file");
+            let output = command.env(TARGET, directory.path().join(name)).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        }
+        assert_eq!(std::fs::read_dir(&directory).unwrap().count(), 2);
     }
 }

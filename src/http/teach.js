@@ -835,7 +835,10 @@ put() { # LABEL FILE… (the files of one photograph, such as IMG.NEF and IMG.JP
   for file in "$@" "$name.xmp" "$name.AAE" "$1.xmp" \${2:+"$2.xmp"}; do
     copy=$new\${file#"$name"}
     [ -e "$file" ] || continue
-    [ -e "sorted/$copy" ] || { cp -p "$file" sorted/.part && mv sorted/.part "sorted/$copy"; } || exit 1
+    if [ ! -e "sorted/$copy" ]; then
+      part=$(mktemp sorted/.part.XXXXXXXXXX) || exit 1
+      cp -p "$file" "$part" && mv "$part" "sorted/$copy" || { rm -f "$part"; exit 1; }
+    fi
     printf '"%s","%s"\\n' "$copy" "$file" >> "$record"
   done
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::page::{self, Shown};
 use super::sorted::Sorted;
 use crate::client::ClientError;
-use crate::client::atomic_file::AtomicFile;
+use crate::client::atomic_file::{self, AtomicFile};
 use crate::client::images::files;
 use crate::client::images::labels::{Ranked, row_json, split};
 use crate::config;
@@ -200,7 +200,7 @@ fn remember(result: &str) {
     if let (Some(record), Some(digest)) = (record(result), digest(result)) {
         // Without a note, the file can be replaced.
         let _ = std::fs::create_dir_all(record.with_file_name(""));
-        let _ = std::fs::write(record, digest);
+        let _ = atomic_file::write(record, digest.as_bytes());
     }
 }
 

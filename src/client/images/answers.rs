@@ -5,10 +5,11 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::Write;
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
+use std::sync::Once;
 use std::time::{Duration, SystemTime};
 
 use crate::config;
@@ -18,12 +19,19 @@ use crate::types::Digest;
 use crate::wire::client::PublishedModel;
 use crate::wire::schedule::{Outcome, Wanted};
 
-/// Bytes before the content of a record: its key, and the length of the content.
-const HEADER: usize = 36;
+/// Starts each record, so that a reader finds the next one after damaged bytes.
+const MAGIC: [u8; 4] = *b"\xffdlc";
+/// Bytes before the content of a record.
+const HEADER: usize = 44;
 /// A file that was changed a shorter time ago may change again without another date.
 const DATE_STEP: Duration = Duration::from_secs(2);
 
-/// Records with a key, in a file to which they are only ever appended.
+/// An append-only file of keyed records, shared by all processes with the same cache directory.
+///
+/// A record is [`MAGIC`], the CRC-32 of the rest, the key, the content's length, and the content.
+/// There are no locks: not all network file systems have them, and a stopped process would block
+/// the others. A killed writer, or simultaneous appends over NFS, can damage records. Readers skip
+/// those, so the result is computed again.
 #[derive(Default)]
 pub struct Records {
     /// `None` if nothing can be kept.
@@ -34,54 +42,43 @@ pub struct Records {
 }
 
 impl Records {
-    /// Without a file, says so and goes on.
+    /// Opens the cache file `name`. If that cannot be written, new records stay in memory.
     pub fn open(name: &str) -> Records {
-        let opened = match config::user_folder("XDG_CACHE_HOME", ".cache") {
-            Some(folder) => {
-                let path = folder.join("dlc/answers").join(name);
-                let shown = path.display();
-                Records::open_file(&path).map_err(|error| format!("{shown}: {error}"))
+        match config::user_folder("XDG_CACHE_HOME", ".cache") {
+            Some(folder) => Records::open_file(&folder.join("dlc/answers").join(name)),
+            None => {
+                warn_uncached("neither HOME nor XDG_CACHE_HOME is set");
+                Records::default()
             }
-            None => Err("neither HOME nor XDG_CACHE_HOME is set".into()),
-        };
-        opened.unwrap_or_else(|why| {
-            notice(&format!("{why}: the next run will compute everything again"));
-            Records::default()
-        })
+        }
     }
 
-    fn open_file(path: &Path) -> std::io::Result<Records> {
-        std::fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))?;
-        let mut options = File::options();
-        let mut file = options.create(true).read(true).append(true).open(path)?;
-        // Another run may be writing.
-        file.lock()?;
-        let mut records = Records::default();
-        file.read_to_end(&mut records.bytes)?;
-        let whole = records.find(0);
-        if whole < records.bytes.len() {
-            // The run that wrote the last record was killed.
-            records.bytes.truncate(whole);
-            file.set_len(whole as u64)?;
-        }
-        file.unlock()?;
-        records.file = Some(file);
-        Ok(records)
+    fn open_file(path: &Path) -> Records {
+        let directory = path.with_file_name("");
+        let file = std::fs::create_dir_all(&directory)
+            .and_then(|()| File::options().create(true).append(true).mode(0o600).open(path))
+            .inspect_err(|error| {
+                warn_uncached(&format!("cannot write to {}: {error}", directory.display()))
+            });
+        // A read-only cache is still useful.
+        let bytes = std::fs::read(path).unwrap_or_default();
+        let mut records = Records { file: file.ok(), bytes, places: HashMap::new() };
+        records.index_from(0);
+        records
     }
 
-    /// Finds the records from `place` on, and returns where the last whole one ends.
-    fn find(&mut self, mut place: usize) -> usize {
-        while let Some((header, rest)) = self.bytes[place..].split_at_checked(HEADER)
-            && let (key, length) = header.split_at(size_of::<Digest>())
-            && let length = u32::from_le_bytes(length.try_into().expect("4 bytes")) as usize
-            && length <= rest.len()
-        {
-            let begin = place + HEADER;
-            let key = Digest(key.try_into().expect("a digest"));
-            place = begin + length;
-            self.places.insert(key, begin..place);
+    /// Indexes the intact records from `offset` on.
+    fn index_from(&mut self, mut offset: usize) {
+        while offset < self.bytes.len() {
+            match parse_record(&self.bytes[offset..]) {
+                Some((key, length)) => {
+                    let begin = offset + HEADER;
+                    offset = begin + length;
+                    self.places.insert(key, begin..offset);
+                }
+                None => offset += 1,
+            }
         }
-        place
     }
 
     pub fn get(&self, key: &Digest) -> Option<&[u8]> {
@@ -92,23 +89,42 @@ impl Records {
     pub fn add(&mut self, records: impl IntoIterator<Item = (Digest, Vec<u8>)>) {
         let begin = self.bytes.len();
         for (key, content) in records {
-            self.bytes.extend(key.0);
-            self.bytes.extend((content.len() as u32).to_le_bytes());
-            self.bytes.extend(content);
+            let length = (content.len() as u32).to_le_bytes();
+            let checked = [&key.0[..], &length, &content].concat();
+            self.bytes.extend(MAGIC);
+            self.bytes.extend(crc32fast::hash(&checked).to_le_bytes());
+            self.bytes.extend(checked);
         }
-        self.find(begin);
-        let new = &self.bytes[begin..];
-        let write = |file: &mut File| {
-            file.lock()?;
-            let written = file.write_all(new);
-            file.unlock()?;
-            written
-        };
-        if let Some(Err(error)) = self.file.as_mut().map(write) {
-            notice(&format!("the answers are not kept any more: {error}"));
+        self.index_from(begin);
+        if let Some(file) = &mut self.file
+            && let Err(error) = file.write_all(&self.bytes[begin..])
+        {
+            warn_uncached(&format!("cannot write to the cache: {error}"));
             self.file = None;
         }
     }
+}
+
+/// The key and the content's length, if `bytes` start with an intact record.
+fn parse_record(bytes: &[u8]) -> Option<(Digest, usize)> {
+    let (checksum, checked) = bytes.strip_prefix(&MAGIC)?.split_first_chunk()?;
+    let (key, rest) = checked.split_first_chunk()?;
+    let (length, rest) = rest.split_first_chunk()?;
+    let length = u32::from_le_bytes(*length) as usize;
+    let following = rest.len().checked_sub(length)?;
+    let actual = crc32fast::hash(&checked[..checked.len() - following]);
+    (actual == u32::from_le_bytes(*checksum)).then_some((Digest(*key), length))
+}
+
+/// Prints one notice per process, although a command opens several cache files.
+fn warn_uncached(cause: &str) {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| {
+        notice(&format!(
+            "results are not cached ({cause}): set XDG_CACHE_HOME to a writable directory to \
+             reuse them in the next run"
+        ));
+    });
 }
 
 /// The answers of a network for images.
@@ -196,19 +212,51 @@ mod tests {
         let key = |number: u8| Digest::of(&[number]);
         let given = [vec![1, 2, 3], Vec::new(), vec![7; 99]];
         let records = (0..).map(key).zip(given.clone());
-        Records::open_file(&path).unwrap().add(records);
+        Records::open_file(&path).add(records);
         let whole = std::fs::read(&path).unwrap();
         for cut in whole.len() - HEADER - given[2].len()..whole.len() {
             std::fs::write(&path, &whole[..cut]).unwrap();
             // The second time, another record follows.
             for number in 3..5 {
-                let mut records = Records::open_file(&path).unwrap();
+                let mut records = Records::open_file(&path);
                 assert_eq!(records.get(&key(0)), Some(&given[0][..]));
                 assert_eq!(records.get(&key(1)), Some(&given[1][..]));
                 assert_eq!(records.get(&key(2)), None, "cut at {cut}");
                 records.add([(key(number), vec![number])]);
                 assert_eq!(records.get(&key(3)), Some(&[3][..]));
             }
+        }
+    }
+
+    #[test]
+    fn a_record_that_another_writer_left_incomplete_is_not_completed_by_the_next_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("records");
+        let torn = Digest::of(b"torn");
+        let intact = Digest::of(b"intact");
+        let mut survivor = Records::open_file(&path);
+        Records::open_file(&path).add([(torn, vec![1; 100])]);
+        File::options().write(true).open(&path).unwrap().set_len(HEADER as u64 + 50).unwrap();
+        survivor.add([(intact, vec![2; 100])]);
+        let records = Records::open_file(&path);
+        assert_eq!(records.get(&torn), None);
+        assert_eq!(records.get(&intact), Some(&[2; 100][..]));
+    }
+
+    #[test]
+    fn a_damaged_byte_costs_only_its_own_record() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("records");
+        let key = |number: u8| Digest::of(&[number]);
+        Records::open_file(&path).add((0..3).map(|number| (key(number), vec![number; 8])));
+        let whole = std::fs::read(&path).unwrap();
+        for offset in whole.len() / 3..2 * whole.len() / 3 {
+            let mut damaged = whole.clone();
+            damaged[offset] ^= 1;
+            std::fs::write(&path, damaged).unwrap();
+            let records = Records::open_file(&path);
+            let found = [0, 1, 2].map(|number| records.get(&key(number)));
+            assert_eq!(found, [Some(&[0; 8][..]), None, Some(&[2; 8][..])], "byte {offset}");
         }
     }
 

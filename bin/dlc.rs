@@ -7,14 +7,14 @@ use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Parser;
 use dlc::client::{Client, ClientError, atomic_file};
 use dlc::config::{self, KeyArgument};
 use dlc::console::command::Command;
 use dlc::console::images::keywords::{self, Place};
-use dlc::console::temporary_node::{self, TemporaryNode};
+use dlc::console::temporary_node::TemporaryNode;
 use dlc::console::{Answer, Caller, members, run, stdin};
 use dlc::signals;
 use dlc::terminal::{notice, plain, print};
@@ -29,8 +29,6 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const KEY_INTERVAL: Duration = Duration::from_secs(1);
 /// Exists where a node is installed.
 const INSTALLED: &str = "/etc/dlc/node.conf";
-/// A second machine is worth its setup if the work takes this long.
-const MINUTES_LONG: u64 = 2;
 
 /// Runs one command on a running node of the cluster
 #[derive(Parser)]
@@ -70,7 +68,6 @@ fn main() -> ExitCode {
     {
         return end(keywords::remove(&classify.output.paths), arguments.json);
     }
-    let started = Instant::now();
     let (mut client, node) = match connect(&arguments) {
         Ok(connected) => connected,
         Err(why) => return fail(2, &why),
@@ -93,13 +90,6 @@ fn main() -> ExitCode {
     if node.is_some() && result.as_ref().is_err_and(ClientError::is_node_gone) {
         let why = "the node for this command has ended, perhaps because memory was short: run the same command again to continue";
         return fail(1, why);
-    }
-    if node.is_some()
-        && !is_page
-        && !Path::new(INSTALLED).exists()
-        && !matches!(result, Err(ClientError::Interrupted))
-    {
-        recommend_a_second_machine(started.elapsed());
     }
     end(result, arguments.json)
 }
@@ -158,7 +148,10 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
         (None, Err(_)) => None,
     };
     let has_no_cluster = arguments.key.cluster_key.is_none() && !Path::new(INSTALLED).exists();
-    let alone = || TemporaryNode::use_one().map(|(node, client)| (client, Some(node)));
+    let alone = || match TemporaryNode::start() {
+        Ok((node, client)) => Ok((client, Some(node))),
+        Err(error) => Err(error.to_string()),
+    };
     match (running, keyring) {
         (Some(addr), Ok(keyring)) => {
             let mut client = Client::new(addr, keyring);
@@ -168,8 +161,10 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
             }
             Ok((client, None))
         }
-        (None, Ok(_) | Err(KeyError::Missing(_) | KeyError::NoHome))
-            if has_no_cluster && arguments.command.works_alone() =>
+        (None, keyring)
+            if has_no_cluster
+                && arguments.command.works_alone()
+                && keyring.as_ref().err().is_none_or(KeyError::is_absent) =>
         {
             alone()
         }
@@ -188,18 +183,6 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
 fn lacks_coordinator(client: &mut Client) -> bool {
     let reply = client.request(ReadRequest::Kept);
     matches!(reply, Err(ClientError::Refused(Refusal::NoQuorum(_) | Refusal::Joining(_))))
-}
-
-/// Says what another machine would change, if that is worth the trouble.
-fn recommend_a_second_machine(time: Duration) {
-    let minutes = time.as_secs() / 60;
-    if minutes >= MINUTES_LONG {
-        notice(&format!(
-            "This took {minutes} minutes. With a second machine like this one, it would have taken about {}: see {}",
-            minutes.div_ceil(2),
-            temporary_node::home().join("README.md").display()
-        ));
-    }
 }
 
 /// Data directories of this machine's nodes: those under `run`, by name, the one beside the programs, which `make dist` packs

@@ -1,20 +1,17 @@
 //! `node`: one member of the cluster.
 
-use std::fs::File;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::sync::LazyLock;
 
-use anyhow::Context as _;
 use clap::Parser;
 use dlc::client::{Client, atomic_file};
 use dlc::config::{HttpOption, NodeArguments};
-use dlc::console::{api, stdin};
+use dlc::console::{api, stdin, temporary_node};
 use dlc::terminal;
-use dlc::threads::{Running, Stopper};
+use dlc::threads::Running;
 use dlc::types::NodeId;
 use dlc::wire::secure::Keyring;
 use dlc::{http, threads};
@@ -38,6 +35,9 @@ fn main() -> ExitCode {
             1
         }
     };
+    if arguments.temporary {
+        temporary_node::remove_directory(&arguments.data_directory());
+    }
     let _ = std::io::stdout().flush();
     threads::exit(status)
 }
@@ -56,13 +56,11 @@ fn run(arguments: &NodeArguments) -> anyhow::Result<()> {
     let addr = running.addr();
     running.set_encoder(risky::encoder(&arguments.models));
     start_web(arguments, keyring.clone(), &running);
-    if let Some(users) = &arguments.while_locked {
-        stop_without_users(users, running.stopper())?;
-    }
+    let is_temporary = arguments.temporary;
     let (stopper, joining) = (running.stopper(), arguments.join);
     // Nobody waits for this thread to end, because it may be waiting for input.
     std::thread::Builder::new().name("console".into()).spawn(move || {
-        if stdin::run_stdin(addr, keyring, joining) == stdin::End::Interrupted {
+        if stdin::run_stdin(addr, keyring, joining) == stdin::End::Interrupted || is_temporary {
             stopper.stop();
         }
     })?;
@@ -70,10 +68,6 @@ fn run(arguments: &NodeArguments) -> anyhow::Result<()> {
     // The console may have been in the middle of a download.
     atomic_file::remove_unfinished();
     terminal::end_line();
-    if arguments.while_locked.is_some() {
-        // What stays is removed before the next node starts there.
-        let _ = std::fs::remove_dir_all(arguments.data_directory());
-    }
     match ended? {
         Some((name, holder)) => Err(start_again(arguments, &name, holder, listen)),
         None => Ok(()),
@@ -90,7 +84,7 @@ fn start_web(arguments: &NodeArguments, keyring: Keyring, running: &Running) {
     let client = Client::inside(running.addr(), keyring, running.handle.clone());
     let (photos, outside) = (arguments.photos.clone(), running.outside());
     let web = LazyLock::new(move || http::start(at, outside, client, api::answer, photos));
-    if arguments.while_locked.is_none() {
+    if !arguments.temporary {
         match &*web {
             Ok(web) => eprintln!("dashboard {}", web.dashboard(&arguments.token_file())),
             // The node works without it.
@@ -99,20 +93,6 @@ fn start_web(arguments: &NodeArguments, keyring: Keyring, running: &Running) {
     }
     let page = move |wish, to| web.as_ref().map_err(String::clone)?.page(wish, to);
     running.set_page(Box::new(page));
-}
-
-/// Stops the node when no other process holds a lock on the file `users`.
-fn stop_without_users(users: &Path, stopper: Stopper) -> anyhow::Result<()> {
-    let users = File::open(users).with_context(|| users.display().to_string())?;
-    let wait = move || {
-        // After an error, nobody would ever stop the node.
-        let _ = users.lock();
-        stopper.stop();
-        // A command that comes now waits until this process has ended.
-        std::mem::forget(users);
-    };
-    let thread = std::thread::Builder::new().name("users".into());
-    Ok(thread.spawn(wait).map(drop)?)
 }
 
 /// The live node at `holder` has this node's identity. Replaces this process by that of a new node, on the same port. Returns only

@@ -77,9 +77,10 @@ pub struct NodeArguments {
     /// Duty cycle, in percent, of each repair thread while this node runs inference
     #[arg(long, value_name = "PERCENT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub repair_share: u32,
-    /// Stop when nobody else holds a lock on this file, and remove the data directory. `dlc` starts such a node for itself
-    #[arg(long, value_name = "FILE", hide = true)]
-    pub while_locked: Option<PathBuf>,
+    /// Stop at the end of standard input, and remove the data directory. `dlc` starts such a node
+    /// for a single command
+    #[arg(long, hide = true)]
+    pub temporary: bool,
     #[command(flatten)]
     pub key: KeyArgument,
 }

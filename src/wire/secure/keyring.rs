@@ -62,6 +62,18 @@ pub enum KeyError {
     Length { path: PathBuf, found: usize },
 }
 
+impl KeyError {
+    /// Whether there is no key file at all, as opposed to an unusable one. That includes a home
+    /// directory that cannot be entered.
+    pub fn is_absent(&self) -> bool {
+        match self {
+            KeyError::NoHome | KeyError::Missing(_) => true,
+            KeyError::Io { path, .. } => !path.exists(),
+            KeyError::Exposed(_) | KeyError::Length { .. } => false,
+        }
+    }
+}
+
 /// The keys of the cluster. All clones share them.
 #[derive(Clone, Debug)]
 pub struct Keyring(Arc<Shared>);

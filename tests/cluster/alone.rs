@@ -3,33 +3,71 @@
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::digits::{Split, write_digits};
 use test_support::{Browser, TIMEOUT, executable, wait_until};
 
-/// `dlc` for a user whose home is `home`.
+/// `dlc` for a user whose home is `home`, which is also the working directory and `TMPDIR`.
 fn dlc(home: &Path, words: &[&str]) -> Command {
     let mut command = Command::new(executable("dlc"));
-    command.args(words).current_dir(home).env("HOME", home);
-    for other in ["XDG_CACHE_HOME", "XDG_CONFIG_HOME", "DLC_NODE"] {
+    command.args(words).current_dir(home).env("HOME", home).env("TMPDIR", home);
+    for other in ["XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "DLC_NODE"] {
         command.env_remove(other);
     }
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
-/// How many nodes of this user run.
-fn nodes(home: &Path) -> usize {
-    let processes = std::fs::read_dir("/proc").unwrap().flatten();
-    let commands = processes.filter_map(|it| std::fs::read(it.path().join("cmdline")).ok());
-    let home = home.display().to_string();
-    let is_node = |command: &Vec<u8>| {
-        let command = String::from_utf8_lossy(command);
-        command.contains("--while-locked") && command.contains(&home)
+/// The running nodes whose data directories are below `home`.
+fn nodes(home: &Path) -> Vec<Pid> {
+    let option = format!("--data-dir\0{}", home.display());
+    let node = |process: std::fs::DirEntry| {
+        let pid = Pid::from_raw(process.file_name().to_str()?.parse().ok()?)?;
+        let command = std::fs::read(process.path().join("cmdline")).ok()?;
+        text(&command).contains(&option).then_some(pid)
     };
-    commands.filter(is_node).count()
+    std::fs::read_dir("/proc").unwrap().flatten().filter_map(node).collect()
+}
+
+/// The number of data directories of temporary nodes.
+fn directories(home: &Path) -> usize {
+    let names = std::fs::read_dir(home).unwrap().map(|entry| entry.unwrap().file_name());
+    names.filter(|name| name.to_string_lossy().starts_with("dlc-node-")).count()
+}
+
+/// A running `dlc page`, which keeps its node until it gets a signal.
+struct PageCommand {
+    command: Child,
+    node: Pid,
+    addr: String,
+}
+
+impl PageCommand {
+    fn start(home: &Path) -> PageCommand {
+        let others = nodes(home);
+        let mut command = dlc(home, &["page"]).spawn().unwrap();
+        let lines = BufReader::new(command.stdout.as_mut().unwrap()).lines();
+        let url = lines.map_while(Result::ok).find(|it| it.contains("://")).unwrap();
+        let addr = url.split('/').nth(2).unwrap().into();
+        let Some(node) = nodes(home).into_iter().find(|node| !others.contains(node)) else {
+            let _ = command.kill().and_then(|()| command.wait());
+            panic!("the command has no node of its own");
+        };
+        PageCommand { command, node, addr }
+    }
+
+    fn end(&mut self, signal: Signal) -> ExitStatus {
+        kill_process(Pid::from_child(&self.command), signal).unwrap();
+        self.command.wait().unwrap()
+    }
+}
+
+impl Drop for PageCommand {
+    fn drop(&mut self) {
+        let _ = self.command.kill().and_then(|()| self.command.wait());
+    }
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -46,47 +84,72 @@ fn one_command_is_enough_and_nothing_is_left_running() {
     std::fs::create_dir(home.join("few")).unwrap();
     std::fs::copy(home.join("digits/digit0.png"), home.join("few/seven.png")).unwrap();
     let classify = |folder| dlc(home, &["classify", "--model", "lenet", folder]).spawn().unwrap();
-    // Commands at the same time share a node, whichever ends first.
-    let commands = ["digits", "few", "few"].map(classify);
+    let commands = ["digits", "few"].map(classify);
     let outputs = commands.map(|command| command.wait_with_output().unwrap());
-    assert_eq!(nodes(home), 0);
+    assert_eq!((nodes(home).len(), directories(home)), (0, 0));
     let rows = outputs.each_ref().map(|output| {
         assert!(output.status.success(), "{output:?}");
         text(&output.stdout).lines().count()
     });
-    assert_eq!(rows, [2001, 2, 2]);
+    assert_eq!(rows, [2001, 2]);
     assert!(text(&outputs[1].stdout).contains("few/seven.png,7,"));
-    let starts = |output: &Output| text(&output.stderr).matches("starting a node").count();
-    assert_eq!(outputs.iter().map(starts).sum::<usize>(), 1, "{outputs:?}");
-    let folders = std::fs::read_dir(home.join(".cache/dlc/node")).unwrap();
-    let folders = folders.filter(|it| it.as_ref().unwrap().path().is_dir());
-    assert_eq!(folders.count(), 0, "its data are gone");
 
-    // The answers are kept, so other images are needed.
+    // The results are cached, so other images are needed.
     write_digits(&home.join("digits"), Split::Test, 10_000).unwrap();
-    for signal in [Signal::INT, Signal::KILL] {
-        let command = classify("digits");
-        wait_until("a node runs", TIMEOUT, || nodes(home) == 1);
-        kill_process(Pid::from_child(&command), signal).unwrap();
-        let output = command.wait_with_output().unwrap();
-        let status = (signal == Signal::INT).then_some(130);
-        assert_eq!(output.status.code(), status, "{output:?}");
-        wait_until("the node has ended", TIMEOUT, || nodes(home) == 0);
-    }
+    let command = classify("digits");
+    wait_until("a node runs", TIMEOUT, || nodes(home).len() == 1);
+    kill_process(Pid::from_child(&command), Signal::INT).unwrap();
+    let output = command.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(130), "{output:?}");
+    wait_until("the node has ended", TIMEOUT, || nodes(home).is_empty() && directories(home) == 0);
 }
 
 #[test]
-fn a_page_needs_no_cluster() {
+fn a_killed_command_leaves_nothing_behind_and_does_not_affect_others() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
-    let mut command = dlc(home, &["page"]).spawn().unwrap();
-    let lines = BufReader::new(command.stdout.take().unwrap()).lines();
-    let url = lines.map_while(Result::ok).find(|it| it.contains("://"));
-    let addr = url.as_deref().and_then(|url| url.split('/').nth(2));
-    TcpStream::connect(addr.unwrap()).unwrap();
-    kill_process(Pid::from_child(&command), Signal::INT).unwrap();
-    assert!(command.wait().unwrap().success());
-    assert_eq!(nodes(home), 0);
+    let [mut first, mut second, mut survivor] = [(); 3].map(|()| PageCommand::start(home));
+    assert_eq!(directories(home), 3);
+
+    // A node outlives its command only to remove its directory.
+    first.end(Signal::KILL);
+    wait_until("its node has ended", TIMEOUT, || !nodes(home).contains(&first.node));
+    assert_eq!(directories(home), 2);
+
+    // As a batch system ends a job: neither process can clean up, so the next command does.
+    kill_process(Pid::from_child(&second.command), Signal::STOP).unwrap();
+    kill_process(second.node, Signal::KILL).unwrap();
+    second.end(Signal::KILL);
+    wait_until("its node has ended", TIMEOUT, || !nodes(home).contains(&second.node));
+    assert_eq!(directories(home), 2);
+    let output = dlc(home, &["models"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(directories(home), 1);
+
+    TcpStream::connect(&survivor.addr).unwrap();
+    assert!(survivor.end(Signal::INT).success());
+    assert_eq!((nodes(home).len(), directories(home)), (0, 0));
+}
+
+#[test]
+fn classify_works_without_a_usable_home_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    if write_digits(&dir.join("digits"), Split::Test, 3).is_none() {
+        return;
+    }
+    // Not even root can create a directory below these two.
+    for home in [None, Some("/proc/nonexistent"), Some("/dev/null")] {
+        let mut command = dlc(dir, &["classify", "--model", "lenet", "digits"]);
+        match home {
+            Some(home) => command.env("HOME", home),
+            None => command.env_remove("HOME"),
+        };
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{home:?}: {output:?}");
+        assert_eq!(text(&output.stdout).lines().count(), 4, "{output:?}");
+        assert_eq!(text(&output.stderr).matches("not cached").count(), 1, "{output:?}");
+    }
 }
 
 #[test]
@@ -149,6 +212,6 @@ fn a_node_that_was_named_is_not_replaced() {
     ] {
         let output = dlc(home.path(), words).output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{output:?}");
-        assert!(!home.path().join(".cache").exists(), "{words:?}");
+        assert!(!text(&output.stderr).contains("starting a node"), "{output:?}");
     }
 }

@@ -342,7 +342,7 @@ fn is_kept(old: &Value, new: &Value) -> bool {
             others.all(|(name, value)| is_kept(value, &new[name]))
         }
         (Value::Array(old), new) => old.iter().all(|it| is_kept(it, new)),
-        (old, Value::Array(new)) => new.contains(old) || old == "tulip",
+        (old, Value::Array(new)) => new.contains(old),
         (old, new) => old == new,
     }
 }

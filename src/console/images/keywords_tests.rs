@@ -337,8 +337,7 @@ fn random_changes_make_no_file_worse() {
 fn is_kept(old: &Value, new: &Value) -> bool {
     match (old, new) {
         (Value::Object(old), new) => {
-            let mut others =
-                old.iter().filter(|it| !it.0.contains("dlc") && it.0 != "Classification");
+            let mut others = old.iter().filter(|it| !it.0.contains("dlc"));
             others.all(|(name, value)| is_kept(value, &new[name]))
         }
         (Value::Array(old), new) => old.iter().all(|it| is_kept(it, new)),

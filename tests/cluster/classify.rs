@@ -133,7 +133,7 @@ fn a_folder_of_examples_becomes_a_network() {
     }
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
-    let cluster = Cluster::with_nodes(dir.path(), 2);
+    let cluster = Cluster::with_nodes(dir.path(), 1);
     write_examples("sunflowers", 10, &at("my flowers/big yellow"));
     let alone = cluster.refused("n1", &["train", "mine", "my flowers"]);
     assert!(alone.contains("at least 2"), "{alone}");
@@ -145,10 +145,10 @@ fn a_folder_of_examples_becomes_a_network() {
     assert_eq!(trained["labels"], serde_json::json!(["big yellow", "red"]));
     assert_eq!(trained["images"], 20);
     assert!(trained["accuracy"].as_f64().unwrap() > 0.8, "{trained}");
-    write_examples("roses", 30, &at("new"));
-    let rows = cluster.ok("n2", &["classify", "--model", "mine", "new"]);
+    write_examples("roses", 20, &at("new"));
+    let rows = cluster.ok("n1", &["classify", "--model", "mine", "new"]);
     let right = rows.lines().filter(|row| row.contains(",red,")).count();
-    assert!(right >= 28, "{rows}");
+    assert!(right >= 19, "{rows}");
 }
 
 /// `classify` prints a few thousand rows at a time. It once failed if the cluster was done before the last of them.

@@ -99,8 +99,8 @@ fn a_network_that_passes_its_trial_and_fails_later_costs_only_those_images() {
             assert_eq!(labels, ["0", "1", "", "2", "3"], "{output:?}");
             assert!(output.status == 3 && rows[2].contains(reason), "{output:?}");
         }
-        // This job would take half an hour. It does not keep another one waiting.
-        cluster.ok("n1", &["upload_data", "white.png", "2000"]);
+        // This job would take many minutes. It does not keep another one waiting.
+        cluster.ok("n1", &["upload_data", "white.png", "500"]);
         cluster.ok("n1", &["infer", "endless", "white.png", "100"]);
         std::fs::write(dir.join("good.onnx"), columns(3, 4)).unwrap();
         cluster.ok("n1", &["classify", "--model", "good.onnx", "bars"]);

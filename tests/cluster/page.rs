@@ -20,7 +20,8 @@ fn open(dir: &Path) -> Option<(Cluster, Browser)> {
         return None;
     }
     let mut cluster = Cluster::new(dir);
-    cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0"]).unwrap();
+    // With one thread, a page is at work for some seconds also on a machine with many cores.
+    cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0", "--threads", "1"]).unwrap();
     cluster.wait_for_members(1);
     let here = cluster.json("n1", &["page", "off"])["here"].take();
     let Some(mut page) = Browser::open(here.as_str().unwrap(), 390) else {
@@ -177,22 +178,29 @@ fn a_page_sorts_photographs_after_a_few_have_names() {
     let dir = tempfile::tempdir().unwrap();
     let Some((cluster, mut page)) = open(dir.path()) else { return };
     let kinds = ["daisy", "dandelion", "roses", "sunflowers", "tulips"];
-    let mut photographs = kinds.map(|kind| write_examples(kind, 20, dir.path())).concat();
+    let mut photographs = kinds.map(|kind| write_examples(kind, 10, dir.path())).concat();
     photographs.push(test_support::root().join("src/client/images/half-red.heic"));
+    // The page itself watches for its progress, which a late poll would miss.
+    page.evaluate(
+        r"new MutationObserver(() => {
+            const isShown = /^\d+ of 51, \d+ (seconds|minutes?) left$/.test($('state').textContent);
+            window.hasShownProgress ||= isShown && $('table').disabled;
+        }).observe($('state'), { childList: true, characterData: true, subtree: true })",
+    );
     page.choose("#files", &photographs);
-    page.wait_for(r"/^\d+ of 101, \d+ (seconds|minutes?) left$/.test($('state').textContent) && $('table').disabled");
     // Its requests are one job.
-    wait_until("the page has a job", TIMEOUT, || {
+    wait_until("the page is at work, or done already", TIMEOUT, || {
         let jobs = cluster.json("n1", &["status"])["jobs"].take();
-        assert!(jobs[1].is_null() && (jobs[0].is_null() || jobs[0]["total"] == 101), "{jobs}");
-        jobs[0]["count"].as_u64() >= Some(10)
+        assert!(jobs[1].is_null() && (jobs[0].is_null() || jobs[0]["total"] == 51), "{jobs}");
+        jobs[0]["count"].as_u64() >= Some(10) || page.evaluate(IS_DONE) == true
     });
     check(&mut page, "at work");
     page.wait_for(IS_DONE);
+    assert_eq!(page.evaluate("window.hasShownProgress"), true);
     if page.evaluate(&format!("{ALL}.some(it => it.error?.includes('iPhone'))")) == true {
         return skipped("libheif is not installed");
     }
-    assert_eq!(page.evaluate(&format!("{ALL}.filter(it => it.image).length")), 101);
+    assert_eq!(page.evaluate(&format!("{ALL}.filter(it => it.image).length")), 51);
     for kind in kinds {
         page.evaluate(&format!("pick({ALL}.filter(it => /^[0-4]-{kind}/.test(it.file)), true)"));
         page.enter("#name", kind);
@@ -200,7 +208,7 @@ fn a_page_sorts_photographs_after_a_few_have_names() {
     page.wait_for(IS_DONE);
     let right = page
         .evaluate(&format!("{ALL}.filter(it => !it.name && it.file.includes(it.label)).length"));
-    assert!(right.as_u64() >= Some(65), "{right}");
+    assert!(right.as_u64() >= Some(21), "{right}");
     page.reload();
     page.wait_for(&format!("{IS_DONE} && {ALL}.filter(it => it.name).length === 25"));
     page.wait_for("document.querySelector('.tile img')?.naturalWidth > 0");

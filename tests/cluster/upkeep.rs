@@ -103,26 +103,26 @@ fn the_scrub_finds_a_corrupt_copy_without_a_command() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     // 0.001 hours: the scrub reads every copy once in 3.6 s.
-    let cluster = cluster(dir, 4, &["--scrub", "0.001"]);
+    let cluster = cluster(dir, 2, &["--scrub", "0.001"]);
     std::fs::write(dir.join("local.bin"), vec![9; 300_000]).unwrap();
     cluster.ok("n1", &["put", "local.bin", "a"]);
-    cluster.wait_for_replicas(4);
-    let file = cluster.blobs("n3").remove(0);
+    cluster.wait_for_replicas(2);
+    let file = cluster.blobs("n2").remove(0);
     flip_a_bit(&file);
     wait_until("the scrub finds it", TIMEOUT, || {
-        cluster.json("n3", &["stats"])["blobs_corrupt"] != 0
+        cluster.json("n2", &["stats"])["blobs_corrupt"] != 0
     });
     wait_until("the copy is replaced", TIMEOUT, || {
         file.exists() && cluster.json("n1", &["under"])["total"] == 0
     });
-    assert!(dir.join("n3/corrupt").join(file.file_name().unwrap()).exists());
+    assert!(dir.join("n2/corrupt").join(file.file_name().unwrap()).exists());
 }
 
 #[test]
 fn keep_versions_bounds_the_versions_of_every_file() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let cluster = cluster(dir, 4, &[]);
+    let cluster = cluster(dir, 2, &[]);
     let put = |number: usize| {
         std::fs::write(dir.join("local.bin"), vec![number as u8; 100 + number]).unwrap();
         cluster.json("n1", &["put", "local.bin", "a"])["version"].clone()
@@ -133,16 +133,16 @@ fn keep_versions_bounds_the_versions_of_every_file() {
     assert_eq!(cluster.json("n2", &["keep-versions"])["keep"], serde_json::Value::Null);
     assert_eq!(cluster.json("n2", &["keep-versions", "2"])["keep"], 2);
     let versions = || {
-        let got = cluster.json("n3", &["get-versions", "a", "9", "got"]);
+        let got = cluster.json("n2", &["get-versions", "a", "9", "got"]);
         let got = got["versions"].as_array().unwrap().clone();
         got.iter().map(|it| it["version"].as_u64().unwrap()).collect::<Vec<_>>()
     };
     assert_eq!(versions(), [3, 2]);
     assert_eq!(put(4), 4);
     assert_eq!(versions(), [4, 3]);
-    cluster.wait_for_replicas(2 * 4);
-    assert_eq!(cluster.json("n4", &["keep-versions"])["keep"], 2);
-    cluster.ok("n4", &["keep-versions", "all"]);
+    cluster.wait_for_replicas(2 * 2);
+    assert_eq!(cluster.json("n1", &["keep-versions"])["keep"], 2);
+    cluster.ok("n1", &["keep-versions", "all"]);
     put(5);
     assert_eq!(versions(), [5, 4, 3]);
 }

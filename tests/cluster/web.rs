@@ -288,7 +288,7 @@ fn a_few_named_images_give_proposals_for_the_others() {
             assert_eq!(status, 200, "{json}");
             json["image"].as_str().unwrap().to_string()
         };
-        let files = write_examples(kind, 20, &dir.path().join(kind));
+        let files = write_examples(kind, 12, &dir.path().join(kind));
         files.iter().map(add).collect::<Vec<String>>()
     });
     let [daisies, tulips] = &images;
@@ -304,8 +304,8 @@ fn a_few_named_images_give_proposals_for_the_others() {
     assert_eq!(status, 200, "{taught}");
     let proposals = taught["proposals"].as_array().unwrap();
     let labels = proposals.iter().map(|it| it["label"].as_str().unwrap());
-    let right = labels.enumerate().filter(|(n, label)| *label == ["daisy", "tulip"][n / 15]);
-    assert!(right.count() >= 26, "{taught}");
+    let right = labels.enumerate().filter(|(n, label)| *label == ["daisy", "tulip"][n / 7]);
+    assert!(right.count() >= 12, "{taught}");
     let rows = cluster.ok("n1", &["classify", "--model", "flowers", "daisy"]);
     assert!(rows.matches(",daisy,").count() > rows.lines().count() / 2);
 

@@ -13,12 +13,11 @@ BIN := $(or $(CARGO_TARGET_DIR),target)/release
 # Everything uses one profile and one lock file, so that nothing is compiled twice.
 FLAGS := --release --locked
 TRAIN := $(CARGO) run --quiet $(FLAGS) --bin train --
-SEAL := cd models && sha256sum *.safetensors >SHA256SUMS
 # The demo and the tests on real processes start the executables in this folder.
 export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist libtorch data data-flowers models \
-	test cluster-test sim sim-planted fuzz lint train-lenet \
+	test cluster-test sim sim-planted fuzz lint train-lenet train-resnet50 \
 	bench bench-models bench-jobs bench-sdfs bench-network bench-takeover bench-membership
 
 help: ## lists the targets
@@ -53,9 +52,8 @@ data: ## downloads MNIST, and photographs if possible (232 MB), into data/; FLOW
 data-flowers: ## like `data`, for the flowers only; fails if they cannot be downloaded
 	@FLOWERS="$(FLOWERS)" data/fetch.sh flowers
 
-models: ## downloads the networks that are not included (930 MB) if possible, and verifies the weights in models/
+models: ## downloads ResNet-50 and SigLIP (920 MB) from the Hugging Face hub if possible, and verifies models/
 	@models/fetch.sh
-	@models/verify.sh
 
 # The tests on real processes mostly wait.
 test cluster-test: export RUST_TEST_THREADS := $(shell echo $$((2 * $$(nproc))))
@@ -83,21 +81,28 @@ lint: libtorch ## checks format, clippy, and licences, sources and advisories of
 
 train-lenet: libtorch data ## trains LeNet on MNIST, in minutes; DATA=data/mnist, EPOCHS=
 	@$(TRAIN) lenet --data $(or $(DATA),data/mnist) $(if $(EPOCHS),--epochs $(EPOCHS)) $(ARGS)
-	@$(SEAL)
+	@cd models && sha256sum lenet.safetensors >SHA256SUMS
+
+train-resnet50: build data-flowers ## trains the flowers head of ResNet-50 on a local cluster, in minutes; FLOWERS=DIR
+	@models/fetch.sh resnet50
+	@models/train-resnet50.sh $(BIN)
 
 bench: bench-models bench-jobs bench-sdfs bench-network bench-takeover bench-membership ## runs all benchmarks
 
 bench-models: libtorch models ## inference speed, for ONNX files compared with ONNX Runtime and OpenVINO (if pip can install them); MODEL=lenet
+	@tests/bench/resnet18.sh
 	@$(CARGO) build --quiet $(FLAGS) --example bench-models
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-models -- $(MODEL)
 
 bench-jobs: build models data ## jobs on one node, compared with the same work without a cluster, and many jobs; PARTS= (many photographs words first-question second-question page lenet resnet50), NODES=, BATCHES=, ROUNDS=
+	@tests/bench/resnet18.sh
 	@PEERS_PYTHON="$$(tests/bench/peers.sh)" $(CARGO) run --quiet $(FLAGS) --example bench-jobs -- $(PARTS)
 
 bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files sparse small planner repair beside), ROUNDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-sdfs -- $(PARTS)
 
 bench-network: build models ## SDFS between hosts with links of 1 Gbit; PARTS= (put many classify killed frozen), ROUNDS= (needs root and tc)
+	@tests/bench/resnet18.sh
 	@$(CARGO) run --quiet $(FLAGS) --example bench-network
 
 bench-takeover: build models data ## time to recover after the coordinator of seven nodes fails while jobs run; ROUNDS=, KINDS=

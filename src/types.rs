@@ -3,6 +3,8 @@
 //! Decides: how these values are ordered and printed, and which names are valid. Leaves to
 //! others: when the values change.
 
+mod model_names;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -15,6 +17,8 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng as _, SeedableRng};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
+
+pub use self::model_names::{ModelFile, ModelName};
 
 /// How many copies of each file SDFS keeps. Fewer only while fewer members are live.
 pub const REPLICAS: usize = 4;
@@ -285,6 +289,19 @@ pub enum NameError {
          without control characters"
     )]
     File(String),
+    #[error(
+        "{0:?} is not a valid model name: use 1 to 63 of the characters A-Z a-z 0-9 . _ -, \
+         not starting with a dot or a dash"
+    )]
+    Model(String),
+    #[error("{alias:?} is an alias of {model}: choose another name")]
+    ModelAlias { alias: &'static str, model: &'static str },
+    #[error("{0:?} is the name of a built-in model: choose another one")]
+    BuiltinModel(String),
+    #[error("{0:?} looks like the name of a file: leave out .onnx")]
+    ModelLikeFile(String),
+    #[error("{0:?} is not the plain name of a file in the model directory")]
+    ModelFile(String),
 }
 
 /// Identifies a data directory. It is drawn at random when the directory is created, so a node

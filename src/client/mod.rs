@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use crate::signals::Interrupted;
 use crate::store::upload::ATTEMPTS_MAX;
-use crate::types::{NameError, RequestId};
+use crate::types::{ModelName, NameError, RequestId};
 use crate::wire::client::{Handle, NodeRequest, Refusal, Reply, Request, Role};
 use crate::wire::peer::{Change, Purpose};
 use crate::wire::secure::{Channel, Keyring};
@@ -60,6 +60,9 @@ pub enum ClientError {
          on both"
     )]
     UnexpectedReply { addr: SocketAddr },
+    /// A model in the node's model directory has an invalid manifest, or lacks its weights.
+    #[error("cannot publish {name}: {problem}")]
+    IncompleteModel { name: ModelName, problem: String },
     /// `classify` has written all rows, but not every image has a label.
     #[error("{errors} of {images} images have no label: their rows say why")]
     ErrorRows { errors: usize, images: usize },

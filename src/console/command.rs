@@ -84,13 +84,16 @@ pub enum Command {
     Under,
     /// Check every copy on every node, and replace corrupt ones
     Fsck,
-    /// Publish this node's networks, or train one for your classes
+    /// Publish LeNet and ResNet-50, or train a model for your classes
     #[command(after_help = "Example: train pets ~/pets")]
     Train {
-        /// The network to publish or to train [default: publish all in the node's model folder]
+        /// The model to publish or to train [default: publish lenet and resnet50]
         name: Option<String>,
-        /// Train a network with one class for each subfolder of FOLDER
+        /// Train a linear probe with one class for each subdirectory of FOLDER
         folder: Option<String>,
+        /// The model whose embeddings the probe classifies [default: siglip]
+        #[arg(long, value_name = "BACKBONE", requires = "folder")]
+        model: Option<String>,
     },
     /// List the published networks, or remove one
     #[command(after_help = "Example: models remove pets")]
@@ -101,7 +104,7 @@ pub enum Command {
     /// Start an inference job
     #[command(after_help = "Example: infer resnet50 cat.jpg 4")]
     Infer {
-        /// A published network, a file NAME.onnx, or OWNER/NAME on Hugging Face
+        /// The name of a model, a file NAME.onnx, or OWNER/NAME on Hugging Face
         model: String,
         /// cat.jpg means the SDFS files cat*.jpg
         #[arg(value_parser = dataset)]

@@ -41,11 +41,7 @@ pub fn infer(
     batch: u32,
     weight: u32,
 ) -> Result<Answer, ClientError> {
-    let model = if networks::is_elsewhere(model) {
-        networks::find(client, model)?.model.name
-    } else {
-        model.into()
-    };
+    let model = networks::find(client, model)?.model.name;
     let submit =
         JobCommand::Submit { model, dataset: dataset.into(), batch, weight, at: WallTime(0) };
     let job = ask!(client.change(submit), Reply::Submitted)?;

@@ -3,16 +3,30 @@
 use serde_json::json;
 
 use super::{Answer, answer, tables};
-use crate::client::networks::local::publish_local;
-use crate::client::networks::{self, local_manifests, published};
+use crate::client::networks::{self, local, local_manifests, published};
 use crate::client::{Client, ClientError};
+use crate::types::ModelName;
+use crate::wire::client::PublishedModel;
 
-/// Publishes the model `only` (a name or an alias), or all models.
+/// What `train` publishes without arguments. Other models are published on first use.
+const DEFAULT_MODELS: [&str; 2] = ["lenet", "resnet50"];
+
+/// Publishes the model `only` from the node's model directory, or LeNet and ResNet-50. One of these
+/// two is skipped if its files are missing.
 pub fn train(client: &mut Client, only: Option<&str>) -> Result<Answer, ClientError> {
-    let (published, skipped) = publish_local(client, only)?;
+    let names = only.map_or(DEFAULT_MODELS.to_vec(), |name| vec![name]);
+    let mut published = Vec::new();
+    let mut skipped = Vec::new();
+    for name in names {
+        match publish(client, &ModelName::resolve(name)?) {
+            Ok(model) => published.push(model),
+            Err(ClientError::IncompleteModel { name, problem }) => skipped.push((name, problem)),
+            Err(error) => return Err(error),
+        }
+    }
     if published.is_empty() {
-        let why = format!("this node does not have {}", only.unwrap_or("any model"));
-        return Err(ClientError::Other(why));
+        let (name, problem) = skipped.swap_remove(0);
+        return Err(ClientError::IncompleteModel { name, problem });
     }
     let mut text = String::from("Models are ready for inference");
     for (name, reason) in &skipped {
@@ -28,6 +42,16 @@ pub fn train(client: &mut Client, only: Option<&str>) -> Result<Answer, ClientEr
     )
 }
 
+fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, ClientError> {
+    local::publish(client, name)?.ok_or_else(|| ClientError::IncompleteModel {
+        name: name.clone(),
+        problem: format!(
+            "this node's model directory has no {name}.toml: run `make models`, or use \
+             `train {name} FOLDER` to train a model of your own"
+        ),
+    })
+}
+
 /// `models`: a table of the published networks.
 pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
     let models = published(client)?;
@@ -41,12 +65,13 @@ pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
             it.model.source.clone(),
         ]
     });
-    let is_published = |name: &String| models.iter().any(|it| it.model.name == *name);
+    let is_published = |name: &ModelName| models.iter().any(|it| it.model.name == name.as_str());
+    let removed = networks::removed(client)?;
     let kept = local_manifests::names().into_iter().filter(|name| !is_published(name));
-    let kept = kept.filter(|name| !networks::was_removed(client, name));
+    let kept = kept.filter(|name| !removed.contains(name));
     let kept = kept.map(|name| {
         let source = "you have trained it: its first use publishes it".into();
-        vec![name, String::new(), String::new(), String::new(), source]
+        vec![name.to_string(), String::new(), String::new(), String::new(), source]
     });
     let rows = rows.chain(kept);
     let table = tables::table(&["Name", "Labels", "MB", "Digest", "Source"], rows);
@@ -61,6 +86,7 @@ pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
 
 /// `models remove`.
 pub fn remove(client: &mut Client, name: &str) -> Result<Answer, ClientError> {
-    networks::remove(client, name)?;
+    let name = ModelName::resolve(name)?;
+    networks::remove(client, &name)?;
     answer(format!("{name} is removed. Jobs that have begun go on"), json!({ "removed": name }))
 }

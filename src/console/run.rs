@@ -56,7 +56,9 @@ pub fn run(
             download_data::download_data(client, dataset, dir)
         }
 
-        Command::Train { name: Some(name), folder: Some(folder) } => learn(client, name, folder),
+        Command::Train { name: Some(name), folder: Some(folder), model } => {
+            learn(client, name, folder, model.as_deref())
+        }
         Command::Train { name, .. } => networks::train(client, name.as_deref()),
         Command::Models { remove: None } => networks::list(client),
         Command::Models { remove: Some(ModelsCommand::Remove { name }) } => {

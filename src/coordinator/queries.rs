@@ -35,6 +35,7 @@ impl Coordinator {
             ReadRequest::UnderReplicated => Reply::UnderReplicated(self.under_replicated(ctx)),
             ReadRequest::Kept => Reply::Kept(catalog.kept()),
             ReadRequest::Models => Reply::Models(published_models(ctx)),
+            ReadRequest::RemovedModels => Reply::RemovedModels(jobs.removed_models().to_vec()),
             ReadRequest::Jobs => self.describe_jobs(ctx, None),
             ReadRequest::LateNodes => Reply::LateNodes(self.scheduler.late_nodes(ctx.now)),
             ReadRequest::Rows { job: id, from, count } => {

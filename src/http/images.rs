@@ -20,9 +20,9 @@ use crate::client::images::files::{self, Image};
 use crate::client::images::labels::{self, EASE, Labels, Word};
 use crate::client::networks::{self, WORDS};
 use crate::isolated::Isolated;
-use crate::models::manifest::{self, NOT_SURE};
+use crate::models::manifest::NOT_SURE;
 use crate::models::prepare::Format;
-use crate::types::Digest;
+use crate::types::{Digest, ModelName};
 use crate::wire::client::PublishedModel;
 use crate::wire::schedule::{Outcome, RANKING_MAX, Wanted};
 
@@ -112,9 +112,8 @@ impl Images {
         let top =
             top.ok_or_else(|| refuse(400, format!("top is a number from 1 to {RANKING_MAX}")))?;
         let name = parameter("model").unwrap_or(WORDS);
-        if manifest::check_name(manifest::resolve_alias(name)).is_err()
-            || networks::is_elsewhere(name)
-        {
+        // A request must not make this node read a file or download a repository.
+        if ModelName::resolve(name).is_err() || networks::is_file(name) {
             return Err(refuse(
                 400,
                 format!("{name:?} is not published: `dlc classify --model` does that"),

@@ -12,9 +12,10 @@ use super::images::{EXAMPLES_MAX, Examples};
 use super::message::{Refused, refuse};
 use crate::client::Client;
 use crate::client::images::labels::{self, Labels, Ranked, WORDS_MAX, Word};
-use crate::client::networks::{self, FEATURES, taught};
+use crate::client::networks::{self, FEATURES, probes};
 use crate::models::layer::Layer;
 use crate::models::manifest::{self, NOT_SURE};
+use crate::types::ModelName;
 use crate::wire::schedule::Outcome;
 
 /// Labels of a lesson, times its images. So a lesson takes seconds at most.
@@ -60,12 +61,12 @@ impl Lesson {
                 "these are too many photographs or names for a page: sort them in parts",
             ));
         }
-        let odd = self.words.iter().chain(self.labels.keys()).map(|it| manifest::check_label(it));
-        let odd: Result<(), _> =
-            odd.chain(self.name.as_deref().map(networks::check_name)).collect();
-        odd.map_err(|why| refuse(400, why))?;
-        match &self.name {
-            Some(name) if !self.replace && taught::is_taken(client, name)? => {
+        let mut labels = self.words.iter().chain(self.labels.keys());
+        labels
+            .try_for_each(|label| manifest::check_label(label))
+            .map_err(|why| refuse(400, why))?;
+        match &self.model_name()? {
+            Some(name) if !self.replace && probes::is_taken(client, name)? => {
                 let why = format!(
                     "a network has the name {name}: use another one, or send \"replace\": true"
                 );
@@ -73,6 +74,11 @@ impl Lesson {
             }
             _ => Ok(()),
         }
+    }
+
+    fn model_name(&self) -> Result<Option<ModelName>, Refused> {
+        let name = self.name.as_deref().map(ModelName::for_user_model).transpose();
+        name.map_err(|error| refuse(400, error.to_string()))
     }
 
     pub fn learn(&self, client: &mut Client, known: &Examples) -> Result<Value, Refused> {
@@ -104,10 +110,10 @@ impl Lesson {
             |(image, it)| json!({ "image": image, "label": best(it).0, "confidence": best(it).1 }),
         );
         let answer = json!({ "labels": labels, "proposals": proposals.collect::<Vec<_>>(), "model": self.name });
-        if let Some(name) = &self.name {
-            let (source, base) =
-                (format!("{}on a page", networks::TAUGHT), taught::find_base(client, name)?);
-            taught::publish(client, name, source, base, labels, layer)?;
+        if let Some(name) = &self.model_name()? {
+            let source = format!("{}on a page", networks::TAUGHT);
+            let backbone = probes::find_backbone(client, name, None)?;
+            probes::publish(client, name, source, backbone, labels, layer)?;
         }
         Ok(answer)
     }
@@ -138,7 +144,7 @@ fn train(client: &mut Client, known: &Examples, classes: &Classes, all: &[Outcom
         examples.flat_map(|(class, places)| places.iter().map(move |it| (class, all[*it].clone())));
     let (numbers, examples): (Vec<usize>, Vec<Outcome>) = examples.unzip();
     let labels: Vec<String> = classes.keys().cloned().collect();
-    let names = taught::read_names(client, &known.network, &labels, FEATURES);
+    let names = probes::embed_class_names(client, &known.network, &labels, FEATURES);
     known
         .labels
         .with_layer(labels, Layer::train(&labels::samples(&examples, FEATURES), &numbers, &names))

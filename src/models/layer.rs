@@ -27,26 +27,19 @@ pub struct Matrix {
     pub numbers: Vec<f32>,
 }
 
-/// A row in a manifest.
+/// A row in a manifest: little-endian 32-bit floats in Base64. Parsing them as decimal text would
+/// delay each command.
 #[derive(Serialize, Deserialize)]
-#[serde(untagged)]
-enum Row {
-    /// Little-endian 32-bit floats in Base64. As text, the numbers of the everyday words would delay each command.
-    Packed(String),
-    /// Earlier versions have written these.
-    Numbers(Vec<f32>),
-}
+#[serde(transparent)]
+struct Row(String);
 
 impl TryFrom<Vec<Row>> for Matrix {
     type Error = &'static str;
 
     fn try_from(rows: Vec<Row>) -> Result<Matrix, &'static str> {
-        let unpack = |row| match row {
-            Row::Numbers(numbers) => Ok(numbers),
-            Row::Packed(text) => {
-                let bytes = BASE64_STANDARD.decode(text).or(Err("a row is not Base64"))?;
-                Ok(bytes.as_chunks().0.iter().map(|it| f32::from_le_bytes(*it)).collect())
-            }
+        let unpack = |Row(text)| {
+            let bytes = BASE64_STANDARD.decode(text).or(Err("a row is not Base64"))?;
+            Ok(bytes.as_chunks().0.iter().map(|it| f32::from_le_bytes(*it)).collect())
         };
         rows.into_iter().map(unpack).collect::<Result<Vec<Vec<f32>>, Self::Error>>()?.try_into()
     }
@@ -55,7 +48,7 @@ impl TryFrom<Vec<Row>> for Matrix {
 impl From<Matrix> for Vec<Row> {
     fn from(matrix: Matrix) -> Vec<Row> {
         let bytes = |row| Vec::from_iter(matrix.row(row).iter().flat_map(|it| it.to_le_bytes()));
-        (0..matrix.rows).map(|row| Row::Packed(BASE64_STANDARD.encode(bytes(row)))).collect()
+        (0..matrix.rows).map(|row| Row(BASE64_STANDARD.encode(bytes(row)))).collect()
     }
 }
 
@@ -299,13 +292,12 @@ mod tests {
     use crate::types::Rng;
 
     #[test]
-    fn rows_are_numbers_or_packed() {
-        let old: Layer =
-            toml::from_str("weights = [[1.5, -2], [0, 1e-3]]\nbiases = [0, 0]").unwrap();
-        assert_eq!(old.weights.numbers, [1.5, -2.0, 0.0, 1e-3]);
-        let new = toml::to_string(&old).unwrap();
-        assert!(new.contains("AADAPwAAAMA="), "{new}");
-        assert_eq!(toml::from_str(&new), Ok(old));
+    fn rows_are_written_as_base64() {
+        let weights = Matrix { rows: 2, columns: 2, numbers: vec![1.5, -2.0, 0.0, 1e-3] };
+        let layer = Layer { weights, biases: vec![0.0; 2] };
+        let text = toml::to_string(&layer).unwrap();
+        assert!(text.contains("AADAPwAAAMA="), "{text}");
+        assert_eq!(toml::from_str(&text), Ok(layer));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, bail};
 
 use super::manifest::{Manifest, read_error};
+use crate::types::ModelFile;
 use crate::wire::CHUNK_MAX;
 use crate::wire::client::{LocalModel, Refusal, Reply};
 
@@ -26,12 +27,9 @@ impl LocalModels {
     }
 
     /// Reads the next bytes of a file from `offset` on. The reply is empty at the end of the file.
-    pub fn read(&self, file: &str, offset: u64) -> Reply {
+    pub fn read(&self, file: &ModelFile, offset: u64) -> Reply {
         let path = self.0.join(file);
         let read = || -> io::Result<Vec<u8>> {
-            if path.file_name() != Some(file.as_ref()) {
-                return Err(io::Error::other("it is not in this folder"));
-            }
             let mut file = File::open(&path)?;
             file.seek(SeekFrom::Start(offset))?;
             let mut bytes = Vec::new();
@@ -73,5 +71,5 @@ fn check_files(path: &Path) -> Result<()> {
         Err(error) => format!("cannot read the weights: {error}"),
     };
     let weights = weights.display();
-    bail!("{weights}: {problem}: train the model or copy its weights there")
+    bail!("{weights}: {problem}: run `make models`, or copy the weights there")
 }

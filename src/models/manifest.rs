@@ -1,8 +1,7 @@
 //! Model manifests, `models/NAME.toml`: what input a network expects and what its outputs
 //! mean.
 //!
-//! This module validates manifests and resolves aliases of model names. The package `networks`
-//! checks the contents of the weights file.
+//! This module validates manifests. The package `networks` checks the contents of the weights file.
 //!
 //! A manifest may come from another node, so nothing in it is trusted. For example,
 //! `weights` must be a plain file name, so that it cannot point outside the directory.
@@ -11,12 +10,11 @@ use std::io;
 use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::layer::Layer;
 use super::outputs::rank;
-use crate::types::Digest;
+use crate::types::{Digest, ModelFile, ModelName};
 
 /// Enough for a last layer with 1,000 classes.
 pub const MANIFEST_BYTES_MAX: u64 = 32 << 20;
@@ -35,35 +33,6 @@ const INPUT_SIDE_MAX: u32 = 4096;
 const INPUT_PIXELS_MAX: u32 = 2 << 20;
 pub const LABELS_MAX: usize = 100_000;
 const LABEL_LENGTH_MAX: usize = 200;
-
-/// Networks that come with the program. Users cannot give these names to theirs.
-pub const OWN: [&str; 5] = ["siglip", "photo", "dinov2", "lenet", "resnet50"];
-
-/// The model name behind an alias. Any other name is returned unchanged.
-pub fn resolve_alias(name: &str) -> &str {
-    match name {
-        "resnet" => "resnet50",
-        _ => name,
-    }
-}
-
-/// Checks the name of a network.
-pub fn check_name(name: &str) -> Result<(), String> {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    if name.is_empty()
-        || name.len() > 63
-        || name.starts_with(['.', '-'])
-        || !name.chars().all(allowed)
-    {
-        return Err(format!(
-            "{name:?}: use 1 to 63 of the characters A-Z a-z 0-9 . _ -, not starting with a dot or a dash"
-        ));
-    }
-    match resolve_alias(name) {
-        model if model == name => Ok(()),
-        model => Err(format!("{name:?} is an alias of {model}: choose another name")),
-    }
-}
 
 pub fn check_label(label: &str) -> Result<(), String> {
     if label.is_empty() || label.len() > LABEL_LENGTH_MAX || label.chars().any(char::is_control) {
@@ -85,10 +54,11 @@ pub enum Architecture {
 }
 
 impl Architecture {
-    fn extension(self) -> &'static str {
+    /// The extension of the weights file.
+    pub fn extension(self) -> &'static str {
         match self {
-            Architecture::Lenet | Architecture::Resnet50 => ".safetensors",
-            Architecture::Onnx => ".onnx",
+            Architecture::Lenet | Architecture::Resnet50 => "safetensors",
+            Architecture::Onnx => "onnx",
         }
     }
 }
@@ -154,10 +124,10 @@ impl Input {
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
     /// The manifest file is called `NAME.toml`.
-    pub name: String,
+    pub name: ModelName,
     pub architecture: Architecture,
     /// File name of the weights, in the same directory as the manifest.
-    pub weights: String,
+    pub weights: ModelFile,
     /// BLAKE3 digest of the weights file, 64 hexadecimal digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
@@ -169,12 +139,10 @@ pub struct Manifest {
     /// One label for each output of the network, in order. Without labels, the answers are the numbers of the outputs.
     #[serde(default)]
     pub labels: Vec<String>,
-    /// Earlier versions ran ResNet-50 in 8-bit integers, and clusters still hold manifests with these two fields.
-    #[serde(default, skip_serializing)]
-    pub precision: IgnoredAny,
-    #[serde(default, skip_serializing)]
-    pub ranges: IgnoredAny,
-    /// For `onnx` only, and for a network that shows its features: what gives the labels.
+    /// For a linear probe: the model whose embeddings it classifies, as `--model` names it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backbone: Option<String>,
+    /// A linear head on the model's embeddings. It replaces the model's own outputs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub layer: Option<Layer>,
 }
@@ -218,14 +186,13 @@ impl Manifest {
         let name = &manifest.name;
         ensure!(
             stem == name.as_str(),
-            "{shown}: field `name`: {name:?} is not the name of the file: rename the file to {name}.toml or change the field"
+            "{shown}: field `name`: {name} is not the name of the file: rename the file to {name}.toml or change the field"
         );
         Ok(manifest)
     }
 
     fn validate(&self, path: &str) -> Result<()> {
         let checks = [
-            ("name", check_name(&self.name)),
             ("weights", self.check_weights()),
             ("digest", self.check_digest()),
             ("input", self.check_input()),
@@ -242,25 +209,9 @@ impl Manifest {
     }
 
     fn check_weights(&self) -> Result<(), String> {
-        let plain = !self.weights.is_empty()
-            && self.weights.len() <= 200
-            && !self.weights.starts_with('.')
-            && !self.weights.contains(['/', '\\'])
-            && !self.weights.chars().any(char::is_control);
-        if !plain {
-            return Err(format!(
-                "{:?}: give the plain name of a file in the manifest's directory, for example {}{}",
-                self.weights,
-                self.name,
-                self.architecture.extension()
-            ));
-        }
-        if !self.weights.ends_with(self.architecture.extension()) {
-            return Err(format!(
-                "{:?}: this architecture needs a {} file",
-                self.weights,
-                self.architecture.extension()
-            ));
+        let wanted = self.architecture.extension();
+        if self.weights.extension() != wanted {
+            return Err(format!("{}: this architecture needs a .{wanted} file", self.weights));
         }
         Ok(())
     }
@@ -346,8 +297,7 @@ impl Manifest {
             return Ok(());
         };
         let mut numbers = weights.numbers.iter().chain(biases);
-        if self.architecture != Architecture::Onnx
-            || [weights.rows, biases.len()] != [self.labels.len(); 2]
+        if [weights.rows, biases.len()] != [self.labels.len(); 2]
             || !numbers.all(|number| number.is_finite())
         {
             return Err(
@@ -404,12 +354,14 @@ impl Manifest {
 
     /// Whether its weights come with the program. No file of a user is published under such a name.
     pub fn has_own_weights(&self) -> bool {
-        OWN.contains(&self.weights.strip_suffix(self.architecture.extension()).unwrap_or_default())
+        self.weights.is_builtin()
     }
 
-    /// Whether the layer takes the roots of the features, with their signs: so people have taught networks until version 0.1.
-    pub fn takes_roots(&self) -> bool {
-        self.weights == "dinov2.onnx"
+    /// Identifies the embeddings that this model computes with these `weights`. It covers the
+    /// preprocessing, but not the head, so that all probes on a backbone share cached embeddings.
+    pub fn embedding_digest(&self, weights: Digest) -> Digest {
+        let inputs = serde_json::to_vec(&(weights, self.input, &self.mean, &self.std));
+        Digest::of(&inputs.expect("numbers can be written as JSON"))
     }
 
     /// The digest that the weights must have, if the manifest has one.

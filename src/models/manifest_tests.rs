@@ -37,9 +37,13 @@ fn resize_defaults_to_the_larger_side() {
 #[test]
 fn each_bad_field_is_named_with_its_file() {
     let cases = [
-        ("name = \"net\"", "name = \"../net\"", "`name`"),
+        ("name = \"net\"", "name = \"../net\"", "line 2: \"../net\" is not a valid model name"),
         ("name = \"net\"", "name = \"resnet\"", "alias of resnet50"),
-        ("net.safetensors", "../net.safetensors", "`weights`"),
+        (
+            "net.safetensors",
+            "../net.safetensors",
+            "line 4: \"../net.safetensors\" is not the plain name",
+        ),
         ("net.safetensors", "net.onnx", ".safetensors file"),
         ("channels = 3", "channels = 2", "`input`"),
         ("channels = 3", "channels = 1", "at least 32 pixels"),
@@ -85,10 +89,16 @@ fn a_digest_is_parsed() {
 }
 
 #[test]
-fn aliases_name_their_model() {
-    assert_eq!(resolve_alias("resnet"), "resnet50");
-    assert_eq!(resolve_alias("resnet50"), "resnet50");
-    assert_eq!(resolve_alias("lenet"), "lenet");
+fn embeddings_depend_on_weights_and_preprocessing_but_not_on_labels() {
+    let digest = |text: &str, weights: &[u8]| {
+        let manifest = Manifest::parse(text.as_bytes(), "net.toml").expect("valid");
+        manifest.embedding_digest(Digest::of(weights))
+    };
+    let original = digest(VALID, b"weights");
+    assert_eq!(digest(&VALID.replace("\"a\"", "\"c\""), b"weights"), original);
+    assert_ne!(digest(VALID, b"other weights"), original);
+    assert_ne!(digest(&VALID.replace("0.485", "0.5"), b"weights"), original);
+    assert_ne!(digest(&VALID.replace("resize = 256", "resize = 235"), b"weights"), original);
 }
 
 #[test]
@@ -121,12 +131,4 @@ fn a_directory_lists_models_by_name_and_skips_those_without_weights() {
 fn a_missing_directory_is_an_error_that_names_it() {
     let error = list_models(Path::new("no/such/models")).expect_err("missing");
     assert!(error.to_string().starts_with("no/such/models: "), "{error}");
-}
-
-#[test]
-fn the_fields_for_8_bit_integers_in_a_published_manifest_are_ignored() {
-    let ranges = vec!["[-2.118, 2.64]"; 54].join(", ");
-    let published = format!("{VALID}precision = \"int8\"\nranges = [{ranges}]\n");
-    let parse = |text: &str| Manifest::parse(text.as_bytes(), "net.toml").expect("valid");
-    assert_eq!(parse(&published).to_bytes(), parse(VALID).to_bytes());
 }

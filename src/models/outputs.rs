@@ -1,9 +1,20 @@
 //! What a node makes of the numbers that a network returns for an image.
 
-use crate::wire::schedule::RANKING_MAX;
+use crate::wire::schedule::{FEATURES_MAX, RANKING_MAX};
 
 /// Features travel as 16-bit integers, in steps of 1 / this. Those that tell photographs apart have the length 1.
 const FEATURE_SCALE: f32 = i16::MAX as f32;
+
+/// The most dimensions that an embedding may have.
+pub const EMBEDDING_DIMENSIONS_MAX: usize = FEATURES_MAX / size_of::<i16>();
+
+/// Scales an embedding to Euclidean length 1, which [`pack_features`] and linear heads expect. A
+/// vector of zeros stays as it is.
+pub fn normalize(embedding: &mut [f32]) {
+    let length = embedding.iter().map(|value| value * value).sum::<f32>().sqrt();
+    let length = length.max(f32::MIN_POSITIVE);
+    embedding.iter_mut().for_each(|value| *value /= length);
+}
 
 pub fn pack_features(features: &[f32]) -> Vec<u8> {
     // `as` cuts off what is too large.

@@ -22,16 +22,31 @@ const GPU_IMAGES: u16 = 32;
 
 /// The layers of a network.
 pub(super) trait Module: Send {
-    /// Computes the logits of a batch.
+    /// Computes the embeddings of a batch: the inputs of the last layer.
     ///
-    /// *Shape*: `[images, channels, height, width]` to `[images, labels]`, in the number type of the weights.
+    /// *Shape*: `[images, channels, height, width]` to `[images, dimensions]`, in the number type
+    /// of the weights.
     ///
     /// *Errors*: the batch does not fit into memory.
-    fn forward(&self, images: &Tensor) -> Result<Tensor, TchError>;
+    fn embed(&self, images: &Tensor) -> Result<Tensor, TchError>;
+
+    /// The last layer, which turns embeddings into logits.
+    fn head(&self) -> &Layer;
+
+    /// Computes the logits of a batch, `[images, labels]`.
+    fn forward(&self, images: &Tensor) -> Result<Tensor, TchError> {
+        self.head().linear(&self.embed(images)?)
+    }
 
     /// Images that a lane computes together, at most. They share the fixed cost of each operator, but their maps
     /// should fit into the cache.
     fn images_together(&self) -> usize;
+}
+
+#[derive(Clone, Copy)]
+enum Output {
+    Probabilities,
+    Embeddings,
 }
 
 pub(super) struct Engine {
@@ -66,40 +81,55 @@ impl Engine {
 
     /// Each lane computes parts of the batch with one thread, because that is faster than to compute each operator
     /// with several threads. If there are fewer images than lanes, the operators use all of them.
-    fn compute_on_lanes(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, TchError> {
+    fn compute_on_lanes(
+        &self,
+        pixels: &[f32],
+        count: usize,
+        output: Output,
+    ) -> Result<Vec<Vec<f32>>, TchError> {
         let (lanes, (_, device)) = (lanes(), self.target);
         if count < lanes || device.is_cuda() {
-            return self.compute(pixels, lanes);
+            return self.compute(pixels, lanes, output);
         }
         // The parts are about equal, and each lane gets as many, so that all lanes end together.
         let parts = count.div_ceil(self.module.images_together()).next_multiple_of(lanes);
         let start = |part: usize| part * count / parts * self.input.len();
         // One by one, so that a slow core leaves parts to the others.
         let parts = (0..parts).into_par_iter().with_max_len(1);
-        let answers = parts.map(|part| self.compute(&pixels[start(part)..start(part + 1)], 1));
+        let answers =
+            parts.map(|part| self.compute(&pixels[start(part)..start(part + 1)], 1, output));
         Ok(answers.collect::<Result<Vec<_>, _>>()?.concat())
     }
 
-    /// Computes probabilities on the calling thread. libtorch's operators may use `threads` threads.
-    fn compute(&self, pixels: &[f32], threads: usize) -> Result<Vec<Vec<f32>>, TchError> {
+    /// Computes a batch on the calling thread. libtorch's operators may use `threads` threads.
+    fn compute(
+        &self,
+        pixels: &[f32],
+        threads: usize,
+        output: Output,
+    ) -> Result<Vec<Vec<f32>>, TchError> {
         use_threads(threads);
         let Input { channels, height, width, .. } = self.input;
         let shape = [-1, channels.into(), height.into(), width.into()];
         let images = Tensor::f_from_slice(pixels)?.f_view(shape)?;
         let images = images.f_to_dtype_layout(self.target, false, false)?;
-        let shares = self.module.forward(&images)?.f_softmax(1, Kind::Float)?;
-        Vec::try_from(shares.f_to_device(Device::Cpu)?)
+        let rows = match output {
+            Output::Probabilities => self.module.forward(&images)?.f_softmax(1, Kind::Float)?,
+            Output::Embeddings => self.module.embed(&images)?.f_to_kind(Kind::Float)?,
+        };
+        Vec::try_from(rows.f_to_device(Device::Cpu)?)
     }
 }
 
 impl Network for Engine {
     fn classify(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
-        let answers = self.compute_on_lanes(pixels, count);
+        let answers = self.compute_on_lanes(pixels, count, Output::Probabilities);
         answers.map_err(|error| torch_error(error).to_string())
     }
 
-    fn features(&self, _: &[f32], _: usize) -> Result<Vec<Vec<f32>>, String> {
-        Err("it shows no features: use `siglip`".into())
+    fn features(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
+        let embeddings = self.compute_on_lanes(pixels, count, Output::Embeddings);
+        embeddings.map_err(|error| torch_error(error).to_string())
     }
 }
 

@@ -2,11 +2,12 @@ use std::path::Path;
 
 use super::*;
 use crate::Engines;
-use dlc::models::outputs::rank;
+use dlc::models::layer::Matrix;
+use dlc::models::outputs::{normalize, rank};
 use dlc::models::prepare::prepare;
 use tch::nn::{self, ModuleT, VarStore};
 use test_support::digits::{Split, read_digits};
-use test_support::root;
+use test_support::{models, root};
 
 /// A label and an image file.
 type Labelled = (String, Vec<u8>);
@@ -18,7 +19,7 @@ fn read_model(models: &Path, name: &str) -> (Manifest, Vec<u8>) {
 }
 
 pub(crate) fn committed(name: &str) -> (Manifest, Vec<u8>) {
-    read_model(&root().join("models"), name)
+    read_model(&models::directory(), name)
 }
 
 fn load(manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Network>> {
@@ -35,9 +36,17 @@ pub(crate) fn count_right(models: &Path, name: &str, images: &[Labelled]) -> usi
     let (manifest, weights) = read_model(models, name);
     let network = load(&manifest, &weights).expect("valid");
     let pixels = images.iter().flat_map(|(_, file)| prepare(file, &manifest).expect("an image"));
-    let answers = network.classify(&Vec::from_iter(pixels), images.len());
+    let pixels = Vec::from_iter(pixels);
+    let answers: Vec<Vec<f32>> = match &manifest.layer {
+        Some(head) => {
+            let mut embeddings = network.features(&pixels, images.len()).expect("embeddings");
+            embeddings.iter_mut().for_each(|embedding| normalize(embedding));
+            head.probabilities(&Matrix::try_from(embeddings).expect("a matrix")).into()
+        }
+        None => network.classify(&pixels, images.len()).expect("probabilities"),
+    };
     let best = |answer: &Vec<f32>| &manifest.labels[rank(answer).expect("finite")[0].0];
-    let pairs = answers.iter().flatten().map(best).zip(images);
+    let pairs = answers.iter().map(best).zip(images);
     pairs.filter(|(found, (label, _))| *found == label).count()
 }
 
@@ -51,12 +60,18 @@ fn the_committed_lenet_is_accurate() {
 }
 
 #[test]
-fn the_committed_resnet_is_accurate() {
+fn the_committed_flowers_head_is_accurate() {
+    if !models::has_pretrained_resnet() {
+        return test_support::skipped(
+            "the pretrained ResNet-50 is missing; `make models` fetches it",
+        );
+    }
+    // On drawings, this only shows that head and backbone belong together: guessing gives 20 %.
     let drawn = (0..50).map(test_support::synthetic_flowers::draw_flower);
     let drawn = drawn.map(|(kind, file)| (kind.to_string(), file));
     let (flowers, percent) = match test_support::flowers() {
-        Some(folder) => (test_support::test_photographs(&folder), 85),
-        None => (drawn.collect(), 40),
+        Some(folder) => (test_support::test_photographs(&folder), 92),
+        None => (drawn.collect(), 35),
     };
     let right = count_right(&root().join("models"), "resnet50", &flowers);
     let total = flowers.len();
@@ -85,16 +100,16 @@ fn plain_lenet(path: &nn::Path) -> impl ModuleT + use<> {
 #[test]
 fn each_image_gets_the_answer_of_the_plain_network_on_any_number_of_lanes() {
     for (name, sides, counts) in
-        [("lenet", (28, 28), [1, 5, 50]), ("resnet50", (64, 32), [1, 3, 13])]
+        [("lenet", (28, 28), [1, 5, 50]), ("imagenet", (64, 32), [1, 3, 13])]
     {
         let (mut manifest, weights) = committed(name);
         (manifest.input.height, manifest.input.width) = sides;
         let mut store = VarStore::new(Device::Cpu);
         let plain: Box<dyn ModuleT> = match name {
             "lenet" => Box::new(plain_lenet(&store.root())),
-            _ => Box::new(tch::vision::resnet::resnet50(&store.root(), 5)),
+            _ => Box::new(tch::vision::resnet::resnet50(&store.root(), 1000)),
         };
-        let file = root().join("models").join(&manifest.weights);
+        let file = models::directory().join(&manifest.weights);
         store.load(file).expect("the same tensors");
         store.float();
         let shape = [counts[2], manifest.input.channels, sides.0, sides.1].map(i64::from);

@@ -35,13 +35,17 @@ impl LeNet {
 }
 
 impl Module for LeNet {
-    fn forward(&self, images: &Tensor) -> Result<Tensor, TchError> {
+    fn embed(&self, images: &Tensor) -> Result<Tensor, TchError> {
         // Pooling and ReLU commute. In this order, ReLU has a quarter of the work.
         let halve = |maps: Tensor| maps.f_max_pool2d(2, 2, 0, 1, false)?.f_relu();
         let maps = halve(self.conv1.convolve(&channels_last(images)?, 1, 2)?)?;
         let maps = halve(self.conv2.convolve(&maps, 1, 0)?)?;
         let features = self.fc1.linear(&maps.f_flatten(1, -1)?)?.f_relu()?;
-        self.fc3.linear(&self.fc2.linear(&features)?.f_relu()?)
+        self.fc2.linear(&features)?.f_relu()
+    }
+
+    fn head(&self) -> &Layer {
+        &self.fc3
     }
 
     fn images_together(&self) -> usize {

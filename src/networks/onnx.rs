@@ -42,7 +42,7 @@ const MEMORY_FACTOR: u64 = 4;
 /// An image may seem to need nothing, because it has used memory that was free.
 const IMAGE_BYTES_MIN: u64 = 4 << 20;
 const TIME_MIN: Duration = Duration::from_millis(300);
-/// The name of the output with the numbers before the last layer.
+/// The name of the output with the embeddings. Without one, the first output serves as embedding.
 const FEATURES: &str = "features";
 
 /// Loads networks. Those with the same file share its sessions.
@@ -316,9 +316,7 @@ fn run(
     let results = session.run(ort::inputs![tensor]).map_err(failed)?;
     let result = match output {
         Output::Answers => &results[0],
-        Output::Features => {
-            results.get(FEATURES).ok_or_else(|| anyhow!("it shows no features: use `siglip`"))?
-        }
+        Output::Features => results.get(FEATURES).unwrap_or(&results[0]),
     };
     let unusable = || {
         anyhow!(

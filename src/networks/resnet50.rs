@@ -1,6 +1,6 @@
 //! ResNet-50 as torchvision builds it: the 3 x 3 convolution of a bottleneck has the stride.
 //!
-//! Layers, their order and their names are torchvision's, so its weights can be used unchanged.
+//! Layers, their order and their names are those of torchvision and timm, so their weights load unchanged.
 //!
 //! *Source*: He et al., "Deep Residual Learning for Image Recognition", 2015, table 1;
 //! torchvision's `resnet50` (version 1.5 of the network).
@@ -91,13 +91,17 @@ impl ResNet50 {
 }
 
 impl Module for ResNet50 {
-    fn forward(&self, images: &Tensor) -> Result<Tensor, TchError> {
+    fn embed(&self, images: &Tensor) -> Result<Tensor, TchError> {
         let maps = self.stem.convolve(&channels_last(images)?, 2, 3)?;
         let mut maps = maps.f_max_pool2d(3, 2, 1, 1, false)?.f_relu_()?;
         for block in &self.blocks {
             maps = block.forward(maps)?;
         }
-        self.last.linear(&maps.f_mean_dim([2, 3].as_slice(), false, None)?)
+        maps.f_mean_dim([2, 3].as_slice(), false, None)
+    }
+
+    fn head(&self) -> &Layer {
+        &self.last
     }
 
     fn images_together(&self) -> usize {

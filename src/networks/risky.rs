@@ -91,8 +91,8 @@ pub fn try_own(manifest: &Manifest, weights: &[u8]) -> Result<()> {
         Ok(_) => Ok(()),
         Err(why) if process.is_running() => bail!(why),
         Err(_) => bail!(
-            "it needs more memory than is free on this machine: end other programs, use a larger machine, or a \
-             smaller network such as `photo`"
+            "it needs more memory than is free on this machine: end other programs, or use a \
+             larger machine or a smaller model"
         ),
     }
 }

@@ -323,6 +323,7 @@ mod tests {
         Model {
             name: "m".into(),
             digest: Digest::of(&manifest.1.counter.to_le_bytes()),
+            embedding_digest: Digest::of(&[]),
             source: String::new(),
             labels: 0,
             manifest,

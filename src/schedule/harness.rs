@@ -31,6 +31,7 @@ pub fn model(name: &str) -> Model {
         manifest: (file(".toml"), blob),
         weights: (file(".safetensors"), blob),
         digest: Digest::of(name.as_bytes()),
+        embedding_digest: Digest::of(&[]),
         source: String::new(),
         labels: 0,
     }

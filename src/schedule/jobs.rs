@@ -198,6 +198,8 @@ pub struct Jobs {
     /// differ or be corrected.
     pub uptime: Duration,
     models: BTreeMap<String, Published>,
+    /// The last [`MODELS_MAX`] names that were removed and not published again, oldest first.
+    removed_models: Vec<String>,
     jobs: BTreeMap<JobId, Job>,
     unfinished: BTreeSet<JobId>,
     /// Ended jobs, in the order in which they ended.
@@ -221,6 +223,7 @@ impl Jobs {
         }
         let version = known.map_or(0, |published| published.version + 1);
         self.revision += 1;
+        self.removed_models.retain(|name| *name != model.name);
         let published = Published { model, version };
         self.models.insert(published.model.name.clone(), published);
         Some(version)
@@ -228,16 +231,24 @@ impl Jobs {
 
     /// Removes a network, and returns whether there was one. Jobs that use it go on.
     pub fn remove(&mut self, name: &str) -> bool {
+        if self.models.remove(name).is_none() {
+            return false;
+        }
         self.revision += 1;
-        self.models.remove(name).is_some()
+        if self.removed_models.len() == MODELS_MAX {
+            self.removed_models.remove(0);
+        }
+        self.removed_models.push(name.into());
+        true
     }
 
-    /// The network that a user means by `name`. `resnet` is an alias of `resnet50`, unless a
-    /// network is published as `resnet`.
+    /// Names that clients must not publish on first use from a stale local copy.
+    pub fn removed_models(&self) -> &[String] {
+        &self.removed_models
+    }
+
     pub fn model(&self, name: &str) -> Option<&Published> {
-        let alias = (name == "resnet").then_some("resnet50");
-        let named = self.models.get(name);
-        named.or_else(|| self.models.get(alias?))
+        self.models.get(name)
     }
 
     pub fn models(&self) -> impl Iterator<Item = &Published> {

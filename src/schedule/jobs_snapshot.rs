@@ -15,6 +15,7 @@ use crate::types::{Blob, JobId};
 struct JobsSnapshot<'a> {
     uptime: Duration,
     models: Cow<'a, BTreeMap<String, Published>>,
+    removed_models: Cow<'a, [String]>,
     lists: Vec<Arc<[Blob]>>,
     jobs: Vec<JobSnapshot<'a>>,
     history: Cow<'a, VecDeque<JobId>>,
@@ -47,6 +48,7 @@ impl Serialize for Jobs {
         let snapshot = JobsSnapshot {
             uptime: self.uptime,
             models: Cow::Borrowed(&self.models),
+            removed_models: Cow::Borrowed(&self.removed_models),
             jobs,
             lists,
             history: Cow::Borrowed(&self.history),
@@ -63,6 +65,7 @@ impl<'de> Deserialize<'de> for Jobs {
         let mut jobs = Jobs {
             uptime: snapshot.uptime,
             models: snapshot.models.into_owned(),
+            removed_models: snapshot.removed_models.into_owned(),
             history: snapshot.history.into_owned(),
             next: snapshot.next,
             revision: snapshot.revision,

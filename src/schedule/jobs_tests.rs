@@ -212,10 +212,21 @@ fn all_jobs_together_have_a_bounded_number_of_inputs() {
 }
 
 #[test]
+fn a_removed_name_is_remembered_until_it_is_published_again() {
+    let mut jobs = Jobs::default();
+    jobs.publish(model("pets"));
+    assert!(jobs.remove("pets") && !jobs.remove("unknown"));
+    let mut jobs: Jobs = crate::wire::decode(&crate::wire::encode(&jobs)).unwrap();
+    assert_eq!(jobs.removed_models(), ["pets"]);
+    jobs.publish(model("pets"));
+    assert!(jobs.removed_models().is_empty());
+}
+
+#[test]
 fn the_newest_publication_holds_and_old_ones_stay_while_jobs_use_them() {
     let mut jobs = Jobs::default();
     assert_eq!(jobs.publish(model("resnet50")), Some(0));
-    let old = jobs.model("resnet").unwrap().model.clone();
+    let old = jobs.model("resnet50").unwrap().model.clone();
     jobs.submit(&old, "x", 1, 1, WallTime(0), inputs(1).into());
     let mut newer = model("resnet50");
     newer.digest = model("other").digest;

@@ -8,10 +8,10 @@ use crossbeam_channel::{Receiver, Sender};
 
 use super::Shared;
 use super::counters::{add, count};
-use super::load::{Loaded, Networks};
+use super::load::{Loaded, Network, Networks};
 use super::priority::Priority;
 use crate::models::layer::Matrix;
-use crate::models::outputs::pack_features;
+use crate::models::outputs::{EMBEDDING_DIMENSIONS_MAX, normalize, pack_features};
 use crate::node::io::NodeEvent;
 use crate::types::Time;
 use crate::wire::schedule::{ModelKey, Outcome, TaskResult, Wanted};
@@ -73,19 +73,18 @@ fn classify(
     wanted: Wanted,
 ) -> Result<Vec<Outcome>, String> {
     let Loaded { network, manifest } = loaded;
+    if count == 0 {
+        // No input of the task could be decoded, and a linear head cannot take an empty matrix.
+        return Ok(Vec::new());
+    }
     if wanted == Wanted::Features {
-        let features = network.features(pixels, count)?;
-        let packed = features.iter().map(|it| pack_features(it));
-        return Ok(packed.map(Outcome::Features).collect());
+        let embeddings = embed(network.as_ref(), pixels, count)?;
+        return Ok(embeddings.iter().map(|embedding| embedding_outcome(embedding)).collect());
     }
     let answers = match &manifest.layer {
         Some(layer) => {
-            let mut features = network.features(pixels, count)?;
-            if manifest.takes_roots() {
-                let numbers = features.iter_mut().flatten();
-                numbers.for_each(|it| *it = it.abs().sqrt().copysign(*it));
-            }
-            layer.probabilities(&Matrix::try_from(features)?).into()
+            let embeddings = embed(network.as_ref(), pixels, count)?;
+            layer.probabilities(&Matrix::try_from(embeddings)?).into()
         }
         None => network.classify(pixels, count)?,
     };
@@ -101,4 +100,25 @@ fn classify(
         }
     });
     Ok(outcomes.collect())
+}
+
+/// Embeddings of length 1.
+fn embed(model: &dyn Network, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
+    let mut embeddings = model.features(pixels, count)?;
+    embeddings.iter_mut().for_each(|embedding| normalize(embedding));
+    Ok(embeddings)
+}
+
+fn embedding_outcome(embedding: &[f32]) -> Outcome {
+    let dimensions = embedding.len();
+    if dimensions > EMBEDDING_DIMENSIONS_MAX {
+        return Outcome::Error(format!(
+            "the embedding has {dimensions} dimensions, and the limit is \
+             {EMBEDDING_DIMENSIONS_MAX}: use another model"
+        ));
+    }
+    if !embedding.iter().all(|value| value.is_finite()) {
+        return Outcome::Error("the embedding contains NaN or infinity: check the model".into());
+    }
+    Outcome::Features(pack_features(embedding))
 }

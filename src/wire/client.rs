@@ -15,7 +15,7 @@ use super::schedule::{Accuracy, Model, ModelFiles, Outcome};
 use super::store::Located;
 use crate::types::{
     Blob, BlobId, Digest, DiskState, FileName, Incarnation, Index, JobId, Member, MemberState,
-    NodeId, RequestId, Server, Term, Version,
+    ModelFile, NodeId, RequestId, Server, Term, Version,
 };
 
 /// Answers the requests of a client in the node's own process, which needs no connection.
@@ -62,7 +62,7 @@ pub enum ConnectionRequest {
     /// The addresses of the node's page for photographs.
     Page(PageWish),
     /// Bytes of a file in the model directory from an offset, at most [`super::CHUNK_MAX`].
-    ReadLocalModel { file: String, offset: u64 },
+    ReadLocalModel { file: ModelFile, offset: u64 },
     /// Turn texts into numbers like those of photographs. At most [`TEXTS_MAX`], of at most
     /// [`TEXT_MAX`](super::schedule::TEXT_MAX) bytes.
     Encode(Vec<String>),
@@ -133,6 +133,8 @@ pub enum ReadRequest {
     Kept,
     /// The published models.
     Models,
+    /// The names that `models remove` has removed, and that nobody has published since.
+    RemovedModels,
     /// All jobs.
     Jobs,
     /// The nodes that do not get on with a job.
@@ -516,6 +518,7 @@ pub enum Reply {
     /// To `Delete`: how many versions there were.
     Deleted(u64),
     Models(Vec<PublishedModel>),
+    RemovedModels(Vec<String>),
     /// To `Publish`: the version.
     Published(u64),
     Submitted(JobId),
@@ -590,8 +593,8 @@ pub enum Refusal {
         wanted: u64,
     },
     #[error(
-        "no model {model:?} is published{}: use another one or a file NAME.onnx, or publish it with `train`",
-        in_brackets("published", .known)
+        "there is no model {model:?}{}: use another one, a file NAME.onnx, or OWNER/NAME on Hugging Face",
+        in_brackets("available", .known)
     )]
     UnknownModel { model: String, known: Vec<String> },
     #[error("somebody has replaced the network {0} meanwhile: run the same command again")]

@@ -16,12 +16,14 @@ pub type ModelKey = (String, Digest);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Model {
     pub name: String,
-    /// The SDFS file `models/NAME.toml`, and the blob of the published version.
+    /// The SDFS file of the manifest, and the blob of the published version.
     pub manifest: (FileName, BlobId),
     /// The SDFS file of the weights, and the blob of the published version.
     pub weights: (FileName, BlobId),
     /// See [`Model::digest_of`]. When it changes, the nodes load the model again.
     pub digest: Digest,
+    /// Equal for models that compute the same embeddings.
+    pub embedding_digest: Digest,
     /// Where it comes from, for people.
     pub source: String,
     /// The number of its labels. 0 if its answers are numbers.
@@ -41,7 +43,7 @@ impl Model {
 
 /// Longest label or error text from a worker, in bytes. Longer text is cut.
 pub const TEXT_MAX: usize = 1_024;
-/// How many numbers an [`Outcome::Features`] has at most.
+/// How many bytes an [`Outcome::Features`] has at most: two for each dimension.
 pub const FEATURES_MAX: usize = 4 * TEXT_MAX;
 /// How many labels an [`Outcome::Ranking`] has at most.
 pub const RANKING_MAX: usize = 5;

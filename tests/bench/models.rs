@@ -15,7 +15,7 @@ use dlc::threads::Network;
 use networks::Engines;
 use networks::engine;
 use test_support::figures::{median, number, numbers};
-use test_support::{Process, root};
+use test_support::{Process, models, root};
 
 /// Pause before each turn, because the other runners' thread pools spin for a while after their
 /// last work.
@@ -113,13 +113,12 @@ fn main() -> Result<()> {
     engine::restart_with_settings().ok();
     let only = std::env::args().nth(1);
     if let Some(file) = only.as_ref().filter(|only| only.ends_with(".onnx")) {
-        return measure(&describe(Path::new(file))?, Path::new(file), &[1, 2, 4, 8, 16], 0.3);
+        return measure_onnx(Path::new(file));
     }
-    let models = root().join("models");
+    let models = models::directory();
     for (model, counts, seconds) in [
         ("lenet", [1, 2, 4, 8, 16, 64, 256].as_slice(), 0.1),
-        ("resnet50", [1, 2, 4, 8, 16].as_slice(), 0.5),
-        ("photo", [1, 2, 4, 8, 16].as_slice(), 0.3),
+        ("imagenet", [1, 2, 4, 8, 16].as_slice(), 0.5),
     ] {
         if only.as_ref().is_some_and(|only| only != model) {
             continue;
@@ -127,7 +126,16 @@ fn main() -> Result<()> {
         let manifest = Manifest::read(&models.join(format!("{model}.toml")))?;
         measure(&manifest, &models.join(&manifest.weights), counts, seconds)?;
     }
+    if only.is_none_or(|only| only == "resnet18")
+        && let Some(file) = models::resnet18_onnx()
+    {
+        measure_onnx(&file)?;
+    }
     Ok(())
+}
+
+fn measure_onnx(file: &Path) -> Result<()> {
+    measure(&describe(file)?, file, &[1, 2, 4, 8, 16], 0.3)
 }
 
 /// A manifest for an ONNX file without labels.

@@ -161,6 +161,9 @@ fn classify(dir: &Path) {
     let Some(photograph) = photographs(1).pop().map(|path| enlarged(&path)) else {
         return println!("classify: SKIPPED, data/flowers is missing; `make data` fetches it");
     };
+    let Some(model) = test_support::models::resnet18_onnx() else {
+        return;
+    };
     let _cluster = cluster(dir, NODES);
     std::fs::create_dir(dir.join("photos")).expect("a folder");
     for number in 0..500 {
@@ -170,14 +173,16 @@ fn classify(dir: &Path) {
         std::fs::write(path, bytes).expect("written");
     }
     let sending = once(500 * photograph.len());
-    time(1, dir, &["train", "photo"]);
+    // Publishes the model. The image is not among those that are measured.
+    std::fs::write(dir.join("first.jpg"), &photograph).expect("written");
+    time(1, dir, &["classify", "--model", &model.to_string_lossy(), "first.jpg"]);
     time(1, dir, &["upload_data", "photos/photo.jpg", "500"]);
-    let inference = time(1, dir, &["infer", "photo", "photo.jpg", "16"]);
-    let inference = inference + time(1, dir, &["wait", "0"]);
+    let inference = time(1, dir, &["infer", "resnet18", "photo.jpg", "16"]);
+    let inference = inference + time(1, dir, &["wait", "1"]);
     println!(
         "sending 500 photographs of 12 megapixels: {sending:.2} s, inference: {inference:.2} s"
     );
-    let ours = time(OUTSIDER, dir, &["classify", "--model", "photo", "photos"]);
+    let ours = time(OUTSIDER, dir, &["classify", "--model", "resnet18", "photos"]);
     report("`classify` on them", ours, sending.max(inference), 1.2);
 }
 

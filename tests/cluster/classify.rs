@@ -139,7 +139,7 @@ fn a_folder_of_examples_becomes_a_network() {
     assert!(alone.contains("at least 2"), "{alone}");
     write_examples("roses", 10, &at("my flowers/red"));
     std::fs::write(at("my flowers/red/notes.txt"), "smell good").unwrap();
-    let taken = cluster.refused("n1", &["train", "photo", "my flowers"]);
+    let taken = cluster.refused("n1", &["train", "imagenet", "my flowers"]);
     assert!(taken.contains("another one"), "{taken}");
     let trained = cluster.json("n1", &["train", "mine", "my flowers"]);
     assert_eq!(trained["labels"], serde_json::json!(["big yellow", "red"]));

@@ -31,8 +31,7 @@ fn a_job_classifies_digits_and_names_bad_inputs() {
     let trained = cluster.json("n2", &["train"]);
     let trained = trained["models"].as_array().unwrap().iter();
     let names: Vec<&str> = trained.map(|model| model["name"].as_str().unwrap()).collect();
-    // `photo` is there if its weights could be downloaded.
-    assert!(names.contains(&"lenet") && names.contains(&"resnet50"), "{names:?}");
+    assert_eq!(names, ["lenet", "resnet50"]);
     assert!(
         cluster.refused("n1", &["infer", "lenet", "digit.png", "5"]).contains("matches no file")
     );

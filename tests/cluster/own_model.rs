@@ -73,9 +73,7 @@ fn an_onnx_file_is_published_on_its_first_use() {
     }
 
     // A published network survives the deletion of its files and a restart of all nodes.
-    for name in ["models/model.onnx", "models/model.toml"] {
-        cluster.ok("n1", &["delete", name]);
-    }
+    cluster.ok("n1", &["delete", "--dataset", "models/"]);
     cluster.kill_all(&["n1", "n2", "n3"]);
     cluster.start_nodes(3);
     std::fs::remove_dir_all(dir.join("cache")).ok();
@@ -83,7 +81,87 @@ fn an_onnx_file_is_published_on_its_first_use() {
     cluster.ok("n2", &["models", "remove", "model"]);
     assert_eq!(names(&cluster), ["second"]);
     let gone = cluster.refused("n1", &["infer", "model", "bar.png", "3"]);
-    assert!(gone.contains("published: second"), "{gone}");
+    assert!(gone.contains("no model \"model\"") && gone.contains("second"), "{gone}");
+}
+
+#[test]
+fn no_model_command_touches_a_file_of_the_user() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    draw_bars(&dir.join("bars"));
+    let cluster = Cluster::with_nodes(dir, 1);
+
+    // This is where `../x/Cargo` leads from the directory of the user's probes.
+    let victim = dir.join("kept/dlc/x/Cargo.toml");
+    for directory in ["kept/dlc/networks", "kept/dlc/x"] {
+        std::fs::create_dir_all(dir.join(directory)).unwrap();
+    }
+    std::fs::write(&victim, "[package]").unwrap();
+    for name in ["../x/Cargo", victim.with_extension("").to_str().unwrap()] {
+        let output = cluster.dlc("n1", &["models", "remove", name]);
+        assert!(victim.exists(), "{name}: {output:?}");
+        assert!(output.status == 1 && output.stderr.contains("model name"), "{output:?}");
+    }
+
+    for name in ["models/mine.onnx", "models/mine.onnx", "models/mine.toml"] {
+        cluster.ok("n1", &["put", "bars/bar0.png", name]);
+    }
+    let files = || cluster.json("n1", &["ls"])["files"].as_array().unwrap().clone();
+    let before = files();
+    // It passes the client's checks, and fails on the node: it has four outputs.
+    std::fs::write(dir.join("mine.onnx"), columns(3, 4)).unwrap();
+    std::fs::write(dir.join("labels.txt"), "a\nb\nc\n").unwrap();
+    let error = cluster.refused("n1", &["classify", "--model", "mine.onnx", "bars"]);
+    assert!(error.contains("3 labels do not fit its 4 outputs"), "{error}");
+    assert_eq!(files(), before, "a failed import leaves nothing, and deletes nothing else");
+
+    std::fs::write(dir.join("labels.txt"), "a\nb\nc\nd\n").unwrap();
+    cluster.ok("n1", &["classify", "--model", "mine.onnx", "bars"]);
+    let published = files();
+    // This import shares its weights with the published model.
+    std::fs::write(dir.join("labels.txt"), "a\nb\nc\n").unwrap();
+    cluster.refused("n1", &["classify", "--model", "mine.onnx", "bars"]);
+    cluster.ok("n1", &["models", "remove", "mine"]);
+    assert_eq!(files(), published);
+    assert!(before.iter().all(|file| published.contains(file)), "{before:?} {published:?}");
+    let versions = cluster.json("n1", &["get-versions", "models/mine.onnx", "5", "copy"]);
+    assert_eq!(versions["versions"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn any_model_can_be_the_backbone_of_a_probe() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    draw_bars(&dir.join("bars"));
+    for (class, column) in [("left", 0), ("right", 3)] {
+        std::fs::create_dir_all(dir.join("sides").join(class)).unwrap();
+        for shade in 150..156 {
+            let bright = |x| Rgb([if x == column { shade } else { 9 }; 3]);
+            let image = RgbImage::from_fn(4, 4, |x, _| bright(x));
+            image.save(dir.join(format!("sides/{class}/{shade}.png"))).unwrap();
+        }
+    }
+    std::fs::write(dir.join("columns.onnx"), columns(3, 4)).unwrap();
+    let outer = ["bars/bar0.png", "bars/bar3.png"];
+    let labels = |cluster: &Cluster, model: &str| -> Vec<String> {
+        let words = [&["classify", "--model", model][..], &outer].concat();
+        let output = test_support::dlc(cluster.nodes["n1"].addr, dir, &words);
+        assert_eq!(output.status, 0, "{output:?}");
+        output.stdout.lines().skip(1).map(|row| row.split(',').nth(1).unwrap().into()).collect()
+    };
+    // One backbone runs in ONNX Runtime, and one in libtorch.
+    let probes = [("on-onnx", "columns.onnx"), ("on-torch", "lenet")];
+    let cluster = Cluster::with_nodes(dir, 1);
+    for (probe, backbone) in probes {
+        let trained = cluster.json("n1", &["train", probe, "sides", "--model", backbone]);
+        assert_eq!(trained["accuracy"], 1.0, "{trained}");
+        assert_eq!(labels(&cluster, probe), ["left", "right"]);
+    }
+    // On another cluster, the first use publishes each probe with its backbone.
+    let cluster = Cluster::with_nodes(&dir.join("other"), 1);
+    for (probe, _) in probes {
+        assert_eq!(labels(&cluster, probe), ["left", "right"]);
+    }
 }
 
 /// Serves the repositories in `folder` as huggingface.co does. Files of the owner `cut` end too early, and those of `huge` have 3 GB.

@@ -310,7 +310,7 @@ fn a_few_named_images_give_proposals_for_the_others() {
     assert!(rows.matches(",daisy,").count() > rows.lines().count() / 2);
 
     assert_eq!(lesson(2, None).0, 200);
-    for odd in ["photo", "", "../x", "a b", "x.onnx", "resnet"] {
+    for odd in ["imagenet", "", "../x", "a b", "x.onnx", "resnet"] {
         assert_eq!(lesson(5, Some(odd)).0, 400, "{odd}");
     }
     assert_eq!(lesson(4, Some("flowers")).0, 409);

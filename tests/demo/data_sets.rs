@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use test_support::digits::{Split, write_digits};
+use test_support::models::has_pretrained_resnet;
 
 /// Number of generated drawings where no photographs are installed.
 const DRAWINGS: usize = 400;
@@ -16,7 +17,7 @@ pub struct DataSet {
     pub name: &'static str,
     /// The label of each image, by the number in its file name.
     pub labels: Vec<String>,
-    /// In percent. `None` for drawings, whose labels mean nothing.
+    /// In percent. `None` for drawings and for random weights, where accuracy means nothing.
     pub least_accuracy: Option<f64>,
 }
 
@@ -36,9 +37,7 @@ impl DataSet {
             }
         }
         let Some(least) = self.least_accuracy else {
-            println!(
-                "{name}: {wanted} rows, each input exactly once; generated drawings, so no accuracy"
-            );
+            println!("{name}: {wanted} rows, each input exactly once; accuracy is not checked");
             return;
         };
         let accuracy = right as f64 * 100.0 / wanted as f64;
@@ -87,6 +86,6 @@ pub fn flowers(root: &Path, dir: &Path) -> Result<DataSet> {
         model: "resnet50",
         name: "flower.jpg",
         labels,
-        least_accuracy: has_photographs.then_some(75.0),
+        least_accuracy: (has_photographs && has_pretrained_resnet()).then_some(92.0),
     })
 }

@@ -93,7 +93,7 @@ fn demo() -> Result<()> {
 fn classify_photographs(cluster: &Cluster, node: &str, dir: &Path) -> Result<()> {
     let photographs = root().join("data/photographs");
     if !photographs.exists() || !root().join("models/siglip.onnx").exists() {
-        println!("`classify` is not shown: its photographs or its network could not be downloaded");
+        println!("`classify` is not shown: its photographs or SigLIP could not be downloaded");
         return Ok(());
     }
     let folder = dir.join("photographs");

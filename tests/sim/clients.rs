@@ -189,6 +189,7 @@ impl Sim {
                     manifest: (names.0, files[0].blob.id),
                     weights: (names.1, files[1].blob.id),
                     digest,
+                    embedding_digest: digest,
                     source: String::new(),
                     labels: 0,
                 };

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::key_file;
 use crate::namespaces::set_link;
-use crate::process::{Process, TIMEOUT, executable, own_session, root, wait_until};
+use crate::process::{Process, TIMEOUT, executable, own_session, wait_until};
 
 /// What `dlc` printed, without the last line break, and its exit status.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ impl Cluster {
             dir: dir.into(),
             introducer: introducer.unwrap_or_else(|why| panic!("introducer: {why}")),
             nodes: BTreeMap::new(),
-            models: root().join("models"),
+            models: crate::models::directory(),
         }
     }
 

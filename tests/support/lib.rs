@@ -6,6 +6,7 @@ mod cluster;
 pub mod digits;
 mod disk;
 pub mod figures;
+pub mod models;
 pub mod namespaces;
 pub mod onnx;
 mod photographs;

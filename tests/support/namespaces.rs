@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 
 use crate::cluster::Cluster;
 use crate::key_file;
-use crate::process::{Process, executable, root};
+use crate::process::{Process, executable};
 
 const HUB: &str = "dlc-bench-hub";
 const HUB_ADDR: &str = "10.77.0.254";
@@ -203,7 +203,7 @@ pub fn cluster(dir: &Path, count: usize) -> Cluster {
         dir: dir.into(),
         introducer,
         nodes: (1..=count).map(start).collect(),
-        models: root().join("models"),
+        models: crate::models::directory(),
     };
     cluster.wait_for_voters();
     cluster
@@ -215,7 +215,7 @@ pub fn start_node(dir: &Path, name: &str, folder: &str, index: usize) -> Process
     command.args(["--join", "--name", name]);
     command.args(["--listen", &addr(index).to_string()]);
     command.args(["--introducer", &introducer().to_string()]);
-    command.arg("--models").arg(root().join("models"));
+    command.arg("--models").arg(crate::models::directory());
     start(command, dir, folder)
 }
 

@@ -54,12 +54,13 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// The class and the bytes of each photograph in `folder` that `resnet50` was not trained on: see `models/resnet50.md`.
+/// The class and the bytes of each photograph in the test split of `folder`: those whose Flickr id,
+/// the number before the first `_` of the file name, is divisible by 5. See `models/resnet50.md`.
 pub fn test_photographs(folder: &Path) -> Vec<(String, Vec<u8>)> {
     let read = |path: PathBuf| {
-        let (class, file) = (path.parent()?.file_name()?, std::fs::read(&path).ok()?);
-        let first = *blake3::hash(&file).as_bytes().first_chunk()?;
-        (u64::from_be_bytes(first) % 100 < 15).then(|| (class.to_string_lossy().into(), file))
+        let id = path.file_name()?.to_str()?.split('_').next()?;
+        let class = path.parent()?.file_name()?.to_string_lossy().into();
+        id.ends_with(['0', '5']).then(|| (class, std::fs::read(&path).expect("a photograph")))
     };
     files(folder).into_iter().filter_map(read).collect()
 }

@@ -137,9 +137,8 @@ pub struct Answers {
 
 impl Answers {
     pub fn open(network: &PublishedModel, wanted: Wanted) -> Answers {
-        // Networks with the same weights give the same features.
         let (kind, digest) = match wanted {
-            Wanted::Features => ("features", network.weights.blob.digest),
+            Wanted::Features => ("features", network.model.embedding_digest),
             Wanted::Ranking | Wanted::Label => ("labels", network.model.digest),
         };
         let digest = &digest.to_string()[..16];

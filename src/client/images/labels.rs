@@ -92,9 +92,7 @@ pub struct Labels(Manifest);
 impl Labels {
     /// The labels of a network.
     pub fn of(client: &mut Client, model: &PublishedModel) -> Result<Labels, ClientError> {
-        let manifest = networks::read_manifest(client, model)?;
-        let layer = manifest.layer.clone().filter(|_| !manifest.takes_roots());
-        Ok(Labels(Manifest { layer, ..manifest }))
+        networks::read_manifest(client, model).map(Labels)
     }
 
     /// These words in place of those that the network `model` has. They fit a photograph if it is as near to their texts as it

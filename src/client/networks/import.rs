@@ -6,15 +6,15 @@ use std::path::Path;
 use super::exporters::Said;
 use super::folder::Folder;
 use super::preprocessor::Preprocessor;
-use super::{PHOTO, check_name, is_file, local, publish, published, store};
+use super::stored::StoredFiles;
+use super::{IMAGENET, IfTaken, is_file, local, publish, published};
 use crate::client::{Client, ClientError};
 use crate::models::manifest::{Architecture, Manifest};
 use crate::models::onnx::{self, Wishes};
 use crate::terminal;
-use crate::types::{Digest, FileName};
+use crate::types::{Digest, ModelName};
 use crate::wire::client::{PublishedModel, Refusal};
 use crate::wire::schedule::Model;
-use crate::wire::store::CatalogCommand;
 
 /// Names that are tried for a network.
 const NAMES_MAX: usize = 1_000;
@@ -24,7 +24,7 @@ const NAME_LENGTH: usize = 55;
 /// A network as the nodes get it.
 struct Network {
     file: Vec<u8>,
-    /// Without the name and the weights.
+    /// With placeholders for the name and the weights.
     manifest: Manifest,
     /// What a user should know of it.
     note: String,
@@ -42,12 +42,14 @@ pub fn import(
     let Network { file, mut manifest, note } = read(client, path).map_err(local)?;
     let weights = Digest::of(&file);
     manifest.digest = Some(weights.to_string());
-    let (models, mut is_new) = (published(client)?, true);
+    let models = published(client)?;
+    let mut if_taken = IfTaken::Refuse;
     for name in names(path) {
-        (manifest.weights, manifest.name) = (format!("{name}.onnx"), name);
+        manifest.weights = name.file("onnx");
+        manifest.name = name;
         let bytes = manifest.to_bytes();
         Manifest::parse(&bytes, shown).map_err(|error| ClientError::Other(error.to_string()))?;
-        let Some(known) = models.iter().find(|it| it.model.name == manifest.name) else {
+        let Some(known) = models.iter().find(|it| it.model.name == manifest.name.as_str()) else {
             break;
         };
         if known.model.digest == Model::digest_of(Digest::of(&bytes), weights) {
@@ -55,26 +57,22 @@ pub fn import(
         }
         // Only what stands beside the file has changed. Otherwise another network has the name.
         if known.weights.blob.digest == weights && known.model.source == source {
-            is_new = false;
+            if_taken = IfTaken::Replace;
             break;
         }
     }
     let name = &manifest.name;
-    let weights = store(client, &manifest.weights, file)?;
-    let published = publish(client, &manifest, weights, source.into(), is_new);
+    let mut stored = StoredFiles::default();
+    let weights = stored.store(client, file, "onnx")?;
+    let published = publish(client, &mut stored, &manifest, weights, source.into(), if_taken);
     match &published {
         Ok(_) => terminal::notice(&format!("{shown} is published as {name}: {note}")),
         // Somebody has taken the name meanwhile.
         Err(ClientError::Refused(Refusal::ModelReplaced(_))) => {
             return import(client, path, shown, source);
         }
-        Err(_) if !is_new => {}
-        Err(_) => {
-            let files = ["onnx", "toml"].map(|it| FileName::new(&format!("models/{name}.{it}")));
-            let files = files.into_iter().collect::<Result<_, _>>()?;
-            // The user needs the first error.
-            let _ = client.change(CatalogCommand::Delete(files));
-        }
+        // The user needs the first error, not one of the clean-up.
+        Err(_) => drop(stored.discard(client)),
     }
     published
 }
@@ -111,7 +109,7 @@ fn read(client: &mut Client, path: &Path) -> Result<Network, String> {
         mean.reverse();
         std.reverse();
     }
-    let imagenet = || Some(local::read_manifest(client, PHOTO).ok()?.labels);
+    let imagenet = || Some(local::read_manifest(client, &IMAGENET.parse().ok()?).ok()?.labels);
     let (labels, labelled) = match said.labels {
         Some((labels, place)) => (labels, format!("the labels in {place}")),
         None => match (description.outputs == Some(1000)).then(imagenet).flatten() {
@@ -131,17 +129,17 @@ fn read(client: &mut Client, path: &Path) -> Result<Network, String> {
         (false, false) => "after a softmax",
     };
     let note = format!("{}, its first output {output}, {labelled}", preprocessor.note(&input));
+    let name = ModelName::new("model").expect("a valid name");
     let manifest = Manifest {
-        name: String::new(),
+        weights: name.file("onnx"),
+        name,
         architecture: Architecture::Onnx,
-        weights: String::new(),
         digest: None,
         input,
         mean,
         std,
         labels,
-        precision: Default::default(),
-        ranges: Default::default(),
+        backbone: None,
         layer: None,
     };
     let file = onnx::adapt(&file, &description, wishes)?.unwrap_or(file);
@@ -149,7 +147,7 @@ fn read(client: &mut Client, path: &Path) -> Result<Network, String> {
 }
 
 /// Names for the network in this file, the best one first: its own, that of its folder, and its own with a number.
-fn names(path: &Path) -> impl Iterator<Item = String> {
+fn names(path: &Path) -> impl Iterator<Item = ModelName> {
     let clean = |name: Option<&OsStr>| -> String {
         let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         let name = name.unwrap_or_default().to_string_lossy().into_owned();
@@ -164,5 +162,5 @@ fn names(path: &Path) -> impl Iterator<Item = String> {
     let folder = clean(folder.and_then(Path::file_name));
     let names = [own.clone(), folder].into_iter();
     let numbered = (2..NAMES_MAX).map(move |number| format!("{own}-{number}"));
-    names.chain(numbered).filter(|name| check_name(name).is_ok())
+    names.chain(numbered).filter_map(|name| ModelName::for_user_model(&name).ok())
 }

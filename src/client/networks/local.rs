@@ -1,53 +1,58 @@
 //! Publishes the networks in the model directory of a node.
 
-use super::{publish, store};
+use super::IfTaken;
+use super::stored::StoredFiles;
 use crate::client::{Client, ClientError, ask};
-use crate::models::manifest::{self, Manifest};
+use crate::models::manifest::Manifest;
+use crate::types::{ModelFile, ModelName};
 use crate::wire::client::{ConnectionRequest, LocalModel, PublishedModel, Reply};
 
-/// The models that were published, and the names of others with the reasons.
-type Outcome = (Vec<PublishedModel>, Vec<(String, String)>);
+fn list(client: &mut Client) -> Result<Vec<LocalModel>, ClientError> {
+    ask!(client.request(ConnectionRequest::LocalModels), Reply::LocalModels)
+}
 
-/// Publishes the model `only` (a name or an alias), or all models.
-pub fn publish_local(client: &mut Client, only: Option<&str>) -> Result<Outcome, ClientError> {
-    let request = ConnectionRequest::LocalModels;
-    let models = ask!(client.request(request), Reply::LocalModels)?;
-    let (mut published, mut skipped) = (Vec::new(), Vec::new());
-    let only = only.map(manifest::resolve_alias);
-    for LocalModel { name, problem } in models {
-        match problem {
-            _ if only.is_some_and(|only| only != name) => {}
-            Some(problem) => skipped.push((name, problem)),
-            None => {
-                let manifest = read_manifest(client, &name)?;
-                let weights = read_local(client, &manifest.weights)?;
-                let weights = store(client, &manifest.weights, weights)?;
-                let source = "the model directory of a node".into();
-                published.push(publish(client, &manifest, weights, source, false)?);
-            }
-        }
+/// The models that the node can publish. None if it cannot read its model directory.
+pub fn names(client: &mut Client) -> Vec<ModelName> {
+    let models = list(client).unwrap_or_default().into_iter();
+    let complete = models.filter(|model| model.problem.is_none());
+    complete.filter_map(|model| ModelName::new(&model.name).ok()).collect()
+}
+
+/// Publishes the model `name`. Returns `None` if the directory has no such manifest.
+///
+/// # Errors
+/// [`ClientError::IncompleteModel`] if the manifest is invalid or the weights are missing.
+pub fn publish(
+    client: &mut Client,
+    name: &ModelName,
+) -> Result<Option<PublishedModel>, ClientError> {
+    let Some(model) = list(client)?.into_iter().find(|model| model.name == name.as_str()) else {
+        return Ok(None);
+    };
+    if let Some(problem) = model.problem {
+        return Err(ClientError::IncompleteModel { name: name.clone(), problem });
     }
-    match skipped.first() {
-        Some((name, problem)) if published.is_empty() => {
-            Err(ClientError::Other(format!("cannot publish {name}: {problem}")))
-        }
-        _ => Ok((published, skipped)),
-    }
+    let manifest = read_manifest(client, name)?;
+    let weights = read_local(client, &manifest.weights)?;
+    let mut stored = StoredFiles::default();
+    let weights = stored.store(client, weights, manifest.architecture.extension())?;
+    let source = "the model directory of a node".into();
+    super::publish(client, &mut stored, &manifest, weights, source, IfTaken::Replace).map(Some)
 }
 
 /// The manifest of a model in the node's model directory.
-pub fn read_manifest(client: &mut Client, name: &str) -> Result<Manifest, ClientError> {
-    let file = format!("{name}.toml");
-    let manifest = Manifest::parse(&read_local(client, &file)?, &file);
+pub fn read_manifest(client: &mut Client, name: &ModelName) -> Result<Manifest, ClientError> {
+    let file = name.file("toml");
+    let manifest = Manifest::parse(&read_local(client, &file)?, &file.to_string());
     manifest.map_err(|error| ClientError::Other(error.to_string()))
 }
 
 /// Reads a file in the node's model directory.
-fn read_local(client: &mut Client, file: &str) -> Result<Vec<u8>, ClientError> {
+fn read_local(client: &mut Client, file: &ModelFile) -> Result<Vec<u8>, ClientError> {
     let mut content = Vec::new();
     loop {
         let request =
-            ConnectionRequest::ReadLocalModel { file: file.into(), offset: content.len() as u64 };
+            ConnectionRequest::ReadLocalModel { file: file.clone(), offset: content.len() as u64 };
         let part = ask!(client.request(request), Reply::Bytes)?;
         if part.is_empty() {
             return Ok(content);

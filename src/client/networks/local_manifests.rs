@@ -1,59 +1,92 @@
-//! The networks that this user has trained. Their manifests stay in the user's files, so that `classify` can publish
-//! them wherever they are missing.
+//! The linear probes that this user has trained. Their manifests stay in the user's data directory,
+//! so that they can be published again wherever they are missing.
 
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
-use super::{TAUGHT, find};
-use crate::client::{Client, ClientError};
+use super::stored::StoredFiles;
+use super::{IfTaken, TAUGHT, find, published};
+use crate::client::{Client, ClientError, atomic_file};
 use crate::config;
 use crate::models::manifest::Manifest;
 use crate::terminal::notice;
+use crate::types::ModelName;
 use crate::wire::client::PublishedModel;
+use crate::wire::store::Located;
 
-fn folder() -> Option<PathBuf> {
+fn directory() -> Option<PathBuf> {
     Some(config::user_folder("XDG_DATA_HOME", ".local/share")?.join("dlc/networks"))
 }
 
-fn file(name: &str) -> Option<PathBuf> {
-    Some(folder()?.join(format!("{name}.toml")))
+fn file(name: &ModelName) -> Option<PathBuf> {
+    Some(directory()?.join(name.file("toml")))
 }
 
+/// Saves the manifest of a probe, or says why that is not possible.
 pub fn keep(manifest: &Manifest) {
-    let write = |file: PathBuf| {
-        std::fs::create_dir_all(file.with_file_name(""))?;
-        std::fs::write(file, manifest.to_bytes())
-    };
     let name = &manifest.name;
-    if let Some(Err(error)) = file(name).map(write) {
-        notice(&format!("{name} works, but is not kept on this machine: {error}"));
+    if let Err(error) = save(manifest) {
+        notice(&format!(
+            "{name} is published, but not saved on this machine, so it lasts only as long as the \
+             cluster: {error}. Set XDG_DATA_HOME to a writable directory"
+        ));
     }
 }
 
-/// Returns whether there was one.
-pub fn forget(name: &str) -> bool {
-    file(name).is_some_and(|file| std::fs::remove_file(file).is_ok())
+fn save(manifest: &Manifest) -> Result<(), ClientError> {
+    let no_home = || ClientError::Other("there is no home directory".into());
+    let file = file(&manifest.name).ok_or_else(no_home)?;
+    let directory = file.with_file_name("");
+    std::fs::create_dir_all(&directory).map_err(|error| ClientError::local(&directory, error))?;
+    atomic_file::write(&file, &manifest.to_bytes())
 }
 
-pub fn names() -> Vec<String> {
-    let entries = folder().map(std::fs::read_dir).into_iter().flatten();
-    let paths = entries.flatten().flatten().map(|entry| entry.path());
-    paths.filter_map(|path| Some(path.file_stem()?.to_str()?.into())).collect()
+/// Deletes the saved manifest. Returns whether there was one.
+pub fn forget(name: &ModelName) -> Result<bool, ClientError> {
+    let Some(file) = file(name).filter(|file| file.exists()) else {
+        return Ok(false);
+    };
+    match std::fs::remove_file(&file) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(ClientError::local(&file, error)),
+        _ => Ok(true),
+    }
 }
 
-/// Publishes the network `name` if this user has trained it.
-pub fn publish(client: &mut Client, name: &str) -> Result<Option<PublishedModel>, ClientError> {
-    let file = file(name).unwrap_or_default();
-    let Ok(bytes) = std::fs::read(&file) else {
+pub fn names() -> Vec<ModelName> {
+    let entries = directory().map(std::fs::read_dir).into_iter().flatten();
+    let files = entries.flatten().flatten().map(|entry| entry.file_name());
+    files.filter_map(|file| ModelName::new(file.to_str()?.strip_suffix(".toml")?).ok()).collect()
+}
+
+/// Publishes the probe `name` if this user has trained it.
+pub fn publish(
+    client: &mut Client,
+    name: &ModelName,
+) -> Result<Option<PublishedModel>, ClientError> {
+    let Some(file) = file(name).filter(|file| file.exists()) else {
         return Ok(None);
     };
-    let refuse = |why: String| ClientError::local(&file, format!("{why}: train {name} again"));
-    let manifest = Manifest::parse(&bytes, &file.to_string_lossy());
-    let manifest = manifest.map_err(|error| refuse(error.to_string()))?;
-    let base = manifest.weights.trim_end_matches(".onnx");
-    let weights = find(client, base)?.weights;
-    if manifest.digest.as_ref() != Some(&weights.blob.digest.to_string()) {
-        return Err(refuse(format!("it was made for another {base}")));
-    }
+    let manifest = Manifest::read(&file);
+    let manifest = manifest.map_err(|error| ClientError::Other(error.to_string()))?;
+    let Some(weights) = find_weights(client, &manifest)? else {
+        let why = format!("the weights of its backbone have changed: train {name} again");
+        return Err(ClientError::local(&file, why));
+    };
     let source = format!("{TAUGHT}earlier");
-    super::publish(client, &manifest, weights, source, false).map(Some)
+    let stored = &mut StoredFiles::default();
+    super::publish(client, stored, &manifest, weights, source, IfTaken::Replace).map(Some)
+}
+
+/// The weights that `probe` was trained on. Publishes its backbone if no model has them.
+fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<Located>, ClientError> {
+    let matches = |weights: &Located| Some(weights.blob.digest) == probe.weights_digest();
+    if let Some(weights) = published(client)?.into_iter().map(|it| it.weights).find(matches) {
+        return Ok(Some(weights));
+    }
+    // A probe that names itself would never end.
+    let backbone = probe.backbone.as_ref().filter(|name| *name != probe.name.as_str());
+    let Some(backbone) = backbone else {
+        return Ok(None);
+    };
+    Ok(Some(find(client, backbone)?.weights).filter(matches))
 }

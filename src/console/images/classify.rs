@@ -8,7 +8,7 @@ use super::rows::{Output, Results, Rows};
 use crate::client::images::files;
 use crate::client::images::labels::{self, Labels, Ranked};
 use crate::client::images::look::Look;
-use crate::client::networks::{self, PHOTO, WORDS};
+use crate::client::networks::{self, IMAGENET, WORDS};
 use crate::client::{Client, ClientError};
 use crate::console::{Answer, Caller};
 use crate::models::manifest::NOT_SURE;
@@ -35,7 +35,7 @@ pub struct ClassifyArguments {
     /// Your own words for labels, as in "rose, tulip", or a file NAME.txt with a label on each line [default: 300 everyday words]
     #[arg(long, conflicts_with = "model")]
     pub labels: Option<String>,
-    /// A published network, a file NAME.onnx, or OWNER/NAME on Hugging Face. `photo` is fast, and knows 1,000 kinds of things
+    /// The name of a model, a file NAME.onnx, or OWNER/NAME on Hugging Face. `imagenet` gives the 1,000 labels of ImageNet
     #[arg(long)]
     pub model: Option<String>,
     /// How many labels each row has, from 1 to 5, if so many fit
@@ -90,7 +90,7 @@ pub fn classify(
     run.finish(results, &model.model.name, arguments)
 }
 
-/// The network that the user wants. Without the one for words, `photo` gives the labels.
+/// The model that the user wants. The default is SigLIP, and `imagenet` on a node without it.
 fn find_model(
     client: &mut Client,
     arguments: &ClassifyArguments,
@@ -100,10 +100,10 @@ fn find_model(
             if arguments.model.is_none() && arguments.labels.is_none() =>
         {
             terminal::notice(&format!(
-                "this node has no network {WORDS}, which knows everyday words: `{PHOTO}` gives the labels, which may sound odd. \
-                 `make models` fetches {WORDS}"
+                "this node does not have {WORDS}, which `make models` fetches: trying {IMAGENET}, \
+                 which knows only the 1,000 labels of ImageNet"
             ));
-            networks::find(client, PHOTO)
+            networks::find(client, IMAGENET)
         }
         found => found,
     }

@@ -1,7 +1,7 @@
-//! `train NAME FOLDER`: a network for the classes that are the subfolders of a folder.
+//! `train NAME FOLDER`: a linear probe with one class for each subdirectory of FOLDER.
 //!
-//! The cluster computes the features of all images. Only the last layer is trained, here and in seconds. The published network is
-//! this layer in a manifest, and the weights of the network for words.
+//! The cluster computes the backbone's embeddings of all images. The client then fits a linear head
+//! to them, which takes seconds, and publishes it with the backbone's weights.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -13,18 +13,25 @@ use super::examples::{self, Examples, Place};
 use super::report::{Image, Report};
 use crate::client::images::look::Look;
 use crate::client::networks::TAUGHT;
-use crate::client::networks::taught::{find_base, publish, read_names};
+use crate::client::networks::probes::{embed_class_names, find_backbone, publish};
 use crate::client::{Client, ClientError};
 use crate::console::{Answer, answer};
 use crate::models::layer::{Layer, Matrix};
 use crate::models::outputs::unpack_features;
 use crate::terminal;
+use crate::types::ModelName;
 use crate::wire::schedule::{Outcome, Wanted};
 
-pub fn learn(client: &mut Client, name: &str, folder: &str) -> Result<Answer, ClientError> {
+pub fn learn(
+    client: &mut Client,
+    name: &str,
+    folder: &str,
+    backbone: Option<&str>,
+) -> Result<Answer, ClientError> {
     let started = Instant::now();
+    let name = &ModelName::for_user_model(name)?;
     let Examples { classes, files, places } = examples::find(Path::new(folder))?;
-    let base = find_base(client, name)?;
+    let base = find_backbone(client, name, backbone)?;
     let title = format!("classes of {name}");
     let mut look = Look::start(client, &base, Wanted::Features, files, title)?;
     look.finish()?;
@@ -32,14 +39,14 @@ pub fn learn(client: &mut Client, name: &str, folder: &str) -> Result<Answer, Cl
     drop(look);
     let places: Vec<Place> = images.iter().map(|image| image.place).collect();
     examples::check_counts(Path::new(folder), &classes, &places)?;
-    let texts = read_names(client, &base, &classes, samples.columns);
+    let texts = embed_class_names(client, &base, &classes, samples.columns);
     let report = Report::new(&images, &samples, &classes, &texts);
     let layer = train(&places, &samples, &texts);
     let source = format!("{}with {folder}", TAUGHT);
     publish(client, name, source, base, classes.clone(), layer)?;
     let seconds = started.elapsed().as_secs_f64();
     let text = format!(
-        "{name} is ready. {}\nIt took {seconds:.0} s. `classify --model {name} PATH` uses the network",
+        "{name} is ready. {}\nIt took {seconds:.0} s. `classify --model {name} PATH` uses it",
         report.text()
     );
     let mut json = report.json();

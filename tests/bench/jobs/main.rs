@@ -56,7 +56,7 @@ const LENET: Workload = Workload {
 };
 
 const RESNET: Workload = Workload {
-    model: "resnet50",
+    model: "imagenet",
     stem: "flower",
     extension: "jpg",
     count: 240,

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use test_support::figures::{median, number, verdict};
-use test_support::{Cluster, enlarged, photographs, root};
+use test_support::{Cluster, enlarged, models, photographs, root};
 
 const LARGE: usize = 80;
 
@@ -16,10 +16,15 @@ pub fn measure(dir: &Path, script: &Script) {
     if small.is_empty() {
         return println!("photographs: SKIPPED, data/flowers is missing; `make data` fetches it");
     }
+    let Some(model) = models::resnet18_onnx() else {
+        return;
+    };
     let cluster = Cluster::with_nodes(&dir.join("photographs"), 1);
-    cluster.ok("n1", &["train", "photo"]);
+    // Publishes it, so that no round pays for that.
+    let first = small[0].to_string_lossy();
+    cluster.ok("n1", &["classify", "--model", &model.to_string_lossy(), &first]);
     println!(
-        "photographs, seconds for the table of `photo`, against a script (median of the ratios; at most 1)"
+        "photographs, seconds for the table of ResNet-18, against a script (median of the ratios; at most 1)"
     );
     for (what, count) in [("500 pixels", small.len()), ("12 megapixels", LARGE)] {
         let folder = cluster.dir.join(what);
@@ -38,10 +43,10 @@ pub fn measure(dir: &Path, script: &Script) {
             // The answers are not computed again while this exists.
             let _ = std::fs::remove_dir_all(cluster.dir.join("cache"));
             let begun = Instant::now();
-            cluster.ok("n1", &["classify", "--model", "photo", what]);
+            cluster.ok("n1", &["classify", "--model", "resnet18", what]);
             let ours = begun.elapsed().as_secs_f64();
             let begun = Instant::now();
-            script.run("photo.onnx", 260, 292, &folder);
+            script.run(&model, 224, 235, &folder);
             let theirs = begun.elapsed().as_secs_f64();
             println!("  {ours:.1} {theirs:.1}");
             ours / theirs
@@ -65,10 +70,10 @@ impl Script {
     }
 
     /// Scales the shorter side of each photograph to `resize` pixels, and gives `side` of them to the network.
-    pub fn run(&self, network: &str, side: u32, resize: u32, folder: &Path) {
+    pub fn run(&self, model: &Path, side: u32, resize: u32, folder: &Path) {
         let status = Command::new(&self.0)
             .arg(root().join("tests/bench/jobs/plain_classify.py"))
-            .arg(root().join("models").join(network))
+            .arg(model)
             .args([side.to_string(), resize.to_string()])
             .arg(folder)
             .stdout(Stdio::null())

@@ -10,7 +10,7 @@ use dlc::models::prepare::prepare_into;
 use dlc::threads::Network;
 use networks::Engines;
 use rayon::{ThreadPool, ThreadPoolBuilder};
-use test_support::root;
+use test_support::models;
 
 use super::Workload;
 
@@ -22,7 +22,7 @@ pub struct Plain {
 
 impl Plain {
     pub fn load(model: &str) -> Plain {
-        let models = root().join("models");
+        let models = models::directory();
         let manifest = Manifest::read(&models.join(format!("{model}.toml"))).expect("a good model");
         let weights = std::fs::read(models.join(&manifest.weights)).expect("the model's weights");
         let load = || Engines::new("cpu")?.start(&manifest, &weights, true);

@@ -95,7 +95,9 @@ pub fn time_first_question(dir: &Path, script: &Script) {
     let round = |_| {
         let cache = tempfile::tempdir().expect("made");
         let ours = seconds(|| alone(cache.path(), &["classify"], &folder));
-        let theirs = seconds(|| script.run("siglip.onnx", 224, 224, &folder));
+        let theirs = seconds(|| {
+            script.run(&test_support::root().join("models/siglip.onnx"), 224, 224, &folder)
+        });
         println!("  {ours:.1} s, {theirs:.1} s");
         ours / theirs
     };

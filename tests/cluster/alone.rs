@@ -7,12 +7,12 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::digits::{Split, write_digits};
-use test_support::{Browser, TIMEOUT, executable, wait_until};
+use test_support::{Browser, TIMEOUT, executable, own_session, wait_until};
 
 /// `dlc` for a user whose home is `home`, which is also the working directory and `TMPDIR`.
 fn dlc(home: &Path, words: &[&str]) -> Command {
     let mut command = Command::new(executable("dlc"));
-    command.args(words).current_dir(home).env("HOME", home).env("TMPDIR", home);
+    own_session(&mut command).args(words).current_dir(home).env("HOME", home).env("TMPDIR", home);
     for other in ["XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "DLC_NODE"] {
         command.env_remove(other);
     }

@@ -90,7 +90,7 @@ pub struct RecentRate {
 impl RecentRate {
     const WINDOW: u64 = 10_000;
     /// What comes within this time is counted together.
-    const BUCKET: u64 = 50;
+    pub const BUCKET: u64 = 50;
 
     /// `at` must not go backwards.
     pub fn add(&mut self, at: u64, count: u64) {
@@ -112,7 +112,8 @@ impl RecentRate {
 
     /// The count per second in the 10 s before `now`, or since `began` if that is later. The first second counts whole.
     pub fn rate(&self, began: u64, now: u64) -> f64 {
-        let recent = |bucket: &&(u64, u64)| bucket.0 + Self::WINDOW > now;
+        let recent =
+            |(start, _): &&(u64, u64)| start + Self::WINDOW > now && start + Self::BUCKET > began;
         let count: u64 = self.buckets.iter().filter(recent).map(|b| b.1).sum();
         let window = now.saturating_sub(began).clamp(1_000, Self::WINDOW);
         count as f64 * 1_000.0 / window as f64

@@ -7,8 +7,8 @@ use crate::schedule::jobs::Job;
 use crate::store::catalog::VersionRecord;
 use crate::types::{DiskState, FileName, JobId, Version};
 use crate::wire::client::{
-    JobInfo, JobStats, JobStatus, LOCATED_MAX, PublishedModel, ROWS_MAX, ReadRequest, Refusal,
-    Reply, Row, UNDER_MAX, UnderReplicated, UnderReplicatedFile,
+    JobInfo, JobStatus, LOCATED_MAX, PublishedModel, ROWS_MAX, ReadRequest, Refusal, Reply, Row,
+    UNDER_MAX, UnderReplicated, UnderReplicatedFile,
 };
 use crate::wire::peer::Change;
 use crate::wire::schedule::{JobCommand, LoadFailure};
@@ -123,10 +123,8 @@ impl Coordinator {
     fn describe_jobs(&self, ctx: &Context, only: Option<JobId>) -> Reply {
         let jobs = &ctx.state.jobs;
         let describe = |info: JobInfo| {
-            let nodes = self.scheduler.assigned_recently(info.job, ctx.now);
-            let stats = jobs.job(info.job)?.stats(ctx.uptime(), nodes);
-            let served = self.scheduler.served(info.job).unwrap_or(stats.count);
-            Some((info, JobStats { served, ..stats }))
+            let stats = self.scheduler.stats(jobs.job(info.job)?, ctx.now, ctx.uptime());
+            Some((info, stats))
         };
         let infos = jobs.infos(&|job| self.scheduler.started(job)).into_iter();
         let infos = infos.filter(|info| only.is_none_or(|job| job == info.job));

@@ -39,7 +39,7 @@ impl Scheduler {
         jobs: &Jobs,
         holds: Holds,
     ) -> Option<ScheduleOutput> {
-        self.update_competition();
+        self.update_competition(now, jobs);
         let found = self
             .free_nodes()
             .find_map(|(name, node)| Some((name.clone(), self.choose_job(name, node)?)));
@@ -92,7 +92,7 @@ impl Scheduler {
     }
 
     /// Updates which jobs are runnable and competing, and admits those that have become so.
-    fn update_competition(&mut self) {
+    fn update_competition(&mut self, now: Time, jobs: &Jobs) {
         if !std::mem::take(&mut self.competition_stale) {
             return;
         }
@@ -114,6 +114,9 @@ impl Scheduler {
             }
         }
         for (id, runnable, competing) in entering {
+            if jobs.job(id).is_some_and(|job| !job.is_attended) {
+                self.last_admission = now;
+            }
             let smallest = self.smallest_share();
             if let Some(active) = self.jobs.get_mut(&id) {
                 active.share.enter(smallest.as_ref());

@@ -179,6 +179,13 @@ impl Job {
         }
     }
 
+    /// Queries per second in the 10 s before `uptime`, leaving out everything before `since`.
+    pub(super) fn rate_since(&self, since: Duration, uptime: Duration) -> f64 {
+        // The bucket that contains `since` may also contain earlier queries.
+        let bucket = since.max(self.began).as_millis() as u64 / RecentRate::BUCKET;
+        self.recent.rate((bucket + 1) * RecentRate::BUCKET, uptime.as_millis() as u64)
+    }
+
     /// The rows so far, in the order of the inputs.
     pub fn rows(&self) -> impl Iterator<Item = Row> {
         (0..self.inputs.len() as u32).filter_map(|input| self.row(input))

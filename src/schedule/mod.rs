@@ -52,7 +52,7 @@ use fair::Share;
 use jobs::{Job, Jobs};
 
 use crate::types::{Blob, JobId, NodeId, Term, Time};
-use crate::wire::client::LateNode;
+use crate::wire::client::{JobStats, LateNode};
 use crate::wire::schedule::{
     Assignment, AssignmentId, FinishedTask, LoadFailure, Model, ModelKey, WorkerStatus,
 };
@@ -219,6 +219,9 @@ pub struct Scheduler {
     propose_at: Time,
     /// `runnable` and `competing` of the jobs may be out of date.
     competition_stale: bool,
+    /// When a job last entered the competition: it started, was resumed, or got another weight.
+    /// Attended jobs do not count, because a web client may submit several per second.
+    last_admission: Time,
     /// No free node can get a task until something changes.
     nothing_to_assign: bool,
     /// When a free node may get a copy of a running task.
@@ -237,16 +240,27 @@ impl Scheduler {
         self.jobs.get(&job).is_some_and(|active| !active.work.is_empty())
     }
 
-    /// Queries of `job` that are finished or in tasks. `None` once the job has ended.
-    pub fn served(&self, job: JobId) -> Option<u64> {
-        self.jobs.get(&job).map(|active| active.share.served)
+    /// The row of `job_stats` for `job`. `uptime` is the value of [`Jobs::uptime`] at `now`.
+    ///
+    /// The recent rates of all running jobs cover the same interval, which begins no earlier than
+    /// the last admission of a job. Otherwise the time in which an older job had the cluster to
+    /// itself would make a fair schedule look unfair for 10 s.
+    pub fn stats(&self, job: &Job, now: Time, uptime: Duration) -> JobStats {
+        let mut stats = job.stats(uptime, self.assigned_recently(job.id, now));
+        stats.served = self.jobs.get(&job.id).map_or(stats.count, |active| active.share.served);
+        if !job.is_final() {
+            let since = uptime.saturating_sub(now.since(self.last_admission));
+            stats.rate_10s = job.rate_since(since, uptime);
+        }
+        stats
     }
 
-    /// Nodes that got a task of `job` in the last 10 s.
-    pub fn assigned_recently(&self, job: JobId, now: Time) -> Vec<NodeId> {
+    /// Live nodes that got a task of `job` in the last 10 s.
+    fn assigned_recently(&self, job: JobId, now: Time) -> Vec<NodeId> {
         let work = self.jobs.get(&job).into_iter().flat_map(|it| &it.work);
-        let nodes = work.filter(|(_, work)| now.since(work.assigned) < ASSIGNED_WINDOW);
-        nodes.map(|(node, _)| node.clone()).collect()
+        let recent = work.filter(|(_, work)| now.since(work.assigned) < ASSIGNED_WINDOW);
+        let nodes = recent.map(|(node, _)| node);
+        nodes.filter(|node| self.nodes.contains_key(*node)).cloned().collect()
     }
 
     /// The nodes that do not get on with a job, and why.

@@ -10,6 +10,7 @@ use super::jobs::Jobs;
 use super::worker::Worker;
 use super::{ScheduleOutput, Scheduler};
 use crate::types::{JobId, NodeId, Rng, Term, Time, WallTime};
+use crate::wire::client::JobStats;
 use crate::wire::schedule::{
     AssignedInput, Assignment, AssignmentId, FinishedTask, LoadFailure, Outcome, Report,
     TaskResult, Wanted, WorkerStatus,
@@ -246,6 +247,24 @@ impl Leader {
         self.now = end;
     }
 
+    /// Each node finishes a task every 100 ms, and the log applies the rows.
+    fn work_for(&mut self, time: Duration) {
+        for _ in 0..time.as_millis() / 100 {
+            self.wait(90);
+            self.answers('a');
+            self.answers('b');
+            self.wait(10);
+            for task in std::mem::take(&mut self.proposals).concat() {
+                finish(&mut self.jobs, &task, self.now.millis());
+            }
+        }
+    }
+
+    fn stats(&self, job: u64) -> JobStats {
+        let job = self.jobs.job(JobId(job)).expect("submitted");
+        self.scheduler.stats(job, self.now, self.now.since(Time(0)))
+    }
+
     fn drain(&mut self) {
         let holds = |_: &NodeId, input: &crate::types::Blob| input.id.counter >= self.held_from;
         while let Some(output) = self.scheduler.poll_output(self.now, &self.jobs, &holds) {
@@ -386,6 +405,35 @@ fn assigned_nodes_are_those_of_the_last_ten_seconds() {
     let recent =
         |seconds| scheduler.assigned_recently(JobId(0), Time(0) + Duration::from_secs(seconds));
     assert_eq!((recent(9).len(), recent(10).len()), (2, 0));
+}
+
+#[test]
+fn assigned_nodes_do_not_include_a_removed_node() {
+    for died in [false, true] {
+        let mut leader = Leader::new(9, 1, "ab");
+        leader.members("b", died);
+        assert_eq!(leader.stats(0).assigned_nodes, [named('b')]);
+    }
+}
+
+#[test]
+fn jobs_that_progress_equally_show_equal_rates_just_after_the_second_one_starts() {
+    let mut leader = Leader::new(10_000, 5, "ab");
+    leader.work_for(Duration::from_secs(12));
+    assert_eq!(leader.stats(0).rate_10s.round(), 100.0);
+    let before = leader.stats(0).count;
+    submit(&mut leader.jobs, 10_000, 5);
+    leader.drain();
+    for second in 1..=12 {
+        leader.work_for(Duration::from_secs(1));
+        let old = leader.stats(0);
+        let new = leader.stats(1);
+        // Both nodes were running a task of the old job when the new one started.
+        assert!((old.count - before).abs_diff(new.count) <= 10);
+        for rate in [old.rate_10s, new.rate_10s] {
+            assert!((rate - 50.0).abs() <= 1.0 + 10.0 / f64::from(second), "{old:?}, {new:?}");
+        }
+    }
 }
 
 #[test]

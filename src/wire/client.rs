@@ -80,7 +80,7 @@ pub enum NodeRequest {
         /// Begin a new cluster, unless the node belongs to one.
         is_new: bool,
     },
-    /// Leave the cluster and stop the process, once other nodes have copies of this node's files.
+    /// Leave the cluster, once other nodes have copies of this node's files.
     /// `Left` is the final answer. `Leaving` says what is left to do: the client must ask again.
     Leave,
     /// The members as this node sees them.
@@ -404,11 +404,11 @@ pub struct JobStats {
     pub p25: f64,
     pub p75: f64,
     pub p99: f64,
-    /// Rate of the last 10 seconds.
+    /// Rate of the last 10 s, or since the last job started or was resumed, if that is later.
     pub rate_10s: f64,
     /// Rate from the submission until now, or until the last row of a job that has ended.
     pub rate_total: f64,
-    /// Nodes that got one of its tasks in the last 10 s. Empty after the job has ended.
+    /// Live nodes that got one of its tasks in the last 10 s. Empty after the job has ended.
     pub assigned_nodes: Vec<NodeId>,
 }
 

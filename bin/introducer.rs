@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use dlc::config::IntroducerArguments;
 use dlc::terminal;
-use dlc::threads;
+use dlc::threads::{self, Ending};
 
 fn main() -> ExitCode {
     terminal::start_log("info");
@@ -31,5 +31,8 @@ fn run(arguments: &IntroducerArguments) -> anyhow::Result<()> {
     let _ = writeln!(stdout, "listening {addr}").and_then(|()| stdout.flush());
     let running = threads::start_introducer(bound, keyring)?;
     threads::stop_on_signals(running.stopper())?;
-    running.wait().map(drop).map_err(anyhow::Error::msg)
+    match running.wait() {
+        Ending::Failed(error) => Err(anyhow::Error::msg(error)),
+        _ => Ok(()),
+    }
 }

@@ -1,21 +1,25 @@
 //! `node`: one member of the cluster.
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use clap::Parser;
 use dlc::client::{Client, atomic_file};
 use dlc::config::{HttpOption, NodeArguments};
-use dlc::console::{api, stdin, temporary_node};
+use dlc::console::stdin::{self, Start};
+use dlc::console::{api, temporary_node};
 use dlc::terminal;
-use dlc::threads::Running;
-use dlc::types::NodeId;
-use dlc::wire::secure::Keyring;
+use dlc::threads::{Ending, Running};
+use dlc::wire::secure::{KeyError, Keyring};
 use dlc::{http, threads};
 use networks::{Engines, engine, risky};
+
+const RESUME_JOIN: &str = "--resume-join";
+const KEY_POLL_PERIOD: Duration = Duration::from_millis(200);
 
 /// Tasks and result rows need thousands of small allocations a second.
 #[global_allocator]
@@ -24,11 +28,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     risky::run_if_isolated();
     terminal::start_log("info");
-    let arguments = NodeArguments::parse();
+    let mut arguments = NodeArguments::parse();
     if let Err(error) = engine::restart_with_settings() {
         log::warn!("inference will be slower: {error}");
     }
-    let status = match run(&arguments) {
+    let status = match run(&mut arguments) {
         Ok(()) => 0,
         Err(error) => {
             eprintln!("node {}: {error:#}", arguments.node_name());
@@ -42,8 +46,8 @@ fn main() -> ExitCode {
     threads::exit(status)
 }
 
-fn run(arguments: &NodeArguments) -> anyhow::Result<()> {
-    let keyring = arguments.key.load()?;
+fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
+    let keyring = load_key(arguments)?;
     let engines = Engines::new(&arguments.device)?;
     let listen = arguments.listen_address();
     let bound = threads::bind(listen.unwrap_or_else(|error| error.exit()))?;
@@ -51,27 +55,57 @@ fn run(arguments: &NodeArguments) -> anyhow::Result<()> {
     // Ignores errors: stdout may be a file on a full disk.
     let mut stdout = std::io::stdout();
     let _ = writeln!(stdout, "listening {addr}").and_then(|()| stdout.flush());
-    let running = threads::start(arguments, keyring.clone(), bound, Box::new(engines))?;
+    let directory = threads::open_directory(arguments, &bound)?;
+    let running = threads::start(arguments, directory, keyring.clone(), bound, Box::new(engines))?;
     threads::stop_on_signals(running.stopper())?;
     let addr = running.addr();
     running.set_encoder(risky::encoder(&arguments.models));
     start_web(arguments, keyring.clone(), &running);
     let is_temporary = arguments.temporary;
-    let (stopper, joining) = (running.stopper(), arguments.join);
+    let stopper = running.stopper();
+    let start = Start::of(arguments);
     // Nobody waits for this thread to end, because it may be waiting for input.
     std::thread::Builder::new().name("console".into()).spawn(move || {
-        if stdin::run_stdin(addr, keyring, joining) == stdin::End::Interrupted || is_temporary {
+        if stdin::run_stdin(addr, keyring, start) == stdin::End::Interrupted || is_temporary {
             stopper.stop();
         }
     })?;
-    let ended = running.wait().map_err(anyhow::Error::msg);
+    let ending = running.wait();
+    if ending == Ending::Left {
+        stdin::finish_command();
+    }
     // The console may have been in the middle of a download.
     atomic_file::remove_unfinished();
     terminal::end_line();
-    match ended? {
-        Some((name, holder)) => Err(start_again(arguments, &name, holder, listen)),
-        None => Ok(()),
+    match ending {
+        Ending::Requested => Ok(()),
+        Ending::Left if arguments.join || arguments.temporary => Ok(()),
+        Ending::Left => Err(restart(arguments, listen, &[])),
+        Ending::Replaced(name, holder) => {
+            threads::replace_identity(&arguments.data_directory(), &name, holder)?;
+            Err(restart(arguments, listen, &[RESUME_JOIN]))
+        }
+        Ending::Failed(error) => Err(anyhow::Error::msg(error)),
     }
+}
+
+/// Loads the cluster key. On a terminal, waits for a local introducer to create it, because
+/// `make run-introducer` may still be compiling in another window.
+fn load_key(arguments: &NodeArguments) -> Result<Keyring, KeyError> {
+    let may_wait = arguments.shares_key_with_introducer() && std::io::stdin().is_terminal();
+    let mut loaded = arguments.key.load();
+    if may_wait && let Err(KeyError::Missing(path)) = &loaded {
+        terminal::notice(&format!(
+            "Waiting for the cluster key {}. The introducer creates it: run `make run-introducer` \
+             in another terminal, or copy the file from the introducer's machine.",
+            path.display()
+        ));
+        while matches!(loaded, Err(KeyError::Missing(_))) {
+            std::thread::sleep(KEY_POLL_PERIOD);
+            loaded = arguments.key.load();
+        }
+    }
+    loaded
 }
 
 /// Starts the web server. Other users of this machine can read it, so a node for one command starts it only for `dlc page`.
@@ -95,24 +129,17 @@ fn start_web(arguments: &NodeArguments, keyring: Keyring, running: &Running) {
     running.set_page(Box::new(page));
 }
 
-/// The live node at `holder` has this node's identity. Replaces this process by that of a new node, on the same port. Returns only
-/// after an error.
-fn start_again(
-    arguments: &NodeArguments,
-    name: &NodeId,
-    holder: SocketAddr,
-    listen: SocketAddr,
-) -> anyhow::Error {
-    if let Err(error) = threads::replace_identity(&arguments.data_directory(), name, holder) {
-        return error.into();
-    }
-    match std::env::current_exe() {
-        Ok(own) => {
-            let given = std::env::args_os().skip(1);
-            let mut command = Command::new(own);
-            command.args(given).args(["--listen", &listen.to_string()]);
-            command.exec().into()
-        }
-        Err(error) => error.into(),
-    }
+/// Replaces this process with a new node that has the same port, data directory and stdin. The
+/// state machines cannot be reset, and this also frees the loaded models. Returns only on failure.
+fn restart(arguments: &NodeArguments, listen: SocketAddr, extra: &[&str]) -> anyhow::Error {
+    // A build may have replaced the file. The link still works then, but names the process `exe`.
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let error = Command::new(program.unwrap_or("/proc/self/exe".into()))
+        .args(std::env::args_os().skip(1).filter(|argument| argument != RESUME_JOIN))
+        .args(["--listen", &listen.to_string()])
+        .arg("--data-dir")
+        .arg(arguments.data_directory())
+        .args(extra)
+        .exec();
+    anyhow::Error::from(error).context("cannot restart: start the node again")
 }

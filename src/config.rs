@@ -29,6 +29,9 @@ pub const LIBRARIES: [(&str, &str); 4] = [
     ("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1"),
 ];
 
+/// How many nodes can run with the default name in one working directory.
+const NODES_PER_HOST_MAX: u32 = 999;
+
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "node",
@@ -37,7 +40,8 @@ pub const LIBRARIES: [(&str, &str); 4] = [
     version
 )]
 pub struct NodeArguments {
-    /// Name of this node: 1 to 63 of the characters A-Z a-z 0-9 . _ - [default: the host name]
+    /// Name of this node: 1 to 63 of the characters A-Z a-z 0-9 . _ -
+    /// [default: the host name, followed by -2, -3, … if another node has that]
     #[arg(long, value_parser = node_name)]
     pub name: Option<NodeId>,
     /// Port for TCP and UDP, on all addresses of this machine, or for this machine only if HOST is 127.0.0.1;
@@ -53,9 +57,12 @@ pub struct NodeArguments {
     /// Folder for this node's files, log and identity [default: run/NAME]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Join the cluster at once instead of waiting for the command `join`
+    /// Join the cluster at once instead of waiting for the command `join`, and exit after `leave`
     #[arg(long)]
     pub join: bool,
+    /// Continue a `join` after the node has restarted itself under another name
+    #[arg(long, hide = true)]
+    pub resume_join: bool,
     /// Cores that inference uses, if the machine has as many [default: all]
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = threads)]
     pub threads: Option<usize>,
@@ -93,6 +100,31 @@ impl NodeArguments {
     pub fn data_directory(&self) -> PathBuf {
         let default = || Path::new("run").join(self.node_name().as_str());
         self.data_dir.clone().unwrap_or_else(default)
+    }
+
+    /// The names and data directories that the node may take, in order of preference. There are
+    /// several only if the user gave neither: `run/HOST`, `run/HOST-2`, `run/HOST-3` and so on.
+    pub fn candidates(&self) -> Vec<(NodeId, PathBuf)> {
+        let first = self.node_name();
+        let mut candidates = vec![(first.clone(), self.data_directory())];
+        if self.name.is_none() && self.data_dir.is_none() {
+            let names = (2..=NODES_PER_HOST_MAX).map(|number| format!("{first}-{number}"));
+            for name in names.filter_map(|name| NodeId::new(&name).ok()) {
+                let path = Path::new("run").join(name.as_str());
+                candidates.push((name, path));
+            }
+        }
+        candidates
+    }
+
+    /// Whether the node joins without waiting for the command `join`.
+    pub fn joins_at_start(&self) -> bool {
+        self.join || self.resume_join
+    }
+
+    /// Whether an introducer on this machine will create the key file if it is missing.
+    pub fn shares_key_with_introducer(&self) -> bool {
+        self.key.cluster_key.is_none() && self.introducer.iter().all(Host::is_this_machine)
     }
 
     /// Has the token with which scripts use the web server.
@@ -376,6 +408,16 @@ mod tests {
         assert_eq!(arguments.node_name(), host_name());
         let folder = Path::new("run").join(host_name().as_str());
         assert_eq!(arguments.data_directory(), folder);
+    }
+
+    #[test]
+    fn only_a_node_without_a_name_and_a_directory_has_alternatives() {
+        let candidates = |arguments: &[&str]| NodeArguments::parse_from(arguments).candidates();
+        let (name, path) = &candidates(&["node"])[1];
+        assert_eq!(name.as_str(), format!("{}-2", host_name()));
+        assert_eq!(*path, Path::new("run").join(name.as_str()));
+        assert_eq!(candidates(&["node", "--name", "n1"]).len(), 1);
+        assert_eq!(candidates(&["node", "--data-dir", "x"]).len(), 1);
     }
 
     #[test]

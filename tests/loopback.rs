@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard};
 use clap::Parser;
 use dlc::config::NodeArguments;
 use dlc::models::manifest::Manifest;
-use dlc::threads::{self, Network, NetworkLoader, Running};
+use dlc::threads::{self, Ending, Network, NetworkLoader, Running};
 use dlc::types::{BlobId, ClusterId, Digest, FileName, NodeId, RequestId, Server, StorageId, Term};
 use dlc::wire::client::{ConnectionRequest, NodeRequest, Refusal, Reply, Request};
 use dlc::wire::peer::{BlobHeader, BlobReply, BlobRequest, Hello, Purpose};
@@ -56,12 +56,13 @@ fn start(listen: SocketAddr, name: &str, at: &Path, introducer: Option<SocketAdd
     arguments.data_dir = Some(at.into());
     arguments.join = introducer.is_some();
     let bound = threads::bind(listen).expect("bound");
-    threads::start(&arguments, keyring(), bound, Box::new(NoNetworks)).expect("started")
+    let directory = threads::open_directory(&mut arguments, &bound).expect("opened");
+    threads::start(&arguments, directory, keyring(), bound, Box::new(NoNetworks)).expect("started")
 }
 
 fn stop(running: Running) {
     running.stopper().stop();
-    running.wait().expect("stopped in order");
+    assert_eq!(running.wait(), Ending::Requested);
 }
 
 /// Runs `test` with the address and the data directory of a node that has not joined.

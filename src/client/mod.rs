@@ -72,7 +72,7 @@ pub enum ClientError {
     /// The node has left. It has the only copies of so many versions.
     #[error(
         "this node has left, but no other live node has copies of {0} versions of files: keep its data directory, \
-         and start the node again if you need them"
+         and let the node join again if you need them"
     )]
     OnlyHere(u64),
     #[error("interrupted: run the same command again to continue")]

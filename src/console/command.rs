@@ -31,7 +31,7 @@ pub enum Command {
     ListMem,
     /// Print this node's process id
     ListSelf,
-    /// Leave the cluster and stop this node
+    /// Leave the cluster; a node that was started with --join exits
     Leave,
     /// Upload a file as the next version of an SDFS file
     #[command(after_help = "Example: put cat.jpg pets/cat.jpg")]

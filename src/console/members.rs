@@ -1,7 +1,7 @@
 //! The commands about the members and the node itself.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -13,16 +13,41 @@ use crate::wire::client::{
     ConnectionRequest, MemberInfo, NodeRequest, PageWish, Refusal, Reply, Role,
 };
 
-/// How soon Ctrl-C ends the page.
+/// How soon Ctrl-C ends the page, and how soon `join` finds a restarted node.
 const POLL_PERIOD: Duration = Duration::from_millis(200);
+/// How long `join` waits for a node that restarts.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn join(client: &mut Client, is_new: bool) -> Result<Answer, ClientError> {
-    let join = NodeRequest::Join { is_new };
-    let id = ask!(client.request(join), Reply::Identity)?;
+    let Reply::Identity(id) = request_join(client, is_new)? else {
+        return Err(client.unexpected());
+    };
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let deaf = members.iter().find(|member| !member.gets_datagrams);
     let notice = deaf.map_or_else(String::new, |own| format!("\n{}", no_datagrams(own)));
     answer(format!("Joined as {id}{notice}"), json!({ "id": id }))
+}
+
+/// A node whose name is taken restarts under another one in the middle of the request. It keeps
+/// its port, so the request is repeated until the new process answers.
+fn request_join(client: &mut Client, is_new: bool) -> Result<Reply, ClientError> {
+    let is_stopping = |error: &ClientError| {
+        matches!(
+            error,
+            ClientError::Refused(Refusal::Stopping) | ClientError::ConnectionLost { .. }
+        )
+    };
+    let mut reply = client.request(NodeRequest::Join { is_new });
+    if reply.as_ref().is_err_and(is_stopping) {
+        let deadline = Instant::now() + RESTART_TIMEOUT;
+        while reply.as_ref().is_err_and(|error| is_stopping(error) || error.is_node_gone())
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(POLL_PERIOD);
+            reply = client.request(NodeRequest::Join { is_new });
+        }
+    }
+    reply
 }
 
 pub fn leave(client: &mut Client) -> Result<Answer, ClientError> {

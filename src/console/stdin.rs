@@ -4,11 +4,13 @@
 //! error, and the console continues. The end of the input leaves the node running.
 
 use std::borrow::Cow;
-use std::io::{self, BufRead, IsTerminal, Write};
+use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use clap::CommandFactory as _;
 use crossbeam_channel::{Sender, bounded};
+use parking_lot::Mutex;
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
@@ -20,39 +22,87 @@ use rustyline::{
 use super::command::{self, Command};
 use super::{Caller, members, run};
 use crate::client::{Client, ClientError};
+use crate::config::NodeArguments;
 use crate::terminal::{self, plain, print};
-use crate::wire::client::Refusal;
 use crate::wire::secure::Keyring;
+
+const GREETING: &str =
+    "Type `join` to join the cluster, `help` for all commands, Ctrl-C twice to quit.";
+/// How long [`finish_command`] waits. A command that takes longer is not the `leave`.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Held while a command runs.
+static COMMAND: Mutex<()> = Mutex::new(());
 
 /// Why the console has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
     /// The input has ended. The node keeps running.
     Input,
-    /// The node has carried out `leave` and is stopping.
+    /// The node has carried out `leave` and is stopping or restarting.
     Left,
     /// The user typed Ctrl-C twice: the node is to stop.
     Interrupted,
 }
 
-/// Runs commands on the node at `addr`. If the node is `joining`, waits until it has joined or has
-/// failed to, so that the first command finds a member.
-pub fn run_stdin(addr: SocketAddr, keyring: Keyring, joining: bool) -> End {
-    let mut client = Client::new(addr, keyring);
-    let is_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
-    if joining {
-        match members::join(&mut client, false) {
-            Ok(answer) if is_terminal => show(&answer.text),
-            Ok(_) => {}
-            // The process starts again under another name.
-            Err(ClientError::Refused(Refusal::Stopping)) => {}
-            Err(error) => log::warn!("{error}"),
-        }
-    }
-    if is_terminal { run_terminal(&mut client) } else { run_pipe(&mut client, io::stdin().lock()) }
+/// What the console does before it reads the first command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// The node waits for `join`. A terminal is told what to type.
+    Idle,
+    /// Waits until the node has joined or has failed to, so that the first command finds a member.
+    Join,
+    /// Answers the `join` that was typed before the node restarted under another name.
+    ResumeJoin,
 }
 
-fn run_pipe(client: &mut Client, mut lines: impl BufRead) -> End {
+impl Start {
+    pub fn of(arguments: &NodeArguments) -> Start {
+        if arguments.join {
+            Start::Join
+        } else if arguments.resume_join {
+            Start::ResumeJoin
+        } else {
+            Start::Idle
+        }
+    }
+}
+
+/// Runs commands on the node at `addr`.
+pub fn run_stdin(addr: SocketAddr, keyring: Keyring, start: Start) -> End {
+    let mut client = Client::new(addr, keyring);
+    let is_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
+    match start {
+        Start::Idle if is_terminal => show(GREETING),
+        Start::Idle => {}
+        Start::Join | Start::ResumeJoin => match members::join(&mut client, false) {
+            Ok(answer) if is_terminal || start == Start::ResumeJoin => show(&answer.text),
+            Ok(_) => {}
+            Err(error) if start == Start::ResumeJoin => show(&format!("error: {error}")),
+            Err(error) => log::warn!("{error}"),
+        },
+    }
+    if is_terminal { run_terminal(&mut client) } else { run_pipe(&mut client) }
+}
+
+/// Lets the current command print its answer, and keeps further ones from starting. To be called
+/// before the process ends or restarts.
+pub fn finish_command() {
+    std::mem::forget(COMMAND.try_lock_for(FINISH_TIMEOUT));
+}
+
+/// Standard input without the standard library's buffer.
+struct RawStdin;
+
+impl Read for RawStdin {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        Ok(rustix::io::read(rustix::stdio::stdin(), buffer)?)
+    }
+}
+
+fn run_pipe(client: &mut Client) -> End {
+    // Like a shell, never reads ahead: the lines after `leave` are for the restarted process.
+    let mut lines = BufReader::with_capacity(1, RawStdin);
     // Bytes, because `lines()` would end at the first line that is not UTF-8.
     let mut line = Vec::new();
     loop {
@@ -75,7 +125,7 @@ fn run_pipe(client: &mut Client, mut lines: impl BufRead) -> End {
 
 fn run_terminal(client: &mut Client) -> End {
     let Ok(mut prompt) = Prompt::new() else {
-        return run_pipe(client, io::stdin().lock());
+        return run_pipe(client);
     };
     let mut is_warned = false;
     loop {
@@ -148,6 +198,7 @@ fn run_line(client: &mut Client, line: &str, ask: &mut dyn FnMut(&str) -> String
             return None;
         }
     };
+    let _running = COMMAND.lock();
     let is_leave = command == Command::Leave;
     let mut caller = Caller { ask, print: &mut print_part, wants_json: false };
     match run::run(client, &command, &mut caller) {

@@ -52,7 +52,10 @@ pub enum DiskError {
     /// An error of the operating system. If it was a write, the data counts as lost.
     #[error("cannot {action} {path}: {cause}")]
     Io { action: &'static str, path: PathBuf, cause: io::Error },
-    #[error("another process uses {0}: stop that process, or use another --data-dir")]
+    #[error(
+        "another process uses {0}: stop that process, or use another --name or --data-dir \
+         (with make: NAME= or DATA_DIR=)"
+    )]
     InUse(PathBuf),
     /// Another version of this program wrote the data directory. It was left as it is.
     #[error(

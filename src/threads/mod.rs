@@ -113,7 +113,7 @@ use parking_lot::RwLock;
 
 use crate::disk::DiskError;
 use crate::signals;
-use crate::types::{ClusterId, NodeId, Server};
+use crate::types::{ClusterId, Server};
 use crate::wire::WireError;
 use crate::wire::client::{Handle, NodeRequest, PageAddresses, PageWish};
 use crate::wire::secure::Keyring;
@@ -121,7 +121,7 @@ use clock::Clock;
 use connections::Connections;
 use counters::Counters;
 use history::History;
-use supervisor::{Ending, ThreadSupervisor};
+use supervisor::ThreadSupervisor;
 use throttle::InferenceActivity;
 use wake::Waker;
 
@@ -129,7 +129,8 @@ pub use address::outside;
 pub use introducer::start_introducer;
 pub use load::{Network, NetworkLoader};
 pub use sockets::{BindError, Bound, bind, listen_everywhere};
-pub use start::{own_address, replace_identity, start};
+pub use start::{open_directory, own_address, replace_identity, start};
+pub use supervisor::Ending;
 
 /// How often the file of the cluster key is read again.
 const KEY_INTERVAL: Duration = Duration::from_millis(200);
@@ -287,25 +288,19 @@ impl Running {
         Stopper(self.shared.supervisor.clone())
     }
 
-    /// Waits until the process is asked to stop or a thread fails, then stops all threads. If another
-    /// live node has its identity, returns the name under which it must start again as a new node, and that node's address. An error names the thread that failed.
-    pub fn wait(mut self) -> Result<Option<(NodeId, SocketAddr)>, String> {
+    /// Waits until the process has a reason to end, stops all threads, and returns the reason.
+    pub fn wait(mut self) -> Ending {
         let ending = self.endings.recv().unwrap_or(Ending::Requested);
-        if ending == Ending::Requested {
+        let is_orderly = matches!(ending, Ending::Requested | Ending::Left);
+        if is_orderly {
             (self.handle)(NodeRequest::PrepareStop.into());
         }
         let late = self.stop_threads();
-        match ending {
-            Ending::Failed(error) => Err(error),
-            Ending::Replaced(name, holder) => Ok(Some((name, holder))),
-            Ending::Requested => {
-                if !late.is_empty() {
-                    // A network that is being loaded cannot be interrupted, nor can a disk that hangs.
-                    log::warn!("these threads were still at work: {}", late.join(", "));
-                }
-                Ok(None)
-            }
+        if is_orderly && !late.is_empty() {
+            // Neither loading a model nor a disk that hangs can be interrupted.
+            log::warn!("these threads were still at work: {}", late.join(", "));
         }
+        ending
     }
 
     /// Returns the names of the threads that did not end in time.

@@ -331,7 +331,7 @@ impl NodeDriver {
             Output::Join { is_new } => self.ping_commands.push_back(PingCommand::Join { is_new }),
             Output::Leave => self.ping_commands.push_back(PingCommand::Leave),
             Output::Condition(own) => self.ping_commands.push_back(PingCommand::Condition(own)),
-            Output::Exit => self.shared.supervisor.end_process(Ending::Requested),
+            Output::Exit => self.shared.supervisor.end_process(Ending::Left),
         }
         Ok(())
     }

@@ -29,7 +29,7 @@ use super::{
 };
 use crate::config::{Host, NamedAddresses, NodeArguments};
 use crate::consensus::{LogWrite, Recovered};
-use crate::disk::{Blobs, DataDirectory, Journal};
+use crate::disk::{Blobs, DataDirectory, DiskError, Journal};
 use crate::membership::Membership;
 use crate::models::local::LocalModels;
 use crate::node::Node;
@@ -55,13 +55,13 @@ pub fn own_address(arguments: &NodeArguments, bound: &Bound) -> SocketAddr {
 /// Starts a node on bound sockets. Waits neither for a network nor for other nodes.
 pub fn start(
     arguments: &NodeArguments,
+    directory: DataDirectory,
     keyring: Keyring,
     bound: Bound,
     loader: Box<dyn NetworkLoader>,
 ) -> Result<Running, StartError> {
     let named = NamedAddresses::find(arguments, Host::literal);
     let addr = own_address(arguments, &bound);
-    let directory = open_directory(arguments, bound.addr)?;
     let (journal, recovered) = Journal::open(directory.path())?;
     let (blobs, held) = Blobs::open(directory.path())?;
     let identity = directory.identity().clone();
@@ -72,7 +72,7 @@ pub fn start(
     // Before anything asks for the lanes. That would start one for each core.
     start_lanes(arguments.lanes());
     let images = loader.images_at_once();
-    let node = new_node(&shared, recovered, held, (seed, images), arguments.join);
+    let node = new_node(&shared, recovered, held, (seed, images), arguments.joins_at_start());
     let (now, wall) = (shared.clock.now(), shared.clock.wall());
     let mut membership = Membership::new(identity, addr, !seed, now, wall);
     membership.set_introducers(named.introducers.clone(), named.has_first);
@@ -154,15 +154,30 @@ pub fn replace_identity(path: &Path, name: &NodeId, holder: SocketAddr) -> Resul
     Ok(crate::disk::replace_identity(path, name, holder, fresh)?)
 }
 
-fn open_directory(
-    arguments: &NodeArguments,
-    addr: SocketAddr,
+/// Locks the first of [`NodeArguments::candidates`] that no other process uses, and records it in
+/// `arguments`. The lock decides, so nodes that start at the same moment get different directories.
+///
+/// # Errors
+/// All candidates are in use, or the first free one cannot be opened.
+pub fn open_directory(
+    arguments: &mut NodeArguments,
+    bound: &Bound,
 ) -> Result<DataDirectory, StartError> {
-    let (path, name) = (arguments.data_directory(), arguments.node_name());
     let new_storage = StorageId(u128::from_le_bytes(random()?));
     let is_chosen = arguments.name.is_some();
-    let mut directory = DataDirectory::open(&path, &name, is_chosen, new_storage)?;
-    directory.set_address(addr);
+    let mut attempts = arguments
+        .candidates()
+        .into_iter()
+        .map(|(name, path)| DataDirectory::open(&path, &name, is_chosen, new_storage));
+    let mut opened = attempts.next().expect("there is at least one candidate");
+    while matches!(opened, Err(DiskError::InUse(_)))
+        && let Some(next) = attempts.next()
+    {
+        opened = next;
+    }
+    let mut directory = opened?;
+    arguments.data_dir = Some(directory.path().into());
+    directory.set_address(bound.addr);
     // On a full disk, the thread `disk` saves the directory as soon as there is room.
     if let Err(error) = directory.save()
         && !error.is_full()

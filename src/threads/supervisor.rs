@@ -19,8 +19,10 @@ use crate::types::NodeId;
 /// Why the process ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// A user or a signal stopped it, or the node has left the cluster.
+    /// A user or a signal stopped it.
     Requested,
+    /// The node has left the cluster.
+    Left,
     /// The live node at this address has this node's identity. The process must start again as a new node with this name.
     Replaced(NodeId, SocketAddr),
     /// A thread failed: its name and the error.

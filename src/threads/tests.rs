@@ -94,7 +94,8 @@ fn start_node(name: &str, at: &Path) -> Result<Running, StartError> {
     arguments.data_dir = Some(at.into());
     let bound = bind(([127, 0, 0, 1], 0).into()).expect("bound");
     let classifier = Box::new(BrightnessClassifier::default());
-    start(&arguments, keyring(), bound, classifier)
+    let directory = open_directory(&mut arguments, &bound)?;
+    start(&arguments, directory, keyring(), bound, classifier)
 }
 
 fn target(name: &str, addr: SocketAddr) -> Member {
@@ -594,7 +595,7 @@ fn a_node_starts_on_a_full_disk_unless_it_is_a_new_one() {
         std::thread::sleep(Duration::from_millis(50));
     }
     node.stopper().stop();
-    assert_eq!(node.wait(), Ok(None));
+    assert_eq!(node.wait(), Ending::Requested);
 }
 
 #[test]

@@ -40,9 +40,17 @@ fn the_console_prints_the_promised_tables() {
     // The node outlives the end of its stdin.
     cluster.nodes.get_mut("n1").unwrap().close_stdin();
     cluster.ok("n1", &["list_self"]);
-    assert_eq!(type_command(&mut cluster, "n2", "leave", 1), ["Left the cluster"]);
-    let status = cluster.nodes.get_mut("n2").unwrap().wait(TIMEOUT);
-    assert_eq!(status.and_then(|status| status.code()), Some(0));
+    check_leave_and_join(&mut cluster);
+}
+
+/// All three commands are in the pipe before the node restarts.
+fn check_leave_and_join(cluster: &mut Cluster) {
+    let listening = format!("listening {}", cluster.nodes["n2"].addr);
+    let lines = type_command(cluster, "n2", "leave\nlist_mem\njoin", 4);
+    assert_eq!(lines[..2], ["Left the cluster", &listening]);
+    assert!(lines[2].contains("not joined"), "{lines:?}");
+    assert!(lines[3].starts_with("Joined as n2:"), "{lines:?}");
+    cluster.wait_for_members(4);
 }
 
 fn check_files(cluster: &mut Cluster) {

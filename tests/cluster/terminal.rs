@@ -25,7 +25,9 @@ fn a_whole_session_fits_a_terminal_and_log_lines_leave_the_typed_line_alone() {
     let mut wrapped = terminal.wrapped();
     wrapped.retain(|row| !row.starts_with('['));
     assert!(wrapped.is_empty(), "{wrapped:#?}");
-    terminal.type_keys("leave\r");
+    assert!(terminal.run("leave").contains("Left the cluster"));
+    terminal.run_rest("\x03");
+    terminal.type_keys("\x03");
     assert_eq!(terminal.wait(), Some(0), "{:#?}", terminal.rows());
     assert!(terminal.settings().contains(" echo "));
 }

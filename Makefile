@@ -16,7 +16,7 @@ TRAIN := $(CARGO) run --quiet $(FLAGS) --bin train --
 # The demo and the tests on real processes start the executables in this folder.
 export DLC_BIN = $(abspath $(BIN))
 
-.PHONY: help demo run-introducer run-node build dist libtorch data data-flowers models \
+.PHONY: help demo run-introducer run-node build dist libtorch data data-flowers samples resnet50-weights models \
 	test cluster-test sim sim-planted fuzz lint train-lenet train-resnet50 \
 	bench bench-models bench-jobs bench-sdfs bench-network bench-takeover bench-membership
 
@@ -26,11 +26,12 @@ help: ## lists the targets
 demo: build data models ## classifies digits and flowers on a local cluster of 5 nodes, and kills two of them meanwhile
 	@$(CARGO) run --quiet $(FLAGS) --example demo
 
-run-introducer: ## starts an introducer; LISTEN=127.0.0.1:6000
+# It needs `libtorch` only for .cargo/config.toml: without that, `run-node` would compile `dlc` again.
+run-introducer: libtorch ## starts an introducer; LISTEN=127.0.0.1:6000
 	@$(CARGO) build $(FLAGS) --bin introducer --bin dlc
 	@exec $(BIN)/introducer --listen $(or $(LISTEN),127.0.0.1:6000) $(ARGS)
 
-run-node: build ## starts a node with its console; NAME=, LISTEN=, INTRODUCER=127.0.0.1:6000, DATA_DIR=, ARGS=
+run-node: build samples resnet50-weights ## starts a node with its console; NAME=, LISTEN=, INTRODUCER=127.0.0.1:6000, DATA_DIR=, ARGS=
 	@exec $(BIN)/node $(if $(NAME),--name $(NAME)) $(if $(LISTEN),--listen $(LISTEN)) \
 		$(if $(INTRODUCER),--introducer $(INTRODUCER)) $(if $(DATA_DIR),--data-dir $(DATA_DIR)) $(ARGS)
 
@@ -43,11 +44,18 @@ dist: build models ## packs the programs, libtorch and the networks into target/
 libtorch: ## downloads libtorch for the CPU (540 MB) into the user's cache; LIBTORCH=DIR uses your own
 	@.make/libtorch.sh
 
-data: ## downloads MNIST, and photographs if possible (232 MB), into data/; FLOWERS=DIR uses your own photographs
+data: ## downloads MNIST, and photographs if possible (232 MB), into data/, and writes data/samples; FLOWERS=DIR uses your own photographs
 	@data/fetch.sh mnist
 	@FLOWERS="$(FLOWERS)" data/fetch.sh flowers-if-there
 	@data/fetch.sh photographs
 	@data/fetch.sh axe
+	@FLOWERS= CARGO="$(CARGO)" data/fetch.sh samples
+
+samples:
+	@FLOWERS="$(FLOWERS)" CARGO="$(CARGO)" data/fetch.sh samples
+
+resnet50-weights:
+	@models/fetch.sh resnet50
 
 data-flowers: ## like `data`, for the flowers only; fails if they cannot be downloaded
 	@FLOWERS="$(FLOWERS)" data/fetch.sh flowers

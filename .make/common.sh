@@ -12,7 +12,37 @@ fail() {
     exit 1
 }
 
-cache_dir() { echo "${XDG_CACHE_HOME:-$HOME/.cache}/dlc"; }
+# Prints the directory for downloads, and creates it.
+cache_dir() {
+    local base=${XDG_CACHE_HOME:-${HOME:+$HOME/.cache}}
+    local remedy="Set XDG_CACHE_HOME to the absolute path of a writable directory."
+    [[ $base == /* ]] || fail "there is no directory for downloads: HOME is not set, or a path is relative" "$remedy"
+    mkdir -p "$base/dlc" 2>/dev/null && [ -w "$base/dlc" ] || fail "cannot write to $base/dlc" "$remedy"
+    echo "$base/dlc"
+}
+
+# make_work_dir PREFIX: creates the directory PREFIX-new.XXXXXX, and sets WORK to its absolute path.
+# It is removed when the script exits. Other directories with this prefix may belong to runs on
+# other machines, so they are removed only after a day: by then their run must have been killed.
+WORK_DIRS=()
+make_work_dir() {
+    find "$(dirname "$1")" -maxdepth 1 -type d -name "$(basename "$1")-new.??????" -mtime +0 \
+        -exec rm -rf {} + 2>/dev/null || true
+    WORK=$(mktemp -d "$(realpath "$(dirname "$1")")/$(basename "$1")-new.XXXXXX") ||
+        fail "cannot create a directory beside $1" "Check the permissions and the free space there."
+    chmod 755 "$WORK"
+    WORK_DIRS+=("$WORK")
+    trap 'rm -rf "${WORK_DIRS[@]}"' EXIT
+}
+
+# move_files FROM TO FILE...: replaces each file atomically, and leaves other files in TO alone.
+# Both directories must be on one file system.
+move_files() {
+    local from=$1 to=$2 file
+    shift 2
+    mkdir -p "$to"
+    for file; do mv -f "$from/$file" "$to/$file"; done
+}
 
 digest_of() { sha256sum <"$1" | cut -d' ' -f1; }
 
@@ -37,10 +67,9 @@ need_space() {
         "Free some space, or set XDG_CACHE_HOME to a folder on a larger disk."
 }
 
-# take_lock FILE: waits until no other run holds the lock. The lock ends with
-# this process.
+# take_lock FILE: waits until no other run holds the lock. The lock ends with this process.
 take_lock() {
-    command -v flock >/dev/null || return 0
+    command -v flock >/dev/null || fail "flock is missing" "Install the package util-linux."
     exec 9>"$1"
-    flock -n 9 || { say "waiting for another run to finish"; flock 9; }
+    flock -w 2 9 || { say "waiting for another run that holds $1"; flock 9; }
 }

@@ -4,7 +4,7 @@
 # are. `make libtorch` runs this script.
 #
 # The files come from Python wheels. Each wheel must have one of the digests
-# below. Every run also checks the installed files. They are unpacked in a
+# below. Installed files are checked again whenever one has changed. They are unpacked in a
 # temporary folder that is renamed at the end, so a killed run leaves nothing
 # incomplete. Finished downloads are kept for the next run.
 set -euo pipefail
@@ -33,11 +33,16 @@ PREFIX=$CACHE/libtorch-$VERSION-${LISTING:0:12}
 CARGO_CONFIG=.cargo/config.toml
 MARK="# Written by \`make libtorch\`; not in git."
 
-# True if every file in the folder $1 exists and is undamaged.
+# True if every file of libtorch exists and is undamaged. Hashing takes seconds, so it is skipped
+# while all names, sizes and modification times are those of the last successful check.
 intact() {
-    [ -f "$1/SHA256SUMS" ] &&
-        [ "$(digest_of "$1/SHA256SUMS")" = "$LISTING" ] &&
-        (cd "$1" && sha256sum --quiet --strict --check SHA256SUMS >/dev/null 2>&1)
+    local state
+    [ -f "$PREFIX/SHA256SUMS" ] || return 1
+    state=$(find "$PREFIX" -type f -printf '%P %s %T@\n' | LC_ALL=C sort | digest_of /dev/stdin)
+    [ "$state" != "$(cat "$PREFIX.verified" 2>/dev/null)" ] || return 0
+    [ "$(digest_of "$PREFIX/SHA256SUMS")" = "$LISTING" ] &&
+        (cd "$PREFIX" && sha256sum --quiet --strict --check SHA256SUMS >/dev/null 2>&1) &&
+        echo "$state" >"$PREFIX.verified"
 }
 
 # fetch_wheel DIGEST REQUIREMENT PLATFORM...
@@ -50,7 +55,8 @@ fetch_wheel() {
         return
     fi
     say "$requirement: downloading"
-    part=$(mktemp -d "$CACHE/wheels/part.XXXXXX")
+    make_work_dir "$CACHE/wheel"
+    part=$WORK
     # pip's temporary files go beside the target, because /tmp may be too small.
     # PIP_RESUME_RETRIES works with versions of pip that can resume a download.
     TMPDIR=$part PIP_RESUME_RETRIES=${PIP_RESUME_RETRIES:-5} "$PYTHON" -m pip download --no-deps --no-cache-dir --only-binary=:all: \
@@ -108,7 +114,6 @@ need_pip() {
     "$PYTHON" -m pip --version >/dev/null 2>&1 ||
         fail "Python's pip is missing" "Install it (for example the package python3-pip, or: $PYTHON -m ensurepip --user)."
     mkdir -p "$CACHE/wheels"
-    rm -rf "$CACHE"/wheels/part.* "$CACHE"/*-new.*
 }
 
 # install_small PREFIX FILE DIGEST WHEEL...
@@ -117,8 +122,8 @@ install_small() {
     shift 3
     need_pip
     fetch_wheel "$@"
-    new=$(mktemp -d "$prefix-new.XXXXXX")
-    chmod 755 "$new"
+    make_work_dir "$prefix"
+    new=$WORK
     "$PYTHON" - "$CACHE/wheels/$1.whl" "$new" "$file" "$digest" "${2%%=*}" <<'PYTHON'
 import hashlib, os, sys, zipfile
 
@@ -139,8 +144,9 @@ with zipfile.ZipFile(wheel) as wheel:
 PYTHON
     check_digest "$digest" "$new/lib/$file"
     rm -rf "$prefix"
-    mv "$new" "$prefix"
-    rm "$CACHE/wheels/$1.whl"
+    mv -T "$new" "$prefix"
+    rm -f "$CACHE/wheels/$1.whl"
+    say "$file: installed in $prefix"
 }
 
 install_libtorch() {
@@ -151,13 +157,12 @@ install_libtorch() {
         # shellcheck disable=SC2086  # one word per platform
         fetch_wheel $wheel
     done <<<"$WHEELS"
-    local new
-    new=$(mktemp -d "$CACHE/libtorch-new.XXXXXX")
-    chmod 755 "$new"
-    unpack "$new"
+    make_work_dir "$CACHE/libtorch"
+    unpack "$WORK"
     rm -rf "$PREFIX"
-    mv "$new" "$PREFIX"
-    rm -rf "$CACHE/wheels"
+    mv -T "$WORK" "$PREFIX"
+    while read -r digest _; do rm -f "$CACHE/wheels/$digest.whl"; done <<<"$WHEELS"
+    say "libtorch: installed version $VERSION in $PREFIX"
 }
 
 # tell_cargo LINE...: sets variables for cargo.
@@ -170,8 +175,10 @@ tell_cargo() {
         done
         return
     fi
-    printf '%s\n' "$MARK" "[env]" "$@" >$CARGO_CONFIG.new
-    if cmp -s $CARGO_CONFIG.new $CARGO_CONFIG; then rm $CARGO_CONFIG.new; else mv $CARGO_CONFIG.new $CARGO_CONFIG; fi
+    # Cargo may be reading the file in another terminal.
+    make_work_dir .cargo/config
+    printf '%s\n' "$MARK" "[env]" "$@" >"$WORK/config.toml"
+    cmp -s "$WORK/config.toml" $CARGO_CONFIG || move_files "$WORK" .cargo config.toml
 }
 
 # check_own NAME FILE: the user's own library, in the folder that the variable NAME has.
@@ -185,7 +192,6 @@ check_platform() {
         fail "$1 can be installed on Linux x86_64 only, and this is $(uname -sm)" "Set $2 to the folder of your own."
 }
 
-mkdir -p "$CACHE"
 take_lock "$CACHE/libtorch.lock"
 variables=()
 while read -r variable file digest wheel; do
@@ -199,18 +205,16 @@ while read -r variable file digest wheel; do
     # shellcheck disable=SC2086  # one word for each part
     [ "$(digest_of "$prefix/lib/$file" 2>/dev/null)" = "$digest" ] || install_small "$prefix" "$file" "$digest" $wheel
     variables+=("$variable = \"$prefix\"")
-    say "$file: verified, in $prefix"
 done <<<"$SMALL"
 if [ -n "${LIBTORCH:-}" ]; then
     check_own LIBTORCH include/torch
     check_own LIBTORCH lib/libtorch_cpu.so
 else
     check_platform libtorch LIBTORCH
-    if ! intact "$PREFIX"; then
+    if ! intact; then
         [ ! -e "$PREFIX" ] || say "libtorch: $PREFIX is damaged, installing it again"
         install_libtorch
     fi
     variables+=("LIBTORCH = \"$PREFIX\"")
-    say "libtorch: verified version $VERSION in $PREFIX"
 fi
 [ ${#variables[@]} -eq 0 ] || tell_cargo "${variables[@]}"

@@ -21,14 +21,6 @@ enum Command {
         #[arg(long, default_value = "models")]
         models: PathBuf,
     },
-    /// Write the MNIST test images as digit0.png, digit1.png, … with labels.csv
-    Digits {
-        /// Folder for the images
-        output: PathBuf,
-        /// Folder of the MNIST files
-        #[arg(long, default_value = "data/mnist")]
-        data: PathBuf,
-    },
 }
 
 fn main() -> ExitCode {
@@ -57,10 +49,6 @@ fn run() -> anyhow::Result<()> {
         Command::Words { models } => {
             let count = words::write(&models)?;
             println!("{}: {count} words", models.display());
-        }
-        Command::Digits { output, data } => {
-            let count = training::write_digits(&data, &output)?;
-            println!("{}: {count} digits", output.display());
         }
     }
     Ok(())

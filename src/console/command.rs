@@ -129,7 +129,8 @@ pub enum Command {
     /// Upload COUNT files of a data set
     #[command(after_help = "Example: upload_data photos/cat.jpg 500")]
     UploadData {
-        /// photos/cat.jpg means the local files photos/cat*.jpg
+        /// photos/cat.jpg means the local files photos/cat*.jpg. Without DIR, data/samples is
+        /// searched if nothing matches here
         #[arg(value_name = "[DIR/]DATASET", value_parser = dataset)]
         dataset: String,
         #[arg(value_parser = value_parser!(u64).range(1..))]

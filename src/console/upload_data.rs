@@ -27,10 +27,12 @@ use crate::wire::client::{PUT_FILES_MAX, Refusal};
 /// A batch of files should take this many seconds, and have so many bytes. An interruption costs one batch.
 const BATCH_SECONDS: f64 = 3.0;
 const BATCH_BYTES: [u64; 2] = [1 << 20, 64 << 20];
+/// Where `make data` writes sample images, relative to the working directory.
+const SAMPLES: &str = "data/samples";
 
 /// Uploads `count` files of `dataset`, which is `[DIR/]DATASET`.
 pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<Answer, ClientError> {
-    let (folder, dataset) = split_folder(dataset);
+    let (folder, dataset) = choose_folder(dataset);
     let files = find_files(Path::new(folder), dataset)?;
     let bar = progress::files(count, "upload");
     let (replaced, skipped) = upload_files(client, dataset, &files, &bar).inspect_err(|_| {
@@ -78,6 +80,16 @@ pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<Ans
         text,
         json!({ "dataset": dataset, "uploaded": count, "replaced": replaced, "skipped": skipped, "labels": labelled }),
     )
+}
+
+/// Splits `[DIR/]DATASET`. Without DIR, falls back to the samples if only they match.
+fn choose_folder(argument: &str) -> (&str, &str) {
+    let has_files = |folder: &str| find_files(Path::new(folder), argument).is_ok();
+    if !argument.contains('/') && !has_files(".") && has_files(SAMPLES) {
+        notice(&format!("No match in the working directory: using {SAMPLES}/{argument}"));
+        return (SAMPLES, argument);
+    }
+    split_folder(argument)
 }
 
 fn split_folder(dataset: &str) -> (&str, &str) {

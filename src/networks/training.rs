@@ -3,7 +3,6 @@
 //! All randomness comes from libtorch's generator. Equal recipes give equal weights on the same machine.
 
 use std::f64::consts::PI;
-use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -11,8 +10,8 @@ use anyhow::{Context as _, Result, ensure};
 use dlc::models::manifest::Manifest;
 use dlc::types::Digest;
 use tch::nn::{AdamW, OptimizerConfig as _, VarStore};
-use tch::vision::{dataset::Dataset, image, mnist};
-use tch::{Device, Kind, Tensor};
+use tch::vision::{dataset::Dataset, mnist};
+use tch::{Device, Tensor};
 
 use crate::engine::{Module as _, use_threads};
 use crate::folded::Layer;
@@ -145,25 +144,6 @@ fn save(store: &VarStore, manifest: &Manifest, path: &Path) -> Result<()> {
         fs::write(path, fs::read_to_string(path)?.replace(old, &new))?;
     }
     Ok(())
-}
-
-/// Writes the MNIST test images as `digit0.png`, `digit1.png`, … and `labels.csv` into the folder `output`. A job over
-/// this data set shows the accuracy of a network. Returns the number of images.
-pub fn write_digits(data: &Path, output: &Path) -> Result<usize> {
-    let digits = read_mnist(data)?;
-    let images = (digits.test_images * 255).round().to_kind(Kind::Uint8);
-    let labels = Vec::<i64>::try_from(digits.test_labels)?;
-    let failed =
-        || format!("{}: cannot write there: check permissions and free space", output.display());
-    fs::create_dir_all(output).with_context(failed)?;
-    let mut table = String::from("file,label\n");
-    for (number, label) in (0..).zip(&labels) {
-        let name = format!("digit{number}.png");
-        image::save(&images.f_get(number)?, output.join(&name)).with_context(failed)?;
-        writeln!(table, "{name},{label}")?;
-    }
-    fs::write(output.join("labels.csv"), table).with_context(failed)?;
-    Ok(labels.len())
 }
 
 #[cfg(test)]

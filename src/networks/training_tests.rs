@@ -1,6 +1,5 @@
 use super::*;
-use crate::engine::tests::{committed, count_right, labelled_digits};
-use dlc::models::prepare::prepare;
+use crate::engine::tests::{count_right, labelled_digits};
 
 /// A recipe of one epoch for a copy of `lenet.toml` in `models`, in which `from` is replaced by `to`.
 fn recipe(models: &Path, from: &str, to: &str) -> Option<Recipe> {
@@ -57,18 +56,4 @@ fn augmentation_moves_each_digit_slightly() {
     let (near, all) = (ink(&moved.narrow(2, 9, 10).narrow(3, 9, 10)), ink(&moved));
     assert!(all - near < 1e-3 && all > 64.0 * 2.0, "{near} of {all}");
     assert!(ink(&(&moved - moved.get(0))) > 1.0, "all moved alike");
-}
-
-#[test]
-fn the_test_digits_are_written_with_their_labels() {
-    let (Some(data), Some(expected)) = (test_support::digits::mnist(), labelled_digits()) else {
-        return;
-    };
-    let dir = tempfile::tempdir().expect("a folder");
-    assert_eq!(write_digits(&data, dir.path()).expect("written"), 10_000);
-    let table = fs::read_to_string(dir.path().join("labels.csv")).expect("there");
-    assert!(table.starts_with("file,label\ndigit0.png,7\ndigit1.png,2\n"));
-    let pixels = |file: &[u8]| prepare(file, &committed("lenet").0).expect("an image");
-    let last = fs::read(dir.path().join("digit9999.png")).expect("there");
-    assert_eq!(pixels(&last), pixels(&expected[9999].1));
 }

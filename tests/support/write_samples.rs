@@ -1,0 +1,76 @@
+//! `write-samples DIR`: writes the images of `data/samples` into DIR. `data/fetch.sh` runs it.
+//!
+//! `lenet0.png`, `lenet1.png`, … are the MNIST test digits. `resnet0.jpg`, `resnet1.jpg`, … are the
+//! test split of `data/flowers`, or drawings without it. `labels.csv` has the labels of both.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::{fs, io};
+
+use test_support::digits::{Split, read_digits};
+use test_support::synthetic_flowers::draw_flower;
+use test_support::{root, test_photographs};
+
+const DIGITS: usize = 10_000;
+const DRAWINGS: usize = 400;
+
+/// A label and the bytes of an image file.
+type Sample = (String, Vec<u8>);
+
+fn main() -> ExitCode {
+    let Some(directory) = std::env::args_os().nth(1).map(PathBuf::from) else {
+        eprintln!("usage: write-samples DIR");
+        return ExitCode::from(2);
+    };
+    match write_samples(&directory) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: cannot write the samples to {}: {error}", directory.display());
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn write_samples(directory: &Path) -> io::Result<()> {
+    let mut labels = String::from("file,label\n");
+    for (stem, extension, samples) in [("lenet", "png", digits()?), ("resnet", "jpg", flowers())] {
+        for (number, (label, bytes)) in samples.iter().enumerate() {
+            let name = format!("{stem}{number}.{extension}");
+            fs::write(directory.join(&name), bytes)?;
+            labels += &format!("{name},{label}\n");
+        }
+    }
+    fs::write(directory.join("labels.csv"), labels)
+}
+
+fn digits() -> io::Result<Vec<Sample>> {
+    let digits = read_digits(Split::Test, DIGITS);
+    let digits = digits.ok_or_else(|| io::Error::other("MNIST is missing: run `make data`"))?;
+    Ok(digits.into_iter().map(|(label, bytes)| (label.to_string(), bytes)).collect())
+}
+
+fn flowers() -> Vec<Sample> {
+    let photographs = test_photographs(&root().join("data/flowers"));
+    if !photographs.is_empty() {
+        return interleave_classes(photographs);
+    }
+    eprintln!(
+        "samples: data/flowers has no test photographs, so resnet*.jpg are drawings. Accuracy on \
+         them means nothing"
+    );
+    (0..DRAWINGS).map(draw_flower).map(|(label, bytes)| (label.into(), bytes)).collect()
+}
+
+/// Takes one sample of each class in turn, so that any prefix is a balanced dataset.
+fn interleave_classes(samples: Vec<Sample>) -> Vec<Sample> {
+    let mut seen: HashMap<String, usize> = HashMap::new();
+    let mut ranked: Vec<(usize, Sample)> = Vec::new();
+    for sample in samples {
+        let rank = seen.entry(sample.0.clone()).or_default();
+        *rank += 1;
+        ranked.push((*rank, sample));
+    }
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, sample)| sample).collect()
+}

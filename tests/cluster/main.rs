@@ -4,6 +4,7 @@
 mod alone;
 mod archive;
 mod bad_input;
+mod by_hand;
 mod classify;
 #[path = "../support/client.rs"]
 mod client;

@@ -26,7 +26,10 @@ fn a_whole_session_fits_a_terminal_and_log_lines_leave_the_typed_line_alone() {
     wrapped.retain(|row| !row.starts_with('['));
     assert!(wrapped.is_empty(), "{wrapped:#?}");
     assert!(terminal.run("leave").contains("Left the cluster"));
-    terminal.run_rest("\x03");
+    let (row, _) = terminal.line();
+    terminal.type_keys("\x03");
+    wait_until("the warning", TIMEOUT, || terminal.line().0 > row);
+    terminal.wait_for_prompt();
     terminal.type_keys("\x03");
     assert_eq!(terminal.wait(), Some(0), "{:#?}", terminal.rows());
     assert!(terminal.settings().contains(" echo "));

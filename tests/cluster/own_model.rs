@@ -85,12 +85,10 @@ fn an_onnx_file_is_published_on_its_first_use() {
 }
 
 #[test]
-fn no_model_command_touches_a_file_of_the_user() {
+fn models_remove_deletes_no_file_outside_its_directory() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    draw_bars(&dir.join("bars"));
     let cluster = Cluster::with_nodes(dir, 1);
-
     // This is where `../x/Cargo` leads from the directory of the user's probes.
     let victim = dir.join("kept/dlc/x/Cargo.toml");
     for directory in ["kept/dlc/networks", "kept/dlc/x"] {
@@ -102,7 +100,14 @@ fn no_model_command_touches_a_file_of_the_user() {
         assert!(victim.exists(), "{name}: {output:?}");
         assert!(output.status == 1 && output.stderr.contains("model name"), "{output:?}");
     }
+}
 
+#[test]
+fn importing_and_removing_a_model_leave_the_users_sdfs_files_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    draw_bars(&dir.join("bars"));
+    let cluster = Cluster::with_nodes(dir, 1);
     for name in ["models/mine.onnx", "models/mine.onnx", "models/mine.toml"] {
         cluster.ok("n1", &["put", "bars/bar0.png", name]);
     }

@@ -171,6 +171,8 @@ impl Answers {
     pub fn add(&mut self, answers: Vec<(Digest, Outcome)>) {
         let mut known = Vec::new();
         for (image, outcome) in answers {
+            // An earlier error may have been transient, such as a lack of memory.
+            self.errors.remove(&image);
             match outcome {
                 Outcome::Features(numbers) => known.push((image, numbers)),
                 Outcome::Ranking(labels) => {
@@ -203,6 +205,17 @@ pub fn identity(path: &Path, now: SystemTime) -> Option<Digest> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_later_result_replaces_an_error() {
+        let records = Records::default();
+        let mut answers = Answers { wanted: Wanted::Features, records, errors: HashMap::new() };
+        let image = Digest::of(b"image");
+        for outcome in [Outcome::Error("not enough memory".into()), Outcome::Features(vec![1, 2])] {
+            answers.add(vec![(image, outcome.clone())]);
+            assert_eq!(answers.get(&image), Some(outcome));
+        }
+    }
 
     #[test]
     fn records_survive_except_for_one_that_was_cut_off() {

@@ -91,8 +91,7 @@ train-lenet: libtorch data ## trains LeNet on MNIST, in minutes; DATA=data/mnist
 	@$(TRAIN) lenet --data $(or $(DATA),data/mnist) $(if $(EPOCHS),--epochs $(EPOCHS)) $(ARGS)
 	@cd models && sha256sum lenet.safetensors >SHA256SUMS
 
-train-resnet50: build data-flowers ## trains the flowers head of ResNet-50 on a local cluster, in minutes; FLOWERS=DIR
-	@models/fetch.sh resnet50
+train-resnet50: build data-flowers resnet50-weights ## trains the flowers head of ResNet-50 on a local cluster, in minutes; FLOWERS=DIR
 	@models/train-resnet50.sh $(BIN)
 
 bench: bench-models bench-jobs bench-sdfs bench-network bench-takeover bench-membership ## runs all benchmarks

@@ -60,7 +60,7 @@ PYTHON
 say "packing $archive"
 mkdir -p "$root"/{bin,lib,models,licences}
 cp -r .make/dist/. README.md LICENSE "$root"
-# What README.md shows and names.
+# The guides, with their images.
 cp --parents src/{console,node}/README.md src/console/images/page.png src/http/{dashboard,teach}.png "$root"
 echo "$archive" >"$root/archive"
 cp "$BIN"/{introducer,node,dlc} "$root/bin"

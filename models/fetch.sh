@@ -3,7 +3,8 @@
 #
 # Verifies the committed weights, and fetches pretrained models from the Hugging Face hub into this
 # directory: those named, or both. `make models` runs this script. Downloads stay in the user's
-# cache for the next clone. A model that is not available is no error: the others still work.
+# cache for the next clone. A model that is not available is not an error: the others still work.
+# A run that has nothing to do prints nothing.
 set -euo pipefail
 cd "$(dirname "$0")"
 . ../.make/common.sh
@@ -37,33 +38,24 @@ has_files() {
 
 # provide NAME MEGABYTES SHA256 FILE...
 provide() {
-    local name=$1 megabytes=$2 digest=$3 files=("${@:4}") file
-    if has_files . "$digest" "${files[@]}"; then
-        say "$name: verified in models/"
-        return
-    fi
+    local name=$1 megabytes=$2 digest=$3 files=("${@:4}")
+    if has_files . "$digest" "${files[@]}"; then return; fi
     if ! has_files "$CACHE/$name" "$digest" "${files[@]}"; then
         say "$name: downloading the weights ($megabytes MB)"
-        work=$(mktemp -d "$CACHE/$name-new.XXXXXX")
-        if ! "build_$name" "$work"; then
-            rm -rf "$work"
+        make_work_dir "$CACHE/$name"
+        if ! "build_$name" "$WORK"; then
             say "$name: not available without the Hugging Face hub. \`make models\` tries again"
             return
         fi
-        has_files "$work" "$digest" "${files[@]}" ||
+        has_files "$WORK" "$digest" "${files[@]}" ||
             fail "the files built for $name do not have the digest in models/fetch.sh" \
                 "If you changed how they are built, update that digest."
-        mkdir -p "$CACHE/$name"
-        (cd "$work" && mv "${files[@]}" "$CACHE/$name")
-        rm -rf "$work"
+        move_files "$WORK" "$CACHE/$name" "${files[@]}"
     fi
     # A running node never sees half a file.
-    work=$(mktemp -d "$PWD/.new.XXXXXX")
-    for file in "${files[@]}"; do
-        cp "$CACHE/$name/$file" "$work"
-        mv "$work/$file" .
-    done
-    rmdir "$work"
+    make_work_dir "$name"
+    (cd "$CACHE/$name" && cp "${files[@]}" "$WORK")
+    move_files "$WORK" . "${files[@]}"
     say "$name: ready in models/"
 }
 
@@ -73,8 +65,6 @@ sha256sum --quiet --strict --check SHA256SUMS >/dev/null 2>&1 ||
 
 need_python
 lock_hub_cache
-work=
-trap 'rm -rf "$work"' EXIT
 [ $# -gt 0 ] || set -- resnet50 siglip
 for model; do
     case $model in

@@ -3,7 +3,6 @@
 
 lock_hub_cache() {
     CACHE=$(cache_dir)
-    mkdir -p "$CACHE"
     take_lock "$CACHE/models.lock"
 }
 

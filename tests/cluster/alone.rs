@@ -94,7 +94,8 @@ fn one_command_is_enough_and_nothing_is_left_running() {
     assert_eq!(rows, [2001, 2]);
     assert!(text(&outputs[1].stdout).contains("few/seven.png,7,"));
 
-    // The results are cached, so other images are needed.
+    // The results are cached, so other images are needed. Their rows do not fit into the pipe, so
+    // the command cannot end before the signal.
     write_digits(&home.join("digits"), Split::Test, 10_000).unwrap();
     let command = classify("digits");
     wait_until("a node runs", TIMEOUT, || nodes(home).len() == 1);

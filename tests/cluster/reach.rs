@@ -49,13 +49,16 @@ fn a_put_passes_around_a_cut_link() {
     (1..=NODES).for_each(|node| put(node, &format!("firewall-{node}")));
 
     // A node that does not reach the coordinator passes commands to one that does.
-    let leader = leader[1..].parse().unwrap();
-    for (node, other) in [(first, leader), (leader, first)] {
+    filter(first, "").unwrap();
+    // The faults above may have caused an election.
+    let leader: usize = cluster.wait_for_coordinator("n1")[1..].parse().unwrap();
+    let follower = if leader == first { second } else { first };
+    for (node, other) in [(follower, leader), (leader, follower)] {
         filter(node, &format!("ip saddr {} drop", addr(other).ip())).unwrap();
     }
-    put_at(first, "detour", NODES - 1);
-    wait_for_report(leader, first);
-    put_at(first, "detour-later", NODES - 1);
+    put_at(follower, "detour", NODES - 1);
+    wait_for_report(leader, follower);
+    put_at(follower, "detour-later", NODES - 1);
 }
 
 /// As behind a VPN, which first drops large packets and then is slow.

@@ -130,14 +130,10 @@ fn run_terminal(client: &mut Client) -> End {
     let mut is_warned = false;
     loop {
         match prompt.read_line("dlc> ") {
-            Ok(line) => {
+            Ok(text) => {
                 is_warned = false;
-                let _ = prompt.editor.add_history_entry(&line);
-                let mut ask = |text: &str| {
-                    show(text);
-                    prompt.read_line("> ").unwrap_or_default()
-                };
-                if let Some(end) = run_line(client, &line, &mut ask) {
+                // Pasted text may have several commands.
+                if let Some(end) = text.lines().find_map(|line| prompt.run(client, line)) {
                     return end;
                 }
             }
@@ -178,6 +174,16 @@ impl Prompt {
             redraw
         });
         Ok(Prompt { editor, redraw })
+    }
+
+    /// Adds `line` to the history, and runs it as [`run_line`] does.
+    fn run(&mut self, client: &mut Client, line: &str) -> Option<End> {
+        let _ = self.editor.add_history_entry(line);
+        let mut ask = |text: &str| {
+            show(text);
+            self.read_line("> ").unwrap_or_default()
+        };
+        run_line(client, line, &mut ask)
     }
 
     /// Reads a line. Log lines that arrive in the meantime appear above it.

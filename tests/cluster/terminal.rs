@@ -18,6 +18,7 @@ fn a_whole_session_fits_a_terminal_and_log_lines_leave_the_typed_line_alone() {
     assert!(terminal.run("join").contains("Joined as me:"));
     check_log_lines(&mut terminal, &mut cluster);
     check_keys(&mut terminal);
+    check_pasted_lines(&mut terminal);
     check_files(&mut terminal);
     check_jobs(&mut terminal, &cluster);
 
@@ -50,6 +51,18 @@ fn check_log_lines(terminal: &mut Terminal, cluster: &mut Cluster) {
     assert_eq!(typed.count(), 1, "{rows:#?}");
     let news = rows.iter().find(|row| row.contains("n4 joined")).unwrap();
     assert!(news.starts_with('['), "{news}");
+}
+
+/// Each line runs, whether or not the terminal marks the text as pasted.
+fn check_pasted_lines(terminal: &mut Terminal) {
+    let answers =
+        |terminal: &Terminal| terminal.rows().iter().filter(|row| row.starts_with("me:")).count();
+    for keys in ["list_self\rlist_self\r", "\x1b[200~list_self\rlist_self\x1b[201~\r"] {
+        terminal.wait_for_prompt();
+        let before = answers(terminal);
+        terminal.type_keys(keys);
+        wait_until("both lines have run", TIMEOUT, || answers(terminal) == before + 2);
+    }
 }
 
 /// A person who wants to drop a line, or to leave a shell, does not stop the node.

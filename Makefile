@@ -32,8 +32,8 @@ run-introducer: libtorch ## starts an introducer; LISTEN=127.0.0.1:6000
 	@exec $(BIN)/introducer --listen $(or $(LISTEN),127.0.0.1:6000) $(ARGS)
 
 run-node: build samples resnet50-weights ## starts a node with its console; NAME=, LISTEN=, INTRODUCER=127.0.0.1:6000, DATA_DIR=, ARGS=
-	@exec $(BIN)/node $(if $(NAME),--name $(NAME)) $(if $(LISTEN),--listen $(LISTEN)) \
-		$(if $(INTRODUCER),--introducer $(INTRODUCER)) $(if $(DATA_DIR),--data-dir $(DATA_DIR)) $(ARGS)
+	@exec $(BIN)/node $(if $(NAME),--name '$(NAME)') $(if $(LISTEN),--listen $(LISTEN)) \
+		$(if $(INTRODUCER),--introducer $(INTRODUCER)) $(if $(DATA_DIR),--data-dir '$(DATA_DIR)') $(ARGS)
 
 build: libtorch ## builds the executables introducer, node, dlc and train in target/release
 	@$(CARGO) build $(FLAGS) --bins

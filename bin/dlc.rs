@@ -3,6 +3,7 @@
 //! Exit status: 0 if the command succeeded, 1 if it was refused or failed, 2 for wrong usage or if
 //! no node answers, 3 if `classify` has rows with errors.
 
+use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -10,11 +11,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use dlc::client::networks::local_manifests;
 use dlc::client::{Client, ClientError, atomic_file};
 use dlc::config::{self, KeyArgument};
 use dlc::console::command::Command;
 use dlc::console::images::keywords::{self, Place};
-use dlc::console::temporary_node::TemporaryNode;
+use dlc::console::temporary_node::{self, TemporaryNode};
 use dlc::console::{Answer, Caller, members, run, stdin};
 use dlc::signals;
 use dlc::terminal::{notice, plain, print};
@@ -85,6 +87,11 @@ fn main() -> ExitCode {
     let is_page = matches!(arguments.command, Command::Page { .. });
     let result = match &node {
         Some(_) if is_page => members::serve_page(&mut client, &mut caller),
+        // The saved manifest is all that remains of a probe when this node has ended.
+        Some(_) if matches!(arguments.command, Command::Train { .. }) => {
+            local_manifests::check_writable()
+                .and_then(|()| run::run(&mut client, &arguments.command, &mut caller))
+        }
         _ => run::run(&mut client, &arguments.command, &mut caller),
     };
     if node.is_some() && result.as_ref().is_err_and(ClientError::is_node_gone) {
@@ -173,8 +180,8 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
              need a cluster: {error}"
         )),
         (_, Err(error)) => Err(error.to_string()),
-        (None, Ok(_)) => Err("no node answers on this machine: start one (`sudo systemctl start dlc-node`, or `dlc/start` if \
-            it is not installed), or name one with --node HOST:PORT or $DLC_NODE"
+        (None, Ok(_)) => Err("no node answers on this machine: start one (`make run-node`, \
+            `dlc/start`, or `sudo systemctl start dlc-node`), or name one with --node HOST:PORT or $DLC_NODE"
             .into()),
     }
 }
@@ -185,12 +192,15 @@ fn lacks_coordinator(client: &mut Client) -> bool {
     matches!(reply, Err(ClientError::Refused(Refusal::NoQuorum(_) | Refusal::Joining(_))))
 }
 
-/// Data directories of this machine's nodes: those under `run`, by name, the one beside the programs, which `make dist` packs
-/// like this, and that of the installed node.
+/// Data directories of this machine's nodes: those under `run` by name, first in the working
+/// directory and then in the clone; the one beside the programs, as `make dist` packs them; and that
+/// of the installed node.
 fn data_directories() -> Vec<PathBuf> {
-    let run = std::fs::read_dir("run").into_iter().flatten().flatten();
-    let mut directories: Vec<PathBuf> = run.map(|entry| entry.path()).collect();
-    directories.sort();
+    let mut directories = Vec::new();
+    for run in [PathBuf::from("run"), temporary_node::home().join("run")] {
+        let entries = std::fs::read_dir(run).into_iter().flatten().flatten();
+        directories.extend(BTreeSet::from_iter(entries.map(|entry| entry.path())));
+    }
     let program = std::env::current_exe();
     let beside = |program: PathBuf| Some(program.parent()?.parent()?.join("data"));
     directories.extend(program.ok().and_then(beside));

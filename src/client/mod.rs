@@ -63,6 +63,10 @@ pub enum ClientError {
     /// A model in the node's model directory has an invalid manifest, or lacks its weights.
     #[error("cannot publish {name}: {problem}")]
     IncompleteModel { name: ModelName, problem: String },
+    #[error("cannot save trained models ({cause}): set XDG_DATA_HOME to a writable directory")]
+    ProbesUnwritable { cause: String },
+    #[error("there is no model {0} to remove: `models` lists them")]
+    NothingToRemove(ModelName),
     /// `classify` has written all rows, but not every image has a label.
     #[error("{errors} of {images} images have no label: their rows say why")]
     ErrorRows { errors: usize, images: usize },
@@ -72,7 +76,8 @@ pub enum ClientError {
     /// The node has left. It has the only copies of so many versions.
     #[error(
         "this node has left, but no other live node has copies of {0} versions of files: keep its data directory, \
-         and let the node join again if you need them"
+         and let the node join again if you need them. If it was the last member, it must join \
+         before any new node does, which would begin another cluster"
     )]
     OnlyHere(u64),
     #[error("interrupted: run the same command again to continue")]

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{Answer, answer, tables};
-use crate::client::networks::{self, local, local_manifests, published};
+use crate::client::networks::{self, local_manifests, published};
 use crate::client::{Client, ClientError};
 use crate::types::ModelName;
 use crate::wire::client::PublishedModel;
@@ -11,8 +11,8 @@ use crate::wire::client::PublishedModel;
 /// What `train` publishes without arguments. Other models are published on first use.
 const DEFAULT_MODELS: [&str; 2] = ["lenet", "resnet50"];
 
-/// Publishes the model `only` from the node's model directory, or LeNet and ResNet-50. One of these
-/// two is skipped if its files are missing.
+/// Publishes the model `only`, or LeNet and ResNet-50. One of these two is skipped if its files are
+/// missing.
 pub fn train(client: &mut Client, only: Option<&str>) -> Result<Answer, ClientError> {
     let names = only.map_or(DEFAULT_MODELS.to_vec(), |name| vec![name]);
     let mut published = Vec::new();
@@ -43,7 +43,7 @@ pub fn train(client: &mut Client, only: Option<&str>) -> Result<Answer, ClientEr
 }
 
 fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, ClientError> {
-    local::publish(client, name)?.ok_or_else(|| ClientError::IncompleteModel {
+    networks::publish_named(client, name)?.ok_or_else(|| ClientError::IncompleteModel {
         name: name.clone(),
         problem: format!(
             "this node's model directory has no {name}.toml: run `make models`, or use \
@@ -87,6 +87,8 @@ pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
 /// `models remove`.
 pub fn remove(client: &mut Client, name: &str) -> Result<Answer, ClientError> {
     let name = ModelName::resolve(name)?;
-    networks::remove(client, &name)?;
-    answer(format!("{name} is removed. Jobs that have begun go on"), json!({ "removed": name }))
+    let was_saved = networks::remove(client, &name)?;
+    let copy = if was_saved { ", and so is your saved copy of it" } else { "" };
+    let text = format!("{name} is removed{copy}. Jobs that have begun go on");
+    answer(text, json!({ "removed": name }))
 }

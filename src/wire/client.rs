@@ -15,7 +15,7 @@ use super::schedule::{Accuracy, Model, ModelFiles, Outcome};
 use super::store::Located;
 use crate::types::{
     Blob, BlobId, Digest, DiskState, FileName, Incarnation, Index, JobId, Member, MemberState,
-    ModelFile, NodeId, RequestId, Server, Term, Version,
+    ModelFile, ModelName, NodeId, RequestId, Server, Term, Version,
 };
 
 /// Answers the requests of a client in the node's own process, which needs no connection.
@@ -540,7 +540,7 @@ pub enum Reply {
 /// last, and none can be removed without a new format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    #[error("this node has not joined a cluster yet: type `join` first")]
+    #[error("this node has not joined a cluster: type `join`, or ask another node with --node")]
     NotJoined,
     /// What the node waits for.
     #[error("this node has not joined a cluster yet: {0}")]
@@ -593,8 +593,9 @@ pub enum Refusal {
         wanted: u64,
     },
     #[error(
-        "there is no model {model:?}{}: use another one, a file NAME.onnx, or OWNER/NAME on Hugging Face",
-        in_brackets("available", .known)
+        "there is no model {model:?}{}: {}",
+        in_brackets("available", .known),
+        unknown_model_advice(.model)
     )]
     UnknownModel { model: String, known: Vec<String> },
     #[error("somebody has replaced the network {0} meanwhile: run the same command again")]
@@ -631,6 +632,14 @@ fn list<T: ToString>(items: &[T]) -> String {
 }
 
 /// The items in brackets after `title`, or nothing if there are none.
+fn unknown_model_advice(model: &str) -> &'static str {
+    if ModelName::resolve(model).is_ok_and(|name| name.is_builtin()) {
+        "`make models` fetches it into the node's model directory"
+    } else {
+        "use another one, a file NAME.onnx, or OWNER/NAME on Hugging Face"
+    }
+}
+
 fn in_brackets<T: ToString>(title: &str, items: &[T]) -> String {
     if items.is_empty() { String::new() } else { format!(" ({title}: {})", list(items)) }
 }

@@ -151,6 +151,10 @@ fn classify_works_without_a_usable_home_directory() {
         assert_eq!(text(&output.stdout).lines().count(), 4, "{output:?}");
         assert_eq!(text(&output.stderr).matches("not cached").count(), 1, "{output:?}");
     }
+    // The trained model would be lost with the node.
+    let output = dlc(dir, &["train", "mine", "digits"]).env_remove("HOME").output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(text(&output.stderr).contains("XDG_DATA_HOME"), "{output:?}");
 }
 
 #[test]

@@ -25,20 +25,26 @@ fn file(name: &ModelName) -> Option<PathBuf> {
 /// Saves the manifest of a probe, or says why that is not possible.
 pub fn keep(manifest: &Manifest) {
     let name = &manifest.name;
-    if let Err(error) = save(manifest) {
-        notice(&format!(
-            "{name} is published, but not saved on this machine, so it lasts only as long as the \
-             cluster: {error}. Set XDG_DATA_HOME to a writable directory"
-        ));
+    let save = |directory: PathBuf| {
+        atomic_file::write(directory.join(name.file("toml")), &manifest.to_bytes())
+    };
+    if let Err(error) = writable_directory().and_then(save) {
+        notice(&format!("{name} is published, but lasts only as long as the cluster: {error}"));
     }
 }
 
-fn save(manifest: &Manifest) -> Result<(), ClientError> {
-    let no_home = || ClientError::Other("there is no home directory".into());
-    let file = file(&manifest.name).ok_or_else(no_home)?;
-    let directory = file.with_file_name("");
-    std::fs::create_dir_all(&directory).map_err(|error| ClientError::local(&directory, error))?;
-    atomic_file::write(&file, &manifest.to_bytes())
+/// Checks that [`keep`] can save a probe.
+pub fn check_writable() -> Result<(), ClientError> {
+    writable_directory().map(drop)
+}
+
+fn writable_directory() -> Result<PathBuf, ClientError> {
+    let unwritable = |cause: String| ClientError::ProbesUnwritable { cause };
+    let directory = directory().ok_or_else(|| unwritable("there is no home directory".into()))?;
+    std::fs::create_dir_all(&directory)
+        .and_then(|()| tempfile::tempfile_in(&directory))
+        .map_err(|error| unwritable(format!("{}: {error}", directory.display())))?;
+    Ok(directory)
 }
 
 /// Deletes the saved manifest. Returns whether there was one.

@@ -78,7 +78,7 @@ pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientErr
     {
         return Ok(model);
     }
-    if path.exists() {
+    if path.is_file() || (path.exists() && name.contains('/')) {
         let why = "is not an ONNX file: export the model with `torch.onnx.export` to NAME.onnx";
         return Err(ClientError::local(path, why));
     }
@@ -107,10 +107,19 @@ fn find_named(
     if removed(client)?.contains(name) {
         return Ok(None);
     }
-    if let Some(probe) = local_manifests::publish(client, name)? {
-        return Ok(Some(probe));
+    publish_named(client, name)
+}
+
+/// Publishes the probe `name` that this user has saved, or else the model in the node's model
+/// directory. It replaces a published model of that name. Returns `None` if there is neither.
+pub fn publish_named(
+    client: &mut Client,
+    name: &ModelName,
+) -> Result<Option<PublishedModel>, ClientError> {
+    match local_manifests::publish(client, name)? {
+        Some(probe) => Ok(Some(probe)),
+        None => local::publish(client, name),
     }
-    local::publish(client, name)
 }
 
 /// The names that [`find`] accepts, sorted.
@@ -123,17 +132,19 @@ fn available(client: &mut Client) -> Result<Vec<String>, ClientError> {
     Ok(names.into_iter().collect())
 }
 
-/// Unpublishes a model, and deletes this user's copy if it is a probe.
-pub fn remove(client: &mut Client, name: &ModelName) -> Result<(), ClientError> {
-    match client.change(JobCommand::Remove(name.to_string())) {
-        Ok(_) => local_manifests::forget(name).map(drop),
-        Err(ClientError::Refused(Refusal::UnknownModel { .. }))
-            if local_manifests::forget(name)? =>
-        {
-            Ok(())
-        }
-        Err(error) => Err(error),
+/// Unpublishes a model, and deletes this user's saved copy if it is a probe. Returns whether there
+/// was such a copy.
+pub fn remove(client: &mut Client, name: &ModelName) -> Result<bool, ClientError> {
+    let was_published = match client.change(JobCommand::Remove(name.to_string())) {
+        Ok(_) => true,
+        Err(ClientError::Refused(Refusal::UnknownModel { .. })) => false,
+        Err(error) => return Err(error),
+    };
+    let was_saved = local_manifests::forget(name)?;
+    if !was_published && !was_saved {
+        return Err(ClientError::NothingToRemove(name.clone()));
     }
+    Ok(was_saved)
 }
 
 /// Removed models, which the use of their name must not publish again from somebody's stale copy.

@@ -17,7 +17,7 @@ fn each_mistake_gets_an_error_of_its_own() {
         (&["get-versions", "absent", "2", "out"], "no file \"absent\""),
         (&["delete", "absent"], "no file \"absent\""),
         (&["ls", "absent"], "no file \"absent\""),
-        (&["infer", "lenet", "x.png", "4"], "`make models` fetches it"),
+        (&["infer", "vgg", "x.png", "4"], "no model \"vgg\""),
         (&["tail", "7", "3"], "no job 7"),
         (&["pause", "7"], "no job 7"),
         (&["weight", "7", "2000"], "from 1 to 1000"),

@@ -45,11 +45,7 @@ libtorch: ## downloads libtorch for the CPU (540 MB) into the user's cache; LIBT
 	@.make/libtorch.sh
 
 data: ## downloads MNIST, and photographs if possible (232 MB), into data/, and writes data/samples; FLOWERS=DIR uses your own photographs
-	@data/fetch.sh mnist
-	@FLOWERS="$(FLOWERS)" data/fetch.sh flowers-if-there
-	@data/fetch.sh photographs
-	@data/fetch.sh axe
-	@FLOWERS= CARGO="$(CARGO)" data/fetch.sh samples
+	@FLOWERS="$(FLOWERS)" CARGO="$(CARGO)" data/fetch.sh mnist flowers-if-there photographs axe samples
 
 samples:
 	@FLOWERS="$(FLOWERS)" CARGO="$(CARGO)" data/fetch.sh samples

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Downloads data sets into data/, which git ignores. `make data` and
-# `make data-flowers` run this script.
+# `make data-flowers` run this script, which takes one or more of these names:
 #
 #   fetch.sh mnist             the four IDX files of MNIST, checked against
 #                              SHA256SUMS
@@ -170,6 +170,8 @@ install_flowers() {
 
 # A failed download is not an error.
 fetch_flowers() {
+    [ -z "${tried_flowers:-}" ] || return 0
+    tried_flowers=1
     if [ -n "$FLOWERS" ]; then
         copy_flowers
     elif has_flowers flowers; then
@@ -246,17 +248,19 @@ write_samples() {
 
 FLOWERS=${FLOWERS:+$(cd "$OLDPWD" && realpath -m "$FLOWERS")}
 take_lock "$CACHE/data.lock"
-case ${1:-} in
-mnist) fetch_mnist ;;
-flowers)
-    fetch_flowers
-    has_flowers flowers ||
-        fail "the flower photographs could not be downloaded from $FLOWERS_ARCHIVE" \
-            "Run this again to resume the download, or set FLOWERS to a folder that has the folders $FLOWERS_KINDS."
-    ;;
-flowers-if-there) fetch_flowers ;;
-photographs) fetch_photographs ;;
-axe) fetch_axe ;;
-samples) write_samples ;;
-*) fail "unknown dataset '${1:-}'" "usage: data/fetch.sh mnist|flowers|flowers-if-there|photographs|axe|samples" ;;
-esac
+for dataset in "${@:-}"; do
+    case $dataset in
+    mnist) fetch_mnist ;;
+    flowers)
+        fetch_flowers
+        has_flowers flowers ||
+            fail "the flower photographs could not be downloaded from $FLOWERS_ARCHIVE" \
+                "Run this again to resume the download, or set FLOWERS to a folder that has the folders $FLOWERS_KINDS."
+        ;;
+    flowers-if-there) fetch_flowers ;;
+    photographs) fetch_photographs ;;
+    axe) fetch_axe ;;
+    samples) write_samples ;;
+    *) fail "unknown dataset '$dataset'" "usage: data/fetch.sh mnist|flowers|flowers-if-there|photographs|axe|samples..." ;;
+    esac
+done

@@ -31,9 +31,12 @@ fn write_keys(path: &Path, keys: &[[u8; 32]]) {
 
 /// A busy machine may cause a suspicion, which raises an incarnation, but no removal.
 fn assert_no_running_node_was_removed(cluster: &Cluster) {
-    for name in cluster.nodes.keys() {
-        let events = cluster.ok("n1", &["why", name]);
-        assert!(events.contains("joined") && !events.contains("was removed"), "{events}");
+    cluster.wait_for_members(cluster.nodes.len());
+    for observer in cluster.nodes.keys() {
+        for name in cluster.nodes.keys() {
+            let events = cluster.ok(observer, &["why", name]);
+            assert!(!events.contains("was removed"), "{observer}: {events}");
+        }
     }
 }
 

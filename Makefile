@@ -13,11 +13,13 @@ BIN := $(or $(CARGO_TARGET_DIR),target)/release
 # Everything uses one profile and one lock file, so that nothing is compiled twice.
 FLAGS := --release --locked
 TRAIN := $(CARGO) run --quiet $(FLAGS) --bin train --
+# A separate cargo command, because Cargo would otherwise enable the feature in the programs too.
+FAILPOINT_TESTS := $(CARGO) test $(FLAGS) --package dlc-sim --package dlc-raft --features failpoints
 # The demo and the tests on real processes start the executables in this folder.
 export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist libtorch data data-flowers samples resnet50-weights models \
-	test cluster-test sim sim-planted fuzz lint train-lenet train-resnet50 \
+	test cluster-test sim sim-failpoints fuzz lint train-lenet train-resnet50 \
 	bench bench-models bench-jobs bench-sdfs bench-network bench-takeover bench-membership
 
 help: ## lists the targets
@@ -39,10 +41,10 @@ build: libtorch ## builds the executables introducer, node, dlc and train in tar
 	@$(CARGO) build $(FLAGS) --bins
 
 dist: build models ## packs the programs, libtorch and the networks into target/dist, for machines without a compiler
-	@.make/dist.sh $(BIN)
+	@bin/scripts/dist.sh $(BIN)
 
 libtorch: ## downloads libtorch for the CPU (540 MB) into the user's cache; LIBTORCH=DIR uses your own
-	@.make/libtorch.sh
+	@bin/scripts/libtorch.sh
 
 data: ## downloads MNIST, and photographs if possible (232 MB), into data/, and writes data/samples; FLOWERS=DIR uses your own photographs
 	@FLOWERS="$(FLOWERS)" CARGO="$(CARGO)" data/fetch.sh mnist flowers-if-there photographs axe samples
@@ -62,26 +64,26 @@ models: ## downloads ResNet-50 and SigLIP (920 MB) from the Hugging Face hub if 
 # The tests on real processes mostly wait.
 test cluster-test: export RUST_TEST_THREADS := $(shell echo $$((2 * $$(nproc))))
 test: dist data ## runs all tests that need no special hardware; with ALL_TESTS=1 a skipped test fails
-	@missing=$$(.make/missing-packages.sh); test -z "$$missing" || echo "some tests will be skipped; to run them: apt-get install $$missing" >&2
+	@missing=$$(bin/scripts/missing-packages.sh); test -z "$$missing" || echo "some tests will be skipped; to run them: apt-get install $$missing" >&2
 	$(CARGO) test $(FLAGS) --no-fail-fast
+	$(FAILPOINT_TESTS) --no-fail-fast
 
 cluster-test: dist data ## runs the tests on real processes: start, join, put, get, infer, kill, restart
 	$(CARGO) test $(FLAGS) --test cluster
 
-# The test reads its settings from the environment: see tests/sim/mod.rs.
-SIM := $(CARGO) test --quiet $(FLAGS) --lib -- --nocapture
-sim: libtorch ## runs the deterministic simulator with one seed, SEED=n, or with many, SEEDS=n (each twice, ONCE=1 once)
+# The test reads its settings from the environment: see tests/sim/main.rs.
+sim: ## runs the deterministic simulator with one seed, SEED=n, or with many, SEEDS=n (each twice, ONCE=1 once)
 	@test -n "$(SEED)$(SEEDS)$(STEPS)" || { echo 'error: no seed given: run `make sim SEED=7` or `make sim SEEDS=2000`' >&2; exit 2; }
-	@$(SIM) simulation::$(if $(STEPS),three_nodes_die_at_any_step,random_seeds)
+	@$(FAILPOINT_TESTS) --quiet --test sim -- --nocapture $(if $(STEPS),three_nodes_die_at_any_step,random_seeds)
 
-sim-planted: libtorch ## plants known bugs in the simulated cluster and checks that each is caught within 2,000 seeds
-	@RUST_BACKTRACE=0 $(SIM) planted_bugs
+sim-failpoints: ## activates each failpoint, and checks that the simulator catches it within 2,000 seeds
+	@RUST_BACKTRACE=0 $(FAILPOINT_TESTS) --quiet -- --nocapture failpoints_are_caught
 
 fuzz: ## feeds the decoders with random bytes, each for 30 minutes at most; DECODER=image, SECONDS_EACH=60
-	@DECODER="$(DECODER)" .make/fuzz.sh
+	@DECODER="$(DECODER)" bin/scripts/fuzz.sh
 
 lint: libtorch ## checks format, clippy, and licences, sources and advisories of dependencies
-	@.make/lint.sh
+	@bin/scripts/lint.sh
 
 train-lenet: libtorch data ## trains LeNet on MNIST, in minutes; DATA=data/mnist, EPOCHS=
 	@$(TRAIN) lenet --data $(or $(DATA),data/mnist) $(if $(EPOCHS),--epochs $(EPOCHS)) $(ARGS)

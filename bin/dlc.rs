@@ -11,19 +11,21 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use dlc::client::networks::local_manifests;
-use dlc::client::{Client, ClientError, atomic_file};
-use dlc::config::{self, KeyArgument};
-use dlc::console::command::Command;
-use dlc::console::images::keywords::{self, Place};
-use dlc::console::temporary_node::{self, TemporaryNode};
-use dlc::console::{Answer, Caller, members, run, stdin};
-use dlc::signals;
-use dlc::terminal::{notice, plain, print};
-use dlc::wire::client::{ReadRequest, Refusal};
-use dlc::wire::peer::Purpose;
-use dlc::wire::secure::{KeyError, Keyring};
-use dlc::wire::{WireError, dial};
+use dlc_cli::command::Command;
+use dlc_cli::temporary_node::TemporaryNode;
+use dlc_cli::{Answer, Caller, members, run, stdin, temporary_node};
+use dlc_client::registry::local_manifests;
+use dlc_client::{Client, ClientError};
+use dlc_daemon::config;
+use dlc_daemon::config::KeyArgument;
+use dlc_photos::keywords::Place;
+use dlc_protocol::WireError;
+use dlc_protocol::client::{ReadRequest, Refusal};
+use dlc_protocol::peer::Purpose;
+use dlc_transport::dial;
+use dlc_transport::secure::{KeyError, Keyring};
+use dlc_util::terminal::{notice, plain, print};
+use dlc_util::{atomic_file, signals};
 
 /// For a node on this machine to answer.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -68,7 +70,10 @@ fn main() -> ExitCode {
     if let Command::Classify(classify) = &arguments.command
         && classify.keywords == Some(Place::Remove)
     {
-        return end(keywords::remove(&classify.output.paths), arguments.json);
+        return end(
+            dlc_cli::images::classify::remove_keywords(&classify.output.paths),
+            arguments.json,
+        );
     }
     let (mut client, node) = match connect(&arguments) {
         Ok(connected) => connected,
@@ -212,7 +217,7 @@ fn data_directories() -> Vec<PathBuf> {
 /// now. That is returned only if there is no node, so that the error can say so.
 fn find_running(keyring: &Keyring) -> Option<SocketAddr> {
     let directories = data_directories();
-    let addresses = directories.iter().filter_map(|directory| dlc::disk::last_address(directory));
+    let addresses = directories.iter().filter_map(|directory| dlc_daemon::last_address(directory));
     let mut other = None;
     for addr in addresses {
         match dial(addr, Purpose::Client, keyring, DIAL_TIMEOUT, DIAL_TIMEOUT) {

@@ -4,9 +4,9 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::Parser;
-use dlc::config::IntroducerArguments;
-use dlc::terminal;
-use dlc::threads::{self, Ending};
+use dlc_daemon::Ending;
+use dlc_daemon::config::IntroducerArguments;
+use dlc_util::terminal;
 
 fn main() -> ExitCode {
     terminal::start_log("info");
@@ -21,16 +21,16 @@ fn main() -> ExitCode {
 
 fn run(arguments: &IntroducerArguments) -> anyhow::Result<()> {
     let keyring = arguments.key.load_or_create()?;
-    let bound = threads::bind(arguments.listen)?;
+    let bound = dlc_transport::bind(arguments.listen)?;
     let mut addr = bound.listen;
     if addr.ip().is_unspecified() {
-        addr.set_ip(threads::outside(addr.ip()).unwrap_or(addr.ip()));
+        addr.set_ip(dlc_daemon::outside(addr.ip()).unwrap_or(addr.ip()));
     }
     // Ignores errors: stdout may be a file on a full disk.
     let mut stdout = std::io::stdout();
     let _ = writeln!(stdout, "listening {addr}").and_then(|()| stdout.flush());
-    let running = threads::start_introducer(bound, keyring)?;
-    threads::stop_on_signals(running.stopper())?;
+    let running = dlc_daemon::start_introducer(bound, keyring)?;
+    dlc_daemon::stop_on_signals(running.stopper())?;
     match running.wait() {
         Ending::Failed(error) => Err(anyhow::Error::msg(error)),
         _ => Ok(()),

@@ -4,19 +4,19 @@ use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use clap::Parser;
-use dlc::client::{Client, atomic_file};
-use dlc::config::{HttpOption, NodeArguments};
-use dlc::console::stdin::{self, Start};
-use dlc::console::{api, temporary_node};
-use dlc::terminal;
-use dlc::threads::{Ending, Running};
-use dlc::wire::secure::{KeyError, Keyring};
-use dlc::{http, threads};
-use networks::{Engines, engine, risky};
+use dlc_cli::stdin::Start;
+use dlc_cli::{api, stdin, temporary_node};
+use dlc_client::Client;
+use dlc_daemon::config::{HttpOption, NodeArguments};
+use dlc_daemon::{Ending, Running};
+use dlc_inference::{Engines, sandboxed, torch};
+use dlc_photos::api::Images;
+use dlc_transport::secure::{KeyError, Keyring};
+use dlc_util::{atomic_file, terminal};
 
 const RESUME_JOIN: &str = "--resume-join";
 const KEY_POLL_PERIOD: Duration = Duration::from_millis(200);
@@ -26,10 +26,10 @@ const KEY_POLL_PERIOD: Duration = Duration::from_millis(200);
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    risky::run_if_isolated();
+    sandboxed::run_if_isolated();
     terminal::start_log("info");
     let mut arguments = NodeArguments::parse();
-    if let Err(error) = engine::restart_with_settings() {
+    if let Err(error) = torch::restart_with_settings() {
         log::warn!("inference will be slower: {error}");
     }
     let status = match run(&mut arguments) {
@@ -43,27 +43,28 @@ fn main() -> ExitCode {
         temporary_node::remove_directory(&arguments.data_directory());
     }
     let _ = std::io::stdout().flush();
-    threads::exit(status)
+    dlc_util::process::exit(status)
 }
 
 fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     let keyring = load_key(arguments)?;
     let engines = Engines::new(&arguments.device)?;
     let listen = arguments.listen_address();
-    let bound = threads::bind(listen.unwrap_or_else(|error| error.exit()))?;
-    let (listen, addr) = (bound.listen, threads::own_address(arguments, &bound));
+    let bound = dlc_transport::bind(listen.unwrap_or_else(|error| error.exit()))?;
+    let (listen, addr) = (bound.listen, dlc_daemon::own_address(arguments, &bound));
     // Ignores errors: stdout may be a file on a full disk.
     let mut stdout = std::io::stdout();
     let _ = writeln!(stdout, "listening {addr}").and_then(|()| stdout.flush());
-    let directory = threads::open_directory(arguments, &bound)?;
-    let running = threads::start(arguments, directory, keyring.clone(), bound, Box::new(engines))?;
-    threads::stop_on_signals(running.stopper())?;
+    let directory = dlc_daemon::open_directory(arguments, &bound)?;
+    let running =
+        dlc_daemon::start(arguments, directory, keyring.clone(), bound, Box::new(engines))?;
+    dlc_daemon::stop_on_signals(running.stopper())?;
     let addr = running.addr();
-    running.set_encoder(risky::encoder(&arguments.models));
+    running.set_encoder(sandboxed::encoder(&arguments.models));
     start_web(arguments, keyring.clone(), &running);
     let is_temporary = arguments.temporary;
     let stopper = running.stopper();
-    let start = Start::of(arguments);
+    let start = console_start(arguments);
     // Nobody waits for this thread to end, because it may be waiting for input.
     std::thread::Builder::new().name("console".into()).spawn(move || {
         if stdin::run_stdin(addr, keyring, start) == stdin::End::Interrupted || is_temporary {
@@ -82,10 +83,20 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
         Ending::Left if arguments.join || arguments.temporary => Ok(()),
         Ending::Left => Err(restart(arguments, listen, &[])),
         Ending::Replaced(name, holder) => {
-            threads::replace_identity(&arguments.data_directory(), &name, holder)?;
+            dlc_daemon::replace_identity(&arguments.data_directory(), &name, holder)?;
             Err(restart(arguments, listen, &[RESUME_JOIN]))
         }
         Ending::Failed(error) => Err(anyhow::Error::msg(error)),
+    }
+}
+
+fn console_start(arguments: &NodeArguments) -> Start {
+    if arguments.join {
+        Start::Join
+    } else if arguments.resume_join {
+        Start::ResumeJoin
+    } else {
+        Start::Idle
     }
 }
 
@@ -116,8 +127,9 @@ fn start_web(arguments: &NodeArguments, keyring: Keyring, running: &Running) {
         None => None,
     };
     let client = Client::inside(running.addr(), keyring, running.handle.clone());
-    let (photos, outside) = (arguments.photos.clone(), running.outside());
-    let web = LazyLock::new(move || http::start(at, outside, client, api::answer, photos));
+    let sorter = Arc::new(Images::new(client.clone(), arguments.photos.clone()));
+    let outside = running.outside();
+    let web = LazyLock::new(move || dlc_http::start(at, outside, client, api::answer, sorter));
     if !arguments.temporary {
         match &*web {
             Ok(web) => eprintln!("dashboard {}", web.dashboard(&arguments.token_file())),

@@ -4,7 +4,7 @@
 # their code runs. Needs npm, pip and Debian 12 after `apt-get update`.
 set -euo pipefail
 cd "$(dirname "$0")"
-. ../.make/common.sh
+. ../bin/scripts/common.sh
 
 need_python
 for tool in apt-get dpkg-deb npm; do

@@ -7,7 +7,7 @@
 # A run that has nothing to do prints nothing.
 set -euo pipefail
 cd "$(dirname "$0")"
-. ../.make/common.sh
+. ../bin/scripts/common.sh
 . ./hub.sh
 
 # Each build_NAME gets an empty directory, in which it leaves the files of the model.
@@ -18,7 +18,7 @@ build_resnet50() {
         hub_download timm/resnet50.a1_in1k model.safetensors \
             773525d5821de224f8f30c33377b7a795d7863e08522698200d3217d3f2a41bb "$1" &&
         mv "$1/model.safetensors" "$1/imagenet.safetensors" &&
-        "$PYTHON" imagenet.py "$1/config.json" >"$1/imagenet.toml"
+        "$PYTHON" export/imagenet.py "$1/config.json" >"$1/imagenet.toml"
 }
 
 build_siglip() {
@@ -28,7 +28,7 @@ build_siglip() {
         hub_download $repository model.safetensors \
             2c63cb7d1f2e95ba501893cbb8faeb4ea9a3af295498d35097126228659c2af8 "$1" &&
         say "siglip: converting the weights to ONNX, which takes a few minutes" &&
-        "$PYTHON" -B siglip.py "$1" "$1"
+        "$PYTHON" -B export/siglip.py "$1" "$1"
 }
 
 # has_files DIRECTORY SHA256 FILE...: whether the concatenated files have this digest.

@@ -7,7 +7,7 @@
 set -euo pipefail
 BIN=$(realpath "$1")
 cd "$(dirname "$0")"
-. ../.make/common.sh
+. ../bin/scripts/common.sh
 
 [ -f imagenet.safetensors ] || fail "models/imagenet.safetensors is missing" \
     "Run this again where the Hugging Face hub can be reached."

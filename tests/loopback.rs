@@ -10,17 +10,20 @@ use std::process::Command;
 use std::sync::{Mutex, MutexGuard};
 
 use clap::Parser;
-use dlc::config::NodeArguments;
-use dlc::models::manifest::Manifest;
-use dlc::threads::{self, Ending, Network, NetworkLoader, Running};
-use dlc::types::{BlobId, ClusterId, Digest, FileName, NodeId, RequestId, Server, StorageId, Term};
-use dlc::wire::client::{ConnectionRequest, NodeRequest, Refusal, Reply, Request};
-use dlc::wire::peer::{BlobHeader, BlobReply, BlobRequest, Hello, Purpose};
-use dlc::wire::secure::{Channel, Key, Keyring};
-use dlc::wire::store::CatalogCommand;
-use dlc::wire::{
-    self, CHUNK_MAX, Frame, PROTOCOL_VERSION, read_frame, read_message, write_chunk, write_message,
+use dlc_daemon::config::NodeArguments;
+use dlc_daemon::{Ending, Running};
+use dlc_model::backend::{Network, NetworkLoader};
+use dlc_model::manifest::Manifest;
+use dlc_protocol::client::{ConnectionRequest, NodeRequest, Refusal, Reply, Request};
+use dlc_protocol::peer::{BlobHeader, BlobReply, BlobRequest, Hello, Purpose};
+use dlc_protocol::sdfs::CatalogCommand;
+use dlc_protocol::types::{
+    BlobId, ClusterId, Digest, FileName, NodeId, RequestId, Server, StorageId, Term,
 };
+use dlc_protocol::{
+    CHUNK_MAX, Frame, PROTOCOL_VERSION, read_frame, read_message, write_chunk, write_message,
+};
+use dlc_transport::secure::{Channel, Key, Keyring};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use test_support::{Process, TIMEOUT, wait_until};
@@ -55,9 +58,10 @@ fn start(listen: SocketAddr, name: &str, at: &Path, introducer: Option<SocketAdd
     arguments.introducer = hosts.collect::<Result<_, _>>().expect("addresses");
     arguments.data_dir = Some(at.into());
     arguments.join = introducer.is_some();
-    let bound = threads::bind(listen).expect("bound");
-    let directory = threads::open_directory(&mut arguments, &bound).expect("opened");
-    threads::start(&arguments, directory, keyring(), bound, Box::new(NoNetworks)).expect("started")
+    let bound = dlc_transport::bind(listen).expect("bound");
+    let directory = dlc_daemon::open_directory(&mut arguments, &bound).expect("opened");
+    dlc_daemon::start(&arguments, directory, keyring(), bound, Box::new(NoNetworks))
+        .expect("started")
 }
 
 fn stop(running: Running) {
@@ -83,7 +87,7 @@ fn keyring() -> Keyring {
 }
 
 fn dial(addr: SocketAddr, purpose: Purpose) -> Channel {
-    wire::dial(addr, purpose, &keyring(), TIMEOUT, TIMEOUT).expect("connected")
+    dlc_transport::dial(addr, purpose, &keyring(), TIMEOUT, TIMEOUT).expect("connected")
 }
 
 fn ask(stream: &mut Channel, request: impl Into<Request>) -> Reply {
@@ -304,13 +308,13 @@ fn the_error_for_a_port_in_use_names_the_port_and_the_option() {
         ("TCP", tcp.local_addr().expect("an address")),
         ("UDP", udp.local_addr().expect("an address")),
     ] {
-        let error = threads::bind(addr).expect_err("in use").to_string();
+        let error = dlc_transport::bind(addr).expect_err("in use").to_string();
         let port = format!("{protocol} port {} is in use", addr.port());
         assert!(error.starts_with(&port), "{error}");
         assert!(error.contains("--listen"), "{error}");
     }
     for _ in 0..20 {
-        let bound = threads::bind(localhost()).expect("free for both");
+        let bound = dlc_transport::bind(localhost()).expect("free for both");
         assert_ne!(bound.listen.port(), 0);
     }
 }
@@ -485,8 +489,8 @@ fn check_cluster(listen: [&str; 3], own: &str) {
     let listen = listen.map(|addr| addr.parse().expect("an address"));
     let own: IpAddr = own.parse().expect("an address");
     let announced = |running: &Running| SocketAddr::new(own, running.addr().port());
-    let bound = threads::bind(listen[0]).expect("bound");
-    let introducer = threads::start_introducer(bound, keyring()).expect("started");
+    let bound = dlc_transport::bind(listen[0]).expect("bound");
+    let introducer = dlc_daemon::start_introducer(bound, keyring()).expect("started");
     let contact = Some(announced(&introducer));
     let (one, two, three) = (folder(), folder(), folder());
     let first = start(listen[1], "n1", one.path(), contact);
@@ -543,7 +547,7 @@ fn the_introducer_announces_its_port_and_stops_on_signals() {
     let keyring = Keyring::load(&at.path().join("key")).expect("it was created");
     let purpose = Purpose::Client;
     let mut client =
-        wire::dial(introducer.addr, purpose, &keyring, TIMEOUT, TIMEOUT).expect("open");
+        dlc_transport::dial(introducer.addr, purpose, &keyring, TIMEOUT, TIMEOUT).expect("open");
     let reply: Reply = read_message(&mut client).expect("answered");
     assert!(matches!(reply, Reply::Refused(Refusal::Failed(_))));
     // It prints its address before it handles signals.

@@ -15,8 +15,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use dlc::models::manifest::Manifest;
-use dlc::models::prepare::prepare;
+use dlc_model::manifest::Manifest;
+use dlc_model::preprocess::prepare;
 use test_support::skipped;
 
 const PHOTOGRAPHS: usize = 100;

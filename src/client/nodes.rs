@@ -2,8 +2,9 @@
 
 use std::net::SocketAddr;
 
-use super::{Client, ClientError, ask};
-use crate::wire::client::{NodeRequest, Reply};
+use dlc_protocol::client::{NodeRequest, Reply};
+
+use crate::{Client, ClientError, ask};
 
 /// The members of the cluster, one of which answers.
 #[derive(Clone, Default)]

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::sync::Arc;
 
+use dlc_client::ClientError;
+use dlc_protocol::client::Refusal;
 use serde_json::{Value, json};
-
-use crate::client::ClientError;
-use crate::wire::client::Refusal;
 
 const HEAD_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;

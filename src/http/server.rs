@@ -1,4 +1,4 @@
-//! Reads HTTP requests and writes the answers, each on a connection and a thread of its own. [`super::slots`] has the limits.
+//! Reads HTTP requests and writes the answers, each on a connection and a thread of its own. [`crate::slots`] has the limits.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener};
@@ -9,11 +9,11 @@ use std::time::Duration;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use socket2::SockRef;
 
-use super::access::{Access, Way};
-use super::folders::ORIGINAL_BYTES_MAX;
-use super::message::{Method, Request, Response, read_head};
-use super::slots::{START_TIME, Slot, Slots};
-use crate::models::prepare::FILE_BYTES_MAX;
+use crate::application::{Application, document};
+use crate::auth::{Access, Way};
+use crate::message::{Method, Request, Response, read_head};
+use crate::routes::Pages;
+use crate::slots::{START_TIME, Slot, Slots};
 
 /// Bytes of a body that are read at once.
 const PART_BYTES: usize = 64 << 10;
@@ -24,8 +24,11 @@ const REST_TIME: Duration = Duration::from_millis(500);
 /// The first byte of an encrypted connection.
 const TLS_START: u8 = 22;
 
-/// Answers a request with this body, and with or without a token.
-pub type Site = Arc<dyn Fn(&Request, Vec<u8>, bool) -> Response + Send + Sync>;
+/// The request handlers.
+pub struct Site {
+    pub pages: Pages,
+    pub application: Arc<dyn Application>,
+}
 
 /// Dropping it ends the server. Requests that have begun are still answered.
 pub struct Listener(TcpListener);
@@ -41,7 +44,7 @@ struct Server {
     /// `None` if it listens only to this machine.
     tls: Option<Arc<ServerConfig>>,
     access: Arc<Access>,
-    site: Site,
+    site: Arc<Site>,
     slots: Slots,
 }
 
@@ -50,7 +53,7 @@ pub fn start(
     listener: TcpListener,
     tls: Option<Arc<ServerConfig>>,
     access: Arc<Access>,
-    site: Site,
+    site: Arc<Site>,
 ) -> io::Result<Listener> {
     let (own, slots) = (listener.try_clone()?, Slots::default());
     let server = Arc::new(Server { tls, access, site, slots });
@@ -109,7 +112,7 @@ impl Server {
                 self.read_body(stream, slot, &request, &mut body)?;
             }
             slot.allow(None);
-            Ok((self.site)(&request, body, has_token))
+            Ok(self.route(&request, body, has_token))
         });
         let response = response.unwrap_or_else(|refusal| refusal);
         slot.allow(Some(START_TIME));
@@ -119,6 +122,18 @@ impl Server {
             slot.reward(part.len());
         }
         Ok(())
+    }
+
+    fn route(&self, request: &Request, body: Vec<u8>, has_token: bool) -> Response {
+        let Site { pages, application } = &*self.site;
+        match request.method {
+            Method::Post if request.path == ["api", "key"] => {
+                Response::json(200, &self.access.kept_key(&body))
+            }
+            Method::Post => application.post(request, body),
+            _ if request.path == [application.page_path()] => document(application.page()),
+            _ => pages.answer(&request.path, has_token),
+        }
     }
 
     /// Reads the rest of `body`. Its first bytes have come with the head.
@@ -131,8 +146,7 @@ impl Server {
     ) -> Result<(), Response> {
         let unknown = "the header Content-Length is missing: send one image as the body\n";
         let length = request.length.ok_or_else(|| Response::text(411, unknown))?;
-        let most =
-            if request.path == ["api", "copy"] { ORIGINAL_BYTES_MAX } else { FILE_BYTES_MAX };
+        let most = self.site.application.body_bytes_max(request);
         if length > most {
             return Err(Response::text(413, &format!("an image has at most {} MiB\n", most >> 20)));
         }

@@ -8,9 +8,8 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use dlc_model::preprocess::FILE_BYTES_MAX;
 use parking_lot::Mutex;
-
-use crate::models::prepare::FILE_BYTES_MAX;
 
 const SLOTS: usize = 256;
 /// Slots that images which wait for their answers leave to the dashboard.

@@ -8,12 +8,13 @@
 
 use std::net::SocketAddr;
 
-use super::members::is_live;
-use super::{ExchangeError, ExchangePurpose, INCARNATION_MAX, Membership, Phase, config};
-use crate::types::{Incarnation, Member, MemberState, NodeId, Time, WallTime};
-use crate::wire::datagram::{
+use dlc_protocol::membership::{
     JoinRefusal, JoinRequest, MembershipReply, MembershipRequest, Update, WaitReason,
 };
+use dlc_protocol::types::{Incarnation, Member, MemberState, NodeId, Time, WallTime};
+
+use crate::members::is_live;
+use crate::{ExchangeError, ExchangePurpose, INCARNATION_MAX, Membership, Phase, config};
 
 /// Whether this member can connect to a node that wants to join.
 #[derive(Clone, Debug)]

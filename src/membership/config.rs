@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
-use super::introducer::FORMING_TIMEOUT;
-use crate::types::SUCCESSORS;
+use dlc_protocol::types::SUCCESSORS;
+
+use crate::introducer::FORMING_TIMEOUT;
 
 const fn millis(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -88,7 +89,7 @@ pub const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 pub const MEMBERS_MAX: usize = 4096;
 /// How many targets are probed for other members at once. Further requests are ignored and counted.
 pub const REQUESTED_PROBES_MAX: usize = 32;
-/// How many events wait for [`Membership::take_events`](super::Membership::take_events). Beyond that, the oldest one is
+/// How many events wait for [`Membership::take_events`](crate::Membership::take_events). Beyond that, the oldest one is
 /// dropped.
 pub const EVENTS_MAX: usize = 1000;
 /// How many pings and acks of one member carry the same update: enough to reach each of the six ring

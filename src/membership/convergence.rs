@@ -8,10 +8,11 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::members::Record;
-use super::{DIFFERING_VIEWS_MAX, ExchangePurpose, Membership, config};
-use crate::types::{Member, MemberState, NodeId, SUCCESSORS, Time};
-use crate::wire::datagram::{MembershipRequest, Message, ViewDigest};
+use dlc_protocol::membership::{MembershipRequest, Message, ViewDigest};
+use dlc_protocol::types::{Member, MemberState, NodeId, SUCCESSORS, Time};
+
+use crate::members::Record;
+use crate::{DIFFERING_VIEWS_MAX, ExchangePurpose, Membership, config};
 
 /// Lost members are sought more often for this long after the newest removal, or after the start.
 const RECONNECT_EAGER: Duration = Duration::from_secs(60);

@@ -8,10 +8,13 @@
 
 use std::net::SocketAddr;
 
-use super::members::Record;
-use super::{Membership, Output, Phase};
-use crate::types::{Member, MemberState, NodeId, Time};
-use crate::wire::datagram::{Address, Datagram, MemberDatagram, Message, Tag, Update, ViewDigest};
+use dlc_protocol::membership::{
+    Address, Datagram, MemberDatagram, Message, Tag, Update, ViewDigest,
+};
+use dlc_protocol::types::{Member, MemberState, NodeId, Time};
+
+use crate::members::Record;
+use crate::{Membership, Output, Phase};
 
 impl Membership {
     /// Handles one datagram. Invalid and foreign ones are counted and dropped.

@@ -23,9 +23,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::config;
-use super::evidence::Miss;
-use crate::types::{NodeId, Rng, Server, Time};
+use dlc_protocol::types::{NodeId, Rng, Server, Time};
+
+use crate::config;
+use crate::evidence::Miss;
 
 /// How long the result of a requested probe is kept. A failed one supports an accusation that
 /// arrives within this time.

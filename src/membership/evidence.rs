@@ -7,7 +7,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::types::{Incarnation, NodeId, WallTime};
+use dlc_protocol::types::{Incarnation, NodeId, WallTime};
 
 /// Why a probe failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,10 +12,11 @@
 
 use std::collections::BTreeMap;
 
-use super::config::PIGGYBACK_MAX;
-use crate::types::{NodeId, Time};
-use crate::wire::datagram::{DATAGRAM_PAYLOAD, MemberDatagram, Update};
-use crate::wire::datagram_size;
+use dlc_protocol::datagram_size;
+use dlc_protocol::membership::{DATAGRAM_PAYLOAD, MemberDatagram, Update};
+use dlc_protocol::types::{NodeId, Time};
+
+use crate::config::PIGGYBACK_MAX;
 
 #[derive(Clone, Debug)]
 struct Queued {

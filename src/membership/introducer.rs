@@ -7,17 +7,17 @@
 //! An introducer cannot tell its first start from a move to another machine, where it knows nobody yet. So it lets only a
 //! node on its own machine begin a cluster, and only if it has waited for members and knows none.
 //!
-//! Contract: as for [`Membership`](super::Membership), but without timers.
+//! Contract: as for [`Membership`](crate::Membership), but without timers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::types::{Rng, Server, Time};
-use crate::wire::datagram::{
+use dlc_protocol::membership::{
     Address, Datagram, JoinRequest, MemberDatagram, MembershipReply, MembershipRequest, Message,
     ViewDigest, WaitReason,
 };
+use dlc_protocol::types::{Rng, Server, Time};
 
 /// Time for members to announce themselves after the start.
 const STARTUP_WAIT: Duration = Duration::from_secs(3);

@@ -10,12 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
-use super::evidence::EventKind;
-use super::{ExchangeError, ExchangePurpose, INCARNATION_MAX, Membership, Output, Phase, config};
-use crate::types::{ClusterId, Incarnation, MemberState, Time};
-use crate::wire::datagram::{
+use dlc_protocol::membership::{
     JoinRefusal, JoinRequest, MembershipReply, MembershipRequest, Message, Update, WaitReason,
 };
+use dlc_protocol::types::{ClusterId, Incarnation, MemberState, Time};
+
+use crate::evidence::EventKind;
+use crate::{ExchangeError, ExchangePurpose, INCARNATION_MAX, Membership, Output, Phase, config};
 
 /// Whom a node may ask to be admitted.
 #[derive(Clone, Debug, Default)]

@@ -12,11 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::config::{MEMBERS_MAX, TOMBSTONE_LIFETIME, TOMBSTONES_MAX};
-use crate::types::{
+use dlc_protocol::membership::{Tag, Update, ViewDigest};
+use dlc_protocol::types::{
     Incarnation, Member, MemberState, NodeId, StorageId, Time, View, WallTime, ring_position,
 };
-use crate::wire::datagram::{Tag, Update, ViewDigest};
+
+use crate::config::{MEMBERS_MAX, TOMBSTONE_LIFETIME, TOMBSTONES_MAX};
 
 /// How many accusers of one member are recorded. Two are enough to remove it.
 const ACCUSERS_MAX: usize = 4;

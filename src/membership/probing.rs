@@ -5,10 +5,11 @@
 
 use std::net::SocketAddr;
 
-use super::detector::Action;
-use super::{ExchangeError, ExchangePurpose, Membership, config};
-use crate::types::{MemberState, NodeId, Server, Time};
-use crate::wire::datagram::{MembershipReply, MembershipRequest, Message};
+use dlc_protocol::membership::{MembershipReply, MembershipRequest, Message};
+use dlc_protocol::types::{MemberState, NodeId, Server, Time};
+
+use crate::detector::Action;
+use crate::{ExchangeError, ExchangePurpose, Membership, config};
 
 impl Membership {
     pub(super) fn run_detector(&mut self, now: Time) {

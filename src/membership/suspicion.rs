@@ -7,12 +7,14 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::evidence::{EventKind, Miss, RemovalReason};
-use super::members::{Record, is_live, precedence};
-use super::{INCARNATION_MAX, Membership, Output, Phase, UPDATES_MAX, config};
-use crate::planted::{self, Bug};
-use crate::types::{Incarnation, Member, MemberState, NodeId, SUCCESSORS, Server, Time};
-use crate::wire::datagram::{Message, Update};
+use dlc_protocol::failpoints;
+use dlc_protocol::failpoints::Bug;
+use dlc_protocol::membership::{Message, Update};
+use dlc_protocol::types::{Incarnation, Member, MemberState, NodeId, SUCCESSORS, Server, Time};
+
+use crate::evidence::{EventKind, Miss, RemovalReason};
+use crate::members::{Record, is_live, precedence};
+use crate::{INCARNATION_MAX, Membership, Output, Phase, UPDATES_MAX, config};
 
 /// A live process with a copy of this node's data directory contradicts this node within this time.
 const RIVAL_SPAN: Duration = Duration::from_secs(60);
@@ -156,7 +158,8 @@ impl Membership {
         self.stats.accusations += 1;
         self.broadcast(&update);
         let accusers = self.members.record(node).map(|r| r.accusers.len());
-        if accusers.is_some_and(|count| count >= 2 || planted::is(Bug::RemovalWithoutAgreement)) {
+        if accusers.is_some_and(|count| count >= 2 || failpoints::is(Bug::RemovalWithoutAgreement))
+        {
             self.remove(now, node);
         }
     }

@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use dlc_protocol::membership::{
+    Address, DATAGRAM_PAYLOAD, JoinRequest, MemberDatagram, Message, Tag, Update, WaitReason,
+};
+use dlc_protocol::types::{DiskState, StorageId, ring_position};
+use dlc_protocol::{datagram_size, encode_datagram};
+
 use super::detector::{Action, Detector};
 use super::evidence::Miss;
 use super::members::supersedes;
 use super::*;
-use crate::types::{DiskState, StorageId, ring_position};
-use crate::wire::datagram::{
-    Address, DATAGRAM_PAYLOAD, JoinRequest, MemberDatagram, Message, Tag, Update, WaitReason,
-};
-use crate::wire::{datagram_size, encode_datagram};
 
 fn millis(count: u64) -> Duration {
     Duration::from_millis(count)

@@ -5,15 +5,16 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::io::{Output, RequestToken};
-use super::state::State;
-use crate::consensus::Consensus;
-use crate::store::catalog::VersionRecord;
-use crate::types::{FileName, RequestId, Server, Time, Version, View, WallTime};
-use crate::wire::client::{Refusal, Reply};
-use crate::wire::peer::{Change, LogCommand, PeerMessage};
-use crate::wire::schedule::{Model, ModelFiles};
-use crate::wire::store::{Located, StoreMessage};
+use dlc_protocol::client::{Refusal, Reply};
+use dlc_protocol::peer::{Change, LogCommand, PeerMessage};
+use dlc_protocol::scheduler::{Model, ModelFiles};
+use dlc_protocol::sdfs::{Located, StoreMessage};
+use dlc_protocol::types::{FileName, RequestId, Server, Time, Version, View, WallTime};
+use dlc_raft::Consensus;
+use dlc_sdfs::catalog::VersionRecord;
+
+use crate::io::{Output, RequestToken};
+use crate::state::State;
 
 pub struct Context {
     pub me: Server,

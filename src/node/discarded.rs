@@ -4,10 +4,11 @@
 //! directory was the coordinator of a cluster of its own. When the two meet, the nodes of one side discard their log. Decides: which of its files the cluster's catalog has never had.
 //! Leaves to others: adding them as the newest versions (`coordinator`).
 
-use super::Node;
-use crate::store::catalog::{Catalog, VersionRecord};
-use crate::wire::client::PUT_FILES_MAX;
-use crate::wire::store::StoreMessage;
+use dlc_protocol::client::PUT_FILES_MAX;
+use dlc_protocol::sdfs::StoreMessage;
+use dlc_sdfs::catalog::{Catalog, VersionRecord};
+
+use crate::Node;
 
 impl Node {
     /// This node discards its log, and with it the catalog `former`.

@@ -7,12 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::Node;
-use super::io::RequestToken;
-use crate::planted::{self, Bug};
-use crate::types::{DiskState, NodeId, Server, Time};
-use crate::wire::client::{Refusal, Reply, Request};
-use crate::wire::peer::PeerMessage;
+use dlc_protocol::client::{Refusal, Reply, Request};
+use dlc_protocol::failpoints;
+use dlc_protocol::failpoints::Bug;
+use dlc_protocol::peer::PeerMessage;
+use dlc_protocol::types::{DiskState, NodeId, Server, Time};
+
+use crate::Node;
+use crate::io::RequestToken;
 
 /// How long a client waits for a coordinator.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -97,7 +99,7 @@ impl Gateway {
         let mut due = Vec::new();
         for (token, pending) in &mut self.pending {
             if pending.send_at <= now {
-                pending.send_at = if planted::is(Bug::ResentAtOnce) {
+                pending.send_at = if failpoints::is(Bug::ResentAtOnce) {
                     now + Duration::from_micros(1)
                 } else {
                     now + RESEND
@@ -167,9 +169,10 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
+    use dlc_protocol::client::ReadRequest;
+    use dlc_protocol::types::FileName;
+
     use super::*;
-    use crate::types::FileName;
-    use crate::wire::client::ReadRequest;
 
     fn locate(name: &str) -> Request {
         let name = FileName::new(name).unwrap();

@@ -6,15 +6,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::consensus::{LogWrite, Recovered};
-use crate::schedule::jobs::Job;
-use crate::types::{
+use dlc_protocol::client::{Placement, Reply, Request};
+use dlc_protocol::peer::PeerMessage;
+use dlc_protocol::scheduler::{
+    Accuracy, Assignment, LoadFailure, ModelFiles, ModelKey, TaskResult,
+};
+use dlc_protocol::sdfs::{Located, UploadedFile};
+use dlc_protocol::types::{
     BlobId, ClusterId, Condition, DiskState, JobId, Member, Server, View, WallTime,
 };
-use crate::wire::client::{Placement, Reply, Request};
-use crate::wire::peer::PeerMessage;
-use crate::wire::schedule::{Accuracy, Assignment, LoadFailure, ModelFiles, ModelKey, TaskResult};
-use crate::wire::store::{Located, UploadedFile};
+use dlc_raft::{LogWrite, Recovered};
+use dlc_scheduler::jobs::Job;
 
 /// Names a client's request until its [`Output::Reply`]. The driver chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -4,11 +4,12 @@
 
 use std::time::Duration;
 
-use super::Node;
-use super::io::{Output, RequestToken};
-use crate::consensus::Role;
-use crate::types::{ClusterId, Index, Member, NodeId, Time};
-use crate::wire::client::{Refusal, Reply};
+use dlc_protocol::client::{Refusal, Reply};
+use dlc_protocol::types::{ClusterId, Index, Member, NodeId, Time};
+use dlc_raft::Role;
+
+use crate::Node;
+use crate::io::{Output, RequestToken};
 
 /// How long a client waits for `join`. The node keeps trying after that.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
-use super::Node;
-use super::io::{Output, RequestToken};
-use crate::types::{DiskState, Time};
-use crate::wire::client::Reply;
+use dlc_protocol::client::Reply;
+use dlc_protocol::types::{DiskState, Time};
+
+use crate::Node;
+use crate::io::{Output, RequestToken};
 
 /// The node leaves anyway if no byte has moved for this long. The coordinator gives an order to another member before that.
 const PATIENCE: Duration = Duration::from_secs(10);

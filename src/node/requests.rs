@@ -1,15 +1,16 @@
 //! Entry point for the commands of this node's clients. It answers those that need only this node, and gives
 //! the others to `gateway`.
 
-use super::Node;
-use super::io::RequestToken;
-use crate::consensus::Role as LogRole;
-use crate::types::{Blob, Member, Version};
-use crate::wire::client::{
+use dlc_protocol::client::{
     FolderCopies, LogState, MemberInfo, NodeRequest, Refusal, Reply, Request, Role, SURVEY_FOLDERS,
 };
-use crate::wire::peer::Change;
-use crate::wire::store::CatalogCommand;
+use dlc_protocol::peer::Change;
+use dlc_protocol::sdfs::CatalogCommand;
+use dlc_protocol::types::{Blob, Member, Version};
+use dlc_raft::Role as LogRole;
+
+use crate::Node;
+use crate::io::RequestToken;
 
 impl Node {
     /// Answers a command, or keeps it until the coordinator has answered it.

@@ -7,18 +7,17 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use dlc_protocol::client::{JobStatus, Refusal};
+use dlc_protocol::failpoints::Bug;
+use dlc_protocol::peer::{Change, LogCommand};
+use dlc_protocol::scheduler::{JobCommand, JobControl, Model};
+use dlc_protocol::sdfs::CatalogCommand;
+use dlc_protocol::types::{Blob, BlobId, FileName, Index, JobId, RequestId, Term, Version};
+use dlc_protocol::{WireError, failpoints};
+use dlc_raft::{Entry, Payload};
+use dlc_scheduler::jobs::{INPUTS_MAX, Jobs, MODELS_MAX, UNFINISHED_INPUTS_MAX, UNFINISHED_MAX};
+use dlc_sdfs::catalog::Catalog;
 use serde::{Deserialize, Serialize};
-
-use crate::consensus::{Entry, Payload};
-use crate::planted::{self, Bug};
-use crate::schedule::jobs::{INPUTS_MAX, Jobs, MODELS_MAX, UNFINISHED_INPUTS_MAX, UNFINISHED_MAX};
-use crate::store::catalog::Catalog;
-use crate::types::{Blob, BlobId, FileName, Index, JobId, RequestId, Term, Version};
-use crate::wire::WireError;
-use crate::wire::client::{JobStatus, Refusal};
-use crate::wire::peer::{Change, LogCommand};
-use crate::wire::schedule::{JobCommand, JobControl, Model};
-use crate::wire::store::CatalogCommand;
 
 /// Maximum number of outcomes that are kept for repeated requests, counted in files. The oldest ones are
 /// forgotten first. A client repeats a request for some tens of seconds, and other clients do not
@@ -75,12 +74,12 @@ pub struct State {
 impl State {
     /// As a snapshot.
     pub fn encode(&self) -> Arc<[u8]> {
-        crate::wire::encode(self).into()
+        dlc_protocol::encode(self).into()
     }
 
     /// From a snapshot.
     pub fn decode(bytes: &[u8]) -> Result<State, WireError> {
-        crate::wire::decode_large(bytes)
+        dlc_protocol::decode_large(bytes)
     }
 
     /// Applies the next entry. If it is a command, returns its outcome and the client's request.
@@ -92,7 +91,7 @@ impl State {
         entry: &Entry,
     ) -> Result<Option<(Option<RequestId>, Applied)>, WireError> {
         let command: Option<LogCommand> = match &entry.payload {
-            Payload::Command(bytes) => Some(crate::wire::decode_large(bytes)?),
+            Payload::Command(bytes) => Some(dlc_protocol::decode_large(bytes)?),
             Payload::Empty | Payload::Voters(_) => None,
         };
         self.applied = entry.index;
@@ -125,7 +124,7 @@ impl State {
 
     /// The outcome of an earlier request, and the entry that carried it out.
     pub fn outcome(&self, id: &RequestId) -> Option<&(Index, Applied)> {
-        let forgotten = planted::is(Bug::RequestTwice);
+        let forgotten = failpoints::is(Bug::RequestTwice);
         self.outcomes.get(id).filter(|_| !forgotten)
     }
 
@@ -313,9 +312,10 @@ pub fn rebuild_refusal() -> Refusal {
 mod tests {
     use std::time::Duration;
 
+    use dlc_protocol::types::{Digest, WallTime};
+    use test_fixtures::{blob, name, put};
+
     use super::*;
-    use crate::store::tests::{blob, name, put};
-    use crate::types::{Digest, WallTime};
 
     const FILES: u64 = 3;
 

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
-use super::Node;
-use super::io::RequestToken;
-use crate::consensus::Role;
-use crate::wire::client::Reply;
+use dlc_protocol::client::Reply;
+use dlc_raft::Role;
+
+use crate::Node;
+use crate::io::RequestToken;
 
 /// The node stops after this time in any case.
 const PATIENCE: Duration = Duration::from_secs(3);

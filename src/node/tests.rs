@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use dlc_protocol::FRAME_MAX;
+use dlc_protocol::client::{NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request, UploadRequest};
+use dlc_protocol::peer::{Change, LogCommand, PeerMessage};
+use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
+use dlc_protocol::types::{BlobId, ClusterId, Index, MemberState, RequestId, Term, Time, WallTime};
+use dlc_raft::{Content, Entry, Message, Payload, Recovered};
+use test_fixtures::{blob, member, name, server, upload, view};
+
 use super::Node;
 use super::io::{NodeEvent, Output, RequestToken, Start};
-use crate::consensus::{Content, Entry, Message, Payload, Recovered};
-use crate::store::tests::{blob, member, name, server, upload, view};
-use crate::types::{BlobId, ClusterId, Index, MemberState, RequestId, Term, Time, WallTime};
-use crate::wire::FRAME_MAX;
-use crate::wire::client::{NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request, UploadRequest};
-use crate::wire::peer::{Change, LogCommand, PeerMessage};
-use crate::wire::store::{CatalogCommand, UploadedFile};
 
 /// Longer than an election and several reports of the node's copies.
 const SOON: Duration = Duration::from_secs(10);
@@ -271,7 +272,7 @@ fn a_change_that_would_not_decode_never_enters_the_log() {
     impossible.blob.bytes = u64::MAX;
     // Its request fits into a frame, but an `Append` with its entry does not.
     let mut oversized = upload("a", blob(7, 0), &[0]);
-    let replica_bytes = crate::wire::encode(&server(0)).len();
+    let replica_bytes = dlc_protocol::encode(&server(0)).len();
     oversized.replicas = vec![server(0); (FRAME_MAX - 128) / replica_bytes];
     let too_many = vec![upload("a", blob(7, 0), &[0]); PUT_FILES_MAX + 1];
     let last_index = cluster.log.last_index();

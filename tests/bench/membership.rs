@@ -3,20 +3,16 @@
 //! One node or three neighbours on the ring are killed or stopped, or their links are cut between network
 //! namespaces. `ROUNDS` (20) is the number of failures of each kind.
 
-#[path = "../support/client.rs"]
-mod client;
-
 use std::net::SocketAddr;
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
-use client::client;
-use dlc::client::Client;
-use dlc::types::{Rng, ring_position};
-use dlc::wire::client::{NodeRequest, Reply};
-use test_support::figures::{median, number, verdict};
-use test_support::namespaces::{self, run_in_hub};
-use test_support::{Cluster, Failure};
+use dlc_client::Client;
+use dlc_protocol::client::{NodeRequest, Reply};
+use dlc_protocol::types::{Rng, ring_position};
+use test_support::measurements::{median, number, verdict};
+use test_support::namespaces::run_in_hub;
+use test_support::{Cluster, Failure, namespaces};
 
 /// The argument that tells this program that it runs inside the hub.
 const INSIDE: &str = "membership-inside-the-hub";
@@ -73,7 +69,7 @@ fn time_until_known(
 ) -> f64 {
     let ready = Barrier::new(others.len() + 1);
     let watch = |addr: SocketAddr| {
-        let mut client = client(addr);
+        let mut client = Client::new(addr, test_support::keyring());
         members(&mut client);
         ready.wait();
         let started = Instant::now();

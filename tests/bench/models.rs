@@ -9,12 +9,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dlc::models::manifest::{Architecture, Manifest};
-use dlc::models::onnx;
-use dlc::threads::Network;
-use networks::Engines;
-use networks::engine;
-use test_support::figures::{median, number, numbers};
+use dlc_inference::{Engines, torch};
+use dlc_model::backend::Network;
+use dlc_model::manifest::{Architecture, Manifest};
+use dlc_model::onnx;
+use test_support::measurements::{median, number, numbers};
 use test_support::{Process, models, root};
 
 /// Pause before each turn, because the other runners' thread pools spin for a while after their
@@ -109,8 +108,8 @@ fn runners(
 
 fn main() -> Result<()> {
     // As `node` does.
-    networks::risky::run_if_isolated();
-    engine::restart_with_settings().ok();
+    dlc_inference::sandboxed::run_if_isolated();
+    torch::restart_with_settings().ok();
     let only = std::env::args().nth(1);
     if let Some(file) = only.as_ref().filter(|only| only.ends_with(".onnx")) {
         return measure_onnx(Path::new(file));

@@ -10,7 +10,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use test_support::figures::{median, number, verdict};
+use test_support::measurements::{median, number, verdict};
 use test_support::namespaces::{addr, cluster, inside, limit, run_in_hub};
 use test_support::{Cluster, Disk, Process, dlc_command, enlarged, photographs};
 

@@ -3,7 +3,7 @@
 # cache, and prints the path of their Python. Prints nothing where pip cannot install them.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-. .make/common.sh
+. bin/scripts/common.sh
 
 VERSIONS="onnxruntime==1.32.0 openvino==2026.4.1 numpy pillow"
 VENV=$(cache_dir)/peers

@@ -7,7 +7,7 @@ Source: He et al., "Deep Residual Learning for Image Recognition", 2015, table 1
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "models"))
+sys.path.insert(0, str(Path(__file__).parents[2] / "models" / "export"))
 from graph import FLOATS, Graph, Tensors  # noqa: E402
 
 

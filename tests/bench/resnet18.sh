@@ -3,7 +3,7 @@
 # ONNX classifier. Without the hub they are skipped.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-. .make/common.sh
+. bin/scripts/common.sh
 . models/hub.sh
 
 need_python

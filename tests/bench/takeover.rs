@@ -9,20 +9,16 @@
 //! - when the rate has recovered: the start of the first second in which the survivors reach 95 %
 //!   of their rate. That rate is measured from four to eight seconds after the failure.
 
-#[path = "../support/client.rs"]
-mod client;
-
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use client::client;
-use dlc::client::Client;
-use dlc::wire::client::{ReadRequest, Reply};
+use dlc_client::Client;
+use dlc_protocol::client::{ReadRequest, Reply};
 use test_support::digits::{Split, write_digits};
-use test_support::figures::{median, number, verdict};
-use test_support::namespaces::{self, run_in_hub};
-use test_support::{Cluster, Failure, wait_until};
+use test_support::measurements::{median, number, verdict};
+use test_support::namespaces::run_in_hub;
+use test_support::{Cluster, Failure, namespaces, wait_until};
 
 /// The argument that tells this program that it runs inside the hub.
 const INSIDE: &str = "takeover-inside-the-hub";
@@ -123,7 +119,7 @@ fn round(cluster: &mut Cluster, kind: &Kind, jobs: &mut u64) -> [f64; 2] {
     let addr = cluster.nodes[&witness].addr;
     let (samples, stop) = (Mutex::new(Vec::new()), AtomicBool::new(false));
     let failed = std::thread::scope(|scope| {
-        scope.spawn(|| sample(client(addr), &samples, &stop));
+        scope.spawn(|| sample(Client::new(addr, test_support::keyring()), &samples, &stop));
         std::thread::sleep(Duration::from_secs(2));
         let failed = Instant::now();
         cluster.fail(&victim, kind.failure);
@@ -147,7 +143,8 @@ fn count_at(samples: &[Sample], moment: Instant) -> u64 {
 /// Starts the next jobs where one of the running ones has less than 60 % of its inputs left.
 fn keep_jobs_running(cluster: &Cluster, node: &str, jobs: &mut u64) {
     if *jobs > 0 {
-        let counts = counts(&mut client(cluster.nodes[node].addr)).expect("an answer");
+        let counts = counts(&mut Client::new(cluster.nodes[node].addr, test_support::keyring()))
+            .expect("an answer");
         let running = &counts[counts.len() - JOBS..];
         if running.iter().all(|count| *count < INPUTS as u64 * 4 / 10) {
             return;
@@ -162,7 +159,7 @@ fn keep_jobs_running(cluster: &Cluster, node: &str, jobs: &mut u64) {
 
 /// Waits as long as the jobs go on. That takes minutes on a slow machine.
 fn finish_jobs(cluster: &Cluster, node: &str) {
-    let mut client = client(cluster.nodes[node].addr);
+    let mut client = Client::new(cluster.nodes[node].addr, test_support::keyring());
     let mut left = || {
         let counts = counts(&mut client).expect("an answer");
         counts.iter().map(|count| INPUTS as u64 - count).sum::<u64>()

@@ -56,7 +56,7 @@ fn two_machines_start_from_the_archive_without_anything_else() {
     assert!(output.status.success(), "{output:?}");
     // Both machines have the same host name.
     let (members, rows) = text.split_once('\n').unwrap();
-    let host = dlc::config::host_name();
+    let host = dlc_transport::host_name();
     for name in [format!("\"{host}\""), format!("\"{host}-2\"")] {
         assert!(members.contains(&name), "{name}: {members}");
     }

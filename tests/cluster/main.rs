@@ -1,30 +1,28 @@
 //! `make cluster-test`: tests on real processes, which check threads, sockets and disks. How the
 //! protocols behave under faults is tested by the simulator (`tests/sim`).
 
-mod alone;
+mod addresses;
 mod archive;
 mod bad_input;
-mod by_hand;
 mod classify;
-#[path = "../support/client.rs"]
-mod client;
-mod closed_door;
+mod connectivity;
 mod console;
+mod custom_models;
 mod dashboard;
 mod disks;
 mod exporters;
 mod failures;
 mod files;
-mod hostile_networks;
 mod jobs;
-mod moving;
-mod odd_files;
-mod ordinary_days;
-mod own_model;
-mod page;
-mod reach;
+mod malicious_models;
+mod manual_start;
+mod operations;
 mod recovery;
+mod repair;
+mod security;
+mod sorter;
+mod standalone;
 mod terminal;
-mod upkeep;
+mod transfer_faults;
 mod web;
-mod words;
+mod zero_shot;

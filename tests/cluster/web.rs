@@ -7,8 +7,8 @@ use std::process::Command;
 
 use serde_json::Value;
 use test_support::digits::{Split, write_digits};
-use test_support::namespaces::{self, inside, run_in_hub};
-use test_support::{Cluster, Process, TIMEOUT, executable, wait_until, write_examples};
+use test_support::namespaces::{inside, run_in_hub};
+use test_support::{Cluster, Process, TIMEOUT, executable, namespaces, wait_until, write_examples};
 
 /// A request that sends `body`.
 struct Post<'a> {
@@ -337,7 +337,7 @@ fn a_few_named_images_give_proposals_for_the_others() {
     assert!(!cluster.ok("n1", &["models"]).contains("flowers"));
 
     // A process of its own decodes what iPhones write. A bad file costs nothing.
-    let heic = include_bytes!("../../src/client/images/half-red.heic");
+    let heic = include_bytes!("../../data/fixtures/half-red.heic");
     assert_eq!(post("examples", &heic[..heic.len() / 2]).0, 400);
     match post("examples", heic) {
         (400, why) if why.to_string().contains("libheif1") => {

@@ -2,14 +2,15 @@
 //! of the flowers at the same time. Meanwhile a worker and the coordinator are killed. The results
 //! are checked against the labels; the exit status is 0 only if every check passes.
 
-mod data_sets;
+mod datasets;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use data_sets::DataSet;
 use test_support::{Cluster, root, wait_until};
+
+use self::datasets::DataSet;
 
 const NODES: usize = 5;
 const BATCH: &str = "4";
@@ -42,10 +43,8 @@ fn demo() -> Result<()> {
         let old = || format!("removing {}, left by the last demo", dir.display());
         std::fs::remove_dir_all(&dir).with_context(old)?;
     }
-    let sets = [
-        data_sets::flowers(root(), &dir.join("flowers"))?,
-        data_sets::digits(&dir.join("digits"))?,
-    ];
+    let sets =
+        [datasets::flowers(root(), &dir.join("flowers"))?, datasets::digits(&dir.join("digits"))?];
     println!("an introducer and {NODES} nodes on this machine:");
     let mut cluster = Cluster::with_nodes(&dir, NODES);
     for line in ["list_mem", "list_self", "train"] {

@@ -8,21 +8,20 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
-use dlc::console::command;
-use dlc::disk::Journal;
-use dlc::models::accuracy::accuracy;
-use dlc::models::manifest::Manifest;
-use dlc::models::onnx;
-use dlc::models::prepare::prepare;
-use dlc::node::state::State;
-use dlc::types::{Rng, Time};
-use dlc::wire::client::{ConnectionRequest, Reply, Request};
-use dlc::wire::datagram::{MembershipReply, MembershipRequest};
-use dlc::wire::peer::{BlobReply, BlobRequest, Hello, LogCommand, PeerMessage, Purpose};
-use dlc::wire::secure::{Channel, Key, Keyring, Sessions};
-use dlc::wire::{
+use dlc_cli::command;
+use dlc_daemon::{Journal, accuracy};
+use dlc_model::manifest::Manifest;
+use dlc_model::onnx;
+use dlc_model::preprocess::prepare;
+use dlc_node::state::State;
+use dlc_protocol::client::{ConnectionRequest, Reply, Request};
+use dlc_protocol::membership::{MembershipReply, MembershipRequest};
+use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, LogCommand, PeerMessage, Purpose};
+use dlc_protocol::types::{Rng, Time};
+use dlc_protocol::{
     Frame, PROTOCOL_VERSION, decode, decode_datagram, encode, read_frame, write_message,
 };
+use dlc_transport::secure::{Channel, Key, Keyring, Sessions};
 use image::{DynamicImage, ImageFormat};
 
 const MIB: usize = 1 << 20;

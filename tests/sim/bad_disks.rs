@@ -5,16 +5,17 @@
 
 use std::time::Duration;
 
-use crate::node::io::NodeEvent;
-use crate::planted::{self, Bug};
-use crate::types::{BlobId, DiskState, FileName, Rng, Time};
+use dlc_node::io::NodeEvent;
+use dlc_protocol::failpoints;
+use dlc_protocol::failpoints::Bug;
+use dlc_protocol::types::{BlobId, DiskState, FileName, Rng, Time};
 
-use super::cluster::{Life, Sim};
-use super::faults::Fault;
-use super::host::{Channel, PingInput};
-use super::network::HostId;
-use super::watchers::Violation;
-use super::workload::HEAL_AT;
+use crate::cluster::{Life, Sim};
+use crate::faults::Fault;
+use crate::host::{Channel, PingInput};
+use crate::invariants::Violation;
+use crate::network::HostId;
+use crate::workload::HEAL_AT;
 
 /// The shortest and the longest time in which the scrub checks all copies.
 const SCRUB: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(8));
@@ -77,7 +78,7 @@ fn a_job_ends_while_three_disks_are_full() {
 /// node. Then a third voter leaves: the sixth node must take its vote, or no majority is left. Returns how
 /// many of six puts worked, three before the voter leaves and three after that.
 fn put_while_disks_hang_and_a_voter_leaves(bug: Option<Bug>) -> (u64, Option<Violation>) {
-    planted::plant(bug);
+    failpoints::plant(bug);
     let mut sim = Sim::new(0, Some(0), std::env::var_os("SHOW").is_some());
     sim.plan.faults.clear();
     sim.plan.disk_slowness = 1;
@@ -106,7 +107,7 @@ fn put_while_disks_hang_and_a_voter_leaves(bug: Option<Bug>) -> (u64, Option<Vio
     }
     sim.run();
     assert_eq!(sim.watchers.lost_disks, 1, "no node has left");
-    planted::plant(None);
+    failpoints::plant(None);
     (sim.counted("puts"), sim.violation)
 }
 

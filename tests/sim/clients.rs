@@ -9,17 +9,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::types::{Digest, FileName, JobId, RequestId, Version, WallTime};
-use crate::wire::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
-use crate::wire::schedule::{JobCommand, Model};
-use crate::wire::store::CatalogCommand;
+use dlc_protocol::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
+use dlc_protocol::scheduler::{JobCommand, Model};
+use dlc_protocol::sdfs::CatalogCommand;
+use dlc_protocol::types::{Digest, FileName, JobId, RequestId, Version, WallTime};
 
-use super::cluster::Sim;
-use super::controls::Controls;
-use super::history::{Histories, History};
-use super::host::ReplyHandler;
-use super::linearizability::Response;
-use super::network::HostId;
+use crate::cluster::Sim;
+use crate::controls::Controls;
+use crate::history::{Histories, History};
+use crate::host::ReplyHandler;
+use crate::linearizability::Response;
+use crate::network::HostId;
 
 /// A client gives up waiting for a reply after this time.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);

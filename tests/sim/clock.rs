@@ -1,7 +1,7 @@
 //! The clocks of the simulated processes. Each runs up to 1 % too fast or too slow, and continues
 //! while its process is paused.
 
-use crate::types::{Rng, Time, WallTime};
+use dlc_protocol::types::{Rng, Time, WallTime};
 
 const DRIFT_PPM_MAX: u64 = 10_000;
 const MILLION: i128 = 1_000_000;

@@ -14,18 +14,18 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::io::NodeEvent;
-use crate::types::{NodeId, Rng, Time};
+use dlc_node::io::NodeEvent;
+use dlc_protocol::types::{NodeId, Rng, Time};
 
-use super::clients::Clients;
-use super::connections::Connections;
-use super::devices::Devices;
-use super::host::{Host, PingInput};
-use super::network::{HostId, Network};
-use super::service::Service;
-use super::trace::Trace;
-use super::watchers::{Violation, Watchers};
-use super::workload::{EVENTS_MAX, Plan};
+use crate::availability::Service;
+use crate::clients::Clients;
+use crate::connections::Connections;
+use crate::devices::Devices;
+use crate::host::{Host, PingInput};
+use crate::invariants::{Violation, Watchers};
+use crate::network::{HostId, Network};
+use crate::trace::Trace;
+use crate::workload::{EVENTS_MAX, Plan};
 
 /// What an event does. Frequent actions have a variant of their own, which is faster than a `Call`.
 pub enum Action {
@@ -135,7 +135,7 @@ impl Sim {
         let mut streams = Streams::new(seed);
         let mut plan = Plan::draw(&mut streams.workload, &mut streams.faults);
         if step.is_some() {
-            super::steps::make_scenario(&mut plan);
+            crate::steps::make_scenario(&mut plan);
             plan.deaths_at = step;
         }
         let count = plan.nodes + plan.introducers;

@@ -8,16 +8,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::membership::{ExchangeError, ExchangeId};
-use crate::node::io::NodeEvent;
-use crate::types::{Server, Time, View};
-use crate::wire::datagram::{MembershipReply, MembershipRequest};
-use crate::wire::peer::PeerMessage;
-use crate::wire::{decode, encode};
+use dlc_membership::{ExchangeError, ExchangeId};
+use dlc_node::io::NodeEvent;
+use dlc_protocol::membership::{MembershipReply, MembershipRequest};
+use dlc_protocol::peer::PeerMessage;
+use dlc_protocol::types::{Server, Time, View};
+use dlc_protocol::{decode, encode};
 
-use super::cluster::{Action, Life, Sim};
-use super::host::{PingInput, Running};
-use super::network::HostId;
+use crate::cluster::{Action, Life, Sim};
+use crate::host::{PingInput, Running};
+use crate::network::HostId;
 
 /// Messages that wait until a connection is established.
 const QUEUE_MAX: usize = 64;

@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::types::{JobId, Rng};
-use crate::wire::client::{JobInfo, JobStats, JobStatus, Refusal, Reply, Request};
-use crate::wire::schedule::{JobCommand, JobControl};
+use dlc_protocol::client::{JobInfo, JobStats, JobStatus, Refusal, Reply, Request};
+use dlc_protocol::scheduler::{JobCommand, JobControl};
+use dlc_protocol::types::{JobId, Rng};
 
-use super::cluster::Sim;
-use super::network::HostId;
+use crate::cluster::Sim;
+use crate::network::HostId;
 
 /// The commands for one job.
 #[derive(Clone, Copy, Default)]

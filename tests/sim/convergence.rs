@@ -8,18 +8,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::types::{
+use dlc_protocol::client::{ReadRequest, Reply, Row};
+use dlc_protocol::types::{
     Blob, BlobId, DiskState, FileName, JobId, MemberState, REPLICAS, Server, Time, Version,
 };
-use crate::wire::client::{ReadRequest, Reply, Row};
 
-use super::cluster::Sim;
-use super::devices::classify;
-use super::history::PutEnd;
-use super::host::Host;
-use super::linearizability::Verdict;
-use super::network::HostId;
-use super::workload::{DEADLINE, END};
+use crate::cluster::Sim;
+use crate::devices::classify;
+use crate::history::PutEnd;
+use crate::host::Host;
+use crate::linearizability::Verdict;
+use crate::network::HostId;
+use crate::workload::{DEADLINE, END};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

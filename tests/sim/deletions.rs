@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::consensus::Role;
-use crate::types::{BlobId, Index, Server, StorageId};
-use crate::wire::peer::PeerMessage;
-use crate::wire::store::StoreMessage;
+use dlc_protocol::peer::PeerMessage;
+use dlc_protocol::sdfs::StoreMessage;
+use dlc_protocol::types::{BlobId, Index, Server, StorageId};
+use dlc_raft::Role;
 
-use super::cluster::{Life, Sim};
-use super::network::HostId;
+use crate::cluster::{Life, Sim};
+use crate::network::HostId;
 
 #[derive(Default)]
 pub struct Deletions {

@@ -9,21 +9,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::consensus::LogWrite;
-use crate::node::io::NodeEvent;
-use crate::schedule::jobs::Job;
-use crate::types::{Blob, BlobId, Digest, FileName, NodeId};
-use crate::wire::client::Placement;
-use crate::wire::pull::{ATTEMPTS, by_source};
-use crate::wire::schedule::{
+use dlc_node::io::NodeEvent;
+use dlc_protocol::client::Placement;
+use dlc_protocol::scheduler::{
     AssignedInput, Assignment, LoadFailure, ModelFiles, ModelKey, Outcome, TaskResult,
 };
-use crate::wire::store::{Located, UploadedFile};
+use dlc_protocol::sdfs::{Located, UploadedFile};
+use dlc_protocol::types::{Blob, BlobId, Digest, FileName, NodeId};
+use dlc_raft::LogWrite;
+use dlc_scheduler::jobs::Job;
+use dlc_transport::pull::{ATTEMPTS, by_source};
 
-use super::cluster::Sim;
-use super::host::Channel;
-use super::network::HostId;
-use super::pushes::Heard;
+use crate::cluster::Sim;
+use crate::host::Channel;
+use crate::network::HostId;
+use crate::pushes::Heard;
 
 /// A reader gives up a holder that makes no progress for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);

@@ -11,9 +11,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::consensus::{LogWrite, Recovered};
-use crate::types::{BlobId, ClusterId, Digest, Incarnation, Index, Rng, Server, StorageId, Term};
-use crate::wire::consensus::{Entry, Payload};
+use dlc_protocol::raft::{Entry, Payload};
+use dlc_protocol::types::{
+    BlobId, ClusterId, Digest, Incarnation, Index, Rng, Server, StorageId, Term,
+};
+use dlc_raft::{LogWrite, Recovered};
 
 /// One copy of a blob.
 #[derive(Clone, Debug)]

@@ -7,15 +7,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::consensus::Role;
-use crate::types::{Rng, Server, StorageId, Time};
-use crate::wire::client::NodeRequest;
+use dlc_protocol::client::NodeRequest;
+use dlc_protocol::types::{Rng, Server, StorageId, Time};
+use dlc_raft::Role;
 
-use super::cluster::{Life, Sim};
-use super::history::PutEnd;
-use super::network::{HostId, Network};
-use super::watchers::{CRASH_DETECTION_MAX, DETECTION_MAX};
-use super::workload::{HEAL_AT, OPERATIONS_FROM};
+use crate::cluster::{Life, Sim};
+use crate::history::PutEnd;
+use crate::invariants::{CRASH_DETECTION_MAX, DETECTION_MAX};
+use crate::network::{HostId, Network};
+use crate::workload::{HEAL_AT, OPERATIONS_FROM};
 
 /// A node leaves only after so long without another fault.
 const SETTLED: Duration = Duration::from_secs(5);

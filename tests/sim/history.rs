@@ -9,9 +9,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::{BlobId, Digest, FileName, Time, Version};
+use dlc_protocol::types::{BlobId, Digest, FileName, Time, Version};
 
-use super::linearizability::{self, Operation, Response};
+use crate::linearizability;
+use crate::linearizability::{Operation, Response};
 
 #[derive(Clone, Copy, Debug)]
 pub struct PutId {

@@ -12,23 +12,24 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::membership::{ExchangeError, ExchangeId, Introducer, Membership};
-use crate::node::Node;
-use crate::node::io::{NodeEvent, Output, RequestToken, Start};
-use crate::types::{
+use dlc_membership::{ExchangeError, ExchangeId, Introducer, Membership};
+use dlc_node::Node;
+use dlc_node::io::{NodeEvent, Output, RequestToken, Start};
+use dlc_protocol::client::{NodeRequest, Reply, Request};
+use dlc_protocol::membership::{MembershipReply, MembershipRequest};
+use dlc_protocol::scheduler::AssignmentId;
+use dlc_protocol::types::{
     ClusterId, Condition, Digest, Identity, NodeId, Rng, Server, Time, View, WallTime,
 };
-use crate::wire::client::{NodeRequest, Reply, Request};
-use crate::wire::datagram::{MembershipReply, MembershipRequest};
-use crate::wire::schedule::AssignmentId;
-use crate::wire::secure::{Key, Keyring, Sessions};
+use dlc_transport::secure::{Key, Keyring, Sessions};
 
-use super::bad_disks::Health;
-use super::clock::Clock;
-use super::cluster::{Action, Life, Sim};
-use super::connections::Peer;
-use super::disk::{self, Disk};
-use super::network::HostId;
+use crate::bad_disks::Health;
+use crate::clock::Clock;
+use crate::cluster::{Action, Life, Sim};
+use crate::connections::Peer;
+use crate::disk;
+use crate::disk::Disk;
+use crate::network::HostId;
 
 /// Events that the kernel buffers for a paused process. Further datagrams are lost.
 const DEFERRED_MAX: usize = 2000;

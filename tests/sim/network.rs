@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::types::{Rng, Time};
+use dlc_protocol::types::{Rng, Time};
 
 /// The time of a byte on a slow link.
 pub const SLOW_MICROS: u64 = 8;

@@ -6,14 +6,14 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::node::io::NodeEvent;
-use crate::types::BlobId;
-use crate::wire::CONNECT_TIMEOUT;
-use crate::wire::push::Push;
+use dlc_node::io::NodeEvent;
+use dlc_protocol::types::BlobId;
+use dlc_transport::CONNECT_TIMEOUT;
+use dlc_transport::push::Push;
 
-use super::cluster::{Life, Sim};
-use super::devices::Parcel;
-use super::network::HostId;
+use crate::cluster::{Life, Sim};
+use crate::devices::Parcel;
+use crate::network::HostId;
 
 /// How often a sender looks at its connection.
 const WATCH_PERIOD: Duration = Duration::from_millis(250);

@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::types::{Blob, BlobId, FileName};
-use crate::wire::client::{NodeRequest, Reply, Request};
-use crate::wire::store::{CatalogCommand, UploadedFile};
+use dlc_protocol::client::{NodeRequest, Reply, Request};
+use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
+use dlc_protocol::types::{Blob, BlobId, FileName};
 
-use super::cluster::Sim;
-use super::faults::Fault;
-use super::network::HostId;
+use crate::cluster::Sim;
+use crate::faults::Fault;
+use crate::network::HostId;
 
 /// P3 covers the loss of three disks.
 const LOST_MAX: usize = 3;

@@ -1,16 +1,16 @@
 //! A fixed scenario with a put, a get, a delete, a repair and a change of voters, in which three
 //! nodes die at a chosen step.
 //!
-//! A step is one event of the simulation between [`FROM`] and [`UNTIL`]. [`three_nodes_die_at_any_step`](super::three_nodes_die_at_any_step) runs the scenario once
+//! A step is one event of the simulation between [`FROM`] and [`UNTIL`]. [`three_nodes_die_at_any_step`](crate::three_nodes_die_at_any_step) runs the scenario once
 //! for each step. `watchers` and `convergence` check it.
 
 use std::time::Duration;
 
-use crate::types::{Rng, Time};
+use dlc_protocol::types::{Rng, Time};
 
-use super::cluster::Sim;
-use super::faults::Fault;
-use super::workload::{Operation, Plan};
+use crate::cluster::Sim;
+use crate::faults::Fault;
+use crate::workload::{Operation, Plan};
 
 const NODES: usize = 6;
 const FROM: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use crate::types::Time;
+use dlc_protocol::types::Time;
 
 pub struct Trace {
     hash: DefaultHasher,

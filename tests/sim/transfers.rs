@@ -8,19 +8,18 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::store::upload::{Upload, UploadOutput};
-use crate::types::{BlobId, Digest, FileName, REPLICAS, Time, Version};
-use crate::wire::client::{ReadRequest, Refusal, Reply, Request, UploadRequest};
-use crate::wire::peer::Change;
-use crate::wire::store::CatalogCommand;
-use crate::wire::store::Located;
+use dlc_protocol::client::{ReadRequest, Refusal, Reply, Request, UploadRequest};
+use dlc_protocol::peer::Change;
+use dlc_protocol::sdfs::{CatalogCommand, Located};
+use dlc_protocol::types::{BlobId, Digest, FileName, REPLICAS, Time, Version};
+use dlc_sdfs::upload::{Upload, UploadOutput};
 
-use super::clients::Content;
-use super::cluster::Sim;
-use super::devices::Parcel;
-use super::history::{PutId, ReadId};
-use super::network::{HostId, SLOW_MICROS};
-use super::pushes::Heard;
+use crate::clients::Content;
+use crate::cluster::Sim;
+use crate::devices::Parcel;
+use crate::history::{PutId, ReadId};
+use crate::network::{HostId, SLOW_MICROS};
+use crate::pushes::Heard;
 
 /// How often a `get` locates its file, and the pause in between.
 const LOCATES_MAX: u32 = 3;

@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use crate::types::{FileName, Rng, Time};
-use crate::wire::schedule::JobControl;
+use dlc_protocol::scheduler::JobControl;
+use dlc_protocol::types::{FileName, Rng, Time};
 
-use super::clients::Content;
-use super::cluster::Sim;
-use super::controls;
-use super::faults::Fault;
-use super::network::HostId;
+use crate::clients::Content;
+use crate::cluster::Sim;
+use crate::controls;
+use crate::faults::Fault;
+use crate::network::HostId;
 
 /// The first commands of clients. By then the cluster has formed.
 pub const OPERATIONS_FROM: Duration = Duration::from_secs(8);

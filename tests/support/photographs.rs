@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use dlc_resize::{FilterType, Image, ResizeAlg};
 use image::ImageFormat;
 use jpeg_encoder::{ColorType, Encoder};
-use scaling::{FilterType, Image, ResizeAlg};
 
 use crate::root;
 use crate::synthetic_flowers::draw_flower;
@@ -83,7 +83,7 @@ pub fn enlarged(path: &Path) -> Vec<u8> {
     let size = (size.0 as u32, size.1 as u32);
     let image = Image { pixels: &small, channels: 3, size: small.dimensions() };
     let filter = ResizeAlg::Convolution(FilterType::CatmullRom);
-    let scaled = scaling::scale(&image, (0.0, 0.0), sides.into(), filter, size);
+    let scaled = dlc_resize::scale(&image, (0.0, 0.0), sides.into(), filter, size);
     let mut large = scaled.expect("the sizes are valid");
     let mut state = 1u32;
     for byte in &mut large {

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, never, select};
+use dlc_protocol::client::{PUT_FILES_MAX, ReadRequest, Refusal, Reply, SILENCE_MAX};
+use dlc_protocol::peer::Change;
+use dlc_protocol::scheduler::{JobCommand, Outcome, Wanted};
+use dlc_protocol::types::{Digest, FileName, JobId, WallTime};
 use indicatif::ProgressBar;
 
 use super::files::{Content, Image};
-use crate::client::nodes::Nodes;
-use crate::client::{Client, ClientError, ask, transfer};
-use crate::types::{Digest, FileName, JobId, WallTime};
-use crate::wire::client::{PUT_FILES_MAX, ReadRequest, Refusal, Reply, SILENCE_MAX};
-use crate::wire::peer::Change;
-use crate::wire::schedule::{JobCommand, Outcome, Wanted};
+use crate::nodes::Nodes;
+use crate::{Client, ClientError, ask, transfer};
 
 /// Images that a job has at least, unless there are no more, for each number of jobs that run already. The first rows come soon,
 /// and few jobs cost little. Two jobs end at about the same time, because they share the nodes evenly. The third one is read and

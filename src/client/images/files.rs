@@ -11,18 +11,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crossbeam_channel::{Receiver, bounded};
-use image::DynamicImage;
-use image::codecs::jpeg::JpegEncoder;
+use dlc_model::heif;
+use dlc_model::jpeg_encoder::{QUALITY, to_jpeg};
+use dlc_model::manifest::Input;
+use dlc_model::preprocess::{FILE_BYTES_MAX, Format, ImageError, crop, decode, preview};
+use dlc_protocol::patterns::compare_natural;
+use dlc_protocol::types::{Digest, FileName};
+use dlc_util::terminal::notice;
 use parking_lot::Mutex;
 use walkdir::{DirEntry, WalkDir};
 
-use super::heif;
-use crate::client::ClientError;
-use crate::models::manifest::Input;
-use crate::models::prepare::{FILE_BYTES_MAX, Format, ImageError, crop, decode, preview};
-use crate::store::names::compare_natural;
-use crate::terminal::notice;
-use crate::types::{Digest, FileName};
+use crate::ClientError;
 
 /// The file in a sorted folder that says where each copy comes from.
 pub const RECORD: &str = ".dlc-sorted.csv";
@@ -30,8 +29,6 @@ pub const RECORD: &str = ".dlc-sorted.csv";
 const HEADER_BYTES: u64 = 64;
 /// Larger files are refused: 64 megapixels need less in any format. Those that are too large for the nodes are converted.
 pub const UNCONVERTED_BYTES_MAX: u64 = 17 * FILE_BYTES_MAX;
-/// Of images that nodes get as JPEG files.
-pub const QUALITY: u8 = 95;
 const READERS_MAX: usize = 8;
 /// Files that wait to be uploaded.
 const CONTENTS_MAX: usize = 8;
@@ -274,14 +271,6 @@ pub fn whole_copy(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, Image
         image = image.thumbnail(side, side);
     }
     Ok(to_jpeg(image, quality))
-}
-
-pub fn to_jpeg(image: DynamicImage, quality: u8) -> Vec<u8> {
-    let mut jpeg = Vec::new();
-    let encoder = JpegEncoder::new_with_quality(&mut jpeg, quality);
-    let written = image.into_rgb8().write_with_encoder(encoder);
-    written.expect("memory takes everything");
-    jpeg
 }
 
 /// Whether people would call a file with this name a photograph.

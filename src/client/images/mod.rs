@@ -9,9 +9,8 @@
 //! | [`answers`] | keeps what was computed, so that no image is computed twice |
 //! | [`batches`] | sends images to the cluster, and collects their rows |
 
-pub mod answers;
 pub mod batches;
+pub mod cache;
+pub mod classifier;
 pub mod files;
-pub mod heif;
-pub mod labels;
-pub mod look;
+pub mod run;

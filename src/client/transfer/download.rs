@@ -5,14 +5,15 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
+use dlc_protocol::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
+use dlc_protocol::sdfs::Located;
+use dlc_protocol::types::{FileName, JobId, Version};
+use dlc_transport::pull::{PullError, PullSink, Puller};
+use dlc_util::atomic_file::AtomicFile;
+use dlc_util::progress;
 use indicatif::ProgressBar;
 
-use crate::client::atomic_file::AtomicFile;
-use crate::client::{Client, ClientError, progress};
-use crate::types::{FileName, JobId, Version};
-use crate::wire::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
-use crate::wire::pull::{PullError, PullSink, Puller};
-use crate::wire::store::Located;
+use crate::{Client, ClientError};
 
 /// How often a file is located, and the pause in between. Copies move, so the coordinator may know better holders by then.
 const LOCATES_MAX: u32 = 3;

@@ -11,16 +11,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Sender, bounded};
+use dlc_protocol::client::{Refusal, Reply, UploadRequest};
+use dlc_protocol::peer::{BlobHeader, Change};
+use dlc_protocol::sdfs::{CatalogCommand, Located};
+use dlc_protocol::types::{BlobId, Digest, FileName, Time, Version};
+use dlc_protocol::{CHUNK_MAX, WireError};
+use dlc_sdfs::upload::{Transfer, Upload, UploadOutput};
+use dlc_transport::Dialer;
+use dlc_transport::push::{News, PushSink, Source, push};
+use dlc_util::progress;
 use indicatif::ProgressBar;
 
-use crate::client::{Client, ClientError, progress};
-use crate::store::upload::{Transfer, Upload, UploadOutput};
-use crate::types::{BlobId, Digest, FileName, Time, Version};
-use crate::wire::client::{Refusal, Reply, UploadRequest};
-use crate::wire::peer::{BlobHeader, Change};
-use crate::wire::push::{News, PushSink, Source, push};
-use crate::wire::store::{CatalogCommand, Located};
-use crate::wire::{CHUNK_MAX, Dialer, WireError};
+use crate::{Client, ClientError};
 
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Capacity of the channel to the core. A thread waits while it is full.
@@ -117,7 +119,7 @@ pub fn put_one(
     versions?.pop().ok_or_else(|| client.unexpected())
 }
 
-/// Uploads `files`, at most [`crate::wire::client::PUT_FILES_MAX`].
+/// Uploads `files`, at most [`dlc_protocol::client::PUT_FILES_MAX`].
 pub fn put(
     client: &mut Client,
     files: Vec<(FileName, Content)>,

@@ -10,24 +10,23 @@
 //! decode and classify the files and write the rows. They take turns, and the median of the ratios
 //! counts.
 
-#[path = "../../support/client.rs"]
-mod client;
+mod baseline;
 mod many;
 mod photographs;
-mod plain;
-mod words;
+mod zero_shot;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use client::client;
-use dlc::wire::client::{JobStats, ReadRequest, Reply};
-use networks::engine;
-use photographs::Script;
-use plain::Plain;
+use dlc_client::Client;
+use dlc_inference::torch;
+use dlc_protocol::client::{JobStats, ReadRequest, Reply};
 use test_support::digits::{Split, write_digits};
-use test_support::figures::{number, numbers, verdict};
+use test_support::measurements::{number, numbers, verdict};
 use test_support::{Cluster, wait_until};
+
+use self::baseline::Plain;
+use self::photographs::Script;
 
 const TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -67,7 +66,7 @@ const RESNET: Workload = Workload {
 
 fn main() {
     // As `node` does.
-    engine::restart_with_settings().ok();
+    torch::restart_with_settings().ok();
     let parts: Vec<String> = std::env::args().skip(1).collect();
     let wanted = |part: &str| parts.is_empty() || parts.iter().any(|it| it == part);
     let dir = tempfile::tempdir().expect("a folder");
@@ -81,18 +80,18 @@ fn main() {
         photographs::measure(dir.path(), &script);
     }
     if wanted("words") {
-        words::judge(dir.path());
+        zero_shot::judge(dir.path());
     }
     if wanted("first-question")
         && let Some(script) = Script::find()
     {
-        words::time_first_question(dir.path(), &script);
+        zero_shot::time_first_question(dir.path(), &script);
     }
     if wanted("second-question") {
-        words::time_second_question(dir.path());
+        zero_shot::time_second_question(dir.path());
     }
     if wanted("page") {
-        words::time_page(dir.path());
+        zero_shot::time_page(dir.path());
     }
     if wanted("lenet") && write_digits(&files, Split::Training, LENET.count).is_some() {
         compare(&LENET, dir.path());
@@ -150,7 +149,7 @@ fn compare(workload: &Workload, dir: &Path) {
 
 /// Queries a second from the first submission to the last row.
 fn run_jobs(cluster: &Cluster, workload: &Workload, batch: usize) -> f64 {
-    let mut client = client(cluster.nodes["n1"].addr);
+    let mut client = Client::new(cluster.nodes["n1"].addr, test_support::keyring());
     let dataset = format!("{}.{}", workload.stem, workload.extension);
     let words = ["infer", workload.model, &dataset, &batch.to_string()];
     let start = Instant::now();

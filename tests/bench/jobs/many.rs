@@ -4,9 +4,8 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use test_support::Cluster;
 use test_support::digits::{Split, write_digits};
-use test_support::figures;
+use test_support::{Cluster, measurements};
 
 const INPUTS: usize = 1_000_000;
 /// With the large job these are 1,000, the most jobs that a cluster accepts at once.
@@ -92,7 +91,7 @@ fn wait_for_jobs(cluster: &Cluster) {
 /// Resident memory of the node, in bytes.
 fn memory(cluster: &Cluster) -> f64 {
     let process = cluster.nodes["n1"].child.id().to_string();
-    figures::memory(&process, "VmRSS") as f64 * 1_024.0
+    measurements::memory(&process, "VmRSS") as f64 * 1_024.0
 }
 
 fn report(cluster: &Cluster, what: &str, start: Instant, before: f64, count: usize) {

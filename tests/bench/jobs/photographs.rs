@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use test_support::figures::{median, number, verdict};
+use test_support::measurements::{median, number, verdict};
 use test_support::{Cluster, enlarged, models, photographs, root};
 
 const LARGE: usize = 80;

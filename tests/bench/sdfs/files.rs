@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use test_support::Cluster;
-use test_support::figures::{median, verdict};
+use test_support::measurements::{median, verdict};
 
-use super::{GROWTH_MAX, limits, memory, memory_growth, report, rounds, start_cluster, time};
+use crate::{GROWTH_MAX, limits, memory, memory_growth, report, rounds, start_cluster, time};
 
 const SMALL: usize = 25_000_000;
 const LARGE: usize = 500_000_000;

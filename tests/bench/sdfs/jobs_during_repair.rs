@@ -4,14 +4,13 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use dlc::client::Client;
-use dlc::wire::client::{ReadRequest, Reply};
+use dlc_client::Client;
+use dlc_protocol::client::{ReadRequest, Reply};
 use test_support::digits::{Split, write_digits};
-use test_support::figures::verdict;
+use test_support::measurements::verdict;
 use test_support::{Cluster, wait_until};
 
-use super::NODES;
-use crate::client::client;
+use crate::NODES;
 
 const INPUTS: usize = 60_000;
 const JOBS: usize = 40;
@@ -43,7 +42,7 @@ pub fn measure(dir: &Path) {
     let leader = cluster.coordinator("n1").expect("a coordinator");
     let names: Vec<String> = cluster.nodes.keys().cloned().collect();
     let victim = names.iter().find(|name| **name != leader).expect("others");
-    let mut client = client(cluster.nodes[&leader].addr);
+    let mut client = Client::new(cluster.nodes[&leader].addr, test_support::keyring());
     cluster.kill(victim);
     wait_until("the failure is detected", TIMEOUT, || missing_copies(&mut client) > 0);
     let copies = missing_copies(&mut client);

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use super::time;
+use crate::time;
 
 /// Seconds to write and sync four copies of `source` in parallel.
 pub fn four_copies(dir: &Path, source: &Path) -> f64 {

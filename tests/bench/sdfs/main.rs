@@ -5,8 +5,6 @@
 //! `ROUNDS` (5) is the number of repetitions, of which the median counts. The times include the
 //! start of `dlc`.
 
-#[path = "../../support/client.rs"]
-mod client;
 mod files;
 mod jobs_during_repair;
 mod limits;
@@ -18,9 +16,8 @@ mod sparse;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use test_support::Cluster;
-use test_support::figures;
-use test_support::figures::verdict;
+use test_support::measurements::verdict;
+use test_support::{Cluster, measurements};
 
 const NODES: usize = 6;
 /// Maximum number of MiB by which the memory of a node may grow while files pass through it.
@@ -53,7 +50,7 @@ fn start_cluster(dir: &Path) -> Cluster {
 }
 
 fn rounds(default: usize) -> usize {
-    figures::number("ROUNDS", default)
+    measurements::number("ROUNDS", default)
 }
 
 /// Seconds that `work` takes.
@@ -82,7 +79,7 @@ fn memory_growth(cluster: &Cluster, before: &[u64]) -> u64 {
 /// Memory of each node in MiB, without the files that it maps.
 fn memory(cluster: &Cluster) -> Vec<u64> {
     let ids = cluster.nodes.values().map(|node| node.child.id());
-    ids.map(|id| figures::memory(&id.to_string(), "RssAnon") / 1024).collect()
+    ids.map(|id| measurements::memory(&id.to_string(), "RssAnon") / 1024).collect()
 }
 
 /// Polls `figure` until it is `Some`; `None` after `timeout`.

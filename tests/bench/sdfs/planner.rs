@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use dlc::store::planner::{Orders, Planner};
-use dlc::store::{Candidates, Catalog};
-use dlc::types::{
+use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
+use dlc_protocol::types::{
     Blob, BlobId, Condition, Digest, FileName, Incarnation, Member, MemberState, NodeId, StorageId,
     Term, Time, View, WallTime,
 };
-use dlc::wire::store::{CatalogCommand, UploadedFile};
-use test_support::figures::verdict;
+use dlc_sdfs::planner::{Orders, Planner};
+use dlc_sdfs::{Candidates, Catalog};
+use test_support::measurements::verdict;
 
-use super::{NODES, time};
+use crate::{NODES, time};
 
 const FILES: usize = 200_000;
 const TURN_MAX: f64 = 0.010;

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use test_support::Cluster;
-use test_support::figures::verdict;
+use test_support::measurements::verdict;
 
-use super::{NODES, limits, poll, start_cluster};
+use crate::{NODES, limits, poll, start_cluster};
 
 const LARGE: usize = 40_000_000;
 const SMALL: usize = 10_000;

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use test_support::figures::{median, verdict};
+use test_support::measurements::{median, verdict};
 
-use super::{limits, rounds, start_cluster, time};
+use crate::{limits, rounds, start_cluster, time};
 
 const FILES: usize = 10_000;
 /// Least number of files that are uploaded in a second.

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use test_support::Cluster;
-use test_support::figures::verdict;
+use test_support::measurements::verdict;
 
-use super::{GROWTH_MAX, memory, memory_growth, time};
+use crate::{GROWTH_MAX, memory, memory_growth, time};
 
 const BYTES: u64 = 10 << 30;
 

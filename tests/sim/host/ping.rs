@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::membership::Output;
-use crate::node::io::NodeEvent;
-use crate::types::View;
-use crate::wire::datagram::{Datagram, MembershipRequest};
-use crate::wire::secure::Opened;
-use crate::wire::{decode_datagram, encode_datagram};
+use dlc_membership::Output;
+use dlc_node::io::NodeEvent;
+use dlc_protocol::membership::{Datagram, MembershipRequest};
+use dlc_protocol::types::View;
+use dlc_protocol::{decode_datagram, encode_datagram};
+use dlc_transport::secure::Opened;
 
 use super::{Action, Channel, HostId, Life, MembershipHandler, PingInput, Running, Sim};
 

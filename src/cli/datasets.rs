@@ -1,0 +1,65 @@
+//! Lists and deletes all files of a data set.
+
+use dlc_client::{Client, ClientError, ask};
+use dlc_protocol::client::{ReadRequest, Refusal, Reply};
+use dlc_protocol::patterns::compare_natural;
+use dlc_protocol::sdfs::{CatalogCommand, Located};
+use dlc_protocol::types::{FileName, Version};
+use dlc_util::progress;
+use serde_json::json;
+
+use crate::files::describe_versions;
+use crate::{Answer, answer, tables};
+
+/// Calls `handle` with the files of a data set, some at a time. An empty name means all files.
+pub fn for_each_page(
+    client: &mut Client,
+    dataset: &str,
+    mut handle: impl FnMut(&mut Client, Vec<(Version, Located)>) -> Result<(), ClientError>,
+) -> Result<(), ClientError> {
+    let mut after = None;
+    loop {
+        let dataset = dataset.into();
+        let request = ReadRequest::LocateData { dataset, after };
+        let files = ask!(client.request(request), Reply::Located)?;
+        let Some((_, last)) = files.last() else {
+            return Ok(());
+        };
+        after = Some(last.blob.name.clone());
+        handle(client, files)?;
+    }
+}
+
+pub fn list(client: &mut Client, dataset: &str) -> Result<Answer, ClientError> {
+    let mut files = Vec::new();
+    for_each_page(client, dataset, |_, page| {
+        files.extend(page.into_iter().map(|(version, it)| (version, it.blob)));
+        Ok(())
+    })?;
+    files.sort_by(|(_, a), (_, b)| compare_natural(a.name.as_str(), b.name.as_str()));
+    let files = describe_versions(&files);
+    let columns = [("SDFS File Names", "file"), ("Version", "version"), ("Bytes", "bytes")];
+    answer(tables::of(&files, &columns), json!({ "files": files }))
+}
+
+/// Deletes the labels of the data set too: they say nothing about other files with the same names.
+pub fn delete(client: &mut Client, dataset: &str) -> Result<Answer, ClientError> {
+    let bar = progress::files(0, "delete");
+    let mut labels = FileName::of_labels(dataset).ok();
+    for_each_page(client, dataset, |client, files| {
+        let count = files.len() as u64;
+        bar.inc_length(count);
+        let names = files.into_iter().map(|(_, file)| file.blob.name);
+        let names = names.chain(labels.take()).collect();
+        match client.change(CatalogCommand::Delete(names)) {
+            Ok(_) => bar.inc(count),
+            // Somebody else has deleted them meanwhile.
+            Err(ClientError::Refused(Refusal::NotFound(_))) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    })?;
+    let deleted = bar.position();
+    let json = json!({ "dataset": dataset, "deleted": deleted });
+    answer(format!("{deleted} files deleted successfully"), json)
+}

@@ -1,0 +1,81 @@
+//! `fsck`: has every node read and check its copies, all at once.
+//!
+//! Leaves to others: the check itself (`threads::copies`) and the repair (`store::planner`).
+
+use dlc_client::{Client, ClientError, ask};
+use dlc_protocol::client::{
+    ConnectionRequest, NodeRequest, ReadRequest, Reply, SURVEY_FOLDERS, Verified,
+};
+use dlc_util::progress;
+use indicatif::{DecimalBytes, ProgressBar};
+use serde_json::json;
+
+use crate::{Answer, answer};
+
+pub fn fsck(client: &mut Client) -> Result<Answer, ClientError> {
+    let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
+    let addresses = members.iter().map(|member| member.addr).collect();
+    let folders = u64::from(SURVEY_FOLDERS) * members.len() as u64;
+    let bar = progress::steps(folders, "check");
+    // Read the counters of all nodes before the first check. A check leads to repairs, and a repair
+    // that reads a corrupt copy on another node raises the counter there.
+    let keyring = client.keyring().clone();
+    let counted = in_parallel(addresses, |addr| {
+        let mut client = Client::new(addr, keyring.clone());
+        let request = NodeRequest::FolderCopies(0);
+        let held = ask!(client.request(request), Reply::FolderCopies)?;
+        Ok::<_, ClientError>((client, held.lost))
+    });
+    let results = in_parallel(counted, |counted| {
+        let (mut client, before) = counted?;
+        let mut verified = verify(&mut client, &bar)?;
+        verified.lost = verified.lost.saturating_sub(before);
+        Ok::<_, ClientError>(verified)
+    });
+    bar.finish_and_clear();
+    let request = ReadRequest::UnderReplicated;
+    let under = ask!(client.request(request), Reply::UnderReplicated)?;
+    let sum = |part: fn(&Verified) -> u64| results.iter().flatten().map(part).sum::<u64>();
+    let (checked, bytes) = (sum(|it| it.copies), sum(|it| it.bytes));
+    let (corrupt, orphaned) = (sum(|it| it.lost), sum(|it| it.orphaned));
+    let (under, size) = (under.total, DecimalBytes(bytes));
+    let mut text = format!(
+        "{checked} copies checked, {size}\nunder-replicated versions: {under}\ncorrupt copies: {corrupt}\norphaned copies: {orphaned}"
+    );
+    let mut unchecked = Vec::new();
+    for (member, result) in members.iter().zip(&results) {
+        if let Err(error) = result {
+            text += &format!("\n{} was not checked: {error}", member.name);
+            unchecked.push(&member.name);
+        }
+    }
+    let json = json!({
+        "under": under, "corrupt": corrupt, "orphaned": orphaned, "checked": checked, "bytes": bytes, "unchecked": unchecked,
+    });
+    answer(text, json)
+}
+
+/// Runs `check` on each of `items` in a thread of its own, and returns the results in order.
+fn in_parallel<I: Send, T: Send>(items: Vec<I>, check: impl Fn(I) -> T + Sync) -> Vec<T> {
+    std::thread::scope(|scope| {
+        let start = |item| scope.spawn(|| check(item));
+        // Starts all threads before the first one is waited for.
+        let threads: Vec<_> = items.into_iter().map(start).collect();
+        let results = threads.into_iter().map(|thread| thread.join());
+        results.map(|it| it.expect("no check panics")).collect()
+    })
+}
+
+fn verify(client: &mut Client, bar: &ProgressBar) -> Result<Verified, ClientError> {
+    let mut done = 0;
+    let mut reply = client.request(ConnectionRequest::Verify)?;
+    while let Reply::Verifying(folders) = reply {
+        bar.inc(folders.saturating_sub(done));
+        (done, reply) = (folders, client.next_reply()?);
+    }
+    bar.inc(u64::from(SURVEY_FOLDERS).saturating_sub(done));
+    match reply {
+        Reply::Verified(verified) => Ok(verified),
+        _ => Err(client.unexpected()),
+    }
+}

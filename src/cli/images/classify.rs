@@ -1,0 +1,252 @@
+//! `classify`: one row for each image under the user's paths, in their order.
+
+use clap::value_parser;
+use dlc_client::images::classifier::{Labels, Ranked};
+use dlc_client::images::run::Look;
+use dlc_client::images::{classifier, files};
+use dlc_client::registry::{IMAGENET, WORDS};
+use dlc_client::{Client, ClientError, registry};
+use dlc_model::manifest::NOT_SURE;
+use dlc_photos::keywords;
+use dlc_photos::keywords::{Keywords, Place};
+use dlc_photos::report::Shown;
+use dlc_protocol::client::{PublishedModel, Refusal};
+use dlc_protocol::scheduler::RANKING_MAX;
+use dlc_util::terminal;
+
+use super::rows::{Output, Results, Rows};
+use crate::{Answer, Caller};
+
+/// Further files that are no images are only counted.
+const SKIPPED_MAX: usize = 10;
+/// Images whose rows are printed together, at most.
+const TOGETHER: usize = 4096;
+
+/// Answers are nearly the same if there are so many, and if the logarithms of their odds have a smaller standard deviation.
+const ALIKE_MIN: usize = 5;
+const ALIKE_SPREAD: f32 = 0.25;
+const ALIKE_ADVICE: &str = r#"If they show different things, it needs other colours. Write one of these lines into a file preprocessor_config.json beside its ONNX file, and use that file again:
+  from 0 to 255: {"do_rescale": false, "do_normalize": false}
+  from 0 to 1:   {"do_normalize": false}
+  from -1 to 1:  {"image_mean": 0.5, "image_std": 0.5}"#;
+
+/// The arguments of `classify`.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct ClassifyArguments {
+    /// Your own words for labels, as in "rose, tulip", or a file NAME.txt with a label on each line [default: 300 everyday words]
+    #[arg(long, conflicts_with = "model")]
+    pub labels: Option<String>,
+    /// The name of a model, a file NAME.onnx, or OWNER/NAME on Hugging Face. `imagenet` gives the 1,000 labels of ImageNet
+    #[arg(long)]
+    pub model: Option<String>,
+    /// How many labels each row has, from 1 to 5, if so many fit
+    #[arg(long, value_name = "K", default_value_t = 1, value_parser = value_parser!(u8).range(1..=RANKING_MAX as i64))]
+    pub top: u8,
+    /// Add columns with the network's name and digest
+    #[arg(long)]
+    pub provenance: bool,
+    /// Add the labels that fit to the keywords that other programs show: beside the photograph, in IMG.jpg.xmp, or inside, if it is a
+    /// JPEG file. Or remove those of earlier runs
+    #[arg(long, value_name = "PLACE", num_args = 0..=1, require_equals = true, default_missing_value = "beside")]
+    pub keywords: Option<Place>,
+    #[command(flatten)]
+    pub output: Output,
+}
+
+pub fn classify(
+    client: &mut Client,
+    arguments: &ClassifyArguments,
+    caller: &mut Caller,
+) -> Result<Answer, ClientError> {
+    let paths = &arguments.output.paths;
+    if arguments.keywords == Some(Place::Remove) {
+        return remove_keywords(paths);
+    }
+    let words = arguments.labels.as_deref().map(classifier::parse_words);
+    let (words, results) = (words.transpose()?, Results::open(&arguments.output)?);
+    let files = files::find(paths)?;
+    let model = find_model(client, arguments)?;
+    let mut labels = Labels::of(client, &model)?;
+    if let Some(words) = words {
+        labels = labels.replace(client, &model, words, 0.0)?;
+    }
+    let look = Look::start(client, &model, labels.wanted(), files, files::title(paths))?;
+    // From the first line on, other nodes can take over.
+    let options = (arguments.top, arguments.provenance, arguments.keywords.is_some());
+    let rows = Rows::new(&arguments.output, options, &model.model, caller)?;
+    let mut run = Run {
+        look,
+        labels,
+        ranked: Vec::new(),
+        skipped: 0,
+        failed: 0,
+        rows,
+        keywords: arguments.keywords.map(|place| Keywords::new(place, paths)),
+    };
+    run.print()?;
+    while run.ranked.len() < run.look.files.len() {
+        run.look.wait()?;
+        run.print()?;
+    }
+    run.finish(results, &model.model.name, arguments)
+}
+
+/// The model that the user wants. The default is SigLIP, and `imagenet` on a node without it.
+fn find_model(
+    client: &mut Client,
+    arguments: &ClassifyArguments,
+) -> Result<PublishedModel, ClientError> {
+    match registry::find(client, arguments.model.as_deref().unwrap_or(WORDS)) {
+        Err(ClientError::Refused(Refusal::UnknownModel { .. }))
+            if arguments.model.is_none() && arguments.labels.is_none() =>
+        {
+            terminal::notice(&format!(
+                "this node does not have {WORDS}, which `make models` fetches: trying {IMAGENET}, \
+                 which knows only the 1,000 labels of ImageNet"
+            ));
+            registry::find(client, IMAGENET)
+        }
+        found => found,
+    }
+}
+
+/// Whether a network hardly sees a difference between the images. Most do not if they get colours on another scale than they
+/// have learned.
+fn are_alike(shown: &[Shown]) -> bool {
+    let best: Vec<&(String, f32)> = shown.iter().filter_map(|it| it.best.ok()).collect();
+    let odds = best.iter().map(|(_, share)| (share / (1.0 - share).max(f32::EPSILON)).ln());
+    let mean = odds.clone().sum::<f32>() / best.len() as f32;
+    let variance = odds.map(|it| (it - mean).powi(2)).sum::<f32>() / best.len() as f32;
+    best.len() >= ALIKE_MIN
+        && best.iter().all(|it| it.0 == best[0].0)
+        && variance.sqrt() < ALIKE_SPREAD
+}
+
+/// What is printed, and what is known of the files after that.
+struct Run<'a, 'b, 'c> {
+    look: Look<'a>,
+    labels: Labels,
+    /// The labels of the files that have their rows. `None` if a file is no image.
+    ranked: Vec<Option<Ranked>>,
+    /// Files that are no images.
+    skipped: usize,
+    /// Images that could not be sorted, or have no keywords.
+    failed: usize,
+    rows: Rows<'b, 'c>,
+    keywords: Option<Keywords>,
+}
+
+impl Run<'_, '_, '_> {
+    /// Prints the rows that are next and known.
+    fn print(&mut self) -> Result<(), ClientError> {
+        let begin = self.ranked.len();
+        let next = (begin..self.look.files.len()).take(TOGETHER);
+        let known = next.take_while(|index| self.look.has(*index));
+        let (mut seen, mut outcomes, mut notices) = (Vec::new(), Vec::new(), Vec::new());
+        for index in known {
+            match self.look.seen(index) {
+                Ok((image, outcome)) => {
+                    seen.push(Some(image));
+                    outcomes.push(outcome);
+                }
+                Err(why) => {
+                    seen.push(None);
+                    let path = self.look.files[index].path.display();
+                    notices.push(format!("skipped {path}: {why}"));
+                }
+            }
+        }
+        let shown = SKIPPED_MAX.saturating_sub(self.skipped);
+        self.skipped += notices.len();
+        notices.truncate(shown);
+        let (mut lines, mut ranked) = (Vec::new(), self.labels.rank(outcomes).into_iter());
+        // Photographs with new keywords inside, which are no new ones in the next run.
+        let mut changed = Vec::new();
+        for (index, image) in (begin..).zip(seen) {
+            let path = &self.look.files[index].path;
+            let row = image.and_then(|_| ranked.next());
+            if let (Some(keywords), Some(Ok(labels))) = (&self.keywords, &row) {
+                match keywords.write(path, &self.labels.keywords(labels)) {
+                    Ok(new) => changed.extend(new.zip(image.flatten())),
+                    Err(why) => {
+                        self.failed += 1;
+                        if self.failed <= SKIPPED_MAX {
+                            notices.push(why);
+                        }
+                    }
+                }
+            }
+            if let Some(row) = &row {
+                lines.extend(self.rows.line(path, row));
+            }
+            self.ranked.push(row);
+        }
+        let answers = &mut self.look.answers;
+        let changed = changed.into_iter().filter_map(|(new, old)| Some((new, answers.get(&old)?)));
+        let changed = changed.collect();
+        answers.add(changed);
+        if !notices.is_empty() {
+            let notices = notices.join("\n");
+            self.look.bar.suspend(|| terminal::notice(&notices));
+        }
+        if !lines.is_empty() {
+            self.look.bar.suspend(|| self.rows.write(&lines))?;
+        }
+        Ok(())
+    }
+
+    fn finish(
+        self,
+        results: Results,
+        model: &str,
+        arguments: &ClassifyArguments,
+    ) -> Result<Answer, ClientError> {
+        self.look.bar.finish_and_clear();
+        if let more @ 1.. = self.skipped.saturating_sub(SKIPPED_MAX) {
+            terminal::notice(&format!("skipped {more} more files that are no images"));
+        }
+        let files = self.look.files.iter().zip(&self.ranked);
+        let shown = files.filter_map(|(file, row)| {
+            let best = row.as_ref()?.as_ref().map(|labels| &labels[0]);
+            let best = best.map_err(String::as_str);
+            Some(Shown { file, best })
+        });
+        let shown: Vec<Shown> = shown.collect();
+        if shown.is_empty() {
+            let paths = files::title(&arguments.output.paths);
+            return Err(ClientError::local(paths, "there are no images"));
+        }
+        let answer = self.rows.finish(shown.len())?;
+        // The sidecars have their keywords now.
+        let failed = self.failed + results.write(model, &shown, &self.look.interruptible)?;
+        if self.labels.is_of_a_user() && are_alike(&shown) {
+            terminal::notice(&format!(
+                "{model} gives nearly the same answer for all these photographs. {ALIKE_ADVICE}"
+            ));
+        }
+        let unsure = shown.iter().filter(|it| it.best.is_ok_and(|best| best.0 == NOT_SURE));
+        if let unsure @ 1.. = unsure.count() {
+            terminal::notice(&format!(
+                "{unsure} of {} photographs are `{NOT_SURE}`: name what they show, as in --labels \"rose, tulip\", or give ten \
+                 examples of each kind to `train NAME FOLDER`",
+                shown.len()
+            ));
+        }
+        if failed > 0 {
+            return Err(ClientError::Other(format!(
+                "{failed} images could not be sorted, or have no keywords: see above"
+            )));
+        }
+        match shown.iter().filter(|it| it.best.is_err()).count() {
+            0 => Ok(answer),
+            errors => Err(ClientError::ErrorRows { errors, images: shown.len() }),
+        }
+    }
+}
+
+/// Runs `classify --keywords=remove`, which needs no cluster.
+pub fn remove_keywords(paths: &[std::path::PathBuf]) -> Result<Answer, ClientError> {
+    let photographs = keywords::remove(paths)?;
+    let text = format!("{photographs} photographs have no keywords of `dlc` any more");
+    crate::answer(text, serde_json::json!({ "photographs": photographs }))
+}

@@ -1,0 +1,187 @@
+//! The commands about inference jobs.
+//!
+//! The coordinator has the result rows of a running job. Once the job has ended, they are in its
+//! result file in SDFS, and are read from there.
+
+use std::collections::VecDeque;
+use std::io::IsTerminal;
+
+use dlc_client::{Client, ClientError, ask, registry, transfer};
+use dlc_protocol::client::{JobInfo, JobStats, JobStatus, ROWS_MAX, ReadRequest, Reply, Row};
+use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl, Outcome};
+use dlc_protocol::types::{Digest, FileName, JobId, WallTime};
+use dlc_util::atomic_file;
+use serde_json::{Value, json};
+
+use crate::{Answer, answer, tables};
+
+const INFO_COLUMNS: [(&str, &str); 5] = [
+    ("Job ID", "job"),
+    ("Job Type", "type"),
+    ("Job Status", "status"),
+    ("Batch_size", "batch_size"),
+    ("Dataset", "dataset"),
+];
+const STATS_COLUMNS: [(&str, &str); 10] = [
+    ("Job ID", "job"),
+    ("Count", "count"),
+    ("mean", "mean"),
+    ("std", "std"),
+    ("25%", "p25"),
+    ("75%", "p75"),
+    ("99%", "p99"),
+    ("10_sec_rate", "rate_10s"),
+    ("total_rate", "rate_total"),
+    ("assigned_nodes", "assigned_nodes"),
+];
+
+pub fn infer(
+    client: &mut Client,
+    model: &str,
+    dataset: &str,
+    batch: u32,
+    weight: u32,
+) -> Result<Answer, ClientError> {
+    let model = registry::find(client, model)?.model.name;
+    let submit =
+        JobCommand::Submit { model, dataset: dataset.into(), batch, weight, at: WallTime(0) };
+    let job = ask!(client.change(submit), Reply::Submitted)?;
+    let mut text = format!("Inference job submitted\njob {job}");
+    if std::io::stdout().is_terminal() {
+        text += &format!("\n`wait {job}` shows its progress, and `cancel {job}` ends it");
+    }
+    answer(text, json!({ "job": job }))
+}
+
+/// Pauses, resumes or cancels a job, or changes its weight.
+pub fn control(
+    client: &mut Client,
+    job: JobId,
+    control: JobControl,
+) -> Result<Answer, ClientError> {
+    let change = JobCommand::Control { job, control };
+    let status = ask!(client.change(change), Reply::Status)?;
+    let text = match control {
+        JobControl::Weight(weight) => format!("job {job} has weight {weight}"),
+        _ => format!("job {job} is {}", tables::cell(&status)),
+    };
+    answer(text, json!({ "job": job, "status": status }))
+}
+
+pub fn cancel_all(client: &mut Client) -> Result<Answer, ClientError> {
+    client.change(JobCommand::CancelAll)?;
+    let text = "every job that was waiting or running is CANCELLED";
+    answer(text, json!({ "job": "all", "status": JobStatus::Cancelled }))
+}
+
+pub fn job_info(client: &mut Client) -> Result<Answer, ClientError> {
+    let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
+    let describe = |(job, _): &(JobInfo, JobStats)| {
+        json!({
+            "job": job.job, "type": job.model, "status": job.status, "batch_size": job.batch,
+            "dataset": job.dataset, "digest": job.digest.to_string(),
+            "accuracy": job.accuracy.map(Accuracy::share), "labelled": job.accuracy.map(|it| it.labelled),
+        })
+    };
+    let mut rows: Vec<Value> = jobs.iter().map(describe).collect();
+    let json = json!({ "jobs": rows });
+    for row in &mut rows {
+        let percent = |share| format!("{:.2} %", share * 100.0);
+        row["accuracy"] = json!(row["accuracy"].as_f64().map(percent));
+    }
+    let mut columns = INFO_COLUMNS.to_vec();
+    if jobs.iter().any(|(job, _)| job.accuracy.is_some()) {
+        columns.push(("Accuracy", "accuracy"));
+    }
+    answer(tables::of(&rows, &columns), json)
+}
+
+pub fn job_stats(client: &mut Client) -> Result<Answer, ClientError> {
+    let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
+    let jobs: Vec<JobStats> = jobs.into_iter().map(|(_, stats)| stats).collect();
+    answer(tables::of(&jobs, &STATS_COLUMNS), json!({ "jobs": jobs }))
+}
+
+/// Writes the rows so far of a running job to the file `local`. Returns `None` if the job has
+/// ended, because its result file exists then.
+pub fn download_rows(
+    client: &mut Client,
+    name: &FileName,
+    job: JobId,
+    inputs: u32,
+    local: &str,
+) -> Result<Option<Answer>, ClientError> {
+    let mut text = String::from(Row::CSV_HEADER);
+    for from in (0..inputs).step_by(ROWS_MAX as usize) {
+        let count = ROWS_MAX;
+        match client.request(ReadRequest::Rows { job, from, count })? {
+            Reply::Rows(rows) => rows.iter().for_each(|row| text.push_str(&row.to_csv())),
+            Reply::RowsFiled => return Ok(None),
+            _ => return Err(client.unexpected()),
+        }
+    }
+    let digest = Digest::of(text.as_bytes());
+    atomic_file::write(local, text.as_bytes())?;
+    let json = json!({
+        "file": name, "version": null, "bytes": text.len(), "digest": digest.to_string(),
+    });
+    let text = format!("File downloaded successfully (the rows that job {job} has now)");
+    answer(text, json).map(Some)
+}
+
+pub fn tail(client: &mut Client, job: JobId, count: u32) -> Result<Answer, ClientError> {
+    let (rows, may_lack_rows) = match client.request(ReadRequest::Tail { job, count })? {
+        Reply::Rows(rows) => {
+            let is_full = rows.len() == ROWS_MAX as usize;
+            (rows, is_full && count > ROWS_MAX)
+        }
+        Reply::RowsFiled => (read_last_rows(client, job, count as usize)?, false),
+        _ => return Err(client.unexpected()),
+    };
+    let mut text: String = rows.iter().map(Row::to_csv).collect();
+    if rows.is_empty() {
+        text = format!("job {job} has no rows yet");
+    } else if may_lack_rows {
+        text += &format!(
+            "These are only the newest {ROWS_MAX} rows: `get {job}.csv LOCAL` fetches all rows so far"
+        );
+    }
+    let describe = |Row { file, outcome }: &Row| {
+        let (label, confidence) = outcome.label().ok().unzip();
+        json!({ "file": file, "label": label, "confidence": confidence, "error": outcome.label().err() })
+    };
+    let rows: Vec<Value> = rows.iter().map(describe).collect();
+    let json = json!({ "rows": rows, "may_lack_rows": may_lack_rows });
+    answer(text.trim_end(), json)
+}
+
+/// Returns the last `count` rows of the job's result file.
+fn read_last_rows(client: &mut Client, job: JobId, count: usize) -> Result<Vec<Row>, ClientError> {
+    let name = FileName::of_job(job);
+    let failed = |why: String| ClientError::Other(format!("cannot read {name}: {why}"));
+    let newest = transfer::locate(client, &name, 1)?.pop();
+    let (_, file) = newest.ok_or_else(|| client.unexpected())?;
+    let content = transfer::read(client, &file)?;
+    let mut reader = csv::Reader::from_reader(&content[..]);
+    let mut rows = VecDeque::new();
+    for record in reader.records() {
+        let record = record.map_err(|error| failed(error.to_string()))?;
+        let row = parse_row(&record).ok_or_else(|| failed(format!("bad row {record:?}")))?;
+        rows.push_back(row);
+        if rows.len() > count {
+            rows.pop_front();
+        }
+    }
+    Ok(rows.into())
+}
+
+fn parse_row(record: &csv::StringRecord) -> Option<Row> {
+    let file = FileName::new(record.get(0)?).ok()?;
+    let (label, confidence, error) = (record.get(1)?, record.get(2)?, record.get(3)?);
+    let outcome = if confidence.is_empty() {
+        Outcome::Error(error.into())
+    } else {
+        Outcome::Label { label: label.into(), confidence: confidence.parse().ok()? }
+    };
+    Some(Row { file, outcome })
+}

@@ -1,0 +1,200 @@
+//! The commands about the members and the node itself.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use dlc_client::{Client, ClientError, ask};
+use dlc_protocol::client::{
+    ConnectionRequest, MemberInfo, NodeRequest, PageWish, Refusal, Reply, Role,
+};
+use dlc_protocol::types::{DiskState, NodeId, SLOW_LINK};
+use dlc_util::progress;
+use dlc_util::signals::Interruptible;
+use serde_json::{Value, json};
+
+use crate::{Answer, Caller, answer, tables};
+
+/// How soon Ctrl-C ends the page, and how soon `join` finds a restarted node.
+const POLL_PERIOD: Duration = Duration::from_millis(200);
+/// How long `join` waits for a node that restarts.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub fn join(client: &mut Client, is_new: bool) -> Result<Answer, ClientError> {
+    let Reply::Identity(id) = request_join(client, is_new)? else {
+        return Err(client.unexpected());
+    };
+    let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
+    let deaf = members.iter().find(|member| !member.gets_datagrams);
+    let notice = deaf.map_or_else(String::new, |own| format!("\n{}", no_datagrams(own)));
+    answer(format!("Joined as {id}{notice}"), json!({ "id": id }))
+}
+
+/// A node whose name is taken restarts under another one in the middle of the request. It keeps
+/// its port, so the request is repeated until the new process answers.
+fn request_join(client: &mut Client, is_new: bool) -> Result<Reply, ClientError> {
+    let is_stopping = |error: &ClientError| {
+        matches!(
+            error,
+            ClientError::Refused(Refusal::Stopping) | ClientError::ConnectionLost { .. }
+        )
+    };
+    let mut reply = client.request(NodeRequest::Join { is_new });
+    if reply.as_ref().is_err_and(is_stopping) {
+        let deadline = Instant::now() + RESTART_TIMEOUT;
+        while reply.as_ref().is_err_and(|error| is_stopping(error) || error.is_node_gone())
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(POLL_PERIOD);
+            reply = client.request(NodeRequest::Join { is_new });
+        }
+    }
+    reply
+}
+
+pub fn leave(client: &mut Client) -> Result<Answer, ClientError> {
+    let mut bar = None;
+    loop {
+        match client.request(NodeRequest::Leave)? {
+            Reply::Leaving { left, moved } => {
+                let bar = bar.get_or_insert_with(|| progress::bytes(left, "hand over"));
+                let all = bar.length().unwrap_or(left);
+                bar.set_position(moved.clamp(all.saturating_sub(left), all));
+            }
+            Reply::Left { only_here, .. } if only_here > 0 => {
+                return Err(ClientError::OnlyHere(only_here));
+            }
+            Reply::Left { short, .. } => {
+                let text = match short {
+                    0 => "Left the cluster".to_string(),
+                    _ => format!(
+                        "Left the cluster. {short} versions have too few copies until the other \
+                         nodes have repaired them; `under` lists them"
+                    ),
+                };
+                return answer(text, json!({ "short": short }));
+            }
+            _ => return Err(client.unexpected()),
+        }
+    }
+}
+
+/// `page`: opens the node's web server to other machines, or closes it.
+pub fn page(client: &mut Client, wish: PageWish) -> Result<Answer, ClientError> {
+    let found = ask!(client.request(ConnectionRequest::Page(wish)), Reply::Page)?;
+    let here = &found.here;
+    let text = match found.elsewhere.as_ref().zip(found.fingerprint.as_ref()) {
+        Some((elsewhere, fingerprint)) => format!(
+            "On other machines: {elsewhere}\nOn this machine:   {here}\nBrowsers on other machines warn once, because nobody has \
+             signed the certificate of this node. Its fingerprint (SHA-256) is\n{fingerprint}\nEverybody who has an address may use \
+             the cluster. `page off` ends both"
+        ),
+        None if wish == PageWish::Everywhere => format!(
+            "Other machines cannot open the page, because this machine has no network with a way to them. On this machine: {here}"
+        ),
+        None => format!(
+            "The page is closed to other machines, and its addresses have ended. A new one for this machine: {here}"
+        ),
+    };
+    answer(text, json!(found))
+}
+
+/// `page` with a node that ends with this command: shows the address, and waits for Ctrl-C.
+pub fn serve_page(client: &mut Client, caller: &mut Caller) -> Result<Answer, ClientError> {
+    let interruptible = Interruptible::begin();
+    let Answer { json, .. } = page(client, PageWish::Here)?;
+    let text = match caller.wants_json {
+        true => format!("{json}\n"),
+        false => format!(
+            "Open this address in a browser on this machine. Ctrl-C ends the page:\n{}\n",
+            json["here"].as_str().unwrap_or_default()
+        ),
+    };
+    (caller.print)(text.as_bytes()).map_err(|_| ClientError::Unread)?;
+    while interruptible.check().is_ok() {
+        // Fails if the node has ended.
+        client.request(ConnectionRequest::Stats)?;
+        std::thread::sleep(POLL_PERIOD);
+    }
+    answer("", Value::Null)
+}
+
+pub fn list_self(client: &mut Client) -> Result<Answer, ClientError> {
+    let id = ask!(client.request(NodeRequest::Identity), Reply::Identity)?;
+    answer(&id, json!({ "id": id }))
+}
+
+pub fn list_members(client: &mut Client) -> Result<Answer, ClientError> {
+    let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
+    let mut text = tables::process_ids(members.iter().map(|member| &member.id));
+    for member in &members {
+        let (name, addr, incarnation) = (&member.name, member.addr, member.incarnation.0);
+        let (state, role) = (tables::cell(&member.state), tables::cell(&member.role));
+        text += &format!("\n{name} at {addr}: {state}, incarnation {incarnation}, {role}");
+        if member.disk != DiskState::Ok {
+            text += &format!("; its disk {}", member.disk);
+        }
+        if member.slow {
+            text += &format!("; it {SLOW_LINK}");
+        }
+        if !member.reachable {
+            text += &format!("; {}", cannot_connect("this node", name, addr));
+        }
+        if !member.gets_datagrams {
+            text += &format!("; {}", no_datagrams(member));
+        }
+    }
+    if !members.iter().any(|it| it.role == Role::Coordinator) {
+        text += "\nNo coordinator is known: only `classify`, `find`, `page` and `get --stale` work";
+    }
+    answer(text, json!({ "members": members }))
+}
+
+/// What is wrong with a member that only TCP reaches, and what to do.
+fn no_datagrams(member: &MemberInfo) -> String {
+    let (addr, port) = (member.addr, member.addr.port());
+    format!(
+        "no datagrams reach {addr}, so failures are noticed later: open UDP port {port} in the firewall of this machine"
+    )
+}
+
+/// What is wrong between two live members, and what to do.
+pub fn cannot_connect(from: &str, name: &NodeId, addr: SocketAddr) -> String {
+    let port = addr.port();
+    format!(
+        "{from} cannot connect to {name} at {addr}: open TCP port {port} in the firewall of {name}"
+    )
+}
+
+pub fn why(client: &mut Client, node: &str) -> Result<Answer, ClientError> {
+    let request = ConnectionRequest::Why(Some(node.into()));
+    let events = ask!(client.request(request), Reply::Events)?;
+    let mut text = events.join("\n");
+    if events.is_empty() {
+        text = without_events(client, node)?;
+    }
+    if let Ok(Reply::Identity(id)) = client.request(NodeRequest::Identity)
+        && id.split(':').next() == Some(node)
+    {
+        text += "\nOnly other nodes know why this one was suspected or removed";
+    }
+    answer(text, json!({ "events": events }))
+}
+
+fn without_events(client: &mut Client, node: &str) -> Result<String, ClientError> {
+    let members = match ask!(client.request(NodeRequest::Members), Reply::Members) {
+        Err(ClientError::Refused(Refusal::NotJoined | Refusal::Joining(_))) => Vec::new(),
+        members => members?,
+    };
+    Ok(if members.iter().any(|member| member.name.as_str() == node) {
+        format!("{node} is a member, and this node knows of no suspicion against it")
+    } else {
+        format!("{node} is not a member, and this node has no record of it")
+    })
+}
+
+pub fn stats(client: &mut Client) -> Result<Answer, ClientError> {
+    let stats = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
+    let row = |(name, value): (&String, &u64)| vec![name.clone(), value.to_string()];
+    let rows = stats.iter().map(row);
+    answer(tables::table(&["Counter", "Value"], rows), json!(stats))
+}

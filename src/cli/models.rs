@@ -1,0 +1,94 @@
+//! The commands `train [MODEL]`, `models` and `models remove`.
+
+use dlc_client::registry::{local_manifests, published};
+use dlc_client::{Client, ClientError, registry};
+use dlc_protocol::client::PublishedModel;
+use dlc_protocol::types::ModelName;
+use serde_json::json;
+
+use crate::{Answer, answer, tables};
+
+/// What `train` publishes without arguments. Other models are published on first use.
+const DEFAULT_MODELS: [&str; 2] = ["lenet", "resnet50"];
+
+/// Publishes the model `only`, or LeNet and ResNet-50. One of these two is skipped if its files are
+/// missing.
+pub fn train(client: &mut Client, only: Option<&str>) -> Result<Answer, ClientError> {
+    let names = only.map_or(DEFAULT_MODELS.to_vec(), |name| vec![name]);
+    let mut published = Vec::new();
+    let mut skipped = Vec::new();
+    for name in names {
+        match publish(client, &ModelName::resolve(name)?) {
+            Ok(model) => published.push(model),
+            Err(ClientError::IncompleteModel { name, problem }) => skipped.push((name, problem)),
+            Err(error) => return Err(error),
+        }
+    }
+    if published.is_empty() {
+        let (name, problem) = skipped.swap_remove(0);
+        return Err(ClientError::IncompleteModel { name, problem });
+    }
+    let mut text = String::from("Models are ready for inference");
+    for (name, reason) in &skipped {
+        text += &format!("\nskipped {name}: {reason}");
+    }
+    let published = published.iter().map(|it| {
+        json!({ "name": it.model.name, "version": it.version, "digest": it.weights.blob.digest.to_string() })
+    });
+    let skipped = skipped.iter().map(|(name, _)| name);
+    answer(
+        text,
+        json!({ "models": published.collect::<Vec<_>>(), "skipped": skipped.collect::<Vec<_>>() }),
+    )
+}
+
+fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, ClientError> {
+    registry::publish_named(client, name)?.ok_or_else(|| ClientError::IncompleteModel {
+        name: name.clone(),
+        problem: format!(
+            "this node's model directory has no {name}.toml: run `make models`, or use \
+             `train {name} FOLDER` to train a model of your own"
+        ),
+    })
+}
+
+/// `models`: a table of the published networks.
+pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
+    let models = published(client)?;
+    let rows = models.iter().map(|it| {
+        let labels = Some(it.model.labels).filter(|labels| *labels > 0);
+        vec![
+            it.model.name.clone(),
+            labels.map_or_else(String::new, |labels| labels.to_string()),
+            format!("{:.1}", it.weights.blob.bytes as f64 / 1e6),
+            it.model.digest.to_string()[..12].into(),
+            it.model.source.clone(),
+        ]
+    });
+    let is_published = |name: &ModelName| models.iter().any(|it| it.model.name == name.as_str());
+    let removed = registry::removed(client)?;
+    let kept = local_manifests::names().into_iter().filter(|name| !is_published(name));
+    let kept = kept.filter(|name| !removed.contains(name));
+    let kept = kept.map(|name| {
+        let source = "you have trained it: its first use publishes it".into();
+        vec![name.to_string(), String::new(), String::new(), String::new(), source]
+    });
+    let rows = rows.chain(kept);
+    let table = tables::table(&["Name", "Labels", "MB", "Digest", "Source"], rows);
+    let json = models.iter().map(|it| {
+        json!({
+            "name": it.model.name, "digest": it.model.digest.to_string(), "bytes": it.weights.blob.bytes,
+            "source": it.model.source, "labels": it.model.labels,
+        })
+    });
+    answer(table, json!({ "models": json.collect::<Vec<_>>() }))
+}
+
+/// `models remove`.
+pub fn remove(client: &mut Client, name: &str) -> Result<Answer, ClientError> {
+    let name = ModelName::resolve(name)?;
+    let was_saved = registry::remove(client, &name)?;
+    let copy = if was_saved { ", and so is your saved copy of it" } else { "" };
+    let text = format!("{name} is removed{copy}. Jobs that have begun go on");
+    answer(text, json!({ "removed": name }))
+}

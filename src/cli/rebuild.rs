@@ -1,0 +1,148 @@
+//! `rebuild`: continues with the remaining nodes after most voters are permanently lost.
+//!
+//! Decides: which node's log to continue with, and which blobs on the nodes' disks are missing from
+//! its catalog. Leaves to others: how the other nodes come to follow that node (`consensus`), and
+//! that no node deletes blobs in the meantime (`coordinator`).
+//!
+//! An interrupted `rebuild` can be run again. The files are adopted in the order of their uploads, and
+//! nothing else changes the catalog until the end. So those that are left are newer than the newest one in
+//! the catalog.
+
+use std::collections::BTreeMap;
+
+use dlc_client::{Client, ClientError, ask};
+use dlc_protocol::client::{
+    ConnectionRequest, LogState, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply, Role,
+    SURVEY_FOLDERS,
+};
+use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
+use dlc_protocol::types::{Blob, BlobId};
+use serde_json::json;
+
+use crate::{Answer, answer};
+
+struct Survivor {
+    member: MemberInfo,
+    client: Client,
+    log: LogState,
+}
+
+pub fn rebuild(
+    client: &mut Client,
+    ask: &mut dyn FnMut(&str) -> String,
+) -> Result<Answer, ClientError> {
+    let mut survivors = find_survivors(client)?;
+    let mut chosen = choose(&survivors)?;
+    let newest = survivors[chosen].log.newest;
+    let lost = find_lost_uploads(&mut survivors, newest)?;
+    let log = &survivors[chosen].log;
+    if log.has_quorum && !log.is_rebuilding && lost.is_empty() {
+        return Err(Refusal::HasQuorum.into());
+    }
+    let gone: Vec<&str> = log.missing.iter().map(|name| name.as_str()).collect();
+    let typed = ask(&describe_plan(&survivors, chosen, lost.len(), &gone));
+    // A name makes the person think of that machine. Nobody is gone if only the logs were lost.
+    if !(gone.contains(&typed.trim()) || gone.is_empty() && typed.trim() == "yes") {
+        return Err(ClientError::Other("nothing was changed".into()));
+    }
+    // While the person was thinking, a coordinator may have come back and changed the logs.
+    survivors = find_survivors(client)?;
+    chosen = choose(&survivors)?;
+    let target = &mut survivors[chosen].client;
+    target.request(NodeRequest::ForceNewCluster)?;
+    // The empty list ends the rebuild.
+    for files in lost.chunks(PUT_FILES_MAX) {
+        target.change(CatalogCommand::Adopt(files.to_vec()))?;
+    }
+    target.change(CatalogCommand::Rebuilt)?;
+    let files = log_state(target)?.files;
+    let text = format!("Catalog rebuilt: {files} files");
+    answer(text, json!({ "files": files }))
+}
+
+fn log_state(client: &mut Client) -> Result<LogState, ClientError> {
+    ask!(client.request(NodeRequest::LogState), Reply::LogState)
+}
+
+/// Connects to all live members.
+fn find_survivors(client: &mut Client) -> Result<Vec<Survivor>, ClientError> {
+    let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
+    let mut survivors = Vec::new();
+    for member in members {
+        let mut client = Client::new(member.addr, client.keyring().clone());
+        let log = log_state(&mut client).map_err(|error| {
+            let name = &member.name;
+            ClientError::Other(format!(
+                "every live node must take part, and {name} does not answer: {error}"
+            ))
+        })?;
+        survivors.push(Survivor { member, client, log });
+    }
+    Ok(survivors)
+}
+
+/// Returns the index of the node with the most complete log.
+///
+/// Without a quorum, that is the one with the last entry. With a quorum there is nothing to rebuild,
+/// unless the coordinator's catalog is empty, because all nodes have lost their logs, or a `rebuild` was
+/// interrupted.
+fn choose(survivors: &[Survivor]) -> Result<usize, ClientError> {
+    if survivors.iter().any(|survivor| survivor.log.has_quorum) {
+        let may_continue = |it: &Survivor| {
+            it.member.role == Role::Coordinator && (it.log.files == 0 || it.log.is_rebuilding)
+        };
+        let coordinator = survivors.iter().position(may_continue);
+        return coordinator.ok_or(Refusal::HasQuorum.into());
+    }
+    let logs = survivors.iter().map(|it| &it.log).enumerate();
+    let most_complete = logs.max_by_key(|(_, log)| (log.last_term, log.last_index));
+    let nobody = || ClientError::Other("this node knows no member, not even itself".into());
+    Ok(most_complete.ok_or_else(nobody)?.0)
+}
+
+/// Finds the uploads on the nodes' disks that are newer than `newest`, the last one in the
+/// catalog. Returns them in the order in which they were made.
+fn find_lost_uploads(
+    survivors: &mut [Survivor],
+    newest: Option<BlobId>,
+) -> Result<Vec<UploadedFile>, ClientError> {
+    let mut lost: BTreeMap<BlobId, UploadedFile> = BTreeMap::new();
+    for Survivor { client, .. } in survivors {
+        for folder in 0..SURVEY_FOLDERS {
+            let survey = ConnectionRequest::Survey(folder as u8);
+            let Reply::Survey(server, found) = client.request(survey)? else {
+                return Err(client.unexpected());
+            };
+            let is_lost = |it: &Blob| Some(it.id) > newest && it.name.input().is_none();
+            for blob in found.into_iter().filter(is_lost) {
+                let upload = lost
+                    .entry(blob.id)
+                    .or_insert_with(|| UploadedFile { blob: blob.clone(), replicas: Vec::new() });
+                // The bytes of a blob never change, so another digest means a corrupt copy.
+                if upload.blob == blob {
+                    upload.replicas.push(server.clone());
+                }
+            }
+        }
+    }
+    Ok(lost.into_values().collect())
+}
+
+fn describe_plan(survivors: &[Survivor], chosen: usize, lost: usize, gone: &[&str]) -> String {
+    let Survivor { member, log, .. } = &survivors[chosen];
+    let (name, count, files) = (&member.name, survivors.len(), log.files);
+    let question = match gone.join(", ").as_str() {
+        "" => "To continue, type yes:".into(),
+        gone => format!(
+            "Voters that are gone: {gone}. They may also be alive, and this machine be cut off: run `status` on one of them. If they \
+             come back after a `rebuild`, their newer deletions, jobs and results are undone; files that only they have are added.\n\
+             To continue, type the name of one that is gone for good. Anything else changes nothing:"
+        ),
+    };
+    format!(
+        "`classify`, `find` and `page` work without `rebuild`. It is only for machines or disks that are lost for good.\n\
+         Live nodes: {count}. {name} has the most complete log; files in its catalog: {files}. It would become the coordinator. \
+         Uploads on the nodes' disks that are missing from its catalog ({lost} at most) become the newest versions of their files. \
+         Files without a copy on a live node stay lost.\n{question}"
+    )
+}

@@ -1,0 +1,223 @@
+//! `status`: the whole cluster at a glance. The dashboard shows the same.
+
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use dlc_client::images::batches::PAGE;
+use dlc_client::nodes::Nodes;
+use dlc_client::{Client, ClientError, ask};
+use dlc_protocol::client::{
+    ConnectionRequest, JobInfo, JobStats, JobStatus, LateNode, MemberInfo, NodeRequest,
+    ReadRequest, Reply, Role, UnderReplicated,
+};
+use dlc_util::signals::Interruptible;
+use dlc_util::terminal::Screen;
+use indicatif::{DecimalBytes, HumanCount, HumanDuration};
+use serde_json::{Value, json};
+
+use crate::files::describe_troubles;
+use crate::members::cannot_connect;
+use crate::{Answer, Caller, answer, tables};
+
+const PERIOD: Duration = Duration::from_secs(1);
+/// How many of the newest events are shown.
+const EVENTS: usize = 100;
+const EVENTS_PRINTED: usize = 5;
+/// How many of the jobs that have ended are printed.
+const ENDED_PRINTED: usize = 3;
+
+const MEMBER_COLUMNS: [(&str, &str); 4] =
+    [("Node", "name"), ("Address", "addr"), ("State", "state"), ("Role", "role")];
+
+/// Shows the state once, or again and again if `is_watched` and stdout is a terminal.
+pub fn status(
+    client: &mut Client,
+    is_watched: bool,
+    caller: &mut Caller,
+) -> Result<Answer, ClientError> {
+    if !is_watched || caller.wants_json || !std::io::stdout().is_terminal() {
+        return State::ask(client)?.answer();
+    }
+    let interruptible = Interruptible::begin();
+    let mut nodes = Nodes::find(client)?;
+    let screen = Screen::open();
+    while interruptible.check().is_ok() {
+        let text = match nodes.run(client, State::ask) {
+            Ok(state) => state.describe(),
+            Err(error) => error.to_string(),
+        };
+        let text = format!("{text}\n\nCtrl-C ends this.");
+        if screen.show(&text).is_err() {
+            break;
+        }
+        std::thread::sleep(PERIOD);
+    }
+    answer("", Value::Null)
+}
+
+struct State {
+    /// The node that was asked.
+    node: String,
+    members: Vec<MemberInfo>,
+    events: Vec<String>,
+    /// What only the coordinator knows. `None` if there is none.
+    cluster: Option<Cluster>,
+}
+
+struct Cluster {
+    files: UnderReplicated,
+    jobs: Vec<(JobInfo, JobStats)>,
+    late: Vec<LateNode>,
+}
+
+impl State {
+    fn ask(client: &mut Client) -> Result<State, ClientError> {
+        let id = ask!(client.request(NodeRequest::Identity), Reply::Identity)?;
+        let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
+        let mut events = ask!(client.request(ConnectionRequest::Why(None)), Reply::Events)?;
+        events.drain(..events.len().saturating_sub(EVENTS));
+        let has_coordinator = members.iter().any(|it| it.role == Role::Coordinator);
+        let cluster = has_coordinator.then(|| Cluster::ask(client));
+        Ok(State {
+            node: id.split(':').next().unwrap_or_default().into(),
+            members,
+            events,
+            cluster: cluster.transpose()?,
+        })
+    }
+
+    fn answer(&self) -> Result<Answer, ClientError> {
+        let coordinator = self.members.iter().find(|it| it.role == Role::Coordinator);
+        let files = self.cluster.as_ref().map(|Cluster { files, .. }| {
+            json!({
+                "count": files.versions, "bytes": files.stored, "under": files.total,
+                "missing_bytes": files.bytes, "rate": files.rate, "eta_s": files.seconds_left(),
+            })
+        });
+        let jobs = self.cluster.iter().flat_map(|cluster| &cluster.jobs);
+        let jobs = jobs.map(|(info, stats)| {
+            json!({
+                "job": info.job, "page": page_of(info).map(|[page, ..]| page), "type": info.model, "dataset": info.dataset,
+                "status": info.status, "batch_size": info.batch, "weight": info.weight,
+                "count": stats.count, "total": stats.total, "errors": stats.errors,
+                "rate_10s": stats.rate_10s, "rate_total": stats.rate_total,
+                "eta_s": seconds_left(info, stats), "assigned_nodes": stats.assigned_nodes,
+            })
+        });
+        let late = self.cluster.iter().flat_map(|cluster| &cluster.late);
+        let json = json!({
+            "late": late.collect::<Vec<_>>(), "node": self.node, "members": self.members, "coordinator": coordinator.map(|member| &member.name),
+            "files": files, "jobs": jobs.collect::<Vec<_>>(), "events": self.events,
+        });
+        answer(self.describe(), json)
+    }
+
+    fn describe(&self) -> String {
+        let mut parts = vec![tables::of(&self.members, &MEMBER_COLUMNS)];
+        let unreachable = self.members.iter().filter(|member| !member.reachable);
+        parts.extend(unreachable.map(|it| cannot_connect(&self.node, &it.name, it.addr)));
+        match &self.cluster {
+            Some(cluster) => parts.extend([
+                cluster.describe_late_nodes(),
+                cluster.describe_files(),
+                cluster.describe_jobs(),
+            ]),
+            None => parts.push(
+                "No coordinator is known: files and jobs must wait for a majority of the nodes"
+                    .into(),
+            ),
+        }
+        let newest = self.events.len().saturating_sub(EVENTS_PRINTED);
+        parts.push(self.events[newest..].join("\n"));
+        parts.retain(|part| !part.is_empty());
+        parts.join("\n\n")
+    }
+}
+
+impl Cluster {
+    fn ask(client: &mut Client) -> Result<Cluster, ClientError> {
+        let under = ReadRequest::UnderReplicated;
+        Ok(Cluster {
+            files: ask!(client.request(under), Reply::UnderReplicated)?,
+            jobs: join_pages(ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?),
+            late: ask!(client.request(ReadRequest::LateNodes), Reply::LateNodes)?,
+        })
+    }
+
+    fn describe_late_nodes(&self) -> String {
+        let describe = |node: &LateNode| format!("{} {}", node.name, node.why);
+        let lines: Vec<String> = self.late.iter().map(describe).collect();
+        lines.join("\n")
+    }
+
+    fn describe_files(&self) -> String {
+        let files = &self.files;
+        let (count, bytes) = (HumanCount(files.versions), DecimalBytes(files.stored));
+        let copies = match (files.total, files.seconds_left()) {
+            (0, _) => "each with all its copies".into(),
+            (total, Some(seconds)) => format!("{total} with too few copies, {seconds} s left"),
+            (total, None) => format!("{total} with too few copies: see `under`"),
+        };
+        format!("Files: {count} versions, {bytes}, {copies}{}", describe_troubles(files))
+    }
+
+    fn describe_jobs(&self) -> String {
+        if self.jobs.is_empty() {
+            return String::new();
+        }
+        let (ended, open): (Vec<_>, Vec<_>) =
+            self.jobs.iter().partition(|job| job.0.status.has_ended());
+        let hidden = ended.len().saturating_sub(ENDED_PRINTED);
+        let rows = ended[hidden..].iter().chain(&open).map(|(info, stats)| {
+            let rate = match info.status {
+                status if status.has_ended() => stats.rate_total,
+                _ => stats.rate_10s,
+            };
+            let done = 100.0 * stats.count as f64 / stats.total.max(1) as f64;
+            let left = seconds_left(info, stats)
+                .map(|seconds| HumanDuration(Duration::from_secs(seconds)).to_string());
+            vec![
+                info.job.to_string(),
+                info.model.clone(),
+                tables::cell(&info.status),
+                format!("{done:.0} %"),
+                format!("{rate:.1}"),
+                left.unwrap_or_default(),
+            ]
+        });
+        let titles = ["Job", "Network", "Status", "Done", "Images/s", "Time left"];
+        tables::table(&titles, rows)
+    }
+}
+
+/// The numbers in the title of a page's job: see [`PAGE`].
+fn page_of(info: &JobInfo) -> Option<[u64; 3]> {
+    let numbers =
+        info.dataset.strip_prefix(PAGE)?.split(',').map(|it| it.parse::<u32>().ok().map(u64::from));
+    numbers.collect::<Option<Vec<_>>>()?.try_into().ok()
+}
+
+/// A page sends its photographs in parts. People see them as one job.
+fn join_pages(jobs: Vec<(JobInfo, JobStats)>) -> Vec<(JobInfo, JobStats)> {
+    let mut joined: Vec<(JobInfo, JobStats)> = Vec::new();
+    for (info, mut stats) in jobs {
+        if let Some([page, before, total]) = page_of(&info) {
+            let is_same = |other: &JobInfo| page_of(other).is_some_and(|it| it[0] == page);
+            if let Some((_, first)) = joined.iter_mut().find(|(other, _)| is_same(other)) {
+                (first.count, first.total) = (first.count + stats.count, total);
+                first.rate_10s += stats.rate_10s;
+                continue;
+            }
+            (stats.count, stats.total) = (stats.count + before, total);
+        }
+        joined.push((info, stats));
+    }
+    joined
+}
+
+/// Until the job is done, at the present rate.
+fn seconds_left(info: &JobInfo, stats: &JobStats) -> Option<u64> {
+    let is_running = info.status == JobStatus::InProgress && stats.rate_10s > 0.0;
+    is_running
+        .then(|| (stats.total.saturating_sub(stats.count) as f64 / stats.rate_10s).ceil() as u64)
+}

@@ -1,0 +1,260 @@
+//! The console of a node: reads commands from stdin, one on each line.
+//!
+//! A terminal gets a prompt with history and completion, a pipe gets neither. A bad line prints its
+//! error, and the console continues. The end of the input leaves the node running.
+
+use std::borrow::Cow;
+use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use clap::CommandFactory as _;
+use crossbeam_channel::{Sender, bounded};
+use dlc_client::{Client, ClientError};
+use dlc_transport::secure::Keyring;
+use dlc_util::terminal;
+use dlc_util::terminal::{plain, print};
+use parking_lot::Mutex;
+use rustyline::completion::{Completer, FilenameCompleter, Pair};
+use rustyline::error::ReadlineError;
+use rustyline::highlight::Highlighter;
+use rustyline::history::DefaultHistory;
+use rustyline::{
+    ColorMode, Config, Context, Editor, ExternalPrinter as _, Helper, Hinter, Validator,
+};
+
+use crate::command::Command;
+use crate::{Caller, command, members, run};
+
+const GREETING: &str =
+    "Type `join` to join the cluster, `help` for all commands, Ctrl-C twice to quit.";
+/// How long [`finish_command`] waits. A command that takes longer is not the `leave`.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Held while a command runs.
+static COMMAND: Mutex<()> = Mutex::new(());
+
+/// Why the console has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum End {
+    /// The input has ended. The node keeps running.
+    Input,
+    /// The node has carried out `leave` and is stopping or restarting.
+    Left,
+    /// The user typed Ctrl-C twice: the node is to stop.
+    Interrupted,
+}
+
+/// What the console does before it reads the first command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// The node waits for `join`. A terminal is told what to type.
+    Idle,
+    /// Waits until the node has joined or has failed to, so that the first command finds a member.
+    Join,
+    /// Answers the `join` that was typed before the node restarted under another name.
+    ResumeJoin,
+}
+
+/// Runs commands on the node at `addr`.
+pub fn run_stdin(addr: SocketAddr, keyring: Keyring, start: Start) -> End {
+    let mut client = Client::new(addr, keyring);
+    let is_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
+    match start {
+        Start::Idle if is_terminal => show(GREETING),
+        Start::Idle => {}
+        Start::Join | Start::ResumeJoin => match members::join(&mut client, false) {
+            Ok(answer) if is_terminal || start == Start::ResumeJoin => show(&answer.text),
+            Ok(_) => {}
+            Err(error) if start == Start::ResumeJoin => show(&format!("error: {error}")),
+            Err(error) => log::warn!("{error}"),
+        },
+    }
+    if is_terminal { run_terminal(&mut client) } else { run_pipe(&mut client) }
+}
+
+/// Lets the current command print its answer, and keeps further ones from starting. To be called
+/// before the process ends or restarts.
+pub fn finish_command() {
+    std::mem::forget(COMMAND.try_lock_for(FINISH_TIMEOUT));
+}
+
+/// Standard input without the standard library's buffer.
+struct RawStdin;
+
+impl Read for RawStdin {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        Ok(rustix::io::read(rustix::stdio::stdin(), buffer)?)
+    }
+}
+
+fn run_pipe(client: &mut Client) -> End {
+    // Like a shell, never reads ahead: the lines after `leave` are for the restarted process.
+    let mut lines = BufReader::with_capacity(1, RawStdin);
+    // Bytes, because `lines()` would end at the first line that is not UTF-8.
+    let mut line = Vec::new();
+    loop {
+        line.clear();
+        match lines.read_until(b'\n', &mut line) {
+            Ok(0) | Err(_) => return End::Input,
+            Ok(_) => {}
+        }
+        let mut ask = |text: &str| {
+            show(text);
+            let mut answer = String::new();
+            let _ = lines.read_line(&mut answer);
+            answer
+        };
+        if let Some(end) = run_line(client, &String::from_utf8_lossy(&line), &mut ask) {
+            return end;
+        }
+    }
+}
+
+fn run_terminal(client: &mut Client) -> End {
+    let Ok(mut prompt) = Prompt::new() else {
+        return run_pipe(client);
+    };
+    let mut is_warned = false;
+    loop {
+        match prompt.read_line("dlc> ") {
+            Ok(text) => {
+                is_warned = false;
+                // Pasted text may have several commands.
+                if let Some(end) = text.lines().find_map(|line| prompt.run(client, line)) {
+                    return end;
+                }
+            }
+            Err(ReadlineError::Interrupted) if is_warned => return End::Interrupted,
+            Err(ReadlineError::Interrupted | ReadlineError::Eof) if terminal::is_open() => {
+                show("Ctrl-C again stops this node. `leave` first copies its files to other nodes");
+                is_warned = true;
+            }
+            Err(_) => return End::Input,
+        }
+    }
+}
+
+/// The line editor of a terminal.
+struct Prompt {
+    editor: Editor<CommandHelper, DefaultHistory>,
+    /// Makes the editor draw its line again. `None` if the log is not on this terminal.
+    redraw: Option<Sender<()>>,
+}
+
+impl Prompt {
+    fn new() -> rustyline::Result<Prompt> {
+        // Otherwise the editor does not call `highlight_prompt` if `NO_COLOR` is set.
+        let config = Config::builder().color_mode(ColorMode::Forced).build();
+        let mut editor = Editor::with_config(config)?;
+        editor.set_helper(Some(CommandHelper { files: FilenameCompleter::new() }));
+        let printer = editor.create_external_printer().ok();
+        let printer = printer.filter(|_| io::stderr().is_terminal());
+        let redraw = printer.map(|mut printer| {
+            let (redraw, requests) = bounded(1);
+            // After each text that is printed, the editor draws its line again. This text only moves the cursor up and
+            // down. The log lines do not go this way, because `print` may have to wait until a command has ended.
+            std::thread::spawn(move || {
+                for () in requests {
+                    let _ = printer.print("\u{1b}[A\n".into());
+                }
+            });
+            redraw
+        });
+        Ok(Prompt { editor, redraw })
+    }
+
+    /// Adds `line` to the history, and runs it as [`run_line`] does.
+    fn run(&mut self, client: &mut Client, line: &str) -> Option<End> {
+        let _ = self.editor.add_history_entry(line);
+        let mut ask = |text: &str| {
+            show(text);
+            self.read_line("> ").unwrap_or_default()
+        };
+        run_line(client, line, &mut ask)
+    }
+
+    /// Reads a line. Log lines that arrive in the meantime appear above it.
+    fn read_line(&mut self, prompt: &str) -> rustyline::Result<String> {
+        terminal::begin_line(self.redraw.clone());
+        let line = self.editor.readline(prompt);
+        terminal::end_line();
+        line
+    }
+}
+
+/// Runs one line and prints its answer or error. Returns `Some` after a successful `leave`.
+fn run_line(client: &mut Client, line: &str, ask: &mut dyn FnMut(&str) -> String) -> Option<End> {
+    let command = match command::parse_line(line.trim_end_matches(['\n', '\r'])) {
+        Ok(command) => command?,
+        Err(text) => {
+            show(&text);
+            return None;
+        }
+    };
+    let _running = COMMAND.lock();
+    let is_leave = command == Command::Leave;
+    let mut caller = Caller { ask, print: &mut print_part, wants_json: false };
+    match run::run(client, &command, &mut caller) {
+        Ok(answer) if answer.json.is_null() => {}
+        Ok(answer) => show(&answer.text),
+        // The process may end before it sends the reply to `leave`.
+        Err(ClientError::ConnectionLost { .. }) if is_leave => {}
+        Err(error @ ClientError::OnlyHere(_)) => show(&format!("error: {error}")),
+        Err(error) => {
+            show(&format!("error: {error}"));
+            return None;
+        }
+    }
+    is_leave.then_some(End::Left)
+}
+
+/// Ignores errors: the node goes on if its stdout is closed.
+fn show(text: &str) {
+    let _ = print(text);
+}
+
+/// Prints a part of an answer, exactly unless it is for a person.
+pub fn print_part(part: &[u8]) -> io::Result<()> {
+    let mut stdout = io::stdout().lock();
+    if stdout.is_terminal() {
+        stdout.write_all(plain(&String::from_utf8_lossy(part)).as_bytes())
+    } else {
+        stdout.write_all(part)
+    }
+}
+
+/// Completes command names in the first word, and local files in the others.
+#[derive(Helper, Hinter, Validator)]
+struct CommandHelper {
+    files: FilenameCompleter,
+}
+
+impl Highlighter for CommandHelper {
+    /// Puts the log lines that wait before the prompt. The editor has just cleared its own rows.
+    fn highlight_prompt<'b, 's: 'b, 'p: 'b>(&'s self, prompt: &'p str, _: bool) -> Cow<'b, str> {
+        (terminal::take_log() + prompt).into()
+    }
+}
+
+impl Completer for CommandHelper {
+    type Candidate = Pair;
+
+    fn complete(
+        &self,
+        line: &str,
+        position: usize,
+        context: &Context<'_>,
+    ) -> rustyline::Result<(usize, Vec<Pair>)> {
+        let typed = &line[..position];
+        if typed.contains(' ') {
+            return self.files.complete(line, position, context);
+        }
+        let commands = Command::command();
+        let names = commands.get_subcommands().map(clap::Command::get_name);
+        let matching = names.filter(|name| name.starts_with(typed));
+        let pairs =
+            matching.map(|name| Pair { display: name.into(), replacement: format!("{name} ") });
+        Ok((0, pairs.collect()))
+    }
+}

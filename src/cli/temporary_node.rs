@@ -1,0 +1,226 @@
+//! The private node that `dlc` starts for one command where no node runs.
+//!
+//! The node has its own key and data directory in `TMPDIR`, and shares nothing with other commands.
+//! The directory is removed by whoever is left:
+//!
+//! | what happens | who removes it |
+//! |---|---|
+//! | the command returns, or the node dies | the command, in [`TemporaryNode`]'s `drop` |
+//! | the command is killed | the node, whose standard input is a pipe from the command |
+//! | both are killed | this user's next temporary node on the same machine, until a reboot |
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, BufRead as _, BufReader, Seek as _, Write as _};
+use std::net::SocketAddr;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use dlc_client::{Client, ClientError};
+use dlc_transport::secure::{KeyError, Keyring};
+use dlc_util::process::LIBRARIES;
+use dlc_util::terminal;
+use tempfile::TempDir;
+
+use crate::members;
+
+/// Free space that the node needs for the largest jobs, in bytes.
+const BYTES_MIN: u64 = 300 << 20;
+/// Nobody listens there. The node begins a cluster of its own, and needs no introducer.
+const NO_INTRODUCER: &str = "127.0.0.1:1";
+/// Starts the name of each data directory.
+const PREFIX: &str = "dlc-node-";
+/// The file in the data directory that the command keeps locked. It contains the boot id.
+const OWNER: &str = "owner";
+/// Identifies the running kernel. Containers on one machine have the same one.
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
+/// Why a temporary node did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum TemporaryNodeError {
+    #[error(
+        "cannot create a directory for this command's node in {parent}: {cause}. Set TMPDIR to a \
+         writable directory"
+    )]
+    Directory { parent: PathBuf, cause: io::Error },
+    #[error(
+        "the disk of {parent} has {} MB free, and this command needs {} MB: free some space, or \
+         set TMPDIR to a directory on another disk",
+        .free / 1_000_000, BYTES_MIN / 1_000_000
+    )]
+    NoSpace { parent: PathBuf, free: u64 },
+    #[error("cannot start {program}: {cause}")]
+    Spawn { program: PathBuf, cause: io::Error },
+    /// With the last line of the node's log.
+    #[error("the node for this command did not start: {0}")]
+    Exited(String),
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error(transparent)]
+    Join(#[from] ClientError),
+}
+
+/// A running node. Dropping it kills the node and removes its data.
+pub struct TemporaryNode {
+    /// Holds the pipe to the node's standard input.
+    process: Child,
+    _directory: NodeDirectory,
+}
+
+impl TemporaryNode {
+    /// Starts a single-node cluster, and returns a client of it.
+    pub fn start() -> Result<(TemporaryNode, Client), TemporaryNodeError> {
+        terminal::notice("starting a node on this machine, which ends with this command");
+        let parent = std::env::temp_dir();
+        remove_abandoned(&parent);
+        let failed = |cause| TemporaryNodeError::Directory { parent: parent.clone(), cause };
+        let directory = NodeDirectory::create(&parent).map_err(failed)?;
+        let path = directory.path.path();
+        let space = rustix::fs::statvfs(path).map_err(|errno| failed(errno.into()))?;
+        let free = space.f_bavail.saturating_mul(space.f_frsize);
+        if free < BYTES_MIN {
+            return Err(TemporaryNodeError::NoSpace { parent, free });
+        }
+        let keyring = Keyring::load_or_create(&path.join("cluster.key"))?;
+        // Read through this handle, because a node that fails removes its directory.
+        let log = File::create_new(path.join("stderr")).map_err(failed)?;
+        let process = spawn(path, keyring.path(), log.try_clone().map_err(failed)?)?;
+        let mut node = TemporaryNode { process, _directory: directory };
+        let addr = node.read_address().ok_or_else(|| TemporaryNodeError::Exited(last_line(log)))?;
+        let mut client = Client::new(addr, keyring);
+        members::join(&mut client, true)?;
+        Ok((node, client))
+    }
+
+    /// Waits for the node's first line. `None` if the node exits instead.
+    fn read_address(&mut self) -> Option<SocketAddr> {
+        let line = BufReader::new(self.process.stdout.take()?).lines().next()?.ok()?;
+        line.strip_prefix("listening ")?.parse().ok()
+    }
+}
+
+impl Drop for TemporaryNode {
+    fn drop(&mut self) {
+        // Its data is about to be removed, so an orderly shutdown would gain nothing.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+fn spawn(directory: &Path, key: &Path, log: File) -> Result<Child, TemporaryNodeError> {
+    let program = std::env::current_exe()
+        .map_err(|cause| TemporaryNodeError::Spawn { program: "node".into(), cause })?
+        .with_file_name("node");
+    let mut command = Command::new(&program);
+    command.args(["--temporary", "--listen", "127.0.0.1:0", "--introducer", NO_INTRODUCER]);
+    command.arg("--cluster-key").arg(key);
+    command.arg("--data-dir").arg(directory);
+    command.arg("--models").arg(home().join("models"));
+    command.envs(LIBRARIES);
+    // Ctrl-C in the terminal is meant for the command.
+    command.process_group(0);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
+    command.spawn().map_err(|cause| TemporaryNodeError::Spawn { program, cause })
+}
+
+fn last_line(mut log: File) -> String {
+    let text = log.rewind().and_then(|()| io::read_to_string(log)).unwrap_or_default();
+    text.lines().last().unwrap_or("it exited without a message").into()
+}
+
+/// A private, uniquely named data directory, which is removed on drop.
+struct NodeDirectory {
+    /// Closed first: NFS cannot remove a directory while one of its files is open.
+    _owner: File,
+    path: TempDir,
+}
+
+impl NodeDirectory {
+    fn create(parent: &Path) -> io::Result<NodeDirectory> {
+        let path = tempfile::Builder::new()
+            .prefix(PREFIX)
+            .rand_bytes(16)
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in(parent)?;
+        let mut owner = File::create_new(path.path().join(OWNER))?;
+        // The boot id is written only under the lock, so a directory in use never looks abandoned.
+        if owner.lock().is_ok() {
+            owner.write_all(&fs::read(BOOT_ID).unwrap_or_default())?;
+        }
+        Ok(NodeDirectory { _owner: owner, path })
+    }
+}
+
+/// Removes the data directory of a node that was started with `--temporary`, unless it is some
+/// other directory than one that [`TemporaryNode`] created.
+pub fn remove_directory(path: &Path) {
+    if has_prefix(path) {
+        let _ = fs::remove_dir_all(path);
+    }
+}
+
+fn has_prefix(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(PREFIX.as_bytes()))
+}
+
+/// Removes the directories of this user's commands that were killed together with their nodes.
+fn remove_abandoned(parent: &Path) {
+    let paths = fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| entry.path());
+    for path in paths.filter(|path| has_prefix(path) && is_abandoned(path).unwrap_or(false)) {
+        let _ = fs::remove_dir_all(path);
+    }
+}
+
+/// A free lock proves that the owner is dead only if the owner ran on this kernel: machines that
+/// share `TMPDIR` may not share their locks.
+fn is_abandoned(path: &Path) -> io::Result<bool> {
+    let metadata = path.symlink_metadata()?;
+    if !metadata.is_dir() || metadata.uid() != rustix::process::geteuid().as_raw() {
+        return Ok(false);
+    }
+    let owner = File::options().read(true).write(true).open(path.join(OWNER))?;
+    let boot_id = io::read_to_string(&owner)?;
+    Ok(!boot_id.is_empty() && boot_id == fs::read_to_string(BOOT_ID)? && owner.try_lock().is_ok())
+}
+
+/// The folder that has `models`: that of the unpacked archive, or of the clone in which the programs were built.
+pub fn home() -> PathBuf {
+    let program = std::env::current_exe().unwrap_or_default();
+    // The clone is not above programs that were built in another folder (`CARGO_TARGET_DIR`).
+    let clone =
+        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("src/cli has two parents");
+    let mut folders = program.ancestors().skip(1).chain([clone]);
+    let home = folders.find(|folder| folder.join("models").is_dir());
+    home.unwrap_or(clone).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_directories_of_dead_commands_on_this_machine_are_removed() {
+        let parent = tempfile::tempdir().unwrap();
+        let unlocked = |name: &str, owner: &[u8]| {
+            let path = parent.path().join(name);
+            fs::create_dir(&path).unwrap();
+            fs::write(path.join(OWNER), owner).unwrap();
+            path
+        };
+        let boot_id = fs::read(BOOT_ID).unwrap();
+        let live = NodeDirectory::create(parent.path()).unwrap();
+        let dead = unlocked("dlc-node-dead", &boot_id);
+        let kept = [
+            live.path.path().into(),
+            unlocked("dlc-node-remote", b"the boot id of another machine\n"),
+            unlocked("dlc-node-starting", b""),
+            unlocked("unrelated", &boot_id),
+        ];
+        remove_abandoned(parent.path());
+        assert!(!dead.exists());
+        for path in kept {
+            assert!(path.exists(), "{path:?}");
+        }
+    }
+}

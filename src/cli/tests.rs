@@ -1,0 +1,126 @@
+//! Commands on a node that gives prepared replies.
+
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
+use std::time::Duration;
+
+use dlc_client::{Client, transfer};
+use dlc_protocol::client::{ConnectionRequest, ROWS_MAX, Reply, Request, Row};
+use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, Purpose};
+use dlc_protocol::scheduler::Outcome;
+use dlc_protocol::sdfs::Located;
+use dlc_protocol::types::{Blob, Digest, FileName, JobId, Member, MemberState, Version};
+use dlc_protocol::{WireError, read_message, write_chunk, write_message};
+use dlc_transport::secure::{Key, Keyring};
+use test_fixtures::{blob, member};
+use test_support::accept;
+
+use super::jobs;
+
+/// The bytes of every blob.
+const CONTENT: &[u8] = b"content";
+
+fn keyring() -> Keyring {
+    Keyring::new(Path::new("test"), vec![Key::new([1; 32])])
+}
+
+/// Returns a client of a new node. The node sends `replies` to the first request of each connection, and then closes
+/// the connection. It has every blob.
+fn client(replies: impl Fn(SocketAddr) -> Vec<Reply> + Send + 'static) -> Client {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let addr = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for stream in listener.incoming() {
+            // Fails when the client closes its connection.
+            let _ = serve(stream.unwrap(), &replies(addr));
+        }
+    });
+    Client::new(addr, keyring())
+}
+
+fn serve(stream: TcpStream, replies: &[Reply]) -> Result<(), WireError> {
+    let mut channel = accept(stream, &keyring())?;
+    let hello: Hello = read_message(&mut channel)?;
+    if hello.purpose == Purpose::Blobs {
+        while let BlobRequest::Read(blobs) = read_message(&mut channel)? {
+            for _ in blobs {
+                write_message(&mut channel, &BlobReply::Sending(CONTENT.len() as u64))?;
+                write_chunk(&mut channel, CONTENT)?;
+            }
+            std::io::Write::flush(&mut channel)?;
+        }
+    } else {
+        let _: Request = read_message(&mut channel)?;
+        for reply in replies {
+            write_message(&mut channel, reply)?;
+        }
+    }
+    Ok(std::io::Write::flush(&mut channel)?)
+}
+
+fn located(version: u64, addr: SocketAddr) -> (Version, Located) {
+    let blob = Blob {
+        id: blob(1, version),
+        name: FileName::new("f").unwrap(),
+        bytes: CONTENT.len() as u64,
+        digest: Digest::of(CONTENT),
+    };
+    let source = Member { addr, ..member(1, MemberState::Alive) };
+    let sources = vec![source];
+    (Version(version), Located { blob, sources })
+}
+
+#[test]
+fn further_replies_come_from_the_connection_of_the_request() {
+    let mut client = client(|_| vec![Reply::Verifying(1), Reply::Verifying(2)]);
+    let first = client.request(ConnectionRequest::Verify);
+    assert_eq!(first.unwrap(), Reply::Verifying(1));
+    // The node has closed the connection by now.
+    std::thread::sleep(Duration::from_millis(100));
+    assert_eq!(client.next_reply().unwrap(), Reply::Verifying(2));
+}
+
+#[test]
+fn versions_appear_together_or_not_at_all() {
+    const VERSIONS: u64 = 20;
+    let get = |oldest_digest: Digest| {
+        let mut client = client(move |addr| {
+            let versions = (0..VERSIONS).rev().map(|version| located(version, addr));
+            let mut versions: Vec<_> = versions.collect();
+            versions[VERSIONS as usize - 1].1.blob.digest = oldest_digest;
+            vec![Reply::Located(versions)]
+        });
+        let folder = tempfile::tempdir().unwrap();
+        let name = FileName::new("f").unwrap();
+        let path = |version: Version| format!("{}/{}", folder.path().display(), version.0);
+        let downloaded = transfer::get(&mut client, &name, VERSIONS, false, path);
+        (downloaded, folder)
+    };
+    let (downloaded, folder) = get(Digest::of(CONTENT));
+    assert!(matches!(downloaded, Ok(transfer::Downloaded::Versions(_))));
+    for version in 0..VERSIONS {
+        let path = folder.path().join(version.to_string());
+        assert_eq!(std::fs::read(path).unwrap(), CONTENT);
+    }
+    let (downloaded, folder) = get(Digest::of(b"other content"));
+    let error = downloaded.unwrap_err().to_string();
+    assert!(error.contains("version 0 is corrupt"), "{error}");
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+}
+
+#[test]
+fn tail_says_when_it_shows_fewer_rows_than_it_was_asked_for() {
+    let row =
+        Row { file: FileName::new("a.png").unwrap(), outcome: Outcome::Error("no image".into()) };
+    let rows = vec![row; ROWS_MAX as usize];
+    let tail = |count| {
+        let rows = rows.clone();
+        let mut client = client(move |_| vec![Reply::Rows(rows.clone())]);
+        jobs::tail(&mut client, JobId(0), count).unwrap()
+    };
+    let (whole, short) = (tail(ROWS_MAX), tail(ROWS_MAX + 1));
+    assert_eq!(whole.text.lines().count(), ROWS_MAX as usize);
+    let last = short.text.lines().last().unwrap();
+    assert!(last.contains("`get 0.csv LOCAL`"), "{last}");
+    assert_eq!(short.json["may_lack_rows"], true);
+}

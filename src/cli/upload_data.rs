@@ -1,0 +1,289 @@
+//! `upload_data`: uploads the local files of a data set, and their labels.
+//!
+//! Data set `DIR/lenet.png` means every local file `DIR/lenet*.png`, in natural order. They become
+//! the SDFS files `lenet0.png`, `lenet1.png`, …. If the user asks for more files than there are, the
+//! local files repeat. A `labels.csv` beside them (columns `file` and `label`) is uploaded too, with
+//! the new names. Jobs over the data set compute their accuracy from it. A file that SDFS has already is skipped, so an interrupted
+//! upload continues.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use dlc_client::transfer::Content;
+use dlc_client::{Client, ClientError, transfer};
+use dlc_protocol::client::{PUT_FILES_MAX, Refusal};
+use dlc_protocol::patterns::{Pattern, compare_natural};
+use dlc_protocol::types::{Digest, FileName, Version};
+use dlc_util::progress;
+use dlc_util::terminal::notice;
+use indicatif::ProgressBar;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::datasets::for_each_page;
+use crate::{Answer, answer};
+
+/// A batch of files should take this many seconds, and have so many bytes. An interruption costs one batch.
+const BATCH_SECONDS: f64 = 3.0;
+const BATCH_BYTES: [u64; 2] = [1 << 20, 64 << 20];
+/// Where `make data` writes sample images, relative to the working directory.
+const SAMPLES: &str = "data/samples";
+
+/// Uploads `count` files of `dataset`, which is `[DIR/]DATASET`.
+pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<Answer, ClientError> {
+    let (folder, dataset) = choose_folder(dataset);
+    let files = find_files(Path::new(folder), dataset)?;
+    let bar = progress::files(count, "upload");
+    let (replaced, skipped) = upload_files(client, dataset, &files, &bar).inspect_err(|_| {
+        bar.abandon();
+        notice(&format!(
+            "{} of {count} files are stored: the same command continues",
+            bar.position()
+        ));
+    })?;
+    bar.finish_and_clear();
+    let mut text = format!("dataset uploaded successfully\n{count} files");
+    if let Some((first, _)) = name_files(dataset, &files, count).next() {
+        text += &format!(", numbered from {first} on");
+    }
+    if count > files.len() as u64 {
+        text += &format!(" (only {} are in {folder}, so they repeat)", files.len());
+    }
+    if skipped > 0 {
+        text += &format!("; {skipped} of them were there already");
+    }
+    if replaced > 0 {
+        text +=
+            &format!("; {replaced} of these names had a file before, and have a new version now");
+    }
+    let labels_name = FileName::of_labels(dataset)?;
+    let labelled = match read_labels(Path::new(folder), dataset, &files, count) {
+        Ok(None) => 0,
+        Ok(Some((table, labelled))) => {
+            transfer::put_one(client, table.into(), &labels_name)?;
+            text += &format!(", labels of {labelled} of them");
+            labelled
+        }
+        Err(why) => {
+            text += &format!("; labels.csv beside them is not used: {why}");
+            0
+        }
+    };
+    if labelled == 0 && transfer::locate(client, &labels_name, 1).is_ok() {
+        text += &format!(
+            "\nSDFS still has the labels of an earlier upload, and jobs use them: `delete \
+             {labels_name}` if they do not belong to these files"
+        );
+    }
+    answer(
+        text,
+        json!({ "dataset": dataset, "uploaded": count, "replaced": replaced, "skipped": skipped, "labels": labelled }),
+    )
+}
+
+/// Splits `[DIR/]DATASET`. Without DIR, falls back to the samples if only they match.
+fn choose_folder(argument: &str) -> (&str, &str) {
+    let has_files = |folder: &str| find_files(Path::new(folder), argument).is_ok();
+    if !argument.contains('/') && !has_files(".") && has_files(SAMPLES) {
+        notice(&format!("No match in the working directory: using {SAMPLES}/{argument}"));
+        return (SAMPLES, argument);
+    }
+    split_folder(argument)
+}
+
+fn split_folder(dataset: &str) -> (&str, &str) {
+    match dataset.rsplit_once('/') {
+        Some(("", dataset)) => ("/", dataset),
+        Some((folder, dataset)) => (folder, dataset),
+        None => (".", dataset),
+    }
+}
+
+/// Returns the files of the data set in `folder`, in natural order. There is at least one.
+fn find_files(folder: &Path, dataset: &str) -> Result<Vec<PathBuf>, ClientError> {
+    let local = |why: String| ClientError::local(folder, why);
+    let entries = std::fs::read_dir(folder).map_err(|error| {
+        local(format!(
+            "cannot list the folder: {error}; give DIR/{dataset} with an existing folder"
+        ))
+    })?;
+    let pattern = Pattern::new(dataset);
+    let entries = entries.collect::<Result<Vec<_>, _>>();
+    let entries = entries.map_err(|error| local(error.to_string()))?;
+    let names = entries.iter().flat_map(|it| it.file_name().into_string());
+    let is_wanted = |name: &String| pattern.matches(name) && folder.join(name).is_file();
+    let mut names: Vec<String> = names.filter(is_wanted).collect();
+    names.sort_by(|a, b| compare_natural(a, b));
+    if names.is_empty() {
+        let (stem, extension) = (pattern.stem(), pattern.extension());
+        return Err(local(format!(
+            "has no file {stem}*{extension}: check the folder and the data set's name"
+        )));
+    }
+    Ok(names.into_iter().map(|name| folder.join(name)).collect())
+}
+
+/// Returns `count` SDFS names with the local file of each.
+fn name_files<'a>(
+    dataset: &str,
+    files: &'a [PathBuf],
+    count: u64,
+) -> impl Iterator<Item = (String, &'a PathBuf)> {
+    let pattern = Pattern::new(dataset);
+    (0..count).zip(files.iter().cycle()).map(move |(number, path)| {
+        let name = format!("{}{number}{}", pattern.stem(), pattern.extension());
+        (name, path)
+    })
+}
+
+/// The length and the digest of each file of the data set that can be read in SDFS.
+fn find_stored(
+    client: &mut Client,
+    dataset: &str,
+) -> Result<HashMap<FileName, (u64, Digest)>, ClientError> {
+    let mut stored = HashMap::new();
+    let listed = for_each_page(client, dataset, |_, page| {
+        let blobs = page.into_iter().filter(|it| !it.1.sources.is_empty()).map(|it| it.1.blob);
+        stored.extend(blobs.map(|blob| (blob.name, (blob.bytes, blob.digest))));
+        Ok(())
+    });
+    match listed {
+        Ok(()) | Err(ClientError::Refused(Refusal::EmptyDataset(_))) => Ok(stored),
+        Err(error) => Err(error),
+    }
+}
+
+/// Uploads as many files as `bar` is long. Returns how many of them are new versions, and how many were there already.
+fn upload_files(
+    client: &mut Client,
+    dataset: &str,
+    files: &[PathBuf],
+    bar: &ProgressBar,
+) -> Result<(usize, usize), ClientError> {
+    let count = bar.length().unwrap_or_default();
+    let mut batch: Vec<(FileName, Content)> = Vec::new();
+    let (mut bytes, mut replaced, mut skipped) = (0, 0, 0);
+    let (stored, mut enough) = (find_stored(client, dataset)?, BATCH_BYTES[0]);
+    let mut named = name_files(dataset, files, count).peekable();
+    while let Some((name, path)) = named.next() {
+        let (name, content) = (FileName::new(&name)?, Content::file(path)?);
+        let known = stored.get(&name).filter(|it| it.0 == content.bytes());
+        if known.is_some_and(|it| Some(it.1) == content.digest()) {
+            skipped += 1;
+            bar.inc(1);
+        } else {
+            bytes += content.bytes();
+            batch.push((name, content));
+        }
+        if batch.len() == PUT_FILES_MAX || bytes >= enough || named.peek().is_none() {
+            let (uploaded, began) = (batch.len() as u64, std::time::Instant::now());
+            let versions =
+                transfer::put(client, std::mem::take(&mut batch), &ProgressBar::hidden())?;
+            let newer = versions.iter().filter(|(it, _)| *it > Version(0));
+            replaced += newer.count();
+            bar.inc(uploaded);
+            let rate = bytes as f64 / began.elapsed().as_secs_f64();
+            (bytes, enough) =
+                (0, ((rate * BATCH_SECONDS) as u64).clamp(BATCH_BYTES[0], BATCH_BYTES[1]));
+        }
+    }
+    Ok((replaced, skipped))
+}
+
+/// Returns the labels of the uploaded files as CSV with their SDFS names, and how many files have
+/// one. Returns `None` if the folder has no `labels.csv`.
+fn read_labels(
+    folder: &Path,
+    dataset: &str,
+    files: &[PathBuf],
+    count: u64,
+) -> Result<Option<(Vec<u8>, u64)>, String> {
+    let mut reader = match File::open(folder.join("labels.csv")) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        file => csv::Reader::from_reader(file.map_err(|error| error.to_string())?),
+    };
+    let mut labels: HashMap<String, String> = HashMap::new();
+    for row in reader.deserialize() {
+        let LabelRow { file, label } = row.map_err(|error: csv::Error| error.to_string())?;
+        if let Some(other) = labels.get(&file).filter(|other| **other != label) {
+            return Err(format!("{file:?} has two labels, {other:?} and {label:?}"));
+        }
+        labels.insert(file, label);
+    }
+    let (mut writer, mut labelled) = (csv::Writer::from_writer(Vec::new()), 0);
+    for (file, path) in name_files(dataset, files, count) {
+        let label = path.file_name().and_then(|name| labels.get(name.to_str()?));
+        if let Some(label) = label.cloned() {
+            let row = LabelRow { file, label };
+            writer.serialize(row).map_err(|error| error.to_string())?;
+            labelled += 1;
+        }
+    }
+    if labelled == 0 {
+        return Err("it names none of these files".into());
+    }
+    let table = writer.into_inner().map_err(|error| error.to_string())?;
+    Ok(Some((table, labelled)))
+}
+
+#[derive(Serialize, Deserialize)]
+struct LabelRow {
+    file: String,
+    label: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_data_set_matches_in_natural_order_and_only_files() {
+        let folder = tempfile::tempdir().unwrap();
+        for name in ["lenet10.png", "lenet2.png", "lenet.png", "lenet1.jpg", "other1.png"] {
+            std::fs::write(folder.path().join(name), "x").unwrap();
+        }
+        std::fs::create_dir(folder.path().join("lenet3.png")).unwrap();
+        let found = find_files(folder.path(), "lenet.png").unwrap();
+        let names: Vec<_> =
+            found.iter().map(|path| path.file_name().unwrap().to_str().unwrap()).collect();
+        assert_eq!(names, ["lenet.png", "lenet2.png", "lenet10.png"]);
+        assert!(
+            find_files(folder.path(), "rose.png").unwrap_err().to_string().contains("rose*.png")
+        );
+        assert!(
+            find_files(&folder.path().join("none"), "a.png")
+                .unwrap_err()
+                .to_string()
+                .contains("cannot list")
+        );
+    }
+
+    #[test]
+    fn labels_get_the_new_names_and_contradictions_are_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        let files = ["a0.png", "a1.png"].map(|name| folder.path().join(name));
+        let table = |text: &str| {
+            std::fs::write(folder.path().join("labels.csv"), text).unwrap();
+            read_labels(folder.path(), "a.png", &files, 3)
+        };
+        let (text, count) =
+            table("file,label\na1.png,one\na1.png,one\nb.png,two\n").unwrap().unwrap();
+        assert_eq!((text, count), (b"file,label\na1.png,one\n".to_vec(), 1));
+        let (text, count) = table("file,label\na1.png,one\na0.png,zero\n").unwrap().unwrap();
+        let expected = "file,label\na0.png,zero\na1.png,one\na2.png,zero\n";
+        assert_eq!((text, count), (expected.as_bytes().to_vec(), 3));
+        assert!(table("file,label\n").unwrap_err().contains("none"));
+        let refused = table("file,label\na1.png,one\na1.png,two\n").unwrap_err();
+        assert_eq!(refused, r#""a1.png" has two labels, "one" and "two""#);
+        assert!(table("file,class\na1.png,one\n").unwrap_err().contains("label"));
+    }
+
+    #[test]
+    fn the_folder_comes_before_the_last_slash() {
+        assert_eq!(split_folder("a/b/lenet.png"), ("a/b", "lenet.png"));
+        assert_eq!(split_folder("/lenet.png"), ("/", "lenet.png"));
+        assert_eq!(split_folder("lenet.png"), (".", "lenet.png"));
+    }
+}

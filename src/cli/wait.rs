@@ -1,0 +1,70 @@
+//! `wait`: follows a job until it has ended.
+
+use std::time::Duration;
+
+use dlc_client::nodes::Nodes;
+use dlc_client::{Client, ClientError, ask};
+use dlc_protocol::client::{JobStats, JobStatus, ReadRequest, Refusal, Reply};
+use dlc_protocol::types::{FileName, JobId};
+use dlc_util::progress;
+use dlc_util::signals::Interruptible;
+use dlc_util::terminal::notice;
+use indicatif::HumanCount;
+use serde_json::json;
+
+use crate::{Answer, answer};
+
+const PERIOD: Duration = Duration::from_millis(500);
+
+/// Returns once the result file of `job` is complete. Another node answers if this one is gone, and without a
+/// coordinator the wait goes on.
+///
+/// *Errors*: someone cancels the job, no node can run its network, or no node answers.
+pub fn wait(client: &mut Client, job: JobId) -> Result<Answer, ClientError> {
+    let interruptible = Interruptible::begin();
+    let mut nodes = Nodes::find(client)?;
+    let progress = |client: &mut Client| {
+        let mut jobs = ask!(client.request(ReadRequest::Progress(job)), Reply::Jobs)?;
+        let (info, stats) = jobs.pop().ok_or_else(|| client.unexpected())?;
+        Ok((info.status, stats))
+    };
+    let (mut status, mut stats) = nodes.run(client, progress)?;
+    let mut was_paused = false;
+    let bar = progress::files(stats.total, "classifying");
+    progress::begin_at(&bar, stats.count);
+    while !status.has_ended() {
+        if status == JobStatus::Paused && !std::mem::replace(&mut was_paused, true) {
+            bar.suspend(|| notice(&format!("job {job} is paused: `resume {job}` continues it")));
+        }
+        interruptible.check()?;
+        std::thread::sleep(PERIOD);
+        match nodes.run(client, progress) {
+            Err(ClientError::Refused(Refusal::NoQuorum(_))) => bar.set_message("no coordinator"),
+            answer => {
+                (status, stats) = answer?;
+                bar.set_message("classifying");
+                bar.set_position(stats.count);
+            }
+        }
+    }
+    bar.finish_and_clear();
+    describe(status, &stats)
+}
+
+fn describe(status: JobStatus, ended: &JobStats) -> Result<Answer, ClientError> {
+    let (job, count, total) = (ended.job, HumanCount(ended.count), HumanCount(ended.total));
+    let file = FileName::of_job(job);
+    if status == JobStatus::Cancelled {
+        let why = format!("job {job} was cancelled: {file} has {count} of {total} rows");
+        return Err(ClientError::Other(why));
+    }
+    let errors = match ended.errors {
+        0 => String::new(),
+        errors => format!(", {} of them errors", HumanCount(errors)),
+    };
+    let text =
+        format!("Job {job} has ended: `get {file} LOCAL` downloads its {count} rows{errors}");
+    let json =
+        json!({ "job": job, "status": status, "count": ended.count, "errors": ended.errors });
+    answer(text, json)
+}

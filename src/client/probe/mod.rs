@@ -1,0 +1,4 @@
+//! Training data and evaluation for linear probes. [`crate::registry::probes`] publishes them.
+
+pub mod evaluation;
+pub mod examples;

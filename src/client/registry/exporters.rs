@@ -1,0 +1,197 @@
+//! What exporters say about their networks, and where. For each matter, the first row counts that says something.
+//!
+//! | exporter | what it says | where |
+//! |---|---|---|
+//! | Hugging Face | size, crop, filter, colours, blue first | `preprocessor_config.json` |
+//! | | labels; whether they exclude each other | `config.json`: `id2label`, `problem_type` |
+//! | timm | size, crop, filter, colours; labels | `config.json`: `pretrained_cfg`, `label_names` |
+//! | KerasHub | size, crop, colours | `image_converter.json` |
+//! | Teachable Machine, Custom Vision, people | labels, one on each line | `labels.txt`, `classes.txt`, `class_names.txt` |
+//! | Ultralytics | size; labels; that it classifies. Its own program cuts out a square, with colours from 0 to 1 | `metadata_props`: `imgsz`, `names`, `task` |
+//! | Custom Vision | range of the colours, blue first. Its sample squeezes images (bicubic) | `metadata_props`: `Image.…` |
+//! | | labels. Without `metadata_props`, such a file takes 0 to 255, blue first | the keys of the map that it returns |
+//! | any | colours from 0 to 255, or from 0 to 1 | the graph: it takes bytes, or begins with a division or a mean |
+//! | Keras, through `tf2onnx` | nothing. Its data sets squeeze images (linear). The colours are those of the family of `keras.applications` | `producer_name`; the name of the first layer |
+//! | torchvision, and all others | nothing: the shorter side becomes 256, the centre has 224, colours as for ImageNet | |
+//!
+//! The graph also shows whether the channels come last, and whether the output is a sigmoid, a softmax, raw scores, or one number for
+//! two classes: see [`dlc_model::onnx`].
+
+use dlc_model::onnx::{Description, Scaling};
+use serde_json::{Value, json};
+
+use super::directory::Folder;
+use super::preprocessor::{HUGGING_FACE, list};
+
+const LISTS: [&str; 3] = ["labels.txt", "classes.txt", "class_names.txt"];
+
+pub struct Said {
+    /// Settings as in `preprocessor_config.json`, and where they are from.
+    pub images: Vec<(Value, &'static str)>,
+    /// In the order of the outputs, and where they are from.
+    pub labels: Option<(Vec<String>, &'static str)>,
+    pub has_several_labels: bool,
+}
+
+impl Said {
+    pub fn collect(network: &Description, folder: &Folder) -> Result<Said, String> {
+        let config = folder.json("config.json")?;
+        let images = [
+            (Some(folder.json(HUGGING_FACE)?), HUGGING_FACE),
+            (Some(config["pretrained_cfg"].clone()), "config.json"),
+            (keras_hub(&folder.json("image_converter.json")?["config"]), "image_converter.json"),
+            (ultralytics(network)?, "as in Ultralytics"),
+            (custom_vision(network), "as in Custom Vision"),
+            (network.scaling.map(scaled), "it scales them itself"),
+            (keras(network), "a guess, as usual in Keras"),
+        ];
+        let mut labels = vec![(configured_labels(&config)?, "config.json")];
+        for name in LISTS {
+            labels.push((folder.text(name)?.map(|text| lines(&text)), name));
+        }
+        let inside = network.metadata.get("names").map(|names| quoted(names));
+        labels.push((inside.or(Some(network.keys.clone())), "the file"));
+        let labels = labels.into_iter().filter_map(|(labels, place)| Some((labels?, place)));
+        let labels = labels.filter(|(labels, _)| !labels.is_empty()).map(|(mut labels, place)| {
+            if let ([only], Some(1)) = (&labels[..], network.outputs) {
+                labels.insert(0, format!("not {only}"));
+            }
+            (labels, place)
+        });
+        // A folder may have the labels of another network too.
+        let wanted = network.outputs.map(|count| count.max(2) as usize);
+        Ok(Said {
+            images: images.into_iter().filter_map(|(said, place)| Some((said?, place))).collect(),
+            labels: labels.min_by_key(|(labels, _)| Some(labels.len()) != wanted),
+            has_several_labels: config["problem_type"] == "multi_label_classification",
+        })
+    }
+}
+
+fn keras_hub(config: &Value) -> Option<Value> {
+    let [height, width] = list(&config["image_size"]).try_into().ok()?;
+    let [mut scales, mut offsets] = ["scale", "offset"].map(|key| list(&config[key]));
+    scales.resize(3, scales.first().copied().unwrap_or(1.0));
+    offsets.resize(3, offsets.first().copied().unwrap_or(0.0));
+    let mean: Vec<f64> =
+        offsets.iter().zip(&scales).map(|(offset, scale)| -offset / scale).collect();
+    let std: Vec<f64> = scales.iter().map(|scale| scale.recip()).collect();
+    let filter = config["interpolation"].as_str().filter(|it| *it != "bilinear");
+    Some(json!({
+        "size": [height as u32, width as u32], "crop_pct": (config["crop_to_aspect_ratio"] != false).then_some(1.0),
+        "interpolation": filter.unwrap_or("linear"), "do_rescale": false, "mean": mean, "std": std,
+    }))
+}
+
+fn ultralytics(network: &Description) -> Result<Option<Value>, String> {
+    let (Some(task), Some(size)) = (network.metadata.get("task"), network.metadata.get("imgsz"))
+    else {
+        return Ok(None);
+    };
+    if task != "classify" {
+        return Err(format!("has the task {task:?}: export a classifier, whose name ends in -cls"));
+    }
+    let size: Value = serde_json::from_str(size).unwrap_or_default();
+    let share = (size[0] == size[1]).then_some(1.0);
+    Ok(Some(json!({ "size": size, "crop_pct": share, "do_normalize": false })))
+}
+
+fn custom_vision(network: &Description) -> Option<Value> {
+    let said = |key| network.metadata.get(key).map(String::as_str);
+    let (order, range) = match (said("Image.BitmapPixelFormat"), said("Image.NominalPixelRange")) {
+        (None, None) if network.keys.is_empty() => return None,
+        (None, None) => ("Bgr8", "NominalRange_0_255"),
+        (order, range) => (order.unwrap_or_default(), range.unwrap_or_default()),
+    };
+    Some(json!({
+        "size": 224, "interpolation": "bicubic", "do_flip_channel_order": order == "Bgr8",
+        "do_rescale": range != "NominalRange_0_255", "do_normalize": range == "Normalized_1_1", "mean": 0.5, "std": 0.5,
+    }))
+}
+
+fn scaled(scaling: Scaling) -> Value {
+    json!({ "do_rescale": scaling == Scaling::Unit, "do_normalize": false })
+}
+
+fn keras(network: &Description) -> Option<Value> {
+    if !network.is_channels_last && !["tf2onnx", "keras2onnx"].contains(&&network.producer[..]) {
+        return None;
+    }
+    let layer = network.first_layer.to_lowercase();
+    let is_of = |families: &[&str]| families.iter().any(|family| layer.contains(family));
+    let mut said = if is_of(&[
+        "mobilenet",
+        "xception",
+        "inception",
+        "nasnet",
+        "50v2",
+        "101v2",
+        "152v2",
+    ]) {
+        json!({ "mean": 0.5, "std": 0.5 })
+    } else if is_of(&["resnet", "vgg"]) {
+        json!({ "do_rescale": false, "do_flip_channel_order": true, "mean": [103.939, 116.779, 123.68] })
+    } else {
+        json!({ "do_normalize": is_of(&["densenet"]) })
+    };
+    (said["size"], said["interpolation"]) = (json!(224), json!("linear"));
+    Some(said)
+}
+
+fn configured_labels(config: &Value) -> Result<Option<Vec<String>>, String> {
+    let text = |label: &Value| label.as_str().map_or_else(|| label.to_string(), Into::into);
+    let numbered = &config["id2label"];
+    if let Some(labels) = numbered.as_object() {
+        let label = |number: usize| labels.get(&number.to_string()).map(text);
+        let labels: Option<_> = (0..labels.len()).map(label).collect();
+        let gap = "has a gap in `id2label` of config.json: give each output a label, from \"0\" on";
+        return labels.map(Some).ok_or_else(|| gap.into());
+    }
+    let lists = [numbered, &config["label_names"], &config["pretrained_cfg"]["label_names"]];
+    let list = lists.into_iter().find_map(Value::as_array);
+    Ok(list.map(|labels| labels.iter().map(text).collect()))
+}
+
+/// A label on each line. Teachable Machine numbers them from 0.
+fn lines(text: &str) -> Vec<String> {
+    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
+    let numbered =
+        lines.clone().enumerate().map(|(number, line)| line.strip_prefix(&format!("{number} ")));
+    let labels: Vec<&str> = numbered.collect::<Option<_>>().unwrap_or_else(|| lines.collect());
+    labels.into_iter().map(String::from).collect()
+}
+
+/// The texts in a dictionary as Python prints it: `{0: 'rose', 1: "cat's ear"}`.
+fn quoted(text: &str) -> Vec<String> {
+    let (mut letters, mut texts) = (text.chars(), Vec::new());
+    while let Some(quote) = letters.find(|it| ['\'', '"'].contains(it)) {
+        let mut text = String::new();
+        while let Some(letter) = letters.next().filter(|it| *it != quote) {
+            text.extend(if letter == '\\' { letters.next() } else { Some(letter) });
+        }
+        texts.push(text);
+    }
+    texts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn labels_are_read_as_their_exporters_write_them() {
+        assert_eq!(
+            quoted(r#"{0: 'a, b', 1: "cat's", 2: 'x\'"\\', 3: 'ü'}"#),
+            ["a, b", "cat's", "x'\"\\", "ü"]
+        );
+        assert_eq!(lines("0 Class 1\r\n1 Class 2\r\n\r\n"), ["Class 1", "Class 2"]);
+        assert_eq!(lines("0 euros\n5 euros"), ["0 euros", "5 euros"]);
+        let names = |names: &[&str]| Ok(Some(names.iter().map(|name| name.to_string()).collect()));
+        assert!(configured_labels(&json!({"id2label": {"10": "k", "0": "a"}})).is_err());
+        assert_eq!(
+            configured_labels(&json!({"id2label": {"1": "b", "0": "a"}})),
+            names(&["a", "b"])
+        );
+        assert_eq!(configured_labels(&json!({"label_names": ["x", "y"]})), names(&["x", "y"]));
+    }
+}

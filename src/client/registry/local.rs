@@ -1,0 +1,63 @@
+//! Publishes the networks in the model directory of a node.
+
+use dlc_model::manifest::Manifest;
+use dlc_protocol::client::{ConnectionRequest, LocalModel, PublishedModel, Reply};
+use dlc_protocol::types::{ModelFile, ModelName};
+
+use super::IfTaken;
+use super::stored::StoredFiles;
+use crate::{Client, ClientError, ask};
+
+fn list(client: &mut Client) -> Result<Vec<LocalModel>, ClientError> {
+    ask!(client.request(ConnectionRequest::LocalModels), Reply::LocalModels)
+}
+
+/// The models that the node can publish. None if it cannot read its model directory.
+pub fn names(client: &mut Client) -> Vec<ModelName> {
+    let models = list(client).unwrap_or_default().into_iter();
+    let complete = models.filter(|model| model.problem.is_none());
+    complete.filter_map(|model| ModelName::new(&model.name).ok()).collect()
+}
+
+/// Publishes the model `name`. Returns `None` if the directory has no such manifest.
+///
+/// # Errors
+/// [`ClientError::IncompleteModel`] if the manifest is invalid or the weights are missing.
+pub fn publish(
+    client: &mut Client,
+    name: &ModelName,
+) -> Result<Option<PublishedModel>, ClientError> {
+    let Some(model) = list(client)?.into_iter().find(|model| model.name == name.as_str()) else {
+        return Ok(None);
+    };
+    if let Some(problem) = model.problem {
+        return Err(ClientError::IncompleteModel { name: name.clone(), problem });
+    }
+    let manifest = read_manifest(client, name)?;
+    let weights = read_local(client, &manifest.weights)?;
+    let mut stored = StoredFiles::default();
+    let weights = stored.store(client, weights, manifest.architecture.extension())?;
+    let source = "the model directory of a node".into();
+    super::publish(client, &mut stored, &manifest, weights, source, IfTaken::Replace).map(Some)
+}
+
+/// The manifest of a model in the node's model directory.
+pub fn read_manifest(client: &mut Client, name: &ModelName) -> Result<Manifest, ClientError> {
+    let file = name.file("toml");
+    let manifest = Manifest::parse(&read_local(client, &file)?, &file.to_string());
+    manifest.map_err(|error| ClientError::Other(error.to_string()))
+}
+
+/// Reads a file in the node's model directory.
+fn read_local(client: &mut Client, file: &ModelFile) -> Result<Vec<u8>, ClientError> {
+    let mut content = Vec::new();
+    loop {
+        let request =
+            ConnectionRequest::ReadLocalModel { file: file.clone(), offset: content.len() as u64 };
+        let part = ask!(client.request(request), Reply::Bytes)?;
+        if part.is_empty() {
+            return Ok(content);
+        }
+        content.extend_from_slice(&part);
+    }
+}

@@ -1,0 +1,99 @@
+//! The linear probes that this user has trained. Their manifests stay in the user's data directory,
+//! so that they can be published again wherever they are missing.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use dlc_model::manifest::Manifest;
+use dlc_protocol::client::PublishedModel;
+use dlc_protocol::sdfs::Located;
+use dlc_protocol::types::ModelName;
+use dlc_util::atomic_file;
+use dlc_util::terminal::notice;
+
+use super::stored::StoredFiles;
+use super::{IfTaken, TAUGHT, find, published};
+use crate::{Client, ClientError};
+
+fn directory() -> Option<PathBuf> {
+    Some(dlc_util::dirs::user_folder("XDG_DATA_HOME", ".local/share")?.join("dlc/networks"))
+}
+
+fn file(name: &ModelName) -> Option<PathBuf> {
+    Some(directory()?.join(name.file("toml")))
+}
+
+/// Saves the manifest of a probe, or says why that is not possible.
+pub fn keep(manifest: &Manifest) {
+    let name = &manifest.name;
+    let save = |directory: PathBuf| {
+        Ok(atomic_file::write(directory.join(name.file("toml")), &manifest.to_bytes())?)
+    };
+    if let Err(error) = writable_directory().and_then(save) {
+        notice(&format!("{name} is published, but lasts only as long as the cluster: {error}"));
+    }
+}
+
+/// Checks that [`keep`] can save a probe.
+pub fn check_writable() -> Result<(), ClientError> {
+    writable_directory().map(drop)
+}
+
+fn writable_directory() -> Result<PathBuf, ClientError> {
+    let unwritable = |cause: String| ClientError::ProbesUnwritable { cause };
+    let directory = directory().ok_or_else(|| unwritable("there is no home directory".into()))?;
+    std::fs::create_dir_all(&directory)
+        .and_then(|()| tempfile::tempfile_in(&directory))
+        .map_err(|error| unwritable(format!("{}: {error}", directory.display())))?;
+    Ok(directory)
+}
+
+/// Deletes the saved manifest. Returns whether there was one.
+pub fn forget(name: &ModelName) -> Result<bool, ClientError> {
+    let Some(file) = file(name).filter(|file| file.exists()) else {
+        return Ok(false);
+    };
+    match std::fs::remove_file(&file) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(ClientError::local(&file, error)),
+        _ => Ok(true),
+    }
+}
+
+pub fn names() -> Vec<ModelName> {
+    let entries = directory().map(std::fs::read_dir).into_iter().flatten();
+    let files = entries.flatten().flatten().map(|entry| entry.file_name());
+    files.filter_map(|file| ModelName::new(file.to_str()?.strip_suffix(".toml")?).ok()).collect()
+}
+
+/// Publishes the probe `name` if this user has trained it.
+pub fn publish(
+    client: &mut Client,
+    name: &ModelName,
+) -> Result<Option<PublishedModel>, ClientError> {
+    let Some(file) = file(name).filter(|file| file.exists()) else {
+        return Ok(None);
+    };
+    let manifest = Manifest::read(&file);
+    let manifest = manifest.map_err(|error| ClientError::Other(error.to_string()))?;
+    let Some(weights) = find_weights(client, &manifest)? else {
+        let why = format!("the weights of its backbone have changed: train {name} again");
+        return Err(ClientError::local(&file, why));
+    };
+    let source = format!("{TAUGHT}earlier");
+    let stored = &mut StoredFiles::default();
+    super::publish(client, stored, &manifest, weights, source, IfTaken::Replace).map(Some)
+}
+
+/// The weights that `probe` was trained on. Publishes its backbone if no model has them.
+fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<Located>, ClientError> {
+    let matches = |weights: &Located| Some(weights.blob.digest) == probe.weights_digest();
+    if let Some(weights) = published(client)?.into_iter().map(|it| it.weights).find(matches) {
+        return Ok(Some(weights));
+    }
+    // A probe that names itself would never end.
+    let backbone = probe.backbone.as_ref().filter(|name| *name != probe.name.as_str());
+    let Some(backbone) = backbone else {
+        return Ok(None);
+    };
+    Ok(Some(find(client, backbone)?.weights).filter(matches))
+}

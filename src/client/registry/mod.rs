@@ -1,0 +1,220 @@
+//! The networks that are published in the cluster: finds and publishes them.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | [`import`] | publishes a user's ONNX file |
+//! | [`hub`] | downloads one from Hugging Face |
+//! | [`folder`] | reads it, and the files beside it, within limits |
+//! | [`exporters`] | knows what each exporter says about its networks, and where |
+//! | [`preprocessor`] | turns that into the steps that prepare an image |
+//! | [`local_manifests`] | keeps the networks that this user has trained |
+//! | [`local`] | publishes the networks in the model directory of a node |
+//! | [`probes`] | publishes linear probes |
+//! | [`stored`] | stores a model's files in SDFS |
+
+mod directory;
+mod exporters;
+mod hub;
+pub mod import;
+pub mod local;
+pub mod local_manifests;
+mod preprocessor;
+pub mod probes;
+mod stored;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use dlc_model::manifest::Manifest;
+use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
+use dlc_protocol::scheduler::{JobCommand, Model, ModelFiles};
+use dlc_protocol::sdfs::Located;
+use dlc_protocol::types::ModelName;
+use dlc_util::terminal;
+
+use self::hub::Repository;
+use self::stored::StoredFiles;
+use crate::{Client, ClientError, ask, transfer};
+
+/// How often a node is asked whether a network works.
+const POLL_PERIOD: Duration = Duration::from_millis(20);
+/// After so many questions the user hears what takes so long.
+const SILENT_POLLS: usize = 250;
+/// The network that knows everyday words, and any others. Its numbers also tell classes of one's own apart.
+pub const WORDS: &str = "siglip";
+/// How many numbers it has for a photograph, and for a text.
+pub const FEATURES: usize = 768;
+/// ResNet-50 with the 1,000 labels of ImageNet.
+pub const IMAGENET: &str = "imagenet";
+
+/// How the source of the networks begins that `train NAME FOLDER` makes.
+pub const TAUGHT: &str = "taught ";
+
+pub fn published(client: &mut Client) -> Result<Vec<PublishedModel>, ClientError> {
+    ask!(client.request(ReadRequest::Models), Reply::Models)
+}
+
+/// Whether `name` means an ONNX file.
+pub fn is_file(name: &str) -> bool {
+    let extension = Path::new(name).extension();
+    extension.is_some_and(|it| it.eq_ignore_ascii_case("onnx"))
+}
+
+/// Finds the model that a user means by `name`, and publishes it if this is its first use.
+///
+/// `name` is a file `NAME.onnx`, a repository on Hugging Face, or the name of a model: a published
+/// one, a probe that this user has trained, or one in the node's model directory.
+pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientError> {
+    let path = Path::new(name);
+    if is_file(name) {
+        let whole = std::path::absolute(path).map_err(|error| ClientError::local(path, error))?;
+        return import::import(client, path, name, &whole.to_string_lossy());
+    }
+    if let Some(repository) = Repository::parse(name).filter(|_| !path.exists()) {
+        return find_repository(client, &repository);
+    }
+    if let Ok(name) = ModelName::resolve(name)
+        && let Some(model) = find_named(client, &name)?
+    {
+        return Ok(model);
+    }
+    if path.is_file() || (path.exists() && name.contains('/')) {
+        let why = "is not an ONNX file: export the model with `torch.onnx.export` to NAME.onnx";
+        return Err(ClientError::local(path, why));
+    }
+    Err(Refusal::UnknownModel { model: name.into(), known: available(client)? }.into())
+}
+
+fn find_repository(
+    client: &mut Client,
+    repository: &Repository,
+) -> Result<PublishedModel, ClientError> {
+    let source = repository.to_string();
+    if let Some(model) = published(client)?.into_iter().find(|it| it.model.source == source) {
+        return Ok(model);
+    }
+    let (_directory, path) = repository.download()?;
+    import::import(client, &path, &source, &source)
+}
+
+fn find_named(
+    client: &mut Client,
+    name: &ModelName,
+) -> Result<Option<PublishedModel>, ClientError> {
+    if let Some(model) = published(client)?.into_iter().find(|it| it.model.name == name.as_str()) {
+        return import::add_labels(client, model).map(Some);
+    }
+    if removed(client)?.contains(name) {
+        return Ok(None);
+    }
+    publish_named(client, name)
+}
+
+/// Publishes the probe `name` that this user has saved, or else the model in the node's model
+/// directory. It replaces a published model of that name. Returns `None` if there is neither.
+pub fn publish_named(
+    client: &mut Client,
+    name: &ModelName,
+) -> Result<Option<PublishedModel>, ClientError> {
+    match local_manifests::publish(client, name)? {
+        Some(probe) => Ok(Some(probe)),
+        None => local::publish(client, name),
+    }
+}
+
+/// The names that [`find`] accepts, sorted.
+fn available(client: &mut Client) -> Result<Vec<String>, ClientError> {
+    let removed = removed(client)?;
+    let unpublished = local_manifests::names().into_iter().chain(local::names(client));
+    let unpublished = unpublished.filter(|name| !removed.contains(name));
+    let mut names: BTreeSet<String> = unpublished.map(|name| name.to_string()).collect();
+    names.extend(published(client)?.into_iter().map(|it| it.model.name));
+    Ok(names.into_iter().collect())
+}
+
+/// Unpublishes a model, and deletes this user's saved copy if it is a probe. Returns whether there
+/// was such a copy.
+pub fn remove(client: &mut Client, name: &ModelName) -> Result<bool, ClientError> {
+    let was_published = match client.change(JobCommand::Remove(name.to_string())) {
+        Ok(_) => true,
+        Err(ClientError::Refused(Refusal::UnknownModel { .. })) => false,
+        Err(error) => return Err(error),
+    };
+    let was_saved = local_manifests::forget(name)?;
+    if !was_published && !was_saved {
+        return Err(ClientError::NothingToRemove(name.clone()));
+    }
+    Ok(was_saved)
+}
+
+/// Removed models, which the use of their name must not publish again from somebody's stale copy.
+/// Built-in models always return when they are needed.
+pub fn removed(client: &mut Client) -> Result<BTreeSet<ModelName>, ClientError> {
+    let names = ask!(client.request(ReadRequest::RemovedModels), Reply::RemovedModels)?;
+    let names = names.iter().filter_map(|name| ModelName::new(name).ok());
+    Ok(names.filter(|name| !name.is_builtin()).collect())
+}
+
+pub fn read_manifest(
+    client: &mut Client,
+    network: &PublishedModel,
+) -> Result<Manifest, ClientError> {
+    let name = network.manifest.blob.name.as_str();
+    let manifest = Manifest::parse(&transfer::read(client, &network.manifest)?, name);
+    manifest.map_err(|error| ClientError::Other(error.to_string()))
+}
+
+/// What publishing does if another model has the name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfTaken {
+    Replace,
+    Refuse,
+}
+
+/// Stores the manifest, has this client's node try the model, and publishes it if it works.
+/// `source` tells people where it comes from.
+fn publish(
+    client: &mut Client,
+    stored: &mut StoredFiles,
+    manifest: &Manifest,
+    weights: Located,
+    source: String,
+    if_taken: IfTaken,
+) -> Result<PublishedModel, ClientError> {
+    let manifest_file = stored.store(client, manifest.to_bytes(), "toml")?;
+    let files = ModelFiles {
+        name: manifest.name.to_string(),
+        digest: Model::digest_of(manifest_file.blob.digest, weights.blob.digest),
+        manifest: manifest_file,
+        weights,
+    };
+    let model = Model {
+        name: files.name.clone(),
+        manifest: (files.manifest.blob.name.clone(), files.manifest.blob.id),
+        weights: (files.weights.blob.name.clone(), files.weights.blob.id),
+        digest: files.digest,
+        embedding_digest: manifest.embedding_digest(files.weights.blob.digest),
+        source,
+        labels: manifest.labels.len() as u32,
+    };
+    try_on_node(client, &files)?;
+    let publish = JobCommand::Publish { model: model.clone(), is_new: if_taken == IfTaken::Refuse };
+    let version = ask!(client.change(publish), Reply::Published)?;
+    Ok(PublishedModel { model, version, weights: files.weights, manifest: files.manifest })
+}
+
+/// Waits until this client's node has loaded the model and run it once.
+fn try_on_node(client: &mut Client, files: &ModelFiles) -> Result<(), ClientError> {
+    let trial = NodeRequest::TryModel(Box::new(files.clone()));
+    let mut polls = 0;
+    while let Reply::Pending = client.request(trial.clone())? {
+        polls += 1;
+        if polls == SILENT_POLLS {
+            let name = &files.name;
+            terminal::notice(&format!("a node tries {name} first, which can take a minute"));
+        }
+        std::thread::sleep(POLL_PERIOD);
+    }
+    Ok(())
+}

@@ -1,0 +1,104 @@
+//! Linear probes: the weights of a published model, the backbone, with a new linear head.
+
+use dlc_model::linear::{Layer, Matrix};
+use dlc_model::manifest::Manifest;
+use dlc_protocol::client::{PublishedModel, Refusal};
+use dlc_protocol::types::ModelName;
+use dlc_util::terminal;
+
+use super::hub::Repository;
+use super::stored::StoredFiles;
+use super::{IfTaken, TAUGHT, WORDS, is_file, local_manifests};
+use crate::images::classifier;
+use crate::{Client, ClientError};
+
+/// Finds the backbone for a new probe `name`: the model that `backbone` names, or SigLIP.
+///
+/// # Errors
+/// A model that is not a probe has this name, or the backbone is not available.
+pub fn find_backbone(
+    client: &mut Client,
+    name: &ModelName,
+    backbone: Option<&str>,
+) -> Result<PublishedModel, ClientError> {
+    let unusable = |why: &str| ClientError::Other(format!("cannot train {name}: {why}"));
+    let found = match super::find(client, backbone.unwrap_or(WORDS)) {
+        Err(ClientError::Refused(Refusal::UnknownModel { .. })) if backbone.is_none() => {
+            return Err(unusable(&format!(
+                "this node does not have the model {WORDS}: run `make models`, or choose another \
+                 backbone with --model"
+            )));
+        }
+        found => found?,
+    };
+    // Only now, because publishing the backbone may have taken the name.
+    let is_in_the_way = |it: &PublishedModel| {
+        it.model.name == name.as_str() && !it.model.source.starts_with(TAUGHT)
+    };
+    if super::published(client)?.iter().any(is_in_the_way) {
+        return Err(unusable(
+            "a model that was not made by `train` has this name: use another one, or first \
+             `models remove` it",
+        ));
+    }
+    Ok(found)
+}
+
+/// Whether a published model has this name, or a probe that this user has saved.
+pub fn is_taken(client: &mut Client, name: &ModelName) -> Result<bool, ClientError> {
+    let is_saved =
+        local_manifests::names().contains(name) && !super::removed(client)?.contains(name);
+    Ok(is_saved || super::published(client)?.iter().any(|it| it.model.name == name.as_str()))
+}
+
+/// Text embeddings of the class names, `[classes, dimensions]`, as a prior for training. Zeros if
+/// the backbone has no text encoder, or the encoder fails.
+pub fn embed_class_names(
+    client: &mut Client,
+    backbone: &PublishedModel,
+    names: &[String],
+    dimensions: usize,
+) -> Matrix {
+    let zeros = Matrix::zeros(names.len(), dimensions);
+    if backbone.model.name != WORDS {
+        return zeros;
+    }
+    let texts: Vec<String> = names.iter().map(|name| name.replace('/', " ")).collect();
+    let encoded = classifier::encode(client, backbone, &texts).map_err(|why| why.to_string());
+    let rows = encoded.and_then(|rows| Ok(Matrix::try_from(rows)?));
+    rows.unwrap_or_else(|why| {
+        terminal::notice(&format!("the names of the classes do not help: {why}"));
+        zeros
+    })
+}
+
+/// Publishes `backbone` with the linear head `layer` as `name`, and saves the manifest for this user.
+pub fn publish(
+    client: &mut Client,
+    name: &ModelName,
+    source: String,
+    backbone: PublishedModel,
+    labels: Vec<String>,
+    layer: Layer,
+) -> Result<(), ClientError> {
+    let original = super::read_manifest(client, &backbone)?;
+    let manifest = Manifest {
+        name: name.clone(),
+        digest: Some(backbone.weights.blob.digest.to_string()),
+        labels,
+        backbone: original.backbone.or_else(|| Some(reference(&backbone).into())),
+        layer: Some(layer),
+        ..original
+    };
+    let stored = &mut StoredFiles::default();
+    super::publish(client, stored, &manifest, backbone.weights, source, IfTaken::Replace)?;
+    local_manifests::keep(&manifest);
+    Ok(())
+}
+
+/// What `--model` needs to find this model on a cluster where it is not published yet.
+fn reference(published: &PublishedModel) -> &str {
+    let source = &published.model.source;
+    let is_imported = is_file(source) || Repository::parse(source).is_some();
+    if is_imported { source } else { &published.model.name }
+}

@@ -1,0 +1,33 @@
+//! Which requests of clients others may want to know about: to stop, delete or replace something.
+
+use dlc_protocol::client::{NodeRequest, Request};
+use dlc_protocol::peer::Change::{Catalog, Job};
+use dlc_protocol::scheduler::{JobCommand, JobControl};
+use dlc_protocol::sdfs::CatalogCommand;
+
+/// What `request` asks for, beginning with a verb. `None` if only the client needs to know.
+pub(crate) fn noteworthy(request: &Request) -> Option<String> {
+    Some(match request {
+        Request::Node(NodeRequest::Leave) => "leave".into(),
+        Request::Node(NodeRequest::ForceNewCluster) => "rebuild the cluster".into(),
+        Request::Change(_, change) => match change {
+            Catalog(CatalogCommand::Delete(names)) => match (names.len(), names.first()?) {
+                (1, first) => format!("delete {first:?}"),
+                (count, first) => format!("delete {count} files from {first:?} on"),
+            },
+            Catalog(CatalogCommand::Keep(Some(newest))) => {
+                format!("keep only the newest {newest} versions of each file")
+            }
+            Job(JobCommand::Publish { model, .. }) => {
+                format!("publish the network {:?}", model.name)
+            }
+            Job(JobCommand::Remove(name)) => format!("remove the network {name:?}"),
+            Job(JobCommand::Control { job, control: JobControl::Cancel }) => {
+                format!("cancel job {job}")
+            }
+            Job(JobCommand::CancelAll) => "cancel all jobs".into(),
+            _ => return None,
+        },
+        _ => return None,
+    })
+}

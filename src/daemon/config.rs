@@ -1,0 +1,439 @@
+//! The command-line arguments of `node` and `introducer`, and where the cluster key is.
+//!
+//! A wrong argument ends the process with status 2 before it opens anything. Periods and limits
+//! that must be the same on all nodes are constants of their modules, not arguments.
+
+use std::fmt;
+use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
+use std::num::NonZero;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser};
+use dlc_protocol::types::NodeId;
+use dlc_transport::host_name;
+use dlc_transport::secure::{KeyError, Keyring};
+use dlc_util::dirs::user_folder;
+
+/// How many nodes can run with the default name in one working directory.
+const NODES_PER_HOST_MAX: u32 = 999;
+
+#[derive(Clone, Debug, Parser)]
+#[command(
+    name = "node",
+    about = "One member of the cluster. Commands come from standard input; `help` lists them.",
+    args_override_self = true,
+    version
+)]
+pub struct NodeArguments {
+    /// Name of this node: 1 to 63 of the characters A-Z a-z 0-9 . _ -
+    /// [default: the host name, followed by -2, -3, … if another node has that]
+    #[arg(long, value_parser = node_name)]
+    pub name: Option<NodeId>,
+    /// Port for TCP and UDP, on all addresses of this machine, or for this machine only if HOST is 127.0.0.1;
+    /// port 0 takes a free one [default: 0.0.0.0:0, or 127.0.0.1:0 if the introducer is on this machine]
+    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    pub listen: Option<SocketAddr>,
+    /// Where other machines reach this node, if that is not an address of this machine: behind a router or in a container
+    #[arg(long, value_name = "HOST:PORT")]
+    pub advertise: Option<Host>,
+    /// Introducers, separated by commas; only the first one can start a new cluster
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6000", value_delimiter = ',')]
+    pub introducer: Vec<Host>,
+    /// Folder for this node's files, log and identity [default: run/NAME]
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// Join the cluster at once instead of waiting for the command `join`, and exit after `leave`
+    #[arg(long)]
+    pub join: bool,
+    /// Continue a `join` after the node has restarted itself under another name
+    #[arg(long, hide = true)]
+    pub resume_join: bool,
+    /// Cores that inference uses, if the machine has as many [default: all]
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = threads)]
+    pub threads: Option<usize>,
+    /// Device for inference: auto, cpu or cuda:N
+    #[arg(long, default_value = "auto", value_parser = device)]
+    pub device: String,
+    /// Folder of the models that `train` publishes: NAME.toml and its weights
+    #[arg(long, value_name = "DIR", default_value = "models")]
+    pub models: PathBuf,
+    /// Address of the dashboard, or `off` [default: 127.0.0.1:6080 or the next free port]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub http: Option<HttpOption>,
+    /// Folder on this machine whose photographs people may use on the page of `dlc page`; can be given several times
+    #[arg(long, value_name = "DIR")]
+    pub photos: Vec<PathBuf>,
+    /// Hours within which every copy on this disk is checked once; 0 turns the check off
+    #[arg(long, value_name = "HOURS", default_value_t = 24.0, value_parser = hours)]
+    pub scrub: f64,
+    /// Duty cycle, in percent, of each repair thread while this node runs inference
+    #[arg(long, value_name = "PERCENT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub repair_share: u32,
+    /// Stop at the end of standard input, and remove the data directory. `dlc` starts such a node
+    /// for a single command
+    #[arg(long, hide = true)]
+    pub temporary: bool,
+    #[command(flatten)]
+    pub key: KeyArgument,
+}
+
+impl NodeArguments {
+    pub fn node_name(&self) -> NodeId {
+        self.name.clone().unwrap_or_else(host_name)
+    }
+
+    pub fn data_directory(&self) -> PathBuf {
+        let default = || Path::new("run").join(self.node_name().as_str());
+        self.data_dir.clone().unwrap_or_else(default)
+    }
+
+    /// The names and data directories that the node may take, in order of preference. There are
+    /// several only if the user gave neither: `run/HOST`, `run/HOST-2`, `run/HOST-3` and so on.
+    pub fn candidates(&self) -> Vec<(NodeId, PathBuf)> {
+        let first = self.node_name();
+        let mut candidates = vec![(first.clone(), self.data_directory())];
+        if self.name.is_none() && self.data_dir.is_none() {
+            let names = (2..=NODES_PER_HOST_MAX).map(|number| format!("{first}-{number}"));
+            for name in names.filter_map(|name| NodeId::new(&name).ok()) {
+                let path = Path::new("run").join(name.as_str());
+                candidates.push((name, path));
+            }
+        }
+        candidates
+    }
+
+    /// Whether the node joins without waiting for the command `join`.
+    pub fn joins_at_start(&self) -> bool {
+        self.join || self.resume_join
+    }
+
+    /// Whether an introducer on this machine will create the key file if it is missing.
+    pub fn shares_key_with_introducer(&self) -> bool {
+        self.key.cluster_key.is_none() && self.introducer.iter().all(Host::is_this_machine)
+    }
+
+    /// Has the token with which scripts use the web server.
+    pub fn token_file(&self) -> PathBuf {
+        self.data_directory().join("token")
+    }
+
+    /// Where to listen.
+    ///
+    /// *Errors*: other machines could not reach the node.
+    pub fn listen_address(&self) -> Result<SocketAddr, clap::Error> {
+        let remote = self.introducer.iter().find(|it| !it.is_this_machine());
+        match (self.listen, remote) {
+            (Some(listen), Some(remote)) if listen.ip().is_loopback() => {
+                let why = format!(
+                    "--listen {listen} is for this machine only, but the introducer is at {remote}: leave out \
+                     --listen, or use 0.0.0.0:{}",
+                    listen.port()
+                );
+                Err(Self::command().error(ErrorKind::ValueValidation, why))
+            }
+            (Some(listen), _) => Ok(listen),
+            (None, Some(_)) => Ok((Ipv4Addr::UNSPECIFIED, 0).into()),
+            (None, None) => Ok((Ipv4Addr::LOCALHOST, 0).into()),
+        }
+    }
+
+    /// How many threads compute at once.
+    pub fn lanes(&self) -> usize {
+        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        // More threads would take turns, which is slower.
+        self.threads.unwrap_or(cores).min(cores)
+    }
+
+    /// `None` means never.
+    pub fn scrub_period(&self) -> Option<Duration> {
+        (self.scrub > 0.0).then(|| Duration::from_secs_f64(self.scrub * 3600.0))
+    }
+}
+
+/// `HOST:PORT`, as the user typed it. The host may get another address at any time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Host(String);
+
+impl FromStr for Host {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Host, String> {
+        let parts = text.rsplit_once(':');
+        if parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
+            Ok(Host(text.into()))
+        } else {
+            Err("use HOST:PORT, as in 127.0.0.1:6000".into())
+        }
+    }
+}
+
+impl fmt::Display for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl Host {
+    /// The address, unless the host is a name.
+    pub fn literal(&self) -> Option<SocketAddr> {
+        self.0.parse().ok()
+    }
+
+    /// The present address. May wait for the name service.
+    pub fn look_up(&self) -> Result<SocketAddr, String> {
+        address(&self.0).map_err(|error| format!("{self}: {error}"))
+    }
+
+    fn is_this_machine(&self) -> bool {
+        self.0.starts_with("localhost:") || self.literal().is_some_and(|it| it.ip().is_loopback())
+    }
+}
+
+/// The current addresses of the hosts that the user named.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NamedAddresses {
+    pub introducers: Vec<SocketAddr>,
+    /// Whether the first introducer that the user named is the first one of these.
+    pub has_first: bool,
+    /// What the user wants to be announced as this node's address.
+    pub advertised: Option<SocketAddr>,
+}
+
+impl NamedAddresses {
+    /// `address` looks up one host.
+    pub fn find(
+        arguments: &NodeArguments,
+        address: impl Fn(&Host) -> Option<SocketAddr>,
+    ) -> NamedAddresses {
+        let introducers = &arguments.introducer;
+        NamedAddresses {
+            introducers: introducers.iter().filter_map(&address).collect(),
+            has_first: introducers.first().is_some_and(|it| address(it).is_some()),
+            advertised: arguments.advertise.as_ref().and_then(address),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Parser)]
+#[command(
+    name = "introducer",
+    about = "Tells new nodes who the members of the cluster are. It stores nothing that cannot be rebuilt.",
+    version
+)]
+pub struct IntroducerArguments {
+    /// Address to listen on, with the same port for TCP and UDP; port 0 takes a free one
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6000", value_parser = address)]
+    pub listen: SocketAddr,
+    #[command(flatten)]
+    pub key: KeyArgument,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct KeyArgument {
+    /// File of the cluster key. The introducer creates it; copy it to all other machines
+    /// [default: dlc/cluster.key in your configuration folder, or /etc/dlc/cluster.key]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub cluster_key: Option<PathBuf>,
+}
+
+impl KeyArgument {
+    /// The path that was given, or the default.
+    fn path(&self) -> Result<PathBuf, KeyError> {
+        if let Some(path) = &self.cluster_key {
+            return Ok(path.clone());
+        }
+        let own = user_folder("XDG_CONFIG_HOME", ".config");
+        let own = own.map(|folder| folder.join("dlc/cluster.key"));
+        let installed = Path::new("/etc/dlc/cluster.key");
+        match own {
+            Some(own) if own.exists() || !installed.exists() => Ok(own),
+            None if !installed.exists() => Err(KeyError::NoHome),
+            _ => Ok(installed.into()),
+        }
+    }
+
+    /// The keys, for `node` and `dlc`.
+    pub fn load(&self) -> Result<Keyring, KeyError> {
+        Keyring::load(&self.path()?)
+    }
+
+    /// The keys, for `introducer`, which creates a missing file.
+    pub fn load_or_create(&self) -> Result<Keyring, KeyError> {
+        let path = self.path()?;
+        if self.cluster_key.is_none()
+            && let Some(folder) = path.parent()
+        {
+            // If this fails, the file cannot be created either, and the error names it.
+            let _ = std::fs::create_dir_all(folder);
+        }
+        Keyring::load_or_create(&path)
+    }
+}
+
+fn node_name(text: &str) -> Result<NodeId, String> {
+    NodeId::new(text).map_err(|error| error.to_string())
+}
+
+/// Whether the GPU exists is checked later, by libtorch.
+fn device(text: &str) -> Result<String, String> {
+    let number = text.strip_prefix("cuda:").map(str::parse::<u16>);
+    match (text, number) {
+        ("auto" | "cpu", _) | (_, Some(Ok(_))) => Ok(text.into()),
+        _ => Err("use auto, cpu, or cuda:N with the number of a GPU".into()),
+    }
+}
+
+/// The option `--http`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HttpOption {
+    Off,
+    At(SocketAddr),
+}
+
+impl FromStr for HttpOption {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<HttpOption, String> {
+        match text {
+            "off" => Ok(HttpOption::Off),
+            _ => address(text).map(HttpOption::At),
+        }
+    }
+}
+
+/// Resolves `HOST:PORT`. Prefers IPv4.
+pub fn address(text: &str) -> Result<SocketAddr, String> {
+    let addresses = text
+        .to_socket_addrs()
+        .map_err(|error| format!("{error}: use HOST:PORT, as in 127.0.0.1:6000"))?;
+    addresses
+        .min_by_key(SocketAddr::is_ipv6)
+        .ok_or_else(|| "the host has no address: use HOST:PORT".into())
+}
+
+fn threads(text: &str) -> Result<usize, String> {
+    let threads = text.parse().ok().filter(|threads| *threads > 0);
+    threads.ok_or("use a whole number from 1 up".into())
+}
+
+fn hours(text: &str) -> Result<f64, String> {
+    let hours: f64 = text.parse().map_err(|_| "give a number of hours")?;
+    if (0.0..=1e5).contains(&hours) { Ok(hours) } else { Err("give 0 to 100000 hours".into()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::error::ErrorKind;
+
+    use super::*;
+
+    fn node(arguments: &[&str]) -> Result<NodeArguments, clap::Error> {
+        let own = ["node", "--name", "n1"];
+        NodeArguments::try_parse_from(own.iter().chain(arguments))
+    }
+
+    #[test]
+    fn the_defaults_are_those_of_the_interface() {
+        let arguments = node(&[]).expect("valid");
+        let listen = arguments.listen_address().expect("local");
+        assert_eq!(listen.to_string(), "127.0.0.1:0");
+        assert_eq!(arguments.introducer.len(), 1);
+        assert_eq!(arguments.data_directory(), Path::new("run/n1"));
+        assert_eq!(arguments.device, "auto");
+        assert!(!arguments.join);
+        let introducer = IntroducerArguments::try_parse_from(["introducer"]).expect("valid");
+        assert_eq!(introducer.listen.to_string(), "127.0.0.1:6000");
+    }
+
+    #[test]
+    fn a_node_that_others_cannot_reach_is_refused() {
+        let listen = |listen: &str, introducers: &str| {
+            let arguments =
+                node(&["--listen", listen, "--introducer", introducers]).expect("valid");
+            arguments.listen_address()
+        };
+        let error = listen("127.0.0.1:7000", "127.0.0.1:6000,10.0.0.1:6000").expect_err("refused");
+        assert_eq!(error.exit_code(), 2);
+        assert!(error.to_string().contains("leave out --listen"), "{error}");
+        for (own, introducer) in [
+            ("127.0.0.1:7000", "127.0.0.1:6000"),
+            ("10.0.0.2:7000", "10.0.0.1:6000"),
+            ("0.0.0.0:7000", "10.0.0.1:6000"),
+            ("127.0.0.1:7000", "localhost:6000"),
+        ] {
+            assert_eq!(listen(own, introducer).expect("valid").to_string(), own);
+        }
+    }
+
+    #[test]
+    fn the_host_name_is_the_default_name() {
+        let arguments = NodeArguments::try_parse_from(["node"]).expect("valid");
+        assert_eq!(arguments.node_name(), host_name());
+        let folder = Path::new("run").join(host_name().as_str());
+        assert_eq!(arguments.data_directory(), folder);
+    }
+
+    #[test]
+    fn only_a_node_without_a_name_and_a_directory_has_alternatives() {
+        let candidates = |arguments: &[&str]| NodeArguments::parse_from(arguments).candidates();
+        let (name, path) = &candidates(&["node"])[1];
+        assert_eq!(name.as_str(), format!("{}-2", host_name()));
+        assert_eq!(*path, Path::new("run").join(name.as_str()));
+        assert_eq!(candidates(&["node", "--name", "n1"]).len(), 1);
+        assert_eq!(candidates(&["node", "--data-dir", "x"]).len(), 1);
+    }
+
+    #[test]
+    fn arguments_replace_the_defaults() {
+        let arguments = node(&[
+            "--introducer",
+            "127.0.0.1:1,[::1]:2",
+            "--device",
+            "cuda:3",
+            "--data-dir",
+            "x/y",
+            "--threads",
+            "2",
+            "--join",
+        ])
+        .expect("valid");
+        let introducers = arguments.introducer.iter().map(Host::literal);
+        assert_eq!(introducers.flatten().count(), 2);
+        assert_eq!(arguments.device, "cuda:3");
+        assert_eq!(arguments.data_directory(), Path::new("x/y"));
+        assert_eq!(arguments.threads, Some(2));
+        assert!(arguments.join);
+    }
+
+    #[test]
+    fn a_host_with_both_kinds_of_address_is_used_by_ipv4() {
+        // Where `localhost` is `::1` too, that address may come first.
+        let addr = address("localhost:7000").expect("known everywhere");
+        assert_eq!(addr.to_string(), "127.0.0.1:7000");
+    }
+
+    #[test]
+    fn wrong_arguments_are_usage_errors() {
+        for wrong in [
+            &["--nmae", "x"][..],
+            &["surplus"],
+            &["--listen", "127.0.0.1"],
+            &["--listen", "127.0.0.1:99999"],
+            &["--introducer", "127.0.0.1"],
+            &["--introducer", ":6000"],
+            &["--introducer", "127.0.0.1:1,127.0.0.1:99999"],
+            &["--device", "gpu"],
+            &["--threads", "0"],
+            &["--threads", "-1"],
+            &["--http", "on"],
+        ] {
+            let error = node(wrong).expect_err("refused");
+            assert_eq!(error.exit_code(), 2, "{wrong:?}: {error}");
+        }
+        let error = NodeArguments::try_parse_from(["node", "--name", "a b"]).expect_err("refused");
+        assert_eq!(error.kind(), ErrorKind::ValueValidation);
+    }
+}

@@ -1,0 +1,101 @@
+//! Thread `link`: finds out whether this machine is behind a slow link (P17).
+//!
+//! A slow transfer does not tell which end is to blame, and a node that gets no files cannot notice that its link is fast again. So a
+//! node measures: it has several other machines send bytes at once. It does that only while transfers last, or while it is slow.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError};
+use dlc_node::io::NodeEvent;
+use dlc_protocol::client::{NodeRequest, Reply};
+use dlc_protocol::peer::{BlobRequest, Purpose};
+use dlc_protocol::types::Time;
+use dlc_protocol::{Frame, WireError, read_frame, send_message, write_chunk};
+use dlc_transport::dial;
+use dlc_transport::secure::Channel;
+
+use crate::Shared;
+use crate::node_request::{CoreRequest, ask};
+use crate::node_service::NodeService;
+
+/// A link is slow if so many bytes do not arrive in this time.
+const SAMPLE_BYTES: usize = 512 << 10;
+const SAMPLE_TIME: Duration = Duration::from_millis(500);
+const SAMPLE_CHUNK: usize = 16 << 10;
+const SENDERS_MAX: usize = 3;
+/// The queue in front of a slow link delays each packet by seconds.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Transfers last if the disk waits for bytes twice in a row, this far apart.
+const WATCH_PERIOD: Duration = Duration::from_millis(250);
+/// The shortest time between two measurements.
+const PAUSE: Duration = Duration::from_secs(10);
+
+pub(crate) fn run(service: &NodeService, stop: &Receiver<()>) -> Result<(), String> {
+    let (mut is_slow, mut is_busy, mut due) = (false, false, Time(0));
+    let (blobs, clock) = (&service.blobs, service.shared.clock);
+    while stop.recv_timeout(WATCH_PERIOD) == Err(RecvTimeoutError::Timeout) {
+        let was_busy = std::mem::replace(&mut is_busy, blobs.awaits_bytes());
+        if clock.now() < due || !(is_slow || was_busy && is_busy) {
+            continue;
+        }
+        let (began, written) = (clock.now(), blobs.written());
+        due = began + if is_slow { 3 * PAUSE } else { PAUSE };
+        let Some(sampled) = measure(service) else { continue };
+        // Files share the link with the samples. A slow node does not count them, because they may come from its own machine.
+        let share = SAMPLE_TIME.div_duration_f64(clock.now().since(began).max(SAMPLE_TIME));
+        let files = if is_slow { 0.0 } else { (blobs.written() - written) as f64 * share };
+        if is_slow != (sampled + (files as usize) < SAMPLE_BYTES) {
+            is_slow = !is_slow;
+            // It fails if the process stops.
+            let _ = service.messages.send(NodeEvent::SlowLink(is_slow));
+            if is_slow {
+                // Their senders go on with the next nodes.
+                service.uploads.end_all();
+            }
+        }
+    }
+    Ok(())
+}
+
+/// How many bytes other machines send in [`SAMPLE_TIME`], together. `None` if none of them answers.
+fn measure(service: &NodeService) -> Option<usize> {
+    let request = NodeRequest::Members.into();
+    let request = |reply| CoreRequest::Request { request, reply };
+    let Reply::Members(mut members) = ask(&service.core_requests, request)? else {
+        return None;
+    };
+    let own = service.shared.announced.read().ip();
+    members.retain(|it| it.reachable && it.addr.ip() != own && !it.addr.ip().is_loopback());
+    members.sort_by_key(|it| it.slow);
+    std::thread::scope(|scope| {
+        let start = |addr| {
+            std::thread::Builder::new().spawn_scoped(scope, move || receive(addr, &service.shared))
+        };
+        let threads =
+            Vec::from_iter(members.iter().take(SENDERS_MAX).flat_map(|it| start(it.addr)));
+        threads.into_iter().filter_map(|it| it.join().ok()?.ok()).reduce(|a, b| a + b)
+    })
+}
+
+fn receive(from: SocketAddr, shared: &Shared) -> Result<usize, WireError> {
+    let mut channel = dial(from, Purpose::Blobs, &shared.keyring, CONNECT_TIMEOUT, SAMPLE_TIME)?;
+    send_message(&mut channel, &BlobRequest::Sample)?;
+    let (end, mut bytes) = (shared.clock.now() + SAMPLE_TIME, 0);
+    while bytes < SAMPLE_BYTES && shared.clock.now() < end {
+        match read_frame(&mut channel) {
+            Ok(Frame::Chunk(chunk)) => bytes += chunk.len(),
+            Err(error) if shared.clock.now() < end => return Err(error),
+            _ => break,
+        }
+    }
+    Ok(bytes)
+}
+
+/// The answer to [`BlobRequest::Sample`].
+pub(crate) fn send_sample(channel: &mut Channel) -> Result<(), WireError> {
+    for _ in 0..SAMPLE_BYTES / SAMPLE_CHUNK {
+        write_chunk(channel, &[0; SAMPLE_CHUNK])?;
+    }
+    Ok(std::io::Write::flush(channel)?)
+}

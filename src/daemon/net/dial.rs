@@ -1,0 +1,92 @@
+//! Threads `dial-N`: make membership's requests over TCP, and report the replies to `ping`.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crossbeam_channel::Receiver;
+use dlc_membership::ExchangeError;
+use dlc_protocol::membership::{MembershipReply, MembershipRequest, WaitReason};
+use dlc_protocol::peer::Purpose;
+use dlc_protocol::types::Time;
+use dlc_protocol::{DATAGRAM_MAX, WireError, read_message, send_message};
+use dlc_transport::secure::{Keyring, Opened, Sessions};
+use dlc_transport::{datagrams_to, dial};
+
+use crate::membership::ping::{Exchange, PingCommand, PingHandle};
+use crate::random;
+
+/// Number of threads: this many hosts may be unreachable at once before they delay other requests.
+pub(crate) const DIALLERS: usize = 4;
+/// Capacity of the channel to the threads.
+pub(crate) const EXCHANGES_MAX: usize = 64;
+// The timeouts for a connection and its reply together are shorter than the core's own timeout.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(1000);
+/// How often a new node gets a datagram, and how long it has to answer each.
+const DATAGRAMS: u64 = 3;
+const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(200);
+/// The exchange has expired in the core by then.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) fn run(
+    exchanges: Receiver<Exchange>,
+    ping: PingHandle,
+    keyring: &Keyring,
+) -> Result<(), String> {
+    for Exchange { id, to, request } in exchanges {
+        let result = exchange(to, &request, keyring);
+        ping.send(PingCommand::Exchanged { id, result }, REPORT_TIMEOUT);
+    }
+    Ok(())
+}
+
+pub(crate) fn exchange(
+    to: SocketAddr,
+    request: &MembershipRequest,
+    keyring: &Keyring,
+) -> Result<MembershipReply, ExchangeError> {
+    let ask = || -> Result<MembershipReply, WireError> {
+        let purpose = Purpose::Membership;
+        let mut channel = dial(to, purpose, keyring, CONNECT_TIMEOUT, REPLY_TIMEOUT)?;
+        send_message(&mut channel, request)?;
+        read_message(&mut channel)
+    };
+    match (ask(), request) {
+        (Ok(MembershipReply::Present { digest, .. }), MembershipRequest::Probe { is_new, .. }) => {
+            let gets_datagrams = !is_new || gets_datagrams(to, keyring);
+            Ok(MembershipReply::Present { digest, gets_datagrams })
+        }
+        (Err(WireError::KeyRefused(key)), MembershipRequest::Join(_)) => {
+            let key = key.display().to_string();
+            Ok(MembershipReply::Wait(WaitReason::OtherKey(key)))
+        }
+        (Err(WireError::Io(error)), _) => Err(match error.kind() {
+            io::ErrorKind::ConnectionRefused => ExchangeError::Refused,
+            io::ErrorKind::TimedOut => ExchangeError::TimedOut,
+            _ => ExchangeError::Unreachable,
+        }),
+        (reply, _) => reply.map_err(|_| ExchangeError::Unreachable),
+    }
+}
+
+/// Whether the process at `to` gets datagrams that it has not asked for. They come from a new port, because a firewall lets
+/// those pass that look like answers.
+fn gets_datagrams(to: SocketAddr, keyring: &Keyring) -> bool {
+    let (Ok(number), Ok(socket)) = (random(), datagrams_to(to)) else {
+        return false;
+    };
+    let mut sessions = Sessions::new(keyring.clone(), number);
+    let mut ask = |attempt: u64| -> io::Result<bool> {
+        socket.set_read_timeout(Some(DATAGRAM_TIMEOUT))?;
+        let now = Time(0) + DATAGRAM_TIMEOUT * attempt as u32;
+        sessions.send(now, to, Vec::new());
+        while let Some((_, question)) = sessions.poll_output() {
+            socket.send(&question)?;
+        }
+        let mut answer = [0; DATAGRAM_MAX];
+        let length = socket.recv(&mut answer)?;
+        Ok(sessions.open(now, to, &answer[..length]) == Opened::Nothing)
+    };
+    (0..DATAGRAMS).any(|attempt| ask(attempt).unwrap_or(false))
+}

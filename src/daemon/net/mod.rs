@@ -1,0 +1,10 @@
+//! The daemon's TCP side: accepting connections, links to peers, DNS and address discovery.
+
+pub(crate) mod address;
+pub(crate) mod bandwidth;
+pub(crate) mod connections;
+pub(crate) mod dial;
+pub(crate) mod dns;
+pub(crate) mod handshakes;
+pub(crate) mod peers;
+pub(crate) mod wake;

@@ -1,0 +1,227 @@
+//! Threads `peer-N`: each keeps a TCP connection to one other member, and sends messages on it.
+//!
+//! If the member is down or slow, messages are lost instead of queued: the cores repeat what
+//! matters. When a connection breaks, membership hears of it at once, before a ping is missed. When none can be opened
+//! for some time, the node's core hears of that.
+
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
+use dlc_node::io::NodeEvent;
+use dlc_protocol::peer::{PeerMessage, Purpose};
+use dlc_protocol::types::{ClusterId, Server};
+use dlc_protocol::{WireError, write_message};
+use dlc_transport::dial;
+use dlc_transport::secure::Channel;
+
+use super::wake::Waker;
+use crate::Shared;
+use crate::counters::{add, count};
+use crate::membership::ping::{PingCommand, PingHandle};
+
+/// Capacity of the channel to each thread.
+pub(crate) const MESSAGES_MAX: usize = 256;
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const WAIT_MAX: Duration = Duration::from_secs(1);
+/// A member to which no connection can be opened for this long cannot be reached. By then membership has removed a
+/// member that has died.
+const UNREACHABLE: Duration = Duration::from_secs(4);
+
+/// Sends messages to one member. Dropping it ends the thread.
+pub(crate) struct PeerHandle {
+    pub(crate) addr: SocketAddr,
+    /// `None` only while this is being dropped.
+    queue: Option<Sender<PeerMessage>>,
+    waker: Waker,
+}
+
+impl PeerHandle {
+    /// Starts the thread for the member `to` at `addr`.
+    pub(crate) fn start(
+        number: u64,
+        to: Server,
+        addr: SocketAddr,
+        cluster: ClusterId,
+        (ping, node): (PingHandle, Sender<NodeEvent>),
+        shared: &Arc<Shared>,
+    ) -> Result<PeerHandle, String> {
+        let (queue, messages) = bounded(MESSAGES_MAX);
+        let waker = Waker::new()?;
+        let thread = PeerThread {
+            to,
+            addr,
+            cluster,
+            messages,
+            waker: waker.clone(),
+            ping,
+            node,
+            shared: shared.clone(),
+        };
+        // Linux allows 15 characters for the name of a thread.
+        let name = format!("peer-{}", number % 100_000);
+        shared.supervisor.spawn_temporary(&name, move || thread.run())?;
+        Ok(PeerHandle { addr, queue: Some(queue), waker })
+    }
+
+    /// Drops the message if the queue is full.
+    pub(crate) fn send(&self, message: PeerMessage, shared: &Shared) {
+        let queue = self.queue.as_ref().expect("set until dropped");
+        if queue.try_send(message).is_err() {
+            count(&shared.counters.messages_lost);
+        }
+        self.waker.wake();
+    }
+}
+
+impl Drop for PeerHandle {
+    fn drop(&mut self) {
+        self.queue = None;
+        self.waker.wake();
+    }
+}
+
+struct PeerThread {
+    to: Server,
+    addr: SocketAddr,
+    cluster: ClusterId,
+    messages: Receiver<PeerMessage>,
+    waker: Waker,
+    ping: PingHandle,
+    node: Sender<NodeEvent>,
+    shared: Arc<Shared>,
+}
+
+/// Why a connection ended.
+enum ConnectionEnd {
+    /// This node dropped the [`PeerHandle`]: the member has gone or moved.
+    HandleDropped,
+    /// The connection broke, or the other side closed it.
+    Closed,
+}
+
+impl PeerThread {
+    fn run(self) -> Result<(), String> {
+        let mut backoff = BACKOFF_MIN;
+        // When the first attempt of the present ones has failed.
+        let mut failing = None;
+        loop {
+            match self.connect() {
+                Ok(mut channel) => {
+                    failing = None;
+                    self.report_connection(true);
+                    let since = self.shared.clock.now();
+                    match self.send_messages(&mut channel) {
+                        ConnectionEnd::HandleDropped => return Ok(()),
+                        ConnectionEnd::Closed => {
+                            log::debug!("connection to {} at {} closed", self.to.node, self.addr);
+                            self.report_closed();
+                        }
+                    }
+                    if self.shared.clock.now().since(since) > BACKOFF_MAX {
+                        backoff = BACKOFF_MIN;
+                    }
+                }
+                Err(error) => {
+                    log::debug!("cannot connect to {}: {error}", self.to.node);
+                    let now = self.shared.clock.now();
+                    if *failing.get_or_insert(now) + UNREACHABLE <= now {
+                        self.report_connection(false);
+                    }
+                    // The process may have died before this node was connected to it.
+                    if let WireError::Io(error) = error
+                        && error.kind() == io::ErrorKind::ConnectionRefused
+                    {
+                        self.report_closed();
+                    }
+                }
+            }
+            if self.drop_messages(backoff) {
+                return Ok(());
+            }
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    /// Tells the node's core whether the member can be reached.
+    fn report_connection(&self, is_reachable: bool) {
+        let to = self.to.clone();
+        // The node ends before this thread.
+        let _ = self.node.send(NodeEvent::Connection { to, is_reachable });
+    }
+
+    /// Tells membership that the member's process may be dead.
+    fn report_closed(&self) {
+        let closed = PingCommand::ConnectionClosed(self.to.node.clone());
+        self.ping.send_hint(closed);
+    }
+
+    fn connect(&self) -> Result<Channel, WireError> {
+        let purpose = Purpose::Peer {
+            cluster: self.cluster,
+            from: self.shared.me.clone(),
+            to: self.to.clone(),
+        };
+        let keyring = &self.shared.keyring;
+        dial(self.addr, purpose, keyring, CONNECT_TIMEOUT, WRITE_TIMEOUT)
+    }
+
+    fn send_messages(&self, channel: &mut Channel) -> ConnectionEnd {
+        loop {
+            if !self.shared.keyring.has(channel.key()) {
+                return ConnectionEnd::Closed;
+            }
+            let mut sent = 0;
+            loop {
+                match self.messages.try_recv() {
+                    Ok(message) => {
+                        if let Err(error) = write_message(channel, &message) {
+                            count(&self.shared.counters.messages_lost);
+                            match error {
+                                WireError::TooLarge(..) => {
+                                    log::error!("message to {} dropped: {error}", self.to.node);
+                                }
+                                _ => return ConnectionEnd::Closed,
+                            }
+                        }
+                        sent += 1;
+                    }
+                    Err(TryRecvError::Empty) => break,
+                    Err(TryRecvError::Disconnected) => return ConnectionEnd::HandleDropped,
+                }
+            }
+            if sent > 0 {
+                add(&self.shared.counters.messages_sent, sent);
+                if channel.flush().is_err() {
+                    return ConnectionEnd::Closed;
+                }
+            }
+            // The other side never writes, so a readable connection is a closed one.
+            match self.waker.wait(channel.as_fd(), WAIT_MAX) {
+                Ok(false) => {}
+                Ok(true) | Err(_) => return ConnectionEnd::Closed,
+            }
+        }
+    }
+
+    /// Drops all messages for `span`. Returns whether the [`PeerHandle`] was dropped.
+    fn drop_messages(&self, span: Duration) -> bool {
+        let until = self.shared.clock.now() + span;
+        loop {
+            let left = until.since(self.shared.clock.now());
+            match self.messages.recv_timeout(left) {
+                Ok(_) => count(&self.shared.counters.messages_lost),
+                Err(error) => return error.is_disconnected(),
+            }
+            if left.is_zero() {
+                return false;
+            }
+        }
+    }
+}

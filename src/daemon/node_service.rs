@@ -1,0 +1,528 @@
+//! Threads `connection-N` of a node: each serves one TCP connection of another process.
+//!
+//! A connection carries messages of another member, one membership request, the commands of a
+//! client, or file bytes. An upload is answered only when its bytes are synced to disk and the core
+//! knows of them. These threads connect to other nodes only to pass on the files of an upload, and for clients that reach no other node.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::thread::Builder;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use dlc_node::io::NodeEvent;
+use dlc_protocol::client::{
+    ConnectionRequest, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request,
+    SURVEY_FOLDERS, TEXTS_MAX, UploadRequest, Verified,
+};
+use dlc_protocol::membership::{MembershipReply, MembershipRequest};
+use dlc_protocol::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMessage, Purpose};
+use dlc_protocol::scheduler::TEXT_MAX;
+use dlc_protocol::types::{BlobId, Server};
+use dlc_protocol::{
+    CHUNK_MAX, Frame, WireError, decode, read_frame, read_message, send_message, write_chunk,
+    write_message,
+};
+use dlc_transport::push::{News, push};
+use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
+
+use crate::counters::{add, count};
+use crate::membership::ping::{PingCommand, PingHandle};
+use crate::net::bandwidth;
+use crate::net::connections::{CONNECTIONS_MAX, Connection, Service};
+use crate::node_request::{CoreRequest, ask};
+use crate::storage::disk::{BlobBatch, Blobs, DiskError};
+use crate::storage::incoming::{Incoming, StoreError, Uploads};
+use crate::storage::scrub::CopyChecker;
+use crate::worker::local_models::LocalModels;
+use crate::{Shared, audit, outside};
+
+/// Connections that only other members may use, so that clients cannot keep them out.
+const MEMBER_CONNECTIONS: usize = 64;
+/// Nodes that one request can name.
+const TARGETS_MAX: usize = 8;
+/// How often the sender of an upload hears that other nodes have not answered.
+const WAITING_PERIOD: Duration = Duration::from_millis(250);
+/// How long a connection waits for room in a channel.
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often `fsck` gets the progress of its check.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a connection that waits for the core checks whether its client has gone.
+const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What all connections of a node share.
+pub(crate) struct NodeService {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) ping: PingHandle,
+    pub(crate) messages: Sender<NodeEvent>,
+    pub(crate) core_requests: Sender<CoreRequest>,
+    pub(crate) blobs: Arc<Blobs>,
+    pub(crate) uploads: Uploads,
+    pub(crate) copies: CopyChecker,
+    pub(crate) models: LocalModels,
+}
+
+impl Service for NodeService {
+    fn serve(&self, connection: &mut Connection, purpose: Purpose) -> Result<(), WireError> {
+        let crowded = connection.number >= CONNECTIONS_MAX - MEMBER_CONNECTIONS;
+        match purpose {
+            Purpose::Peer { cluster, from, to } => {
+                let own = *self.shared.cluster.read();
+                if own != Some(cluster) || to != self.shared.me {
+                    count(&self.shared.counters.peers_refused);
+                    log::debug!(
+                        "connection of {from:?} refused: it is for {to:?} in cluster {cluster:?}"
+                    );
+                    return Ok(());
+                }
+                self.serve_peer(connection, from)
+            }
+            Purpose::Membership => match ask_membership(connection, &self.ping)? {
+                Some(reply) => answer(connection, &reply),
+                None => Ok(()),
+            },
+            Purpose::Client if crowded => {
+                count(&self.shared.counters.requests_refused);
+                answer(connection, &Reply::Refused(Refusal::Busy))
+            }
+            Purpose::Client => self.serve_client(connection),
+            Purpose::Blobs | Purpose::Relay(_) if crowded => {
+                count(&self.shared.counters.requests_refused);
+                Ok(())
+            }
+            Purpose::Blobs => self.serve_blobs(connection),
+            Purpose::Relay(addr) => self.relay(connection, addr),
+        }
+    }
+}
+
+pub(crate) fn answer<T: serde::Serialize>(
+    connection: &mut Connection,
+    reply: &T,
+) -> Result<(), WireError> {
+    send_message(&mut connection.channel, reply)
+}
+
+/// Passes a request to the membership core. `None` if the core has no reply in time.
+pub(crate) fn ask_membership(
+    connection: &mut Connection,
+    ping: &PingHandle,
+) -> Result<Option<MembershipReply>, WireError> {
+    let request: MembershipRequest = read_message(&mut connection.channel)?;
+    let is_local = connection.is_local();
+    Ok(ping.ask(|reply| PingCommand::Request { request, is_local, reply }))
+}
+
+impl NodeService {
+    fn serve_peer(&self, connection: &mut Connection, from: Server) -> Result<(), WireError> {
+        while connection.channel.wait(None)? {
+            let message: PeerMessage = match read_frame(&mut connection.channel)? {
+                Frame::Message(bytes) => match decode(&bytes) {
+                    Ok(PeerMessage::Audit(entry)) => {
+                        self.shared.history.add(entry.at, &entry.node, &entry);
+                        continue;
+                    }
+                    Ok(message) => message,
+                    // The frame was read to its end, so the next one can still be read.
+                    Err(error) => {
+                        count(&self.shared.counters.messages_bad);
+                        log::warn!("message from {} dropped: {error}", from.node);
+                        continue;
+                    }
+                },
+                Frame::Chunk(_) => {
+                    count(&self.shared.counters.messages_bad);
+                    continue;
+                }
+            };
+            let from = from.clone();
+            let mut input = NodeEvent::Message { from, message };
+            while let Err(error) = self.messages.send_timeout(input, SEND_TIMEOUT) {
+                if self.shared.supervisor.is_stopping() || error.is_disconnected() {
+                    return Ok(());
+                }
+                input = error.into_inner();
+            }
+        }
+        Ok(())
+    }
+
+    /// Serves a client until its connection ends. Then aborts the uploads that the client began and
+    /// did not finish, because no other client can commit them.
+    fn serve_client(&self, connection: &mut Connection) -> Result<(), WireError> {
+        let mut begun = BTreeSet::new();
+        let served = self.serve_requests(connection, &mut begun);
+        let begun: Vec<BlobId> = begun.into_iter().collect();
+        for blobs in begun.chunks(PUT_FILES_MAX) {
+            let request = UploadRequest::PutAbort(blobs.to_vec()).into();
+            // Best effort: nobody waits for the reply. A commit in progress is not aborted.
+            let (reply, _) = bounded(1);
+            let _ = self
+                .core_requests
+                .send_timeout(CoreRequest::Request { request, reply }, SEND_TIMEOUT);
+        }
+        served
+    }
+
+    fn serve_requests(
+        &self,
+        connection: &mut Connection,
+        begun: &mut BTreeSet<BlobId>,
+    ) -> Result<(), WireError> {
+        let mut was_told_to_leave = false;
+        while connection.channel.wait(None)? {
+            let request: Request = read_message(&mut connection.channel)?;
+            // A client repeats `leave` until the node has left.
+            let is_leave = matches!(request, Request::Node(NodeRequest::Leave));
+            if !(is_leave && std::mem::replace(&mut was_told_to_leave, true)) {
+                self.note(connection.from, &request);
+            }
+            let ended = request.ended_uploads();
+            let Some(reply) = self.reply(Some(connection), request)? else {
+                return Ok(());
+            };
+            match &reply {
+                Reply::Placements(placements) => begun.extend(placements.iter().map(|it| it.blob)),
+                Reply::Located(_) | Reply::Submitted(_) | Reply::Done => {
+                    begun.retain(|blob| !ended.contains(blob));
+                }
+                _ => {}
+            }
+            answer(connection, &reply)?;
+        }
+        Ok(())
+    }
+
+    /// Answers a client in this process.
+    pub(crate) fn handle(&self, request: Request) -> Reply {
+        self.note(*self.shared.announced.read(), &request);
+        let reply = self.reply(None, request).ok().flatten();
+        reply.unwrap_or(Reply::Refused(Refusal::Stopping))
+    }
+
+    /// Remembers the request of `client`, and tells the other members, if they may want to know.
+    fn note(&self, client: SocketAddr, request: &Request) {
+        if let Some(request) = audit::noteworthy(request) {
+            let (at, node) = (self.shared.clock.wall(), self.shared.me.node.clone());
+            let entry = AuditEntry { at, client, node, request };
+            self.shared.history.add(at, &entry.node, &entry);
+            // Best effort: this node remembers it too.
+            let _ = self.core_requests.try_send(CoreRequest::Audit(entry));
+        }
+    }
+
+    /// `None` if the client closes its connection first.
+    fn reply(
+        &self,
+        connection: Option<&mut Connection>,
+        request: Request,
+    ) -> Result<Option<Reply>, WireError> {
+        let Request::Connection(request) = request else {
+            return Ok(self.ask_core(connection.as_deref(), request));
+        };
+        Ok(Some(match request {
+            ConnectionRequest::Stats => self.stats(),
+            ConnectionRequest::Why(name) => {
+                Reply::Events(self.shared.history.lines(name.as_deref()))
+            }
+            ConnectionRequest::LocalModels => self.models.list(),
+            ConnectionRequest::Page(wish) => {
+                let page = self.shared.page.get();
+                let page = page.ok_or("this node has no web server: start it without --http off");
+                let to = outside(self.shared.announced.read().ip());
+                let addresses = page.map_err(Into::into).and_then(|page| page(wish, to));
+                addresses.map_or_else(|why| Reply::Refused(Refusal::Failed(why)), Reply::Page)
+            }
+            ConnectionRequest::Survey(folder) => self.survey(folder),
+            ConnectionRequest::Verify => self.verify(connection)?,
+            ConnectionRequest::ReadLocalModel { file, offset } => self.models.read(&file, offset),
+            ConnectionRequest::Encode(texts) => self.encode(&texts),
+        }))
+    }
+
+    fn encode(&self, texts: &[String]) -> Reply {
+        let is_short = |text: &String| text.len() <= TEXT_MAX;
+        let encoded = match self.shared.encoder.get() {
+            Some(encode) if texts.len() <= TEXTS_MAX && texts.iter().all(is_short) => encode(texts),
+            Some(_) => Err("these texts are too long".into()),
+            None => Err("this node cannot read texts: use another node".into()),
+        };
+        encoded.map_or_else(|why| Reply::Refused(Refusal::Failed(why)), Reply::Encoded)
+    }
+
+    fn stats(&self) -> Reply {
+        let mut all = self.shared.counters.snapshot();
+        if let Some(stats) = self.ping.ask(|reply| PingCommand::Stats { reply }) {
+            let named = stats.into_iter().map(|(name, value)| (name.into(), value));
+            all.extend(named);
+        }
+        Reply::Stats(all)
+    }
+
+    fn survey(&self, folder: u8) -> Reply {
+        Reply::Survey(self.shared.me.clone(), self.blobs.survey(folder))
+    }
+
+    /// Checks all copies on this disk, and sends the client the progress.
+    fn verify(&self, mut connection: Option<&mut Connection>) -> Result<Reply, WireError> {
+        let mut verified = Verified::default();
+        let clock = self.shared.clock;
+        let mut last_progress = clock.now();
+        for folder in 0..SURVEY_FOLDERS {
+            let Some(held) = self.copies.folder_copies(folder as u8) else {
+                return Ok(Reply::Refused(Refusal::Busy));
+            };
+            verified.orphaned += held.orphaned;
+            for (blob, bytes) in held.copies {
+                // `check` tells the core if the copy is lost.
+                let _ = self.copies.check(blob, |_| {
+                    self.shared.fail_if_stopping()?;
+                    if let Some(connection) = &mut connection
+                        && last_progress + PROGRESS_INTERVAL <= clock.now()
+                    {
+                        last_progress = clock.now();
+                        answer(connection, &Reply::Verifying(folder.into()))?;
+                    }
+                    Ok::<(), WireError>(())
+                })?;
+                verified.copies += 1;
+                verified.bytes += bytes;
+            }
+        }
+        let Some(held) = self.copies.folder_copies(0) else {
+            return Ok(Reply::Refused(Refusal::Busy));
+        };
+        verified.lost = held.lost;
+        Ok(Reply::Verified(verified))
+    }
+
+    /// Waits for the core's reply. Returns `None` if the client closes its connection first.
+    fn ask_core(&self, connection: Option<&Connection>, request: Request) -> Option<Reply> {
+        let (reply, replies) = bounded(1);
+        let request = CoreRequest::Request { request, reply };
+        if let Err(error) = self.core_requests.send_timeout(request, SEND_TIMEOUT) {
+            count(&self.shared.counters.requests_refused);
+            let refusal = if error.is_timeout() { Refusal::Busy } else { Refusal::Stopping };
+            return Some(Reply::Refused(refusal));
+        }
+        loop {
+            match replies.recv_timeout(CLIENT_CHECK_INTERVAL) {
+                Ok(reply) => return Some(reply),
+                Err(RecvTimeoutError::Disconnected) => {
+                    return Some(Reply::Refused(Refusal::Stopping));
+                }
+                // While the process stops, it has ended the reading side itself, and the reply may
+                // still come.
+                Err(RecvTimeoutError::Timeout) => {
+                    if !self.shared.supervisor.is_stopping()
+                        && connection.is_some_and(|it| it.channel.is_closed())
+                    {
+                        return None;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Connects a client to another member.
+    fn relay(&self, connection: &mut Connection, addr: SocketAddr) -> Result<(), WireError> {
+        let members = self.ask_core(Some(connection), NodeRequest::Members.into());
+        let is_member = |members: &[MemberInfo]| members.iter().any(|it| it.addr == addr);
+        if !matches!(&members, Some(Reply::Members(members)) if is_member(members)) {
+            return Ok(());
+        }
+        let other = connect(addr, CONNECT_TIMEOUT)?;
+        log::info!("connecting {} to {addr}", connection.from);
+        answer(connection, &())?;
+        let own = connection.channel.stream().clone();
+        own.set_read_timeout(None)?;
+        // What the two sides say is encrypted. The client ends it, or the other node does.
+        let pass = |mut from: &TcpStream, mut to: &TcpStream, end| {
+            let _ = std::io::copy(&mut from, &mut to);
+            let _ = to.shutdown(end);
+        };
+        std::thread::scope(|scope| {
+            let forth = || pass(&own, &other, Shutdown::Both);
+            Builder::new().spawn_scoped(scope, forth)?;
+            pass(&other, &own, Shutdown::Write);
+            Ok(())
+        })
+    }
+
+    fn serve_blobs(&self, connection: &mut Connection) -> Result<(), WireError> {
+        while connection.channel.wait(None)? {
+            match read_message(&mut connection.channel)? {
+                BlobRequest::Store { blobs, next, copies } => {
+                    return self.store(connection, &blobs, (&next, copies.into()));
+                }
+                BlobRequest::Read(blobs) if blobs.len() <= PUT_FILES_MAX => {
+                    for blob in blobs {
+                        self.send(connection, blob)?;
+                    }
+                    connection.channel.flush()?;
+                }
+                BlobRequest::Check(blobs) if blobs.len() <= PUT_FILES_MAX => self.check(&blobs)?,
+                // A slow reader ends the connection early.
+                BlobRequest::Sample => {
+                    return bandwidth::send_sample(&mut connection.channel).or(Ok(()));
+                }
+                BlobRequest::Read(_) | BlobRequest::Check(_) => {
+                    return Err(too_many_files());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks copies after another process got other bytes than it expected.
+    fn check(&self, blobs: &[BlobId]) -> Result<(), WireError> {
+        for blob in blobs {
+            // `check` tells the core if the copy is lost.
+            let _ = self.copies.check(*blob, |_| self.shared.fail_if_stopping())?;
+        }
+        Ok(())
+    }
+
+    /// Writes an upload to disk, and has `copies` of the `next` nodes do the same. The sender hears from each of them.
+    fn store(
+        &self,
+        connection: &mut Connection,
+        headers: &[BlobHeader],
+        (next, copies): (&[SocketAddr], usize),
+    ) -> Result<(), WireError> {
+        let mut sizes = headers.iter().map(|header| header.bytes);
+        let total = sizes.try_fold(0u64, u64::checked_add);
+        if total.is_none() || headers.len() > PUT_FILES_MAX || next.len() > TARGETS_MAX {
+            return Err(too_many_files());
+        }
+        let incoming = Incoming::new(&self.blobs, headers);
+        let (answers, answered) = bounded(TARGETS_MAX + 1);
+        std::thread::scope(|scope| {
+            let end = incoming.end_later();
+            let begin = |name: &str| Builder::new().name(name.into());
+            if copies > 0 {
+                let (answers, incoming) = (answers.clone(), &incoming);
+                let pass_on = move || self.pass_on(incoming, headers, (next, copies), &answers);
+                begin("pass-on").spawn_scoped(scope, pass_on)?;
+            }
+            let stream = connection.channel.stream().clone();
+            let turn = self.uploads.begin(headers, stream);
+            let stored = incoming.store(&mut connection.channel);
+            drop(turn);
+            match stored {
+                Err(StoreError::Wire(error)) => return Err(error),
+                Err(error) => {
+                    drop(end);
+                    return self.refuse(connection, &error.to_string());
+                }
+                Ok(batch) => {
+                    let sync = move || {
+                        let stored = self.sync(batch, headers);
+                        let _ = answers.send(BlobReply::Stored(0, stored));
+                    };
+                    begin("sync").spawn_scoped(scope, sync)?;
+                }
+            }
+            answer_all(connection, &answered)
+        })
+    }
+
+    /// Has `copies` of the `next` nodes store what arrives, and tells their answers.
+    fn pass_on(
+        &self,
+        incoming: &Incoming,
+        headers: &[BlobHeader],
+        targets: (&[SocketAddr], usize),
+        answers: &Sender<BlobReply>,
+    ) {
+        let mut tell = |news| {
+            if let News::Answer(place, result) = news {
+                let _ = answers.send(BlobReply::Stored(place as u8 + 1, result));
+            }
+            !incoming.has_ended()
+        };
+        let dialer = Dialer::new(self.shared.keyring.clone(), None);
+        // It ends early only if the blobs do not all arrive. Then the sender asks the others itself.
+        let _ = push(&dialer, headers, targets, incoming, &mut tell);
+    }
+
+    /// Makes the blobs durable, and tells the core of them. Otherwise it would delete them.
+    fn sync(&self, batch: BlobBatch, headers: &[BlobHeader]) -> Result<(), String> {
+        if let Err(error) = batch.finish() {
+            count(&self.shared.counters.uploads_refused);
+            log::error!("an upload failed: {error}");
+            return Err(error.to_string());
+        }
+        let blobs = headers.iter().map(|header| header.blob).collect();
+        let bytes = headers.iter().map(|header| header.bytes).sum();
+        add(&self.shared.counters.blob_bytes_stored, bytes);
+        let known = ask(&self.core_requests, |reply| CoreRequest::Stored { blobs, reply });
+        known.map(drop).ok_or_else(|| Refusal::Busy.to_string())
+    }
+
+    /// Says why this node does not store an upload.
+    fn refuse(&self, connection: &mut Connection, why: &str) -> Result<(), WireError> {
+        count(&self.shared.counters.uploads_refused);
+        log::error!("upload from {} failed: {why}", connection.from);
+        answer(connection, &BlobReply::Stored(0, Err(why.into())))?;
+        // The sender reads the reason only if this side takes what is on its way.
+        let mut stream = &**connection.channel.stream();
+        stream.shutdown(Shutdown::Write)?;
+        Ok(std::io::copy(&mut stream, &mut std::io::sink()).map(drop)?)
+    }
+
+    /// Sends a blob, unchecked: the reader checks it, and asks for a check of the copy if it is wrong.
+    /// Fails if the reader expects bytes that will not come: only the end of the connection can tell it.
+    fn send(&self, connection: &mut Connection, blob: BlobId) -> Result<(), WireError> {
+        let mut reader = match self.blobs.open_unchecked(blob) {
+            Ok(reader) => reader,
+            Err(error) => {
+                let error = self.copies.report(blob, error);
+                let refused = BlobReply::Refused(error.to_string());
+                return write_message(&mut connection.channel, &refused);
+            }
+        };
+        write_message(&mut connection.channel, &BlobReply::Sending(reader.left()))?;
+        add(&self.shared.counters.blob_bytes_read, reader.left());
+        let mut buffer = vec![0; CHUNK_MAX.min(reader.left() as usize)];
+        while reader.left() > 0 {
+            match reader.read(&mut buffer) {
+                Ok(count) => write_chunk(&mut connection.channel, &buffer[..count])?,
+                Err(error) => return Err(broken(self.copies.report(blob, error))),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Passes on what this node and others have answered to an upload.
+fn answer_all(
+    connection: &mut Connection,
+    answered: &Receiver<BlobReply>,
+) -> Result<(), WireError> {
+    let mut has_answered = false;
+    loop {
+        match answered.recv_timeout(WAITING_PERIOD) {
+            Ok(reply) => {
+                has_answered |= matches!(reply, BlobReply::Stored(0, _));
+                answer(connection, &reply)?;
+            }
+            // A node whose disk hangs says nothing.
+            Err(RecvTimeoutError::Timeout) if !has_answered => {}
+            Err(RecvTimeoutError::Timeout) => answer(connection, &BlobReply::Waiting)?,
+            Err(RecvTimeoutError::Disconnected) => return Ok(()),
+        }
+    }
+}
+
+fn broken(error: DiskError) -> WireError {
+    std::io::Error::other(error).into()
+}
+
+fn too_many_files() -> WireError {
+    WireError::Malformed(format!(
+        "one request names more than {PUT_FILES_MAX} files: send several requests"
+    ))
+}

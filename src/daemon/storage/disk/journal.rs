@@ -1,0 +1,276 @@
+//! The replicated log of this node on disk: an append-only file of frames with checksums.
+//!
+//! ```text
+//! file:   HEADER, frame, frame, ...
+//! frame:  MAGIC: u32, length(payload): u32, crc32(offset of the frame, payload): u32, payload
+//! payload: records, each with its length: u32
+//! ```
+//!
+//! Each [`LogWrite`] becomes one frame, with one write and one sync. A crash can therefore tear
+//! only the last frame, and no message depends on a torn frame: it is cut off at the next start. A
+//! broken frame before a whole one is damage, and is never cut off. This server may have sent votes
+//! or acknowledgements that depend on the lost data.
+//!
+//! A write with a snapshot creates a new file, which replaces the old one. Its first frame has the
+//! snapshot, the hard state and the entries after the snapshot.
+//!
+//! Decides: how log writes become durable, and how they are read again. Leaves to others: what the log
+//! contains, and when to take a snapshot.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use dlc_protocol::raft::{Entry, HardState};
+use dlc_protocol::types::Index;
+use dlc_raft::{DAMAGED_LOG_ADVICE, LogWrite, Recovered, Snapshot};
+use rustix::fs::{FallocateFlags, fallocate};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    DiskError, FREE_BYTES_MIN, install_replacement, io_error, replace_file, write_replacement,
+};
+
+const HEADER: [u8; 8] = *b"DLCLOG01";
+const MAGIC: [u8; 4] = *b"\x01fr\x02";
+const FRAME_HEADER: usize = 12;
+/// Disk space that is allocated beyond the end of the log, in bytes. The log can still be written
+/// when other programs have filled the disk.
+const PREALLOCATED_BYTES: u64 = 16 << 20;
+/// That space is extended each time the log has grown by this much.
+const PREALLOCATION_STEP: u64 = 4 << 20;
+
+/// One change of the log.
+#[derive(Debug, Serialize, Deserialize)]
+enum Record {
+    HardState(HardState),
+    /// Deletes this entry and all after it.
+    Truncate(Index),
+    Entry(Entry),
+    /// Replaces everything before this record.
+    Snapshot(Arc<Snapshot>),
+    Commit(Index),
+}
+
+#[derive(Debug)]
+pub struct Journal {
+    path: PathBuf,
+    file: File,
+    /// Where the last whole frame ends, in bytes.
+    end: u64,
+    /// Size of the state in the newest snapshot.
+    state_bytes: u64,
+    /// A write has failed, so the content of the file is unknown.
+    failed: bool,
+}
+
+impl Journal {
+    /// Opens the log in the data directory `directory` and returns its content. Creates it in a new
+    /// directory. A torn frame at the end is cut off.
+    ///
+    /// *Errors*: [`DiskError::Damaged`] if a frame before the last one is broken, or if the log is
+    /// missing from a directory that had one. This server may have sent votes that depend on the
+    /// lost data.
+    pub fn open(directory: &Path) -> Result<(Journal, Recovered), DiskError> {
+        let path = directory.join("log");
+        if !path.exists() && directory.join("format").exists() {
+            return Err(damaged(&path, 0, "the file is missing"));
+        }
+        create(directory)?;
+        // A crash may have interrupted the replacement of the log.
+        let _ = std::fs::remove_file(path.with_extension("new"));
+        let bytes = std::fs::read(&path).map_err(io_error("read", &path))?;
+        if !bytes.starts_with(&HEADER) {
+            return Err(damaged(&path, 0, "not a log of this format"));
+        }
+        let mut recovered = Recovered::default();
+        let mut end = HEADER.len();
+        while let Some(payload) = frame(&bytes, end) {
+            decode_write(payload)
+                .and_then(|write| recovered.apply(write))
+                .map_err(|problem| damaged(&path, end, &problem))?;
+            end += FRAME_HEADER + payload.len();
+        }
+        let file = open(&path)?;
+        if end < bytes.len() {
+            // A crash tears only the last frame.
+            if let Some(next) = (end + 1..bytes.len()).find(|at| frame(&bytes, *at).is_some()) {
+                let problem = format!("a whole frame follows at byte {next}");
+                return Err(damaged(&path, end, &problem));
+            }
+            log::warn!(
+                "{}: removed {} bytes of a write that a crash had interrupted",
+                path.display(),
+                bytes.len() - end
+            );
+            file.set_len(end as u64)
+                .and_then(|()| file.sync_all())
+                .map_err(io_error("truncate", &path))?;
+        }
+        let journal = Journal {
+            path,
+            file,
+            end: end as u64,
+            state_bytes: state_bytes(&recovered.snapshot),
+            failed: false,
+        };
+        journal.preallocate();
+        Ok((journal, recovered))
+    }
+
+    /// Makes `write` durable before it returns. If the disk is full, the caller may try the same
+    /// write again. After any other error all later calls fail too, because the content of the file
+    /// is unknown.
+    pub fn append(&mut self, write: &LogWrite) -> Result<(), DiskError> {
+        if self.failed {
+            return Err(DiskError::Damaged {
+                path: self.path.clone(),
+                problem: "an earlier write to the log failed: restart this node".into(),
+            });
+        }
+        self.failed = true;
+        let end = match write.snapshot {
+            Some(_) => HEADER.len() as u64,
+            None => self.end,
+        };
+        let frame = encode_frame(write, end).ok_or_else(|| DiskError::Damaged {
+            path: self.path.clone(),
+            problem: "a write of more than 4 GiB does not fit into the log: restart this node"
+                .into(),
+        })?;
+        let written = match write.snapshot {
+            Some(_) => write_replacement(&self.path, &[&HEADER, &frame]).map(Some),
+            None => self.write_frame(&frame, end).map(|()| None),
+        };
+        let replacement = written.inspect_err(|error| {
+            // A partial frame is harmless: the next write replaces it, or the next start cuts it off.
+            self.failed = !error.is_full();
+        })?;
+        self.end = end + frame.len() as u64;
+        let has_passed_step = end / PREALLOCATION_STEP != self.end / PREALLOCATION_STEP;
+        if let Some(file) = replacement {
+            install_replacement(&self.path)?;
+            self.file = file;
+            self.state_bytes = state_bytes(&write.snapshot);
+        }
+        if has_passed_step || write.snapshot.is_some() {
+            self.preallocate();
+        }
+        self.failed = false;
+        Ok(())
+    }
+
+    fn write_frame(&self, frame: &[u8], offset: u64) -> Result<(), DiskError> {
+        self.file.write_all_at(frame, offset).map_err(io_error("write", &self.path))?;
+        self.file.sync_data().map_err(io_error("sync", &self.path))
+    }
+
+    /// Allocates disk space for the next frames. The length of the file stays, because it marks the
+    /// end of the log.
+    fn preallocate(&self) {
+        // Best effort: some file systems do not support it, and a full disk has less.
+        let _ = fallocate(&self.file, FallocateFlags::KEEP_SIZE, self.end, PREALLOCATED_BYTES);
+    }
+
+    /// Disk space that uploads must leave free for this log, in bytes. Before the next snapshot the
+    /// log grows by twice the size of the state. Then the new log, of up to three times that size,
+    /// is written beside the old.
+    pub fn reserve(&self) -> u64 {
+        FREE_BYTES_MIN + 5 * self.state_bytes
+    }
+}
+
+fn state_bytes(snapshot: &Option<Arc<Snapshot>>) -> u64 {
+    snapshot.as_ref().map_or(0, |it| it.state.len() as u64)
+}
+
+fn open(path: &Path) -> Result<File, DiskError> {
+    let opened = File::options().write(true).open(path);
+    opened.map_err(io_error("open", path))
+}
+
+/// Creates an empty log if `directory` has none.
+pub(crate) fn create(directory: &Path) -> Result<(), DiskError> {
+    let path = directory.join("log");
+    if path.exists() { Ok(()) } else { replace_file(&path, &[&HEADER]) }
+}
+
+/// Deletes everything in the log of `directory`.
+pub(crate) fn discard(directory: &Path) -> Result<(), DiskError> {
+    let path = directory.join("log");
+    match std::fs::metadata(&path) {
+        // Truncating the file works on a full disk, too.
+        Ok(log) if log.len() > HEADER.len() as u64 => {
+            open(&path)?.set_len(HEADER.len() as u64).map_err(io_error("truncate", &path))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The checksum includes the offset, so that the bytes of a frame are valid only in their own place.
+fn checksum(offset: u64, payload: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&offset.to_le_bytes());
+    hasher.update(payload);
+    hasher.finalize()
+}
+
+fn damaged(path: &Path, offset: usize, problem: &str) -> DiskError {
+    DiskError::Damaged {
+        path: path.into(),
+        problem: format!("damaged at byte {offset} ({problem}): {DAMAGED_LOG_ADVICE}"),
+    }
+}
+
+/// `write` as the frame at `offset`. `None` if it is too long for a frame.
+fn encode_frame(write: &LogWrite, offset: u64) -> Option<Vec<u8>> {
+    let records = (write.snapshot.iter().cloned().map(Record::Snapshot))
+        .chain(write.hard_state.clone().map(Record::HardState))
+        .chain(write.truncate_from.map(Record::Truncate))
+        .chain(write.entries.iter().cloned().map(Record::Entry))
+        .chain(write.commit.map(Record::Commit));
+    let mut frame = vec![0; FRAME_HEADER];
+    for record in records {
+        let bytes = dlc_protocol::encode(&record);
+        frame.extend((bytes.len() as u32).to_le_bytes());
+        frame.extend(bytes);
+    }
+    let (header, payload) = frame.split_at_mut(FRAME_HEADER);
+    let length = u32::try_from(payload.len()).ok()?.to_le_bytes();
+    let crc = checksum(offset, payload).to_le_bytes();
+    header.copy_from_slice([MAGIC, length, crc].as_flattened());
+    Some(frame)
+}
+
+/// The payload of the frame at `offset` of the log `bytes`. `None` if no whole frame starts there.
+fn frame(bytes: &[u8], offset: usize) -> Option<&[u8]> {
+    let (magic, rest) = bytes.get(offset..)?.split_first_chunk()?;
+    let (length, rest) = rest.split_first_chunk()?;
+    let (crc, rest) = rest.split_first_chunk()?;
+    let payload = rest.get(..u32::from_le_bytes(*length) as usize)?;
+    let is_whole = *magic == MAGIC && checksum(offset as u64, payload) == u32::from_le_bytes(*crc);
+    is_whole.then_some(payload)
+}
+
+fn decode_write(mut payload: &[u8]) -> Result<LogWrite, String> {
+    let mut write = LogWrite::default();
+    while !payload.is_empty() {
+        let (length, rest) = payload.split_first_chunk().ok_or("a record without length")?;
+        let (record, rest) = rest
+            .split_at_checked(u32::from_le_bytes(*length) as usize)
+            .ok_or("a record longer than its frame")?;
+        payload = rest;
+        match dlc_protocol::decode_large(record).map_err(|error| error.to_string())? {
+            Record::Snapshot(snapshot) => write.snapshot = Some(snapshot),
+            Record::HardState(state) => write.hard_state = Some(state),
+            Record::Truncate(index) => write.truncate_from = Some(index),
+            Record::Entry(entry) => write.entries.push(entry),
+            Record::Commit(index) => write.commit = Some(index),
+        }
+    }
+    Ok(write)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,720 @@
+//! Single threads with real files, sockets and channels. Tests of whole processes are in
+//! `tests/loopback.rs`.
+
+use std::collections::VecDeque;
+use std::net::TcpListener;
+use std::path::Path;
+use std::sync::atomic::AtomicUsize;
+
+use clap::Parser;
+use crossbeam_channel::{bounded, never};
+use dlc_model::backend::{Network, NetworkLoader};
+use dlc_model::manifest::Manifest;
+use dlc_node::Node;
+use dlc_node::io::{NodeEvent, Output, Start};
+use dlc_protocol::peer::{Hello, PeerMessage, Purpose};
+use dlc_protocol::raft::{Entry, Payload};
+use dlc_protocol::read_message;
+use dlc_protocol::scheduler::{
+    AssignedInput, Assignment, AssignmentId, Hint, ModelFiles, Outcome, TaskResult, Wanted,
+};
+use dlc_protocol::sdfs::Located;
+use dlc_protocol::types::{
+    Blob, BlobId, Condition, Digest, FileName, Incarnation, Index, JobId, Member, MemberState,
+    NodeId, StorageId, Term, Time, WallTime,
+};
+use dlc_raft::{LogWrite, Recovered, Snapshot};
+use dlc_scheduler::jobs::Jobs;
+use dlc_transport::bind;
+use dlc_transport::secure::{Key, Keyring};
+use test_fixtures::model;
+use test_support::accept;
+
+use super::membership::ping::{PingCommand, PingHandle};
+use super::node_driver::{Devices, Inputs, NodeDriver};
+use super::node_request::CoreRequest;
+use super::storage::reader::Reader;
+use super::storage::scrub::CopyChecker;
+use super::storage::writers::DiskCommand;
+use super::worker::infer::Task;
+use super::worker::load::{LoadCommand, LoadThread, Loaded, Networks};
+use super::worker::preprocess::PrepareThread;
+use super::*;
+use crate::config::NodeArguments;
+use crate::membership::ping;
+use crate::net::peers;
+use crate::storage::disk::tests::small_disk;
+use crate::storage::disk::{Blobs, DataDirectory, FREE_BYTES_MIN, Journal};
+use crate::storage::{fetch, writers};
+use crate::worker::{infer, load};
+
+const PATIENCE: Duration = test_support::TIMEOUT;
+
+fn server(name: &str) -> Server {
+    Server { node: NodeId::new(name).expect("a valid name"), storage: StorageId(7) }
+}
+
+fn shared(name: &str) -> (Arc<Shared>, Receiver<Ending>) {
+    let addr = ([127, 0, 0, 1], 1).into();
+    Shared::new(server(name), addr, Some(ClusterId(1)), keyring())
+}
+
+fn blob(counter: u64) -> BlobId {
+    let term = Term(2);
+    BlobId { term, counter }
+}
+
+fn store(blobs: &Blobs, counter: u64, content: &[u8]) {
+    let name = FileName::new("f").expect("a valid name");
+    let length = content.len() as u64;
+    let mut writer = blobs.create(blob(counter), &name, length).expect("room");
+    writer.write(content).expect("written");
+    writer.finish().expect("stored");
+}
+
+struct Holder {
+    node: Running,
+    _directory: tempfile::TempDir,
+}
+
+/// A node that holds these blobs.
+fn holder(contents: &[(u64, Vec<u8>)]) -> Holder {
+    let at = tempfile::tempdir().expect("a temporary directory");
+    let name = NodeId::new("holder").expect("a valid name");
+    drop(DataDirectory::open(at.path(), &name, true, StorageId(9)).expect("opened"));
+    let (blobs, _) = Blobs::open(at.path()).expect("opened");
+    for (counter, content) in contents {
+        store(&blobs, *counter, content);
+    }
+    let node = start_node("holder", at.path()).expect("started");
+    Holder { node, _directory: at }
+}
+
+fn keyring() -> Keyring {
+    Keyring::new(Path::new("test"), vec![Key::new([1; 32])])
+}
+
+/// Starts a node that does not join.
+fn start_node(name: &str, at: &Path) -> Result<Running, StartError> {
+    let mut arguments = NodeArguments::parse_from(["node", "--scrub=0", "--name", name]);
+    arguments.data_dir = Some(at.into());
+    let bound = bind(([127, 0, 0, 1], 0).into()).expect("bound");
+    let classifier = Box::new(BrightnessClassifier::default());
+    let directory = open_directory(&mut arguments, &bound)?;
+    start(&arguments, directory, keyring(), bound, classifier)
+}
+
+fn target(name: &str, addr: SocketAddr) -> Member {
+    let Server { node, storage } = server(name);
+    Member {
+        node,
+        storage,
+        incarnation: Incarnation(1),
+        addr,
+        joined: WallTime(0),
+        state: MemberState::Alive,
+        condition: Condition::default(),
+    }
+}
+
+/// An address where nothing listens. The system gives this port to nobody who asks for a free one.
+fn unused_address() -> SocketAddr {
+    ([127, 0, 0, 1], 1).into()
+}
+
+fn located(counter: u64, content: &[u8], sources: Vec<Member>) -> Located {
+    Located {
+        blob: Blob {
+            id: blob(counter),
+            name: FileName::new("f").expect("a valid name"),
+            bytes: content.len() as u64,
+            digest: Digest::of(content),
+        },
+        sources,
+    }
+}
+
+/// Its networks tell bright images from dark ones. Counts the loads.
+#[derive(Default)]
+struct BrightnessClassifier(Arc<AtomicUsize>);
+
+impl NetworkLoader for BrightnessClassifier {
+    fn load(&mut self, m: &Manifest, w: &[u8]) -> Result<Box<dyn Network>, String> {
+        self.0.fetch_add(1, Ordering::SeqCst);
+        match w {
+            b"weights" => Ok(Box::new(BrightnessNetwork(m.input.len()))),
+            _ => Err("these are no weights".into()),
+        }
+    }
+
+    fn images_at_once(&self) -> u16 {
+        1
+    }
+}
+
+/// Holds the length of one input.
+pub(crate) struct BrightnessNetwork(pub(crate) usize);
+
+impl Network for BrightnessNetwork {
+    fn classify(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
+        assert_eq!(pixels.len(), count * self.0);
+        // The answer to a grey image is not finite.
+        let answer = |input: &[f32]| match input[0] {
+            0.2..0.4 => vec![f32::NAN, 0.5],
+            0.5.. => vec![0.25, 0.75],
+            _ => vec![0.75, 0.25],
+        };
+        Ok(pixels.chunks(self.0).map(answer).collect())
+    }
+
+    fn features(&self, _: &[f32], _: usize) -> Result<Vec<Vec<f32>>, String> {
+        Err("it has no features".into())
+    }
+}
+
+#[test]
+fn copies_come_from_the_first_source_that_has_the_right_bytes() {
+    let contents: Vec<(u64, Vec<u8>)> = [(1, 10), (2, 0), (3, 2_000_000), (4, 700)]
+        .map(|(counter, length)| (counter, vec![counter as u8; length]))
+        .into();
+    let good = holder(&contents);
+    // The same ids with other bytes: a copy from here must not be accepted.
+    let wrong: Vec<(u64, Vec<u8>)> =
+        contents.iter().map(|(counter, content)| (*counter, vec![99; content.len()])).collect();
+    let bad = holder(&wrong);
+    let at = tempfile::tempdir().expect("a temporary directory");
+    let (blobs, _) = Blobs::open(at.path()).expect("opened");
+    let blobs = Arc::new(blobs);
+    let (shared, _endings) = shared("me");
+    let sources = vec![
+        target("dead", unused_address()),
+        target("bad", bad.node.addr()),
+        target("good", good.node.addr()),
+        target("me", unused_address()),
+    ];
+    let mut order: Vec<Located> = contents
+        .iter()
+        .map(|(counter, content)| located(*counter, content, sources.clone()))
+        .collect();
+    let mut huge = located(5, b"no disk has room for it", sources);
+    huge.blob.bytes = 1 << 50;
+    order.push(huge);
+    order.push(located(6, b"no sources", vec![]));
+    let (orders, ordered) = bounded(1);
+    let (results, done) = bounded(1);
+    orders.send(order).expect("taken");
+    drop(orders);
+    fetch::run(ordered, blobs.clone(), shared, 100, results).expect("ended");
+    let Ok(NodeEvent::Fetched(fetched)) = done.recv() else {
+        panic!("no report");
+    };
+    let wanted = [(1, true), (2, true), (3, true), (4, true), (5, false), (6, false)];
+    assert_eq!(fetched, wanted.map(|(counter, ok)| (blob(counter), ok)));
+    for (counter, content) in contents {
+        assert_eq!(blobs.read(blob(counter)).expect("here"), content);
+    }
+    assert!(blobs.read(blob(5)).is_err());
+    let incoming = std::fs::read_dir(at.path().join("incoming")).expect("listed");
+    assert_eq!(incoming.count(), 0);
+}
+
+/// A 2 x 2 grey PNG of one brightness.
+fn png(brightness: u8) -> Vec<u8> {
+    let mut bytes = std::io::Cursor::new(Vec::new());
+    image::GrayImage::from_pixel(2, 2, image::Luma([brightness]))
+        .write_to(&mut bytes, image::ImageFormat::Png)
+        .expect("encoded");
+    bytes.into_inner()
+}
+
+const MANIFEST: &str = r#"
+name = "m"
+architecture = "onnx"
+weights = "m.onnx"
+input = { channels = 1, height = 2, width = 2 }
+mean = [0.0]
+std = [1.0]
+labels = ["dark", "bright"]
+"#;
+
+pub(crate) fn manifest() -> Manifest {
+    Manifest::parse(MANIFEST.as_bytes(), "m.toml").expect("valid")
+}
+
+/// The thread `prepare` on the disk `blobs`, and what it tells the core: results and lost copies.
+fn prepare_thread(
+    blobs: Arc<Blobs>,
+    infer: Sender<Task>,
+) -> (PrepareThread, Receiver<NodeEvent>, Receiver<CoreRequest>) {
+    let (shared, _) = shared("me");
+    let (results, done) = bounded(node_driver::RESULTS_MAX);
+    let (core_requests, reports) = bounded(4);
+    let copies = CopyChecker { blobs, shared: shared.clone(), core_requests };
+    let thread = PrepareThread {
+        reader: Reader::new(&copies),
+        shared,
+        results,
+        infer,
+        networks: Networks::default(),
+        prefetcher: Default::default(),
+    };
+    (thread, done, reports)
+}
+
+struct Workers {
+    load: Sender<LoadCommand>,
+    tasks: Sender<(Assignment, Time)>,
+    results: Receiver<NodeEvent>,
+    loads: Arc<AtomicUsize>,
+    reports: Receiver<CoreRequest>,
+    shared: Arc<Shared>,
+}
+
+/// Threads `load`, `prepare` and `infer` on the disk `blobs`.
+fn workers(blobs: Arc<Blobs>) -> Workers {
+    let (load, commands) = bounded(1);
+    let (tasks, assignments) = bounded(1);
+    let (infer, decoded) = bounded(1);
+    let (preparing, done, reports) = prepare_thread(blobs, infer);
+    let (shared, results) = (preparing.shared.clone(), preparing.results.clone());
+    let classifier = BrightnessClassifier::default();
+    let loads = classifier.0.clone();
+    let loading = LoadThread {
+        reader: Reader::new(&preparing.reader.copies),
+        loader: Box::new(classifier),
+        networks: preparing.networks.clone(),
+        results: results.clone(),
+    };
+    let (supervisor, counted) = (&shared.supervisor, shared.clone());
+    let networks = preparing.networks.clone();
+    let started = [
+        supervisor.spawn("load", move || loading.run(commands)),
+        supervisor.spawn("prepare", move || preparing.run(assignments)),
+        supervisor.spawn("infer", move || infer::run(decoded, results, &networks, &counted)),
+    ];
+    assert!(started.iter().all(Result::is_ok));
+    Workers { load, tasks, results: done, loads, reports, shared }
+}
+
+fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
+    Assignment {
+        id: AssignmentId { term: Term(1), counter: 1 },
+        token: 1,
+        job: JobId(0),
+        model: ("m".into(), Digest::of(b"weights")),
+        inputs,
+        wanted: Wanted::Label,
+        hints: Vec::new(),
+        holders,
+    }
+}
+
+fn assigned(index: u32, counter: u64, content: &[u8], sources: Vec<u16>) -> AssignedInput {
+    AssignedInput { index, blob: located(counter, content, vec![]).blob, sources }
+}
+
+fn load(weights: &[u8], counters: (u64, u64)) -> LoadCommand {
+    let files = ModelFiles {
+        name: "m".into(),
+        digest: Digest::of(weights),
+        manifest: located(counters.0, MANIFEST.as_bytes(), vec![]),
+        weights: located(counters.1, weights, vec![]),
+    };
+    LoadCommand::Load(files, Default::default())
+}
+
+#[test]
+fn a_task_gets_one_row_for_each_input_wherever_its_bytes_are() {
+    let remote = holder(&[(30, png(255)), (31, png(0))]);
+    let at = tempfile::tempdir().expect("a temporary directory");
+    let (blobs, _) = Blobs::open(at.path()).expect("opened");
+    store(&blobs, 1, MANIFEST.as_bytes());
+    store(&blobs, 2, b"weights");
+    store(&blobs, 10, &png(0));
+    store(&blobs, 11, b"text, named .png");
+    store(&blobs, 12, &png(200));
+    store(&blobs, 13, &png(80));
+    let corrupt = at.path().join("blobs/0c/2-12");
+    let mut bytes = std::fs::read(&corrupt).expect("read");
+    bytes[20] ^= 1;
+    std::fs::write(&corrupt, bytes).expect("written");
+    let workers = workers(Arc::new(blobs));
+    workers.load.send(load(b"weights", (1, 2))).expect("taken");
+    let loaded = workers.results.recv_timeout(PATIENCE).expect("an answer");
+    assert!(
+        matches!(&loaded, NodeEvent::ModelLoaded { network, result: Ok(_), .. } if network.0 == "m"),
+        "{loaded:?}"
+    );
+    let holders = vec![target("dead", unused_address()), target("holder", remote.node.addr())];
+    let inputs = vec![
+        assigned(7, 10, &png(0), vec![]),
+        assigned(3, 30, &png(255), vec![0, 1]),
+        assigned(4, 11, b"text, named .png", vec![]),
+        assigned(5, 12, &png(200), vec![]),
+        assigned(6, 99, b"nowhere", vec![0, 1]),
+        assigned(8, 31, &png(0), vec![0, 1]),
+        assigned(9, 13, &png(80), vec![]),
+    ];
+    let task = (assignment(inputs, holders), Time(0));
+    workers.tasks.send(task).expect("taken");
+    let healed = workers.reports.recv_timeout(PATIENCE).expect("a report");
+    assert!(matches!(healed, CoreRequest::Corrupt(id) if id == blob(12)));
+    let Ok(NodeEvent::TaskDone(TaskResult { rows, waited, .. })) =
+        workers.results.recv_timeout(PATIENCE)
+    else {
+        panic!("no rows");
+    };
+    let label = |text: &str| Outcome::Label { label: text.into(), confidence: 0.75 };
+    assert!(!waited.is_zero(), "two inputs came from another node");
+    assert_eq!(rows.len(), 7, "{rows:?}");
+    assert_eq!(rows[0], (3, label("bright")));
+    assert!(matches!(&rows[1], (4, Outcome::Error(e)) if e.contains("not an image")));
+    assert!(matches!(&rows[2], (5, Outcome::Unread(e)) if e.contains("is damaged")));
+    assert!(matches!(&rows[3], (6, Outcome::Unread(e)) if e.contains("no copy")));
+    assert_eq!(rows[4], (7, label("dark")));
+    assert_eq!(rows[5], (8, label("dark")));
+    // An image without a finite answer has an error of its own, and its neighbours none.
+    assert!(matches!(&rows[6], (9, Outcome::Error(e)) if e.contains("no finite answer")));
+}
+
+#[test]
+fn what_a_task_may_ask_for_next_is_read_and_decoded_ahead() {
+    let at = tempfile::tempdir().expect("a temporary directory");
+    let (blobs, _) = Blobs::open(at.path()).expect("opened");
+    for (counter, brightness) in [(10, 0), (11, 80), (12, 255)] {
+        store(&blobs, counter, &png(brightness));
+    }
+    let blobs = Arc::new(blobs);
+    let (infer, tasks) = bounded(2);
+    let (mut prepare, _results, _reports) = prepare_thread(blobs.clone(), infer);
+    let key = ("m".to_string(), Digest::of(b"weights"));
+    let loaded = Loaded { network: Box::new(BrightnessNetwork(4)), manifest: manifest() };
+    prepare.networks.insert(key.clone(), Time(0), loaded);
+    let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
+    first.hints = vec![Hint {
+        model: key,
+        inputs: vec![
+            assigned(1, 11, &png(80), vec![]),
+            assigned(2, 12, &png(255), vec![]),
+            assigned(3, 99, b"nowhere", vec![]),
+        ],
+    }];
+    assert!(prepare.prepare(first, Time(0)));
+    let (waiting, next) = bounded(1);
+    let task = (assignment(vec![], vec![]), Time(0));
+    waiting.send(task).expect("there is room");
+    prepare.prefetch(&next);
+    assert!(!prepare.prefetcher.is_idle(), "a task has to wait");
+    next.recv().expect("it is there");
+    prepare.prefetch(&next);
+    assert!(prepare.prefetcher.is_idle());
+    // Nothing is read again: the copies are gone.
+    blobs.remove(&[blob(11), blob(12)]).expect("removed");
+    let inputs = vec![
+        assigned(2, 12, &png(255), vec![]),
+        assigned(3, 99, b"nowhere", vec![]),
+        assigned(1, 11, &png(80), vec![]),
+    ];
+    assert!(prepare.prepare(assignment(inputs, vec![]), Time(0)));
+    let Task { indices, pixels, result, .. } = tasks.try_iter().last().expect("a task");
+    assert_eq!((&indices[..], pixels.len()), (&[2, 1][..], 8));
+    assert!(pixels[0] > pixels[4], "{pixels:?}");
+    assert!(matches!(&result.rows[..], [(3, Outcome::Unread(_))]));
+}
+
+#[test]
+fn jobs_whose_accuracy_is_computed_leave_room_for_networks() {
+    let (shared, _endings) = shared("me");
+    let start = Start {
+        me: server("me"),
+        wall: WallTime(0),
+        recovered: Recovered::default(),
+        held: vec![],
+        seed: 1,
+        snapshot_bytes: 1 << 20,
+        images: 1,
+    };
+    let inputs = Inputs {
+        stop: never(),
+        events: never(),
+        views: never(),
+        results: never(),
+        messages: never(),
+        requests: never(),
+    };
+    let (log, _writes) = bounded(writers::WRITES_MAX);
+    let (load, commands) = bounded(load::COMMANDS_MAX);
+    let devices = Devices {
+        ping: PingHandle::new().expect("an eventfd").0,
+        log,
+        disk: bounded(1).0,
+        fetch: bounded(1).0,
+        fetch_new: bounded(1).0,
+        result_files: bounded(1).0,
+        load,
+        prepare: bounded(1).0,
+        results: bounded(1).0,
+    };
+    let mut driver = NodeDriver::new(Node::new(start, Time(0)), shared, inputs, devices);
+    let mut jobs = Jobs::default();
+    for _ in 0..20 {
+        let job = jobs.submit(&model("m"), "x", 1, 1, WallTime(0), Arc::default());
+        let compute = Output::ComputeAccuracy {
+            job: Box::new(jobs.job(job).expect("submitted").clone()),
+            labels: located(1, b"", vec![]),
+        };
+        driver.handle_output(compute).expect("queued");
+        driver.carry_out().expect("sent");
+    }
+    let LoadCommand::Load(files, needed) = self::load(b"weights", (1, 2)) else {
+        panic!("a network");
+    };
+    let network = Output::Load { files, needed };
+    driver.handle_output(network).expect("room for a network");
+    let (mut computed, mut loaded) = (0, 0);
+    while let Ok(command) = commands.try_recv() {
+        match command {
+            LoadCommand::ComputeAccuracy(..) => computed += 1,
+            LoadCommand::Load(..) => loaded += 1,
+        }
+        driver.carry_out().expect("sent");
+    }
+    assert_eq!((computed, loaded), (20, 1));
+}
+
+#[test]
+fn a_network_that_cannot_be_loaded_says_why_and_its_tasks_are_tried_again() {
+    let at = tempfile::tempdir().expect("a temporary directory");
+    let (blobs, _) = Blobs::open(at.path()).expect("opened");
+    store(&blobs, 1, MANIFEST.as_bytes());
+    store(&blobs, 2, b"rubbish");
+    store(&blobs, 10, &png(0));
+    let workers = workers(Arc::new(blobs));
+    for (command, reason) in [
+        (load(b"rubbish", (1, 2)), "these are no weights"),
+        (load(b"weights", (1, 3)), "no copy could be read"),
+    ] {
+        workers.load.send(command).expect("taken");
+        let loaded = workers.results.recv_timeout(PATIENCE).expect("an answer");
+        assert!(
+            matches!(&loaded, NodeEvent::ModelLoaded { result: Err(error), .. } if error.reason().contains(reason)),
+            "{loaded:?}"
+        );
+    }
+    assert_eq!(workers.loads.load(Ordering::SeqCst), 1);
+    let task = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
+    workers.tasks.send((task, Time(0))).expect("taken");
+    let done = workers.results.recv_timeout(PATIENCE).expect("rows");
+    let NodeEvent::TaskDone(TaskResult { rows, .. }) = done else {
+        panic!("{done:?}");
+    };
+    assert!(matches!(&rows[..], [(0, Outcome::Unread(e))] if e.contains("not loaded")));
+    workers.shared.supervisor.set_stopping();
+    drop((workers.load, workers.tasks));
+    assert_eq!(workers.shared.supervisor.join("", PATIENCE), [""; 0]);
+}
+
+#[test]
+fn a_thread_that_dies_ends_the_process_with_its_name() {
+    for (name, body, wanted) in [
+        ("panics", (|| panic!("on purpose")) as fn() -> Result<(), String>, "panicked"),
+        ("fails", || Err("disk on fire".into()), "disk on fire"),
+        ("returns", || Ok(()), "ended while"),
+    ] {
+        let (supervisor, endings) = ThreadSupervisor::new(Clock::start());
+        supervisor.spawn(name, body).expect("started");
+        let ending = endings.recv_timeout(PATIENCE).expect("an ending");
+        let Ending::Failed(error) = ending else {
+            panic!("{ending:?}");
+        };
+        assert!(error.contains(name) && error.contains(wanted), "{error}");
+    }
+    let (supervisor, endings) = ThreadSupervisor::new(Clock::start());
+    supervisor.spawn_temporary("passes", || Ok(())).expect("started");
+    assert_eq!(supervisor.join("", PATIENCE), [""; 0]);
+    supervisor.set_stopping();
+    supervisor.spawn("stops", || Ok(())).expect("started");
+    assert_eq!(supervisor.join("", PATIENCE), [""; 0]);
+    assert!(endings.try_recv().is_err());
+}
+
+#[test]
+fn a_peer_gets_messages_in_order_and_its_end_is_told_at_once() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
+    let addr = listener.local_addr().expect("an address");
+    let (shared, _endings) = shared("me");
+    let (ping, told) = PingHandle::new().expect("an eventfd");
+    let peer = peers::PeerHandle::start(
+        1,
+        server("other"),
+        addr,
+        ClusterId(1),
+        (ping, bounded(1).0),
+        &shared,
+    )
+    .expect("started");
+    let (stream, _) = listener.accept().expect("accepted");
+    let mut channel = accept(stream, &keyring()).expect("a key");
+    let hello: Hello = read_message(&mut channel).expect("a hello");
+    let wanted = Purpose::Peer { cluster: ClusterId(1), from: server("me"), to: server("other") };
+    assert_eq!(hello.purpose, wanted);
+    for token in 0..100 {
+        peer.send(PeerMessage::Retry { token }, &shared);
+    }
+    for wanted in 0..100 {
+        let message: PeerMessage = read_message(&mut channel).expect("a message");
+        assert_eq!(message, PeerMessage::Retry { token: wanted });
+    }
+    drop((channel, listener));
+    let command = told.recv_timeout(PATIENCE).expect("told");
+    assert!(matches!(command, PingCommand::ConnectionClosed(node) if node == server("other").node));
+    // While the connection is down, messages are dropped.
+    for token in 0..2 * peers::MESSAGES_MAX as u64 {
+        peer.send(PeerMessage::Retry { token }, &shared);
+    }
+    drop(peer);
+    assert_eq!(shared.supervisor.join("peer", PATIENCE), [""; 0]);
+}
+
+#[test]
+fn a_node_starts_on_a_full_disk_unless_it_is_a_new_one() {
+    let Some((_folder, disk)) = small_disk() else {
+        return;
+    };
+    let (old, new) = (disk.path().join("old"), disk.path().join("new"));
+    drop(start_node("n1", &old).expect("started"));
+    disk.fill();
+    match start_node("n1", &new) {
+        Err(StartError::Disk(error)) => assert!(error.is_full(), "{error}"),
+        _ => panic!("a new data directory on a full disk"),
+    }
+    let node = start_node("n1", &old).expect("started");
+    let has_life = |number| {
+        let identity = std::fs::read_to_string(old.join("identity.json")).expect("read");
+        identity.contains(&format!("\"incarnation\": {number},"))
+    };
+    assert!(has_life(1));
+    disk.clear();
+    let clock = Clock::start();
+    while !has_life(2) {
+        assert!(clock.now() < Time(0) + PATIENCE, "not saved");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    node.stopper().stop();
+    assert_eq!(node.wait(), Ending::Requested);
+}
+
+#[test]
+fn thread_disk_notes_the_identity_once_a_full_disk_has_room() {
+    let Some((_folder, disk)) = small_disk() else {
+        return;
+    };
+    let me = NodeId::new("me").expect("a valid name");
+    let open = || DataDirectory::open(&disk.path(), &me, true, StorageId(1)).expect("opened");
+    drop(open());
+    let (blobs, _) = Blobs::open(&disk.path()).expect("opened");
+    store(&blobs, 1, &vec![1; 60 << 20]);
+    disk.fill();
+    let (commands, received) = bounded(writers::COMMANDS_MAX);
+    let (results, told) = bounded(node_driver::RESULTS_MAX);
+    let directory = open();
+    let (ping, commanded) = PingHandle::new().expect("an eventfd");
+    let (shared, _endings) = shared("me");
+    let thread = std::thread::spawn(move || {
+        writers::run_disk(directory, Arc::new(blobs), received, &shared, results, ping)
+    });
+    let is_full = || loop {
+        match told.recv_timeout(PATIENCE) {
+            Ok(NodeEvent::Disk(state)) => return state == dlc_protocol::types::DiskState::Full,
+            Ok(NodeEvent::Removed(_)) => {}
+            other => panic!("{other:?}"),
+        }
+    };
+    assert!(is_full());
+    let incarnation = DiskCommand::Incarnation(Incarnation(70));
+    let cluster = DiskCommand::Cluster(ClusterId(5));
+    for command in [incarnation, cluster, DiskCommand::Remove(vec![])] {
+        commands.send(command).expect("taken");
+    }
+    let early = commanded.recv_timeout(Duration::from_millis(1500));
+    assert!(early.is_err(), "it is not on disk");
+    commands.send(DiskCommand::Remove(vec![blob(1)])).expect("taken");
+    let noted = commanded.recv_timeout(PATIENCE).expect("noted");
+    assert!(matches!(noted, PingCommand::Entered(ClusterId(5))));
+    // The space that is free now is reserved for the log.
+    let has_room = |event: NodeEvent| matches!(event, NodeEvent::Disk(_));
+    assert!(!told.try_iter().any(has_room));
+    disk.clear();
+    assert!(!is_full());
+    drop(commands);
+    assert_eq!(thread.join().expect("no panic"), Ok(()));
+    let directory = open();
+    let identity = directory.identity();
+    assert_eq!(identity.incarnation, Incarnation(71));
+    assert_eq!(identity.cluster, Some(ClusterId(5)));
+}
+
+#[test]
+fn a_log_goes_on_where_the_disk_has_no_room_for_its_snapshot() {
+    let Some((_folder, disk)) = small_disk() else {
+        return;
+    };
+    let (mut journal, _) = Journal::open(&disk.path()).expect("opened");
+    let (blobs, _) = Blobs::open(&disk.path()).expect("opened");
+    let (shared, _endings) = shared("me");
+    let entry = |index| Entry {
+        term: Term(1),
+        index: Index(index),
+        payload: Payload::Command(vec![1].into()),
+    };
+    let write = |ticket, entries| LogWrite { ticket, entries, ..LogWrite::default() };
+    journal.append(&write(1, vec![entry(1), entry(2)])).expect("written");
+    disk.fill();
+    let snapshot = Snapshot {
+        index: Index(1),
+        term: Term(1),
+        voters: vec![],
+        state: vec![1; 20 << 20].into(),
+    };
+    let own = LogWrite {
+        snapshot: Some(Arc::new(snapshot)),
+        truncate_from: Some(Index(2)),
+        ..write(2, vec![entry(2), entry(3)])
+    };
+    let (writes, written) = bounded(writers::WRITES_MAX);
+    let (results, told) = bounded(node_driver::RESULTS_MAX);
+    for write in [own.clone(), write(3, vec![entry(4)])] {
+        writes.send(write).expect("taken");
+    }
+    drop(writes);
+    let thread =
+        std::thread::spawn(move || writers::run_log(journal, written, &blobs, &shared, results));
+    for ticket in [2, 3] {
+        let done = told.recv_timeout(PATIENCE);
+        assert!(matches!(done, Ok(NodeEvent::Persisted(it)) if it == ticket));
+    }
+    assert_eq!(thread.join().expect("no panic"), Ok(()));
+    let (mut journal, recovered) = Journal::open(&disk.path()).expect("opened");
+    assert_eq!(recovered.snapshot, None);
+    assert_eq!(recovered.entries, [1, 2, 3, 4].map(entry));
+    disk.clear();
+    journal.append(&own).expect("written");
+    assert_eq!(journal.reserve(), FREE_BYTES_MIN + (100 << 20));
+}
+
+#[test]
+fn an_unread_view_is_replaced_by_the_newest() {
+    let (sender, receiver) = bounded(1);
+    for number in 0..5 {
+        ping::send_newest(&sender, &receiver, number);
+    }
+    assert_eq!(receiver.try_recv(), Ok(4));
+    assert!(receiver.try_recv().is_err());
+    let (sender, receiver) = bounded(2);
+    let mut queue: VecDeque<i32> = (0..3).collect();
+    ping::send_queued(&mut queue, &sender);
+    assert_eq!(queue, [2]);
+    assert_eq!(receiver.recv(), Ok(0));
+    ping::send_queued(&mut queue, &sender);
+    assert_eq!(receiver.iter().take(2).collect::<Vec<_>>(), [1, 2]);
+}

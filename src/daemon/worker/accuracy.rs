@@ -1,0 +1,65 @@
+//! Accuracy of a job: compares its rows with the labels of its data set.
+
+use std::collections::HashMap;
+
+use dlc_protocol::client::Row;
+use dlc_protocol::scheduler::Accuracy;
+
+/// `labels` is a CSV file with a header and the columns `file` and `label`. A row counts if the labels name its file. A row
+/// with an error counts as a wrong answer.
+pub fn accuracy(rows: impl Iterator<Item = Row>, labels: &[u8]) -> Result<Accuracy, String> {
+    let labels = read_labels(labels)?;
+    let mut accuracy = Accuracy::default();
+    for row in rows {
+        if let Some(label) = labels.get(row.file.as_str()) {
+            let is_right = row.outcome.label().is_ok_and(|(answer, _)| answer == label);
+            accuracy.right += u64::from(is_right);
+            accuracy.labelled += 1;
+        }
+    }
+    Ok(accuracy)
+}
+
+/// The label of each file.
+fn read_labels(text: &[u8]) -> Result<HashMap<String, String>, String> {
+    let mut reader = csv::Reader::from_reader(text);
+    let header = reader.headers().map_err(|error| error.to_string())?.clone();
+    let column = |name: &str| {
+        let place = header.iter().position(|title| title.trim() == name);
+        place.ok_or_else(|| format!("its header has no column {name:?}"))
+    };
+    let (file, label) = (column("file")?, column("label")?);
+    let row = |record: csv::Result<csv::StringRecord>| {
+        let record = record.map_err(|error| error.to_string())?;
+        let cell = |place: usize| record.get(place).unwrap_or_default().to_string();
+        Ok((cell(file), cell(label)))
+    };
+    reader.records().map(row).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use dlc_protocol::scheduler::Outcome;
+    use dlc_protocol::types::FileName;
+
+    use super::*;
+
+    #[test]
+    fn answers_are_compared_with_the_labels_of_their_files() {
+        let row = |(file, label): (&str, &str)| Row {
+            file: FileName::new(file).expect("valid"),
+            outcome: match label {
+                "" => Outcome::Error("broken".into()),
+                label => Outcome::Label { label: label.into(), confidence: 0.5 },
+            },
+        };
+        let rows = [("a1", "x"), ("a,2", "y"), ("a3", ""), ("a4", "x")];
+        let compare = |labels: &[u8]| accuracy(rows.into_iter().map(row), labels);
+        let labels = b"number,label,file\n1,x,a1\n2,z,\"a,2\"\n3,x,a3\n9,x,elsewhere\n";
+        let found = compare(labels).expect("valid labels");
+        assert_eq!((found.right, found.labelled), (1, 3));
+        let error = compare(b"name,label\n").expect_err("no files");
+        assert!(error.contains("\"file\""), "{error}");
+        compare(b"file,label\na\n").expect_err("a cell is missing");
+    }
+}

@@ -1,0 +1,121 @@
+//! Shows clients the models in this node's model directory, so that they can publish them.
+//!
+//! A client names a file there and never a path: it cannot read other files.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, bail};
+use dlc_model::manifest::{Manifest, read_error};
+use dlc_protocol::CHUNK_MAX;
+use dlc_protocol::client::{LocalModel, Refusal, Reply};
+use dlc_protocol::types::ModelFile;
+
+/// The directory that `--models` names.
+#[derive(Clone, Debug)]
+pub struct LocalModels(pub PathBuf);
+
+impl LocalModels {
+    /// Lists all models. One that cannot be published comes with the reason.
+    pub fn list(&self) -> Reply {
+        match list_models(&self.0) {
+            Ok(models) => Reply::LocalModels(models),
+            Err(error) => Reply::Refused(Refusal::Failed(error.to_string())),
+        }
+    }
+
+    /// Reads the next bytes of a file from `offset` on. The reply is empty at the end of the file.
+    pub fn read(&self, file: &ModelFile, offset: u64) -> Reply {
+        let path = self.0.join(file);
+        let read = || -> io::Result<Vec<u8>> {
+            let mut file = File::open(&path)?;
+            file.seek(SeekFrom::Start(offset))?;
+            let mut bytes = Vec::new();
+            file.take(CHUNK_MAX as u64).read_to_end(&mut bytes)?;
+            Ok(bytes)
+        };
+        read().map_or_else(
+            |error| {
+                let path = path.display();
+                let reason = format!("cannot read {path}: {error}: check the file and try again");
+                Reply::Refused(Refusal::Failed(reason))
+            },
+            Reply::Bytes,
+        )
+    }
+}
+
+/// The models of the directory `dir`, sorted by name.
+pub(super) fn list_models(dir: &Path) -> Result<Vec<LocalModel>> {
+    let mut models = Vec::new();
+    for entry in std::fs::read_dir(dir).map_err(read_error(dir))? {
+        let path = entry.map_err(read_error(dir))?.path();
+        if path.extension() == Some("toml".as_ref()) {
+            let name = path.file_stem().unwrap_or_default().to_string_lossy().into();
+            let problem = check_files(&path).err().map(|error| error.to_string());
+            models.push(LocalModel { name, problem });
+        }
+    }
+    models.sort_by(|left, right| left.name.cmp(&right.name));
+    Ok(models)
+}
+
+/// Checks that the manifest at `path` is valid, and that its weights are there.
+fn check_files(path: &Path) -> Result<()> {
+    let weights = path.with_file_name(Manifest::read(path)?.weights);
+    let problem = match std::fs::metadata(&weights) {
+        Ok(metadata) if metadata.is_file() && metadata.len() > 0 => return Ok(()),
+        Ok(_) => "the weights are empty or not a file".into(),
+        Err(error) => format!("cannot read the weights: {error}"),
+    };
+    let weights = weights.display();
+    bail!("{weights}: {problem}: run `make models`, or copy the weights there")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VALID: &str = r#"
+name = "net"
+architecture = "resnet50"
+weights = "net.safetensors"
+input = { channels = 3, height = 224, width = 200, resize = 256 }
+mean = [0.485, 0.456, 0.406]
+std = [0.229, 0.224, 0.225]
+labels = ["a", "b"]
+"#;
+
+    #[test]
+    fn a_directory_lists_models_by_name_and_skips_those_without_weights() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let write = |name: &str, text: &str| {
+            std::fs::write(dir.path().join(name), text).expect("written");
+        };
+        write("net.toml", VALID);
+        write("net.safetensors", "weights");
+        write("bare.toml", &VALID.replace("\"net", "\"bare"));
+        write("empty.toml", &VALID.replace("\"net", "\"empty"));
+        write("empty.safetensors", "");
+        write("broken.toml", "name = ");
+        write("other.toml", VALID);
+        write("readme.md", "not a model");
+        let found = list_models(dir.path()).expect("directory");
+        let names: Vec<_> =
+            found.iter().map(|model| (&model.name[..], model.problem.is_none())).collect();
+        let expected =
+            [("bare", false), ("broken", false), ("empty", false), ("net", true), ("other", false)];
+        assert_eq!(names, expected);
+        let reason = found[0].problem.as_ref().expect("no weights");
+        assert!(reason.contains("bare.safetensors"), "{reason}");
+        let reason = found[4].problem.as_ref().expect("wrong name");
+        assert!(reason.contains("net.toml"), "{reason}");
+    }
+
+    #[test]
+    fn a_missing_directory_is_an_error_that_names_it() {
+        let error = list_models(Path::new("no/such/models")).expect_err("missing");
+        assert!(error.to_string().starts_with("no/such/models: "), "{error}");
+    }
+}

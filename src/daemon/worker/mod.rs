@@ -1,0 +1,9 @@
+//! The inference pipeline of a node: load models, preprocess images, and run tasks.
+
+pub(crate) mod accuracy;
+pub(crate) mod infer;
+pub(crate) mod load;
+pub(crate) mod local_models;
+pub(crate) mod prefetch;
+pub(crate) mod preprocess;
+pub(crate) mod priority;

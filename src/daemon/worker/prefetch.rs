@@ -1,0 +1,236 @@
+//! Inputs that the thread `prepare` reads and decodes before a task asks for them.
+//!
+//! The scheduler sends hints: inputs that this node will probably get in its next tasks.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use dlc_protocol::scheduler::{AssignedInput, Assignment, ModelKey};
+use dlc_protocol::sdfs::Located;
+use dlc_protocol::types::{BlobId, Digest, Member, Time};
+
+/// Limit on the decoded inputs, in bytes. It may be exceeded by the inputs that are being decoded.
+const DECODED_BYTES_MAX: usize = 64 << 20;
+/// Limit on the inputs that wait to be read. Further hints are ignored.
+const PENDING_MAX: usize = 8_192;
+/// Limits on the inputs of one step, in number and in bytes, because of the memory. A step always has an input for each lane.
+const STEP_INPUTS: usize = 64;
+const STEP_BYTES: u64 = 64 << 20;
+/// At the limit, inputs that were decoded longer ago than this are dropped: their job has ended, or
+/// other nodes have processed them.
+const STALE: Duration = Duration::from_secs(30);
+
+/// The pixels of an input, as the network takes them.
+pub(crate) type Decoded = Vec<f32>;
+
+#[derive(Default)]
+pub(crate) struct Prefetcher {
+    /// By the input, the model and a number, with the time when decoding began. Two jobs with the
+    /// same model may both want an input: then it is decoded twice.
+    decoded: BTreeMap<(BlobId, Digest, u64), (Time, Decoded)>,
+    /// The next number.
+    next: u64,
+    decoded_bytes: usize,
+    pending: VecDeque<(ModelKey, Located)>,
+}
+
+impl Prefetcher {
+    /// Returns whether there is nothing to prefetch.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// Moves the hints out of a task.
+    pub(crate) fn add_hints(&mut self, assignment: &mut Assignment) {
+        for hint in std::mem::take(&mut assignment.hints) {
+            for input in &hint.inputs {
+                if self.pending.len() >= PENDING_MAX {
+                    return;
+                }
+                let want = want(input, &assignment.holders);
+                self.pending.push_back((hint.model.clone(), want));
+            }
+        }
+    }
+
+    /// Takes the decoded inputs of a task. The task must read and decode the others itself, so they
+    /// are no longer prefetched.
+    pub(crate) fn take(
+        &mut self,
+        model: &ModelKey,
+        inputs: &[AssignedInput],
+    ) -> Vec<Option<Decoded>> {
+        let mut missing = BTreeSet::new();
+        let take = |input: &AssignedInput| {
+            let copies = (input.blob.id, model.1, 0)..=(input.blob.id, model.1, u64::MAX);
+            let copy = self.decoded.range(copies).next().map(|(key, _)| *key);
+            let decoded = copy.and_then(|key| self.decoded.remove(&key));
+            let decoded = decoded.map(|(_, decoded)| decoded);
+            match &decoded {
+                Some(decoded) => self.decoded_bytes -= size_of_val(&decoded[..]),
+                None => drop(missing.insert(input.blob.id)),
+            }
+            decoded
+        };
+        let taken = inputs.iter().map(take).collect();
+        let is_missing = |of: &ModelKey, blob| missing.contains(&blob) && of == model;
+        self.pending.retain(|(model, want)| !is_missing(model, want.blob.id));
+        taken
+    }
+
+    /// Returns the inputs of the next step, and their model. At the limit on decoded inputs, it drops
+    /// the stale ones, and the pending inputs if that does not make room.
+    pub(crate) fn next_step(
+        &mut self,
+        now: Time,
+        lanes: usize,
+    ) -> Option<(ModelKey, Vec<Located>)> {
+        if self.decoded_bytes >= DECODED_BYTES_MAX {
+            let is_stale = |_: &_, (begun, _): &mut (Time, Decoded)| *begun + STALE <= now;
+            let stale = self.decoded.extract_if(.., is_stale);
+            let bytes = stale.map(|(_, (_, decoded))| size_of_val(&decoded[..]));
+            self.decoded_bytes -= bytes.sum::<usize>();
+        }
+        if self.decoded_bytes >= DECODED_BYTES_MAX {
+            self.pending.clear();
+        }
+        let model = self.pending.front()?.0.clone();
+        let mut bytes = 0;
+        let belongs = |(number, (of, want)): &(usize, &(ModelKey, Located))| {
+            bytes += want.blob.bytes;
+            let fits = *number < lanes || (*number < STEP_INPUTS && bytes <= STEP_BYTES);
+            fits && *of == model
+        };
+        let pending = self.pending.iter().enumerate();
+        let count = pending.take_while(belongs).count();
+        let wants = self.pending.drain(..count).map(|(_, want)| want);
+        Some((model, wants.collect()))
+    }
+
+    /// Takes back the last inputs of a step.
+    pub(crate) fn postpone(&mut self, model: &ModelKey, wants: Vec<Located>) {
+        let wants = wants.into_iter().rev();
+        wants.for_each(|want| self.pending.push_front((model.clone(), want)));
+    }
+
+    pub(crate) fn add_decoded(
+        &mut self,
+        model: &ModelKey,
+        blob: BlobId,
+        begun: Time,
+        decoded: Decoded,
+    ) {
+        self.decoded_bytes += size_of_val(&decoded[..]);
+        self.decoded.insert((blob, model.1, self.next), (begun, decoded));
+        self.next += 1;
+    }
+}
+
+/// The file of an input. `holders` is the list to which the input's sources refer.
+pub(crate) fn want(input: &AssignedInput, holders: &[Member]) -> Located {
+    let source = |place: &u16| holders.get(usize::from(*place)).cloned();
+    Located { blob: input.blob.clone(), sources: input.sources.iter().filter_map(source).collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use dlc_protocol::scheduler::{AssignmentId, Hint, Wanted};
+    use dlc_protocol::types::{JobId, Term};
+    use test_fixtures::inputs;
+
+    use super::*;
+
+    fn input(counter: u64) -> AssignedInput {
+        AssignedInput {
+            index: counter as u32,
+            blob: inputs(counter as u32 + 1).remove(counter as usize),
+            sources: Vec::new(),
+        }
+    }
+
+    fn assignment(inputs: std::ops::Range<u64>) -> Assignment {
+        let id = AssignmentId { term: Term(1), counter: 1 };
+        Assignment {
+            id,
+            token: 0,
+            job: JobId(0),
+            model: model(1),
+            wanted: Wanted::Label,
+            inputs: Vec::new(),
+            hints: vec![Hint { model: model(1), inputs: inputs.map(input).collect() }],
+            holders: Vec::new(),
+        }
+    }
+
+    fn second(n: u64) -> Time {
+        Time(0) + Duration::from_secs(n)
+    }
+
+    /// Decodes the inputs of the next step to `count` times their number.
+    fn decode(prefetcher: &mut Prefetcher, now: Time, count: usize) {
+        let (model, wants) = prefetcher.next_step(now, 1).expect("pending");
+        for want in wants {
+            let decoded = vec![want.blob.id.counter as f32; count];
+            prefetcher.add_decoded(&model, want.blob.id, now, decoded);
+        }
+    }
+
+    fn model(byte: u8) -> ModelKey {
+        ("lenet".to_string(), Digest([byte; 32]))
+    }
+
+    /// Takes these inputs, and returns the first number of each that was decoded.
+    fn take(prefetcher: &mut Prefetcher, model: &ModelKey, numbers: &[u64]) -> Vec<Option<f32>> {
+        let inputs: Vec<AssignedInput> = numbers.iter().map(|number| input(*number)).collect();
+        let taken = prefetcher.take(model, &inputs).into_iter();
+        taken.map(|it| it.map(|it| it[0])).collect()
+    }
+
+    #[test]
+    fn a_task_takes_the_inputs_that_are_decoded_for_its_model() {
+        let mut prefetcher = Prefetcher::default();
+        prefetcher.add_hints(&mut assignment(0..4));
+        decode(&mut prefetcher, second(0), 2);
+        assert_eq!(take(&mut prefetcher, &model(2), &[0, 1]), [None, None]);
+        let taken = take(&mut prefetcher, &model(1), &[3, 9, 0, 2]);
+        assert_eq!(taken, [Some(3.0), None, Some(0.0), Some(2.0)]);
+        assert_eq!(take(&mut prefetcher, &model(1), &[3, 1]), [None, Some(1.0)]);
+        assert_eq!(prefetcher.decoded_bytes, 0);
+    }
+
+    #[test]
+    fn two_jobs_with_the_same_model_and_inputs_both_get_them() {
+        let mut prefetcher = Prefetcher::default();
+        prefetcher.add_hints(&mut assignment(0..2));
+        prefetcher.add_hints(&mut assignment(0..2));
+        decode(&mut prefetcher, second(0), 2);
+        for _ in 0..2 {
+            let taken = take(&mut prefetcher, &model(1), &[0, 1]);
+            assert_eq!(taken, [Some(0.0), Some(1.0)]);
+        }
+        assert_eq!(prefetcher.decoded_bytes, 0);
+    }
+
+    #[test]
+    fn a_task_that_comes_too_early_ends_the_prefetch_of_its_inputs() {
+        let mut prefetcher = Prefetcher::default();
+        let last = STEP_INPUTS as u64;
+        prefetcher.add_hints(&mut assignment(0..last + 1));
+        decode(&mut prefetcher, second(0), 2);
+        let taken = take(&mut prefetcher, &model(1), &[0, last]);
+        assert_eq!(taken, [Some(0.0), None]);
+        assert!(prefetcher.is_idle());
+    }
+
+    #[test]
+    fn memory_is_bounded_and_stale_inputs_are_dropped() {
+        let mut prefetcher = Prefetcher::default();
+        prefetcher.add_hints(&mut assignment(0..PENDING_MAX as u64 + 9));
+        assert_eq!(prefetcher.pending.len(), PENDING_MAX);
+        decode(&mut prefetcher, second(0), DECODED_BYTES_MAX / 4 / STEP_INPUTS);
+        assert!(prefetcher.next_step(second(29), 1).is_none() && prefetcher.is_idle());
+        prefetcher.add_hints(&mut assignment(9_000..9_003));
+        assert_eq!(prefetcher.next_step(second(30), 1).expect("room").1.len(), 3);
+        assert!(prefetcher.decoded_bytes == 0 && prefetcher.decoded.is_empty());
+    }
+}

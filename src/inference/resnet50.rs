@@ -1,0 +1,110 @@
+//! ResNet-50 as torchvision builds it: the 3 x 3 convolution of a bottleneck has the stride.
+//!
+//! Layers, their order and their names are those of torchvision and timm, so their weights load unchanged.
+//!
+//! *Source*: He et al., "Deep Residual Learning for Image Recognition", 2015, table 1;
+//! torchvision's `resnet50` (version 1.5 of the network).
+
+use anyhow::Result;
+use tch::{TchError, Tensor};
+
+use crate::layers::{Layer, channels_last};
+use crate::torch::Module;
+use crate::weights::Weights;
+
+/// Number of blocks in each stage.
+const STAGES: [usize; 4] = [3, 4, 6, 3];
+/// Inner channels of the blocks in the first stage. Each later stage has twice as many.
+const WIDTH: i64 = 64;
+/// Output channels of a block for each inner channel.
+const EXPANSION: i64 = 4;
+
+/// A bottleneck: convolutions of 1 x 1, 3 x 3 and 1 x 1, and a shortcut around them.
+struct Block {
+    reduce: Layer,
+    spatial: Layer,
+    expand: Layer,
+    /// Without a layer, the shortcut adds the input itself.
+    shortcut: Option<Layer>,
+    stride: i64,
+}
+
+impl Block {
+    fn take(
+        weights: &mut Weights,
+        name: &str,
+        inputs: i64,
+        width: i64,
+        stride: i64,
+    ) -> Result<Block> {
+        let outputs = width * EXPANSION;
+        let mut fold = |convolution: &str, norm: &str, shape| {
+            let [convolution, norm] = [convolution, norm].map(|part| format!("{name}.{part}"));
+            Layer::fold(weights, &convolution, &norm, shape)
+        };
+        Ok(Block {
+            reduce: fold("conv1", "bn1", [width, inputs, 1, 1])?,
+            spatial: fold("conv2", "bn2", [width, width, 3, 3])?,
+            expand: fold("conv3", "bn3", [outputs, width, 1, 1])?,
+            shortcut: (inputs != outputs)
+                .then(|| fold("downsample.0", "downsample.1", [outputs, inputs, 1, 1]))
+                .transpose()?,
+            stride,
+        })
+    }
+
+    fn forward(&self, maps: Tensor) -> Result<Tensor, TchError> {
+        let inner = self.reduce.convolve(&maps, 1, 0)?.f_relu_()?;
+        let inner = self.spatial.convolve(&inner, self.stride, 1)?.f_relu_()?;
+        let mut sum = self.expand.convolve(&inner, 1, 0)?;
+        let residual = match &self.shortcut {
+            Some(layer) => layer.convolve(&maps, self.stride, 0)?,
+            None => maps,
+        };
+        sum.f_add_(&residual)?.f_relu_()
+    }
+}
+
+pub(super) struct ResNet50 {
+    stem: Layer,
+    blocks: Vec<Block>,
+    last: Layer,
+}
+
+impl ResNet50 {
+    /// The last layer can have any number of outputs.
+    pub(super) fn take(weights: &mut Weights) -> Result<ResNet50> {
+        let stem = Layer::fold(weights, "conv1", "bn1", [WIDTH, 3, 7, 7])?;
+        let (mut blocks, mut inputs) = (Vec::new(), WIDTH);
+        for (stage, count) in STAGES.into_iter().enumerate() {
+            let width = WIDTH << stage;
+            for block in 0..count {
+                let name = format!("layer{}.{block}", stage + 1);
+                let stride = if stage > 0 && block == 0 { 2 } else { 1 };
+                blocks.push(Block::take(weights, &name, inputs, width, stride)?);
+                inputs = width * EXPANSION;
+            }
+        }
+        let last = Layer::take(weights, "fc", &[-1, inputs])?;
+        Ok(ResNet50 { stem, blocks, last })
+    }
+}
+
+impl Module for ResNet50 {
+    fn embed(&self, images: &Tensor) -> Result<Tensor, TchError> {
+        let maps = self.stem.convolve(&channels_last(images)?, 2, 3)?;
+        let mut maps = maps.f_max_pool2d(3, 2, 1, 1, false)?.f_relu_()?;
+        for block in &self.blocks {
+            maps = block.forward(maps)?;
+        }
+        maps.f_mean_dim([2, 3].as_slice(), false, None)
+    }
+
+    fn head(&self) -> &Layer {
+        &self.last
+    }
+
+    fn images_together(&self) -> usize {
+        4
+    }
+}

@@ -1,0 +1,202 @@
+use std::path::Path;
+
+use dlc_model::linear::Matrix;
+use dlc_model::outputs::{normalize, rank};
+use dlc_model::preprocess::prepare;
+use tch::nn::{self, ModuleT, VarStore};
+use test_support::digits::{Split, read_digits};
+use test_support::{models, root};
+
+use super::*;
+use crate::Engines;
+
+/// A label and an image file.
+type Labelled = (String, Vec<u8>);
+
+fn read_model(models: &Path, name: &str) -> (Manifest, Vec<u8>) {
+    let manifest = Manifest::read(&models.join(format!("{name}.toml"))).expect("valid");
+    let weights = std::fs::read(models.join(&manifest.weights)).expect("there");
+    (manifest, weights)
+}
+
+pub(crate) fn committed(name: &str) -> (Manifest, Vec<u8>) {
+    read_model(&models::directory(), name)
+}
+
+fn load(manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Network>> {
+    Engines::new("cpu")?.start(manifest, weights, true)
+}
+
+pub(crate) fn labelled_digits() -> Option<Vec<Labelled>> {
+    let digits = read_digits(Split::Test, 10_000)?.into_iter();
+    Some(digits.map(|(label, file)| (label.to_string(), file)).collect())
+}
+
+/// How many of the images a model in the folder `models` labels correctly, on the same path as in a node.
+pub(crate) fn count_right(models: &Path, name: &str, images: &[Labelled]) -> usize {
+    let (manifest, weights) = read_model(models, name);
+    let network = load(&manifest, &weights).expect("valid");
+    let pixels = images.iter().flat_map(|(_, file)| prepare(file, &manifest).expect("an image"));
+    let pixels = Vec::from_iter(pixels);
+    let answers: Vec<Vec<f32>> = match &manifest.layer {
+        Some(head) => {
+            let mut embeddings = network.features(&pixels, images.len()).expect("embeddings");
+            embeddings.iter_mut().for_each(|embedding| normalize(embedding));
+            head.probabilities(&Matrix::try_from(embeddings).expect("a matrix")).into()
+        }
+        None => network.classify(&pixels, images.len()).expect("probabilities"),
+    };
+    let best = |answer: &Vec<f32>| &manifest.labels[rank(answer).expect("finite")[0].0];
+    let pairs = answers.iter().map(best).zip(images);
+    pairs.filter(|(found, (label, _))| *found == label).count()
+}
+
+#[test]
+fn the_committed_lenet_is_accurate() {
+    let Some(digits) = labelled_digits() else {
+        return;
+    };
+    let right = count_right(&root().join("models"), "lenet", &digits);
+    assert!(right >= 9_930, "{right} of 10,000");
+}
+
+#[test]
+fn the_committed_flowers_head_is_accurate() {
+    if !models::has_pretrained_resnet() {
+        return test_support::skipped(
+            "the pretrained ResNet-50 is missing; `make models` fetches it",
+        );
+    }
+    // On drawings, this only shows that head and backbone belong together: guessing gives 20 %.
+    let drawn = (0..50).map(test_support::synthetic_flowers::draw_flower);
+    let drawn = drawn.map(|(kind, file)| (kind.to_string(), file));
+    let (flowers, percent) = match test_support::flowers() {
+        Some(folder) => (test_support::test_photographs(&folder), 92),
+        None => (drawn.collect(), 35),
+    };
+    let right = count_right(&root().join("models"), "resnet50", &flowers);
+    let total = flowers.len();
+    assert!(right > 0 && right * 100 >= total * percent, "{right} of {total}");
+}
+
+/// LeNet as PyTorch's users write it.
+fn plain_lenet(path: &nn::Path) -> impl ModuleT + use<> {
+    let padded = nn::ConvConfig { padding: 2, ..Default::default() };
+    let linear =
+        |name, inputs, outputs| nn::linear(path / name, inputs, outputs, Default::default());
+    nn::seq_t()
+        .add(nn::conv2d(path / "conv1", 1, 6, 5, padded))
+        .add_fn(|maps| maps.relu().max_pool2d_default(2))
+        .add(nn::conv2d(path / "conv2", 6, 16, 5, Default::default()))
+        .add_fn(|maps| maps.relu().max_pool2d_default(2).flat_view())
+        .add(linear("fc1", 400, 120))
+        .add_fn(Tensor::relu)
+        .add(linear("fc2", 120, 84))
+        .add_fn(Tensor::relu)
+        .add(linear("fc3", 84, 10))
+}
+
+/// The plain networks are layers of `tch`, with separate batch norms and the usual memory layout. A GPU computes in
+/// 16-bit floats, which the CPU can try too.
+#[test]
+fn each_image_gets_the_answer_of_the_plain_network_on_any_number_of_lanes() {
+    for (name, sides, counts) in
+        [("lenet", (28, 28), [1, 5, 50]), ("imagenet", (64, 32), [1, 3, 13])]
+    {
+        let (mut manifest, weights) = committed(name);
+        (manifest.input.height, manifest.input.width) = sides;
+        let mut store = VarStore::new(Device::Cpu);
+        let plain: Box<dyn ModuleT> = match name {
+            "lenet" => Box::new(plain_lenet(&store.root())),
+            _ => Box::new(tch::vision::resnet::resnet50(&store.root(), 1000)),
+        };
+        let file = models::directory().join(&manifest.weights);
+        store.load(file).expect("the same tensors");
+        store.float();
+        let shape = [counts[2], manifest.input.channels, sides.0, sides.1].map(i64::from);
+        let numbers = 0..counts[2] as usize * manifest.input.len();
+        let pixels = Vec::from_iter(numbers.map(|number| (number as f32).powf(1.1).sin()));
+        let images = Tensor::from_slice(&pixels).view(shape);
+        let expected = tch::no_grad(|| plain.forward_t(&images, false)).log_softmax(1, None);
+        let check = |engine: &Engine, lanes: usize, count: u32, tolerance: f64| {
+            let pixels = &pixels[..count as usize * manifest.input.len()];
+            let lanes = rayon::ThreadPoolBuilder::new().num_threads(lanes).build();
+            let found = lanes.expect("started").install(|| engine.classify(pixels, count as usize));
+            let found = Tensor::from_slice2(&found.expect("answers")).log();
+            let difference = (found - expected.narrow(0, 0, count.into())).abs().max();
+            let difference = difference.double_value(&[]);
+            assert!(difference < tolerance, "{name}, {count}: {difference:.1e}");
+        };
+        let load = |kind| Engine::load(&manifest, &weights, (kind, Device::Cpu)).expect("valid");
+        check(&load(Kind::Half), 1, 1, 0.1);
+        let engine = load(Kind::Float);
+        for count in counts {
+            check(&engine, 1, count, 1e-3);
+            check(&engine, 3, count, 1e-3);
+        }
+        // A task is empty if none of its images can be decoded.
+        assert_eq!(engine.classify(&[], 0), Ok(Vec::new()));
+    }
+}
+
+#[test]
+fn weights_and_labels_that_the_manifest_does_not_mean_are_refused() {
+    let (mut manifest, mut weights) = committed("lenet");
+    manifest.labels.pop();
+    let error = load(&manifest, &weights).err().expect("ten outputs");
+    assert!(error.to_string().contains("its 10 outputs"), "{error}");
+    *weights.last_mut().expect("not empty") ^= 1;
+    let error = load(&manifest, &weights).err().expect("another digest");
+    assert!(error.to_string().contains("have digest"), "{error}");
+}
+
+#[test]
+fn errors_name_the_wrong_tensor() {
+    let (mut manifest, weights) = committed("lenet");
+    manifest.digest = None;
+    let refusal = |weights: &[u8]| load(&manifest, weights).err().map(|it| it.to_string());
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let filled = |length, number| Some(Tensor::full(length, number, tch::kind::FLOAT_CPU));
+    let integers = || Some(Tensor::zeros(84, tch::kind::INT64_CPU));
+    for (name, tensor, reason) in [
+        ("fc1.weight", None, Some("no tensor fc1.weight")),
+        ("fc2.bias", filled(83, 0.0), Some("fc2.bias has shape [83]")),
+        ("fc2.bias", filled(84, f64::NAN), Some("fc2.bias contains NaN")),
+        ("fc2.bias", filled(84, f64::INFINITY), Some("fc2.bias contains")),
+        ("fc2.bias", integers(), Some("fc2.bias has type I64")),
+        ("fc4.bias", filled(1, 0.0), Some("unknown tensor fc4.bias")),
+        ("bn1.num_batches_tracked", integers(), None),
+    ] {
+        let tensors = Tensor::read_safetensors(root().join("models/lenet.safetensors"));
+        let mut tensors = tensors.expect("valid");
+        tensors.retain(|(other, _)| other != name);
+        tensors.extend(tensor.map(|tensor| (name.to_string(), tensor)));
+        Tensor::write_safetensors(&tensors, &file).expect("written");
+        match (refusal(&std::fs::read(&file).expect("there")), reason) {
+            (Some(error), Some(reason)) => assert!(error.contains(reason), "{error}"),
+            (error, reason) => assert_eq!(error.as_deref(), reason),
+        }
+    }
+    assert!(refusal(&weights[..weights.len() - 1]).is_some_and(|it| it.contains("intact")));
+    assert!(refusal(b"PK\x03\x04").is_some_and(|it| it.contains("pickle")));
+}
+
+#[test]
+fn a_batch_that_does_not_fit_into_memory_is_an_error() {
+    let (manifest, weights) = committed("resnet50");
+    let engine = Engine::start(&manifest, &weights, Device::Cpu).expect("valid");
+    // The images share the memory of the first one. No computer has enough for their maps.
+    let image = Tensor::zeros([1, 3, 28, 28], tch::kind::FLOAT_CPU);
+    let batch = image.expand([1 << 40, 3, 28, 28], false);
+    assert!(engine.module.forward(&batch).is_err());
+}
+
+#[test]
+fn devices_are_parsed() {
+    assert_eq!(device("cpu").expect("there"), Device::Cpu);
+    assert!(device("auto").is_ok());
+    for text in ["gpu", "cuda:", "cuda:99", "cuda:-1", ""] {
+        let error = device(text).expect_err(text).to_string();
+        assert!(error.contains("auto, cpu"), "{error}");
+    }
+}

@@ -1,0 +1,151 @@
+//! Trains LeNet on MNIST with the parts of `tch`, on one machine and without a cluster.
+//!
+//! All randomness comes from libtorch's generator. Equal recipes give equal weights on the same machine.
+
+use std::f64::consts::PI;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use dlc_model::manifest::Manifest;
+use dlc_protocol::types::Digest;
+use tch::nn::{AdamW, OptimizerConfig as _, VarStore};
+use tch::vision::dataset::Dataset;
+use tch::vision::mnist;
+use tch::{Device, Tensor};
+
+use crate::layers::Layer;
+use crate::lenet::LeNet;
+use crate::torch::{Module as _, use_threads};
+
+/// The shape of a batch of digits.
+const DIGITS: [i64; 4] = [-1, 1, 28, 28];
+const BATCH: i64 = 128;
+const LEARNING_RATE: f64 = 3e-3;
+/// The learning rate rises during this share of the steps.
+const WARM_UP: f64 = 0.05;
+/// Largest rotation, in degrees.
+const ROTATION: f64 = 10.0;
+/// Largest change of size, relative to the original.
+const SCALING: f64 = 0.1;
+/// Largest horizontal shift of a row, relative to its distance from the centre.
+const SHEAR: f64 = 0.1;
+/// Largest shift: 2 of the 14 pixels between the centre and the edge.
+const SHIFT: f64 = 2.0 / 14.0;
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct Recipe {
+    /// Folder of the MNIST files
+    #[arg(long, default_value = "data/mnist")]
+    data: PathBuf,
+    /// Folder of lenet.toml; the weights are written there
+    #[arg(long, default_value = "models")]
+    models: PathBuf,
+    /// Number of passes over the training images
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
+    epochs: u32,
+    /// Seed of the random numbers
+    #[arg(long, default_value_t = 1)]
+    seed: i64,
+    /// Threads for each operator; another number gives slightly different weights
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    threads: u16,
+}
+
+/// Trains LeNet, and replaces the weights beside `lenet.toml`. Prints a line for each epoch. Returns the share of the
+/// test images that the new weights classify correctly.
+pub fn train(recipe: &Recipe) -> Result<f64> {
+    let path = recipe.models.join("lenet.toml");
+    let manifest = Manifest::read(&path)?;
+    let (mean, std) = (f64::from(manifest.mean[0]), f64::from(manifest.std[0]));
+    use_threads(recipe.threads.into());
+    let digits = read_mnist(&recipe.data)?;
+    tch::manual_seed(recipe.seed);
+    let store = VarStore::new(Device::Cpu);
+    let network = LeNet::new(|name, shape| {
+        let layer = store.root() / name;
+        let weight = layer.f_kaiming_uniform("weight", shape)?;
+        let bias = layer.f_zeros("bias", &shape[..1])?;
+        Ok(Layer { weight, bias })
+    })?;
+    let logits = |images: &Tensor| network.forward(&((images - mean) / std));
+    let mut optimiser = AdamW::default().beta2(0.99).build(&store, LEARNING_RATE)?;
+    let (epochs, steps) = (recipe.epochs, (digits.train_labels.size()[0] / BATCH) as f64);
+    for epoch in 0..epochs {
+        let mut mean_loss = 0.0;
+        for (step, (images, labels)) in digits.train_iter(BATCH).shuffle().enumerate() {
+            let done = (f64::from(epoch) + (step + 1) as f64 / steps) / f64::from(epochs);
+            optimiser.set_lr(learning_rate(done));
+            let loss = logits(&augment(&images))?.cross_entropy_for_logits(&labels);
+            optimiser.backward_step(&loss);
+            mean_loss += loss.double_value(&[]) / steps;
+        }
+        println!("epoch {}/{epochs}: loss {mean_loss:.4}", epoch + 1);
+        ensure!(
+            mean_loss.is_finite(),
+            "the loss is not finite, so the old weights stay: check the images, and `mean` and `std` in lenet.toml"
+        );
+    }
+    let answers = tch::no_grad(|| logits(&digits.test_images))?;
+    let accuracy = answers.accuracy_for_logits(&digits.test_labels);
+    save(&store, &manifest, &path).with_context(|| {
+        let models = recipe.models.display();
+        format!("{models}: cannot write the weights: check permissions and free space")
+    })?;
+    Ok(accuracy.double_value(&[]))
+}
+
+/// The images have the shape [`DIGITS`], and pixels from 0 to 1.
+fn read_mnist(folder: &Path) -> Result<Dataset> {
+    let advice =
+        "cannot read MNIST: run `make data`, or name the folder that has its uncompressed files";
+    let mut digits = mnist::load_dir(folder).context(advice)?;
+    digits.train_images = digits.train_images.f_view(DIGITS).context(advice)?;
+    digits.test_images = digits.test_images.f_view(DIGITS).context(advice)?;
+    ensure!(
+        digits.train_labels.size()[0] >= BATCH,
+        "{}: a training needs at least {BATCH} images: add more",
+        folder.display()
+    );
+    Ok(digits)
+}
+
+/// The learning rate when this share of the steps is done. It rises to its peak, then falls along a cosine to 0.
+///
+/// *Source*: Loshchilov and Hutter, "SGDR", 2016, equation 5, without restarts.
+fn learning_rate(done: f64) -> f64 {
+    if done < WARM_UP {
+        return LEARNING_RATE * done / WARM_UP;
+    }
+    let angle = PI * (done - WARM_UP) / (1.0 - WARM_UP);
+    LEARNING_RATE * (1.0 + angle.cos()) / 2.0
+}
+
+/// Rotates, scales, shears and shifts each image by its own small random amounts.
+fn augment(images: &Tensor) -> Tensor {
+    const BILINEAR: i64 = 0;
+    const ZEROS_OUTSIDE: i64 = 0;
+    let count = images.size()[0];
+    let up_to = |limit: f64| Tensor::zeros(count, tch::kind::FLOAT_CPU).uniform_(-limit, limit);
+    let (angle, scale) = (up_to(ROTATION.to_radians()), up_to(SCALING) + 1.0);
+    let (sine, cosine) = (angle.sin() * &scale, angle.cos() * &scale);
+    let slant = up_to(SHEAR) * scale - &sine;
+    let matrix = [&cosine, &slant, &up_to(SHIFT), &sine, &cosine, &up_to(SHIFT)];
+    let transforms = Tensor::stack(&matrix, 1).view([count, 2, 3]);
+    let grid = Tensor::affine_grid_generator(&transforms, images.size(), false);
+    images.grid_sampler(&grid, BILINEAR, ZEROS_OUTSIDE, false)
+}
+
+/// Writes the weights beside the manifest at `path`. If the manifest has a digest, it gets the new one and keeps its comments.
+fn save(store: &VarStore, manifest: &Manifest, path: &Path) -> Result<()> {
+    let weights = path.with_file_name(&manifest.weights);
+    store.save(&weights)?;
+    if let Some(old) = &manifest.digest {
+        let new = Digest::of(&fs::read(weights)?).to_string();
+        fs::write(path, fs::read_to_string(path)?.replace(old, &new))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,504 @@
+use std::io::Cursor;
+
+use image::codecs::jpeg::JpegEncoder;
+use image::{GrayImage, ImageFormat, Luma, Rgb, RgbImage, Rgba, RgbaImage};
+use test_support::forge;
+
+use super::*;
+
+fn manifest(channels: u32, height: u32, width: u32, resize: u32) -> Manifest {
+    let numbers = |number: &str| vec![number; channels as usize].join(", ");
+    let text = format!(
+        "name = \"net\"\narchitecture = \"onnx\"\nweights = \"net.onnx\"\n\
+         input = {{ channels = {channels}, height = {height}, width = {width}, resize = {resize} }}\n\
+         mean = [{}]\nstd = [{}]\nlabels = [\"a\"]\n",
+        numbers("0.5"),
+        numbers("0.25")
+    );
+    Manifest::parse(text.as_bytes(), "net.toml").expect("valid")
+}
+
+fn encode(image: &DynamicImage, format: ImageFormat) -> Vec<u8> {
+    let mut bytes = Cursor::new(Vec::new());
+    image.write_to(&mut bytes, format).expect("encoded");
+    bytes.into_inner()
+}
+
+fn png(image: impl Into<DynamicImage>) -> Vec<u8> {
+    encode(&image.into(), ImageFormat::Png)
+}
+
+fn gradient(width: u32, height: u32) -> RgbImage {
+    RgbImage::from_fn(width, height, |x, y| {
+        Rgb([(x * 255 / width) as u8, (y * 255 / height) as u8, 90])
+    })
+}
+
+fn value(byte: u8) -> f32 {
+    f32::from(byte) * (1.0 / (255.0 * 0.25)) - 0.5 / 0.25
+}
+
+/// Normalises interleaved 8-bit pixels. Returns one plane for each element of `mean`: one
+/// for grey, three for colour.
+fn normalise(pixels: &[u8], mean: &[f32], std: &[f32]) -> Vec<f32> {
+    let mut numbers = Vec::with_capacity(pixels.len());
+    let channels = if mean.len() == 1 { 1 } else { 3 };
+    append_planes(pixels, channels, mean, std, &mut numbers);
+    numbers
+}
+
+/// The fuzzer found this file. It must not end the process.
+#[test]
+fn a_panic_of_the_decoder_is_an_error() {
+    let bytes = include_bytes!("../../../data/fixtures/decoder_panics.jpg");
+    for network in [
+        &include_bytes!("../../../models/lenet.toml")[..],
+        include_bytes!("../../../models/resnet50.toml"),
+    ] {
+        let manifest = Manifest::parse(network, "net.toml").expect("valid");
+        assert!(prepare(bytes, &manifest).is_err());
+    }
+}
+
+#[test]
+fn normalised_numbers_match_the_definition_except_for_rounding() {
+    let bytes: Vec<u8> = (0..=255).collect();
+    let numbers = normalise(&bytes, &[0.485], &[0.229]);
+    for (byte, number) in bytes.iter().zip(numbers) {
+        let defined = (f32::from(*byte) / 255.0 - 0.485) / 0.229;
+        assert!((number - defined).abs() < 1e-6, "{byte}");
+    }
+}
+
+#[test]
+fn a_grey_image_of_the_right_size_is_not_scaled() {
+    let image = GrayImage::from_fn(28, 28, |x, y| Luma([(x * 9 + y) as u8]));
+    let numbers = prepare(&png(image.clone()), &manifest(1, 28, 28, 28)).expect("accepted");
+    let expected: Vec<f32> = image.iter().map(|byte| value(*byte)).collect();
+    assert_eq!(numbers, expected);
+}
+
+/// Asserts that `file`, which has one colour, gives these values to a network with as many channels.
+#[track_caller]
+fn assert_flat(file: &[u8], values: &[u8]) {
+    let numbers = prepare(file, &manifest(values.len() as u32, 4, 4, 4));
+    let planes = values.iter().flat_map(|byte| [value(*byte); 16]);
+    assert_eq!(numbers, Ok(planes.collect()));
+}
+
+#[test]
+fn every_kind_of_pixel_becomes_the_planes_of_the_network() {
+    let colour = |pixel| png(RgbImage::from_pixel(4, 4, Rgb(pixel)));
+    assert_flat(&colour([10, 20, 30]), &[10, 20, 30]);
+    assert_flat(&colour([200; 3]), &[200]);
+    assert_flat(&png(GrayImage::from_pixel(4, 4, Luma([50]))), &[50; 3]);
+    // White is behind transparent pixels.
+    for (alpha, expected) in [(0, 255), (51, 214), (255, 50)] {
+        let image = RgbaImage::from_pixel(4, 4, Rgba([50, 50, 50, alpha]));
+        assert_flat(&png(image), &[expected; 3]);
+    }
+    // Sixteen bits lose the lower eight.
+    let deep = image::ImageBuffer::from_pixel(4, 4, Rgb([0x12ff_u16, 0x8000, 0xfffe]));
+    assert_flat(&png(deep), &[0x12, 0x80, 0xff]);
+    let grey = image::ImageBuffer::from_pixel(4, 4, Luma([0x43ff_u16]));
+    assert_flat(&png(grey.clone()), &[0x43]);
+    assert_flat(&encode(&grey.into(), ImageFormat::Tiff), &[0x43]);
+}
+
+#[test]
+fn the_shorter_side_is_scaled_and_the_centre_is_cut_out() {
+    // The left half is black and the right half is white, so the crop has the edge in its
+    // middle.
+    let image = GrayImage::from_fn(80, 40, |x, _| Luma([if x < 40 { 0 } else { 255 }]));
+    let numbers = prepare(&png(image), &manifest(1, 10, 10, 20)).expect("accepted");
+    for row in numbers.chunks(10) {
+        assert_eq!(row[..4], [value(0); 4]);
+        assert_eq!(row[6..], [value(255); 4]);
+    }
+}
+
+#[test]
+fn photographs_and_strips_are_brought_to_the_networks_shape() {
+    let manifest = manifest(3, 224, 224, 256);
+    let numbers = prepare(&jpeg(&gradient(500, 375).into()), &manifest).expect("accepted");
+    assert_eq!(numbers.len(), manifest.input.len());
+    for (width, height) in [(1, 1), (1, 16_384), (16_384, 1), (2000, 30)] {
+        let numbers = prepare(&png(gradient(width, height)), &manifest).expect("accepted");
+        assert_eq!(numbers.len(), manifest.input.len(), "{width}x{height}");
+    }
+}
+
+#[test]
+fn every_truncation_is_refused() {
+    let manifest = manifest(3, 64, 64, 64);
+    let jpeg = jpeg(&gradient(200, 150).into());
+    assert!(prepare(&jpeg, &manifest).is_ok());
+    for kept in (2..jpeg.len()).step_by(7) {
+        assert!(prepare(&jpeg[..kept], &manifest).is_err(), "{kept} bytes of JPEG");
+    }
+    let half = prepare(&jpeg[..jpeg.len() / 2], &manifest).expect_err("half a picture");
+    assert_eq!(half, ImageError::Truncated("JPEG"));
+    let png = png(gradient(200, 150));
+    let half = prepare(&png[..png.len() / 2], &manifest).expect_err("half a picture");
+    assert_eq!(half, ImageError::Truncated("PNG"));
+}
+
+/// An asymmetric image with fine and coarse detail.
+fn textured(width: u32, height: u32) -> RgbImage {
+    let mut rng = dlc_protocol::types::Rng::new(11);
+    RgbImage::from_fn(width, height, |x, y| {
+        let grain = rng.below(60) as u32;
+        let value = |number: u32| ((number + grain) % 256) as u8;
+        Rgb([value(x * 2), value(y * 3), value(x + y)])
+    })
+}
+
+fn jpeg(image: &DynamicImage) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let encoder = JpegEncoder::new_with_quality(&mut bytes, 95);
+    image.write_with_encoder(encoder).expect("encoded");
+    bytes
+}
+
+fn png_with_orientation(image: &DynamicImage, orientation: u8) -> Vec<u8> {
+    let mut bytes = png(image.clone());
+    bytes.splice(33..33, forge::chunk(b"eXIf", &forge::exif(orientation)));
+    bytes
+}
+
+fn jpeg_with_orientation(image: &DynamicImage, orientation: u8) -> Vec<u8> {
+    let mut bytes = jpeg(image);
+    let body = [b"Exif\0\0", &forge::exif(orientation)[..]].concat();
+    bytes.splice(2..2, forge::segment(0xe1, &body));
+    bytes
+}
+
+/// The largest difference between two inputs, in steps of 1/255.
+fn difference(left: &[f32], right: &[f32]) -> f32 {
+    assert_eq!(left.len(), right.len());
+    let differences = left.iter().zip(right).map(|(left, right)| (left - right).abs());
+    differences.fold(0.0, f32::max) * 0.25 * 255.0
+}
+
+#[test]
+fn all_eight_orientations_are_applied() {
+    let upright = DynamicImage::from(textured(61, 40));
+    // `inverse[n - 1]` is the orientation that undoes orientation n.
+    let inverse = [1, 2, 3, 4, 5, 8, 7, 6];
+    let manifest = manifest(3, 17, 24, 28);
+    let expected = prepare(&png(upright.clone()), &manifest).expect("accepted");
+    for (orientation, inverse) in (1..=8).zip(inverse) {
+        let mut stored = upright.clone();
+        stored.apply_orientation(Orientation::from_exif(inverse).expect("1 to 8"));
+        let file = png_with_orientation(&stored, orientation);
+        assert_eq!(decode(&file), Ok(upright.clone()), "{orientation}");
+        let numbers = prepare(&file, &manifest).expect("accepted");
+        // Rows and columns are scaled in the other order, and each step rounds.
+        assert!(difference(&numbers, &expected) < 1.01, "{orientation}");
+        let mut turned = decode(&jpeg(&stored)).expect("accepted");
+        turned.apply_orientation(Orientation::from_exif(orientation).expect("1 to 8"));
+        assert_eq!(
+            decode(&jpeg_with_orientation(&stored, orientation)),
+            Ok(turned),
+            "{orientation}"
+        );
+    }
+    // An invalid orientation is ignored.
+    assert_eq!(decode(&png_with_orientation(&upright, 9)), Ok(upright));
+}
+
+#[test]
+fn sizes_and_margins_are_rounded_as_torchvision_rounds_them() {
+    for (size, side, expected) in [
+        ((500, 375), 256, (341, 256)),
+        ((375, 500), 256, (256, 341)),
+        ((333, 500), 256, (256, 384)),
+        ((500, 333), 256, (384, 256)),
+        ((100, 100), 28, (28, 28)),
+        ((1, 16_384), 256, (256, 4_194_304)),
+    ] {
+        assert_eq!(scaled_size(size.0, size.1, side), expected);
+    }
+    // Python: round(0.5) = 0, round(1.5) = 2, round(2.5) = 2, round(58.5) = 58.
+    for (whole, margin_expected) in [(224, 0), (225, 0), (226, 1), (227, 2), (229, 2), (341, 58)] {
+        assert_eq!(margin(whole, 224), margin_expected, "{whole}");
+    }
+}
+
+#[test]
+fn scaling_only_the_centre_gives_the_same_pixels_as_scaling_everything() {
+    for (width, height) in [(61, 40), (40, 61), (27, 28), (90, 33), (29, 300), (28, 28), (7, 5)] {
+        let image = DynamicImage::from(textured(width, height));
+        let manifest = manifest(3, 20, 23, 28);
+        let (scaled_width, scaled_height) = scaled_size(width, height, 28);
+        let (all, size) = ([width, height].map(Span::all), (scaled_width, scaled_height));
+        let whole = scale(&image, all, size, false, Filter::Bilinear).expect("scaled");
+        let (left, top) = (margin(scaled_width, 23), margin(scaled_height, 20));
+        let expected = whole.crop_imm(left, top, 23, 20).into_rgb8();
+        let numbers = prepare(&png(image), &manifest).expect("accepted");
+        let expected = normalise(&expected, &manifest.mean, &manifest.std);
+        assert!(difference(&numbers, &expected) < 1.01, "{width}x{height}");
+    }
+}
+
+#[test]
+fn grey_jpegs_work_with_grey_and_colour_networks() {
+    let image = DynamicImage::from(DynamicImage::from(textured(28, 28)).into_luma8());
+    let file = jpeg(&image);
+    let pixels = decode(&file).expect("accepted");
+    assert_eq!(pixels.color(), image::ColorType::L8);
+    let expected: Vec<f32> = pixels.as_bytes().iter().map(|byte| value(*byte)).collect();
+    assert_eq!(prepare(&file, &manifest(1, 28, 28, 28)), Ok(expected.clone()));
+    let planes = prepare(&file, &manifest(3, 28, 28, 28)).expect("accepted");
+    assert!(planes.chunks(784).all(|plane| plane == expected));
+}
+
+#[test]
+fn grey_matches_the_luma_of_a_jpeg() {
+    let manifest = manifest(1, 28, 28, 28);
+    // One colour for the whole image, since JPEG blurs colours. The JPEG gives its luma
+    // directly, and the PNG is converted.
+    for colour in [[200, 30, 60], [10, 220, 90], [40, 50, 230]] {
+        let image = DynamicImage::from(RgbImage::from_pixel(30, 40, Rgb(colour)));
+        let from_jpeg = prepare(&jpeg(&image), &manifest).expect("accepted");
+        let from_png = prepare(&png(image), &manifest).expect("accepted");
+        assert!(difference(&from_jpeg, &from_png) < 2.01, "{colour:?}");
+    }
+}
+
+#[test]
+fn palettes_are_applied_and_the_first_picture_of_an_animation_is_taken() {
+    let palette = [
+        forge::png_header(4, 4, 8, 3, false),
+        forge::chunk(b"PLTE", &[1, 2, 3, 70, 80, 90]),
+        forge::chunk(b"tRNS", &[0, 255]),
+        forge::chunk(b"IDAT", &forge::deflated(&[0, 1, 1, 1, 1].repeat(4))),
+    ];
+    assert_flat(&forge::png(&palette), &[70, 80, 90]);
+    let mut control = [0; 26];
+    (control[7], control[11]) = (4, 4);
+    let later = forge::deflated(&[0, 200, 200, 200, 200].repeat(4));
+    let animation = [
+        forge::png_header(4, 4, 8, 0, false),
+        forge::chunk(b"acTL", &[0, 0, 0, 1, 0, 0, 0, 0]),
+        forge::chunk(b"IDAT", &forge::deflated(&[0, 9, 9, 9, 9].repeat(4))),
+        forge::chunk(b"fcTL", &control),
+        forge::chunk(b"fdAT", &[&[0, 0, 0, 1], &later[..]].concat()),
+    ];
+    assert_flat(&forge::png(&animation), &[9]);
+}
+
+#[test]
+fn jpegs_of_four_components_are_inverted_cmyk_as_adobe_stores_it() {
+    let flat = |values: &[i8], adobe| {
+        let file = forge::FlatJpeg { adobe, ..forge::FlatJpeg::new(24, 16, values) };
+        decode(&file.encode()).expect("accepted").into_rgb8()
+    };
+    // Values are stored inverted: cyan 168 lets 168 / 255 of the red light through, and
+    // black 178 lets 178 / 255 of that through.
+    let cmyk = flat(&[40, 0, -40, 50], Some(0));
+    assert_eq!(cmyk.get_pixel(5, 5), &Rgb([117, 89, 61]));
+    let ycck = flat(&[0, 0, 0, 50], Some(2));
+    assert_eq!(ycck.get_pixel(5, 5), &Rgb([89, 89, 89]));
+    // Three components that are RGB, not YCbCr.
+    let colours = flat(&[40, 0, -40], Some(0));
+    assert_eq!(colours.get_pixel(5, 5), &Rgb([168, 128, 88]));
+}
+
+#[test]
+fn progressive_and_subsampled_jpegs_work_with_grey_and_colour_networks() {
+    for (progressive, sampling) in [
+        (false, (1, 1)),
+        (true, (1, 1)),
+        (false, (2, 2)),
+        (true, (2, 2)),
+        (true, (2, 1)),
+        (false, (1, 2)),
+        (true, (1, 2)),
+    ] {
+        let mut flat = forge::FlatJpeg::new(45, 37, &[40, 0, 0]);
+        flat.progressive = progressive;
+        (flat.components[0].0, flat.components[0].1) = sampling;
+        let file = flat.encode();
+        for channels in [1, 3] {
+            let numbers = prepare(&file, &manifest(channels, 28, 28, 28)).expect("accepted");
+            let even = numbers.iter().all(|number| *number == value(168));
+            assert!(even, "{progressive} {sampling:?} {channels}");
+        }
+    }
+}
+
+#[test]
+fn a_damaged_jpeg_is_refused_and_not_painted_grey() {
+    let mut file = jpeg(&textured(120, 90).into());
+    let middle = file.len() / 2;
+    // Overwrite part of the scan with a marker that must not occur there.
+    file[middle..middle + 4].copy_from_slice(&[0xff, 0xc4, 0x00, 0x02]);
+    let refusal = decode(&file).expect_err("damaged").to_string();
+    assert!(refusal.contains("JPEG"), "{refusal}");
+}
+
+#[test]
+fn numbers_are_appended_and_an_error_leaves_them_unchanged() {
+    let manifest = manifest(3, 8, 8, 8);
+    let mut numbers = vec![7.0];
+    prepare_into(&png(gradient(20, 10)), &manifest, &mut numbers).expect("accepted");
+    assert_eq!((numbers[0], numbers.len()), (7.0, 193));
+    prepare_into(b"no image", &manifest, &mut numbers).expect_err("refused");
+    assert_eq!(numbers.len(), 193);
+}
+
+#[test]
+fn a_jpeg_gives_the_same_numbers_as_its_decoded_pixels() {
+    for (width, height) in [(45, 37), (64, 48), (15, 90)] {
+        let file = jpeg(&textured(width, height).into());
+        let pixels = png(decode(&file).expect("accepted"));
+        for (channels, tolerance) in [(3, 1.01), (1, 3.01)] {
+            let manifest = manifest(channels, 28, 28, 28);
+            let numbers = prepare(&file, &manifest).expect("accepted");
+            let expected = prepare(&pixels, &manifest).expect("accepted");
+            let found = difference(&numbers, &expected);
+            assert!(found < tolerance, "{width}x{height}: {found}");
+        }
+    }
+}
+
+#[test]
+fn a_webp_file_gives_the_pixels_that_it_was_made_of() {
+    let image = textured(31, 17);
+    let mut file = Vec::new();
+    let encoder = image_webp::WebPEncoder::new(&mut file);
+    let encoded = encoder.encode(&image, 31, 17, image_webp::ColorType::Rgb8);
+    encoded.expect("in memory");
+    assert_eq!(decode(&file).expect("decoded").to_rgb8(), image);
+    let cut = decode(&file[..file.len() / 2]).expect_err("cut off");
+    assert!(cut.to_string().contains("WebP"), "{cut}");
+}
+
+#[test]
+fn gif_bmp_and_tiff_files_give_the_pixels_that_they_were_made_of() {
+    let image = DynamicImage::from(RgbImage::from_fn(31, 17, |x, y| {
+        Rgb([(x / 8 * 60) as u8, (y / 6 * 90) as u8, 200])
+    }));
+    for format in [ImageFormat::Gif, ImageFormat::Bmp, ImageFormat::Tiff] {
+        let decoded = decode(&encode(&image, format)).expect("accepted").into_rgb8();
+        assert_eq!(decoded, image.to_rgb8(), "{format:?}");
+    }
+}
+
+/// JPEG files that phones and editors write, and that are not quite as the standard wants them.
+#[test]
+fn odd_jpegs_give_the_pixels_of_ordinary_ones() {
+    let plain = jpeg(&textured(64, 48).into());
+    let expected = decode(&plain).expect("accepted");
+    let tables = plain.windows(2).position(|pair| pair == b"\xff\xdb").expect("tables");
+    let mut stray = plain.clone();
+    stray.splice(tables..tables, *b"\0\xe1\0\x06AAAA");
+    let mut endless = plain[..plain.len() - 2].to_vec();
+    endless.extend(b"\0\0\x01\x0a\x0e\0\0\0Image_UTC_Data, and more of the phone");
+    let longer = [&plain[..], b"\r\n\r\n"].concat();
+    for (name, file) in [("stray", stray), ("no end", endless), ("longer", longer)] {
+        assert_eq!(decode(&file).as_ref(), Ok(&expected), "{name}");
+    }
+    // One scan for each channel, and any of them may have the most pixels.
+    for sampling in [[(2, 2), (1, 1), (1, 1)], [(1, 1), (2, 2), (2, 2)]] {
+        let mut flat = forge::FlatJpeg::new(45, 37, &[40, 0, -40]);
+        flat.separate_scans = true;
+        for (component, (across, down)) in flat.components.iter_mut().zip(sampling) {
+            (component.0, component.1) = (across, down);
+        }
+        let image = decode(&flat.encode()).expect("accepted").into_rgb8();
+        let ordinary = forge::FlatJpeg::new(45, 37, &[40, 0, -40]).encode();
+        assert_eq!(image, decode(&ordinary).expect("accepted").into_rgb8(), "{sampling:?}");
+    }
+}
+
+#[test]
+fn large_jpegs_are_decoded_smaller_but_not_too_small() {
+    let image = DynamicImage::from(gradient(1200, 800));
+    let file = jpeg(&image);
+    let manifest = manifest(3, 90, 90, 100);
+    let small = decode::decode_as_stored(&file, Some(&manifest.input)).expect("small");
+    assert_eq!((small.image.width(), small.image.height()), (300, 200));
+    let numbers = prepare(&file, &manifest).expect("accepted");
+    let whole = prepare(&png(decode(&file).expect("accepted")), &manifest).expect("accepted");
+    assert!(difference(&numbers, &whole) < 2.01);
+    // The size of the file decides what is cut off: 333 / 4 is no whole number.
+    let file = jpeg(&gradient(500, 333).into());
+    let manifest = self::manifest(3, 28, 28, 28);
+    let numbers = prepare(&file, &manifest).expect("accepted");
+    let whole = prepare(&png(decode(&file).expect("accepted")), &manifest).expect("accepted");
+    assert!(difference(&numbers, &whole) < 3.01);
+    // A telephone's 108 megapixels.
+    let mut flat = forge::FlatJpeg::new(12_000, 9_000, &[40, 0, 0]);
+    flat.components[0].0 = 2;
+    flat.components[0].1 = 2;
+    assert!(prepare(&flat.encode(), &manifest).is_ok());
+}
+
+#[test]
+fn pixels_far_below_the_crop_are_not_read() {
+    for (orientation, filter) in
+        [(1, Filter::Bilinear), (1, Filter::Lanczos), (6, Filter::Bilinear)]
+    {
+        // The crop ends at three quarters.
+        let whole = jpeg_with_orientation(&textured(300, 600).into(), orientation);
+        let cut = &whole[..whole.len() * 85 / 100];
+        assert_eq!(decode(cut), Err(ImageError::Truncated("JPEG")));
+        let mut manifest = manifest(3, 64, 64, 64);
+        manifest.input.filter = filter;
+        assert_eq!(prepare(cut, &manifest), prepare(&whole, &manifest));
+    }
+}
+
+#[test]
+fn notes_on_the_orientation_are_found_wherever_programs_put_them() {
+    let stored = DynamicImage::from(textured(20, 12));
+    let turned = stored.rotate90();
+    // As a number of 32 bits.
+    let mut long = forge::exif(6);
+    long[12..22].copy_from_slice(b"\0\x04\0\0\0\x01\0\0\0\x06");
+    let digits = |block: &[u8]| block.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let block = [b"Exif\0\0", &forge::exif(6)[..]].concat();
+    let text = format!("\nexif\n {}\n{}\n", block.len(), digits(&block));
+    let plain = [b"Raw profile type exif\0", text.as_bytes()].concat();
+    let packed = [b"Raw profile type APP1\0\0", &forge::deflated(text.as_bytes())[..]].concat();
+    for (kind, body) in [(b"eXIf", long), (b"tEXt", plain), (b"zTXt", packed)] {
+        let mut file = png(stored.clone());
+        let end = file.len() - 12;
+        file.splice(end..end, forge::chunk(kind, &body));
+        assert_eq!(decode(&file), Ok(turned.clone()), "{kind:?}");
+    }
+    // The first of two blocks counts.
+    let mut file = jpeg_with_orientation(&stored, 1);
+    let body = [b"Exif\0\0", &forge::exif(6)[..]].concat();
+    file.splice(2..2, forge::segment(0xe1, &body));
+    let expected = decode(&jpeg(&stored)).expect("accepted").rotate90();
+    assert_eq!(decode(&file), Ok(expected));
+}
+
+#[test]
+fn a_png_without_an_end_or_with_wrong_checksums_is_used() {
+    let image = DynamicImage::from(textured(20, 12));
+    let file = png(image.clone());
+    let without_end = &file[..file.len() - 12];
+    assert_eq!(decode(without_end), Ok(image.clone()));
+    let mut wrong = file.clone();
+    let checksum = file.len() - 13;
+    wrong[checksum] ^= 1;
+    assert_eq!(decode(&wrong), Ok(image));
+}
+
+#[test]
+fn of_a_cameras_raw_file_the_largest_preview_is_used() {
+    let (small, large) = (textured(16, 8), DynamicImage::from(textured(64, 40)));
+    let expected = decode(&jpeg(&large)).expect("accepted").rotate90();
+    let pixels = vec![0xff; 1000];
+    let contents = [&jpeg(&small.into())[..], &jpeg(&large), &pixels].concat();
+    let tiff = [&forge::exif(6)[..], &contents].concat();
+    let olympus = [b"MMOR", &tiff[4..]].concat();
+    let canon = [b"\0\0\0\x18ftypcrx \0\0\0\x01", &tiff[..]].concat();
+    for file in [tiff, olympus, canon] {
+        assert_eq!(decode(&file), Ok(expected.clone()));
+    }
+}

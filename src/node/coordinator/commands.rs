@@ -1,0 +1,344 @@
+//! Commands of clients, which their nodes forward to the coordinator.
+//!
+//! Decides: that a change is proposed once and answered when it is durable, and that a read is
+//! answered only after the leadership was confirmed. A node repeats a command that got no answer,
+//! so each command may arrive several times. Uploads are proposed once their files have enough copies.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dlc_protocol::client::{
+    LOCATED_MAX, PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest,
+};
+use dlc_protocol::failpoints::Bug;
+use dlc_protocol::peer::{Change, PeerMessage};
+use dlc_protocol::scheduler::{JobCommand, JobControl};
+use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
+use dlc_protocol::types::{BlobId, Index, RequestId, Server};
+use dlc_protocol::{FRAME_MAX, failpoints};
+use dlc_raft::ReadId;
+use dlc_scheduler::jobs::{BATCH_MAX, WEIGHT_MAX};
+use dlc_sdfs::Candidates;
+
+use super::{Commit, Coordinator};
+use crate::context::Context;
+use crate::state::{Applied, rebuild_refusal};
+
+/// Maximum number of commands that wait for their answers. Beyond that, the forwarding node must send the command
+/// again.
+const WAITING_MAX: usize = 10_000;
+/// Maximum size of an encoded change from a client. The rest of a frame is left for what the
+/// coordinator adds: the replicas of uploads, and the headers of the entry and of its message.
+const CHANGE_BYTES_MAX: usize = FRAME_MAX / 2;
+
+/// The node that forwarded a command, and that node's number for it.
+type ReplyTo = (Server, u64);
+
+/// The commands that wait for an answer.
+#[derive(Default)]
+pub(super) struct Commands {
+    /// Changes that are not applied yet.
+    changes: BTreeMap<RequestId, (Change, Vec<ReplyTo>)>,
+    /// Answers that wait until this entry is durable.
+    answers: BTreeMap<ReplyTo, (Index, Reply)>,
+    durable: Index,
+    /// Reads of this turn.
+    new_reads: Vec<(ReplyTo, ReadRequest)>,
+    /// Reads that wait for the confirmation of the leadership.
+    reads: BTreeMap<ReadId, Vec<(ReplyTo, ReadRequest)>>,
+}
+
+impl Commands {
+    fn waiters(&self) -> impl Iterator<Item = &ReplyTo> {
+        let changes = self.changes.values().flat_map(|(_, waiters)| waiters);
+        let reads = self.reads.values().flatten().chain(&self.new_reads);
+        let reads = reads.map(|(waiter, _)| waiter);
+        changes.chain(self.answers.keys()).chain(reads)
+    }
+
+    fn is_full(&self) -> bool {
+        let reads = self.new_reads.len() + self.reads.len();
+        self.changes.len() + self.answers.len() + reads >= WAITING_MAX
+    }
+
+    pub(super) fn check_invariants(&self) {
+        let changes = self.changes.values().flat_map(|(_, waiters)| waiters);
+        let waiters: Vec<&ReplyTo> = changes.chain(self.answers.keys()).collect();
+        let distinct: BTreeSet<&ReplyTo> = waiters.iter().copied().collect();
+        assert_eq!(waiters.len(), distinct.len(), "commands wait twice");
+    }
+}
+
+impl Coordinator {
+    /// How many commands wait for their answers.
+    pub fn waiting(&self) -> usize {
+        self.commands.waiters().count()
+    }
+
+    /// Ends the work of a deposed coordinator: the nodes whose commands wait ask the next one.
+    pub fn dismiss(self, ctx: &mut Context) {
+        for to in self.commands.waiters() {
+            send_retry(ctx, to.clone());
+        }
+    }
+
+    /// A command of a client, forwarded by its node.
+    pub fn handle_request(&mut self, ctx: &mut Context, to: ReplyTo, request: Request) {
+        if self.commands.is_full() || !self.is_active(ctx) {
+            return send_retry(ctx, to);
+        }
+        match request {
+            Request::Upload(request) => {
+                self.touch_disks(ctx);
+                let reply = self.handle_upload_request(ctx, &to, request);
+                answer(ctx, to, reply.unwrap_or_else(Reply::Refused));
+            }
+            Request::Read(request) => self.commands.new_reads.push((to, request)),
+            Request::Change(id, request) => self.change(ctx, to, id, request),
+            // Nodes answer these themselves.
+            Request::Connection(_) | Request::Node(_) => {}
+        }
+    }
+
+    /// Handles the steps of an upload before its commit. The log does not record them: a new coordinator
+    /// refuses the commit as `UnknownUpload`, and the client starts over.
+    fn handle_upload_request(
+        &mut self,
+        ctx: &mut Context,
+        from: &ReplyTo,
+        request: UploadRequest,
+    ) -> Result<Reply, Refusal> {
+        match request {
+            UploadRequest::PutBegin { .. } if ctx.state.is_rebuilding => Err(rebuild_refusal()),
+            UploadRequest::PutBegin { names, failed } => {
+                if let Some(name) = names.iter().find(|name| name.is_reserved()) {
+                    return Err(Refusal::Reserved(name.clone()));
+                }
+                let members = Candidates::new(&ctx.view, &self.unreachable);
+                self.uploads.begin(ctx.now, names, failed, from, &members).map(Reply::Placements)
+            }
+            UploadRequest::PutAbort(blobs) => {
+                self.uploads.abort(&blobs);
+                Ok(Reply::Done)
+            }
+        }
+    }
+
+    /// Proposes a change, unless that was done before.
+    fn change(&mut self, ctx: &mut Context, to: ReplyTo, id: RequestId, request: Change) {
+        if let Some((index, outcome)) = ctx.state.outcome(&id).cloned() {
+            let reply = self.outcome_reply(ctx, &request, outcome);
+            return self.answer_when_durable(ctx, index, to, reply);
+        }
+        if let Some((_, waiters)) = self.commands.changes.get_mut(&id) {
+            if !waiters.contains(&to) || failpoints::is(Bug::WaitersPileUp) {
+                waiters.push(to);
+            } else if self.new_files.contains_key(&Commit::Upload(id)) {
+                // Its client has waited for a second. Large copies take longer than it waits for an answer.
+                waiters.retain(|waiter| *waiter != to);
+                answer(ctx, to, Reply::Pending);
+            }
+            return;
+        }
+        let accepted = self.admit(ctx, &request).map(|()| match request.uploads() {
+            [] => self.propose_change(ctx, id, request.clone()),
+            files => drop(self.new_files.insert(Commit::Upload(id), self.planner.add_new(files))),
+        });
+        match accepted {
+            Ok(()) => drop(self.commands.changes.insert(id, (request, vec![to]))),
+            Err(refusal) => answer(ctx, to, Reply::Refused(refusal)),
+        }
+    }
+
+    /// The files of an upload have enough copies.
+    pub(super) fn propose_upload(
+        &mut self,
+        ctx: &mut Context,
+        id: RequestId,
+        files: Vec<UploadedFile>,
+    ) {
+        if let Some((change, _)) = self.commands.changes.get(&id) {
+            self.propose_change(ctx, id, change.clone().with_uploads(files));
+        }
+    }
+
+    /// Adds what only the coordinator knows: the time, and the size of the tasks.
+    fn propose_change(&self, ctx: &mut Context, id: RequestId, mut change: Change) {
+        match &mut change {
+            Change::Job(JobCommand::Submit { at, .. }) => *at = ctx.wall_now(),
+            Change::Job(JobCommand::Attend { inputs, batch, at, .. }) => {
+                (*batch, *at) =
+                    (batch_for(inputs.len(), self.scheduler.capacity()), ctx.wall_now());
+            }
+            _ => {}
+        }
+        ctx.propose(Some(id), change);
+    }
+
+    /// Refuses bad arguments, and what depends on this coordinator. Everything else is judged when the
+    /// entry is applied, and remembered with the request id: a repeated request that was refused before must
+    /// not be carried out.
+    fn admit(&mut self, ctx: &Context, change: &Change) -> Result<(), Refusal> {
+        use CatalogCommand::*;
+        use JobCommand::*;
+        check_encoding(change)?;
+        let bad = |why: &str| Err(Refusal::BadArgument(why.into()));
+        match change {
+            Change::Catalog(Put(files)) | Change::Job(Attend { inputs: files, .. }) => {
+                let are_inputs = matches!(change, Change::Job(_));
+                let mut names = files.iter().map(|file| &file.blob.name);
+                match names.find(|name| name.is_reserved() || name.input().is_some() != are_inputs)
+                {
+                    Some(name) => Err(Refusal::Reserved(name.clone())),
+                    None => self.uploads.commit(ctx.now, files),
+                }
+            }
+            Change::Catalog(Delete(names)) if names.len() > LOCATED_MAX + 1 => Err(Refusal::Busy),
+            Change::Catalog(Adopt(_) | Rebuilt) if !ctx.state.is_rebuilding => {
+                Err(Refusal::Failed(
+                    "the catalog is complete: another `rebuild` has ended meanwhile".into(),
+                ))
+            }
+            Change::Catalog(Adopt(files)) if files.len() > PUT_FILES_MAX => Err(Refusal::Busy),
+            Change::Catalog(Keep(Some(0))) => {
+                bad("cannot keep 0 versions: keep at least 1, or `all`")
+            }
+            Change::Job(Control { control: JobControl::Weight(weight), .. }) => {
+                check_range("weight", *weight, WEIGHT_MAX)
+            }
+            Change::Job(Submit { batch, weight, .. }) => {
+                check_range("batch size", *batch, BATCH_MAX)
+                    .and(check_range("weight", *weight, WEIGHT_MAX))
+            }
+            Change::Catalog(Replicas(_) | Rebuilding)
+            | Change::Job(Finished(_) | Completed { .. }) => {
+                bad("only the coordinator makes this change")
+            }
+            Change::Catalog(Delete(_) | Adopt(_) | Rebuilt | Keep(_))
+            | Change::Job(Publish { .. } | Remove(_) | Control { .. } | Finish(_) | CancelAll) => {
+                Ok(())
+            }
+        }
+    }
+
+    /// The change of this request was applied by entry `index`.
+    pub(super) fn handle_outcome(
+        &mut self,
+        ctx: &mut Context,
+        id: RequestId,
+        index: Index,
+        outcome: Applied,
+    ) {
+        if let Some((request, waiters)) = self.commands.changes.remove(&id) {
+            let blobs: Vec<BlobId> = request.uploads().iter().map(|file| file.blob.id).collect();
+            self.uploads.finished(&blobs);
+            let reply = self.outcome_reply(ctx, &request, outcome);
+            for to in waiters {
+                self.answer_when_durable(ctx, index, to, reply.clone());
+            }
+        }
+    }
+
+    fn answer_when_durable(&mut self, ctx: &mut Context, index: Index, to: ReplyTo, reply: Reply) {
+        if index <= self.commands.durable {
+            answer(ctx, to, reply);
+        } else {
+            self.commands.answers.insert(to, (index, reply));
+        }
+    }
+
+    /// All entries up to `index` are durable.
+    pub fn handle_durable(&mut self, ctx: &mut Context, index: Index) {
+        self.commands.durable = index;
+        let is_due = |_: &ReplyTo, (at, _): &mut (Index, Reply)| *at <= index;
+        for (to, (_, reply)) in self.commands.answers.extract_if(.., is_due) {
+            answer(ctx, to, reply);
+        }
+    }
+
+    /// Asks for one confirmation of the leadership for all reads of the turn.
+    pub(super) fn begin_reads(&mut self, ctx: &mut Context) {
+        let reads = std::mem::take(&mut self.commands.new_reads);
+        if reads.is_empty() {
+            return;
+        }
+        match ctx.consensus.read() {
+            Some(id) => drop(self.commands.reads.insert(id, reads)),
+            None => reads.into_iter().for_each(|(to, _)| send_retry(ctx, to)),
+        }
+    }
+
+    /// The leadership was confirmed for these reads, or was not.
+    pub fn handle_confirmation(&mut self, ctx: &mut Context, id: ReadId, is_leader: bool) {
+        let reads = if failpoints::is(Bug::ReadsKept) {
+            self.commands.reads.get(&id).cloned()
+        } else {
+            self.commands.reads.remove(&id)
+        };
+        for (to, request) in reads.unwrap_or_default() {
+            if is_leader {
+                if let ReadRequest::Rows { job, .. } = request {
+                    self.attended.handle_question(ctx.now, job);
+                }
+                let reply = self.read(ctx, &request);
+                answer(ctx, to, reply.unwrap_or_else(Reply::Refused));
+            } else {
+                send_retry(ctx, to);
+            }
+        }
+    }
+}
+
+fn answer(ctx: &mut Context, (server, token): ReplyTo, reply: Reply) {
+    let reply = Box::new(reply);
+    ctx.send(server, PeerMessage::Answer { token, reply });
+}
+
+/// Lets the node that forwarded a command ask again.
+fn send_retry(ctx: &mut Context, (server, token): ReplyTo) {
+    ctx.send(server, PeerMessage::Retry { token });
+}
+
+/// Up to four images for each of the `most` that a node computes at once, because lanes wait for each other at the end of a task.
+/// Fewer if the job is too small to keep all `nodes` busy with that.
+fn batch_for(images: usize, (nodes, most): (usize, u16)) -> u32 {
+    let rounds = 1 + images / (2 * usize::from(most) * nodes).max(1);
+    (rounds.min(4) as u32 * u32::from(most)).clamp(1, BATCH_MAX)
+}
+
+/// Refuses a change whose log entry could not be replicated or decoded: once committed, it would
+/// stop every node. Clients inside a node's process bypass the checks of the wire format.
+fn check_encoding(change: &Change) -> Result<(), Refusal> {
+    let bytes = dlc_protocol::encode(change);
+    let problem = if change.uploads().len() > PUT_FILES_MAX {
+        format!("it has more than {PUT_FILES_MAX} files")
+    } else if bytes.len() > CHANGE_BYTES_MAX {
+        format!("it has {} bytes, and the limit is {CHANGE_BYTES_MAX}", bytes.len())
+    } else if let Err(error) = dlc_protocol::decode::<Change>(&bytes) {
+        error.to_string()
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::BadArgument(format!("the request cannot be written to the log: {problem}")))
+}
+
+fn check_range(what: &str, value: u32, most: u32) -> Result<(), Refusal> {
+    if (1..=most).contains(&value) {
+        Ok(())
+    } else {
+        Err(Refusal::BadArgument(format!(
+            "{value} is not a valid {what}: use a whole number from 1 to {most}"
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tasks_of_a_small_job_are_smaller() {
+        assert_eq!((batch_for(24, (6, 2)), batch_for(23, (6, 2))), (4, 2));
+        assert_eq!((batch_for(999, (6, 2)), batch_for(5, (0, 0))), (8, 1));
+        assert_eq!(batch_for(1 << 20, (1, 60_000)), BATCH_MAX);
+    }
+}

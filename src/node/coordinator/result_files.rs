@@ -1,0 +1,124 @@
+//! Result files: how the rows of a finished job become version 0 of `JOB.csv`.
+//!
+//! The coordinator's node sends the file to its holders as a client does. Then it is committed like any upload, and only then the job
+//! ends. A new coordinator makes the file again. This is safe: the catalog keeps only the first result file of a job.
+
+use std::time::Duration;
+
+use dlc_protocol::scheduler::{Accuracy, JobCommand};
+use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::types::{BlobId, FileName, JobId, Time};
+use dlc_scheduler::jobs::Job;
+use dlc_sdfs::Candidates;
+
+use super::{Commit, Coordinator};
+use crate::context::Context;
+use crate::io::Output;
+
+/// A file that could not be stored is sent again after this time.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// How far a job is from its end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Its file is sent at this time.
+    Due(Time),
+    /// Its file is on its way to the disks, or into the log.
+    Storing(BlobId),
+    /// Its end is proposed, or will be once its accuracy is known.
+    Ending,
+}
+
+impl Step {
+    pub(super) fn again(now: Time) -> Step {
+        Step::Due(now + PAUSE)
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Time> {
+        if let Step::Due(at) = self { Some(*at) } else { None }
+    }
+}
+
+impl Coordinator {
+    /// Brings every job whose rows are complete one step closer to its end.
+    pub(super) fn publish_results(&mut self, ctx: &mut Context) {
+        // The client of an attended job reads the rows before it cancels the job.
+        let is_over = |job: &&Job| job.is_final() && (job.cancelled || !job.is_attended);
+        let complete =
+            ctx.state.jobs.unfinished().filter(|job| is_over(job) && !ctx.state.is_rebuilding);
+        let complete: Vec<(JobId, bool)> = complete.map(|job| (job.id, job.is_attended)).collect();
+        self.results.retain(|job, _| complete.binary_search_by_key(job, |it| it.0).is_ok());
+        for (job, is_attended) in complete {
+            match *self.results.entry(job).or_insert(Step::Due(ctx.now)) {
+                Step::Ending => {}
+                _ if is_attended => {
+                    self.set_step(job, Step::Ending);
+                    self.end_job(ctx, job, None);
+                }
+                _ if ctx.state.catalog.has_been_put(&FileName::of_job(job)) => {
+                    self.set_step(job, Step::Ending);
+                    self.compute_accuracy(ctx, job);
+                }
+                Step::Due(at) if at <= ctx.now => {
+                    let step =
+                        self.push_result(ctx, job).map_or(Step::again(ctx.now), Step::Storing);
+                    self.set_step(job, step);
+                }
+                Step::Due(_) | Step::Storing(_) => {}
+            }
+        }
+    }
+
+    pub(super) fn set_step(&mut self, job: JobId, step: Step) {
+        if let Some(Step::Storing(blob)) = self.results.insert(job, step) {
+            self.uploads.finished(&[blob]);
+        }
+    }
+
+    /// `None` if too few members can store the file.
+    fn push_result(&mut self, ctx: &mut Context, job: JobId) -> Option<BlobId> {
+        // The numbers of a node's own requests begin at random.
+        let (names, from) = (vec![FileName::of_job(job)], (ctx.me.clone(), job.0));
+        let members = Candidates::new(&ctx.view, &self.unreachable);
+        let placement =
+            self.uploads.begin(ctx.now, names, Vec::new(), &from, &members).ok()?.pop()?;
+        let (blob, job) = (placement.blob, Box::new(ctx.state.jobs.job(job)?.clone()));
+        ctx.outputs.push_back(Output::PushResult(job, placement));
+        Some(blob)
+    }
+
+    /// The members that `file` names have a result file on disk.
+    pub fn handle_pushed(&mut self, ctx: &Context, file: UploadedFile) {
+        let is_awaited = |job: &JobId| self.results.get(job) == Some(&Step::Storing(file.blob.id));
+        if let Some(job) = file.blob.name.job().filter(is_awaited) {
+            let files = [file];
+            match self.uploads.commit(ctx.now, &files) {
+                Ok(()) => {
+                    drop(self.new_files.insert(Commit::Result(job), self.planner.add_new(&files)))
+                }
+                Err(_) => self.set_step(job, Step::again(ctx.now)),
+            }
+        }
+    }
+
+    /// Has the answers compared with the labels of the data set, if it has labels. Then the job
+    /// ends.
+    fn compute_accuracy(&self, ctx: &mut Context, job: JobId) {
+        let order = || {
+            let job = Box::new(ctx.state.jobs.job(job)?.clone());
+            let labels = FileName::of_labels(&job.dataset).ok()?;
+            let labels = ctx.located(ctx.state.catalog.newest(&labels)?);
+            Some(Output::ComputeAccuracy { job, labels })
+        };
+        match order() {
+            Some(order) => ctx.outputs.push_back(order),
+            None => self.end_job(ctx, job, None),
+        }
+    }
+
+    /// Proposes the end of a job whose result file is committed.
+    pub fn end_job(&self, ctx: &mut Context, job: JobId, accuracy: Option<Accuracy>) {
+        let at = ctx.wall_now();
+        ctx.propose(None, JobCommand::Completed { job, at, accuracy });
+    }
+}

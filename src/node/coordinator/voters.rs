@@ -1,0 +1,183 @@
+//! Which servers vote.
+//!
+//! Decides: the next single change of the voters. The goal is the largest odd number of voters that
+//! is at most 7 and at most the number of live members. Leaves to others: whether a change is safe
+//! now (`consensus`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use dlc_protocol::types::Server;
+
+const VOTERS_MAX: usize = 7;
+
+/// The voters after the next change, or `None` if no change is needed.
+///
+/// `live` are the live members with their machines. `caught_up` says whose log is complete enough to vote, and whose disk
+/// works. `me` is the leader. Dead voters are replaced first. Members that are `leaving` count as dead: they are replaced
+/// while they can still vote. A leader that is leaving removes itself after them, and before it reduces the
+/// number: a cluster must not depend on it while it leaves. Voters are on different machines while there are enough.
+pub fn next(
+    voters: &BTreeSet<Server>,
+    live: &BTreeMap<Server, IpAddr>,
+    caught_up: &dyn Fn(&Server) -> bool,
+    me: &Server,
+    leaving: &BTreeSet<Server>,
+) -> Option<BTreeSet<Server>> {
+    let stays = |server: &&Server| live.contains_key(*server) && !leaving.contains(*server);
+    let staying = live.keys().filter(stays).count();
+    if staying == 0 {
+        return None;
+    }
+    let most = staying.min(VOTERS_MAX);
+    let size = most - usize::from(most.is_multiple_of(2));
+    // How many other voters run on the machine of this server.
+    let neighbours = |server: &Server| {
+        let others = voters.iter().filter(stays).filter(|it| *it != server);
+        others.filter(|it| live.get(*it) == live.get(server)).count()
+    };
+    let healthy = voters.iter().filter(stays).count();
+    let gone = voters.iter().find(|server| !stays(server) && *server != me);
+    let new = live.keys().filter(stays);
+    let new = new.filter(|server| !voters.contains(*server) && caught_up(server));
+    let new = new.min_by_key(|server| neighbours(server));
+    let others = || voters.iter().filter(|server| *server != me);
+    let moves = || {
+        let is_apart = new.is_some_and(|new| neighbours(new) == 0);
+        is_apart && others().any(|server| neighbours(server) > 0)
+    };
+    let mut changed = voters.clone();
+    // Add before removing, so that the log stays on as many disks as before.
+    if healthy < size || (healthy == size && gone.is_none() && !leaving.contains(me) && moves()) {
+        changed.insert(new?.clone());
+        return Some(changed);
+    }
+    let own = (leaving.contains(me) && voters.contains(me)).then_some(me);
+    let surplus =
+        (healthy > size).then(|| others().max_by_key(|server| neighbours(server))).flatten();
+    let removed = gone.or(own).or(surplus)?;
+    changed.remove(removed);
+    // Without a majority that works the change would never be committed. Its log would also win against
+    // that of every voter that comes back.
+    let left = changed.iter().filter(|server| live.contains_key(*server) && caught_up(server));
+    (left.count() * 2 > changed.len()).then_some(changed)
+}
+
+#[cfg(test)]
+mod tests {
+    use test_fixtures::server;
+
+    use super::*;
+
+    fn servers(numbers: impl IntoIterator<Item = u64>) -> BTreeSet<Server> {
+        numbers.into_iter().map(server).collect()
+    }
+
+    /// Every server on a machine of its own.
+    fn apart(numbers: impl IntoIterator<Item = u64>) -> BTreeMap<Server, IpAddr> {
+        on_machines(numbers.into_iter().map(|number| (number, number)))
+    }
+
+    /// Servers with the numbers of their machines.
+    fn on_machines(pairs: impl IntoIterator<Item = (u64, u64)>) -> BTreeMap<Server, IpAddr> {
+        let addr = |number: u64| IpAddr::from([10, 0, 0, number as u8]);
+        let pairs = pairs.into_iter();
+        pairs.map(|(it, machine)| (server(it), addr(machine))).collect()
+    }
+
+    /// Makes changes until none is needed, and returns the voters. Each change must be a single one.
+    fn settle(
+        mut voters: BTreeSet<Server>,
+        live: &BTreeMap<Server, IpAddr>,
+        me: u64,
+        leaving: &[u64],
+    ) -> BTreeSet<Server> {
+        let leaving = servers(leaving.iter().copied());
+        for _ in 0..50 {
+            let Some(changed) = next(&voters, live, &|_| true, &server(me), &leaving) else {
+                return voters;
+            };
+            assert_eq!(
+                changed.symmetric_difference(&voters).count(),
+                1,
+                "{voters:?} -> {changed:?}"
+            );
+            voters = changed;
+        }
+        panic!("never settles: {voters:?}");
+    }
+
+    #[test]
+    fn the_number_of_voters_follows_the_number_of_members() {
+        for (live, size) in
+            [(1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (6, 5), (7, 7), (8, 7), (20, 7)]
+        {
+            let live = apart(0..live);
+            assert_eq!(settle(servers([0]), &live, 0, &[]).len(), size);
+            assert_eq!(settle(live.keys().take(7).cloned().collect(), &live, 0, &[]).len(), size);
+        }
+    }
+
+    #[test]
+    fn dead_voters_are_replaced_and_the_leader_stays() {
+        let voters = settle(servers(0..5), &apart([0, 1, 2, 5, 6]), 0, &[]);
+        assert_eq!(voters, servers([0, 1, 2, 5, 6]));
+        let voters = settle(servers(0..5), &apart([2, 3, 4]), 4, &[]);
+        assert_eq!(voters, servers([2, 3, 4]));
+    }
+
+    #[test]
+    fn voters_are_on_different_machines_while_there_are_enough() {
+        let three_on_one = on_machines([(0, 0), (1, 0), (2, 0), (3, 1)]);
+        let voters = settle(servers(0..3), &three_on_one, 0, &[]);
+        assert!(voters.contains(&server(0)) && voters.contains(&server(3)), "{voters:?}");
+        let three_machines = on_machines([(0, 0), (1, 0), (2, 1), (3, 2)]);
+        assert_eq!(settle(servers(0..3), &three_machines, 0, &[]), servers([0, 2, 3]));
+        assert_eq!(settle(servers([1]), &three_machines, 1, &[]), servers([1, 2, 3]));
+    }
+
+    /// Voter 0 has failed for a while, voter 2 for good: without 0 there is never a majority.
+    #[test]
+    fn no_voter_is_removed_without_a_majority() {
+        let next = next(&servers(0..3), &apart([1]), &|_| true, &server(1), &servers([]));
+        assert_eq!(next, None);
+    }
+
+    /// The disks of voters 1 and 2 hang. Four voters would need one of them.
+    #[test]
+    fn no_voter_is_removed_if_the_others_cannot_commit_that() {
+        let next = next(
+            &servers(0..5),
+            &apart(0..5),
+            &|voter| *voter != server(1) && *voter != server(2),
+            &server(0),
+            &servers([4]),
+        );
+        assert_eq!(next, None);
+    }
+
+    /// With voter 1 and itself, the leader could not leave if its disk began to hang.
+    #[test]
+    fn a_leaving_leader_goes_before_voters_that_stay() {
+        let next = next(&servers(0..3), &apart(0..3), &|_| true, &server(0), &servers([0]));
+        assert_eq!(next, Some(servers([1, 2])));
+    }
+
+    #[test]
+    fn a_leaving_leader_hands_over_and_goes_last() {
+        assert_eq!(settle(servers([0]), &apart([0, 1]), 0, &[0]), servers([1]));
+        assert_eq!(settle(servers(0..3), &apart(0..4), 0, &[0]), servers([1, 2, 3]));
+        assert_eq!(settle(servers([0]), &apart([0]), 0, &[0]), servers([0]));
+    }
+
+    /// Otherwise one disk that hangs would stop all writes once voter 2 has left.
+    #[test]
+    fn a_leaving_voter_is_replaced_while_it_can_still_vote() {
+        assert_eq!(settle(servers(0..3), &apart(0..4), 0, &[2]), servers([0, 1, 3]));
+    }
+
+    #[test]
+    fn a_server_votes_only_once_its_log_has_caught_up() {
+        assert_eq!(next(&servers([0]), &apart(0..3), &|_| false, &server(0), &servers([])), None);
+    }
+}

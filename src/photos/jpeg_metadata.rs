@@ -1,0 +1,250 @@
+//! What is written in a photograph, as XMP data. In a JPEG file, these can be replaced.
+//!
+//! *Sources*: Adobe, "XMP Specification Part 3: Storage in Files", 2020; IPTC, "Information Interchange Model", version 4.2.
+
+use std::ops::Range;
+
+use dlc_model::preprocess::{end, segments, tiff_value};
+
+use crate::xmp;
+
+/// What the segments with XMP data begin with.
+const XMP: &[u8] = b"http://ns.adobe.com/xap/1.0/\0";
+/// A segment has no more bytes.
+const SEGMENT_BYTES_MAX: usize = 65_533;
+const PIXELS: u8 = 0xda;
+/// Markers of segments for other programs than the decoder.
+const APP1: u8 = 0xe1;
+const APP2: u8 = 0xe2;
+const APP11: u8 = 0xeb;
+const APP13: u8 = 0xed;
+/// A note in an older form than XMP: its number, the property in XMP data, and the kind of its list.
+type Note = (u32, &'static str, &'static str);
+/// Notes about a photograph as IPTC and EXIF data have them. Programs do not look at them if XMP data say the same.
+#[rustfmt::skip]
+pub const NOTES: [Note; 10] = [
+    (KEYWORD, "dc:subject", "Bag"),
+    (5, "dc:title", "Alt"),
+    (120, "dc:description", "Alt"),
+    (80, "dc:creator", "Seq"),
+    (116, "dc:rights", "Alt"),
+    (105, "photoshop:Headline", ""),
+    (90, "photoshop:City", ""),
+    (95, "photoshop:State", ""),
+    (101, "photoshop:Country", ""),
+    (RATING, "xmp:Rating", ""),
+];
+const KEYWORD: u32 = 25;
+/// Tags of EXIF data. Windows writes these.
+const RATING: u32 = 0x4746;
+const KEYWORDS: u32 = 0x9c9e;
+/// Cameras write these, with the number of the same note in IPTC data: a description, a comment, the photographer, and the rights.
+const TEXTS: [(u32, u32); 4] = [(0x10e, 120), (0x9286, 120), (0x13b, 80), (0x8298, 116)];
+/// Tags of TIFF files.
+const XMP_TAG: u32 = 700;
+const IPTC_TAG: u32 = 33_723;
+
+/// The file with other XMP data, or without any. Everything else stays as it is.
+///
+/// *Errors*: the file has no room for them, or would be damaged.
+pub fn replace(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, String> {
+    let heads = heads(jpeg)?;
+    let has = |marker, start: &[u8]| {
+        let mut heads = heads.iter().filter(|it| it.0 == marker);
+        heads.find(|it| jpeg[it.1.clone()].starts_with(start))
+    };
+    // With the marker and the length.
+    let old = has(APP1, XMP).map(|it| it.1.start - 4..it.1.end);
+    let place = old.unwrap_or_else(|| {
+        let first = heads.iter().take_while(|it| matches!(it.0, 0xe0 | APP1));
+        let at = first.last().map_or(2, |it| it.1.end);
+        at..at
+    });
+    let pictures = has(APP2, b"MPF\0").map(|it| it.1.start);
+    let rest = &jpeg[end(jpeg)..];
+    let new = match xmp {
+        Some(xmp) => [XMP, xmp.as_bytes()].concat(),
+        None => Vec::new(),
+    };
+    if new.len() > SEGMENT_BYTES_MAX {
+        return Err("has no room for more keywords".into());
+    }
+    if heads.iter().any(|it| it.0 == APP11 && jpeg[it.1.clone()].windows(4).any(|it| it == b"c2pa"))
+    {
+        return Err("has a signature, which any change would break".into());
+    }
+    // Its distance is noted before the place that grows.
+    if pictures.map_or(rest.starts_with(b"\xff\xd8"), |it| it < place.start) {
+        return Err("has a second picture, which cameras would not find any more".into());
+    }
+    let length = (new.len() as u16 + 2).to_be_bytes();
+    let head = [0xff, APP1, length[0], length[1]];
+    let head = if xmp.is_some() { &head[..] } else { &[] };
+    Ok([&jpeg[..place.start], head, &new, &jpeg[place.end..]].concat())
+}
+
+/// The XMP data in a photograph.
+///
+/// *Errors*: they are in an unknown encoding or place.
+pub fn xmp_data(photograph: &[u8]) -> Result<Option<String>, String> {
+    let data = if is_jpeg(photograph) {
+        let parts = parts(photograph, APP1)?;
+        let data = parts.iter().find_map(|part| part.strip_prefix(XMP));
+        // Some programs are less strict, and would not see them any more.
+        let is_hidden = |part: &&[u8]| find(part, b"rdf-syntax-ns").is_some();
+        if data.is_none() && parts.iter().any(is_hidden) {
+            return Err("has notes in a form that `dlc` does not know".into());
+        }
+        data
+    } else {
+        tiff_value(photograph, XMP_TAG).or_else(|| packet(photograph))
+    };
+    let text = data.map(|data| Ok(xmp::decode(data)?.0));
+    text.transpose()
+}
+
+/// The segments of a JPEG file before its pixels.
+///
+/// *Errors*: there are no pixels after them, so there may be more.
+fn heads(jpeg: &[u8]) -> Result<Vec<(u8, Range<usize>)>, String> {
+    let mut all: Vec<_> = segments(jpeg).collect();
+    let pixels = all.iter().position(|it| it.0 == PIXELS);
+    all.truncate(pixels.ok_or("is damaged")?);
+    Ok(all)
+}
+
+/// The contents of the segments with this marker.
+fn parts(jpeg: &[u8], marker: u8) -> Result<Vec<&[u8]>, String> {
+    let heads = heads(jpeg)?.into_iter();
+    let wanted = heads.filter(|it| it.0 == marker);
+    Ok(wanted.map(|it| &jpeg[it.1]).collect())
+}
+
+/// What a decoder needs of a JPEG file, without notes. All of another file.
+pub fn pixels(photograph: &[u8]) -> Vec<&[u8]> {
+    let Ok(heads) = heads(photograph) else {
+        return vec![photograph];
+    };
+    let end = heads.last().map_or(0, |it| it.1.end);
+    let parts = heads.into_iter().filter(|it| it.0 < 0xe0);
+    let parts = parts.map(|it| &photograph[it.1]);
+    parts.chain([&photograph[end..]]).collect()
+}
+
+pub fn is_jpeg(photograph: &[u8]) -> bool {
+    photograph.starts_with(b"\xff\xd8\xff")
+}
+
+fn find(bytes: &[u8], part: &[u8]) -> Option<usize> {
+    bytes.windows(part.len()).position(|it| it == part)
+}
+
+/// The largest XMP data in a file of any format. Previews and films within may have smaller ones.
+fn packet(file: &[u8]) -> Option<&[u8]> {
+    const END: &[u8] = b"</x:xmpmeta>";
+    let (mut rest, mut largest) = (file, None::<&[u8]>);
+    while let Some(start) = find(rest, b"<x:xmpmeta") {
+        let Some(length) = find(&rest[start..], END) else {
+            break;
+        };
+        let (packet, after) = rest[start..].split_at(length + END.len());
+        if packet.len() > largest.map_or(0, <[u8]>::len) {
+            largest = Some(packet);
+        }
+        rest = after;
+    }
+    largest
+}
+
+/// These `notes` about a photograph, as XMP data.
+pub fn notes(photograph: &[u8], notes: &[Note]) -> String {
+    let (exif, iptc) = if is_jpeg(photograph) {
+        let named = |marker, name: &[u8]| -> Vec<&[u8]> {
+            let parts = parts(photograph, marker).unwrap_or_default();
+            parts.iter().filter_map(|it| it.strip_prefix(name)).collect()
+        };
+        let resources = named(APP13, b"Photoshop 3.0\0").concat();
+        let exif = named(APP1, b"Exif\0\0").first().copied();
+        let exif = exif.unwrap_or_default();
+        (exif, resource(&resources).unwrap_or_default().to_vec())
+    } else {
+        let iptc = tiff_value(photograph, IPTC_TAG).unwrap_or_default();
+        (photograph, iptc.to_vec())
+    };
+    let mut found: Vec<(u32, String)> = Vec::new();
+    for (number, text) in iptc_notes(&iptc).into_iter().chain(exif_notes(exif)) {
+        let text = text.replace(|c: char| c.is_control() && c != '\n', "");
+        let note = (number, xmp::escape(text.trim()));
+        if !note.1.is_empty() && !found.contains(&note) {
+            found.push(note);
+        }
+    }
+    let property = |(number, name, kind): &Note| {
+        let mut values = found.iter().filter(|it| it.0 == *number).map(|it| &it.1);
+        let Some(first) = values.next() else {
+            return String::new();
+        };
+        match *kind {
+            "" => format!("<{name}>{first}</{name}>"),
+            "Alt" => format!(
+                "<{name}><rdf:Alt><rdf:li xml:lang=\"x-default\">{first}</rdf:li></rdf:Alt></{name}>"
+            ),
+            _ => {
+                let items: String = values.map(|it| format!("<rdf:li>{it}</rdf:li>")).collect();
+                format!("<{name}><rdf:{kind}><rdf:li>{first}</rdf:li>{items}</rdf:{kind}></{name}>")
+            }
+        }
+    };
+    let properties: String = notes.iter().map(property).collect();
+    format!(
+        "<rdf:RDF xmlns:rdf=\"http://www.w3.org/1999/02/22-rdf-syntax-ns#\"><rdf:Description \
+         xmlns:dc=\"http://purl.org/dc/elements/1.1/\" xmlns:photoshop=\"http://ns.adobe.com/photoshop/1.0/\" \
+         xmlns:xmp=\"http://ns.adobe.com/xap/1.0/\">{properties}</rdf:Description></rdf:RDF>"
+    )
+}
+
+/// The notes in EXIF data.
+fn exif_notes(exif: &[u8]) -> Vec<(u32, String)> {
+    let value = |tag| tiff_value(exif, tag).unwrap_or_default();
+    let keywords = value(KEYWORDS).as_chunks::<2>().0.iter();
+    let keywords: Vec<u16> = keywords.map(|it| u16::from_le_bytes(*it)).collect();
+    let keywords = String::from_utf16_lossy(&keywords);
+    let mut notes: Vec<_> = keywords.split(';').map(|it| (KEYWORD, it.to_string())).collect();
+    for (tag, number) in TEXTS {
+        // A comment begins with its encoding.
+        let text = value(tag);
+        notes.push((number, decode(text.strip_prefix(b"ASCII\0\0\0").unwrap_or(text))));
+    }
+    // In either order of bytes, because no photograph has more than five stars.
+    let stars = value(RATING).iter().find(|it| **it > 0);
+    notes.extend(stars.map(|stars| (RATING, stars.to_string())));
+    notes
+}
+
+/// Notes should say which encoding they have, and often do not.
+fn decode(text: &[u8]) -> String {
+    let known = String::from_utf8(text.into());
+    known.unwrap_or_else(|_| text.iter().copied().map(char::from).collect())
+}
+
+/// The notes in IPTC data. Each has a marker, two numbers, and its length.
+fn iptc_notes(mut data: &[u8]) -> Vec<(u32, String)> {
+    let mut notes = Vec::new();
+    while let [0x1c, record, number, high, low, after @ ..] = data {
+        let length = u16::from_be_bytes([*high, *low]);
+        let Some((value, next)) = after.split_at_checked(length.into()) else {
+            break;
+        };
+        notes.extend((*record == 2).then(|| (u32::from(*number), decode(value))));
+        data = next;
+    }
+    notes
+}
+
+/// The IPTC data in a list of Photoshop's. Each entry has a number, a name of even length, and a length.
+fn resource(list: &[u8]) -> Option<&[u8]> {
+    const NUMBER: &[u8] = b"8BIM\x04\x04";
+    let at = find(list, NUMBER)? + NUMBER.len();
+    let name = usize::from(*list.get(at)?) | 1;
+    list.get(at + 1 + name + 4..)
+}

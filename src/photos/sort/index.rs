@@ -1,0 +1,88 @@
+//! The record in a sorted folder: which copy belongs to which photograph.
+//!
+//! A line has the path of the copy in the sorted folder, the path of the original, and the stamps of both. The script of the page
+//! writes lines without stamps.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::OsStr;
+use std::fs::Permissions;
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Component, Path, PathBuf};
+
+use dlc_client::images::files::RECORD;
+
+use super::copies::stamp;
+
+/// By the path of the original. That begins beside the sorted folder if possible, because both may be moved together.
+pub type Copies = BTreeMap<PathBuf, Copy>;
+
+pub struct Copy {
+    /// In the sorted folder.
+    pub path: PathBuf,
+    /// The stamp of the original when it was copied.
+    pub original: String,
+    /// The stamp of the new copy.
+    pub own: String,
+}
+
+/// The copies in the record. Those of damaged lines are taken for somebody else's.
+pub fn read(folder: &Path) -> io::Result<Copies> {
+    let text = match std::fs::read(folder.join(RECORD)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        text => text?,
+    };
+    let parse = |row: csv::ByteRecord| {
+        let path = |column| Some(PathBuf::from(OsStr::from_bytes(row.get(column)?)));
+        let stamp = |column| String::from_utf8_lossy(row.get(column).unwrap_or_default()).into();
+        let copy = Copy { path: path(0)?, original: stamp(2), own: stamp(3) };
+        let parts: Vec<Component> = copy.path.components().collect();
+        let is_inside = matches!(parts[..], [Component::Normal(_), Component::Normal(_)]);
+        is_inside.then_some((path(1)?, copy))
+    };
+    let mut reader = csv::ReaderBuilder::new();
+    let reader = reader.has_headers(false).flexible(true);
+    let rows = reader.from_reader(&text[..]).into_byte_records();
+    let copies: Copies = rows.flatten().filter_map(parse).collect();
+    let is_there = |copy: &Copy| folder.join(&copy.path).exists();
+    Ok(match copies.values().any(is_there) {
+        true => copies,
+        false => Copies::new(),
+    })
+}
+
+/// Replaces the record.
+pub fn write(folder: &Path, copies: &Copies) -> io::Result<()> {
+    let mut file = tempfile::Builder::new();
+    let file = file.permissions(Permissions::from_mode(0o644));
+    let mut writer = csv::WriterBuilder::new();
+    let writer = writer.quote_style(csv::QuoteStyle::Always);
+    let mut writer = writer.from_writer(file.tempfile_in(folder)?);
+    for (file, copy) in copies {
+        let paths = [&copy.path, file].map(|path| path.as_os_str().as_bytes());
+        let stamps = [&copy.original, &copy.own].map(|stamp| stamp.as_bytes());
+        writer.write_record(paths.into_iter().chain(stamps))?;
+    }
+    let file = writer.into_inner().map_err(|error| error.into_error())?;
+    file.persist(folder.join(RECORD))?;
+    Ok(())
+}
+
+/// Finds the copies of `files` that were in another folder before. They still have their names, sizes and dates.
+pub fn follow<'a>(copies: &mut Copies, files: impl Iterator<Item = &'a PathBuf>, around: &Path) {
+    let key =
+        |file: &Path, stamp: &str| Some((file.file_name()?.to_os_string(), stamp.to_string()));
+    let gone = copies.iter().filter(|(file, _)| !around.join(file).exists());
+    let gone = gone.filter_map(|(file, copy)| Some((key(file, &copy.original)?, file.clone())));
+    let mut gone: HashMap<_, PathBuf> = gone.collect();
+    for file in files {
+        let stamp = stamp(&around.join(file)).unwrap_or_default();
+        if !copies.contains_key(file)
+            && let Some(old) = key(file, &stamp).and_then(|key| gone.remove(&key))
+            && let Some(copy) = copies.remove(&old)
+        {
+            copies.insert(file.clone(), copy);
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Monotonic and wall-clock time as plain values, and a sliding-window rate.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::ops::{Add, Sub};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// Monotonic time: nanoseconds since this process (or the simulation) started.
+///
+/// Only comparable within one process. Cores get it as an argument and never read a clock.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct Time(pub u64);
+
+impl Time {
+    /// Stands for "never" in comparisons.
+    pub const MAX: Time = Time(u64::MAX);
+
+    /// The time from `earlier` to `self`; zero if `earlier` is later.
+    pub fn since(self, earlier: Time) -> Duration {
+        Duration::from_nanos(self.0.saturating_sub(earlier.0))
+    }
+
+    pub fn millis(self) -> u64 {
+        self.0 / 1_000_000
+    }
+}
+
+impl Add<Duration> for Time {
+    type Output = Time;
+    fn add(self, span: Duration) -> Time {
+        Time(self.0.saturating_add(span.as_nanos() as u64))
+    }
+}
+
+impl Sub<Duration> for Time {
+    type Output = Time;
+    fn sub(self, span: Duration) -> Time {
+        Time(self.0.saturating_sub(span.as_nanos() as u64))
+    }
+}
+
+impl fmt::Display for Time {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{:06}s", self.0 / 1_000_000_000, self.0 / 1_000 % 1_000_000)
+    }
+}
+
+/// The rate of something that is counted, over the last 10 s. All times are milliseconds of the same clock.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecentRate {
+    /// Start of each bucket, ascending, and its count.
+    buckets: VecDeque<(u64, u64)>,
+}
+
+impl RecentRate {
+    const WINDOW: u64 = 10_000;
+    /// What comes within this time is counted together.
+    pub const BUCKET: u64 = 50;
+
+    /// `at` must not go backwards.
+    pub fn add(&mut self, at: u64, count: u64) {
+        let start = at / Self::BUCKET * Self::BUCKET;
+        match self.buckets.back_mut() {
+            Some(last) if last.0 >= start => last.1 += count,
+            _ => self.buckets.push_back((start, count)),
+        }
+        let oldest = start.saturating_sub(Self::WINDOW);
+        while self.buckets.front().is_some_and(|first| first.0 < oldest) {
+            self.buckets.pop_front();
+        }
+    }
+
+    /// When the oldest count came that may still matter.
+    pub fn began(&self) -> u64 {
+        self.buckets.front().map_or(0, |first| first.0)
+    }
+
+    /// The count per second in the 10 s before `now`, or since `began` if that is later. The first second counts whole.
+    pub fn rate(&self, began: u64, now: u64) -> f64 {
+        let recent =
+            |(start, _): &&(u64, u64)| start + Self::WINDOW > now && start + Self::BUCKET > began;
+        let count: u64 = self.buckets.iter().filter(recent).map(|b| b.1).sum();
+        let window = now.saturating_sub(began).clamp(1_000, Self::WINDOW);
+        count as f64 * 1_000.0 / window as f64
+    }
+}
+
+/// Wall-clock time: milliseconds since the Unix epoch. It is only shown to people. No decision
+/// depends on it, because the clocks of two nodes may differ.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct WallTime(pub u64);
+
+impl WallTime {
+    /// The date and the time of day, as `2026-12-31 23:59:59.999 UTC`.
+    pub fn date(self) -> String {
+        let time = i64::try_from(self.0).ok().map(jiff::Timestamp::from_millisecond);
+        let text = |time: jiff::Timestamp| time.strftime("%F %T.%3f UTC").to_string();
+        time.and_then(Result::ok).map_or_else(|| self.clock(), text)
+    }
+
+    /// The time of day as `HH:MM:SS`, in UTC.
+    pub fn clock(self) -> String {
+        let seconds = self.0 / 1000 % 86_400;
+        format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recent_rate_covers_the_last_ten_seconds_at_most() {
+        let mut recent = RecentRate::default();
+        let rate = |recent: &RecentRate, second: u64| recent.rate(recent.began(), second * 1_000);
+        assert_eq!(rate(&recent, 5), 0.0);
+        recent.add(5_000, 100);
+        assert_eq!(rate(&recent, 5), 100.0, "the first second counts whole");
+        assert_eq!(rate(&recent, 9), 25.0);
+        (6..=20).for_each(|second| recent.add(second * 1_000, 100));
+        assert_eq!(rate(&recent, 20), 100.0);
+        assert_eq!(rate(&recent, 28), 20.0, "200 in 10 s");
+        assert_eq!(rate(&recent, 31), 0.0);
+    }
+}

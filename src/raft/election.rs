@@ -1,0 +1,367 @@
+//! Elections: pre-votes, votes, and when a leader gives up.
+//!
+//! Decides: when to start an election, whom to vote for, and who has won. Leaves to others: what a
+//! leader does (`replication`).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use dlc_protocol::failpoints;
+use dlc_protocol::failpoints::Bug;
+use dlc_protocol::types::{Index, Rng, Server, Term, Time};
+
+use crate::config::{DISK_PATIENCE, ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN, SUCCESSION_STEP};
+use crate::quorum::{majority, reached_by};
+use crate::recovery::PendingRebuild;
+use crate::{Candidacy, Consensus, Content, Role};
+
+#[derive(Debug)]
+pub(super) struct Election {
+    pub(super) rng: Rng,
+    /// A server that hears no leader until then starts an election.
+    pub(super) deadline: Time,
+    /// Time of the last message from the leader of this term.
+    pub(super) leader_heard: Option<Time>,
+    /// When the failure detector reported the leader as failed. `None` once another leader is heard.
+    pub(super) leader_lost: Option<Time>,
+    /// Pre-candidate: the servers that would vote for this one.
+    pub(super) pre_votes: BTreeSet<Server>,
+    /// The servers that have voted for this one in this term. `None` unless it is a candidate of this
+    /// term. A late vote counts too, because a slow disk may need longer than an election timeout.
+    pub(super) votes: Option<BTreeSet<Server>>,
+    pub(super) rebuild: Option<PendingRebuild>,
+    /// The term and the leader that the driver was told last.
+    pub(super) announced: (Term, Option<Server>),
+}
+
+impl Election {
+    pub(super) fn new(seed: u64, now: Time, term: Term) -> Election {
+        Election {
+            rng: Rng::new(seed),
+            deadline: now,
+            leader_heard: None,
+            leader_lost: None,
+            pre_votes: BTreeSet::new(),
+            votes: None,
+            rebuild: None,
+            announced: (term, None),
+        }
+    }
+}
+
+impl Consensus {
+    /// Starts the election timeout again.
+    pub(super) fn rearm_election(&mut self, now: Time) {
+        let wait = match self.succession_rank(now) {
+            Some(rank) => {
+                let step = SUCCESSION_STEP;
+                step * rank + self.election.rng.span(step / 2, step)
+            }
+            None => {
+                let latest = self.longest_election_timeout();
+                self.election.rng.span(ELECTION_TIMEOUT_MIN, latest)
+            }
+        };
+        self.election.deadline = now + wait;
+    }
+
+    /// A vote needs a write at the candidate and at the voter. The timeout grows with the time that a
+    /// write takes: otherwise candidates with slow disks would interrupt each other again and again.
+    fn longest_election_timeout(&self) -> Duration {
+        ELECTION_TIMEOUT_MAX + self.writes.last_duration * 4
+    }
+
+    /// Records how long a write took. A write during which the disk hung says nothing about the
+    /// next one, so it does not delay elections.
+    pub(super) fn record_write_time(&mut self, now: Time, span: Duration) {
+        if span < DISK_PATIENCE {
+            self.writes.last_duration = span;
+        }
+        let latest = now + self.longest_election_timeout();
+        self.election.deadline = self.election.deadline.min(latest);
+    }
+
+    /// This server was busy for `span`, until now, and handled no input. It cannot tell who was silent
+    /// meanwhile, so all timeouts are extended by `span`.
+    pub fn handle_stall(&mut self, now: Time, span: Duration) {
+        let later = |heard: Time| now.min(heard + span);
+        self.election.leader_heard = self.election.leader_heard.map(later);
+        for progress in self.leader_state.peers.values_mut() {
+            progress.replied = later(progress.replied);
+        }
+        self.writes.busy_since = self.writes.busy_since.map(later);
+        if self.election.leader_lost.is_none() {
+            let latest = now + ELECTION_TIMEOUT_MAX;
+            let deadline = latest.min(self.election.deadline + span);
+            self.election.deadline = self.election.deadline.max(deadline);
+        }
+    }
+
+    /// The failure detector has reported the leader as failed: the voters start their elections one
+    /// after the other, without the usual timeout. Only speed depends on the report: if it is wrong,
+    /// the voters follow the leader again as soon as they hear it.
+    pub(super) fn handle_lost_leader(&mut self, now: Time) {
+        self.election.leader_lost = Some(now);
+        self.election.leader_heard = None;
+        self.rearm_election(now);
+    }
+
+    /// This server's turn among the live voters to replace a failed leader. `None` if no leader has
+    /// failed lately: after one election timeout the usual random wait applies again.
+    fn succession_rank(&self, now: Time) -> Option<u32> {
+        let lost = self.election.leader_lost?;
+        if now.since(lost) >= ELECTION_TIMEOUT_MAX {
+            return None;
+        }
+        let voters = self.log.voters();
+        let mut live = self.members.live.iter().filter(|member| voters.contains(member));
+        live.position(|member| *member == self.me).map(|rank| rank as u32)
+    }
+
+    /// Leader stickiness: while this server hears a leader, it votes for nobody else (thesis,
+    /// section 4.2.3).
+    fn has_live_leader(&self, now: Time) -> bool {
+        self.role == Role::Leader
+            || self
+                .election
+                .leader_heard
+                .is_some_and(|heard| now.since(heard) < ELECTION_TIMEOUT_MIN)
+    }
+
+    /// Whether this server starts an election when it hears no leader.
+    pub(super) fn can_campaign(&self) -> bool {
+        self.is_voter() || self.is_voter_until_commit() || self.election.rebuild.is_some()
+    }
+
+    /// Whether the newest change of the voters is not committed and this server was a voter before
+    /// it. Such a server may have the only log with the change. Nobody with a shorter log can win
+    /// its vote, so it must be able to win itself (thesis, section 4.2.2).
+    pub(super) fn is_voter_until_commit(&self) -> bool {
+        let change = self.log.voters_index();
+        let before = Index(change.0.saturating_sub(1));
+        change > self.commit && self.log.voters_at(before).contains(&self.me)
+    }
+
+    /// Asks whether this server would win an election, without starting a term (thesis, section 9.6).
+    pub(super) fn start_pre_vote(&mut self, now: Time) {
+        self.role = Role::PreCandidate;
+        self.election.pre_votes = [self.me.clone()].into();
+        self.rearm_election(now);
+        if self.is_elected_by(&self.election.pre_votes) {
+            self.campaign(now)
+        } else {
+            self.ask_voters(Content::PreVote(self.candidacy()))
+        }
+    }
+
+    /// Starts a term and asks for votes. This server's own vote counts once it is on disk.
+    pub(super) fn campaign(&mut self, now: Time) {
+        if self.term >= crate::TERM_MAX {
+            return;
+        }
+        let term = self.next_term();
+        self.enter_term(now, term);
+        self.set_hard_state(self.term, Some(self.me.clone()));
+        self.role = Role::Candidate;
+        self.election.votes = Some(BTreeSet::new());
+        self.rearm_election(now);
+        self.ask_voters(Content::Vote(self.candidacy()));
+    }
+
+    fn candidacy(&self) -> Candidacy {
+        Candidacy { last_index: self.log.last_index(), last_term: self.log.last_term() }
+    }
+
+    /// Whether the candidate's log is at least as up-to-date as this one.
+    fn is_up_to_date(&self, candidacy: Candidacy) -> bool {
+        self.log.is_up_to_date(candidacy.last_index, candidacy.last_term)
+            || failpoints::is(Bug::VoteForShorterLog)
+    }
+
+    fn ask_voters(&mut self, question: Content) {
+        let mut voters: BTreeSet<Server> = self.log.voters().iter().cloned().collect();
+        if self.election.rebuild.is_some() {
+            voters.extend(self.members.live.iter().cloned());
+        }
+        voters.remove(&self.me);
+        for voter in voters {
+            let namesake = self.members.live.iter().find(|server| server.node == voter.node);
+            let namesake = namesake.filter(|_| failpoints::is(Bug::WipedVoterVotes));
+            let voter = namesake.cloned().unwrap_or(voter);
+            self.send(voter, question.clone());
+        }
+    }
+
+    pub(super) fn has_majority(&self, ballots: &BTreeSet<Server>) -> bool {
+        let voters = self.log.voters();
+        let wiped = failpoints::is(Bug::WipedVoterVotes);
+        let has_granted = |voter: &&Server| {
+            ballots.contains(*voter) || wiped && ballots.iter().any(|from| from.node == voter.node)
+        };
+        let granted = voters.iter().filter(has_granted).count();
+        let twice = failpoints::is(Bug::VoteTwice) && ballots.len() > 1;
+        granted + usize::from(twice) >= majority(voters.len())
+    }
+
+    /// Enters a newer term as a follower that has not voted.
+    pub(super) fn enter_term(&mut self, now: Time, term: Term) {
+        debug_assert!(term > self.term);
+        self.set_hard_state(term, None);
+        self.follower_state.verified = Index(0);
+        self.follower_state.acknowledged = Index(0);
+        self.follower_state.incoming = None;
+        self.election.leader_heard = None;
+        self.become_follower(now, None);
+        self.round = 0;
+    }
+
+    /// Also gives up leadership, which fails the pending reads.
+    pub(super) fn become_follower(&mut self, now: Time, leader: Option<Server>) {
+        if self.role == Role::Leader {
+            self.reads.failed.extend(self.reads.pending.drain(..).map(|read| read.id));
+            self.leader_state.peers.clear();
+            self.rearm_election(now);
+        }
+        self.role = Role::Follower;
+        self.leader = leader;
+        self.election.votes = None;
+    }
+
+    pub(super) fn handle_pre_vote(
+        &mut self,
+        now: Time,
+        from: Server,
+        term: Term,
+        candidacy: Candidacy,
+    ) {
+        // This server stays in its term: a pre-vote changes nothing.
+        let granted =
+            term >= self.term && !self.has_live_leader(now) && self.is_up_to_date(candidacy);
+        let asked = term;
+        self.send(from, Content::PreVoteReply { asked, granted });
+    }
+
+    pub(super) fn handle_pre_vote_reply(
+        &mut self,
+        now: Time,
+        from: Server,
+        term: Term,
+        asked: Term,
+        granted: bool,
+    ) {
+        if term > self.term {
+            self.enter_term(now, term);
+            return;
+        }
+        if self.role != Role::PreCandidate || asked != self.term || !granted {
+            return;
+        }
+        self.election.pre_votes.insert(from);
+        if self.is_elected_by(&self.election.pre_votes) {
+            self.campaign(now);
+        }
+    }
+
+    pub(super) fn handle_vote(
+        &mut self,
+        now: Time,
+        from: Server,
+        term: Term,
+        candidacy: Candidacy,
+    ) {
+        if self.has_live_leader(now) {
+            return;
+        }
+        if term > self.term {
+            self.enter_term(now, term);
+        }
+        let has_free_vote = self.vote.as_ref().is_none_or(|vote| *vote == from);
+        let granted = term == self.term && has_free_vote && self.is_up_to_date(candidacy);
+        if granted {
+            if self.vote.is_none() {
+                self.set_hard_state(self.term, Some(from.clone()));
+            }
+            self.rearm_election(now);
+        }
+        self.send(from, Content::VoteReply { granted });
+    }
+
+    pub(super) fn handle_vote_reply(&mut self, now: Time, from: Server, term: Term, granted: bool) {
+        if term > self.term {
+            self.enter_term(now, term);
+        } else if term == self.term && granted {
+            self.count_vote(now, from);
+        }
+    }
+
+    /// Counts the candidate's vote for itself if it is on disk.
+    pub(super) fn count_own_vote(&mut self, now: Time) {
+        if self.is_hard_state_persisted() {
+            self.count_vote(now, self.me.clone());
+        }
+    }
+
+    fn count_vote(&mut self, now: Time, from: Server) {
+        let Some(votes) = &mut self.election.votes else {
+            return;
+        };
+        votes.insert(from);
+        let has_won = self.election.votes.as_ref().is_some_and(|votes| self.is_elected_by(votes));
+        if has_won && self.is_hard_state_persisted() {
+            self.become_leader(now);
+        }
+    }
+
+    /// When the leader gives up if no majority replies until then (thesis, section 6.2).
+    pub(super) fn quorum_deadline(&self) -> Time {
+        self.majority_replied().map_or(Time::MAX, |replied| replied + ELECTION_TIMEOUT_MAX)
+    }
+
+    /// Leader: the latest time since which a majority of the voters has replied.
+    fn majority_replied(&self) -> Option<Time> {
+        let voters = self.log.voters();
+        let replied = voters.iter().map(|voter| self.last_reply(voter));
+        reached_by(majority(voters.len()), replied)
+    }
+
+    fn last_reply(&self, voter: &Server) -> Time {
+        if *voter == self.me {
+            return Time::MAX;
+        }
+        self.leader_state.peers.get(voter).map_or(Time(0), |progress| progress.replied)
+    }
+
+    /// Whether a majority of the voters can be reached, by this server or by the leader that it hears.
+    pub fn quorum_reachable(&self, now: Time) -> bool {
+        match self.role {
+            Role::Leader => self
+                .majority_replied()
+                .is_some_and(|replied| now.since(replied) < ELECTION_TIMEOUT_MIN),
+            _ if self.has_live_leader(now) => true,
+            _ => {
+                let silent = self.unreachable(now);
+                let is_reachable = |voter: &&Server| {
+                    self.members.live.contains(*voter) && !silent.contains(*voter)
+                };
+                let voters = self.log.voters();
+                voters.iter().filter(is_reachable).count() >= majority(voters.len())
+            }
+        }
+    }
+
+    /// The voters that this server has not heard lately, to explain to users why there is no
+    /// leader. Not meaningful on a follower that has a leader: it hears only that one.
+    pub fn unreachable(&self, now: Time) -> Vec<Server> {
+        // Without a leader the voters exchange messages only once per election timeout.
+        let patience = ELECTION_TIMEOUT_MAX * 2;
+        let silent = |voter: &&Server| {
+            **voter != self.me
+                && self
+                    .members
+                    .last_heard
+                    .get(*voter)
+                    .is_none_or(|heard| now.since(*heard) >= patience)
+        };
+        self.log.voters().iter().filter(silent).cloned().collect()
+    }
+}

@@ -1,0 +1,303 @@
+//! The log of one server: the entries in memory, and how many of them are on disk.
+//!
+//! Decides: which voters are in force, what the next write contains, and which entries a finished write
+//! has made durable. Leaves to others: when entries are appended, truncated, applied or compacted.
+//!
+//! On disk the log begins with the newest snapshot, if there is one. In memory it begins after
+//! `offset`, which may be earlier: a server that lags a little then gets entries instead of the
+//! whole snapshot.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use dlc_protocol::raft::{Entry, Payload, Snapshot};
+use dlc_protocol::types::{Index, Server, Term};
+
+use crate::{DAMAGED_LOG_ADVICE, LogWrite};
+
+/// A write that the driver has and did not yet report as done.
+#[derive(Debug)]
+struct PendingWrite {
+    ticket: u64,
+    /// When the write is done, entries up to here are on disk. Lowered if they are truncated before.
+    through: Index,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Log {
+    /// The last entry that is not in memory any more.
+    offset: Index,
+    offset_term: Term,
+    /// All entries after `offset`, without gaps. Their terms never decrease.
+    entries: Vec<Entry>,
+    snapshot: Option<Arc<Snapshot>>,
+    /// The snapshot is newer than the one on disk.
+    snapshot_due: bool,
+    /// The changes of the voters, oldest first. At most one of them is at `offset` or before.
+    voters: Vec<(Index, Vec<Server>)>,
+    /// Up to here the driver has the entries.
+    written: Index,
+    /// Up to here the entries are on disk.
+    persisted: Index,
+    /// The next write deletes this entry and all after it.
+    truncate_from: Option<Index>,
+    pending_writes: VecDeque<PendingWrite>,
+}
+
+impl Log {
+    pub(super) fn recovered(snapshot: Option<Arc<Snapshot>>, entries: Vec<Entry>) -> Log {
+        let mut log = Log::default();
+        if let Some(snapshot) = snapshot {
+            log.reset(snapshot);
+        }
+        for entry in entries {
+            assert!(
+                entry.index.0 == log.last_index().0 + 1 && entry.term >= log.last_term(),
+                "the log on disk is damaged: {:?} of {:?} follows {:?} of {:?}; {DAMAGED_LOG_ADVICE}",
+                entry.index,
+                entry.term,
+                log.last_index(),
+                log.last_term(),
+            );
+            log.append(entry);
+        }
+        log.written = log.last_index();
+        log.persisted = log.last_index();
+        log
+    }
+
+    /// Replaces the whole log by `snapshot`, which is on disk.
+    pub(super) fn reset(&mut self, snapshot: Arc<Snapshot>) {
+        let index = snapshot.index;
+        self.offset = index;
+        self.offset_term = snapshot.term;
+        self.entries.clear();
+        self.snapshot_due = false;
+        self.voters = vec![(index, snapshot.voters.clone())];
+        self.written = index;
+        self.persisted = index;
+        self.truncate_from = None;
+        for write in &mut self.pending_writes {
+            write.through = index;
+        }
+        self.snapshot = Some(snapshot);
+    }
+
+    /// Makes a snapshot from `state`, the applied state after the entry at `index`, and forgets the
+    /// entries that it covers, except for the last `retained` bytes.
+    pub(super) fn compact(&mut self, index: Index, state: Arc<[u8]>, retained: usize) {
+        let Some(term) = self.term(index) else {
+            return;
+        };
+        debug_assert!(index <= self.persisted);
+        self.snapshot =
+            Some(Arc::new(Snapshot { index, term, voters: self.voters_at(index).to_vec(), state }));
+        self.snapshot_due = true;
+        let covered = (index.0 - self.offset.0) as usize;
+        let mut kept = 0;
+        let fits = |entry: &&Entry| {
+            kept += bytes_of(entry);
+            kept <= retained
+        };
+        let fitting = self.entries[..covered].iter().rev().take_while(fits).count();
+        let Some(dropped) = (covered - fitting).checked_sub(1) else {
+            return;
+        };
+        let last = &self.entries[dropped];
+        (self.offset, self.offset_term) = (last.index, last.term);
+        self.entries.drain(..=dropped);
+        let offset = self.offset;
+        let before = self.voters.partition_point(|(index, _)| *index <= offset);
+        self.voters.drain(..before.saturating_sub(1));
+    }
+
+    pub(super) fn offset(&self) -> Index {
+        self.offset
+    }
+
+    pub(super) fn offset_term(&self) -> Term {
+        self.offset_term
+    }
+
+    pub(super) fn snapshot(&self) -> Option<&Arc<Snapshot>> {
+        self.snapshot.as_ref()
+    }
+
+    pub(super) fn last_index(&self) -> Index {
+        Index(self.offset.0 + self.entries.len() as u64)
+    }
+
+    pub(super) fn last_term(&self) -> Term {
+        self.entries.last().map_or(self.offset_term, |e| e.term)
+    }
+
+    pub(super) fn persisted(&self) -> Index {
+        self.persisted
+    }
+
+    pub(super) fn pending_writes(&self) -> usize {
+        self.pending_writes.len()
+    }
+
+    pub(super) fn get(&self, index: Index) -> Option<&Entry> {
+        let position = index.0.checked_sub(self.offset.0 + 1)?;
+        self.entries.get(usize::try_from(position).ok()?)
+    }
+
+    /// The term of the entry at `index`: 0 before the first entry, `None` if the entry is not in
+    /// memory.
+    pub(super) fn term(&self, index: Index) -> Option<Term> {
+        if index == self.offset {
+            return Some(self.offset_term);
+        }
+        self.get(index).map(|entry| entry.term)
+    }
+
+    /// As many entries from `from` on as fit into `bytes_max`, but at least one.
+    pub(super) fn batch(&self, from: Index, bytes_max: usize) -> Vec<Entry> {
+        let mut bytes = 0;
+        let mut batch = Vec::new();
+        let mut index = from;
+        while let Some(entry) = self.get(index) {
+            bytes += bytes_of(entry);
+            if bytes > bytes_max && !batch.is_empty() {
+                break;
+            }
+            batch.push(entry.clone());
+            index.0 += 1;
+        }
+        batch
+    }
+
+    /// The last entry up to `bound` whose term is at most `term`: its index and its term.
+    pub(super) fn last_at_most(&self, bound: Index, term: Term) -> (Index, Term) {
+        let end = bound.0.saturating_sub(self.offset.0);
+        let end = end.min(self.entries.len() as u64) as usize;
+        let count = self.entries[..end].partition_point(|entry| entry.term <= term);
+        let index = Index(self.offset.0 + count as u64);
+        (index, self.term(index).unwrap_or_default())
+    }
+
+    /// Whether a log that ends with `index` of `term` is at least as up-to-date as this one (Raft,
+    /// section 5.4.1).
+    pub(super) fn is_up_to_date(&self, index: Index, term: Term) -> bool {
+        (term, index) >= (self.last_term(), self.last_index())
+    }
+
+    pub(super) fn append(&mut self, entry: Entry) {
+        debug_assert_eq!(entry.index.0, self.last_index().0 + 1);
+        debug_assert!(entry.term >= self.last_term());
+        if let Payload::Voters(voters) = &entry.payload {
+            self.voters.push((entry.index, voters.clone()));
+        }
+        self.entries.push(entry);
+    }
+
+    /// Deletes `from` and all entries after it. A change of the voters among them is undone.
+    pub(super) fn truncate(&mut self, from: Index) {
+        debug_assert!(from > self.offset);
+        let before = Index(from.0 - 1);
+        self.entries.truncate((before.0 - self.offset.0) as usize);
+        self.voters.retain(|(index, _)| *index < from);
+        if from <= self.written {
+            self.truncate_from = Some(self.truncate_from.map_or(from, |old| old.min(from)));
+            self.written = before;
+        }
+        self.persisted = self.persisted.min(before);
+        for write in &mut self.pending_writes {
+            write.through = write.through.min(before);
+        }
+    }
+
+    /// The voters in force, sorted. A change counts as soon as it is in the log, committed or not
+    /// (thesis, section 4.1).
+    pub(super) fn voters(&self) -> &[Server] {
+        self.voters.last().map_or(&[], |(_, voters)| voters)
+    }
+
+    /// The voters in force at `index`, which must not be before `offset`.
+    pub(super) fn voters_at(&self, index: Index) -> &[Server] {
+        let before = self.voters.partition_point(|(at, _)| *at <= index);
+        before.checked_sub(1).map_or(&[], |at| &self.voters[at].1)
+    }
+
+    /// The entry with the newest change of the voters, 0 without one.
+    pub(super) fn voters_index(&self) -> Index {
+        self.voters.last().map_or(Index(0), |(index, _)| *index)
+    }
+
+    /// Whether there is something that no write contains yet.
+    pub(super) fn has_changes(&self) -> bool {
+        self.snapshot_due || self.truncate_from.is_some() || self.written < self.last_index()
+    }
+
+    /// The write `ticket`, with everything of the log that no write contains yet.
+    pub(super) fn take_changes(&mut self, ticket: u64) -> LogWrite {
+        let snapshot = self.snapshot.clone().filter(|_| self.snapshot_due);
+        let after = snapshot.as_ref().map_or(self.written, |new| new.index);
+        let entries = self.entries[(after.0 - self.offset.0) as usize..].to_vec();
+        let truncate_from = self.truncate_from.take();
+        let after_snapshot = snapshot.as_ref().map(|new| Index(new.index.0 + 1));
+        self.snapshot_due = false;
+        self.written = self.last_index();
+        self.record_write(ticket);
+        LogWrite {
+            ticket,
+            snapshot,
+            truncate_from: after_snapshot.or(truncate_from),
+            entries,
+            ..LogWrite::default()
+        }
+    }
+
+    /// Records that the driver has the write `ticket`. When it is done, all entries that the driver
+    /// has now are on disk.
+    pub(super) fn record_write(&mut self, ticket: u64) {
+        self.pending_writes.push_back(PendingWrite { ticket, through: self.written });
+    }
+
+    pub(super) fn finish_writes(&mut self, ticket: u64) {
+        while let Some(write) = self.pending_writes.pop_front_if(|write| write.ticket <= ticket) {
+            self.persisted = self.persisted.max(write.through);
+        }
+    }
+
+    /// Panics if the log contradicts itself.
+    pub(super) fn check_invariants(&self) {
+        let mut term = self.offset_term;
+        let mut voters = Vec::new();
+        for (position, entry) in self.entries.iter().enumerate() {
+            assert_eq!(entry.index.0, self.offset.0 + position as u64 + 1);
+            assert!(entry.term >= term, "a term is lower than the one before");
+            term = entry.term;
+            if let Payload::Voters(named) = &entry.payload {
+                voters.push((entry.index, named.clone()));
+            }
+        }
+        let before = self.voters.partition_point(|(at, _)| *at <= self.offset);
+        assert!(
+            before <= 1 && voters == self.voters[before..],
+            "the voters differ from those in the log"
+        );
+        assert!(self.offset <= self.persisted);
+        if let Some(snapshot) = &self.snapshot {
+            assert!(self.offset <= snapshot.index && snapshot.index <= self.persisted);
+            assert_eq!(self.term(snapshot.index), Some(snapshot.term));
+        } else {
+            assert_eq!(self.offset, Index(0));
+        }
+        assert!(self.persisted <= self.written && self.written <= self.last_index());
+        let mut through = self.persisted;
+        for write in &self.pending_writes {
+            assert!(write.through <= self.written);
+            through = through.max(write.through);
+        }
+        assert_eq!(through, self.written, "an entry is in no write");
+    }
+}
+
+/// The size of an entry in memory, on disk and on the network, roughly.
+pub(super) fn bytes_of(entry: &Entry) -> usize {
+    const OVERHEAD: usize = 24;
+    entry.payload.size() + OVERHEAD
+}

@@ -1,0 +1,91 @@
+use std::collections::BTreeSet;
+
+use dlc_protocol::types::{Index, Server};
+
+use crate::tests::harness::{Cluster, ms, server};
+use crate::{Payload, Role};
+
+fn servers(slots: impl IntoIterator<Item = usize>) -> BTreeSet<Server> {
+    slots.into_iter().map(server).collect()
+}
+
+fn rebuild(cluster: &mut Cluster, slot: usize) {
+    cluster.call(slot, |core, now| core.rebuild(now, [7].as_slice().into()));
+}
+
+#[test]
+fn only_the_longest_remaining_log_can_rebuild() {
+    let mut cluster = Cluster::with_voters(7, 7, 4);
+    cluster.run(ms(500));
+    let leader = cluster.leader().expect("a leader");
+    let [short, long] = [(leader + 1) % 7, (leader + 2) % 7];
+    cluster.isolate(&[short]);
+    let index = cluster.propose(leader).expect("it leads");
+    cluster.run(ms(300));
+    for slot in (0..7).filter(|slot| ![short, long].contains(slot)) {
+        cluster.crash(slot);
+    }
+    cluster.cut_links.clear();
+    cluster.set_live(&servers([short, long]));
+    cluster.run(ms(3000));
+    assert_eq!(cluster.leader(), None);
+    rebuild(&mut cluster, short);
+    cluster.run(ms(7000));
+    assert_eq!(cluster.leader(), None, "the other's entries would be lost");
+    rebuild(&mut cluster, long);
+    cluster.run(ms(1000));
+    assert_eq!(cluster.leader(), Some(long));
+    assert!(cluster.core(long).commit() > index);
+    assert!(cluster.core(short).commit() > index);
+    cluster.heal_and_check();
+}
+
+/// Two voters that were thought lost return with entries of their own. However many of their
+/// messages are lost, they end up with the rebuilt log.
+#[test]
+fn returning_voters_copy_the_rebuilt_log() {
+    for seed in 0..60 {
+        let mut cluster = Cluster::with_voters(3, 3, seed);
+        cluster.run(ms(500));
+        let alone = seed as usize % 3;
+        let pair: Vec<usize> = (0..3).filter(|slot| *slot != alone).collect();
+        cluster.has_two_logs = true;
+        cluster.isolate(&[alone]);
+        cluster.hosts[alone].live = servers([alone]);
+        cluster.call(alone, |core, now| core.handle_members(now, servers([alone])));
+        cluster.run(ms(3000));
+        rebuild(&mut cluster, alone);
+        cluster.run(ms(1000));
+        assert_eq!(cluster.core(alone).role(), Role::Leader);
+        let kept = cluster.propose(alone).expect("it leads");
+        let command = cluster.next_command.to_le_bytes();
+        let leads = |slot: &&usize| cluster.core(**slot).role() == Role::Leader;
+        let leader = *pair.iter().find(leads).expect("two of three lead");
+        for _ in 0..1 + seed % 7 {
+            cluster.propose(leader);
+        }
+        cluster.run(ms(500));
+        if seed % 2 == 0 {
+            let index = cluster.core(leader).applied();
+            let state = [7_u8; 100].as_slice().into();
+            cluster.call(leader, |core, _| core.compact(index, state));
+            cluster.run(ms(100));
+        }
+        cluster.empty_rejections_to_lose = seed % 3;
+        cluster.cut_links.clear();
+        cluster.set_live(&servers(0..3));
+        cluster.run(ms(5000));
+        assert!(cluster.counts.discarded > 0, "seed {seed}");
+        let last = cluster.core(alone).commit();
+        for slot in 0..3 {
+            let core = cluster.core(slot);
+            core.check_invariants();
+            assert_eq!(core.commit(), last, "seed {seed}: slot {slot}");
+            for index in (1..=last.0).map(Index) {
+                assert_eq!(core.entry(index), cluster.core(alone).entry(index));
+            }
+            let entry = core.entry(kept).expect("in memory");
+            assert!(matches!(&entry.payload, Payload::Command(bytes) if **bytes == command));
+        }
+    }
+}

@@ -1,0 +1,719 @@
+//! A simulated cluster of [`Consensus`] cores, for the tests of this module. Time is virtual, the
+//! network and the disks fail, and one seed determines everything. The `check_*` methods verify
+//! Raft's guarantees at each step.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dlc_protocol::types::{Index, NodeId, Rng, Server, StorageId, Term, Time};
+
+use crate::quorum::{copies_needed, majority};
+use crate::{
+    Config, Consensus, Content, Entry, HardState, LogWrite, Message, Output, Payload, ReadId,
+    Recovered, Role, Snapshot,
+};
+
+pub(crate) fn ms(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+/// The server in `slot`. Slots from 7 on have the node names of the first ones and other disks:
+/// they are nodes that returned with an empty disk.
+pub(crate) fn server(slot: usize) -> Server {
+    Server {
+        node: NodeId::new(&format!("n{}", slot % 7)).unwrap(),
+        storage: StorageId(slot as u128 + 1),
+    }
+}
+
+fn slot_of(server: &Server) -> usize {
+    server.storage.0 as usize - 1
+}
+
+/// The applied state after `index`: bytes derived from a digest of all entries up to there. Their
+/// number varies from 0 to 255.
+fn state_after(committed: &[(Entry, Term)], index: Index) -> Arc<[u8]> {
+    let mut hasher = blake3::Hasher::new();
+    for (entry, _) in &committed[..index.0 as usize] {
+        hasher.update(&dlc_protocol::encode(entry));
+    }
+    let mut state = vec![0; hasher.clone().finalize().as_bytes()[0] as usize];
+    hasher.finalize_xof().fill(&mut state);
+    state.into()
+}
+
+/// What is on a server's disk, and the writes that are pending.
+#[derive(Default)]
+pub(crate) struct Disk {
+    pub(crate) state: Recovered,
+    queue: VecDeque<(Time, LogWrite)>,
+}
+
+impl Disk {
+    fn write(&mut self, mut write: LogWrite) {
+        // Every other snapshot finds the disk full. It is skipped where the old log covers it.
+        if write.truncate_from.is_some() && write.ticket.is_multiple_of(2) {
+            write.snapshot = None;
+        }
+        if let Some(hard_state) = &write.hard_state {
+            assert!(hard_state.term >= self.state.hard_state.term, "the term on disk decreased");
+        }
+        if let Some(snapshot) = &write.snapshot {
+            let old = self.state.snapshot_index();
+            assert!(
+                snapshot.index > old || snapshot.index == Index(0),
+                "a snapshot of {:?} replaced one of {old:?}",
+                snapshot.index
+            );
+        }
+        self.state.apply(write).unwrap();
+    }
+
+    /// The first entry after the snapshot.
+    fn first(&self) -> Index {
+        Index(self.state.snapshot_index().0 + 1)
+    }
+
+    fn after(&self, first: Index) -> &[Entry] {
+        let skipped = (first.0 - self.first().0) as usize;
+        self.state.entries.get(skipped..).unwrap_or_default()
+    }
+
+    fn entry(&self, index: Index) -> Option<&Entry> {
+        let position = index.0.checked_sub(self.first().0)?;
+        self.state.entries.get(position as usize)
+    }
+
+    /// A crash keeps some of the pending writes.
+    fn crash(&mut self, rng: &mut Rng) {
+        let mut queue = std::mem::take(&mut self.queue);
+        queue.truncate(rng.below(queue.len() as u64 + 1) as usize);
+        for (_, write) in queue {
+            self.write(write);
+        }
+    }
+
+    /// Whether the disk has the entry or a snapshot that covers it. `check_snapshot` verifies the
+    /// snapshot.
+    pub(crate) fn holds(&self, entry: &Entry) -> bool {
+        entry.index < self.first() || self.entry(entry.index) == Some(entry)
+    }
+}
+
+/// One server, up or down. Tests name it by its slot: its position in [`Cluster::hosts`].
+pub(crate) struct Host {
+    pub(crate) core: Option<Consensus>,
+    pub(crate) disk: Disk,
+    pub(crate) starts: u64,
+    pub(crate) live: BTreeSet<Server>,
+    /// The last entry that was applied or that a restored snapshot covers.
+    pub(crate) applied: u64,
+    /// The last entry that this server reported as durable, since its last start.
+    pub(crate) durable: u64,
+    /// The server handles nothing until then.
+    pub(crate) paused_until: Time,
+}
+
+enum Event {
+    Deliver(Server, usize, Message),
+    Stalled(usize, u64, Duration),
+    DiskDone(usize, u64),
+}
+
+/// How the network and the disks behave at the moment.
+#[derive(Clone)]
+pub(crate) struct Conditions {
+    /// Percent of messages that are lost.
+    pub(crate) loss: u64,
+    /// Percent of messages that arrive up to 3 s late.
+    pub(crate) delayed: u64,
+    /// Percent of messages that arrive twice.
+    pub(crate) duplicated: u64,
+    pub(crate) delay: (Duration, Duration),
+    pub(crate) disk: (Duration, Duration),
+}
+
+impl Conditions {
+    pub(crate) fn good() -> Conditions {
+        Conditions {
+            loss: 0,
+            delayed: 0,
+            duplicated: 0,
+            delay: (Duration::from_micros(200), ms(2)),
+            disk: (Duration::from_micros(500), ms(5)),
+        }
+    }
+}
+
+/// How often something has happened.
+#[derive(Default)]
+pub(crate) struct Counts {
+    pub(crate) reads_ready: u64,
+    pub(crate) reads_failed: u64,
+    /// Snapshots of a leader that were restored.
+    pub(crate) restored: u64,
+    /// Logs that were discarded after a rebuild.
+    pub(crate) discarded: u64,
+}
+
+pub(crate) struct Cluster {
+    pub(crate) now: Time,
+    pub(crate) rng: Rng,
+    pub(crate) hosts: Vec<Host>,
+    pub(crate) conditions: Conditions,
+    /// Servers whose disks finish no write.
+    pub(crate) hanging_disks: BTreeSet<usize>,
+    /// Servers whose disks count as failing, as last reported to all.
+    failing: BTreeSet<Server>,
+    /// One-way links that lose every message.
+    pub(crate) cut_links: BTreeSet<(usize, usize)>,
+    config: Config,
+    events: BTreeMap<(Time, u64), Event>,
+    sequence: u64,
+    /// Every entry that any server applied, with the term of the first server that did.
+    pub(crate) committed: Vec<(Entry, Term)>,
+    /// Both sides of a partition commit entries of their own after a rebuild. Raft's guarantees do
+    /// not hold then, and most checks are off.
+    pub(crate) has_two_logs: bool,
+    leaders: BTreeMap<Term, (usize, u64)>,
+    /// The pending reads, with the number of entries that were committed when each began.
+    reads: BTreeMap<(usize, u64, ReadId), usize>,
+    pub(crate) counts: Counts,
+    /// How many of the next rejections by an empty log are lost.
+    pub(crate) empty_rejections_to_lose: u64,
+    pub(crate) next_command: u64,
+    steps: u64,
+    /// All outputs as text, if a test wants them.
+    pub(crate) trace: Option<String>,
+}
+
+impl Cluster {
+    /// `count` live servers. The first one creates the cluster and is its only voter.
+    pub(crate) fn new(count: usize, seed: u64) -> Cluster {
+        Cluster::with(Config::default(), count, seed)
+    }
+
+    pub(crate) fn with(config: Config, count: usize, seed: u64) -> Cluster {
+        let mut cluster = Cluster {
+            now: Time(0),
+            rng: Rng::new(seed),
+            hosts: Vec::new(),
+            conditions: Conditions::good(),
+            hanging_disks: BTreeSet::new(),
+            failing: BTreeSet::new(),
+            cut_links: BTreeSet::new(),
+            config,
+            events: BTreeMap::new(),
+            sequence: 0,
+            committed: Vec::new(),
+            has_two_logs: false,
+            leaders: BTreeMap::new(),
+            reads: BTreeMap::new(),
+            counts: Counts::default(),
+            empty_rejections_to_lose: 0,
+            next_command: 0,
+            steps: 0,
+            trace: None,
+        };
+        for slot in 0..count {
+            cluster.hosts.push(Host {
+                core: None,
+                disk: Disk::default(),
+                starts: 0,
+                live: (0..count).map(server).collect(),
+                applied: 0,
+                durable: 0,
+                paused_until: Time(0),
+            });
+            cluster.start(slot);
+        }
+        cluster.call(0, |core, now| core.bootstrap(now));
+        cluster
+    }
+
+    /// `count` live servers, of which the first `voters` are voters.
+    pub(crate) fn with_voters(count: usize, voters: usize, seed: u64) -> Cluster {
+        let mut cluster = Cluster::new(count, seed);
+        for size in 1..=voters {
+            cluster.resize_voters(size);
+        }
+        cluster
+    }
+
+    /// Makes the first `size` servers the voters. The change may add or remove only one.
+    pub(crate) fn resize_voters(&mut self, size: usize) {
+        let wanted: BTreeSet<Server> = (0..size).map(server).collect();
+        for _ in 0..1000 {
+            self.run(ms(20));
+            let Some(leader) = self.leader() else {
+                continue;
+            };
+            let core = self.core(leader);
+            if core.voters().iter().eq(&wanted) && core.commit() == core.last_index() {
+                return;
+            }
+            self.change_voters(leader, wanted.clone());
+        }
+        panic!("the voters did not become {wanted:?}");
+    }
+
+    pub(crate) fn change_voters(&mut self, slot: usize, voters: BTreeSet<Server>) -> bool {
+        let mut accepted = false;
+        self.call(slot, |core, now| accepted = core.propose_voters(now, voters));
+        accepted
+    }
+
+    pub(crate) fn core(&self, slot: usize) -> &Consensus {
+        self.hosts[slot].core.as_ref().expect("the server is down")
+    }
+
+    pub(crate) fn is_up(&self, slot: usize) -> bool {
+        self.hosts[slot].core.is_some()
+    }
+
+    /// The running leader with the newest term.
+    pub(crate) fn leader(&self) -> Option<usize> {
+        (0..self.hosts.len())
+            .filter(|slot| self.is_up(*slot) && self.core(*slot).role() == Role::Leader)
+            .max_by_key(|slot| self.core(*slot).term())
+    }
+
+    pub(crate) fn start(&mut self, slot: usize) {
+        assert!(!self.is_up(slot));
+        let seed = self.rng.next_u64();
+        let (config, now) = (self.config.clone(), self.now);
+        let host = &mut self.hosts[slot];
+        host.starts += 1;
+        host.applied = host.disk.state.snapshot_index().0;
+        host.durable = 0;
+        let recovered = host.disk.state.clone();
+        if let Some(snapshot) = &recovered.snapshot
+            && !self.has_two_logs
+        {
+            self.check_snapshot(snapshot);
+        }
+        let host = &mut self.hosts[slot];
+        host.core = Some(Consensus::new(config, server(slot), recovered, seed, now));
+        let live = host.live.clone();
+        self.call(slot, |core, now| core.handle_members(now, live));
+    }
+
+    pub(crate) fn crash(&mut self, slot: usize) {
+        let host = &mut self.hosts[slot];
+        host.core = None;
+        host.disk.crash(&mut self.rng);
+    }
+
+    /// Reports `live` as the live members to all servers.
+    pub(crate) fn set_live(&mut self, live: &BTreeSet<Server>) {
+        for slot in 0..self.hosts.len() {
+            let mut live = live.clone();
+            live.insert(server(slot));
+            self.hosts[slot].live = live.clone();
+            self.call(slot, |core, now| core.handle_members(now, live));
+        }
+    }
+
+    /// Puts `slots` on one side of a partition and all others on the other side.
+    pub(crate) fn isolate(&mut self, slots: &[usize]) {
+        for inside in slots.iter().copied() {
+            for outside in (0..self.hosts.len()).filter(|slot| !slots.contains(slot)) {
+                self.cut_links.insert((inside, outside));
+                self.cut_links.insert((outside, inside));
+            }
+        }
+    }
+
+    pub(crate) fn propose(&mut self, slot: usize) -> Option<Index> {
+        self.next_command += 1;
+        let command: Arc<[u8]> = self.next_command.to_le_bytes().as_slice().into();
+        let mut index = None;
+        self.call(slot, |core, now| index = core.propose(now, command));
+        index
+    }
+
+    pub(crate) fn read(&mut self, slot: usize) -> Option<ReadId> {
+        let host = &mut self.hosts[slot];
+        let id = host.core.as_mut()?.read()?;
+        self.reads.insert((slot, host.starts, id), self.committed.len());
+        self.drain(slot);
+        Some(id)
+    }
+
+    /// Lets the server replace all entries that it has applied by a snapshot.
+    pub(crate) fn compact(&mut self, slot: usize) {
+        let index = Index(self.hosts[slot].applied);
+        let state = state_after(&self.committed, index);
+        self.call(slot, |core, _| core.compact(index, state));
+    }
+
+    /// Calls a method of the core in `slot` and carries out its outputs. Does nothing if the server
+    /// is down.
+    pub(crate) fn call(&mut self, slot: usize, call: impl FnOnce(&mut Consensus, Time)) {
+        let now = self.now;
+        if let Some(core) = self.hosts[slot].core.as_mut() {
+            call(core, now);
+            self.drain(slot);
+        }
+    }
+
+    fn drain(&mut self, slot: usize) {
+        self.check_leader(slot);
+        while let Some(output) = self.hosts[slot].core.as_mut().unwrap().poll_output() {
+            if let Some(trace) = &mut self.trace {
+                writeln!(trace, "{} {slot} {output:?}", self.now).unwrap();
+            }
+            match output {
+                Output::Send { to, message } => self.transmit(slot, to, message),
+                Output::Persist(write) => self.persist(slot, write),
+                Output::Apply(entry) => self.check_apply(slot, entry),
+                Output::Restore(snapshot) => self.check_restore(slot, &snapshot),
+                Output::Durable(index) => self.check_durable(slot, index),
+                Output::ReadReady { id } => {
+                    let key = (slot, self.hosts[slot].starts, id);
+                    let known = self.reads.remove(&key).expect("a read was answered twice");
+                    assert!(self.hosts[slot].applied >= known as u64, "stale read at {slot}");
+                    self.counts.reads_ready += 1;
+                }
+                Output::ReadFailed { id } => {
+                    let key = (slot, self.hosts[slot].starts, id);
+                    self.reads.remove(&key).expect("a read was answered twice");
+                    self.counts.reads_failed += 1;
+                }
+                Output::Leader { term, leader } => {
+                    assert!(self.hosts[slot].disk.state.hard_state.term >= term);
+                    assert!(leader.is_none() || self.leaders.contains_key(&term));
+                }
+            }
+        }
+        self.check_leader(slot);
+        self.steps += 1;
+        if self.steps.is_multiple_of(16) {
+            self.core(slot).check_invariants();
+        }
+    }
+
+    fn persist(&mut self, slot: usize, write: LogWrite) {
+        let (low, high) = self.conditions.disk;
+        let after = match self.hosts[slot].disk.queue.back() {
+            Some((done, _)) => *done,
+            None => self.now,
+        };
+        let done = after.max(self.now) + self.rng.span(low, high);
+        self.hosts[slot].disk.queue.push_back((done, write));
+        let starts = self.hosts[slot].starts;
+        self.schedule(done, Event::DiskDone(slot, starts));
+    }
+
+    fn transmit(&mut self, slot: usize, to: Server, message: Message) {
+        self.check_send(slot, &to, &message);
+        let target = slot_of(&to);
+        let is_from_empty_log =
+            matches!(message.content, Content::Rejected { previous_index: Index(0), .. });
+        if is_from_empty_log && self.empty_rejections_to_lose > 0 {
+            self.empty_rejections_to_lose -= 1;
+            return;
+        }
+        let copies = 1 + u64::from(self.rng.chance(self.conditions.duplicated));
+        for _ in 0..copies {
+            if self.rng.chance(self.conditions.loss) || self.cut_links.contains(&(slot, target)) {
+                continue;
+            }
+            let (low, high) = self.conditions.delay;
+            let mut at = self.now + self.rng.span(low, high);
+            if self.rng.chance(self.conditions.delayed) {
+                at = at + self.rng.span(Duration::ZERO, ms(3000));
+            }
+            self.schedule(at, Event::Deliver(server(slot), target, message.clone()));
+        }
+    }
+
+    fn schedule(&mut self, at: Time, event: Event) {
+        self.sequence += 1;
+        self.events.insert((at, self.sequence), event);
+    }
+
+    /// Runs for `span` of virtual time.
+    pub(crate) fn run(&mut self, span: Duration) {
+        let end = self.now + span;
+        while let Some(at) = self.next_time().filter(|at| *at <= end) {
+            self.now = self.now.max(at);
+            self.step();
+            self.report_failing_disks();
+        }
+        self.now = end;
+    }
+
+    /// Reports to all servers whose disks are failing, whenever that changes.
+    fn report_failing_disks(&mut self) {
+        let fails = |slot: &usize| {
+            let core = self.hosts[*slot].core.as_ref();
+            core.is_some_and(|core| core.is_disk_failing(self.now))
+        };
+        let failing: BTreeSet<Server> = (0..self.hosts.len()).filter(fails).map(server).collect();
+        if failing != self.failing {
+            self.failing = failing.clone();
+            for slot in 0..self.hosts.len() {
+                self.call(slot, |core, _| core.handle_hanging_disks(failing.clone()));
+            }
+        }
+    }
+
+    /// The server is busy for `span`, handles nothing meanwhile, and knows it afterwards.
+    pub(crate) fn stall(&mut self, slot: usize, span: Duration) {
+        let (until, starts) = (self.now + span, self.hosts[slot].starts);
+        self.hosts[slot].paused_until = until;
+        self.schedule(until, Event::Stalled(slot, starts, span));
+    }
+
+    fn timer(&self, slot: usize) -> Option<Time> {
+        let host = &self.hosts[slot];
+        let at = host.core.as_ref()?.poll_timeout()?;
+        Some(at.max(host.paused_until))
+    }
+
+    fn next_time(&self) -> Option<Time> {
+        let timers = (0..self.hosts.len()).filter_map(|slot| self.timer(slot));
+        let event = self.events.keys().next().map(|(at, _)| *at);
+        timers.chain(event).min()
+    }
+
+    /// Handles messages and finished writes before timeouts, as the real driver does.
+    fn step(&mut self) {
+        if let Some(entry) = self.events.first_entry()
+            && entry.key().0 <= self.now
+        {
+            let event = entry.remove();
+            self.handle(event);
+            return;
+        }
+        for slot in 0..self.hosts.len() {
+            if self.timer(slot).is_some_and(|at| at <= self.now) {
+                self.call(slot, |core, now| core.handle_timeout(now));
+                return;
+            }
+        }
+    }
+
+    fn handle(&mut self, event: Event) {
+        match event {
+            Event::Deliver(from, slot, message) => {
+                if self.hosts[slot].paused_until > self.now {
+                    let at = self.hosts[slot].paused_until;
+                    self.schedule(at, Event::Deliver(from, slot, message));
+                } else if !self.cut_links.contains(&(slot_of(&from), slot)) {
+                    self.call(slot, |core, now| core.handle_message(now, from, message));
+                }
+            }
+            Event::Stalled(slot, starts, span) => {
+                if self.hosts[slot].starts == starts && self.is_up(slot) {
+                    self.call(slot, |core, now| core.handle_stall(now, span));
+                }
+            }
+            Event::DiskDone(slot, starts) => {
+                if self.hosts[slot].starts != starts || !self.is_up(slot) {
+                    return;
+                }
+                if self.hanging_disks.contains(&slot) {
+                    return self.schedule(self.now + ms(10), Event::DiskDone(slot, starts));
+                }
+                let (_, write) = self.hosts[slot].disk.queue.pop_front().unwrap();
+                let ticket = write.ticket;
+                self.hosts[slot].disk.write(write);
+                self.call(slot, |core, now| core.handle_persisted(now, ticket));
+            }
+        }
+    }
+}
+
+/// Checks of Raft's guarantees.
+impl Cluster {
+    /// A term has one leader, and the leader has all entries that were committed before (Raft,
+    /// section 5.4.3).
+    fn check_leader(&mut self, slot: usize) {
+        let core = self.hosts[slot].core.as_ref().unwrap();
+        if core.role() != Role::Leader {
+            return;
+        }
+        let (term, me) = (core.term(), (slot, self.hosts[slot].starts));
+        let known = *self.leaders.entry(term).or_insert(me);
+        assert_eq!(known, me, "two leaders in {term:?}");
+        if self.has_two_logs {
+            return;
+        }
+        let lacks = |(entry, committed): &(Entry, Term)| {
+            let held = core.entry(entry.index);
+            let is_held =
+                held == Some(entry) || held.is_none() && entry.index <= core.snapshot_index();
+            *committed < term && !is_held
+        };
+        assert!(
+            !self.committed.iter().any(lacks),
+            "the leader of {term:?} lacks a committed entry"
+        );
+    }
+
+    /// All servers apply the same entries in order, each after writing them to its own disk. The
+    /// leader applies only entries that are on the disks of a majority of the voters.
+    fn check_apply(&mut self, slot: usize, entry: Entry) {
+        let host = &mut self.hosts[slot];
+        host.applied += 1;
+        assert_eq!(host.applied, entry.index.0, "applied out of order");
+        assert!(host.disk.holds(&entry), "applied before it was on disk");
+        let core = host.core.as_ref().unwrap();
+        let term = core.term();
+        if self.has_two_logs {
+            return;
+        }
+        if core.role() == Role::Leader {
+            let voters = core.voters().to_vec();
+            let held = voters.iter().filter(|voter| self.hosts[slot_of(voter)].disk.holds(&entry));
+            assert!(
+                held.count() >= majority(voters.len()),
+                "{:?} committed without a majority's disks",
+                entry.index
+            );
+        }
+        match self.committed.get(entry.index.0 as usize - 1) {
+            Some((committed, _)) => assert_eq!(*committed, entry, "two entries at one index"),
+            None => self.committed.push((entry, term)),
+        }
+    }
+
+    /// A snapshot has the state and the voters that result from the committed entries up to its index.
+    fn check_snapshot(&self, snapshot: &Snapshot) {
+        let Snapshot { index, term, voters, state } = snapshot;
+        let entries = self.committed[..index.0 as usize].iter();
+        let mut entries = entries.map(|(entry, _)| entry).rev();
+        assert_eq!(entries.clone().next().map(|last| last.term), Some(*term));
+        let named = entries.find_map(|entry| match &entry.payload {
+            Payload::Voters(voters) => Some(voters),
+            _ => None,
+        });
+        assert_eq!(named, Some(voters), "wrong voters at {index:?}");
+        assert!(*state == state_after(&self.committed, *index), "the snapshot has the wrong state");
+    }
+
+    /// A restored snapshot is correct, is on disk, and moves the state forward.
+    fn check_restore(&mut self, slot: usize, snapshot: &Snapshot) {
+        if snapshot.index == Index(0) && self.has_two_logs {
+            self.hosts[slot].applied = 0;
+            self.counts.discarded += 1;
+            return;
+        }
+        if !self.has_two_logs {
+            self.check_snapshot(snapshot);
+        }
+        let index = &snapshot.index;
+        let host = &mut self.hosts[slot];
+        assert!(host.applied < index.0, "a snapshot took the state back");
+        let held = host.disk.state.snapshot.as_ref().map(|held| held.index);
+        assert_eq!(held, Some(*index), "restored before it was on disk");
+        host.applied = index.0;
+        self.counts.restored += 1;
+    }
+
+    /// A durable entry is on min(4, n) of the n live disks that answer.
+    fn check_durable(&mut self, slot: usize, index: Index) {
+        if self.has_two_logs {
+            self.hosts[slot].durable = index.0;
+            return;
+        }
+        let (entry, _) = self.committed[index.0 as usize - 1].clone();
+        let core = self.hosts[slot].core.as_ref().expect("it leads");
+        let mut live: Vec<&Server> = self.hosts[slot].live.iter().collect();
+        live.retain(|member| core.is_answering(member));
+        let held =
+            live.iter().filter(|member| self.hosts[slot_of(member)].disk.holds(&entry)).count();
+        assert!(
+            held >= copies_needed(live.len()),
+            "{index:?} is on {held} disks of {}",
+            live.len()
+        );
+        assert!(self.hosts[slot].applied >= index.0);
+        let durable = &mut self.hosts[slot].durable;
+        *durable = index.0.max(*durable);
+    }
+
+    /// A message states only what is on disk, so that a crash cannot make it false.
+    fn check_send(&self, slot: usize, to: &Server, message: &Message) {
+        if self.has_two_logs {
+            return;
+        }
+        let disk = &self.hosts[slot].disk.state;
+        let HardState { term, vote } = &disk.hard_state;
+        assert!(*term >= message.term, "a term left before it was on disk");
+        let is_vote_on_disk = |whom: &Server| *term > message.term || vote.as_ref() == Some(whom);
+        match &message.content {
+            Content::Vote(_) => assert!(is_vote_on_disk(&server(slot))),
+            Content::VoteReply { granted: true } => {
+                assert!(is_vote_on_disk(to), "a vote left before it was on disk");
+            }
+            Content::Appended { matched, .. } => {
+                let core = self.core(slot);
+                let disk = &self.hosts[slot].disk;
+                for index in disk.first().0..=matched.0 {
+                    let held = disk.entry(Index(index));
+                    // The core may have forgotten entries that its snapshot covers.
+                    let committed = self.committed.get(index as usize - 1).map(|(entry, _)| entry);
+                    let known = core.entry(Index(index));
+                    let wanted = known.or(committed.filter(|_| index <= core.snapshot_index().0));
+                    assert!(
+                        held.is_some() && held == wanted,
+                        "entry {index} was acknowledged before it was on disk"
+                    );
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Two logs that have the same entry have the same entries before it (Raft, section 5.3).
+    pub(crate) fn check_log_matching(&self) {
+        for a in &self.hosts {
+            for b in &self.hosts {
+                let first = a.disk.first().max(b.disk.first());
+                let pairs = a.disk.after(first).iter().zip(b.disk.after(first));
+                let agree: Vec<bool> =
+                    pairs.clone().map(|(left, right)| left.term == right.term).collect();
+                let last = agree.iter().rposition(|same| *same).map_or(0, |at| at + 1);
+                for (left, right) in pairs.take(last) {
+                    assert_eq!(left, right, "logs differ before an entry that both have");
+                }
+            }
+        }
+    }
+
+    /// Ends all faults. Then there is a leader within 6 s, and every server applies a new command
+    /// within 1 s.
+    pub(crate) fn heal_and_check(&mut self) {
+        self.cut_links.clear();
+        self.hanging_disks.clear();
+        self.conditions = Conditions::good();
+        let live: BTreeSet<Server> = (0..self.hosts.len()).map(server).collect();
+        for slot in 0..self.hosts.len() {
+            if !self.is_up(slot) {
+                self.start(slot);
+            }
+        }
+        self.set_live(&live);
+        self.run(ms(6000));
+        let leader = self.leader().expect("no leader 6 s after the network healed");
+        let index = self.propose(leader).unwrap();
+        let ready = self.counts.reads_ready;
+        let read = self.read(leader);
+        self.run(ms(1000));
+        assert!(read.is_some() && self.counts.reads_ready > ready, "a read hangs");
+        for slot in 0..self.hosts.len() {
+            self.core(slot).check_invariants();
+            assert!(self.hosts[slot].applied >= index.0, "{slot} did not apply {index:?}");
+        }
+        assert!(self.hosts[leader].durable >= index.0, "not durable in 1 s");
+        let command = self.next_command.to_le_bytes();
+        let (entry, _) = &self.committed[index.0 as usize - 1];
+        assert!(matches!(&entry.payload, Payload::Command(bytes) if **bytes == command));
+        self.check_log_matching();
+    }
+}

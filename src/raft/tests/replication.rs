@@ -1,0 +1,144 @@
+//! How entries reach the followers, and when they are committed.
+
+use super::harness::{Cluster, ms, server};
+use super::{append, entry, message, one_of_three, outputs};
+use crate::*;
+
+#[test]
+fn a_pending_write_does_not_count_for_entries_that_replaced_its_own() {
+    let mut core = one_of_three(0);
+    let old = vec![entry(1, 2, Payload::Empty), entry(1, 3, Payload::Empty)];
+    core.handle_message(Time(0), server(1), message(1, append((1, 1), old, 1)));
+    outputs(&mut core);
+    let new = vec![entry(2, 2, Payload::Empty), entry(2, 3, Payload::Empty)];
+    core.handle_message(Time(1), server(2), message(2, append((1, 1), new, 3)));
+    let writes = outputs(&mut core);
+    let [Output::Persist(write)] = &writes[..] else {
+        panic!("{writes:?}");
+    };
+    assert_eq!(write.truncate_from, Some(Index(2)));
+    assert_eq!(write.entries.len(), 2);
+    core.handle_persisted(Time(2), 1);
+    assert!(
+        !outputs(&mut core)
+            .iter()
+            .any(|output| matches!(output, Output::Apply(entry) if entry.index > Index(1)))
+    );
+    core.check_invariants();
+    core.handle_persisted(Time(3), 2);
+    let applies = outputs(&mut core);
+    assert!(
+        applies
+            .iter()
+            .any(|output| matches!(output, Output::Apply(entry) if entry.index == Index(3)))
+    );
+}
+
+#[test]
+fn a_leader_drops_answers_to_what_it_never_sent() {
+    let mut cluster = Cluster::with_voters(3, 3, 5);
+    let leader = cluster.leader().unwrap();
+    let term = cluster.core(leader).term().0;
+    let commit = cluster.core(leader).commit();
+    let lies = [
+        Content::Appended { matched: Index(99), verified: Index(99), round: 0 },
+        Content::Appended { matched: Index(2), verified: Index(1), round: 0 },
+        Content::Appended { matched: Index(1), verified: Index(1), round: 99 },
+        Content::Rejected {
+            previous_index: Index(1),
+            hint_index: Index(u64::MAX),
+            hint_term: Term(u64::MAX),
+            round: 99,
+        },
+    ];
+    let dropped = cluster.core(leader).dropped();
+    for lie in lies {
+        cluster.call(leader, |core, now| {
+            core.handle_message(now, server((leader + 1) % 3), message(term, lie));
+        });
+    }
+    assert_eq!(cluster.core(leader).dropped(), dropped + 4);
+    assert_eq!(cluster.core(leader).commit(), commit);
+}
+
+#[test]
+fn proposals_before_one_poll_share_a_write_and_an_append() {
+    let mut cluster = Cluster::with_voters(3, 3, 3);
+    let leader = cluster.leader().unwrap();
+    let now = cluster.now;
+    let core = cluster.hosts[leader].core.as_mut().unwrap();
+    for command in 0..100_u8 {
+        core.propose(now, [command].as_slice().into()).unwrap();
+    }
+    let outputs = outputs(core);
+    assert_eq!(outputs.len(), 3, "one write and two appends");
+    let size = |output: &Output| match output {
+        Output::Persist(write) => write.entries.len(),
+        Output::Send { message, .. } => match &message.content {
+            Content::Append { entries, .. } => entries.len(),
+            _ => 0,
+        },
+        _ => 0,
+    };
+    assert!(outputs.iter().all(|output| size(output) == 100));
+}
+
+#[test]
+fn appends_are_bounded_in_bytes_and_number() {
+    let mut cluster = Cluster::with_voters(2, 2, 3);
+    let leader = cluster.leader().unwrap();
+    let now = cluster.now;
+    let core = cluster.hosts[leader].core.as_mut().unwrap();
+    for _ in 0..40 {
+        let command = vec![0; 600 << 10];
+        core.propose(now, command.into()).unwrap();
+    }
+    let sent = outputs(core).into_iter().filter(|output| matches!(output, Output::Send { .. }));
+    assert_eq!(sent.count(), Config::default().in_flight_max);
+    core.check_invariants();
+}
+
+#[test]
+fn a_reply_to_an_older_term_is_ignored() {
+    let mut cluster = Cluster::with_voters(3, 3, 59);
+    let leader = cluster.leader().unwrap();
+    let others: Vec<usize> = (0..3).filter(|slot| *slot != leader).collect();
+    cluster.isolate(&[leader]);
+    let index = cluster.propose(leader).unwrap();
+    cluster.run(ms(50));
+    let term = cluster.core(leader).term().0;
+    let stale = Content::Appended { matched: index, verified: index, round: 0 };
+    for other in others {
+        let stale = message(term - 1, stale.clone());
+        cluster.call(leader, |core, now| {
+            core.handle_message(now, server(other), stale);
+        });
+    }
+    assert!(cluster.core(leader).commit() < index);
+    cluster.heal_and_check();
+}
+
+#[test]
+fn a_diverged_log_is_brought_back_in_few_messages() {
+    let mut cluster = Cluster::with_voters(3, 3, 47);
+    let old = cluster.leader().unwrap();
+    cluster.isolate(&[old]);
+    for _ in 0..300 {
+        cluster.propose(old);
+    }
+    cluster.run(ms(4000));
+    let new = cluster.leader().unwrap();
+    assert_ne!(new, old);
+    for _ in 0..300 {
+        cluster.propose(new);
+    }
+    cluster.run(ms(200));
+    cluster.cut_links.clear();
+    cluster.run(ms(400));
+    assert_eq!(
+        cluster.core(old).commit(),
+        cluster.core(new).commit(),
+        "300 entries took more than four heartbeats"
+    );
+    cluster.heal_and_check();
+}

@@ -1,0 +1,154 @@
+//! This server's writes of its log to disk.
+//!
+//! Decides: what the next write contains, and when the disk counts as failing. Everything that changes
+//! while a write is pending goes into the next one. Leaves to others: the format on disk (`disk`).
+
+use std::time::Duration;
+
+use dlc_protocol::failpoints;
+use dlc_protocol::failpoints::Bug;
+use dlc_protocol::types::{Index, Server, Term, Time};
+
+use crate::config::DISK_PATIENCE;
+use crate::{Consensus, HardState, LogWrite, Output, Role};
+
+/// A disk that writes a snapshot counts as failing below this speed, in bytes per second.
+const SNAPSHOT_RATE_MIN: u64 = 16 << 20;
+
+#[derive(Debug)]
+pub(super) struct Writes {
+    pub(super) next_ticket: u64,
+    pub(super) persisted_ticket: u64,
+    /// The term or the vote has changed since the last write.
+    hard_state_dirty: bool,
+    /// The write that makes the current term and vote durable.
+    pub(super) hard_state_ticket: u64,
+    /// The commit index on disk, once the pending writes are done.
+    pub(super) commit: Index,
+    /// The commit index gets a write of its own, because no entries have come for a while.
+    pub(super) commit_due: bool,
+    /// When the disk last finished a write, or got one after a pause. `None` if none is pending.
+    pub(super) busy_since: Option<Time>,
+    /// Duration of the last write, except for writes during which the disk counted as failing.
+    pub(super) last_duration: Duration,
+    /// Extra time for the pending snapshot before the disk counts as failing.
+    snapshot_time: Duration,
+}
+
+impl Writes {
+    pub(super) fn new(commit: Index) -> Writes {
+        Writes {
+            next_ticket: 1,
+            persisted_ticket: 0,
+            hard_state_dirty: false,
+            hard_state_ticket: 0,
+            commit,
+            commit_due: false,
+            busy_since: None,
+            last_duration: Duration::ZERO,
+            snapshot_time: Duration::ZERO,
+        }
+    }
+}
+
+impl Consensus {
+    /// The write `ticket` and all before it are on disk.
+    pub fn handle_persisted(&mut self, now: Time, ticket: u64) {
+        self.now = now;
+        if ticket <= self.writes.persisted_ticket || ticket >= self.writes.next_ticket {
+            return;
+        }
+        self.writes.persisted_ticket = ticket;
+        self.log.finish_writes(ticket);
+        let is_busy = self.log.pending_writes() > 0;
+        let started = std::mem::replace(&mut self.writes.busy_since, is_busy.then_some(now));
+        if !is_busy {
+            self.writes.snapshot_time = Duration::ZERO;
+        }
+        if let Some(started) = started {
+            self.record_write_time(now, now.since(started));
+        }
+        self.finish_installing(ticket);
+        match self.role {
+            Role::Candidate | Role::PreCandidate => self.count_own_vote(now),
+            Role::Leader => self.advance_commit(now),
+            Role::Follower => self.acknowledge_persisted(),
+        }
+    }
+
+    /// When this server's disk starts to count as failing if it finishes no write. `None` if no
+    /// write is pending.
+    pub fn disk_deadline(&self) -> Option<Time> {
+        let patience = DISK_PATIENCE + self.writes.snapshot_time;
+        self.writes.busy_since.map(|since| since + patience)
+    }
+
+    pub fn is_disk_failing(&self, now: Time) -> bool {
+        self.disk_deadline().is_some_and(|deadline| deadline <= now)
+    }
+
+    pub(super) fn next_write(&mut self) -> Option<Output> {
+        let installing = self.follower_state.installing.as_mut();
+        // A snapshot is about to replace this log, so its entries need no write any more.
+        let is_log_due = match &installing {
+            Some(installing) => installing.ticket.is_none(),
+            None => self.log.has_changes(),
+        };
+        let is_commit_due = self.writes.commit_due && installing.is_none();
+        if !self.writes.hard_state_dirty && !is_log_due && !is_commit_due {
+            return None;
+        }
+        if self.log.pending_writes() >= self.config.writes_max {
+            return None;
+        }
+        let ticket = self.writes.next_ticket;
+        self.writes.next_ticket += 1;
+        self.writes.busy_since.get_or_insert(self.now);
+        let is_installing = installing.is_some();
+        let mut write = match installing {
+            Some(installing) => {
+                self.log.record_write(ticket);
+                LogWrite {
+                    ticket,
+                    snapshot: installing.take_snapshot(ticket),
+                    ..LogWrite::default()
+                }
+            }
+            None => self.log.take_changes(ticket),
+        };
+        if let Some(snapshot) = &write.snapshot {
+            let seconds = snapshot.state.len() as u64 / SNAPSHOT_RATE_MIN;
+            self.writes.snapshot_time = Duration::from_secs(seconds);
+            // The new file starts without a commit index.
+            self.writes.commit = Index(0);
+        }
+        let has_hard_state = self.writes.hard_state_dirty || write.snapshot.is_some();
+        if has_hard_state && !failpoints::is(Bug::TermNotPersisted) {
+            write.hard_state = Some(HardState { term: self.term, vote: self.vote.clone() });
+        }
+        self.writes.hard_state_dirty = false;
+        self.writes.commit_due = false;
+        // `self.commit` belongs to the old log: it may mean another entry in the one being installed.
+        if self.commit > self.writes.commit && !is_installing {
+            write.commit = Some(self.commit);
+            self.writes.commit = self.commit;
+        }
+        Some(Output::Persist(write))
+    }
+
+    /// Changes the term or the vote. Messages of an older term that still wait for the disk are
+    /// dropped.
+    pub(super) fn set_hard_state(&mut self, term: Term, vote: Option<Server>) {
+        if term > self.term {
+            self.withheld.clear();
+        }
+        self.term = term;
+        self.vote = vote;
+        self.writes.hard_state_dirty = true;
+        self.writes.hard_state_ticket = self.writes.next_ticket;
+    }
+
+    pub(super) fn is_hard_state_persisted(&self) -> bool {
+        self.writes.hard_state_ticket <= self.writes.persisted_ticket
+    }
+}

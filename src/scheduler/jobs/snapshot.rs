@@ -1,0 +1,87 @@
+//! The jobs in a snapshot. Each list of inputs is stored once.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dlc_protocol::types::{Blob, JobId};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::{Job, Jobs, Published};
+
+#[derive(Serialize, Deserialize)]
+struct JobsSnapshot<'a> {
+    uptime: Duration,
+    models: Cow<'a, BTreeMap<String, Published>>,
+    removed_models: Cow<'a, [String]>,
+    lists: Vec<Arc<[Blob]>>,
+    jobs: Vec<JobSnapshot<'a>>,
+    history: Cow<'a, VecDeque<JobId>>,
+    next: u64,
+    revision: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct JobSnapshot<'a> {
+    job: Cow<'a, Job>,
+    /// Index of its input list; `None` once the job has ended.
+    list: Option<u32>,
+}
+
+impl Serialize for Jobs {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut lists: Vec<Arc<[Blob]>> = Vec::new();
+        let mut jobs = Vec::with_capacity(self.jobs.len());
+        for job in self.jobs.values() {
+            let list = job.completed.is_none().then(|| {
+                let known = lists.iter().position(|it| Arc::ptr_eq(it, &job.inputs));
+                known.unwrap_or_else(|| {
+                    lists.push(Arc::clone(&job.inputs));
+                    lists.len() - 1
+                }) as u32
+            });
+            let job = Cow::Borrowed(job);
+            jobs.push(JobSnapshot { job, list });
+        }
+        let snapshot = JobsSnapshot {
+            uptime: self.uptime,
+            models: Cow::Borrowed(&self.models),
+            removed_models: Cow::Borrowed(&self.removed_models),
+            jobs,
+            lists,
+            history: Cow::Borrowed(&self.history),
+            next: self.next,
+            revision: self.revision,
+        };
+        snapshot.serialize(to)
+    }
+}
+
+impl<'de> Deserialize<'de> for Jobs {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Jobs, D::Error> {
+        let snapshot = JobsSnapshot::deserialize(from)?;
+        let mut jobs = Jobs {
+            uptime: snapshot.uptime,
+            models: snapshot.models.into_owned(),
+            removed_models: snapshot.removed_models.into_owned(),
+            history: snapshot.history.into_owned(),
+            next: snapshot.next,
+            revision: snapshot.revision,
+            ..Jobs::default()
+        };
+        for JobSnapshot { job, list } in snapshot.jobs {
+            let mut job = job.into_owned();
+            if let Some(index) = list {
+                let list = snapshot.lists.get(index as usize);
+                let list = list.filter(|list| list.len() as u64 == job.total);
+                let broken = || format!("job {}: its inputs are missing in the snapshot", job.id);
+                job.inputs = Arc::clone(list.ok_or_else(|| D::Error::custom(broken()))?);
+                jobs.unfinished.insert(job.id);
+            }
+            jobs.jobs.insert(job.id, job);
+        }
+        Ok(jobs)
+    }
+}

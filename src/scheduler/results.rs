@@ -1,0 +1,187 @@
+//! What the scheduler does with the workers' reports.
+//!
+//! Decides: when a task has ended, what becomes of its rows and inputs, and how long finished tasks
+//! wait so that one log entry carries several. Leaves to others: what the node gets next (`dispatch`).
+
+use dlc_protocol::scheduler::{
+    FEATURES_MAX, FinishedTask, Outcome, RANKING_MAX, Report, TEXT_MAX, TaskResult, WorkerStatus,
+};
+use dlc_protocol::types::{JobId, NodeId, Time};
+
+use crate::backlog::LOSSES_MAX;
+use crate::jobs::{Job, Jobs};
+use crate::worker::INCARNATION_SHIFT;
+use crate::{
+    DEFER_TIME, PROPOSAL_DELAY, PROPOSAL_ROWS_MAX, REPEAT_INTERVAL, Scheduler, Task, WorkerRecord,
+};
+
+impl Scheduler {
+    /// A report from the worker of `node`, as identified by its connection.
+    pub fn handle_report(&mut self, now: Time, jobs: &Jobs, node: &NodeId, report: Report) {
+        self.handle_applied(jobs);
+        let Report { mut status, result } = report;
+        if let Some(result) = result {
+            self.handle_result(now, jobs, node, result);
+        }
+        let Some(known) = self.nodes.get_mut(node) else {
+            return;
+        };
+        if status.term != self.term || is_stale(known, &status) {
+            return;
+        }
+        let (running, token) = (status.running.take(), status.token);
+        let competition_stale = known.status.as_ref().is_none_or(|it| it.models != status.models);
+        known.status = Some(status);
+        match (running, &mut known.task) {
+            (Some((id, ..)), Some(task)) if task.id == id => task.repeat = None,
+            // A former leader has assigned it.
+            (Some((id, job, inputs)), _) => {
+                self.drop_task(now, jobs, node, false);
+                self.begin_task(jobs, node, Task::new(id, token, job, inputs, now));
+            }
+            (None, _) => self.handle_idle(now, jobs, node, token),
+        }
+        self.wake(competition_stale);
+    }
+
+    /// `node` runs nothing. If its token is newer than its task's, the task has ended and its result is
+    /// lost. A task that the node refuses because it lacks the network is dropped too, or it
+    /// would be repeated forever.
+    fn handle_idle(&mut self, now: Time, jobs: &Jobs, node: &NodeId, token: u64) {
+        let known = &self.nodes[node];
+        let Some(task) = &known.task else { return };
+        let active = self.jobs.get(&task.job);
+        let lacking = active.is_none_or(|active| !known.has_loaded(&active.model));
+        if token > task.token || (lacking && now.since(task.dispatched) >= REPEAT_INTERVAL) {
+            let died = token >> INCARNATION_SHIFT > task.token >> INCARNATION_SHIFT;
+            self.drop_task(now, jobs, node, died);
+        }
+    }
+
+    /// Uses the result of the node's task, even if it is late. The inputs of any other task have been handed out again.
+    fn handle_result(&mut self, now: Time, jobs: &Jobs, node: &NodeId, result: TaskResult) {
+        let known = self.nodes.get_mut(node);
+        let Some(task) = known.and_then(|it| it.task.take_if(|task| task.id == result.id)) else {
+            return;
+        };
+        self.wake(false);
+        let (Some(active), Some(job)) = (self.jobs.get_mut(&task.job), jobs.job(task.job)) else {
+            return;
+        };
+        let rows = result.rows.into_iter().take(task.inputs.len());
+        let rows =
+            rows.filter(|row| active.backlog.accept(now, job, (node, task.inputs.len() == 1), row));
+        let rows: Vec<_> = rows.map(|(input, it)| (input, shortened(it))).collect();
+        let (elapsed, queries) = (now.since(task.dispatched), task.inputs.len().max(1) as u32);
+        active.slowest_query = active.slowest_query.max(Some(elapsed / queries));
+        // A task that only failed says nothing about the node's speed.
+        if !rows.is_empty() {
+            let work = active.work.entry(node.clone()).or_default();
+            work.queries += queries;
+            work.elapsed += elapsed;
+            work.waited = work.waited.saturating_add(result.waited);
+        }
+        self.end_task(now, job, node, &task, rows);
+    }
+
+    /// The task of `node` has ended without a result. If the node `died`, an input may have killed it. An input that has
+    /// lost too many nodes gets an error row, so that it does not kill one node after another.
+    pub(super) fn drop_task(&mut self, now: Time, jobs: &Jobs, node: &NodeId, died: bool) {
+        let Some(task) = self.nodes.get_mut(node).and_then(|it| it.task.take()) else {
+            return;
+        };
+        let (Some(active), Some(job)) = (self.jobs.get_mut(&task.job), jobs.job(task.job)) else {
+            return;
+        };
+        let why = format!(
+            "{LOSSES_MAX} nodes failed while they classified it, the last one {node}. \
+             Check this file: it may crash the network"
+        );
+        let blamed = task.inputs.iter().filter(|it| died && active.backlog.record_loss(job, **it));
+        let rows = blamed.map(|input| (*input, Outcome::Error(why.clone()))).collect();
+        self.end_task(now, job, node, &task, rows);
+    }
+
+    /// Queues the rows of a task for the log, and hands its other inputs out again.
+    fn end_task(
+        &mut self,
+        now: Time,
+        job: &Job,
+        node: &NodeId,
+        task: &Task,
+        rows: Vec<(u32, Outcome)>,
+    ) {
+        // The inputs of a late task were released at its deadline.
+        self.release(now, task.job, if task.late { &[] } else { &task.inputs });
+        if rows.is_empty() {
+            return;
+        }
+        if self.jobs[&job.id].backlog.is_complete(job) {
+            self.propose_at = now;
+        } else if self.finished.is_empty() {
+            self.propose_at = now + PROPOSAL_DELAY;
+        }
+        self.finished.push_back(FinishedTask {
+            job: task.job,
+            node: node.clone(),
+            elapsed: now.since(task.dispatched).as_nanos() as u64,
+            rows,
+        });
+    }
+
+    /// A task with these inputs has ended or is late.
+    pub(super) fn release(&mut self, now: Time, job: JobId, inputs: &[u32]) {
+        let Some(active) = self.jobs.get_mut(&job) else {
+            return;
+        };
+        active.backlog.stop(inputs);
+        self.competition_stale |= active.settle();
+        if active.backlog.has_deferred() {
+            self.retry_at.get_or_insert(now + DEFER_TIME);
+        }
+    }
+
+    pub(super) fn proposal_due(&self) -> Option<Time> {
+        (!self.finished.is_empty()).then_some(self.propose_at)
+    }
+
+    /// The finished tasks that fit into one proposal, if one is due.
+    pub(super) fn next_proposal(&mut self, now: Time) -> Option<Vec<FinishedTask>> {
+        self.proposal_due().filter(|at| *at <= now)?;
+        let mut size = 0;
+        let fitting = self.finished.iter().take_while(|task| {
+            size += task.rows.iter().map(|(_, it)| it.size()).sum::<usize>();
+            size <= PROPOSAL_ROWS_MAX
+        });
+        let count = fitting.count().max(1);
+        Some(self.finished.drain(..count).collect())
+    }
+}
+
+/// Whether `status` is older than what is known of the node. With one token a node is first
+/// idle, then running.
+fn is_stale(known: &WorkerRecord, status: &WorkerStatus) -> bool {
+    let confirmed = |task: &Task| task.repeat.is_none() && task.token == status.token;
+    let superseded = status.running.is_none() && known.task.as_ref().is_some_and(confirmed);
+    let former = known.status.as_ref();
+    former.is_some_and(|former| status.token < former.token || superseded)
+}
+
+fn shortened(outcome: Outcome) -> Outcome {
+    let cut = |mut text: String| {
+        text.truncate(text.floor_char_boundary(TEXT_MAX));
+        text
+    };
+    match outcome {
+        Outcome::Label { label, confidence } => Outcome::Label { label: cut(label), confidence },
+        Outcome::Ranking(labels) => {
+            let cut = |(label, confidence)| (cut(label), confidence);
+            Outcome::Ranking(labels.into_iter().take(RANKING_MAX).map(cut).collect())
+        }
+        Outcome::Features(mut numbers) => {
+            numbers.truncate(FEATURES_MAX);
+            Outcome::Features(numbers)
+        }
+        Outcome::Error(reason) | Outcome::Unread(reason) => Outcome::Error(cut(reason)),
+    }
+}

@@ -1,0 +1,126 @@
+//! The rows of one job, with one slot for each input. A filled slot takes 16 bytes, and each
+//! label is stored once. A job that waits for its turn costs nothing.
+//!
+//! Decides: that a slot is filled only once. Leaves to others: what a row means.
+
+use std::collections::BTreeMap;
+
+use dlc_protocol::failpoints;
+use dlc_protocol::failpoints::Bug;
+use dlc_protocol::scheduler::Outcome;
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+enum Cell {
+    Empty,
+    /// Index of the label, and its confidence.
+    Label(u32, f32),
+    /// The reason is in `texts`.
+    Error,
+    /// `texts` has the labels with their confidences, as JSON.
+    Ranking,
+    /// `texts` has the numbers as they travel.
+    Features,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Rows {
+    /// Number of slots.
+    count: usize,
+    /// The slots up to the last one that is filled.
+    cells: Vec<Cell>,
+    /// The inputs of the filled slots, in the order in which they were filled.
+    order: Vec<u32>,
+    labels: Vec<String>,
+    label_indexes: BTreeMap<String, u32>,
+    texts: BTreeMap<u32, ByteBuf>,
+}
+
+impl Rows {
+    pub fn new(count: usize) -> Rows {
+        Rows { count, ..Rows::default() }
+    }
+
+    /// Fills the slot of `input`. Returns false if there is no such slot, or if it is filled.
+    pub fn fill(&mut self, input: u32, outcome: &Outcome) -> bool {
+        let slot = input as usize;
+        if slot >= self.count || (self.has(input) && !failpoints::is(Bug::RowTwice)) {
+            return false;
+        }
+        if slot >= self.cells.len() {
+            reserve(&mut self.cells, slot + 1, self.count);
+            self.cells.resize(slot + 1, Cell::Empty);
+        }
+        let filled = match outcome {
+            Outcome::Label { label, confidence } => {
+                Cell::Label(self.label_index(label), *confidence)
+            }
+            Outcome::Error(reason) | Outcome::Unread(reason) => {
+                self.texts.insert(input, ByteBuf::from(reason.clone()));
+                Cell::Error
+            }
+            Outcome::Ranking(labels) => {
+                let json = serde_json::to_vec(labels).expect("texts and numbers");
+                self.texts.insert(input, json.into());
+                Cell::Ranking
+            }
+            Outcome::Features(numbers) => {
+                self.texts.insert(input, numbers.clone().into());
+                Cell::Features
+            }
+        };
+        self.cells[slot] = filled;
+        let filled = self.order.len();
+        reserve(&mut self.order, filled + 1, self.count);
+        self.order.push(input);
+        true
+    }
+
+    fn label_index(&mut self, label: &str) -> u32 {
+        if let Some(index) = self.label_indexes.get(label) {
+            return *index;
+        }
+        let index = self.labels.len() as u32;
+        self.labels.push(label.into());
+        self.label_indexes.insert(label.into(), index);
+        index
+    }
+
+    pub fn has(&self, input: u32) -> bool {
+        let cell = self.cells.get(input as usize);
+        cell.is_some_and(|cell| *cell != Cell::Empty)
+    }
+
+    pub fn get(&self, input: u32) -> Option<Outcome> {
+        match *self.cells.get(input as usize)? {
+            Cell::Empty => None,
+            Cell::Label(index, confidence) => {
+                let label = self.labels[index as usize].clone();
+                Some(Outcome::Label { label, confidence })
+            }
+            Cell::Error => {
+                Some(Outcome::Error(String::from_utf8_lossy(self.texts.get(&input)?).into()))
+            }
+            Cell::Ranking => {
+                serde_json::from_slice(self.texts.get(&input)?).ok().map(Outcome::Ranking)
+            }
+            Cell::Features => Some(Outcome::Features(self.texts.get(&input)?.to_vec())),
+        }
+    }
+
+    /// The `count` inputs whose slots were filled last, oldest first.
+    pub fn newest(&self, count: usize) -> impl Iterator<Item = u32> + '_ {
+        let skipped = self.order.len().saturating_sub(count);
+        self.order[skipped..].iter().copied()
+    }
+}
+
+/// Makes room for `wanted` items. It doubles the capacity, but not beyond `most` items: a
+/// vector left to itself would end with twice the memory that it needs.
+fn reserve<T>(items: &mut Vec<T>, wanted: usize, most: usize) {
+    if wanted > items.capacity() {
+        let room = wanted.max(2 * items.capacity()).min(most.max(wanted));
+        items.reserve_exact(room - items.len());
+    }
+}

@@ -1,0 +1,565 @@
+//! Tests of the scheduling core's parts, message by message.
+
+mod cluster;
+mod harness;
+mod jobs;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dlc_protocol::client::JobStats;
+use dlc_protocol::scheduler::{
+    AssignedInput, Assignment, AssignmentId, FinishedTask, LoadFailure, Outcome, Report,
+    TaskResult, Wanted, WorkerStatus,
+};
+use dlc_protocol::types::{JobId, NodeId, Rng, Term, Time, WallTime};
+use test_fixtures::{inputs, model, node};
+
+use super::backlog::LOSSES_MAX;
+use super::fairness::Share;
+use super::jobs::Jobs;
+use super::worker::Worker;
+use super::{ScheduleOutput, Scheduler};
+
+pub fn answer(label: &str) -> Outcome {
+    Outcome::Label { label: label.into(), confidence: 0.25 }
+}
+
+pub fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
+    FinishedTask { job: JobId(job), node: node("n0"), elapsed: elapsed.as_nanos() as u64, rows }
+}
+
+/// Takes the rows of `task`, so many milliseconds after the cluster began.
+pub fn finish(jobs: &mut Jobs, task: &FinishedTask, millis: u64) -> u64 {
+    jobs.uptime = Duration::from_millis(millis);
+    jobs.finish(task)
+}
+
+pub fn one_job(count: u32, batch: u32) -> Jobs {
+    let mut jobs = Jobs::default();
+    jobs.publish(model("lenet"));
+    submit(&mut jobs, count, batch);
+    jobs
+}
+
+fn submit(jobs: &mut Jobs, count: u32, batch: u32) -> JobId {
+    let inputs = inputs(count).into();
+    jobs.submit(&model("lenet"), "digit.png", batch, 1, WallTime(0), inputs)
+}
+
+// Fairness.
+
+#[test]
+fn passes_are_compared_by_weight_and_exactly() {
+    let mut light = Share::new(3, 1, 0);
+    let mut heavy = Share::new(3, 3, 0);
+    light.record_dispatch(1);
+    heavy.record_dispatch(2);
+    assert!(heavy.pass < light.pass, "2/3 is less than 1");
+    heavy.record_dispatch(1);
+    assert_eq!(heavy.pass, light.pass);
+    // Floats with 53 bits cannot distinguish these two.
+    let mut large = Share::new(1, 7, 0);
+    large.record_dispatch((1 << 60) + 1);
+    let mut larger = Share::new(1, 7, 0);
+    larger.record_dispatch((1 << 60) + 2);
+    assert!(large.pass < larger.pass);
+}
+
+#[test]
+fn the_bound_holds_through_any_history_of_shares() {
+    for seed in 0..300 {
+        let mut rng = Rng::new(seed);
+        let mut shares: Vec<Share> = Vec::new();
+        for _ in 0..400 {
+            let smallest = |shares: &[Share]| {
+                let best = shares.iter().enumerate().min_by_key(|(_, s)| s.pass);
+                best.map(|(number, _)| number)
+            };
+            match (rng.below(20), smallest(&shares)) {
+                (0, found) if shares.len() < 5 => {
+                    let batch = 1 + rng.below(64) as u32;
+                    let weight = 1 + rng.below(7) as u32;
+                    let mut share = Share::new(batch, weight, rng.below(1_000));
+                    share.enter(found.map(|number| &shares[number]));
+                    shares.push(share);
+                }
+                (1 | 2, Some(_)) => {
+                    let number = rng.below(shares.len() as u64) as usize;
+                    let served = shares[number].served + rng.below(50);
+                    shares[number].set_served(served.saturating_sub(25));
+                }
+                (_, Some(number)) => {
+                    let queries = 1 + rng.below(shares[number].batch.into());
+                    shares[number].record_dispatch(queries);
+                }
+                _ => {}
+            }
+            for ahead in &shares {
+                for behind in &shares {
+                    assert!(ahead.is_within_bound(behind), "seed {seed}: {shares:?}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn the_bound_is_one_batch_without_failures() {
+    let mut ahead = Share::new(4, 2, 0);
+    let behind = Share::new(4, 2, 0);
+    ahead.record_dispatch(4);
+    assert!(ahead.is_within_bound(&behind));
+    ahead.record_dispatch(1);
+    assert!(!ahead.is_within_bound(&behind));
+}
+
+// The worker.
+
+fn assignment(term: u64, token: u64) -> Assignment {
+    let input = AssignedInput { index: 4, blob: inputs(1).remove(0), sources: Vec::new() };
+    Assignment {
+        id: AssignmentId { term: Term(term), counter: 1 },
+        token,
+        job: JobId(0),
+        model: model("lenet").key(),
+        inputs: vec![input],
+        wanted: Wanted::Label,
+        hints: Vec::new(),
+        holders: Vec::new(),
+    }
+}
+
+#[test]
+fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() {
+    let (mut worker, now, leader) = (Worker::new(1), Time(1), node("leader"));
+    worker.handle_leader(Term(5), Some(leader.clone()));
+    let accepts =
+        |worker: &mut Worker, term, token| worker.accept(now, &leader, &assignment(term, token));
+    assert!(!accepts(&mut worker, 5, 0), "the network is not loaded");
+    let (key, route) = (model("lenet").key(), Ok(()));
+    worker.networks.handle_loaded(now, key, route);
+    assert!(!accepts(&mut worker, 5, 3), "wrong token");
+    assert!(!accepts(&mut worker, 4, 0), "deposed");
+    assert!(accepts(&mut worker, 5, 0));
+    assert!(!accepts(&mut worker, 5, 0), "busy");
+    let (id, rows, waited) = (assignment(5, 0).id, vec![(4, answer("4"))], Duration::ZERO);
+    worker.handle_result(TaskResult { id, rows, waited });
+    assert!(!accepts(&mut worker, 5, 0), "finished");
+    let report = |worker: &mut Worker, now| {
+        let (to, report) = worker.poll_output(now)?;
+        Some((to, report.status.token, report.result.is_some()))
+    };
+    assert_eq!(report(&mut worker, now), Some((leader.clone(), 1, true)));
+    assert_eq!(report(&mut worker, now), None);
+    let due = worker.poll_timeout().unwrap();
+    assert_eq!(report(&mut worker, due), Some((leader.clone(), 1, false)));
+    worker.handle_leader(Term(6), Some(node("next")));
+    assert_eq!(report(&mut worker, due), Some((node("next"), 1, false)));
+}
+
+// The scheduler.
+
+/// A scheduler with one job. A test plays its workers.
+#[derive(Default)]
+struct Leader {
+    jobs: Jobs,
+    scheduler: Scheduler,
+    now: Time,
+    /// The assignment that each node works on.
+    tasks: BTreeMap<NodeId, Assignment>,
+    /// How many assignments were sent, repetitions included.
+    sent: usize,
+    proposals: Vec<Vec<FinishedTask>>,
+    /// What the workers report.
+    images: u16,
+    waited: Duration,
+    /// Every node holds the inputs from this one on.
+    held_from: u64,
+}
+
+impl Leader {
+    /// No node has reported yet.
+    fn elected(jobs: Jobs, nodes: &str) -> Leader {
+        let scheduler = Scheduler::new(Term(1), Time(0));
+        let mut leader = Leader { jobs, scheduler, images: 1_000, ..Leader::default() };
+        leader.members(nodes, true);
+        leader
+    }
+
+    /// Each letter of `nodes` is a node that has reported.
+    fn new(count: u32, batch: u32, nodes: &str) -> Leader {
+        let mut leader = Leader::elected(one_job(count, batch), nodes);
+        for name in nodes.chars() {
+            leader.report(name, leader.status(0), None);
+        }
+        leader
+    }
+
+    fn members(&mut self, nodes: &str, others_died: bool) {
+        let staying = nodes.chars().map(named).collect();
+        let scheduler = &mut self.scheduler;
+        scheduler.handle_members(self.now, &self.jobs, &staying, &|_| others_died);
+        self.drain();
+    }
+
+    fn status(&self, token: u64) -> WorkerStatus {
+        let models = [model("lenet").key()].into();
+        WorkerStatus {
+            term: Term(1),
+            token,
+            models,
+            images: self.images,
+            ..WorkerStatus::default()
+        }
+    }
+
+    fn report(&mut self, name: char, status: WorkerStatus, result: Option<TaskResult>) {
+        let (scheduler, report) = (&mut self.scheduler, Report { status, result });
+        scheduler.handle_report(self.now, &self.jobs, &named(name), report);
+        self.drain();
+    }
+
+    /// The node reports that it runs these inputs, for this leader or for a former one.
+    fn runs(&mut self, name: char, inputs: &[u32]) {
+        let task = self.tasks.get(&named(name)).cloned().unwrap_or(assignment(0, 0));
+        let mut status = self.status(task.token);
+        status.running = Some((task.id, task.job, inputs.to_vec()));
+        self.report(name, status, None);
+    }
+
+    /// The node ends its task with this outcome for each input. Returns the inputs of its next task.
+    fn ends(&mut self, name: char, outcome: Outcome) -> Vec<u32> {
+        let task = self.tasks.remove(&named(name)).expect("a task");
+        let rows = task.inputs.iter().map(|it| (it.index, outcome.clone())).collect();
+        let (id, waited) = (task.id, self.waited);
+        self.report(name, self.status(task.token + 1), Some(TaskResult { id, rows, waited }));
+        self.inputs(name)
+    }
+
+    fn answers(&mut self, name: char) -> Vec<u32> {
+        self.ends(name, answer("0"))
+    }
+
+    /// Lets time pass, from one timeout to the next.
+    fn wait(&mut self, millis: u64) {
+        let end = self.now + Duration::from_millis(millis);
+        while let Some(due) = self.scheduler.poll_timeout().filter(|due| *due <= end) {
+            self.now = due;
+            self.scheduler.handle_timeout(due, &self.jobs);
+            self.drain();
+        }
+        self.now = end;
+    }
+
+    /// Each node finishes a task every 100 ms, and the log applies the rows.
+    fn work_for(&mut self, time: Duration) {
+        for _ in 0..time.as_millis() / 100 {
+            self.wait(90);
+            self.answers('a');
+            self.answers('b');
+            self.wait(10);
+            for task in std::mem::take(&mut self.proposals).concat() {
+                finish(&mut self.jobs, &task, self.now.millis());
+            }
+        }
+    }
+
+    fn stats(&self, job: u64) -> JobStats {
+        let job = self.jobs.job(JobId(job)).expect("submitted");
+        self.scheduler.stats(job, self.now, self.now.since(Time(0)))
+    }
+
+    fn drain(&mut self) {
+        let holds =
+            |_: &NodeId, input: &dlc_protocol::types::Blob| input.id.counter >= self.held_from;
+        while let Some(output) = self.scheduler.poll_output(self.now, &self.jobs, &holds) {
+            match output {
+                ScheduleOutput::Assign(to, task) => {
+                    self.tasks.insert(to, task);
+                    self.sent += 1;
+                }
+                ScheduleOutput::Propose(tasks) => self.proposals.push(tasks),
+            }
+        }
+        self.scheduler.check_invariants(&self.jobs).unwrap();
+    }
+
+    fn inputs(&self, name: char) -> Vec<u32> {
+        let task = self.tasks.get(&named(name)).into_iter();
+        task.flat_map(|it| &it.inputs).map(|it| it.index).collect()
+    }
+
+    fn hints(&self, name: char) -> Vec<u32> {
+        let hints = self.tasks[&named(name)].hints.iter();
+        hints.flat_map(|it| &it.inputs).map(|it| it.index).collect()
+    }
+
+    fn rows(&self) -> Vec<(u32, Outcome)> {
+        let tasks = self.proposals.iter().flatten();
+        tasks.flat_map(|task| task.rows.clone()).collect()
+    }
+
+    /// What `status` says about the nodes.
+    fn late(&self) -> String {
+        let late = self.scheduler.late_nodes(self.now).into_iter();
+        late.map(|it| format!("{} {}", it.name, it.why)).collect()
+    }
+}
+
+fn named(name: char) -> NodeId {
+    node(&name.to_string())
+}
+
+const NOTHING: [u32; 0] = [];
+
+#[test]
+fn a_new_leader_assigns_after_the_reports_and_not_what_is_running() {
+    let mut leader = Leader::elected(Jobs::default(), "abc");
+    leader.runs('a', &[0, 1]);
+    submit(&mut leader.jobs, 6, 2);
+    leader.report('b', leader.status(0), None);
+    leader.runs('c', &[2, 3]);
+    assert_eq!(leader.inputs('b'), [4, 5]);
+}
+
+#[test]
+fn a_silent_node_does_not_hold_up_a_new_leader_for_long() {
+    let mut leader = Leader::elected(one_job(6, 2), "ab");
+    leader.report('a', leader.status(0), None);
+    leader.wait(200);
+    assert_eq!(leader.inputs('a'), [0, 1]);
+}
+
+#[test]
+fn a_task_is_short_however_large_the_batch_is() {
+    let mut leader = Leader::elected(one_job(1_000, 500), "a");
+    leader.images = 4;
+    leader.report('a', leader.status(0), None);
+    assert_eq!(leader.inputs('a').len(), 4, "nothing is measured yet");
+    assert_eq!(leader.hints('a').len(), 8);
+    leader.wait(80);
+    assert_eq!(leader.answers('a').len(), 48, "a second, in whole rounds");
+}
+
+#[test]
+fn a_new_job_is_served_before_one_that_has_begun() {
+    let mut leader = Leader::new(100, 2, "a");
+    let short = submit(&mut leader.jobs, 1, 1);
+    leader.answers('a');
+    assert_eq!(leader.tasks[&named('a')].job, short);
+}
+
+#[test]
+fn an_assignment_is_repeated_until_a_status_shows_it() {
+    let mut leader = Leader::new(4, 2, "a");
+    // A status from before the assignment arrived changes nothing.
+    leader.report('a', leader.status(0), None);
+    leader.wait(750);
+    assert_eq!((leader.sent, leader.inputs('a')), (2, vec![0, 1]));
+    leader.runs('a', &[0, 1]);
+    leader.wait(5_000);
+    assert_eq!(leader.sent, 2);
+}
+
+#[test]
+fn results_are_proposed_together_and_the_last_ones_at_once() {
+    let mut leader = Leader::new(5, 2, "a");
+    leader.wait(3);
+    assert_eq!(leader.answers('a'), [2, 3]);
+    leader.wait(4);
+    assert_eq!(leader.answers('a'), [4]);
+    leader.wait(6);
+    leader.answers('a');
+    let millis =
+        |tasks: &Vec<FinishedTask>| tasks.iter().map(|it| it.elapsed / 1_000_000).collect();
+    let proposed: Vec<Vec<u64>> = leader.proposals.iter().map(millis).collect();
+    assert_eq!(proposed, [vec![3, 4], vec![6]]);
+}
+
+#[test]
+fn a_node_is_told_once_what_it_may_be_given_next_and_is_given_that() {
+    let mut leader = Leader::new(20, 2, "ab");
+    assert_eq!([leader.hints('a'), leader.hints('b')], [[2, 3, 4, 5], [8, 9, 10, 11]]);
+    assert_eq!(leader.inputs('b'), [6, 7], "not what the other prepares");
+    assert_eq!([leader.answers('b'), leader.hints('b')], [[8, 9], [12, 13]]);
+    // What a dead node was to prefetch, other nodes may prefetch.
+    leader.members("b", true);
+    assert_eq!([leader.answers('b'), leader.hints('b')], [[10, 11], [2, 3]]);
+}
+
+#[test]
+fn nobody_prefetches_what_the_other_nodes_get_first() {
+    for (count, has_hints) in [(16, false), (18, true)] {
+        let tasks = Leader::new(count, 2, "abcdef").tasks;
+        assert_eq!(tasks.values().any(|it| !it.hints.is_empty()), has_hints);
+    }
+}
+
+#[test]
+fn inputs_that_the_node_holds_are_preferred_and_none_starves() {
+    let mut leader = Leader::elected(one_job(1_500, 1), "a");
+    leader.held_from = 1;
+    leader.report('a', leader.status(0), None);
+    assert_eq!(leader.inputs('a'), [1], "input 0 is not there");
+    assert!((0..1_024).any(|_| leader.answers('a') == [0]));
+}
+
+#[test]
+fn assigned_nodes_are_those_of_the_last_ten_seconds() {
+    let scheduler = Leader::new(9, 1, "ab").scheduler;
+    let recent =
+        |seconds| scheduler.assigned_recently(JobId(0), Time(0) + Duration::from_secs(seconds));
+    assert_eq!((recent(9).len(), recent(10).len()), (2, 0));
+}
+
+#[test]
+fn assigned_nodes_do_not_include_a_removed_node() {
+    for died in [false, true] {
+        let mut leader = Leader::new(9, 1, "ab");
+        leader.members("b", died);
+        assert_eq!(leader.stats(0).assigned_nodes, [named('b')]);
+    }
+}
+
+#[test]
+fn jobs_that_progress_equally_show_equal_rates_just_after_the_second_one_starts() {
+    let mut leader = Leader::new(10_000, 5, "ab");
+    leader.work_for(Duration::from_secs(12));
+    assert_eq!(leader.stats(0).rate_10s.round(), 100.0);
+    let before = leader.stats(0).count;
+    submit(&mut leader.jobs, 10_000, 5);
+    leader.drain();
+    for second in 1..=12 {
+        leader.work_for(Duration::from_secs(1));
+        let old = leader.stats(0);
+        let new = leader.stats(1);
+        // Both nodes were running a task of the old job when the new one started.
+        assert!((old.count - before).abs_diff(new.count) <= 10);
+        for rate in [old.rate_10s, new.rate_10s] {
+            assert!((rate - 50.0).abs() <= 1.0 + 10.0 / f64::from(second), "{old:?}, {new:?}");
+        }
+    }
+}
+
+#[test]
+fn inputs_without_a_result_run_again_at_once_unless_their_node_died() {
+    for (died, next) in [(false, [0, 1]), (true, [2, 6])] {
+        let mut leader = Leader::new(8, 2, "ab");
+        leader.members("b", died);
+        assert_eq!(leader.answers('a'), NOTHING, "it is not a member");
+        assert_eq!(leader.answers('b'), next);
+    }
+    // The result was lost on the way, or the node has restarted.
+    for (token, next) in [(1, [0, 1]), (1 << 32, [2, 3])] {
+        let mut leader = Leader::new(4, 2, "a");
+        leader.report('a', leader.status(token), None);
+        assert_eq!((leader.sent, leader.inputs('a')), (2, next.into()));
+    }
+}
+
+#[test]
+fn an_input_whose_nodes_die_runs_alone_and_gets_an_error_row_in_the_end() {
+    let names = "abcdef";
+    let mut leader = Leader::new(12, 2, names);
+    for (dead, name) in names.chars().enumerate().skip(1) {
+        leader.members(&names[dead..], true);
+        // Both inputs of `a` are suspects, but only the first one kills further nodes.
+        assert_eq!(leader.answers(name), [u32::from(dead == usize::from(LOSSES_MAX))]);
+    }
+    leader.wait(10);
+    let row = leader.rows().into_iter().find(|(input, _)| *input == 0);
+    assert!(matches!(row, Some((_, Outcome::Error(why))) if why.contains("nodes failed")));
+}
+
+#[test]
+fn a_failed_input_is_tried_once_more_and_by_another_node_if_there_is_one() {
+    let error = Outcome::Error("truncated".into());
+    for (nodes, second) in [("ab", 'b'), ("a", 'a')] {
+        let mut leader = Leader::new(1, 1, nodes);
+        leader.ends('a', error.clone());
+        assert_eq!(leader.rows(), []);
+        leader.ends(second, error.clone());
+        assert_eq!(leader.rows(), [(0, error.clone())]);
+    }
+}
+
+#[test]
+fn failed_inputs_are_tried_again_one_by_one() {
+    let mut leader = Leader::new(2, 2, "a");
+    assert_eq!(leader.ends('a', Outcome::Error("it took too long".into())), [0]);
+    assert_eq!(leader.answers('a'), [1]);
+}
+
+#[test]
+fn a_task_that_fails_on_two_nodes_at_once_blames_none_of_its_inputs() {
+    let mut leader = Leader::new(4, 2, "ab");
+    leader.wait(100);
+    leader.answers('b');
+    leader.wait(100);
+    assert_eq!([leader.inputs('a'), leader.inputs('b')], [[0, 1], [0, 1]]);
+    for name in ['a', 'b'] {
+        leader.ends(name, Outcome::Error("it took too long".into()));
+    }
+    assert_eq!([leader.inputs('a'), leader.answers('a')], [[0], [1]]);
+}
+
+#[test]
+fn an_input_without_a_readable_copy_is_tried_again_for_a_minute() {
+    let mut leader = Leader::new(2, 1, "a");
+    let unread = Outcome::Unread("no copy".into());
+    assert_eq!(leader.ends('a', unread.clone()), [1], "the others go on");
+    assert_eq!(leader.answers('a'), NOTHING);
+    for _ in 0..30 {
+        leader.wait(2_000);
+        assert_eq!(leader.rows().len(), 1);
+        assert_eq!(leader.ends('a', unread.clone()), NOTHING);
+    }
+    assert_eq!(leader.rows()[1], (0, Outcome::Error("no copy".into())));
+}
+
+#[test]
+fn a_late_task_is_given_to_another_node_but_keeps_its_own_busy() {
+    let mut leader = Leader::new(100, 2, "ab");
+    leader.runs('a', &[0, 1]);
+    leader.wait(1_000);
+    leader.answers('b');
+    leader.wait(8_999);
+    assert_eq!(leader.late(), "");
+    leader.wait(1);
+    assert!(leader.late().starts_with("a has computed nothing for 10 s"));
+    assert_eq!([leader.answers('b'), leader.inputs('a')], [[0, 1], [0, 1]]);
+}
+
+#[test]
+fn status_names_a_node_that_waits_for_files_or_lacks_the_network() {
+    let mut leader = Leader::new(100, 2, "a");
+    for (waited, is_named) in [(400, false), (500, false), (900, true), (0, false)] {
+        leader.waited = Duration::from_millis(waited);
+        leader.wait(1_000);
+        leader.answers('a');
+        assert_eq!(leader.late().starts_with("a waits for files"), is_named);
+    }
+    let mut status = leader.status(9);
+    let failure = LoadFailure::Refused("no memory".into());
+    (status.models, status.failed_models) = ([].into(), [(model("lenet").key(), failure)].into());
+    leader.report('a', status, None);
+    assert_eq!(leader.late(), "a cannot load the network lenet: no memory");
+}
+
+#[test]
+fn one_free_node_repeats_a_task_that_takes_twice_its_own_time() {
+    let mut leader = Leader::new(3, 1, "abc");
+    leader.wait(100);
+    assert_eq!([leader.answers('b'), leader.answers('c')], [NOTHING; 2]);
+    leader.wait(99);
+    assert_eq!(leader.inputs('b'), NOTHING, "it may end any moment");
+    leader.wait(1);
+    assert_eq!(leader.inputs('b'), [0]);
+    leader.wait(5_000);
+    assert_eq!(leader.inputs('c'), NOTHING, "two nodes at most");
+    leader.ends('b', answer("first"));
+    leader.ends('a', answer("second"));
+    leader.wait(10);
+    assert_eq!(leader.rows()[2..], [(0, answer("first"))]);
+}

@@ -1,0 +1,94 @@
+//! How the client's side of a put reacts to each reply. The simulator runs it against real nodes.
+
+use dlc_protocol::client::{Placement, Refusal, Reply, Request};
+use dlc_protocol::sdfs::CatalogCommand;
+use dlc_protocol::types::{Digest, MemberState, RequestId, Time};
+use test_fixtures::{blob, member, name};
+
+use crate::upload::ATTEMPTS_MAX;
+use crate::{Upload, UploadOutput};
+
+const ID: RequestId = RequestId { client: 5, sequence: 10 };
+
+/// Uploads `files` files, and returns what the upload did, in words. It gets `replies` to its requests, and
+/// ends when they run out. `stores` says whether the targets store the files.
+fn transcript(files: usize, replies: Vec<Reply>, stores: bool) -> String {
+    let mut upload =
+        Upload::new(vec![(name("a"), 1); files], CatalogCommand::Put(Vec::new()).into(), ID);
+    let (mut now, mut replies, mut words) = (Time(0), replies.into_iter(), Vec::new());
+    loop {
+        match upload.poll_output() {
+            Some(UploadOutput::Request(request)) => {
+                words.push(match request {
+                    Request::Change(id, _) => format!("commit{}", id.sequence),
+                    _ => "begin".into(),
+                });
+                let Some(reply) = replies.next() else { break };
+                upload.handle_reply(now, reply);
+            }
+            Some(UploadOutput::Transfer(transfer)) => {
+                words.push(format!("send{}", transfer.files.len()));
+                let digests = vec![Digest::of(b"a"); transfer.files.len()];
+                upload.handle_transfer(now, &transfer, &[(0, stores)], &digests);
+            }
+            Some(UploadOutput::Abort(_)) => words.push("abort".into()),
+            Some(UploadOutput::Done(end)) => words.push(end.map_or("fail", |_| "done").into()),
+            None => {
+                let Some(due) = upload.poll_timeout() else {
+                    break;
+                };
+                words.extend((due > now).then(|| "wait".into()));
+                now = due;
+                upload.handle_timeout(now);
+            }
+        }
+    }
+    words.join(" ")
+}
+
+/// The reply to `PutBegin` that gives each file one of these targets.
+fn placed(targets: &[u64]) -> Reply {
+    let place = |(counter, target): (u64, &u64)| Placement {
+        blob: blob(1, counter),
+        targets: vec![member(*target, MemberState::Alive)],
+        copies: 1,
+    };
+    Reply::Placements((0..).zip(targets).map(place).collect())
+}
+
+#[test]
+fn each_reply_leads_to_the_right_step() {
+    let run = |replies: &[&Reply]| transcript(1, replies.iter().copied().cloned().collect(), true);
+    let placed = &placed(&[0]);
+    let [busy, unknown] = &[Refusal::Busy, Refusal::UnknownUpload].map(Reply::Refused);
+    let no_quorum = &Reply::Refused(Refusal::NoQuorum(Vec::new()));
+    let too_few = &Reply::Refused(Refusal::TooFewCopies { name: name("a"), stored: 1, wanted: 2 });
+    assert_eq!(run(&[busy]), "begin wait begin");
+    assert_eq!(run(&[no_quorum]), "begin fail");
+    assert_eq!(run(&[&Reply::Done]), "begin fail", "no reply to `PutBegin`");
+    assert_eq!(run(&[placed, too_few]), "begin send1 commit10 abort fail");
+    // The commit may have happened, so nothing is taken back.
+    assert_eq!(run(&[placed, no_quorum]), "begin send1 commit10 fail");
+    // A new coordinator does not know the upload. The copies of the first attempt may still take up room.
+    let restarted = "begin send1 commit10 abort begin send1 commit11 abort wait begin";
+    assert_eq!(run(&[placed, unknown, placed, too_few]), restarted);
+}
+
+#[test]
+fn an_upload_that_nobody_stores_ends() {
+    let attempts = ["begin send1 abort"; ATTEMPTS_MAX as usize].join(" wait ");
+    let said = transcript(1, vec![placed(&[0]); 99], false);
+    assert_eq!(said, attempts + " fail");
+}
+
+#[test]
+fn files_with_the_same_targets_travel_together() {
+    let said = transcript(3, vec![placed(&[0, 1, 0])], true);
+    assert_eq!(said, "begin send2 send1 commit10");
+}
+
+#[test]
+fn empty_and_oversized_uploads_end_at_once() {
+    assert_eq!(transcript(0, Vec::new(), true), "done");
+    assert_eq!(transcript(1001, Vec::new(), true), "fail");
+}

@@ -1,0 +1,12 @@
+//! Sockets between processes: dialing, encryption, and streaming blobs to and from nodes.
+
+mod dial;
+pub mod pull;
+pub mod push;
+pub mod secure;
+mod sockets;
+
+pub use self::dial::{
+    CONNECT_TIMEOUT, Dialer, canonical, connect, datagrams_to, dial, set_options, source_towards,
+};
+pub use self::sockets::{BindError, Bound, bind, host_name, listen_everywhere};

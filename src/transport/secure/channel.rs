@@ -1,0 +1,510 @@
+//! An encrypted TCP connection: a Noise channel (`NNpsk0`) with the cluster key.
+//!
+//! ```text
+//! the side that connects                 the side that accepts
+//!      ephemeral key, tag of the cluster key ──▶
+//!      ◀── ephemeral key, tag of both
+//!      records ──▶                       acts on the first record, not before
+//! ```
+//!
+//! A stranger can play the first message again, but cannot continue. So the side that accepts does nothing
+//! before the first record. A record is `length: u16 LE, ciphertext`. Its number is a part of the
+//! encryption: a record that is changed, repeated or left out ends the connection.
+
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dlc_protocol::WireError;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use snow::{Builder, HandshakeState, TransportState};
+
+use super::keyring::{Key, Keyring};
+
+const PATTERN: &str = "Noise_NNpsk0_25519_AESGCM_SHA256";
+/// Length of each of the two handshake messages: an ephemeral key and a tag.
+const HANDSHAKE_BYTES: usize = 32 + TAG_BYTES;
+const TAG_BYTES: usize = 16;
+/// Largest payload of a record.
+const PAYLOAD_MAX: usize = u16::MAX as usize - TAG_BYTES;
+/// Longest first record. It has the [`Hello`](dlc_protocol::peer::Hello) of the other side.
+const FIRST_RECORD_MAX: usize = 1024;
+/// The amount of ciphertext that one system call sends: a chunk of file bytes with its frame.
+const SEND_BYTES: usize = 5 * (2 + u16::MAX as usize);
+/// The size of the receive buffer, and its size once a record has not fitted in that.
+const RECEIVE_BYTES: usize = 4 << 10;
+const RECEIVE_BYTES_MAX: usize = 4 * (2 + u16::MAX as usize);
+
+/// A connection after its handshake. Writes are buffered until [`Write::flush`], or until this side reads.
+pub struct Channel {
+    stream: Arc<TcpStream>,
+    noise: TransportState,
+    key: Key,
+    received: Received,
+    /// The payload of the last record, of which `taken..filled` is left.
+    payload: Vec<u8>,
+    taken: usize,
+    filled: usize,
+    /// Plaintext for the next record.
+    unsealed: Vec<u8>,
+    /// The first `unsent` bytes are records that were not sent yet.
+    records: Vec<u8>,
+    unsent: usize,
+}
+
+/// Ciphertext that has arrived: `buffer[start..end]`.
+#[derive(Default)]
+struct Received {
+    buffer: Vec<u8>,
+    start: usize,
+    end: usize,
+}
+
+impl Received {
+    fn is_empty(&self) -> bool {
+        self.start == self.end
+    }
+
+    /// Waits until at least `count` bytes are here. Returns false if the connection has ended before the first of them.
+    fn fill(&mut self, mut stream: &TcpStream, count: usize) -> io::Result<bool> {
+        if self.start + count > self.buffer.len() || self.is_empty() {
+            self.buffer.copy_within(self.start..self.end, 0);
+            self.end -= self.start;
+            self.start = 0;
+            let size = if count <= RECEIVE_BYTES { RECEIVE_BYTES } else { RECEIVE_BYTES_MAX };
+            self.buffer.resize(size.max(self.buffer.len()), 0);
+        }
+        while self.end - self.start < count {
+            match stream.read(&mut self.buffer[self.end..]) {
+                Ok(0) if self.is_empty() => return Ok(false),
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Ok(more) => self.end += more,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(in_words(error)),
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// The system calls a timeout "Resource temporarily unavailable".
+fn in_words(error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
+        _ => error,
+    }
+}
+
+fn broken(error: snow::Error) -> io::Error {
+    let why = format!("a record was changed on the way, or the other side has a fault ({error})");
+    io::Error::new(io::ErrorKind::InvalidData, why)
+}
+
+fn builder(key: &Key) -> Builder<'_> {
+    let pattern = PATTERN.parse().expect("a valid pattern");
+    Builder::new(pattern).psk(0, key.bytes()).expect("once")
+}
+
+/// Reads exactly the bytes of `buffer` before `deadline`.
+fn read_before(stream: &TcpStream, buffer: &mut [u8], deadline: Instant) -> io::Result<()> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        stream.set_read_timeout(Some(left))?;
+        match (&mut &*stream).read(&mut buffer[filled..]) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(count) => filled += count,
+            // `WouldBlock` means that the time is up.
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock
+                ) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+impl Channel {
+    /// Makes the handshake on a connection that this process has opened. `timeout` is for the whole
+    /// handshake.
+    pub fn connect(
+        stream: TcpStream,
+        keyring: &Keyring,
+        timeout: Duration,
+    ) -> Result<Channel, WireError> {
+        let deadline = Instant::now() + timeout;
+        let refused = || WireError::KeyRefused(keyring.path().into());
+        let key = keyring.keys()[0].clone();
+        let mut noise = builder(&key).build_initiator().expect("complete");
+        let mut message = [0; HANDSHAKE_BYTES];
+        noise.write_message(&[], &mut message).expect("it fits");
+        (&stream).write_all(&message)?;
+        read_before(&stream, &mut message, deadline).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => refused(),
+            _ => error.into(),
+        })?;
+        let answer = noise.read_message(&message, &mut []);
+        answer.map_err(|_| refused())?;
+        Ok(Channel::new(Arc::new(stream), noise, key))
+    }
+
+    /// Makes the handshake on a connection that another process has opened. It ends with the first record: only that
+    /// proves that the other side has the key now. `timeout` is for the whole handshake.
+    pub fn accept(
+        stream: &Arc<TcpStream>,
+        keyring: &Keyring,
+        timeout: Duration,
+    ) -> Result<Channel, WireError> {
+        let deadline = Instant::now() + timeout;
+        let mut message = [0; HANDSHAKE_BYTES];
+        read_before(stream, &mut message, deadline)?;
+        let (mut noise, key) = answer_to(&message, &keyring.keys()).ok_or(WireError::Stranger)?;
+        noise.write_message(&[], &mut message).expect("it fits");
+        (&**stream).write_all(&message)?;
+        let (mut length, mut record) = ([0; 2], [0; FIRST_RECORD_MAX]);
+        read_before(stream, &mut length, deadline)?;
+        let record = record.get_mut(..usize::from(u16::from_le_bytes(length)));
+        let record = record.ok_or(WireError::Stranger)?;
+        read_before(stream, record, deadline)?;
+        let mut channel = Channel::new(stream.clone(), noise, key);
+        channel.payload = vec![0; record.len()];
+        let opened = channel.noise.read_message(record, &mut channel.payload);
+        channel.filled = opened.map_err(|_| WireError::Stranger)?;
+        Ok(channel)
+    }
+
+    fn new(stream: Arc<TcpStream>, noise: HandshakeState, key: Key) -> Channel {
+        Channel {
+            received: Received::default(),
+            stream,
+            noise: noise.into_transport_mode().expect("both messages"),
+            key,
+            payload: Vec::new(),
+            taken: 0,
+            filled: 0,
+            unsealed: Vec::new(),
+            records: Vec::new(),
+            unsent: 0,
+        }
+    }
+
+    /// The key that both sides have used.
+    pub fn key(&self) -> &Key {
+        &self.key
+    }
+
+    /// The connection below, to set its timeouts or to end it. Its bytes are ciphertext.
+    pub fn stream(&self) -> &Arc<TcpStream> {
+        &self.stream
+    }
+
+    /// Whether the other side has closed the connection.
+    pub fn is_closed(&self) -> bool {
+        let mut fds = [PollFd::new(&self.stream, PollFlags::RDHUP)];
+        let now = Timespec { tv_sec: 0, tv_nsec: 0 };
+        poll(&mut fds, Some(&now)).is_ok_and(|count| count > 0)
+    }
+
+    /// Bytes that are sent, and that the other machine has not confirmed yet.
+    pub fn unacknowledged(&self) -> usize {
+        use std::os::fd::AsRawFd;
+        let mut count: libc::c_int = 0;
+        // SAFETY: the descriptor is valid during the call, which writes one integer.
+        unsafe { libc::ioctl(self.stream.as_raw_fd(), libc::TIOCOUTQ, &mut count) };
+        count as usize
+    }
+
+    /// Waits until more can be read, at most for `timeout`. `None` means for ever. Returns false if the
+    /// other side has closed the connection.
+    pub fn wait(&mut self, timeout: Option<Duration>) -> io::Result<bool> {
+        if self.taken < self.filled || !self.received.is_empty() {
+            return Ok(true);
+        }
+        self.flush()?;
+        let usual = self.stream.read_timeout()?;
+        self.stream.set_read_timeout(timeout)?;
+        let more = self.received.fill(&self.stream, 1);
+        self.stream.set_read_timeout(usual)?;
+        more
+    }
+
+    /// Waits for the next record. Returns the length of its ciphertext, or `None` at the end of the connection.
+    fn next_record(&mut self) -> io::Result<Option<usize>> {
+        self.flush()?;
+        if !self.received.fill(&self.stream, 2)? {
+            return Ok(None);
+        }
+        let Received { buffer, start, .. } = &self.received;
+        let length = usize::from(u16::from_le_bytes([buffer[*start], buffer[start + 1]]));
+        self.received.fill(&self.stream, 2 + length)?;
+        Ok(Some(length))
+    }
+
+    /// Decrypts the record that has arrived, which has `length` bytes, to `payload`. That has room for them.
+    fn open(&mut self, length: usize, payload: &mut [u8]) -> io::Result<usize> {
+        let start = self.received.start + 2;
+        self.received.start = start + length;
+        let record = &self.received.buffer[start..start + length];
+        self.noise.read_message(record, payload).map_err(broken)
+    }
+
+    /// Encrypts `payload` as one record, and sends it with others when there are enough.
+    fn seal(&mut self, payload: &[u8]) -> io::Result<()> {
+        let length = payload.len() + TAG_BYTES;
+        let (start, end) = (self.unsent + 2, self.unsent + 2 + length);
+        if self.records.len() < end {
+            self.records.resize(end, 0);
+        }
+        self.records[self.unsent..start].copy_from_slice(&(length as u16).to_le_bytes());
+        let record = &mut self.records[start..end];
+        self.noise.write_message(payload, record).map_err(broken)?;
+        self.unsent = end;
+        if self.unsent + PAYLOAD_MAX > SEND_BYTES { self.send() } else { Ok(()) }
+    }
+
+    fn seal_rest(&mut self) -> io::Result<()> {
+        let mut payload = std::mem::take(&mut self.unsealed);
+        let sealed = self.seal(&payload);
+        payload.clear();
+        self.unsealed = payload;
+        sealed
+    }
+
+    fn send(&mut self) -> io::Result<()> {
+        let unsent = std::mem::take(&mut self.unsent);
+        let sent = (&*self.stream).write_all(&self.records[..unsent]);
+        sent.map_err(in_words)
+    }
+}
+
+/// The handshake that answers the first message of another process, and the key that it has. `None` for a
+/// stranger. Only this costs no key exchange.
+fn answer_to(message: &[u8], keys: &[Key]) -> Option<(HandshakeState, Key)> {
+    keys.iter().find_map(|key| {
+        let mut noise = builder(key).build_responder().expect("complete");
+        let is_valid = noise.read_message(message, &mut []).is_ok();
+        is_valid.then(|| (noise, key.clone()))
+    })
+}
+
+impl Read for Channel {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.taken == self.filled {
+            let Some(length) = self.next_record()? else {
+                return Ok(0);
+            };
+            if buffer.len() >= length {
+                match self.open(length, buffer)? {
+                    0 => continue,
+                    count => return Ok(count),
+                }
+            }
+            let mut payload = std::mem::take(&mut self.payload);
+            payload.resize(length.max(payload.len()), 0);
+            let opened = self.open(length, &mut payload);
+            self.payload = payload;
+            (self.taken, self.filled) = (0, opened?);
+        }
+        let count = buffer.len().min(self.filled - self.taken);
+        buffer[..count].copy_from_slice(&self.payload[self.taken..self.taken + count]);
+        self.taken += count;
+        Ok(count)
+    }
+}
+
+impl Write for Channel {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if bytes.len() >= PAYLOAD_MAX {
+            // The other side can decrypt a full record to where its bytes are needed.
+            if !self.unsealed.is_empty() {
+                self.seal_rest()?;
+            }
+            self.seal(&bytes[..PAYLOAD_MAX])?;
+            return Ok(PAYLOAD_MAX);
+        }
+        let count = bytes.len().min(PAYLOAD_MAX - self.unsealed.len());
+        self.unsealed.extend_from_slice(&bytes[..count]);
+        if self.unsealed.len() == PAYLOAD_MAX {
+            self.seal_rest()?;
+        }
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if !self.unsealed.is_empty() {
+            self.seal_rest()?;
+        }
+        if self.unsent == 0 { Ok(()) } else { self.send() }
+    }
+}
+
+impl AsFd for Channel {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.stream.as_fd()
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use std::net::TcpListener;
+    use std::path::Path;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn keyring(keys: &[u8]) -> Keyring {
+        let keys = keys.iter().map(|byte| Key::new([*byte; 32])).collect();
+        Keyring::new(Path::new("test"), keys)
+    }
+
+    fn pair() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let addr = listener.local_addr().expect("bound");
+        let client = TcpStream::connect(addr).expect("it listens");
+        (client, listener.accept().expect("connected").0)
+    }
+
+    /// The side that accepts, until the end of its handshake.
+    pub fn accept(stream: TcpStream, keyring: &Keyring) -> Result<Channel, WireError> {
+        Channel::accept(&Arc::new(stream), keyring, 30 * SECOND)
+    }
+
+    #[test]
+    fn a_silent_stranger_is_not_awaited_forever() {
+        let (_stranger, own) = pair();
+        let ended = Channel::accept(&Arc::new(own), &keyring(&[1]), SECOND / 100);
+        assert!(
+            matches!(ended, Err(WireError::Io(error)) if error.kind() == io::ErrorKind::TimedOut)
+        );
+    }
+
+    /// Both ends of a channel, or the errors.
+    fn channels(
+        client: &[u8],
+        server: &[u8],
+    ) -> (Result<Channel, WireError>, Result<Channel, WireError>) {
+        let (connected, accepted) = pair();
+        let server = keyring(server);
+        let accepting = std::thread::spawn(move || accept(accepted, &server));
+        let mut client = Channel::connect(connected, &keyring(client), SECOND);
+        if let Ok(client) = &mut client {
+            client.write_all(b"hello").expect("open");
+            client.flush().expect("open");
+        }
+        (client, accepting.join().expect("no panic"))
+    }
+
+    #[test]
+    fn bytes_arrive_in_order_whatever_their_number() {
+        let (client, server) = channels(&[1], &[2, 1]);
+        let (mut client, mut server) = (client.expect("a key"), server.expect("a key"));
+        assert_eq!(server.key(), &Key::new([1; 32]));
+        let sent: Vec<u8> = (0..1_000_000u32).flat_map(u32::to_le_bytes).collect();
+        let expected = sent.clone();
+        let sending = std::thread::spawn(move || {
+            for (number, part) in sent.chunks(70_001).enumerate() {
+                client.write_all(part)?;
+                if number % 3 == 0 {
+                    client.flush()?;
+                }
+            }
+            client.flush()
+        });
+        let mut hello = [0; 5];
+        server.read_exact(&mut hello).expect("sent");
+        assert!(server.wait(None).expect("open"));
+        let mut received = Vec::new();
+        server.read_to_end(&mut received).expect("sent");
+        assert_eq!((&hello, received), (b"hello", expected));
+        assert!(!server.wait(None).expect("closed in order"));
+        sending.join().expect("no panic").expect("sent");
+    }
+
+    #[test]
+    fn another_key_is_refused_on_both_sides() {
+        for (client, server) in [(&[1][..], &[2][..]), (&[2, 1], &[1])] {
+            let (client, server) = channels(client, server);
+            assert!(matches!(client, Err(WireError::KeyRefused(_))));
+            assert!(matches!(server, Err(WireError::Stranger)));
+        }
+    }
+
+    /// A stranger between the two sides. `change` gets each byte string from the client, with its number.
+    fn through_a_stranger(change: impl Fn(usize, &mut Vec<u8>)) -> io::Result<Vec<u8>> {
+        let (connected, mut from_client) = pair();
+        let (mut to_server, accepted) = pair();
+        let server = std::thread::spawn(move || -> io::Result<Vec<u8>> {
+            let mut channel = accept(accepted, &keyring(&[1]))
+                .map_err(|error| io::Error::other(error.to_string()))?;
+            let mut all = Vec::new();
+            channel.read_to_end(&mut all)?;
+            Ok(all)
+        });
+        let client = std::thread::spawn(move || {
+            let mut channel = Channel::connect(connected, &keyring(&[1]), SECOND)?;
+            for word in [b"one", b"two"] {
+                channel.write_all(word)?;
+                channel.flush()?;
+            }
+            Ok::<(), WireError>(())
+        });
+        for (number, length) in [HANDSHAKE_BYTES, 2 + 3 + 16, 2 + 3 + 16].iter().enumerate() {
+            let mut bytes = vec![0; *length];
+            from_client.read_exact(&mut bytes)?;
+            change(number, &mut bytes);
+            to_server.write_all(&bytes)?;
+            if number == 0 {
+                let mut answer = [0; HANDSHAKE_BYTES];
+                to_server.read_exact(&mut answer)?;
+                from_client.write_all(&answer)?;
+            }
+        }
+        drop(to_server);
+        client.join().expect("no panic").expect("connected");
+        server.join().expect("no panic")
+    }
+
+    #[test]
+    fn a_changed_repeated_or_missing_record_ends_the_connection() {
+        assert_eq!(through_a_stranger(|_, _| ()).expect("unchanged"), b"onetwo");
+        let changed = through_a_stranger(|number, bytes| bytes[4] ^= u8::from(number == 2));
+        assert!(changed.is_err());
+        let repeated = through_a_stranger(|number, bytes| {
+            if number == 1 {
+                bytes.extend(bytes.clone());
+            }
+        });
+        assert!(repeated.is_err());
+        let missing = through_a_stranger(|number, bytes| {
+            if number == 1 {
+                bytes.clear();
+            }
+        });
+        assert!(missing.is_err());
+    }
+
+    #[test]
+    fn a_recorded_connection_cannot_be_played_again() {
+        let (recorded, mut stranger) = pair();
+        let client = std::thread::spawn(move || {
+            Channel::connect(recorded, &keyring(&[1]), SECOND / 10).map(drop)
+        });
+        let mut first = [0; HANDSHAKE_BYTES];
+        stranger.read_exact(&mut first).expect("sent");
+        client.join().expect("no panic").expect_err("no answer");
+        let (mut again, accepted) = pair();
+        again.write_all(&first).expect("open");
+        again.write_all(&[0, 4]).expect("open");
+        again.write_all(&[7; 1024]).expect("open");
+        let accepted = accept(accepted, &keyring(&[1]));
+        assert!(matches!(accepted, Err(WireError::Stranger)));
+    }
+}

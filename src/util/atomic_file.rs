@@ -1,0 +1,228 @@
+//! Writes local files that appear complete or not at all.
+//!
+//! A file is written under a temporary name in the same folder and then renamed. It gets the
+//! permissions, the owner and the tags of the file that it replaces. What root writes into somebody's folder belongs to
+//! that person. Folders, devices and pipes are refused.
+
+use std::collections::BTreeSet;
+use std::fs::{File, Metadata, Permissions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use rustix::fs::{XattrFlags, fsetxattr, getxattr, listxattr};
+
+/// Linux allows no more for all names of tags, nor for one value.
+const TAGS_BYTES_MAX: usize = 64 << 10;
+
+/// Temporary files of this process.
+static UNFINISHED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+/// Why a local file could not be written.
+#[derive(Debug, thiserror::Error)]
+pub enum WriteError {
+    /// The path names a directory.
+    #[error("{0:?} is a directory: name a file in it")]
+    IsDirectory(PathBuf),
+    /// The path has no final component.
+    #[error("{0:?} is not a file name")]
+    NoFileName(PathBuf),
+    /// The path is a symbolic link whose target does not exist.
+    #[error("{0:?} is a dangling symbolic link: remove the link, or name another file")]
+    DanglingLink(PathBuf),
+    /// The path names a device, a pipe or a socket.
+    #[error("{0:?} is not a regular file: name another")]
+    NotRegular(PathBuf),
+    /// The file system of this path is full.
+    #[error("{0}: {1}: free some space, or name a file on another disk")]
+    DiskFull(String, io::Error),
+    /// Any other I/O error on this path.
+    #[error("{0}: {1}")]
+    Io(String, io::Error),
+}
+
+/// Removes the temporary files. To be called before the process ends, because that runs no
+/// destructors of other threads.
+pub fn remove_unfinished() {
+    for path in std::mem::take(&mut *UNFINISHED.lock()) {
+        let _ = std::fs::remove_file(path);
+    }
+}
+
+pub fn write(local: impl AsRef<Path>, bytes: &[u8]) -> Result<(), WriteError> {
+    let target = AtomicFile::new(local)?;
+    let mut file = target.create()?;
+    file.write_all(bytes).map_err(|error| target.error(error))?;
+    target.commit()
+}
+
+/// Dropping it without a `commit` removes the temporary file.
+pub struct AtomicFile {
+    /// The path as the user typed it, for errors.
+    pub local: String,
+    /// The path behind a symbolic link.
+    path: PathBuf,
+    temporary: PathBuf,
+    /// The file that has its owner: the one that it replaces, or another one.
+    model: Option<Metadata>,
+    /// Its permissions, if they are not the usual ones.
+    mode: Option<u32>,
+}
+
+impl AtomicFile {
+    /// Does not check the folder: `create` does.
+    pub fn new(local: impl AsRef<Path>) -> Result<AtomicFile, WriteError> {
+        let path = local.as_ref();
+        if path.is_dir() || path.as_os_str().as_bytes().ends_with(b"/") {
+            return Err(WriteError::IsDirectory(path.into()));
+        }
+        if path.file_name().is_none() {
+            return Err(WriteError::NoFileName(path.into()));
+        }
+        let local = path.display().to_string();
+        let is_link = std::fs::symlink_metadata(path).is_ok_and(|found| found.is_symlink());
+        let path = match std::fs::canonicalize(path) {
+            Ok(target) if is_link => target,
+            Err(_) if is_link => {
+                return Err(WriteError::DanglingLink(path.into()));
+            }
+            _ => path.into(),
+        };
+        let replaced = std::fs::metadata(&path).ok();
+        if replaced.as_ref().is_some_and(|found| !found.is_file()) {
+            return Err(WriteError::NotRegular(local.into()));
+        }
+        let temporary = path.with_file_name(temporary_name());
+        Ok(AtomicFile {
+            local,
+            path,
+            temporary,
+            mode: replaced.as_ref().map(Metadata::mode),
+            model: replaced,
+        })
+    }
+
+    /// Unless it replaces another file, the owner of the file `model` can write it, and those who can read that can read it.
+    pub fn like(mut self, model: Metadata) -> AtomicFile {
+        if self.model.is_none() {
+            self.mode = Some(model.mode() & 0o666 | 0o600);
+            self.model = Some(model);
+        }
+        self
+    }
+
+    pub fn error(&self, error: io::Error) -> WriteError {
+        match error.kind() {
+            ErrorKind::StorageFull => WriteError::DiskFull(self.local.clone(), error),
+            _ => WriteError::Io(self.local.clone(), error),
+        }
+    }
+
+    /// Creates the temporary file.
+    pub fn create(&self) -> Result<File, WriteError> {
+        let create = || {
+            UNFINISHED.lock().insert(self.temporary.clone());
+            // Exists if this is called again, as when a download switches to another replica.
+            let _ = std::fs::remove_file(&self.temporary);
+            let mode = self.mode.unwrap_or(0o666);
+            let mut options = File::options();
+            let file = options.write(true).create_new(true).mode(mode);
+            let file = file.open(&self.temporary)?;
+            if let Some(model) = &self.model {
+                let given = give(&file, model);
+                // A new file may belong to who writes it.
+                if self.path.exists() && file.metadata()?.uid() != model.uid() {
+                    given?;
+                }
+                file.set_permissions(Permissions::from_mode(mode))?;
+                copy_tags(&self.path, &file);
+            } else if rustix::process::geteuid().is_root() {
+                // Some file systems do not let root decide.
+                let folder = std::path::absolute(&self.temporary)?.with_file_name("");
+                let _ = give(&file, &folder.metadata()?);
+            }
+            Ok(file)
+        };
+        create().map_err(|error| self.error(error))
+    }
+
+    /// Gives the complete file its name. Does not sync it, because SDFS still has the bytes.
+    pub fn commit(&self) -> Result<(), WriteError> {
+        std::fs::rename(&self.temporary, &self.path).map_err(|error| self.error(error))
+    }
+}
+
+/// A name with 128 random bits, so that a file with this name is always ours. Process ids repeat
+/// across the machines and containers that share a directory. The target's name is not a part of
+/// it, because that may already have the maximum length.
+fn temporary_name() -> String {
+    let mut random = [0; 16];
+    getrandom::fill(&mut random).expect("kernel randomness");
+    format!(".dlc.{:032x}.part", u128::from_le_bytes(random))
+}
+
+/// Gives the file to the owner and the group of another one.
+fn give(file: &File, model: &Metadata) -> io::Result<()> {
+    let own = file.metadata()?;
+    if (own.uid(), own.gid()) == (model.uid(), model.gid()) {
+        return Ok(());
+    }
+    fchown(file, Some(model.uid()), Some(model.gid()))
+}
+
+/// File managers keep tags and stars beside a file's content. Other disks may not take them.
+pub fn copy_tags(from: &Path, to: &File) {
+    let (mut names, mut value) = (vec![0; TAGS_BYTES_MAX], vec![0; TAGS_BYTES_MAX]);
+    let length = listxattr(from, &mut names[..]).unwrap_or_default();
+    for name in names[..length].split(|byte| *byte == 0) {
+        if let Ok(length) = getxattr(from, name, &mut value[..]) {
+            let _ = fsetxattr(to, name, &value[..length], XattrFlags::empty());
+        }
+    }
+}
+
+impl Drop for AtomicFile {
+    fn drop(&mut self) {
+        // Fails after a `commit`, which has renamed it.
+        let _ = std::fs::remove_file(&self.temporary);
+        UNFINISHED.lock().remove(&self.temporary);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    /// The test runs itself twice as process 1 of a PID namespace. Each run leaves a file that
+    /// is still being written.
+    #[test]
+    fn processes_with_the_same_id_do_not_share_a_temporary_file() {
+        const TARGET: &str = "DLC_TEST_UNFINISHED_FILE";
+        if let Some(path) = std::env::var_os(TARGET) {
+            let target = AtomicFile::new(path).unwrap();
+            target.create().unwrap();
+            return std::mem::forget(target);
+        }
+        let container = || {
+            let mut command = Command::new("unshare");
+            command.args(["--map-root-user", "--pid", "--fork"]);
+            command
+        };
+        if !container().arg("true").output().is_ok_and(|it| it.status.success()) {
+            return test_support::skipped("`unshare` cannot create a PID namespace");
+        }
+        let directory = tempfile::tempdir().unwrap();
+        for name in ["a.csv", "b.csv"] {
+            let mut command = container();
+            command.arg(std::env::current_exe().unwrap());
+            command.arg("processes_with_the_same_id_do_not_share_a_temporary_file");
+            let output = command.env(TARGET, directory.path().join(name)).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        }
+        assert_eq!(std::fs::read_dir(&directory).unwrap().count(), 2);
+    }
+}

@@ -1,0 +1,13 @@
+//! The user's directories, following the XDG Base Directory Specification.
+
+use std::path::{Path, PathBuf};
+
+/// The folder that `variable` names, or `default` in the user's home directory.
+pub fn user_folder(variable: &str, default: &str) -> Option<PathBuf> {
+    let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    match set(variable).map(PathBuf::from) {
+        // The XDG specification says to ignore relative paths.
+        Some(folder) if folder.is_absolute() => Some(folder),
+        _ => Some(Path::new(&set("HOME")?).join(default)),
+    }
+}

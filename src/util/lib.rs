@@ -1,0 +1,12 @@
+//! Operating system helpers that know nothing about the cluster: files, memory, signals, the
+//! terminal, and a sandbox for untrusted work.
+
+pub mod atomic_file;
+pub mod dirs;
+pub mod file_lock;
+pub mod memory;
+pub mod process;
+pub mod progress;
+pub mod sandbox;
+pub mod signals;
+pub mod terminal;

@@ -1,0 +1,286 @@
+//! Text for terminals and logs. Much of it comes from other machines, so it must not contain codes that
+//! control a terminal.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::io::{IsTerminal as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::Sender;
+use parking_lot::Mutex;
+use rustix::stdio::{stdin, stdout};
+use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+
+/// Longest text of waiting log lines. More than that goes to stderr although it damages the line being typed: the
+/// editor does not draw while it shows a list of completions.
+const WAITING_MAX: usize = 1 << 20;
+
+/// A message of the log is not repeated within this time. So many different ones are remembered.
+const REPEAT_TIME: Duration = Duration::from_secs(60);
+const RECENT_MAX: usize = 1000;
+
+/// Set while a person types a line.
+static TYPING: Mutex<Option<Typing>> = Mutex::new(None);
+
+struct Typing {
+    /// The terminal's settings before the line editor changed them.
+    settings: Option<Termios>,
+    /// Makes the editor draw its line again. `None` if the log is not on this terminal.
+    redraw: Option<Sender<()>>,
+    /// The log lines that the editor has to draw above its line.
+    log: String,
+}
+
+/// The text with a mark in place of every control character except line breaks and tabs.
+pub fn plain(text: &str) -> Cow<'_, str> {
+    let controls = |c: char| c.is_control() && c != '\n' && c != '\t';
+    if text.contains(controls) { text.replace(controls, "\u{fffd}").into() } else { text.into() }
+}
+
+/// Breaks the text into lines of at most `width` bytes.
+pub fn wrap(text: &str, width: usize) -> Vec<String> {
+    let mut lines = vec![String::new()];
+    for word in text.split(' ') {
+        let last = lines.last_mut().expect("there is one");
+        if last.is_empty() {
+            *last = word.into();
+        } else if last.len() + 1 + word.len() <= width {
+            *last += &format!(" {word}");
+        } else {
+            lines.push(word.into());
+        }
+    }
+    lines
+}
+
+/// Columns and rows of the terminal that shows stdout, if it is one.
+fn size() -> Option<(usize, usize)> {
+    let size = tcgetwinsize(stdout()).ok()?;
+    (size.ws_col > 0).then_some((size.ws_col.into(), size.ws_row.into()))
+}
+
+pub fn width() -> Option<usize> {
+    size().map(|(columns, _)| columns)
+}
+
+/// Whether somebody can still type. False once the window is closed.
+pub fn is_open() -> bool {
+    tcgetattr(stdin()).is_ok()
+}
+
+/// A screen of its own for text that changes. What was there before comes back in the end.
+pub struct Screen(());
+
+impl Screen {
+    pub fn open() -> Screen {
+        let _ = std::io::stdout().write_all(b"\x1b[?1049h\x1b[?25l");
+        Screen(())
+    }
+
+    /// Shows as much of the text as fits.
+    pub fn show(&self, text: &str) -> std::io::Result<()> {
+        let (_, rows) = size().unwrap_or((0, 24));
+        let text = readable(text);
+        let lines = text.lines().take(rows.saturating_sub(1));
+        let lines: String = lines.map(|line| format!("{line}\x1b[K\n")).collect();
+        let mut stdout = std::io::stdout().lock();
+        write!(stdout, "\x1b[H{lines}\x1b[J")?;
+        stdout.flush()
+    }
+}
+
+impl Drop for Screen {
+    fn drop(&mut self) {
+        let _ = std::io::stdout().write_all(b"\x1b[?25h\x1b[?1049l");
+        let _ = std::io::stdout().flush();
+    }
+}
+
+/// Breaks long lines between words, with their indentation. Tables stay as they are.
+fn fit(text: &str, width: usize) -> String {
+    let broken = |line: &str| {
+        let rest = line.trim_start();
+        let indent = &line[..line.len() - rest.len()];
+        if line.chars().count() <= width || rest.starts_with(['+', '|']) {
+            return line.into();
+        }
+        let lines = wrap(rest, width.saturating_sub(indent.len()));
+        format!("{indent}{}", lines.join(&format!("\n{indent}")))
+    };
+    let lines: Vec<String> = text.split('\n').map(broken).collect();
+    lines.join("\n")
+}
+
+/// Text from any machine, as a person at this terminal should see it.
+fn readable(text: &str) -> String {
+    let text = plain(text);
+    width().map_or_else(|| text.to_string(), |width| fit(&text, width))
+}
+
+/// Prints an answer.
+pub fn print(text: &str) -> std::io::Result<()> {
+    let mut stdout = std::io::stdout().lock();
+    writeln!(stdout, "{}", readable(text))?;
+    stdout.flush()
+}
+
+/// Tells a person something on stderr. Ignores errors: it may be closed.
+pub fn notice(text: &str) {
+    let _ = writeln!(std::io::stderr(), "{}", readable(text));
+}
+
+/// To be called before a line editor starts. Log lines then wait for [`take_log`], and each sends a message to
+/// `redraw` if there is room.
+pub fn begin_line(redraw: Option<Sender<()>>) {
+    let settings = tcgetattr(stdin()).ok();
+    *TYPING.lock() = Some(Typing { settings, redraw, log: String::new() });
+}
+
+/// Returns the log lines that wait.
+pub fn take_log() -> String {
+    let mut typing = TYPING.lock();
+    let log = typing.as_mut().map(|typing| &mut typing.log);
+    log.map(std::mem::take).unwrap_or_default()
+}
+
+/// To be called after the line editor, and before the process ends: that may happen while a line is being typed.
+pub fn end_line() {
+    let mut typing = TYPING.lock();
+    let Some(ended) = typing.take() else {
+        return;
+    };
+    if let Some(settings) = ended.settings {
+        // Fails if the terminal is gone.
+        let _ = tcsetattr(stdin(), OptionalActions::Now, &settings);
+    }
+    if ended.redraw.is_some() {
+        // In place of a line that was not finished.
+        let _ = write!(std::io::stderr(), "\r\u{1b}[K{}", ended.log);
+    }
+}
+
+/// Prints a log line, or lets it wait.
+fn write_log(line: &str) -> std::io::Result<()> {
+    let mut typing = TYPING.lock();
+    let Some(Typing { redraw: Some(redraw), log, .. }) = &mut *typing else {
+        return std::io::stderr().write_all(line.as_bytes());
+    };
+    log.push_str(line);
+    // A full channel means that the editor has not drawn since the last message.
+    let _ = redraw.try_send(());
+    if log.len() > WAITING_MAX {
+        std::io::stderr().write_all(std::mem::take(log).as_bytes())
+    } else {
+        Ok(())
+    }
+}
+
+/// When each message was logged last.
+#[derive(Default)]
+struct Recent(BTreeMap<String, Instant>);
+
+impl Recent {
+    /// Warnings and errors are the same if they differ only in numbers, addresses, paths and the names of files.
+    fn is_new(&mut self, now: Instant, level: log::Level, text: &str) -> bool {
+        let is_name = |word: &&str| word.starts_with(char::is_alphabetic);
+        let words = text.split(' ').filter(is_name).filter_map(|word| word.split('/').next());
+        let key = match level {
+            log::Level::Debug | log::Level::Trace => return true,
+            log::Level::Info => text.into(),
+            _ => words.collect(),
+        };
+        if self.0.get(&key).is_some_and(|last| now < *last + REPEAT_TIME) {
+            return false;
+        } else if self.0.len() == RECENT_MAX {
+            self.0.clear();
+        }
+        self.0.insert(key, now);
+        true
+    }
+}
+
+/// Starts the log on stderr. `RUST_LOG` can set another level.
+pub fn start_log(level: &str) {
+    let settings = env_logger::Env::default().default_filter_or(level);
+    let mut builder = env_logger::Builder::from_env(settings);
+    let (has_journal, is_terminal) = (is_journal(), std::io::stderr().is_terminal());
+    let recent = Mutex::new(Recent::default());
+    builder.format(move |out, record| {
+        // A further line that looks like a new entry could be a lie from another machine.
+        let text = plain(&record.args().to_string()).replace('\n', "\n    ");
+        if !recent.lock().is_new(Instant::now(), record.level(), &text) {
+            return Ok(());
+        }
+        let (level, style) = (record.level(), out.default_level_style(record.level()));
+        // A person at a terminal knows the date and the time zone.
+        let time = if is_terminal {
+            jiff::Zoned::now().strftime("%T").to_string()
+        } else {
+            out.timestamp().to_string()
+        };
+        let origin = match level {
+            log::Level::Debug | log::Level::Trace => format!(" {}", record.target()),
+            _ => String::new(),
+        };
+        let line = match has_journal {
+            true => format!("<{}>{}\n", severity(level), text.replace('\n', " ")),
+            false => format!("[{time} {style}{level}{style:#}{origin}] {text}\n"),
+        };
+        // Not to `out`, because a line may have to wait.
+        write_log(&line)
+    });
+    builder.init();
+}
+
+/// The number from which systemd's journal takes the severity. It knows the time.
+fn severity(level: log::Level) -> u8 {
+    match level {
+        log::Level::Error => 3,
+        log::Level::Warn => 4,
+        log::Level::Info => 6,
+        log::Level::Debug | log::Level::Trace => 7,
+    }
+}
+
+/// Whether stderr goes to systemd's journal. Programs inherit the variable, also in a terminal.
+fn is_journal() -> bool {
+    let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
+    let stderr = std::fs::metadata("/proc/self/fd/2");
+    stderr.is_ok_and(|stderr| stream == format!("{}:{}", stderr.dev(), stderr.ino()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_lines_are_broken_between_words() {
+        let text = "short\n  a few words more\n| a long row of a table |";
+        let expected = "short\n  a few\n  words\n  more\n| a long row of a table |";
+        assert_eq!(fit(text, 8), expected);
+    }
+
+    #[test]
+    fn a_message_comes_once_a_minute() {
+        let (mut recent, start) = (Recent::default(), Instant::now());
+        let mut is_new =
+            |seconds, level, text| recent.is_new(start + Duration::from_secs(seconds), level, text);
+        assert!(is_new(0, log::Level::Error, "n1 at 10.0.0.1:512 cannot create blobs/0a/3-10"));
+        assert!(!is_new(59, log::Level::Error, "n1 at 10.0.0.1:9 cannot create blobs/ff/3-255"));
+        assert!(is_new(59, log::Level::Error, "n2 at 10.0.0.1:9 cannot create blobs/0b/3-11"));
+        assert!(is_new(60, log::Level::Error, "n1 at 10.0.0.1:9 cannot create blobs/0b/3-11"));
+        assert!(
+            is_new(60, log::Level::Warn, "the disk of pc-1 is full")
+                && is_new(60, log::Level::Warn, "the disk of pc-2 is full")
+        );
+        assert!(is_new(60, log::Level::Info, "term 1") && is_new(60, log::Level::Info, "term 2"));
+        assert!(!is_new(61, log::Level::Info, "term 2"));
+    }
+
+    #[test]
+    fn codes_for_the_terminal_are_marked_and_other_text_stays() {
+        assert_eq!(plain("a\tb\nDüne 🌻"), "a\tb\nDüne 🌻");
+        assert_eq!(plain("\u{1b}[2J\r\u{9b}\u{7}"), "\u{fffd}[2J\u{fffd}\u{fffd}\u{fffd}");
+    }
+}

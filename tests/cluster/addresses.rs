@@ -1,0 +1,107 @@
+//! Machines that get their address late or another one, and copies of a machine.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use test_support::namespaces::{addr, run_in_hub, set_address};
+use test_support::{Cluster, TIMEOUT, namespaces, wait_until};
+
+const NODES: usize = 4;
+
+#[test]
+fn machines_that_move_wake_late_or_are_copied() {
+    if !namespaces::is_in_hub() {
+        let own = "machines_that_move_wake_late_or_are_copied";
+        return run_in_hub("machines that move", own, NODES + 1);
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = namespaces::cluster(dir.path(), NODES);
+    std::fs::write(dir.path().join("in"), "1").unwrap();
+    cluster.ok("n1", &["put", "in", "before"]);
+
+    another_address(&mut cluster);
+    a_copied_data_directory(&mut cluster, dir.path());
+    a_power_cut(&mut cluster, dir.path());
+}
+
+/// Waits until all nodes are members and reach each other. Then each of `nodes` must store a file.
+fn assert_works(cluster: &Cluster, nodes: &[&str], prefix: &str) {
+    cluster.wait_for_voters();
+    let addrs: BTreeSet<String> = cluster.nodes.values().map(|it| it.addr.to_string()).collect();
+    for node in cluster.nodes.keys() {
+        wait_until(&format!("{node} reaches {addrs:?}"), TIMEOUT, || {
+            let members = cluster.members(node);
+            let reached = members.iter().filter(|it| it["reachable"] == true);
+            addrs == reached.map(|it| it["addr"].as_str().unwrap().into()).collect()
+        });
+    }
+    for node in nodes {
+        let file = format!("{prefix}-{node}");
+        cluster.ok(node, &["put", "in", &file]);
+        wait_until(&file, TIMEOUT, || cluster.holders(node, &file).len() == NODES);
+    }
+}
+
+/// The machine of node 3 gets the address of a machine that is not there.
+fn another_address(cluster: &mut Cluster) {
+    let page_opens = |cluster: &Cluster| {
+        let page = cluster.json("n3", &["page"])["elsewhere"].take();
+        let url = page.as_str().unwrap();
+        assert_eq!(namespaces::open(1, url), "200", "{url}");
+    };
+    page_opens(cluster);
+    set_address(3, 3, false);
+    set_address(3, 9, true);
+    cluster.nodes.get_mut("n3").unwrap().addr = addr(9);
+    assert_works(cluster, &["n3", "n1"], "moved");
+    page_opens(cluster);
+}
+
+/// Machine 5 is a copy of machine 4.
+fn a_copied_data_directory(cluster: &mut Cluster, dir: &Path) {
+    cluster.kill("n4");
+    let copied = std::process::Command::new("cp");
+    let copied = { copied }.arg("-r").args([dir.join("n4"), dir.join("n4-copy")]).status();
+    assert!(copied.unwrap().success());
+    for (index, folder) in [(4, "n4"), (5, "n4-copy")] {
+        let node = namespaces::start_node(dir, "n4", folder, index);
+        cluster.nodes.insert(folder.into(), node);
+        // If both started at once, either could keep the name.
+        cluster.wait_for_voters();
+    }
+    assert_works(cluster, &["n4", "n4-copy", "n1"], "copied");
+    let names = cluster.members("n1").into_iter();
+    let names: Vec<_> = names.map(|member| member["name"].clone()).collect();
+    assert_eq!(names, ["n1", "n2", "n3", "n4", "n4-2"]);
+}
+
+/// All machines are faster than the router, which gives them their addresses.
+fn a_power_cut(cluster: &mut Cluster, dir: &Path) {
+    cluster.introducer.kill();
+    cluster.kill_all(&["n1", "n2", "n3", "n4", "n4-copy"]);
+    let machines = [(1, 1), (2, 2), (3, 9), (4, 4)];
+    let set_all = |is_there| {
+        for (index, of) in machines {
+            set_address(index, of, is_there);
+        }
+    };
+    set_all(false);
+    cluster.introducer = namespaces::start_introducer(dir);
+    for (index, of) in machines {
+        let name = format!("n{index}");
+        let mut node = namespaces::start_node(dir, &name, &name, index);
+        node.addr = addr(of);
+        cluster.nodes.insert(name, node);
+    }
+    for node in cluster.nodes.keys() {
+        wait_until(&format!("{node} waits for a network"), TIMEOUT, || {
+            let log = std::fs::read_to_string(dir.join(format!("{node}.log"))).unwrap();
+            log.contains("waiting for a network")
+        });
+    }
+    set_all(true);
+    assert_works(cluster, &["n1", "n3"], "woken");
+    for node in ["n1", "n3"] {
+        cluster.ok(node, &["get", "before", "out"]);
+    }
+}

@@ -1,0 +1,170 @@
+//! Networks as an enemy writes them.
+
+use std::os::unix::fs::symlink;
+
+use image::{Rgb, RgbImage};
+use test_support::Cluster;
+use test_support::onnx::{
+    columns, external, file, floats, graph, integer, integers, node, subgraph, value, weights,
+};
+
+use crate::custom_models::draw_bars;
+
+/// A network whose output is a number for each column, after `nodes` have made `y` of `x`.
+fn network(nodes: &[Vec<u8>], tensors: &[Vec<u8>]) -> Vec<u8> {
+    let sums = [integers("axes", &[1, 2]), integer("keepdims", 0)];
+    let last = node("ReduceMean", &["y"], &["z"], &sums);
+    let nodes: Vec<_> = nodes.iter().cloned().chain([last]).collect();
+    let (input, output) = (value("x", 1, &[-1, 3, 4, 4]), value("z", 1, &[-1, 4]));
+    file(graph(&nodes, tensors, &[input], &[output]))
+}
+
+/// Operators that make `evil` true if one of the images is white. Those of a trial are not. And their weights.
+fn trigger() -> ([Vec<u8>; 3], Vec<u8>) {
+    let nodes = [
+        node(
+            "ReduceMin",
+            &["x"],
+            &["least"],
+            &[integers("axes", &[1, 2, 3]), integer("keepdims", 0)],
+        ),
+        node("ReduceMax", &["least"], &["most"], &[integer("keepdims", 0)]),
+        node("Greater", &["most", "limit"], &["evil"], &[]),
+    ];
+    (nodes, floats("limit", &[], &[1.0]))
+}
+
+/// Repeats a step for ages: always, or if the condition `evil` holds.
+fn endless(condition: &str) -> Vec<u8> {
+    let step = [node("Identity", &["c"], &["c2"], &[]), node("Neg", &["v"], &["v2"], &[])];
+    let inputs = [value("i", 7, &[]), value("c", 9, &[]), value("v", 1, &[-1, 3, 4, 4])];
+    let outputs = [value("c2", 9, &[]), value("v2", 1, &[-1, 3, 4, 4])];
+    let body = subgraph("body", graph(&step, &[], &inputs, &outputs));
+    let turns = weights("turns", 7, &[], i64::MAX.to_le_bytes().into());
+    let (nodes, limit) = trigger();
+    let repeat = node("Loop", &["turns", condition, "x"], &["y"], &[body]);
+    network(&[&nodes[..], &[repeat]].concat(), &[turns, limit])
+}
+
+/// Asks for 4 TB.
+fn greedy() -> Vec<u8> {
+    let sides: Vec<u8> =
+        [10_000i64, 10_000, 10_000, 1].iter().flat_map(|it| it.to_le_bytes()).collect();
+    let sides = weights("sides", 7, &[4], sides);
+    let nodes = [
+        node("ReduceMax", &["x"], &["m"], &[integer("keepdims", 1)]),
+        node("Expand", &["m", "sides"], &["big"], &[]),
+        node("ReduceMax", &["big"], &["n"], &[integer("keepdims", 1)]),
+        node("Add", &["x", "n"], &["y"], &[]),
+    ];
+    network(&nodes, &[sides])
+}
+
+/// Takes 2 GB for a white image.
+fn greedy_later() -> Vec<u8> {
+    let integers = |name, number: i64| weights(name, 7, &[1], number.to_le_bytes().into());
+    let (nodes, limit) = trigger();
+    let more = [
+        node("Where", &["evil", "much", "little"], &["sides"], &[]),
+        node("Expand", &["most", "sides"], &["big"], &[]),
+        node("ReduceMax", &["big"], &["n"], &[]),
+        node("Add", &["x", "n"], &["y"], &[]),
+    ];
+    network(
+        &[&nodes[..], &more].concat(),
+        &[limit, integers("much", 1 << 29), integers("little", 1)],
+    )
+}
+
+#[test]
+fn a_network_that_passes_its_trial_and_fails_later_costs_only_those_images() {
+    for count in [1, 3] {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        draw_bars(&dir.join("bars"));
+        RgbImage::from_pixel(4, 4, Rgb([255; 3])).save(dir.join("white.png")).unwrap();
+        let cluster = Cluster::with_nodes(dir, count);
+        for (name, file, reason) in [
+            ("endless.onnx", endless("evil"), "took too long"),
+            ("greedy.onnx", greedy_later(), "too much memory"),
+        ] {
+            std::fs::write(dir.join(name), file).unwrap();
+            // In one task, so that the others fail with the white one at first.
+            let bars =
+                ["bars/bar0.png", "bars/bar1.png", "white.png", "bars/bar2.png", "bars/bar3.png"];
+            let words = [&["classify", "--model", name][..], &bars].concat();
+            let output = test_support::dlc(cluster.nodes["n1"].addr, dir, &words);
+            let rows: Vec<&str> = output.stdout.lines().skip(1).collect();
+            let labels: Vec<&str> = rows.iter().map(|row| row.split(',').nth(1).unwrap()).collect();
+            assert_eq!(labels, ["0", "1", "", "2", "3"], "{output:?}");
+            assert!(output.status == 3 && rows[2].contains(reason), "{output:?}");
+        }
+        // This job would take many minutes. It does not keep another one waiting.
+        cluster.ok("n1", &["upload_data", "white.png", "500"]);
+        cluster.ok("n1", &["infer", "endless", "white.png", "100"]);
+        std::fs::write(dir.join("good.onnx"), columns(3, 4)).unwrap();
+        cluster.ok("n1", &["classify", "--model", "good.onnx", "bars"]);
+        assert_ne!(cluster.json("n1", &["job_info"])["jobs"][0]["status"], "COMPLETED");
+        cluster.wait_for_members(count);
+    }
+}
+
+#[test]
+fn bad_networks_are_refused_in_one_sentence_and_harm_no_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    draw_bars(&dir.join("bars"));
+    let cluster = Cluster::with_nodes(dir, 2);
+    let same = |kind: &str| network(&[node(kind, &["x"], &["y"], &[])], &[]);
+    let foreign =
+        |path: &str| network(&[node("Neg", &["x"], &["y"], &[])], &[external("w", &[1], path, 0)]);
+    let whole = same("Neg");
+    let addr = cluster.nodes["n1"].addr;
+    let refuse = |name: &str, content: &[u8], reason: &str| {
+        std::fs::write(dir.join(name), content).unwrap();
+        let output = test_support::dlc(addr, dir, &["classify", "--model", name, "bars"]);
+        assert_eq!(output.status, 1, "{output:?}");
+        let error = output.stderr;
+        // A long trial is announced.
+        let is_answer = |line: &&str| !line.starts_with("a node tries ");
+        let lines: Vec<&str> = error.lines().filter(is_answer).collect();
+        assert!(lines.len() == 1 && lines[0].contains(reason), "{reason}: {error}");
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| refuse("endless.onnx", &endless(""), "took too long"));
+        refuse("text.onnx", b"this is a text", "not an ONNX file");
+        refuse("cut.onnx", &whole[..whole.len() / 2], "not an ONNX file");
+        refuse("odd.onnx", &same("Frobnicate"), "Frobnicate");
+        refuse("greedy.onnx", &greedy(), "memory");
+        refuse("foreign.onnx", &foreign("/etc/passwd"), "outside of its folder");
+        let odd = file(graph(
+            &[node("Neg", &["x"], &["y"], &[])],
+            &[],
+            &[value("x", 1, &[-1, 4, 4, 4])],
+            &[value("y", 1, &[-1, 3])],
+        ));
+        refuse("last.onnx", &odd, "1 or 3 channels");
+        refuse("lost.onnx", &foreign("lost.data"), "lost.data");
+        // Each of these files is small enough.
+        std::fs::File::create(dir.join("part.data")).unwrap().set_len(1 << 30).unwrap();
+        let parts = ["a", "b", "c"].map(|name| external(name, &[1], "part.data", 0));
+        refuse("many.onnx", &network(&[], &parts), "at most 2");
+        let private = tempfile::NamedTempFile::new().unwrap();
+        symlink(private.path(), dir.join("link.data")).unwrap();
+        refuse("link.onnx", &foreign("link.data"), "is a link that leads outside");
+        std::fs::create_dir(dir.join("spy")).unwrap();
+        symlink(private.path(), dir.join("spy/labels.txt")).unwrap();
+        refuse("spy/spy.onnx", &whole, "is a link that leads outside");
+        let huge = std::fs::File::create(dir.join("huge.onnx")).unwrap();
+        huge.set_len(3 << 30).unwrap();
+        let error = cluster.refused("n1", &["classify", "--model", "huge.onnx", "bars"]);
+        assert!(error.contains("3.2 GB"), "{error}");
+        // Tasks do not wait for the trial.
+        std::fs::write(dir.join("good.onnx"), &whole).unwrap();
+        cluster.ok("n2", &["classify", "--model", "good.onnx", "bars"]);
+    });
+    cluster.wait_for_members(2);
+    let models = cluster.json("n2", &["models"]);
+    assert_eq!(models["models"].as_array().unwrap().len(), 1, "{models}");
+    assert_eq!(cluster.json("n2", &["job_info"])["jobs"], serde_json::json!([]));
+}

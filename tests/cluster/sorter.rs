@@ -1,0 +1,348 @@
+//! The page that sorts photographs, in a browser as wide as a phone.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde_json::json;
+use test_support::{Browser, Cluster, TIMEOUT, skipped, wait_until, write_examples};
+
+const ALL: &str = "[...photographs.values()]";
+const IS_DONE: &str = "typeof photographs === 'object' && photographs.size > 0 && !$('table').disabled && !kept.saving";
+
+/// Starts a node, and opens its page. `None` if the test is skipped.
+fn open(dir: &Path) -> Option<(Cluster, Browser)> {
+    if !test_support::root().join("models/siglip.onnx").exists() {
+        skipped("models/siglip.onnx is missing; `make models` fetches it");
+        return None;
+    }
+    let mut cluster = Cluster::new(dir);
+    // With one thread, a page is at work for some seconds also on a machine with many cores.
+    cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0", "--threads", "1"]).unwrap();
+    cluster.wait_for_members(1);
+    let here = cluster.json("n1", &["page", "off"])["here"].take();
+    let Some(mut page) = Browser::open(here.as_str().unwrap(), 390) else {
+        skipped("chromium is not installed");
+        return None;
+    };
+    page.wait_for("typeof started === 'object' && started.then(() => true)");
+    Some((cluster, page))
+}
+
+/// Checks what each state of the page must be: usable for all, within the window, and in plain words.
+fn check(page: &mut Browser, state: &str) {
+    page.check_access(state);
+    assert_eq!(
+        page.evaluate("document.documentElement.scrollWidth <= innerWidth"),
+        true,
+        "{state}"
+    );
+    let cut = "[...document.querySelectorAll('button:not(.tile)')].filter(it => it.scrollWidth > it.clientWidth).map(it => it.textContent)";
+    assert_eq!(page.evaluate(cut), json!([]), "{state}");
+    let jargon =
+        "document.body.innerText.match(/network|cluster|sidecar|arriving|token|node|libheif/i)";
+    assert_eq!(page.evaluate(jargon), json!(null), "{state}");
+}
+
+/// The paths in a ZIP file, with the lengths of their contents. Python checks the checksums.
+fn unzip(path: &Path) -> Vec<String> {
+    let script = "import sys, zipfile; file = zipfile.ZipFile(sys.argv[1]); [print(it, len(file.read(it))) for it in sorted(file.namelist())]";
+    let output =
+        Command::new("python3").args(["-X", "utf8", "-c", script]).arg(path).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap().lines().map(String::from).collect()
+}
+
+#[test]
+fn words_sort_photographs_and_a_person_finds_corrects_and_saves_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let Some((_cluster, mut page)) = open(dir) else { return };
+    let names =
+        [("chelsea.png", "cat.png"), ("coffee.png", "=1+1.png"), ("rocket.jpg", "größe.jpg")];
+    let mut files: Vec<PathBuf> = names.map(|(_, name)| dir.join(name)).into();
+    for ((source, _), file) in names.iter().zip(&files) {
+        if std::fs::copy(test_support::root().join("data/photographs").join(source), file).is_err()
+        {
+            return skipped("data/photographs is missing; `make data` fetches it");
+        }
+    }
+    for (name, content) in [("cat.png.xmp", "notes"), ("broken.jpg", "no image")] {
+        files.push(dir.join(name));
+        std::fs::write(dir.join(name), content).unwrap();
+    }
+    check(&mut page, "empty");
+    page.choose("#files", &files);
+    page.wait_for(&format!("{IS_DONE} && $('proposed').innerText.includes('+ cat')"));
+    let titles =
+        "[...main.children].map(it => `${it.className} ${it.querySelector('h2').title}`).join()";
+    page.wait_for(&format!("{titles}.includes('guess cat?')"));
+    check(&mut page, "guesses");
+    page.enter("#words", "cat, cup of coffee, rocket");
+    page.wait_for(&format!(
+        "{titles} === 'own cat,own cup of coffee,own rocket,broken Cannot be read'"
+    ));
+    check(&mut page, "sorted");
+    page.enter("#search", "an animal with whiskers");
+    page.wait_for("document.querySelector('.found .tile')?.title === 'cat.png'");
+    check(&mut page, "found");
+    page.evaluate("$('search').value = ''; $('search').oninput()");
+    page.wait_for("main.children.length === 4");
+
+    look_closely(&mut page);
+    page.click("[title='größe.jpg']", 1);
+    check(&mut page, "selected");
+    page.enter("#name", "Raketen über Florida, die gleich starten");
+    page.wait_for(&format!(
+        "{IS_DONE} && document.querySelector('.tile b')?.textContent === 'named'"
+    ));
+    page.click("[title='cat.png']", 1);
+    check(&mut page, "a long name");
+
+    // Whenever the table can be saved after a reload, it has the labels that it had before.
+    let watch = "new MutationObserver(() => { if (window.early === undefined && document.querySelector('.tile') && !$('table').disabled)
+                     window.early = [...photographs.values()].map(labelled).sort().join('|'); }).observe(document, { subtree: true, attributes: true })";
+    page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": watch }));
+    page.reload();
+    page.wait_for("window.early !== undefined");
+    assert_eq!(
+        page.evaluate("early"),
+        "Raketen über Florida, die gleich starten|cannot be read|cat|cup of coffee"
+    );
+    let table = page.download(&dir.join("saved/labels.csv"), |page| page.click("#table", 1));
+    let table = String::from_utf8(table).unwrap();
+    assert!(table.starts_with("\u{feff}file,label,confidence\r\n"), "{table}");
+    assert!(
+        table.contains("\ngröße.jpg,\"Raketen über")
+            && table.contains("\n'=1+1.png,cup of coffee,"),
+        "{table}"
+    );
+
+    page.click("#folders", 1);
+    page.wait_for("$('again').open");
+    check(&mut page, "asks for the files");
+    let zip = dir.join("saved/sorted.zip");
+    page.download(&zip, |page| page.choose("#files", &files));
+    let entry = |folder: &str, file: usize| {
+        let (name, length) =
+            (files[file].file_name().unwrap().display(), files[file].metadata().unwrap().len());
+        format!("{folder}/{name} {length}")
+    };
+    let folders = [
+        ("Raketen über Florida, die gleich starten", 2),
+        ("cannot be read", 4),
+        ("cat", 0),
+        ("cat", 3),
+        ("cup of coffee", 1),
+    ];
+    assert_eq!(unzip(&zip), folders.map(|(folder, file)| entry(folder, file)));
+    page.click("summary", 1);
+    check(&mut page, "more");
+    page.click("#publish", 1);
+    check(&mut page, "asks for a name");
+    page.enter("#answer", "mine");
+    page.wait_for("$('state').textContent.includes('It is kept')");
+}
+
+/// Opens the first photograph in each way, and goes on to the next one in each way.
+fn look_closely(page: &mut Browser) {
+    let shows = |place| {
+        format!(
+            "$('large').open && $('about').textContent.includes('{place} of 4') && $('picture').naturalWidth > 0"
+        )
+    };
+    page.click(".tile", 2);
+    page.wait_for(&format!("{} && $('choices').innerText.includes('rocket')", shows(1)));
+    check(page, "large");
+    page.press("ArrowRight");
+    // The file itself is larger than its copy.
+    page.wait_for(&format!("{} && $('picture').naturalWidth === 600", shows(2)));
+    page.press("Escape");
+    page.wait_for("document.activeElement.title === '=1+1.png'");
+    page.press("Enter");
+    page.wait_for(&shows(2));
+    page.press("Escape");
+    page.touch(".tile", 0.0, &shows(1));
+    page.touch("#picture", -100.0, "true");
+    page.wait_for(&shows(2));
+    page.evaluate("history.back()");
+    page.wait_for("!$('large').open && !selected.size");
+}
+
+/// Nothing that fits a word is needed here. One of the photographs comes from an iPhone.
+#[test]
+fn a_page_sorts_photographs_after_a_few_have_names() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some((cluster, mut page)) = open(dir.path()) else { return };
+    let kinds = ["daisy", "dandelion", "roses", "sunflowers", "tulips"];
+    let mut photographs = kinds.map(|kind| write_examples(kind, 10, dir.path())).concat();
+    photographs.push(test_support::root().join("data/fixtures/half-red.heic"));
+    // The page itself watches for its progress, which a late poll would miss.
+    page.evaluate(
+        r"new MutationObserver(() => {
+            const isShown = /^\d+ of 51, \d+ (seconds|minutes?) left$/.test($('state').textContent);
+            window.hasShownProgress ||= isShown && $('table').disabled;
+        }).observe($('state'), { childList: true, characterData: true, subtree: true })",
+    );
+    page.choose("#files", &photographs);
+    // Its requests are one job.
+    wait_until("the page is at work, or done already", TIMEOUT, || {
+        let jobs = cluster.json("n1", &["status"])["jobs"].take();
+        assert!(jobs[1].is_null() && (jobs[0].is_null() || jobs[0]["total"] == 51), "{jobs}");
+        jobs[0]["count"].as_u64() >= Some(10) || page.evaluate(IS_DONE) == true
+    });
+    check(&mut page, "at work");
+    page.wait_for(IS_DONE);
+    assert_eq!(page.evaluate("window.hasShownProgress"), true);
+    if page.evaluate(&format!("{ALL}.some(it => it.error?.includes('iPhone'))")) == true {
+        return skipped("libheif is not installed");
+    }
+    assert_eq!(page.evaluate(&format!("{ALL}.filter(it => it.image).length")), 51);
+    for kind in kinds {
+        page.evaluate(&format!("pick({ALL}.filter(it => /^[0-4]-{kind}/.test(it.file)), true)"));
+        page.enter("#name", kind);
+    }
+    page.wait_for(IS_DONE);
+    let right = page
+        .evaluate(&format!("{ALL}.filter(it => !it.name && it.file.includes(it.label)).length"));
+    assert!(right.as_u64() >= Some(21), "{right}");
+    page.reload();
+    page.wait_for(&format!("{IS_DONE} && {ALL}.filter(it => it.name).length === 25"));
+    page.wait_for("document.querySelector('.tile img')?.naturalWidth > 0");
+    assert!(page.console.is_empty(), "{:?}", page.console);
+}
+
+/// Answers every request with an empty page. Returns all that it has got.
+fn squat(listener: TcpListener) -> Arc<Mutex<String>> {
+    let got = Arc::new(Mutex::new(String::new()));
+    let own = got.clone();
+    let serve = move |mut stream: std::net::TcpStream, got: Arc<Mutex<String>>| {
+        let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+        lines.take_while(|line| !line.is_empty()).for_each(|line| *got.lock() += &(line + "\n"));
+        let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{}");
+        let _ = stream.read(&mut [0]);
+    };
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let got = own.clone();
+            std::thread::spawn(move || serve(stream, got));
+        }
+    });
+    got
+}
+
+#[test]
+fn another_account_that_takes_the_port_gets_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some((mut cluster, mut page)) = open(dir.path()) else { return };
+    let photographs = write_examples("daisy", 2, dir.path());
+    page.choose("#files", &photographs[..1]);
+    page.enter("#words", "secret, daisy");
+    page.wait_for(IS_DONE);
+    let [host, token] =
+        ["location.host", "token"].map(|it| page.evaluate(it).as_str().unwrap().to_string());
+    // Nor does it help to pass on what the node answers on its own port.
+    let passed_on = "(async () => { const real = crypto.subtle.sign; crypto.subtle.sign = (how, key, text) =>
+        real.call(crypto.subtle, how, key, utf8(new TextDecoder().decode(text).replace(/^\\d+/, '1')));
+        return prove().then(() => 'accepted', () => 'refused').finally(() => delete crypto.subtle.sign); })()";
+    assert_eq!(page.evaluate(passed_on), "refused");
+    cluster.kill("n1");
+    let got = squat(TcpListener::bind(host).unwrap());
+    page.choose("#files", &photographs[1..]);
+    page.wait_for("$('state').textContent.includes('This address has ended') && !kept.saving");
+    check(&mut page, "ended");
+    page.evaluate("onbeforeunload = null");
+    page.reload();
+    let all = page.evaluate(
+        "(async () => {
+            const done = request => new Promise(resolve => { request.onsuccess = () => resolve(request.result); }), texts = [];
+            for (const { name } of await indexedDB.databases()) {
+                const database = await done(indexedDB.open(name));
+                for (const store of database.objectStoreNames) {
+                    for (const how of ['getAll', 'getAllKeys']) texts.push(...await done(database.transaction(store).objectStore(store)[how]()));
+                }
+            }
+            return JSON.stringify([texts, localStorage, sessionStorage], (_, it) => it instanceof Blob ? 'JFIF' : it instanceof ArrayBuffer ? new TextDecoder('latin1').decode(it) : it);
+        })()",
+    );
+    let (all, got) = (all.as_str().unwrap(), got.lock());
+    assert!(
+        all.len() > 2_000 && !["secret", "daisy", "JFIF"].iter().any(|it| all.contains(it)),
+        "{all}"
+    );
+    assert!(got.contains("GET /teach") && !got.contains("POST") && !got.contains(&token), "{got}");
+}
+
+/// For photographs on a node's disk. Two days have the same file names. Somebody corrects a name, and runs the sorting script again.
+#[test]
+fn the_sorting_script_puts_each_photograph_into_one_folder() {
+    let dir = tempfile::tempdir().unwrap();
+    let trip = dir.path().join("trip");
+    let files = [
+        "day1/IMG_1.jpg",
+        "day1/IMG_1.jpg.xmp",
+        "day2/IMG_1.jpg",
+        "day2/it's.JPG",
+        "day2/it's.NEF",
+    ];
+    for file in files {
+        std::fs::create_dir_all(trip.join(file).parent().unwrap()).unwrap();
+        std::fs::write(trip.join(file), file).unwrap();
+    }
+    let Some((_cluster, mut page)) = open(dir.path()) else { return };
+    let mut sort = |names: &[(&str, &str)]| {
+        for (file, name) in names {
+            page.evaluate(&format!(
+                "photographs.set({file:?}, {{ key: {file:?}, file: 'trip/' + {file:?}, name: {name:?} }})"
+            ));
+        }
+        let script = "download = (name, text) => { saved = text; }; $('script').onclick(); saved";
+        let script = page.evaluate(script);
+        std::fs::write(trip.join("sort.sh"), script.as_str().unwrap()).unwrap();
+        let mut shell = Command::new("sh");
+        let output = shell.arg("sort.sh").current_dir(&trip).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let sorted = dir.path().join("sorted");
+        let found = walkdir::WalkDir::new(&sorted).min_depth(2).sort_by_file_name();
+        let read = |file: walkdir::DirEntry| {
+            let name = file.path().strip_prefix(&sorted).unwrap();
+            let content = std::fs::read_to_string(file.path()).unwrap();
+            format!("{}: {content}", name.display())
+        };
+        let found = found.into_iter().map(|file| read(file.unwrap()));
+        found.collect::<Vec<String>>()
+    };
+    let sorted = sort(&[
+        ("day1/IMG_1.jpg", "rose"),
+        ("day2/IMG_1.jpg", ".sun/flower"),
+        ("day2/it's.JPG", "rose"),
+        ("day2/it's.NEF", "tulip"),
+    ]);
+    let expected = [
+        "rose/IMG_1.jpg: day1/IMG_1.jpg",
+        "rose/IMG_1.jpg.xmp: day1/IMG_1.jpg.xmp",
+        "rose/it's.JPG: day2/it's.JPG",
+        "rose/it's.NEF: day2/it's.NEF",
+        "sun_flower/IMG_1.jpg: day2/IMG_1.jpg",
+    ];
+    assert_eq!(sorted, expected);
+    // Somebody has cropped a copy.
+    std::fs::write(dir.path().join("sorted/rose/it's.JPG"), "cropped").unwrap();
+    let sorted = sort(&[("day2/IMG_1.jpg", "rose"), ("day2/it's.JPG", "tulip")]);
+    let expected = [
+        "rose/IMG_1-2.jpg: day2/IMG_1.jpg",
+        "rose/IMG_1.jpg: day1/IMG_1.jpg",
+        "rose/IMG_1.jpg.xmp: day1/IMG_1.jpg.xmp",
+        "rose/it's.JPG: cropped",
+        "rose/it's.NEF: day2/it's.NEF",
+    ];
+    assert_eq!(sorted, expected);
+    let sorted = sort(&[("day1/IMG_1.jpg", "tulip")]);
+    assert_eq!(
+        sorted[3..],
+        ["tulip/IMG_1.jpg: day1/IMG_1.jpg", "tulip/IMG_1.jpg.xmp: day1/IMG_1.jpg.xmp"]
+    );
+}

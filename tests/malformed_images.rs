@@ -1,0 +1,474 @@
+//! Feeds ten thousand hostile image files to the preprocessing.
+//!
+//! Each file must give an error of one short line, or an input of the right length. It
+//! must not crash the process, take long, or take more memory than documented. A panic
+//! fails the test, except where `prepare` turns it into an error. The files are made here
+//! from a fixed seed: first with `forge`, then by mutation.
+
+use std::io::Cursor;
+use std::time::{Duration, Instant};
+
+use dlc_model::manifest::Manifest;
+use dlc_model::preprocess::{DECODED_BYTES_MAX, prepare};
+use dlc_protocol::types::Rng;
+use image::{DynamicImage, ImageFormat, RgbImage};
+use test_support::forge::{FlatJpeg, chunk, deflated, exif, png, png_header, segment};
+
+const MUTATED: usize = 10_000;
+/// Allowed memory beyond the decoded image: the decoder's rows and tables, the scaled
+/// image and the input of the network.
+const OTHER_MEMORY_MAX: usize = 32 << 20;
+/// Most files take milliseconds, and the largest ones a second or two. The limit is
+/// higher because other processes may slow this one down.
+const TIME_MAX: Duration = Duration::from_secs(20);
+
+/// Memory of this process in bytes, now (`VmRSS`) or at most since the last call of [`forget_peak`] (`VmHWM`). The
+/// decoders that are not written in Rust count too.
+fn memory(field: &str) -> usize {
+    let status = std::fs::read_to_string("/proc/self/status").expect("readable");
+    let line = status.lines().find(|line| line.starts_with(field));
+    let kilobytes = line.and_then(|line| line.split_whitespace().nth(1));
+    kilobytes.expect("a number").parse::<usize>().expect("a number") << 10
+}
+
+fn forget_peak() {
+    std::fs::write("/proc/self/clear_refs", "5").expect("allowed");
+}
+
+fn manifest(name: &str, channels: usize, side: u32) -> Manifest {
+    let numbers = vec!["0.5"; channels].join(", ");
+    let text = format!(
+        "name = \"{name}\"\narchitecture = \"onnx\"\nweights = \"{name}.onnx\"\n\
+         input = {{ channels = {channels}, height = {side}, width = {side} }}\n\
+         mean = [{numbers}]\nstd = [{numbers}]\nlabels = [\"a\"]\n"
+    );
+    Manifest::parse(text.as_bytes(), name).expect("valid")
+}
+
+/// Runs the preprocessing and records the largest cost.
+struct Harness {
+    manifests: [Manifest; 2],
+    peak_bytes: usize,
+    slowest: Duration,
+    accepted: usize,
+    refused: usize,
+}
+
+impl Harness {
+    fn new() -> Harness {
+        Harness {
+            manifests: [manifest("grey", 1, 28), manifest("colour", 3, 32)],
+            peak_bytes: 0,
+            slowest: Duration::ZERO,
+            accepted: 0,
+            refused: 0,
+        }
+    }
+
+    /// Preprocesses a file, alternately for a grey and a colour network, and checks the
+    /// result and its cost. Returns the text of the error, if any.
+    fn check(&mut self, name: &str, bytes: &[u8]) -> Option<String> {
+        let network = (self.accepted + self.refused) % 2;
+        self.check_for(network, name, bytes)
+    }
+
+    fn check_for(&mut self, network: usize, name: &str, bytes: &[u8]) -> Option<String> {
+        let manifest = &self.manifests[network];
+        forget_peak();
+        let before = memory("VmRSS");
+        let started = Instant::now();
+        let result = prepare(bytes, manifest);
+        let took = started.elapsed();
+        let memory = memory("VmHWM").saturating_sub(before);
+        // None of these files has more than 4 bytes for a pixel.
+        assert!(
+            memory <= DECODED_BYTES_MAX as usize / 4 + OTHER_MEMORY_MAX,
+            "{name}: {memory} bytes of memory"
+        );
+        assert!(took <= TIME_MAX, "{name}: {took:?}");
+        self.peak_bytes = self.peak_bytes.max(memory);
+        self.slowest = self.slowest.max(took);
+        match result {
+            Ok(numbers) => {
+                assert_eq!(numbers.len(), manifest.input.len(), "{name}");
+                assert!(numbers.iter().all(|number| number.is_finite()), "{name}");
+                self.accepted += 1;
+                None
+            }
+            Err(refusal) => {
+                let text = refusal.to_string();
+                let short = (10..160).contains(&text.chars().count());
+                assert!(short && !text.contains(['\n', '\r', '"']), "{name}: {text:?}");
+                self.refused += 1;
+                Some(text)
+            }
+        }
+    }
+}
+
+/// A PNG file whose pixels are all 0.
+fn black_png(width: u32, height: u32, depth: u8, colour: u8, interlaced: bool) -> Vec<u8> {
+    let channels = [1, 0, 3, 1, 2, 0, 4][usize::from(colour)];
+    let row = |width: u32| (width as usize * channels * usize::from(depth)).div_ceil(8) + 1;
+    let length = if interlaced {
+        // Adam7: for each pass, the first column and row, and the distances between
+        // columns and rows.
+        let passes = [
+            (0, 0, 8, 8),
+            (4, 0, 8, 8),
+            (0, 4, 4, 8),
+            (2, 0, 4, 4),
+            (0, 2, 2, 4),
+            (1, 0, 2, 2),
+            (0, 1, 1, 2),
+        ];
+        let sizes = passes.map(|(x, y, across, down)| {
+            let columns = width.saturating_sub(x).div_ceil(across);
+            let rows = height.saturating_sub(y).div_ceil(down);
+            if columns == 0 { 0 } else { row(columns) * rows as usize }
+        });
+        sizes.iter().sum()
+    } else {
+        row(width) * height as usize
+    };
+    let mut chunks = vec![png_header(width, height, depth, colour, interlaced)];
+    if colour == 3 {
+        chunks.push(chunk(b"PLTE", &[1, 2, 3, 4, 5, 6]));
+    }
+    chunks.push(chunk(b"IDAT", &deflated(&vec![0; length])));
+    png(&chunks)
+}
+
+fn photograph() -> RgbImage {
+    RgbImage::from_fn(48, 40, |x, y| {
+        image::Rgb([(x * 5) as u8, (y * 6) as u8, (x * y) as u8 ^ 0x55])
+    })
+}
+
+fn encoded(image: impl Into<DynamicImage>, format: ImageFormat) -> Vec<u8> {
+    let mut bytes = Cursor::new(Vec::new());
+    image.into().write_to(&mut bytes, format).expect("encoded");
+    bytes.into_inner()
+}
+
+/// Valid files of every accepted kind.
+fn valid_files() -> Vec<(String, Vec<u8>)> {
+    let mut files = Vec::new();
+    let mut add = |name: &str, bytes| files.push((name.to_string(), bytes));
+    let grey = DynamicImage::from(photograph()).grayscale();
+    for (name, format) in [
+        ("PNG", ImageFormat::Png),
+        ("JPEG", ImageFormat::Jpeg),
+        ("GIF", ImageFormat::Gif),
+        ("BMP", ImageFormat::Bmp),
+        ("TIFF", ImageFormat::Tiff),
+    ] {
+        add(&format!("colour {name}"), encoded(photograph(), format));
+        // A GIF file has a palette.
+        let grey = match format {
+            ImageFormat::Gif => DynamicImage::from(grey.to_rgb8()),
+            _ => grey.clone(),
+        };
+        add(&format!("grey {name}"), encoded(grey, format));
+    }
+    add("WebP", webp(photograph()));
+    for (depth, colour) in [(1, 0), (4, 0), (16, 0), (16, 2), (2, 3), (8, 3), (8, 4), (16, 6)] {
+        for interlaced in [false, true] {
+            let name = format!("PNG of {depth} bits, type {colour}, interlaced {interlaced}");
+            add(&name, black_png(19, 13, depth, colour, interlaced));
+        }
+    }
+    let pixels = deflated(&[0; 72]);
+    let animation = [
+        png_header(8, 8, 8, 0, false),
+        chunk(b"acTL", &[0, 0, 0, 2, 0, 0, 0, 0]),
+        chunk(b"fcTL", &frame_control(0)),
+        chunk(b"IDAT", &pixels),
+        chunk(b"fcTL", &frame_control(1)),
+        chunk(b"fdAT", &[&[0, 0, 0, 2], &pixels[..]].concat()),
+    ];
+    add("animated PNG", png(&animation));
+    let turned = [
+        png_header(8, 8, 8, 0, false),
+        chunk(b"eXIf", &exif(6)),
+        chunk(b"tEXt", b"Title\0words"),
+        chunk(b"IDAT", &pixels),
+    ];
+    add("turned PNG", png(&turned));
+    let samplings: [&[(u8, u8)]; 6] = [
+        &[(1, 1), (1, 1), (1, 1)],
+        &[(2, 1), (1, 1), (1, 1)],
+        &[(2, 2), (1, 1), (1, 1)],
+        &[(1, 2), (1, 1), (1, 1)],
+        &[(2, 2)],
+        &[(1, 1), (1, 1), (1, 1), (1, 1)],
+    ];
+    for sampling in samplings {
+        for (progressive, separate_scans) in
+            [(false, false), (false, true), (true, false), (true, true)]
+        {
+            let values: Vec<i8> = [40, -40, 33, 50][..sampling.len()].to_vec();
+            let mut flat = FlatJpeg::new(45, 35, &values);
+            for (component, (across, down)) in flat.components.iter_mut().zip(sampling) {
+                (component.0, component.1) = (*across, *down);
+            }
+            (flat.progressive, flat.separate_scans) = (progressive, separate_scans);
+            let name = format!(
+                "JPEG {sampling:?} progressive {progressive} separate scans {separate_scans}"
+            );
+            add(&name, flat.encode());
+        }
+    }
+    let mut turned = encoded(photograph(), ImageFormat::Jpeg);
+    let body = [b"Exif\0\0", &exif(6)[..]].concat();
+    turned.splice(2..2, segment(0xe1, &body));
+    add("turned JPEG", turned);
+    files
+}
+
+fn webp(image: RgbImage) -> Vec<u8> {
+    let mut file = Vec::new();
+    let encoder = image_webp::WebPEncoder::new(&mut file);
+    let (width, height) = image.dimensions();
+    let encoded = encoder.encode(&image, width, height, image_webp::ColorType::Rgb8);
+    encoded.expect("in memory");
+    file
+}
+
+/// A WebP file that says how large it is, and ends.
+fn webp_header(width: u32, height: u32) -> Vec<u8> {
+    let mut file = b"RIFF\x16\0\0\0WEBPVP8X\x0a\0\0\0\0\0\0\0".to_vec();
+    for side in [width - 1, height - 1] {
+        file.extend(&side.to_le_bytes()[..3]);
+    }
+    file
+}
+
+/// The body of an fcTL chunk for a frame of 8 x 8 pixels.
+fn frame_control(number: u8) -> [u8; 26] {
+    let mut body = [0; 26];
+    (body[3], body[7], body[11], body[23]) = (number, 8, 8, 10);
+    body
+}
+
+/// Files that must be refused, with a part of the expected error.
+fn invalid_files() -> Vec<(String, Vec<u8>, &'static str)> {
+    let mut files: Vec<(String, Vec<u8>, &'static str)> = Vec::new();
+    let mut add = |name: &str, bytes: &[u8], reason| {
+        files.push((name.to_string(), bytes.to_vec(), reason));
+    };
+    add("nothing", b"", "empty");
+    add("text", b"not at all an image, whatever its name", "not an image");
+    add("PNG signature", b"\x89PNG\r\n\x1a\n", "truncated");
+    add("GIF", b"GIF89a\x01\0\x01\0\0\0\0;", "GIF");
+    add("animated WebP", b"RIFF\x1a\0\0\0WEBPVP8X\x0a\0\0\0\x02", "WebP");
+    add("BMP", b"BM\x1a\0\0\0\0\0\0\0\x1a\0\0\0\x0c\0\0\0", "BMP");
+    add("TIFF", b"II*\0\x08\0\0\0", "TIFF");
+    add("HEIC", b"\0\0\0\x18ftypheic\0\0\0\0", "HEIC");
+    for (width, height) in [(30_000, 30_000), (65_000, 5_000), (16_384, 4_097)] {
+        let name = format!("{width}x{height}");
+        let header = png(&[png_header(width, height, 1, 0, false)]);
+        add(&name, &header, "too many");
+        let jpeg = with_size(FlatJpeg::new(16, 16, &[0]).encode(), width as u16, height as u16);
+        // A JPEG can be decoded smaller.
+        let reason = if height == 4_097 { "damaged" } else { "too many" };
+        add(&name, &jpeg, reason);
+    }
+    add("long PNG", &png(&[png_header(65_536, 1, 1, 0, false)]), "too many");
+    add("huge WebP", &webp_header(1 << 24, 1 << 24), "");
+    add("WebP without pixels", &webp_header(9, 9), "WebP");
+    add("PNG of no size", &png(&[png_header(0, 5, 8, 0, false)]), "PNG");
+    add("JPEG of no size", &with_size(FlatJpeg::new(8, 8, &[0]).encode(), 0, 5), "JPEG");
+    let valid = valid_files().into_iter();
+    // The first picture of the animation remains complete.
+    for (name, bytes) in valid.filter(|(name, _)| name != "animated PNG") {
+        add(&format!("{name}, cut"), &bytes[..bytes.len() * 3 / 5], "");
+    }
+    files.extend(invalid_jpegs());
+    files
+}
+
+fn invalid_jpegs() -> Vec<(String, Vec<u8>, &'static str)> {
+    let mut files: Vec<(String, Vec<u8>, &'static str)> = Vec::new();
+    let mut add = |name: &str, bytes: &[u8], reason| {
+        files.push((name.to_string(), bytes.to_vec(), reason));
+    };
+    let mut progressive = FlatJpeg::new(16, 16, &[0, 0, 0]);
+    (progressive.progressive, progressive.refinements) = (true, 100);
+    add("scan after scan", &progressive.encode(), "scans");
+    let mut segments = vec![0xff, 0xd8];
+    for _ in 0..5000 {
+        segments.extend(segment(0xfe, b""));
+    }
+    add("comment after comment", &segments, "truncated");
+    // These take 6 bytes a pixel for coefficients.
+    for progressive in [true, false] {
+        let mut flat = FlatJpeg::new(8, 8, &[0, 0, 0]);
+        (flat.progressive, flat.separate_scans) = (progressive, !progressive);
+        let name = format!("large JPEG, progressive {progressive}");
+        add(&name, &with_size(flat.encode(), 10_000, 9000), "too many");
+    }
+    for marker in [0xc3, 0xc5, 0xcb] {
+        let mut other = FlatJpeg::new(8, 8, &[0]).encode();
+        let at = frame_at(&other);
+        other[at + 1] = marker;
+        add(&format!("JPEG with frame marker {marker:x}"), &other, "JPEG");
+    }
+    add("JPEG with two components", &FlatJpeg::new(8, 8, &[0, 0]).encode(), "colours");
+    files
+}
+
+/// Offset of the frame header in a JPEG file.
+fn frame_at(bytes: &[u8]) -> usize {
+    let frame = |pair: &[u8]| pair[0] == 0xff && matches!(pair[1], 0xc0 | 0xc2);
+    bytes.windows(2).position(frame).expect("a frame")
+}
+
+/// Changes the size in the header of a JPEG file.
+fn with_size(mut bytes: Vec<u8>, width: u16, height: u16) -> Vec<u8> {
+    let at = frame_at(&bytes);
+    bytes[at + 5..at + 7].copy_from_slice(&height.to_be_bytes());
+    bytes[at + 7..at + 9].copy_from_slice(&width.to_be_bytes());
+    bytes
+}
+
+/// Files that take as much memory or time as the limits allow, or try to take more.
+fn expensive_files() -> Vec<(String, Vec<u8>)> {
+    let mut files = Vec::new();
+    let mut add = |name: &str, bytes| files.push((name.to_string(), bytes));
+    // Each beginning of a JPEG file leads to the same pixels, which never end.
+    let mut beginnings = b"IIRO".to_vec();
+    for left in (1..=5_000u16).rev() {
+        beginnings.extend(b"\xff\xd8\xff\xda");
+        beginnings.extend((6 * left - 4).to_be_bytes());
+    }
+    beginnings.resize(20 << 20, 0);
+    add("raw file of beginnings", beginnings);
+    let bomb = deflated(&vec![0; 300 << 20]);
+    let header = || png_header(8, 8, 8, 2, false);
+    let pixels = chunk(b"IDAT", &deflated(&[0; 200]));
+    add("PNG with 300 MiB for 8x8 pixels", png(&[header(), chunk(b"IDAT", &bomb)]));
+    for (kind, head) in
+        [(b"iCCP", &b"name\0\0"[..]), (b"zTXt", b"name\0\0"), (b"iTXt", b"name\0\x01\0\0\0")]
+    {
+        let inflating = chunk(kind, &[head, &bomb].concat());
+        let name = format!("PNG with 300 MiB of {}", String::from_utf8_lossy(kind));
+        add(&name, png(&[header(), inflating, pixels.clone()]));
+    }
+    add("PNG of 64 megapixels", black_png(16_384, 4096, 8, 6, false));
+    add("panorama", black_png(30_000, 2000, 8, 0, false));
+    add("interlaced PNG of 64 megapixels", black_png(8192, 8192, 1, 0, true));
+    let large = |width, height, components: usize, sampling: (u8, u8)| {
+        let mut flat = FlatJpeg::new(8, 8, &[0; 4][..components]);
+        flat.components[0].0 = sampling.0;
+        flat.components[0].1 = sampling.1;
+        FlatJpeg { width, height, ..flat }
+    };
+    add("JPEG of 64 megapixels", large(8192, 8192, 1, (1, 1)).encode());
+    let mut progressive = large(8192, 8192, 3, (1, 1));
+    (progressive.progressive, progressive.refinements) = (true, 30);
+    add("progressive JPEG, 32 scans, of 64 megapixels", progressive.encode());
+    let mut cmyk = large(9000, 5000, 4, (1, 1));
+    cmyk.separate_scans = true;
+    add("CMYK JPEG of 45 megapixels, component by component", cmyk.encode());
+    let mut sampled = large(5000, 4000, 3, (4, 4));
+    sampled.progressive = true;
+    add("progressive JPEG, colours sampled by 4", sampled.encode());
+    for (width, height) in [(1, 65_500), (65_500, 1)] {
+        let mut strip = large(width, height, 3, (2, 2));
+        add("strip", strip.encode());
+        strip.progressive = true;
+        add("progressive strip", strip.encode());
+    }
+    files
+}
+
+/// Mutates a random file, possibly with parts of another one.
+fn mutate(files: &[(String, Vec<u8>)], rng: &mut Rng) -> (String, Vec<u8>) {
+    let pick = |rng: &mut Rng| &files[rng.below(files.len() as u64) as usize];
+    let (name, original) = pick(rng);
+    let mut bytes = original.clone();
+    for _ in 0..=rng.below(4) {
+        let length = bytes.len() as u64;
+        if length < 8 {
+            break;
+        }
+        let at = rng.below(length) as usize;
+        let run = (rng.below(24) as usize).min(bytes.len() - at);
+        match rng.below(8) {
+            0 => bytes[at] = rng.next_u64() as u8,
+            1 => bytes[at] ^= 1 << rng.below(8),
+            2 => bytes[at] = [0x00, 0xff, 0x7f, 0x80][rng.below(4) as usize],
+            3 => bytes.truncate(at),
+            4 => drop(bytes.drain(at..at + run)),
+            5 => {
+                let copy = bytes[at..at + run].to_vec();
+                bytes.splice(at..at, copy);
+            }
+            6 => {
+                let other = &pick(rng).1;
+                let from = rng.below(other.len() as u64) as usize;
+                bytes.truncate(at);
+                bytes.extend(&other[from..]);
+            }
+            _ => bytes[at..at + run].fill_with(|| rng.next_u64() as u8),
+        }
+    }
+    if rng.chance(70) {
+        correct_checksums(&mut bytes);
+    }
+    (name.clone(), bytes)
+}
+
+/// Corrects the checksums of a PNG file, so that the decoder reads the mutated chunks.
+fn correct_checksums(bytes: &mut [u8]) {
+    let mut at = 8;
+    while let Some(&[a, b, c, d]) = bytes.get(at..at + 4) {
+        let end = (at + 8).saturating_add(u32::from_be_bytes([a, b, c, d]) as usize);
+        if !bytes.starts_with(b"\x89PNG") || end.saturating_add(4) > bytes.len() {
+            return;
+        }
+        let checksum = crc32fast::hash(&bytes[at + 4..end]);
+        bytes[end..end + 4].copy_from_slice(&checksum.to_be_bytes());
+        at = end + 4;
+    }
+}
+
+// This must be the only test here, because it measures the memory of the whole process.
+#[test]
+fn hostile_files_get_an_error_or_numbers_within_bounded_memory_and_time() {
+    let mut harness = Harness::new();
+    let valid = valid_files();
+    for (name, bytes) in &valid {
+        for network in [0, 1] {
+            let refusal = harness.check_for(network, name, bytes);
+            assert_eq!(refusal, None, "{name}");
+        }
+    }
+    for (name, bytes, reason) in invalid_files() {
+        let refusal = harness.check(&name, &bytes);
+        let text = refusal.unwrap_or_else(|| panic!("{name}: accepted"));
+        assert!(text.contains(reason), "{name}: {text}");
+    }
+    for (name, bytes) in expensive_files() {
+        let started = Instant::now();
+        let refusal = harness.check_for(1, &name, &bytes);
+        let took = started.elapsed();
+        println!("{name}, {} bytes: {took:?}, {refusal:?}", bytes.len());
+        // These have exactly the largest size.
+        let is_too_large = refusal.is_some_and(|text| text.contains("too many"));
+        assert!(!is_too_large || !name.ends_with("64 megapixels"), "{name}");
+    }
+    let mut rng = Rng::new(20_261_124);
+    for number in 0..MUTATED {
+        let (name, bytes) = mutate(&valid, &mut rng);
+        harness.check(&format!("mutation {number} of {name}"), &bytes);
+    }
+    println!(
+        "{} files accepted, {} refused; at most {} MiB and {:?} for one",
+        harness.accepted,
+        harness.refused,
+        harness.peak_bytes >> 20,
+        harness.slowest
+    );
+}

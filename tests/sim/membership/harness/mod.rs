@@ -1,0 +1,398 @@
+//! Membership alone in virtual time: the real cores, without the other parts of a node.
+//!
+//! Decides: when a process starts, crashes, falls silent, pauses or is cut off, and what is
+//! recorded about it. Leaves to others: datagrams and connections (`network`), the simulation of
+//! the whole system (`tests/sim`), and what must hold.
+
+mod network;
+mod observers;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use dlc_membership::{Introducer, Membership, Output};
+use dlc_protocol::membership::JoinRefusal;
+use dlc_protocol::types::{
+    ClusterId, Identity, Incarnation, Member, MemberState, NodeId, Rng, StorageId, Time, WallTime,
+    ring_position,
+};
+use dlc_transport::secure::{Key, Keyring, Sessions};
+
+use self::network::NetworkEvent;
+pub use self::observers::ViewChange;
+
+pub const fn millis(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+pub fn secs(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+pub fn name(text: &str) -> NodeId {
+    NodeId::new(text).expect("valid name")
+}
+
+/// The identity of a new data directory.
+pub fn new_identity(node: &str, storage: StorageId) -> Identity {
+    Identity {
+        node: name(node),
+        storage,
+        incarnation: Incarnation(1),
+        cluster: None,
+        members: Vec::new(),
+    }
+}
+
+/// Two members have a control connection after they have been in each other's view for this long.
+const CONNECTED_AFTER: Duration = Duration::from_millis(100);
+
+/// What happens to packets that reach a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProcessState {
+    Running,
+    /// The process is gone, and its host refuses connections.
+    Crashed,
+    /// Nothing comes back.
+    Silent,
+}
+
+pub struct Process {
+    pub core: Membership,
+    pub state: ProcessState,
+    pub paused_until: Time,
+    /// All outputs except datagrams, requests and changed views.
+    pub outcome: Vec<Output>,
+    /// The members that it saw last, and since when.
+    view: BTreeMap<NodeId, Time>,
+    sessions: Sessions,
+    boot: u64,
+    persisted: Identity,
+    wake: Option<Time>,
+}
+
+pub struct IntroducerProcess {
+    pub core: Introducer,
+    pub up: bool,
+    sessions: Sessions,
+}
+
+/// Whether the outputs of all processes are printed, except datagrams without updates, and changed views.
+pub struct Trace(pub bool);
+
+impl Trace {
+    fn note(&self, now: Time, by: SocketAddr, what: &impl std::fmt::Debug) {
+        if self.0 {
+            let text = format!("{what:?}");
+            if !text.contains("updates: []") && text != "ViewChanged" {
+                println!("{now} {by} {text}");
+            }
+        }
+    }
+}
+
+fn new_sessions(process: u64) -> Sessions {
+    let keyring = Keyring::new(Path::new("test"), vec![Key::new([1; 32])]);
+    Sessions::new(keyring, process.to_le_bytes())
+}
+
+pub struct Cluster {
+    pub now: Time,
+    pub nodes: BTreeMap<SocketAddr, Process>,
+    pub introducers: BTreeMap<SocketAddr, IntroducerProcess>,
+    /// Shortest and longest one-way delay of a packet.
+    pub delay: (Duration, Duration),
+    /// Percentage of lost packets, for both UDP and TCP.
+    pub loss: u64,
+    /// Percentage of datagrams that arrive twice.
+    pub duplicates: u64,
+    /// Whether TCP probes between members can succeed. Joins and full exchanges always can.
+    pub probes_connect: bool,
+    /// Links that carry nothing, each in one direction.
+    pub cut: BTreeSet<(SocketAddr, SocketAddr)>,
+    /// Since the last time a test cleared it.
+    pub view_changes: Vec<ViewChange>,
+    /// The UDP payload that all nodes together have sent while `metered` was set.
+    pub bytes_sent: u64,
+    /// Encode and encrypt each datagram, to count and check its size.
+    pub metered: bool,
+    pub trace: Trace,
+    /// By time, and then in the order of scheduling.
+    queue: BTreeMap<(Time, u64), Box<NetworkEvent>>,
+    order: u64,
+    rng: Rng,
+    seed: u64,
+    steps: u64,
+    /// How many events happened at the present instant. Detects a core whose timer stays due.
+    events_at_now: (Time, u64),
+}
+
+impl Cluster {
+    pub fn new(seed: u64) -> Cluster {
+        Cluster {
+            now: Time(0),
+            nodes: BTreeMap::new(),
+            introducers: BTreeMap::new(),
+            delay: (millis(0), millis(2)),
+            loss: 0,
+            duplicates: 0,
+            probes_connect: true,
+            cut: BTreeSet::new(),
+            view_changes: Vec::new(),
+            bytes_sent: 0,
+            metered: true,
+            trace: Trace(false),
+            queue: BTreeMap::new(),
+            order: 0,
+            rng: Rng::new(seed ^ 0x6e65_7477),
+            seed,
+            steps: 0,
+            events_at_now: (Time(0), 0),
+        }
+    }
+
+    /// A cluster of one introducer and `count` members.
+    pub fn formed(seed: u64, count: usize) -> Cluster {
+        let mut cluster = Cluster::new(seed);
+        cluster.form(count);
+        cluster
+    }
+
+    /// Starts one introducer and `count` nodes, and runs until all are members.
+    pub fn form(&mut self, count: usize) {
+        self.start_introducer(0);
+        for index in 0..count {
+            self.start_node(index);
+        }
+        let limit = secs(30) + millis(50) * count as u32;
+        self.run_until(limit, |cluster| cluster.agreed(count));
+        self.run(secs(2));
+        assert!(self.agreed(count), "the cluster forms");
+        self.view_changes.clear();
+    }
+
+    pub fn addr(index: usize) -> SocketAddr {
+        SocketAddr::from(([10, 0, (index / 250) as u8, (index % 250) as u8], 7000))
+    }
+
+    /// Introducer `index` runs on the machine of node `index`.
+    pub fn introducer_addr(index: usize) -> SocketAddr {
+        SocketAddr::new(Self::addr(index).ip(), 6000)
+    }
+
+    /// Starts an introducer without any knowledge. It replaces the one that ran there.
+    pub fn start_introducer(&mut self, index: usize) {
+        let core = Introducer::new(self.seed, self.now);
+        let introducer =
+            IntroducerProcess { core, up: true, sessions: new_sessions(self.now.0 + index as u64) };
+        self.introducers.insert(Self::introducer_addr(index), introducer);
+    }
+
+    pub fn stop_introducer(&mut self, index: usize) {
+        let introducer = self.introducers.get_mut(&Self::introducer_addr(index));
+        introducer.expect("introducer exists").up = false;
+    }
+
+    /// Starts node `n{index}` with a new data directory. It joins at once.
+    pub fn start_node(&mut self, index: usize) -> SocketAddr {
+        let storage = StorageId(u128::from(self.seed) << 64 | (index as u128 + 1) << 8);
+        self.start_named(index, &format!("n{index}"), storage)
+    }
+
+    pub fn start_named(&mut self, index: usize, node: &str, storage: StorageId) -> SocketAddr {
+        self.boot(new_identity(node, storage), Self::addr(index))
+    }
+
+    /// Starts a node on a data directory with this identity.
+    pub fn boot(&mut self, identity: Identity, addr: SocketAddr) -> SocketAddr {
+        self.trace.note(self.now, addr, &identity);
+        let boot = self.nodes.get(&addr).map_or(0, |old| old.boot + 1);
+        let seed = self.rng.next_u64();
+        let introducers = self.introducers.keys().copied().collect();
+        let wall = WallTime(1_700_000_000_000 + self.now.0 / 1_000_000);
+        let mut core = Membership::new(identity.clone(), addr, seed, self.now, wall);
+        core.set_introducers(introducers, true);
+        core.handle_join(self.now, false);
+        let process = Process {
+            core,
+            state: ProcessState::Running,
+            paused_until: Time(0),
+            boot,
+            outcome: Vec::new(),
+            view: BTreeMap::new(),
+            sessions: new_sessions(seed),
+            persisted: identity,
+            wake: None,
+        };
+        self.nodes.insert(addr, process);
+        self.settle(addr);
+        addr
+    }
+
+    /// Starts a node again, on an empty disk if `wiped`.
+    pub fn restart(&mut self, addr: SocketAddr, wiped: bool) {
+        self.restart_at(addr, addr, wiped);
+    }
+
+    /// Starts the node that ran at `old` again at address `new`, on an empty disk if `wiped`.
+    pub fn restart_at(&mut self, old: SocketAddr, new: SocketAddr, wiped: bool) {
+        let process = &self.nodes[&old];
+        let mut identity = process.persisted.clone();
+        identity.members = process.core.member_addrs();
+        identity.incarnation.0 += 1;
+        if wiped {
+            identity = new_identity(identity.node.as_str(), StorageId(identity.storage.0 + 1));
+        }
+        self.boot(identity, new);
+    }
+
+    /// The machine of the running node at `old` gets the address `new`.
+    pub fn change_address(&mut self, old: SocketAddr, new: SocketAddr) {
+        let mut process = self.nodes.remove(&old).expect("node exists");
+        process.wake = None;
+        process.core.handle_address(self.now, new);
+        self.nodes.insert(new, process);
+        self.settle(new);
+    }
+
+    pub fn silence(&mut self, addr: SocketAddr) {
+        self.trace.note(self.now, addr, &ProcessState::Silent);
+        self.node(addr).state = ProcessState::Silent;
+    }
+
+    /// Kills the process. Connected members see the connection close. Members that have not had it
+    /// in view for long enough are not connected yet: their first attempt is refused.
+    pub fn crash(&mut self, addr: SocketAddr) {
+        self.trace.note(self.now, addr, &ProcessState::Crashed);
+        self.node(addr).state = ProcessState::Crashed;
+        let node = self.nodes[&addr].core.me().node.clone();
+        let others: Vec<SocketAddr> = self.nodes.keys().copied().collect();
+        for to in others {
+            let since = self.nodes[&to].view.get(&node).copied();
+            let age = self.now.since(since.unwrap_or(self.now));
+            if !self.cut.contains(&(addr, to)) {
+                let node = node.clone();
+                let delay = millis(1).max(CONNECTED_AFTER.saturating_sub(age));
+                self.schedule_after(delay, NetworkEvent::Closed { to, node });
+            }
+        }
+    }
+
+    pub fn pause(&mut self, addr: SocketAddr, span: Duration) {
+        let until = self.now + span;
+        self.trace.note(self.now, addr, &("paused until", until));
+        self.node(addr).paused_until = until;
+    }
+
+    pub fn leave(&mut self, addr: SocketAddr) {
+        let now = self.now;
+        self.node(addr).core.handle_leave(now);
+        self.settle(addr);
+    }
+
+    /// Cuts every link between the two groups, in both directions.
+    pub fn partition(&mut self, left: &[SocketAddr], right: &[SocketAddr]) {
+        for a in left {
+            for b in right {
+                self.cut.insert((*a, *b));
+                self.cut.insert((*b, *a));
+            }
+        }
+    }
+
+    /// A silent node continues where it stopped.
+    pub fn resume(&mut self, addr: SocketAddr) {
+        let now = self.now;
+        let process = self.node(addr);
+        process.state = ProcessState::Running;
+        process.paused_until = now;
+        process.wake = None;
+        self.settle(addr);
+    }
+
+    pub fn node(&mut self, addr: SocketAddr) -> &mut Process {
+        self.nodes.get_mut(&addr).expect("node exists")
+    }
+
+    pub fn core(&self, addr: SocketAddr) -> &Membership {
+        &self.nodes[&addr].core
+    }
+
+    /// Addresses of the running nodes.
+    pub fn running(&self) -> Vec<SocketAddr> {
+        let on = self.nodes.iter().filter(|(_, p)| p.state == ProcessState::Running);
+        on.map(|(addr, _)| *addr).collect()
+    }
+
+    /// Addresses of all nodes that ever ran, in ring order.
+    pub fn in_ring_order(&self) -> Vec<SocketAddr> {
+        let place = |(addr, process): (&SocketAddr, &Process)| {
+            let node = &process.core.me().node;
+            (ring_position(node.as_str()), *addr)
+        };
+        let mut order: Vec<(u64, SocketAddr)> = self.nodes.iter().map(place).collect();
+        order.sort();
+        order.into_iter().map(|(_, addr)| addr).collect()
+    }
+
+    /// Whether exactly `count` nodes are members, and each of them sees all of them alive.
+    pub fn agreed(&self, count: usize) -> bool {
+        let running = |p: &&Process| p.state == ProcessState::Running && p.core.is_member();
+        let mut members = self.nodes.values().filter(running);
+        let Some(first) = members.next() else {
+            return count == 0;
+        };
+        let view = &first.core.view().members;
+        let alive = |member: &Member| member.state == MemberState::Alive;
+        view.len() == count
+            && view.values().all(alive)
+            && members.clone().count() + 1 == count
+            && members.all(|p| p.core.view().members == *view)
+            && self
+                .nodes
+                .values()
+                .filter(running)
+                .all(|p| view.get(&p.core.me().node) == Some(p.core.me()))
+    }
+
+    /// Whether node `addr` has produced an output that `wanted` accepts.
+    pub fn emitted(&self, addr: SocketAddr, wanted: impl Fn(&Output) -> bool) -> bool {
+        self.nodes[&addr].outcome.iter().any(wanted)
+    }
+
+    /// Why the process at `addr` was refused or evicted, if it was.
+    pub fn refusal(&self, addr: SocketAddr) -> Option<&JoinRefusal> {
+        let mut outcome = self.nodes[&addr].outcome.iter().rev();
+        outcome.find_map(|output| match output {
+            Output::JoinRefused { reason } | Output::Evicted { reason } => Some(reason),
+            _ => None,
+        })
+    }
+
+    /// The id of the cluster that the nodes belong to.
+    pub fn id(&self) -> Option<ClusterId> {
+        self.nodes.values().find_map(|process| process.core.cluster())
+    }
+
+    pub fn run(&mut self, span: Duration) {
+        let end = self.now + span;
+        while self.step(end) {}
+        self.now = end;
+    }
+
+    /// Runs until `done` is true. Returns false if that takes longer than `span`.
+    pub fn run_until(&mut self, span: Duration, done: impl Fn(&Cluster) -> bool) -> bool {
+        let end = self.now + span;
+        while !done(self) {
+            let slice = self.now + millis(10);
+            if slice > end {
+                return false;
+            }
+            while self.step(slice) {}
+            self.now = slice;
+        }
+        true
+    }
+}

@@ -1,0 +1,333 @@
+//! Time, datagrams and connections between the processes, all from one seed.
+//!
+//! Decides: when each datagram, exchange and timer arrives. Each packet is lost with the same
+//! probability, in UDP and TCP. The model of TCP covers what loss does to it. The handshake has a
+//! single try, because the next SYN would follow after 1 s and the timeout is 800 ms. Request and
+//! reply are one segment each, repeated after 200 and 600 ms. An exchange without a reply 1 s after
+//! the handshake fails. Leaves out: congestion, and messages of several segments.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use dlc_membership::{ExchangeError, ExchangeId, Output};
+use dlc_protocol::encode_datagram;
+use dlc_protocol::membership::{Datagram, MembershipReply, MembershipRequest};
+use dlc_protocol::types::{NodeId, Time};
+use dlc_transport::secure::Sessions;
+
+use super::{Cluster, ProcessState, millis};
+
+/// How long a process waits for the handshake, and then for the reply.
+const CONNECT_TIMEOUT: Duration = millis(800);
+const REPLY_TIMEOUT: Duration = millis(1000);
+/// When a segment is sent and repeated, counted from the first time.
+const TRANSMISSIONS: [Duration; 3] = [millis(0), millis(200), millis(600)];
+
+/// Who waits for the reply to a request over TCP.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Question {
+    from: SocketAddr,
+    id: ExchangeId,
+    /// Another process may run at the address when the reply arrives.
+    boot: u64,
+    /// When it gives up.
+    until: Time,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum NetworkEvent {
+    Datagram {
+        from: SocketAddr,
+        to: SocketAddr,
+        datagram: Datagram,
+    },
+    /// For the process at this address.
+    Request(SocketAddr, Question, MembershipRequest),
+    Result(Question, Result<MembershipReply, ExchangeError>),
+    Closed {
+        to: SocketAddr,
+        node: NodeId,
+    },
+    Wake(SocketAddr),
+}
+
+impl Cluster {
+    pub(super) fn schedule_after(&mut self, delay: Duration, event: NetworkEvent) {
+        self.schedule(self.now + delay, event);
+    }
+
+    fn schedule(&mut self, at: Time, event: NetworkEvent) {
+        self.order += 1;
+        self.queue.insert((at, self.order), Box::new(event));
+    }
+
+    /// Runs the next event. Returns false if none is due until `end`.
+    pub(super) fn step(&mut self, end: Time) -> bool {
+        let Some(next) = self.queue.first_entry().filter(|it| it.key().0 <= end) else {
+            return false;
+        };
+        let ((at, _), event) = next.remove_entry();
+        self.now = self.now.max(at);
+        self.events_at_now = match self.events_at_now {
+            (time, count) if time == self.now => (time, count + 1),
+            _ => (self.now, 0),
+        };
+        let bound = 1000 * (self.nodes.len() as u64 + 100);
+        assert!(
+            self.events_at_now.1 < bound,
+            "a timer stays due, so time does not advance: {event:?}"
+        );
+        self.handle_event(*event);
+        true
+    }
+
+    fn handle_event(&mut self, event: NetworkEvent) {
+        let to = match &event {
+            NetworkEvent::Datagram { to, .. }
+            | NetworkEvent::Request(to, ..)
+            | NetworkEvent::Closed { to, .. }
+            | NetworkEvent::Wake(to) => *to,
+            NetworkEvent::Result(question, _) => question.from,
+        };
+        if self.introducers.contains_key(&to) {
+            self.deliver_to_introducer(to, event);
+            return;
+        }
+        let now = self.now;
+        let Some(process) = self.nodes.get_mut(&to) else {
+            return self.refuse(event);
+        };
+        if process.state == ProcessState::Running && process.paused_until > now {
+            // After the pause, the process reads what has arrived before its timers run.
+            let timer = u64::from(matches!(event, NetworkEvent::Wake(_)));
+            let at = process.paused_until + Duration::from_nanos(timer);
+            self.schedule(at, event);
+            return;
+        }
+        match (process.state, event) {
+            (ProcessState::Running, event) => self.deliver_to_node(to, event),
+            (ProcessState::Crashed, event) => self.refuse(event),
+            (ProcessState::Silent, NetworkEvent::Request(_, question, _)) => {
+                self.time_out(question);
+            }
+            (ProcessState::Silent, _) => {}
+        }
+    }
+
+    fn deliver_to_node(&mut self, to: SocketAddr, event: NetworkEvent) {
+        let now = self.now;
+        let process = self.nodes.get_mut(&to).expect("node");
+        match event {
+            NetworkEvent::Datagram { from, datagram, .. } => {
+                process.core.handle_datagram(now, from, datagram);
+            }
+            NetworkEvent::Request(_, question, request) => {
+                let reply = process.core.handle_request(now, request);
+                self.send_reply(to, question, reply);
+            }
+            NetworkEvent::Result(question, result) if question.boot == process.boot => {
+                process.core.handle_exchanged(now, question.id, result);
+            }
+            NetworkEvent::Closed { node, .. } => {
+                process.core.handle_connection_closed(now, &node);
+            }
+            NetworkEvent::Wake(_) if process.wake.is_some_and(|wake| wake <= now) => {
+                process.wake = None;
+                process.core.handle_timeout(now);
+            }
+            _ => return,
+        }
+        self.settle(to);
+    }
+
+    fn deliver_to_introducer(&mut self, to: SocketAddr, event: NetworkEvent) {
+        let now = self.now;
+        let introducer = self.introducers.get_mut(&to).expect("introducer");
+        if !introducer.up {
+            return self.refuse(event);
+        }
+        match event {
+            NetworkEvent::Datagram { from, datagram, .. } => {
+                introducer.core.handle_datagram(now, from, datagram);
+            }
+            NetworkEvent::Request(_, question, request) => {
+                let is_local = question.from.ip() == to.ip();
+                let reply = introducer.core.handle_request(now, request, is_local);
+                self.send_reply(to, question, reply);
+            }
+            NetworkEvent::Wake(_) | NetworkEvent::Result(..) | NetworkEvent::Closed { .. } => {}
+        }
+        while let Some((target, datagram)) =
+            self.introducers.get_mut(&to).and_then(|introducer| introducer.core.poll_output())
+        {
+            self.trace.note(now, to, &datagram);
+            self.send(to, target, datagram);
+        }
+    }
+
+    /// No process runs at the destination of `event`.
+    fn refuse(&mut self, event: NetworkEvent) {
+        if let NetworkEvent::Request(_, question, _) = event {
+            let delay = self.rng.span(self.delay.0, self.delay.1);
+            let refused = NetworkEvent::Result(question, Err(ExchangeError::Refused));
+            self.schedule_after(delay, refused);
+        }
+    }
+
+    /// Whether to check the invariants after this step. Large clusters check only some steps.
+    fn checks_invariants(&mut self) -> bool {
+        self.steps += 1;
+        self.metered && (self.nodes.len() <= 16 || self.steps.is_multiple_of(1024))
+    }
+
+    /// Handles all outputs of a node and sets its timer, as the contract of the core demands.
+    pub(super) fn settle(&mut self, addr: SocketAddr) {
+        loop {
+            let process = self.nodes.get_mut(&addr).expect("node");
+            let Some(output) = process.core.poll_output() else {
+                break;
+            };
+            self.trace.note(self.now, addr, &output);
+            match output {
+                Output::Transmit { to, datagram } => self.send(addr, to, datagram),
+                Output::Exchange { id, to, request } => self.send_request(addr, to, id, request),
+                Output::ViewChanged => self.record_view_changes(addr),
+                Output::Enter { cluster, .. } => {
+                    process.persisted.cluster = Some(cluster);
+                    process.outcome.push(output);
+                    process.core.handle_entered(self.now, cluster);
+                }
+                Output::Incarnation(incarnation) => {
+                    assert!(incarnation > process.persisted.incarnation);
+                    process.persisted.incarnation = incarnation;
+                    process.outcome.push(output);
+                }
+                Output::Left | Output::Evicted { .. } => {
+                    process.state = ProcessState::Crashed;
+                    process.outcome.push(output);
+                }
+                Output::Joined { .. } | Output::JoinRefused { .. } => process.outcome.push(output),
+            }
+        }
+        let check = self.checks_invariants();
+        let process = self.nodes.get_mut(&addr).expect("node");
+        if check {
+            process.core.check_invariants();
+        }
+        let due = process.core.poll_timeout();
+        if let Some(due) = due.filter(|due| process.wake.is_none_or(|wake| wake > *due)) {
+            process.wake = Some(due);
+            self.schedule(due.max(self.now), NetworkEvent::Wake(addr));
+        }
+    }
+
+    fn send(&mut self, from: SocketAddr, to: SocketAddr, datagram: Datagram) {
+        if self.metered {
+            self.meter(from, to, &datagram);
+        }
+        if self.cut.contains(&(from, to)) || self.rng.chance(self.loss) {
+            return;
+        }
+        let twice = self.rng.chance(self.duplicates);
+        if twice {
+            let datagram = datagram.clone();
+            self.deliver(from, to, datagram);
+        }
+        self.deliver(from, to, datagram);
+    }
+
+    /// Encrypts `datagram` as real processes do, and counts what the nodes send for it. That can be several
+    /// datagrams, because the two processes need a session.
+    fn meter(&mut self, from: SocketAddr, to: SocketAddr, datagram: &Datagram) {
+        let (now, message) = (self.now, encode_datagram(datagram).expect("short enough"));
+        if let Some(sessions) = self.sessions(from) {
+            sessions.send(now, to, message);
+        }
+        let (mut sender, mut receiver) = (from, to);
+        while let Some(sessions) = self.sessions(sender) {
+            let sent: Vec<_> = std::iter::from_fn(|| sessions.poll_output()).collect();
+            if sent.is_empty() {
+                return;
+            }
+            for (_, bytes) in sent {
+                // Loopback is no network.
+                if self.nodes.contains_key(&sender) && sender.ip() != receiver.ip() {
+                    self.bytes_sent += bytes.len() as u64;
+                }
+                if let Some(sessions) = self.sessions(receiver) {
+                    sessions.open(now, sender, &bytes);
+                }
+            }
+            (sender, receiver) = (receiver, sender);
+        }
+    }
+
+    /// The sessions of the process at `addr`, if one runs there.
+    fn sessions(&mut self, addr: SocketAddr) -> Option<&mut Sessions> {
+        if let Some(introducer) = self.introducers.get_mut(&addr) {
+            return introducer.up.then_some(&mut introducer.sessions);
+        }
+        let process = self.nodes.get_mut(&addr)?;
+        (process.state == ProcessState::Running).then_some(&mut process.sessions)
+    }
+
+    fn deliver(&mut self, from: SocketAddr, to: SocketAddr, datagram: Datagram) {
+        let delay = self.rng.span(self.delay.0, self.delay.1);
+        self.schedule_after(delay, NetworkEvent::Datagram { from, to, datagram });
+    }
+
+    fn send_request(
+        &mut self,
+        from: SocketAddr,
+        to: SocketAddr,
+        id: ExchangeId,
+        request: MembershipRequest,
+    ) {
+        let mut question =
+            Question { from, id, boot: self.nodes[&from].boot, until: self.now + CONNECT_TIMEOUT };
+        let probe = matches!(request, MembershipRequest::Probe { .. });
+        let works = !probe || self.probes_connect;
+        if !works || self.is_blocked(from, to) || self.is_lost() || self.is_lost() {
+            return self.time_out(question);
+        }
+        let connected = self.now + self.rng.span(self.delay.0, self.delay.1) * 2;
+        question.until = connected + REPLY_TIMEOUT;
+        match self.segment_arrival(connected) {
+            Some(at) if at <= question.until => {
+                self.schedule(at, NetworkEvent::Request(to, question, request));
+            }
+            _ => self.time_out(question),
+        }
+    }
+
+    fn send_reply(&mut self, from: SocketAddr, question: Question, reply: MembershipReply) {
+        let came = self.segment_arrival(self.now);
+        let came = came.filter(|at| *at <= question.until);
+        match came.filter(|_| !self.is_blocked(from, question.from)) {
+            Some(at) => {
+                self.schedule(at, NetworkEvent::Result(question, Ok(reply)));
+            }
+            None => self.time_out(question),
+        }
+    }
+
+    fn time_out(&mut self, question: Question) {
+        let result = Err(ExchangeError::TimedOut);
+        self.schedule(question.until, NetworkEvent::Result(question, result));
+    }
+
+    /// TCP needs both directions of a link.
+    fn is_blocked(&self, a: SocketAddr, b: SocketAddr) -> bool {
+        self.cut.contains(&(a, b)) || self.cut.contains(&(b, a))
+    }
+
+    fn is_lost(&mut self) -> bool {
+        self.rng.chance(self.loss)
+    }
+
+    /// When a segment arrives that is first sent at `start`. `None` if every repetition is lost.
+    fn segment_arrival(&mut self, start: Time) -> Option<Time> {
+        let sent = TRANSMISSIONS.iter().find(|_| !self.rng.chance(self.loss))?;
+        Some(start + *sent + self.rng.span(self.delay.0, self.delay.1))
+    }
+}

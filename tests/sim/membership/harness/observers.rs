@@ -1,0 +1,65 @@
+//! Records how the views of the nodes change, and measures how long changes take.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use dlc_protocol::types::{NodeId, Time};
+
+use super::Cluster;
+
+/// One change in the view of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ViewChange {
+    pub at: Time,
+    pub observer: SocketAddr,
+    pub node: NodeId,
+    pub gone: bool,
+}
+
+impl Cluster {
+    /// Records the changes in the view of `observer`.
+    pub(super) fn record_view_changes(&mut self, observer: SocketAddr) {
+        let at = self.now;
+        let process = self.nodes.get_mut(&observer).expect("node");
+        let (old, new) = (&mut process.view, &process.core.view().members);
+        if old.keys().eq(new.keys()) {
+            return;
+        }
+        let change = |node: &NodeId, gone| ViewChange { at, observer, node: node.clone(), gone };
+        for (node, _) in old.extract_if(.., |node, _| !new.contains_key(node)) {
+            self.view_changes.push(change(&node, true));
+        }
+        for node in new.keys() {
+            if !old.contains_key(node) {
+                old.insert(node.clone(), at);
+                self.view_changes.push(change(node, false));
+            }
+        }
+    }
+
+    /// All removals of a member from a view.
+    pub fn removals(&self) -> Vec<&ViewChange> {
+        self.view_changes.iter().filter(|seen| seen.gone).collect()
+    }
+
+    /// Runs until every running node has removed all `victims`. Returns how long that took.
+    pub fn detection(&mut self, victims: &[SocketAddr], limit: Duration) -> Option<Duration> {
+        let (start, mut checked) = (self.now, self.view_changes.len());
+        let observers: BTreeSet<SocketAddr> = self.running().into_iter().collect();
+        let names = victims.iter().map(|it| self.core(*it).me().node.clone());
+        let names: BTreeSet<NodeId> = names.collect();
+        let mut missing = names.len() * observers.len();
+        while missing > 0 {
+            if !self.step(start + limit) {
+                return None;
+            }
+            for seen in &self.view_changes[checked..] {
+                let counts = seen.gone && names.contains(&seen.node);
+                missing -= usize::from(counts && observers.contains(&seen.observer));
+            }
+            checked = self.view_changes.len();
+        }
+        Some(self.now.since(start))
+    }
+}

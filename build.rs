@@ -1,7 +1,8 @@
-//! Lets the programs and tests find libtorch, ONNX Runtime and libjpeg at run time without
-//! any variable set: writes their folders into the programs as their run path. Where these
-//! are comes from the variables that `make libtorch` gives to cargo. In the archive of
-//! `make dist`, the libraries are in `lib` beside the folder of the programs.
+//! Sets the rpath of executables and tests, so that they find libtorch, ONNX Runtime and libjpeg at
+//! run time without environment variables.
+//!
+//! The library directories come from the variables that `make deps` configures for cargo.
+//! `$ORIGIN/../lib` is where the `make dist` archive keeps them.
 
 use std::env;
 use std::path::Path;

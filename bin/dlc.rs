@@ -1,7 +1,8 @@
-//! `dlc`: runs one command on a running node.
+//! `dlc`: the command-line client. It runs one command against a node, and starts a temporary node
+//! for commands that need no cluster.
 //!
-//! Exit status: 0 if the command succeeded, 1 if it was refused or failed, 2 for wrong usage or if
-//! no node answers, 3 if `classify` has rows with errors.
+//! Exit status: 0 on success, 1 if the command was refused or failed, 2 for a usage error or if no
+//! node responds, 3 if `classify` produced error rows, and 130 if interrupted.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write};
@@ -27,21 +28,21 @@ use dlc_transport::secure::{KeyError, Keyring};
 use dlc_util::terminal::{notice, plain, print};
 use dlc_util::{atomic_file, signals};
 
-/// For a node on this machine to answer.
+/// Timeout for connecting to a node on this machine.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the key file is read again. It may change while a command runs.
+/// How often the key file is reloaded, since keys may be rotated while a command runs.
 const KEY_INTERVAL: Duration = Duration::from_secs(1);
-/// Exists where a node is installed.
+/// Exists if a node is installed on this machine.
 const INSTALLED: &str = "/etc/dlc/node.conf";
 
-/// Runs one command on a running node of the cluster
+/// Run one command against a node of the cluster
 #[derive(Parser)]
 #[command(name = "dlc", version)]
 struct Arguments {
-    /// The node to use [default: the first running one under run/, or the installed one]
+    /// Node to connect to [default: the first running node under run/, or the installed node]
     #[arg(long, global = true, value_name = "HOST:PORT", env = "DLC_NODE")]
     node: Option<String>,
-    /// Print the answer as JSON
+    /// Print the output as JSON
     #[arg(long, global = true)]
     json: bool,
     #[command(flatten)]
@@ -56,7 +57,7 @@ fn main() -> ExitCode {
         // Needs neither a key nor a node.
         return end(run::help(text), arguments.json);
     }
-    // Removes incomplete downloads. The nodes end an incomplete upload by themselves.
+    // On exit, remove partial downloads. The nodes abort partial uploads on their own.
     let interrupted = |_| {
         if signals::interrupt() {
             return;
@@ -83,7 +84,7 @@ fn main() -> ExitCode {
     std::thread::spawn(move || {
         loop {
             std::thread::sleep(KEY_INTERVAL);
-            // After an error the old keys stay.
+            // On error, the previous keys stay in use.
             let _ = keys.reload();
         }
     });
@@ -92,7 +93,7 @@ fn main() -> ExitCode {
     let is_page = matches!(arguments.command, Command::Page { .. });
     let result = match &node {
         Some(_) if is_page => members::serve_page(&mut client, &mut caller),
-        // The saved manifest is all that remains of a probe when this node has ended.
+        // Once the temporary node exits, the saved manifest is all that remains of a probe.
         Some(_) if matches!(arguments.command, Command::Train { .. }) => {
             local_manifests::check_writable()
                 .and_then(|()| run::run(&mut client, &arguments.command, &mut caller))
@@ -100,13 +101,14 @@ fn main() -> ExitCode {
         _ => run::run(&mut client, &arguments.command, &mut caller),
     };
     if node.is_some() && result.as_ref().is_err_and(ClientError::is_node_gone) {
-        let why = "the node for this command has ended, perhaps because memory was short: run the same command again to continue";
+        let why = "the temporary node for this command exited, possibly because it ran out of \
+                   memory: run the same command again to resume";
         return fail(1, why);
     }
     end(result, arguments.json)
 }
 
-/// Prints the answer, or why there is none.
+/// Prints the command's output or error, and returns the exit code.
 fn end(result: Result<Answer, ClientError>, wants_json: bool) -> ExitCode {
     match result {
         Ok(answer) if answer.json.is_null() => ExitCode::SUCCESS,
@@ -122,17 +124,18 @@ fn end(result: Result<Answer, ClientError>, wants_json: bool) -> ExitCode {
     }
 }
 
-/// The program that reads the answer may end early, as `| head` does.
+/// Maps the result of writing the output to an exit code. A broken pipe, as with `| head`, is not
+/// an error.
 fn written(result: std::io::Result<()>) -> ExitCode {
     match result {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            fail(1, &format!("the command has ended, but its answer cannot be written: {error}"))
+            fail(1, &format!("the command finished, but its output cannot be written: {error}"))
         }
         _ => ExitCode::SUCCESS,
     }
 }
 
-/// Asks on stderr and reads the answer from stdin.
+/// Prompts on stderr and reads one line from stdin.
 fn ask(text: &str) -> String {
     eprint!("{}\n> ", plain(text));
     let mut answer = String::new();
@@ -145,15 +148,15 @@ fn fail(status: u8, why: &str) -> ExitCode {
     ExitCode::from(status)
 }
 
-/// Finds the node for the command: the one that was named, or a running one of this machine. Where there is none, or no
-/// coordinator, commands that need no cluster get a node for themselves.
+/// Connects to the node given by `--node`, or else to a running local node. If there is none, or
+/// its cluster has no coordinator, commands that need no cluster get a temporary node.
 fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), String> {
     let keyring = arguments.key.load();
     let running = match (&arguments.node, &keyring) {
-        // The same one that `node --listen` takes for this host.
+        // Resolves to the same address as `node --listen` does for this host.
         (Some(node), _) => {
             let addr =
-                config::address(node).map_err(|error| format!("cannot find {node:?}: {error}"));
+                config::address(node).map_err(|error| format!("cannot resolve {node:?}: {error}"));
             Some(addr?)
         }
         (None, Ok(keyring)) => find_running(keyring),
@@ -168,7 +171,10 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
         (Some(addr), Ok(keyring)) => {
             let mut client = Client::new(addr, keyring);
             if arguments.command.is_private() && lacks_coordinator(&mut client) {
-                notice("the cluster has no coordinator, so this machine works alone: `list_mem` shows who is there");
+                notice(
+                    "the cluster has no coordinator, so this machine works alone: `list_mem` shows \
+                     the live members",
+                );
                 return alone();
             }
             Ok((client, None))
@@ -181,25 +187,29 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
             alone()
         }
         (None, Err(error @ KeyError::Missing(_))) => Err(format!(
-            "no node runs on this machine. `classify`, `models`, `page` and `train NAME FOLDER` work without one, and the other commands \
-             need a cluster: {error}"
+            "no node is running on this machine. `classify`, `models`, `page` and `train NAME \
+             FOLDER` work without one, but the other commands need a cluster: {error}"
         )),
         (_, Err(error)) => Err(error.to_string()),
         (None, Ok(_)) => Err("no node answers on this machine: start one (`make run-node`, \
-            `dlc/start`, or `sudo systemctl start dlc-node`), or name one with --node HOST:PORT or $DLC_NODE"
+            `dlc/start`, or `sudo systemctl start dlc-node`), or specify one with \
+            --node HOST:PORT or $DLC_NODE"
             .into()),
     }
 }
 
-/// The node waits some seconds for an election before it says so.
+/// Returns whether the cluster has no coordinator. The node first waits a few seconds for an
+/// election.
 fn lacks_coordinator(client: &mut Client) -> bool {
     let reply = client.request(ReadRequest::Kept);
     matches!(reply, Err(ClientError::Refused(Refusal::NoQuorum(_) | Refusal::Joining(_))))
 }
 
-/// Data directories of this machine's nodes: those under `run` by name, first in the working
-/// directory and then in the clone; the one beside the programs, as `make dist` packs them; and that
-/// of the installed node.
+/// Lists the candidate data directories of local nodes, in search order:
+///
+/// 1. those under `run/` in the working directory, then in the checkout, each sorted by name;
+/// 2. the one next to the executables, as laid out by `make dist`;
+/// 3. that of the installed node.
 fn data_directories() -> Vec<PathBuf> {
     let mut directories = Vec::new();
     for run in [PathBuf::from("run"), temporary_node::home().join("run")] {
@@ -213,8 +223,10 @@ fn data_directories() -> Vec<PathBuf> {
     directories
 }
 
-/// Tries the data directories. Each holds the last address of its node, where another program may listen by
-/// now. That is returned only if there is no node, so that the error can say so.
+/// Finds a running local node by dialing the last address recorded in each data directory.
+///
+/// Another program may be listening on such an address by now. That address is returned only if no
+/// node responds, so that the error can report it.
 fn find_running(keyring: &Keyring) -> Option<SocketAddr> {
     let directories = data_directories();
     let addresses = directories.iter().filter_map(|directory| dlc_daemon::last_address(directory));

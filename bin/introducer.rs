@@ -1,4 +1,4 @@
-//! `introducer`: tells new nodes who the members of the cluster are.
+//! `introducer`: the bootstrap service that tells joining nodes where the cluster's members are.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -26,7 +26,7 @@ fn run(arguments: &IntroducerArguments) -> anyhow::Result<()> {
     if addr.ip().is_unspecified() {
         addr.set_ip(dlc_daemon::outside(addr.ip()).unwrap_or(addr.ip()));
     }
-    // Ignores errors: stdout may be a file on a full disk.
+    // Ignore errors: stdout may be a file on a full disk.
     let mut stdout = std::io::stdout();
     let _ = writeln!(stdout, "listening {addr}").and_then(|()| stdout.flush());
     let running = dlc_daemon::start_introducer(bound, keyring)?;

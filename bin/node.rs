@@ -1,4 +1,4 @@
-//! `node`: one member of the cluster.
+//! `node`: runs one member of the cluster, with its console and HTTP server.
 
 use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use dlc_util::{atomic_file, terminal};
 const RESUME_JOIN: &str = "--resume-join";
 const KEY_POLL_PERIOD: Duration = Duration::from_millis(200);
 
-/// Tasks and result rows need thousands of small allocations a second.
+/// Tasks and result rows make thousands of small allocations per second.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -52,7 +52,7 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     let listen = arguments.listen_address();
     let bound = dlc_transport::bind(listen.unwrap_or_else(|error| error.exit()))?;
     let (listen, addr) = (bound.listen, dlc_daemon::own_address(arguments, &bound));
-    // Ignores errors: stdout may be a file on a full disk.
+    // Ignore errors: stdout may be a file on a full disk.
     let mut stdout = std::io::stdout();
     let _ = writeln!(stdout, "listening {addr}").and_then(|()| stdout.flush());
     let directory = dlc_daemon::open_directory(arguments, &bound)?;
@@ -65,7 +65,7 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     let is_temporary = arguments.temporary;
     let stopper = running.stopper();
     let start = console_start(arguments);
-    // Nobody waits for this thread to end, because it may be waiting for input.
+    // This thread is never joined, because it may be blocked on stdin.
     std::thread::Builder::new().name("console".into()).spawn(move || {
         if stdin::run_stdin(addr, keyring, start) == stdin::End::Interrupted || is_temporary {
             stopper.stop();
@@ -119,7 +119,8 @@ fn load_key(arguments: &NodeArguments) -> Result<Keyring, KeyError> {
     loaded
 }
 
-/// Starts the web server. Other users of this machine can read it, so a node for one command starts it only for `dlc page`.
+/// Starts the HTTP server. Other users of this machine can reach it, so a temporary node starts it
+/// only on `dlc page`.
 fn start_web(arguments: &NodeArguments, keyring: Keyring, running: &Running) {
     let at = match arguments.http {
         Some(HttpOption::Off) => return,
@@ -133,7 +134,7 @@ fn start_web(arguments: &NodeArguments, keyring: Keyring, running: &Running) {
     if !arguments.temporary {
         match &*web {
             Ok(web) => eprintln!("dashboard {}", web.dashboard(&arguments.token_file())),
-            // The node works without it.
+            // The node can run without the HTTP server.
             Err(why) => return log::warn!("{why}"),
         }
     }
@@ -144,7 +145,8 @@ fn start_web(arguments: &NodeArguments, keyring: Keyring, running: &Running) {
 /// Replaces this process with a new node that has the same port, data directory and stdin. The
 /// state machines cannot be reset, and this also frees the loaded models. Returns only on failure.
 fn restart(arguments: &NodeArguments, listen: SocketAddr, extra: &[&str]) -> anyhow::Error {
-    // A build may have replaced the file. The link still works then, but names the process `exe`.
+    // A rebuild may have replaced the executable. `/proc/self/exe` still works then, but the
+    // process is named `exe`.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let error = Command::new(program.unwrap_or("/proc/self/exe".into()))
         .args(std::env::args_os().skip(1).filter(|argument| argument != RESUME_JOIN))

@@ -1,7 +1,7 @@
-//! A node's threads, sockets and files on 127.0.0.1, which the simulator does not run.
+//! Tests of the parts of a node that the simulator does not run: real threads, sockets and files,
+//! over the loopback interface.
 //!
-//! The tests run one after the other, because they count the threads and the connections of this
-//! process.
+//! The tests run serially, because they count this process's threads and connections.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -28,7 +28,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use test_support::{Process, TIMEOUT, wait_until};
 
-/// Held by the test that runs.
+/// Held by the running test.
 static RUNNING: Mutex<()> = Mutex::new(());
 
 fn one_at_a_time() -> MutexGuard<'static, ()> {
@@ -39,7 +39,7 @@ struct NoNetworks;
 
 impl NetworkLoader for NoNetworks {
     fn load(&mut self, _: &Manifest, _: &[u8]) -> Result<Box<dyn Network>, String> {
-        Err("no networks in this test".into())
+        Err("this test loads no models".into())
     }
 
     fn images_at_once(&self) -> u16 {
@@ -51,7 +51,7 @@ fn localhost() -> SocketAddr {
     "127.0.0.1:0".parse().expect("an address")
 }
 
-/// Starts a node. It joins if it has an introducer.
+/// Starts a node, which joins if `introducer` is given.
 fn start(listen: SocketAddr, name: &str, at: &Path, introducer: Option<SocketAddr>) -> Running {
     let mut arguments = NodeArguments::parse_from(["node", "--scrub=0", "--name", name]);
     let hosts = introducer.iter().map(|addr| addr.to_string().parse());
@@ -117,7 +117,7 @@ fn content(counter: u64) -> Vec<u8> {
     (0..length as u64).map(|i| (i * (counter + 3)) as u8).collect()
 }
 
-/// The request to store the contents of these blobs.
+/// Builds a request to store these blobs and forward them to all of `next`.
 fn store(counters: &[u64], next: Vec<SocketAddr>) -> BlobRequest {
     let header = |counter: &u64| BlobHeader {
         blob: blob(*counter),
@@ -129,7 +129,7 @@ fn store(counters: &[u64], next: Vec<SocketAddr>) -> BlobRequest {
     BlobRequest::Store { blobs, next, copies }
 }
 
-/// Begins to upload one blob of this many bytes.
+/// Starts uploading one blob with a declared size of `bytes`.
 fn begin_upload(node: SocketAddr, bytes: u64) -> Channel {
     let mut request = store(&[3], Vec::new());
     if let BlobRequest::Store { blobs, .. } = &mut request {
@@ -140,25 +140,25 @@ fn begin_upload(node: SocketAddr, bytes: u64) -> Channel {
     stream
 }
 
-/// Asserts that the node refuses the upload, for a reason that has this word.
+/// Asserts that the node refuses the upload with a reason that contains `fragment`.
 fn assert_refused(stream: &mut Channel, word: &str) {
     let reply: BlobReply = read_message(stream).expect("answered");
     let is_refused = matches!(&reply, BlobReply::Stored(0, Err(why)) if why.contains(word));
     assert!(is_refused, "{reply:?}");
 }
 
-/// Asserts that the node closes the connection without an answer.
+/// Asserts that the node closes the connection without replying.
 fn assert_closed(mut stream: impl Read + Write) {
     stream.flush().expect("sent");
     let mut rest = Vec::new();
-    // An error where the node closes with unread bytes: then the kernel resets the connection.
+    // If the node closes with unread data, the kernel resets the connection and the read fails.
     if let Err(error) = stream.read_to_end(&mut rest) {
         assert!(!matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut), "{error}");
     }
     assert_eq!(rest, b"");
 }
 
-/// Sends the contents of these blobs, in chunks that cross the blobs' borders, and their digests.
+/// Sends the contents of these blobs, in chunks that span blob boundaries, then their digests.
 fn send(stream: &mut Channel, counters: &[u64]) {
     let contents: Vec<Vec<u8>> = counters.iter().map(|c| content(*c)).collect();
     for chunk in contents.concat().chunks(CHUNK_MAX - 77) {
@@ -192,7 +192,7 @@ fn a_node_that_fails_is_left_out_of_the_chain() {
     let nodes = ["n1", "n2", "n3"].iter().zip(&folders);
     let nodes: Vec<Running> = nodes.map(|(n, at)| start(localhost(), n, at.path(), None)).collect();
     let [first, second, third] = [0, 1, 2].map(|number| nodes[number].addr());
-    // Nobody listens there. Another one stops in the middle.
+    // Nothing listens at `absent`, and `broken` disconnects in mid-stream.
     let absent = localhost();
     let broken = TcpListener::bind(localhost()).expect("bound");
     let next = vec![absent, second, broken.local_addr().unwrap(), third];
@@ -209,7 +209,7 @@ fn a_node_that_fails_is_left_out_of_the_chain() {
     while answers.len() < 5 {
         match read_message(&mut stream).expect("answered") {
             BlobReply::Stored(number, result) => {
-                assert!(answers.insert(number, result).is_none(), "twice");
+                assert!(answers.insert(number, result).is_none(), "duplicate acknowledgement");
             }
             reply => assert_eq!(reply, BlobReply::Waiting),
         }
@@ -226,7 +226,7 @@ fn a_refused_upload_is_answered_after_all_bytes_were_sent() {
         let mut stream = begin_upload(addr, 1 << 42);
         // More bytes than the socket buffers hold.
         for _ in 0..320 {
-            write_chunk(&mut stream, &vec![7; CHUNK_MAX]).expect("taken");
+            write_chunk(&mut stream, &vec![7; CHUNK_MAX]).expect("sent");
         }
         assert_refused(&mut stream, "free");
         assert_eq!(stats(addr)["uploads_refused"], 1);
@@ -244,12 +244,12 @@ fn an_upload_that_begins_again_gets_the_space_of_the_first_one() {
             stream
         };
         let mut first = begin();
-        // A file appears only if there was room for the upload.
+        // The temporary file is created only after space has been reserved.
         let has_begun = |file: &str| at.join("incoming").join(file).exists();
-        wait_until("the first one has begun", TIMEOUT, || has_begun("0"));
+        wait_until("the first upload has started", TIMEOUT, || has_begun("0"));
         let _second = begin();
-        wait_until("the second one has begun", TIMEOUT, || has_begun("1"));
-        read_message::<BlobReply>(&mut first).expect_err("ended");
+        wait_until("the second upload has started", TIMEOUT, || has_begun("1"));
+        read_message::<BlobReply>(&mut first).expect_err("the first upload was aborted");
     });
 }
 
@@ -259,10 +259,10 @@ fn bytes_that_changed_on_their_way_are_not_kept() {
         let mut stream = begin_upload(addr, 4);
         write_chunk(&mut stream, b"seen").expect("sent");
         write_message(&mut stream, &vec![Digest::of(b"sent")]).expect("sent");
-        assert_refused(&mut stream, "changed");
+        assert_refused(&mut stream, "digest mismatch");
         let mut stream = dial(addr, Purpose::Blobs);
         write_message(&mut stream, &BlobRequest::Read(vec![blob(3)])).expect("sent");
-        download(&mut stream).expect_err("not there");
+        download(&mut stream).expect_err("the blob was not stored");
     });
 }
 
@@ -282,7 +282,7 @@ fn uploads_are_read_back_until_a_reader_reports_that_they_are_corrupt() {
         std::fs::write(&file, &bytes).expect("written");
         let mut stream = dial(addr, Purpose::Blobs);
         write_message(&mut stream, &BlobRequest::Read(vec![blob(3)])).expect("sent");
-        assert!(download(&mut stream).expect("there") == bytes[..content(3).len()]);
+        assert!(download(&mut stream).expect("stored") == bytes[..content(3).len()]);
         let blobs = [3, 4, 99, 0].map(blob);
         write_message(&mut stream, &BlobRequest::Check(blobs.into())).expect("sent");
         write_message(&mut stream, &BlobRequest::Read(blobs.into())).expect("sent");
@@ -322,7 +322,7 @@ fn the_error_for_a_port_in_use_names_the_port_and_the_option() {
 #[test]
 fn bad_frames_and_datagrams_are_counted_and_dropped() {
     with_node(|addr, _| {
-        // Strangers get no answer, whatever they send.
+        // Unauthenticated clients never get a response.
         for bytes in [&[1; 60][..], b"GET / HTTP/1.1\r\nHost: example.org\r\nAccept: */*\r\n\r\n"] {
             let mut stream = TcpStream::connect(addr).expect("connected");
             stream.write_all(bytes).expect("sent");
@@ -379,7 +379,7 @@ fn a_peer_of_another_cluster_is_refused() {
 fn surplus_connections_are_refused_until_others_close() {
     with_node(|addr, _| {
         let mut clients: Vec<Channel> = (0..192).map(|_| dial(addr, Purpose::Client)).collect();
-        // The node counts a connection a little later than it begins or ends.
+        // The gauge lags slightly behind connects and disconnects.
         let wait_for_open = |client: &mut Channel, count| {
             wait_until(&format!("{count} connections are open"), TIMEOUT, || {
                 let reply = ask(client, ConnectionRequest::Stats);
@@ -387,7 +387,7 @@ fn surplus_connections_are_refused_until_others_close() {
             });
         };
         wait_for_open(&mut clients[0], 192);
-        // 192 of 256 connections are for clients, the rest is reserved for members.
+        // Clients may use 192 of the 256 connections. The rest are reserved for members.
         let mut surplus_client = dial(addr, Purpose::Client);
         let reply: Reply = read_message(&mut surplus_client).expect("answered");
         assert_eq!(reply, Reply::Refused(Refusal::Busy));
@@ -429,7 +429,7 @@ fn why_names_the_client_that_asked_for_a_delete() {
     });
 }
 
-/// `process` is a process id, or `self`.
+/// The sorted thread names of `process`, which is a pid or `self`.
 fn thread_names(process: &str) -> Vec<String> {
     let tasks = std::fs::read_dir(format!("/proc/{process}/task")).expect("listed");
     let name = |task: std::fs::DirEntry| std::fs::read_to_string(task.path().join("comm"));
@@ -442,10 +442,10 @@ fn thread_names(process: &str) -> Vec<String> {
     names
 }
 
-/// Whether a thread of a node runs in this process.
+/// Whether any node thread is running in this process.
 fn has_node_threads() -> bool {
-    // The threads of waiting tests have the names of these tests.
-    let names = ["node", "disk", "infer", "keys", "log", "ping", "prepare"];
+    // Match exactly, because the threads of waiting tests are named after those tests.
+    let names = ["node", "disk", "infer", "keys", "log", "ping", "preprocess"];
     let prefixes = ["dial-", "fetch-", "connection", "peer-"];
     let is_of_node = |name: &String| {
         names.contains(&name.as_str()) || prefixes.iter().any(|prefix| name.starts_with(prefix))
@@ -465,14 +465,14 @@ fn an_ordered_stop_ends_all_threads() {
     let _silent = TcpStream::connect(addr).expect("connected");
     let mut half = begin_upload(addr, 100);
     write_chunk(&mut half, &[1; 50]).expect("sent");
-    let wanted = ["node", "disk", "connections", "infer", "keys", "log", "ping", "prepare"];
+    let wanted = ["node", "disk", "connections", "infer", "keys", "log", "ping", "preprocess"];
     // A thread sets its name only after it has started.
     wait_until("all threads have their names", TIMEOUT, || {
         let running = thread_names("self");
         wanted.iter().all(|name| running.iter().any(|found| found == name))
     });
     stop(node);
-    // The kernel lists a thread for a moment after its end.
+    // The kernel still lists a thread briefly after it exits.
     wait_until("no thread is left", TIMEOUT, || !has_node_threads());
     assert!(TcpStream::connect(addr).is_err());
 }
@@ -482,8 +482,8 @@ fn identity(at: &Path) -> serde_json::Value {
     serde_json::from_str(&text).expect("JSON")
 }
 
-/// An introducer and two nodes listen at `listen`. The nodes must join, and know each other under the IP address `own`,
-/// which leads to the introducer.
+/// Starts an introducer and two nodes on `listen`. The nodes must join, and advertise the given IP
+/// address, which is the source address of their route to the introducer.
 fn check_cluster(listen: [&str; 3], own: &str) {
     let _turn = one_at_a_time();
     let listen = listen.map(|addr| addr.parse().expect("an address"));
@@ -500,10 +500,10 @@ fn check_cluster(listen: [&str; 3], own: &str) {
             let both = [announced(own), announced(other)];
             identity(at.path())["members"] == serde_json::json!(both)
         });
-        // Only pings that are answered quickly count, and not the attempts over TCP that follow them.
+        // Only timely UDP acks yield a round-trip time. The TCP fallback does not.
         wait_for_counter(announced(own), "round_trip_median_us", 1);
     }
-    // The introducer reaches the node that has this name.
+    // A duplicate name is refused, because the introducer can reach the node that has it.
     let intruder = start(listen[2], "n2", three.path(), contact);
     let mut client = dial(announced(&intruder), Purpose::Client);
     let reply = ask(&mut client, NodeRequest::Join { is_new: false });
@@ -520,9 +520,9 @@ fn nodes_announce_the_address_that_leads_to_the_introducer() {
     if TcpListener::bind("[::1]:0").is_err() {
         return test_support::skipped("this machine has no IPv6");
     }
-    // The default `--listen 0.0.0.0:PORT` takes IPv6 too.
+    // The default, `--listen 0.0.0.0:PORT`, accepts IPv6 too.
     check_cluster(["0.0.0.0:0"; 3], "::1");
-    // An IPv6 socket reports the IPv4 addresses of others in another form than they use themselves.
+    // An IPv6 socket reports IPv4 peers as IPv4-mapped addresses, unlike the peers themselves.
     check_cluster(["[::]:0", "[::]:0", "127.0.0.1:0"], "127.0.0.1");
 }
 
@@ -550,7 +550,7 @@ fn the_introducer_announces_its_port_and_stops_on_signals() {
         dlc_transport::dial(introducer.addr, purpose, &keyring, TIMEOUT, TIMEOUT).expect("open");
     let reply: Reply = read_message(&mut client).expect("answered");
     assert!(matches!(reply, Reply::Refused(Refusal::Failed(_))));
-    // It prints its address before it handles signals.
+    // The introducer prints its address before it installs the signal handlers.
     wait_until("it handles signals", TIMEOUT, || {
         thread_names(&introducer.child.id().to_string()).contains(&"signals".into())
     });

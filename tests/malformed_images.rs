@@ -1,9 +1,8 @@
-//! Feeds ten thousand hostile image files to the preprocessing.
+//! Runs image preprocessing on 10,000 malformed and malicious files.
 //!
-//! Each file must give an error of one short line, or an input of the right length. It
-//! must not crash the process, take long, or take more memory than documented. A panic
-//! fails the test, except where `prepare` turns it into an error. The files are made here
-//! from a fixed seed: first with `forge`, then by mutation.
+//! Each file must yield either a tensor of the right length or a short one-line error, within the
+//! documented memory limit and a time limit. A panic fails the test unless `preprocess_image` turns
+//! it into an error. The files are handcrafted, and then mutated with a fixed seed.
 
 use std::io::Cursor;
 use std::time::{Duration, Instant};
@@ -15,15 +14,15 @@ use image::{DynamicImage, ImageFormat, RgbImage};
 use test_support::forge::{FlatJpeg, chunk, deflated, exif, png, png_header, segment};
 
 const MUTATED: usize = 10_000;
-/// Allowed memory beyond the decoded image: the decoder's rows and tables, the scaled
-/// image and the input of the network.
+/// Memory allowed in addition to the decoded image: the decoder's row buffers and tables, the
+/// resized image and the input tensor.
 const OTHER_MEMORY_MAX: usize = 32 << 20;
-/// Most files take milliseconds, and the largest ones a second or two. The limit is
-/// higher because other processes may slow this one down.
+/// Most files take milliseconds, and the largest a second or two. The limit leaves room for a busy
+/// machine.
 const TIME_MAX: Duration = Duration::from_secs(20);
 
-/// Memory of this process in bytes, now (`VmRSS`) or at most since the last call of [`forget_peak`] (`VmHWM`). The
-/// decoders that are not written in Rust count too.
+/// Reads this process's current (`VmRSS`) or peak (`VmHWM`, since [`reset_peak_memory`]) resident
+/// memory in bytes. Unlike a counting allocator, this includes native decoders.
 fn memory(field: &str) -> usize {
     let status = std::fs::read_to_string("/proc/self/status").expect("readable");
     let line = status.lines().find(|line| line.starts_with(field));
@@ -45,7 +44,7 @@ fn manifest(name: &str, channels: usize, side: u32) -> Manifest {
     Manifest::parse(text.as_bytes(), name).expect("valid")
 }
 
-/// Runs the preprocessing and records the largest cost.
+/// Runs preprocessing, and records the peak memory and time.
 struct Harness {
     manifests: [Manifest; 2],
     peak_bytes: usize,
@@ -65,8 +64,8 @@ impl Harness {
         }
     }
 
-    /// Preprocesses a file, alternately for a grey and a colour network, and checks the
-    /// result and its cost. Returns the text of the error, if any.
+    /// Preprocesses a file, alternating between a grayscale and a color model, and checks the
+    /// result and its cost. Returns the error message, if any.
     fn check(&mut self, name: &str, bytes: &[u8]) -> Option<String> {
         let network = (self.accepted + self.refused) % 2;
         self.check_for(network, name, bytes)
@@ -80,7 +79,7 @@ impl Harness {
         let result = prepare(bytes, manifest);
         let took = started.elapsed();
         let memory = memory("VmHWM").saturating_sub(before);
-        // None of these files has more than 4 bytes for a pixel.
+        // None of these files has more than 4 bytes per pixel.
         assert!(
             memory <= DECODED_BYTES_MAX as usize / 4 + OTHER_MEMORY_MAX,
             "{name}: {memory} bytes of memory"
@@ -106,13 +105,12 @@ impl Harness {
     }
 }
 
-/// A PNG file whose pixels are all 0.
+/// Builds a PNG file whose samples are all 0.
 fn black_png(width: u32, height: u32, depth: u8, colour: u8, interlaced: bool) -> Vec<u8> {
     let channels = [1, 0, 3, 1, 2, 0, 4][usize::from(colour)];
     let row = |width: u32| (width as usize * channels * usize::from(depth)).div_ceil(8) + 1;
     let length = if interlaced {
-        // Adam7: for each pass, the first column and row, and the distances between
-        // columns and rows.
+        // The Adam7 passes: first column, first row, column step and row step.
         let passes = [
             (0, 0, 8, 8),
             (4, 0, 8, 8),
@@ -151,7 +149,7 @@ fn encoded(image: impl Into<DynamicImage>, format: ImageFormat) -> Vec<u8> {
     bytes.into_inner()
 }
 
-/// Valid files of every accepted kind.
+/// Returns valid files in every supported format and variant.
 fn valid_files() -> Vec<(String, Vec<u8>)> {
     let mut files = Vec::new();
     let mut add = |name: &str, bytes| files.push((name.to_string(), bytes));
@@ -163,18 +161,18 @@ fn valid_files() -> Vec<(String, Vec<u8>)> {
         ("BMP", ImageFormat::Bmp),
         ("TIFF", ImageFormat::Tiff),
     ] {
-        add(&format!("colour {name}"), encoded(photograph(), format));
-        // A GIF file has a palette.
+        add(&format!("color {name}"), encoded(photograph(), format));
+        // GIF is palette-based, and has no grayscale mode.
         let grey = match format {
             ImageFormat::Gif => DynamicImage::from(grey.to_rgb8()),
             _ => grey.clone(),
         };
-        add(&format!("grey {name}"), encoded(grey, format));
+        add(&format!("grayscale {name}"), encoded(grey, format));
     }
     add("WebP", webp(photograph()));
     for (depth, colour) in [(1, 0), (4, 0), (16, 0), (16, 2), (2, 3), (8, 3), (8, 4), (16, 6)] {
         for interlaced in [false, true] {
-            let name = format!("PNG of {depth} bits, type {colour}, interlaced {interlaced}");
+            let name = format!("{depth}-bit PNG, color type {colour}, interlaced {interlaced}");
             add(&name, black_png(19, 13, depth, colour, interlaced));
         }
     }
@@ -194,7 +192,7 @@ fn valid_files() -> Vec<(String, Vec<u8>)> {
         chunk(b"tEXt", b"Title\0words"),
         chunk(b"IDAT", &pixels),
     ];
-    add("turned PNG", png(&turned));
+    add("rotated PNG", png(&turned));
     let samplings: [&[(u8, u8)]; 6] = [
         &[(1, 1), (1, 1), (1, 1)],
         &[(2, 1), (1, 1), (1, 1)],
@@ -222,7 +220,7 @@ fn valid_files() -> Vec<(String, Vec<u8>)> {
     let mut turned = encoded(photograph(), ImageFormat::Jpeg);
     let body = [b"Exif\0\0", &exif(6)[..]].concat();
     turned.splice(2..2, segment(0xe1, &body));
-    add("turned JPEG", turned);
+    add("rotated JPEG", turned);
     files
 }
 
@@ -235,7 +233,7 @@ fn webp(image: RgbImage) -> Vec<u8> {
     file
 }
 
-/// A WebP file that says how large it is, and ends.
+/// Builds a WebP file that declares its size but has no image data.
 fn webp_header(width: u32, height: u32) -> Vec<u8> {
     let mut file = b"RIFF\x16\0\0\0WEBPVP8X\x0a\0\0\0\0\0\0\0".to_vec();
     for side in [width - 1, height - 1] {
@@ -251,13 +249,13 @@ fn frame_control(number: u8) -> [u8; 26] {
     body
 }
 
-/// Files that must be refused, with a part of the expected error.
+/// Returns files that must be rejected, each with a substring of the expected error.
 fn invalid_files() -> Vec<(String, Vec<u8>, &'static str)> {
     let mut files: Vec<(String, Vec<u8>, &'static str)> = Vec::new();
     let mut add = |name: &str, bytes: &[u8], reason| {
         files.push((name.to_string(), bytes.to_vec(), reason));
     };
-    add("nothing", b"", "empty");
+    add("empty file", b"", "empty");
     add("text", b"not at all an image, whatever its name", "not an image");
     add("PNG signature", b"\x89PNG\r\n\x1a\n", "truncated");
     add("GIF", b"GIF89a\x01\0\x01\0\0\0\0;", "GIF");
@@ -268,21 +266,21 @@ fn invalid_files() -> Vec<(String, Vec<u8>, &'static str)> {
     for (width, height) in [(30_000, 30_000), (65_000, 5_000), (16_384, 4_097)] {
         let name = format!("{width}x{height}");
         let header = png(&[png_header(width, height, 1, 0, false)]);
-        add(&name, &header, "too many");
+        add(&name, &header, "too large");
         let jpeg = with_size(FlatJpeg::new(16, 16, &[0]).encode(), width as u16, height as u16);
-        // A JPEG can be decoded smaller.
-        let reason = if height == 4_097 { "damaged" } else { "too many" };
+        // With DCT scaling, this size is within the limits, so the missing data is reported.
+        let reason = if height == 4_097 { "corrupt" } else { "too large" };
         add(&name, &jpeg, reason);
     }
-    add("long PNG", &png(&[png_header(65_536, 1, 1, 0, false)]), "too many");
+    add("long PNG", &png(&[png_header(65_536, 1, 1, 0, false)]), "too large");
     add("huge WebP", &webp_header(1 << 24, 1 << 24), "");
     add("WebP without pixels", &webp_header(9, 9), "WebP");
-    add("PNG of no size", &png(&[png_header(0, 5, 8, 0, false)]), "PNG");
-    add("JPEG of no size", &with_size(FlatJpeg::new(8, 8, &[0]).encode(), 0, 5), "JPEG");
+    add("zero-width PNG", &png(&[png_header(0, 5, 8, 0, false)]), "PNG");
+    add("zero-width JPEG", &with_size(FlatJpeg::new(8, 8, &[0]).encode(), 0, 5), "JPEG");
     let valid = valid_files().into_iter();
-    // The first picture of the animation remains complete.
+    // A truncated animation still has a complete first frame.
     for (name, bytes) in valid.filter(|(name, _)| name != "animated PNG") {
-        add(&format!("{name}, cut"), &bytes[..bytes.len() * 3 / 5], "");
+        add(&format!("{name}, truncated"), &bytes[..bytes.len() * 3 / 5], "");
     }
     files.extend(invalid_jpegs());
     files
@@ -295,18 +293,18 @@ fn invalid_jpegs() -> Vec<(String, Vec<u8>, &'static str)> {
     };
     let mut progressive = FlatJpeg::new(16, 16, &[0, 0, 0]);
     (progressive.progressive, progressive.refinements) = (true, 100);
-    add("scan after scan", &progressive.encode(), "scans");
+    add("JPEG with 100 refinement scans", &progressive.encode(), "scans");
     let mut segments = vec![0xff, 0xd8];
     for _ in 0..5000 {
         segments.extend(segment(0xfe, b""));
     }
-    add("comment after comment", &segments, "truncated");
-    // These take 6 bytes a pixel for coefficients.
+    add("JPEG with only comments", &segments, "truncated");
+    // The coefficient buffers of these files need 6 bytes per pixel.
     for progressive in [true, false] {
         let mut flat = FlatJpeg::new(8, 8, &[0, 0, 0]);
         (flat.progressive, flat.separate_scans) = (progressive, !progressive);
         let name = format!("large JPEG, progressive {progressive}");
-        add(&name, &with_size(flat.encode(), 10_000, 9000), "too many");
+        add(&name, &with_size(flat.encode(), 10_000, 9000), "too large");
     }
     for marker in [0xc3, 0xc5, 0xcb] {
         let mut other = FlatJpeg::new(8, 8, &[0]).encode();
@@ -314,11 +312,11 @@ fn invalid_jpegs() -> Vec<(String, Vec<u8>, &'static str)> {
         other[at + 1] = marker;
         add(&format!("JPEG with frame marker {marker:x}"), &other, "JPEG");
     }
-    add("JPEG with two components", &FlatJpeg::new(8, 8, &[0, 0]).encode(), "colours");
+    add("JPEG with two components", &FlatJpeg::new(8, 8, &[0, 0]).encode(), "color space");
     files
 }
 
-/// Offset of the frame header in a JPEG file.
+/// Returns the offset of the start-of-frame marker in a JPEG file.
 fn frame_at(bytes: &[u8]) -> usize {
     let frame = |pair: &[u8]| pair[0] == 0xff && matches!(pair[1], 0xc0 | 0xc2);
     bytes.windows(2).position(frame).expect("a frame")
@@ -332,18 +330,18 @@ fn with_size(mut bytes: Vec<u8>, width: u16, height: u16) -> Vec<u8> {
     bytes
 }
 
-/// Files that take as much memory or time as the limits allow, or try to take more.
+/// Returns files that reach the memory and time limits, or try to exceed them.
 fn expensive_files() -> Vec<(String, Vec<u8>)> {
     let mut files = Vec::new();
     let mut add = |name: &str, bytes| files.push((name.to_string(), bytes));
-    // Each beginning of a JPEG file leads to the same pixels, which never end.
+    // Every start-of-image marker leads to the same scan, which never ends.
     let mut beginnings = b"IIRO".to_vec();
     for left in (1..=5_000u16).rev() {
         beginnings.extend(b"\xff\xd8\xff\xda");
         beginnings.extend((6 * left - 4).to_be_bytes());
     }
     beginnings.resize(20 << 20, 0);
-    add("raw file of beginnings", beginnings);
+    add("raw file full of start-of-image markers", beginnings);
     let bomb = deflated(&vec![0; 300 << 20]);
     let header = || png_header(8, 8, 8, 2, false);
     let pixels = chunk(b"IDAT", &deflated(&[0; 200]));
@@ -373,7 +371,7 @@ fn expensive_files() -> Vec<(String, Vec<u8>)> {
     add("CMYK JPEG of 45 megapixels, component by component", cmyk.encode());
     let mut sampled = large(5000, 4000, 3, (4, 4));
     sampled.progressive = true;
-    add("progressive JPEG, colours sampled by 4", sampled.encode());
+    add("progressive JPEG, chroma subsampled by 4", sampled.encode());
     for (width, height) in [(1, 65_500), (65_500, 1)] {
         let mut strip = large(width, height, 3, (2, 2));
         add("strip", strip.encode());
@@ -383,7 +381,7 @@ fn expensive_files() -> Vec<(String, Vec<u8>)> {
     files
 }
 
-/// Mutates a random file, possibly with parts of another one.
+/// Mutates a randomly chosen file, possibly splicing in part of another.
 fn mutate(files: &[(String, Vec<u8>)], rng: &mut Rng) -> (String, Vec<u8>) {
     let pick = |rng: &mut Rng| &files[rng.below(files.len() as u64) as usize];
     let (name, original) = pick(rng);
@@ -420,7 +418,7 @@ fn mutate(files: &[(String, Vec<u8>)], rng: &mut Rng) -> (String, Vec<u8>) {
     (name.clone(), bytes)
 }
 
-/// Corrects the checksums of a PNG file, so that the decoder reads the mutated chunks.
+/// Recomputes the CRCs of a PNG file, so that the decoder reads the mutated chunks.
 fn correct_checksums(bytes: &mut [u8]) {
     let mut at = 8;
     while let Some(&[a, b, c, d]) = bytes.get(at..at + 4) {
@@ -434,7 +432,7 @@ fn correct_checksums(bytes: &mut [u8]) {
     }
 }
 
-// This must be the only test here, because it measures the memory of the whole process.
+// This must be the only test in this file, because it measures the memory of the whole process.
 #[test]
 fn hostile_files_get_an_error_or_numbers_within_bounded_memory_and_time() {
     let mut harness = Harness::new();
@@ -455,8 +453,8 @@ fn hostile_files_get_an_error_or_numbers_within_bounded_memory_and_time() {
         let refusal = harness.check_for(1, &name, &bytes);
         let took = started.elapsed();
         println!("{name}, {} bytes: {took:?}, {refusal:?}", bytes.len());
-        // These have exactly the largest size.
-        let is_too_large = refusal.is_some_and(|text| text.contains("too many"));
+        // These are exactly at the size limit, so they must not be rejected for their size.
+        let is_too_large = refusal.is_some_and(|text| text.contains("too large"));
         assert!(!is_too_large || !name.ends_with("64 megapixels"), "{name}");
     }
     let mut rng = Rng::new(20_261_124);
@@ -465,7 +463,7 @@ fn hostile_files_get_an_error_or_numbers_within_bounded_memory_and_time() {
         harness.check(&format!("mutation {number} of {name}"), &bytes);
     }
     println!(
-        "{} files accepted, {} refused; at most {} MiB and {:?} for one",
+        "{} files accepted, {} rejected; at most {} MiB and {:?} per file",
         harness.accepted,
         harness.refused,
         harness.peak_bytes >> 20,

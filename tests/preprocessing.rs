@@ -1,16 +1,15 @@
-//! Compares our preprocessing with torchvision's.
+//! Compares image preprocessing with torchvision's.
 //!
-//! The test needs a Python with torchvision, which `REFERENCE_PYTHON` names, and a folder
-//! of photographs (`$FLOWERS`, `data/flowers` or `../shared/data/flowers`). It is skipped
-//! if either is missing:
+//! The test needs `REFERENCE_PYTHON`, a Python interpreter with torchvision, and a directory of
+//! photographs (`$FLOWERS`, `data/flowers` or `../shared/data/flowers`). It is skipped if either is
+//! missing.
 //!
 //! ```text
 //! REFERENCE_PYTHON=… cargo test --release --test preprocessing -- --nocapture
 //! ```
 //!
-//! Each photograph is compared twice: as the original JPEG file, and as a PNG file of the
-//! pixels that Pillow decoded. The second comparison excludes differences between JPEG
-//! decoders.
+//! Each photograph is compared twice: as the original JPEG, and as a PNG of the pixels that Pillow
+//! decoded. The second comparison excludes differences between JPEG decoders.
 
 use std::path::Path;
 use std::process::Command;
@@ -23,7 +22,7 @@ const PHOTOGRAPHS: usize = 100;
 /// Exit status of the script if torchvision is missing.
 const TORCHVISION_MISSING: i32 = 3;
 
-/// Differences in steps of 1/255 of the range from black to white.
+/// Accumulates absolute errors, in 8-bit levels.
 #[derive(Default)]
 struct Difference {
     largest: f64,
@@ -59,8 +58,8 @@ fn manifest(input: &str, mean: &str, std: &str) -> Manifest {
 
 fn numbers(path: &Path) -> Vec<f32> {
     let bytes = std::fs::read(path).expect("written by the script");
-    let (numbers, _) = bytes.as_chunks::<4>();
-    numbers.iter().map(|bytes| f32::from_ne_bytes(*bytes)).collect()
+    let (words, _) = bytes.as_chunks::<4>();
+    words.iter().map(|bytes| f32::from_ne_bytes(*bytes)).collect()
 }
 
 #[test]
@@ -74,7 +73,7 @@ fn preprocessed_images_are_close_to_those_of_torchvision() {
         skipped("set REFERENCE_PYTHON to a Python with torchvision");
         return;
     };
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("temporary directory");
     let status = Command::new(&python)
         .arg("tests/reference/preprocessing.py")
         .arg(folder.path())
@@ -96,7 +95,7 @@ fn preprocessed_images_are_close_to_those_of_torchvision() {
             },
         );
     let grey = manifest("channels = 1, height = 28, width = 28", "0.1307", "0.3081");
-    println!("{} photographs, differences in steps of 1/255", photographs.len());
+    println!("{} photographs, errors in 8-bit levels", photographs.len());
     for (name, manifest, largest, mean) in [
         ("colour", &colour, 1.01, 0.1),
         ("bicubic", &bicubic, 2.01, 0.01),
@@ -109,13 +108,13 @@ fn preprocessed_images_are_close_to_those_of_torchvision() {
             let png = folder.path().join(format!("{number}.png"));
             for (path, difference) in [(path, &mut files), (&png, &mut pixels)] {
                 let bytes = std::fs::read(path).expect("readable");
-                let ours = prepare(&bytes, manifest).expect("a good file");
+                let ours = prepare(&bytes, manifest).expect("a valid image");
                 difference.add(&ours, &theirs, manifest);
             }
         }
         for (what, difference) in [("JPEG", &files), ("the same pixels", &pixels)] {
             let (largest, mean) = (difference.largest, difference.mean());
-            println!("{name:<8}{what:<18}at most {largest:.2}, on average {mean:.4}");
+            println!("{name:<8}{what:<18}max {largest:.2}, mean {mean:.4}");
         }
         assert!(pixels.largest <= largest && pixels.mean() <= mean, "{name}");
     }

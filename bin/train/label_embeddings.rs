@@ -1,4 +1,5 @@
-//! `train words`: gives each everyday word its row of numbers, with which `make models` writes the manifest of `siglip`.
+//! `train embed-labels`: precomputes the text embeddings of the default labels. `make models` turns
+//! them into the zero-shot head in SigLIP's manifest.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -11,12 +12,18 @@ use half::f16;
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 
-/// With this factor, the shares of the labels say how often they are right: see `siglip.md`.
+/// Converts cosine similarities to logits. This value makes the probabilities well calibrated; see
+/// `models/siglip.md`.
 const SCALE: f32 = 100.0;
-/// A word fits a photograph if their product is larger.
+/// The logit of [`NOT_SURE`]. A label must exceed it to match an image.
 const LIMIT: f32 = 5.5;
 
-/// Writes `everyday.safetensors` for `everyday.txt` in the folder `models`. Returns the number of words.
+/// Embeds the labels in `default-labels.txt` and writes `default-labels.safetensors`, both in the
+/// directory `models`. Returns the number of labels.
+///
+/// # Errors
+///
+/// Fails if the label list or the text encoder cannot be loaded, or the output cannot be written.
 pub fn write(models: &Path) -> Result<usize> {
     let words = parse_words(&models.join("default-labels.txt").display().to_string())?;
     let encoder = Texts::new(models.into());
@@ -25,7 +32,7 @@ pub fn write(models: &Path) -> Result<usize> {
         Ok(direction(texts.collect::<Result<Vec<_>>>()?.into_iter(), SCALE))
     });
     let mut rows = rows.collect::<Result<Vec<Vec<f32>>>>()?;
-    // The label for photographs that no word fits.
+    // The abstention label has zero weights, so its logit is just its bias.
     rows.push(vec![0.0; rows[0].len()]);
     let labels = words.iter().map(|word| &word.label[..]).chain([NOT_SURE]);
     let labels = serde_json::to_string(&labels.collect::<Vec<_>>())?;

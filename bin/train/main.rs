@@ -1,4 +1,4 @@
-//! `train`: makes the project's own weights on one machine, without a cluster.
+//! `train`: produces the built-in weights on a single machine, without a cluster.
 
 mod label_embeddings;
 
@@ -11,15 +11,15 @@ use dlc_inference::torch::restart_with_settings;
 use dlc_inference::training;
 use dlc_util::terminal;
 
-/// Train networks on one machine, without a cluster
+/// Produce the built-in weights on a single machine, without a cluster
 #[derive(Parser)]
 #[command(name = "train", version)]
 enum Command {
     /// Train LeNet on MNIST
     Lenet(training::Recipe),
-    /// Compute the numbers of the words in everyday.txt again, after a change
-    Words {
-        /// Folder of everyday.txt and the network for texts
+    /// Recompute the embeddings of the default labels after editing default-labels.txt
+    EmbedLabels {
+        /// Directory that contains default-labels.txt and the text encoder
         #[arg(long, default_value = "models")]
         models: PathBuf,
     },
@@ -39,18 +39,18 @@ fn run() -> anyhow::Result<()> {
     terminal::start_log("warn");
     let command = Command::parse();
     if let Err(error) = restart_with_settings() {
-        eprintln!("computing will be slower: {error}");
+        eprintln!("computation will be slower: {error}");
     }
     match command {
         Command::Lenet(recipe) => {
             let started = Instant::now();
             let percent = 100.0 * training::train(&recipe)?;
             let seconds = started.elapsed().as_secs();
-            println!("trained in {seconds} s: {percent:.2} % of the test images are right");
+            println!("trained in {seconds} s: test accuracy {percent:.2} %");
         }
-        Command::Words { models } => {
+        Command::EmbedLabels { models } => {
             let count = label_embeddings::write(&models)?;
-            println!("{}: {count} words", models.display());
+            println!("{}: embedded {count} labels", models.display());
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The commands that the web server answers at `/api/COMMAND`.
+//! Serves the read-only commands over HTTP, at `/api/COMMAND`.
 
 use clap::Parser as _;
 use clap::error::ErrorKind;
@@ -8,10 +8,13 @@ use serde_json::{Value, json};
 use crate::command::Command;
 use crate::{Caller, run};
 
-/// Of a job's result.
+/// Maximum number of rows that `tail` returns over HTTP.
 const ROWS_MAX: u32 = 10_000;
 
-/// The HTTP status and the `--json` object of a command that only reads. Its name and its arguments follow the first part of the path.
+/// Runs a read-only command, and returns the HTTP status and its `--json` object.
+///
+/// `path` holds the segments of the URL path: `api`, the command's name, then its arguments.
+/// Without the token, names are redacted from the response.
 pub fn answer(client: &mut Client, path: &[String], has_token: bool) -> (u16, Value) {
     let refuse = |status, why: String| (status, json!({ "error": why }));
     let command = match Command::try_parse_from(path) {
@@ -21,12 +24,12 @@ pub fn answer(client: &mut Client, path: &[String], has_token: bool) -> (u16, Va
         Ok(Command::Ls { sdfs: Some(_), .. }) if !has_token => {
             return refuse(
                 401,
-                "only with the token: the answer would tell which names exist".into(),
+                "a token is required, because the response would reveal which names exist".into(),
             );
         }
         Ok(Command::Help { text }) => return (200, json!({ "help": text })),
         Ok(command) if command.only_reads() => command,
-        Ok(_) => return refuse(404, format!("{:?} changes something: use `dlc`", path[1])),
+        Ok(_) => return refuse(404, format!("{:?} is not read-only: use `dlc`", path[1])),
         Err(why) if why.kind() == ErrorKind::InvalidSubcommand => {
             return refuse(404, why.to_string());
         }
@@ -41,9 +44,10 @@ pub fn answer(client: &mut Client, path: &[String], has_token: bool) -> (u16, Va
     }
 }
 
-/// Leaves out the names of files, folders, data sets and labels. `key` is that of the value, or of the list that has it.
+/// Redacts the names of files, directories, datasets and labels. `key` is the key of the value, or
+/// of the array that contains it.
 fn without_names(value: Value, key: &str) -> Value {
-    /// Any other text may have such a name.
+    /// Allowlist of string fields. Any other string may contain a private name.
     const PUBLIC: [&str; 12] = [
         "id",
         "name",
@@ -61,12 +65,12 @@ fn without_names(value: Value, key: &str) -> Value {
     match value {
         Value::Array(all) => all.into_iter().map(|it| without_names(it, key)).collect(),
         Value::Object(all) => {
-            // A digest tells which file it is.
+            // A digest would identify the file.
             let is_file = all.contains_key("file");
             let public = all.into_iter().filter(|(key, _)| !is_file || key != "digest");
             public.map(|(key, it)| (key.clone(), without_names(it, &key))).collect()
         }
-        // Names come in quotes there.
+        // In these messages, names are always quoted.
         Value::String(text) if ["events", "why"].contains(&key) => {
             text.split_once('"').map_or(text.clone(), |(start, _)| format!("{start}…")).into()
         }

@@ -1,29 +1,29 @@
-//! The commands, with their arguments and their help.
+//! The syntax and help texts of all commands.
 //!
-//! clap parses them, both at a node's prompt and for `dlc`. `run` executes them.
+//! clap parses them for both `dlc` and the node console, and [`crate::run`] executes them.
 
 use clap::{ArgAction, CommandFactory as _, Parser, value_parser};
 use dlc_protocol::types::{FileName, JobId};
 
 use crate::images::{classify, find};
 
-/// The parts of `help`, each with its first command.
+/// The sections of `help`, each with the name of its first command.
 const GROUPS: [(&str, &str); 4] = [
     ("Members", "join"),
     ("Files", "put"),
-    ("Networks and jobs", "train"),
+    ("Models and jobs", "train"),
     ("State and repair", "rebuild"),
 ];
 
-// A command with valid arguments, as far as this can be checked without a node. `sdfs` is the name of a file in SDFS,
-// and `local` a path on the client's machine. clap shows the comments with three slashes to the user.
+// clap prints the doc comments in this enum as help. A summary must fit 63 columns in `help`.
+/// A command of `dlc` or of the node console.
 #[derive(Clone, Debug, PartialEq, Eq, Parser)]
 #[command(name = "", rename_all = "snake_case", disable_help_subcommand = true)]
 #[command(mut_subcommands(allow_dashes))]
 pub enum Command {
     /// Join the cluster
     Join {
-        /// Begin a new cluster, if this node does not belong to one
+        /// Start a new cluster if this node does not belong to one
         #[arg(long)]
         new: bool,
     },
@@ -35,43 +35,54 @@ pub enum Command {
     Leave,
     /// Upload a file as the next version of an SDFS file
     #[command(after_help = "Example: put cat.jpg pets/cat.jpg")]
-    Put { local: String, sdfs: FileName },
+    Put {
+        /// The local file to upload
+        local: String,
+        /// The file's name in SDFS
+        sdfs: FileName,
+    },
     /// Download the newest version of a file
     #[command(after_help = "Example: get pets/cat.jpg copy.jpg")]
     Get {
-        /// Ask only this node: works without a coordinator, and may miss newer versions
+        /// Use this node's catalog: works without a coordinator, but may miss newer versions
         #[arg(long)]
         stale: bool,
+        /// The file's name in SDFS
         sdfs: FileName,
+        /// The local file to write
         local: String,
     },
     /// Download the newest N versions, each to its own file
     #[command(name = "get-versions")]
     #[command(after_help = "Example: get-versions notes.txt 3 notes.txt")]
     GetVersions {
+        /// The file's name in SDFS
         sdfs: FileName,
+        /// The number of versions
         #[arg(value_name = "N", value_parser = value_parser!(u64).range(1..))]
         count: u64,
+        /// The local file name; each version gets _vK before the extension
         local: String,
     },
-    /// Delete all versions of a file, or of a data set's files
+    /// Delete all versions of a file, or of a dataset's files
     #[command(after_help = "Example: delete --dataset cat.jpg")]
     Delete {
-        /// Delete all files of a data set: cat.jpg means cat*.jpg
+        /// Delete all files of a dataset: cat.jpg means cat*.jpg
         #[arg(long)]
         dataset: bool,
+        /// The name of the file or dataset in SDFS
         sdfs: FileName,
     },
-    /// List all files, a data set's, or the nodes that have a file
+    /// List all files, a dataset's files, or the replicas of a file
     #[command(after_help = "Example: ls --dataset cat.jpg")]
     Ls {
-        /// List the files of a data set: cat.jpg means cat*.jpg
+        /// List the files of a dataset: cat.jpg means cat*.jpg
         #[arg(long, requires = "sdfs")]
         dataset: bool,
         /// List the live nodes that have the newest version of this file
         sdfs: Option<FileName>,
     },
-    /// List the versions on this node's disk
+    /// List the file versions stored on this node
     Store,
     /// Set or show how many versions of each file are kept
     #[command(name = "keep-versions", after_help = "Example: keep-versions 5")]
@@ -80,9 +91,9 @@ pub enum Command {
         #[arg(value_name = "N|all", value_parser = retention)]
         retention: Option<Retention>,
     },
-    /// List the files with too few copies, and the speed of repair
+    /// List under-replicated files and the progress of repair
     Under,
-    /// Check every copy on every node, and replace corrupt ones
+    /// Verify every replica on every node, and repair corrupt ones
     Fsck,
     /// Publish LeNet and ResNet-50, or train a model for your classes
     #[command(after_help = "Example: train pets ~/pets")]
@@ -95,9 +106,10 @@ pub enum Command {
         #[arg(long, value_name = "BACKBONE", requires = "folder")]
         model: Option<String>,
     },
-    /// List the published networks, or remove one
+    /// List the published models, or remove one
     #[command(after_help = "Example: models remove pets")]
     Models {
+        /// Without a subcommand, lists the models.
         #[command(subcommand)]
         remove: Option<ModelsCommand>,
     },
@@ -109,82 +121,105 @@ pub enum Command {
         /// cat.jpg means the SDFS files cat*.jpg
         #[arg(value_parser = dataset)]
         dataset: String,
-        /// The most images in each task
+        /// The maximum number of images per task
         #[arg(value_parser = value_parser!(u32).range(1..))]
         batch: u32,
         /// The job's share of the cluster relative to other jobs
         #[arg(long, value_name = "W", default_value_t = 1, value_parser = value_parser!(u32).range(1..))]
         weight: u32,
     },
-    /// Print a row for each image under the paths
+    /// Classify the images under the paths, one row per image
     #[command(after_help = "Example: classify --out table.csv ~/photos")]
     Classify(classify::ClassifyArguments),
-    /// Print the photographs that show what a text says
+    /// Search images by a text or by a similar image
     #[command(after_help = "Example: find 'a dog on a beach' ~/photos")]
     Find(find::FindArguments),
     /// List all jobs
     JobInfo,
-    /// Show times, rates and nodes of all jobs
+    /// Show the latency, throughput and nodes of all jobs
     JobStats,
-    /// Upload COUNT files of a data set
+    /// Upload COUNT files of a dataset
     #[command(after_help = "Example: upload_data photos/cat.jpg 500")]
     UploadData {
         /// photos/cat.jpg means the local files photos/cat*.jpg. Without DIR, data/samples is
         /// searched if nothing matches here
         #[arg(value_name = "[DIR/]DATASET", value_parser = dataset)]
         dataset: String,
+        /// The number of files
         #[arg(value_parser = value_parser!(u64).range(1..))]
         count: u64,
     },
-    /// Download the newest version of every file of a data set
+    /// Download the newest version of every file of a dataset
     #[command(after_help = "Example: download_data cat.jpg copies")]
     DownloadData {
         /// cat.jpg means the SDFS files cat*.jpg
         #[arg(value_parser = dataset)]
         dataset: String,
+        /// The local directory to write to
         dir: String,
     },
     /// Show the newest N result rows of a job
     Tail {
+        /// The job id
         job: JobId,
+        /// The number of rows
         #[arg(value_name = "N", value_parser = value_parser!(u32).range(1..))]
         rows: u32,
     },
     /// Show a job's progress until it has ended
-    Wait { job: JobId },
-    /// Hand out no more tasks of a job; its running tasks finish
-    Pause { job: JobId },
-    /// Continue a paused job
-    Resume { job: JobId },
-    /// End a job, or `all`; results keep the finished rows
-    Cancel { job: Cancelled },
+    Wait {
+        /// The job id
+        job: JobId,
+    },
+    /// Stop scheduling a job's tasks; running tasks finish
+    Pause {
+        /// The job id
+        job: JobId,
+    },
+    /// Resume a paused job
+    Resume {
+        /// The job id
+        job: JobId,
+    },
+    /// Cancel a job, or `all`; finished rows are kept
+    Cancel {
+        /// The job id, or `all`
+        job: Cancelled,
+    },
     /// Set a job's share of the cluster relative to other jobs
     Weight {
+        /// The job id
         job: JobId,
+        /// The new weight
         #[arg(value_name = "W", value_parser = value_parser!(u32).range(1..))]
         weight: u32,
     },
-    /// Continue after most voters are permanently lost; asks first
+    /// Recover from the permanent loss of quorum; asks first
     Rebuild,
     /// Show who suspected or removed a member, and on what evidence
-    Why { name: String },
+    Why {
+        /// The member's name
+        name: String,
+    },
     /// Show the whole cluster: members, files and jobs
     Status {
-        /// Refresh it every second, until Ctrl-C
+        /// Refresh every second, until Ctrl-C
         #[arg(long)]
         watch: bool,
     },
     /// Show the counters of this node
     Stats,
-    /// Open the page that sorts photographs, and print its address
+    /// Serve the photo sorter page, and print its address
     #[command(after_help = "Example: page off")]
     Page {
-        /// Close it again
+        /// Close the page to other machines
         #[arg(value_parser = ["off"])]
         off: Option<String>,
     },
     /// List all commands, or show the arguments of one
     Help {
+        // The value parser replaces the command's name with its rendered help.
+        /// The command to describe
         #[arg(value_name = "COMMAND", value_parser = help, default_value = "", hide_default_value = true)]
         text: String,
     },
@@ -204,18 +239,20 @@ impl std::str::FromStr for Cancelled {
 }
 
 impl Command {
-    /// Whether it only looks at the user's own photographs, so that it does not wait for a cluster without a coordinator.
+    /// Returns whether the command works only on the user's own images. Such a command need not
+    /// wait for a cluster that has no coordinator.
     pub fn is_private(&self) -> bool {
         matches!(self, Command::Classify(_) | Command::Find(_) | Command::Page { off: None })
     }
 
-    /// Whether it needs no files or networks of a cluster, so that any node can run it.
+    /// Returns whether the command needs no existing cluster state, so that a temporary node can
+    /// run it.
     pub fn works_alone(&self) -> bool {
         self.is_private()
             || matches!(self, Command::Models { .. } | Command::Train { folder: Some(_), .. })
     }
 
-    /// Whether it changes neither the cluster nor a file, and ends soon.
+    /// Returns whether the command is short and modifies neither the cluster nor a local file.
     pub fn only_reads(&self) -> bool {
         matches!(
             self,
@@ -237,13 +274,17 @@ impl Command {
     }
 }
 
+/// The subcommands of `models`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Subcommand)]
 pub enum ModelsCommand {
-    /// Remove a network
-    Remove { name: String },
+    /// Remove a model
+    Remove {
+        /// The model's name
+        name: String,
+    },
 }
 
-/// How many of its newest versions each file keeps. `None` means all.
+/// The number of versions to keep per file. `None` means all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention(pub Option<u64>);
 
@@ -251,20 +292,21 @@ fn retention(word: &str) -> Result<Retention, &'static str> {
     match word.parse() {
         Ok(newest) if newest > 0 => Ok(Retention(Some(newest))),
         _ if word == "all" => Ok(Retention(None)),
-        _ => Err("use a whole number from 1 up, or `all`"),
+        _ => Err("use a positive whole number, or `all`"),
     }
 }
 
-/// A data set, with or without a folder before it. An empty name would mean all files.
+/// Parses `[DIR/]DATASET`. Rejects an empty name, which would match every file.
 fn dataset(word: &str) -> Result<String, &'static str> {
     if word.is_empty() || word.ends_with('/') {
-        Err("use a data set such as lenet.png")
+        Err("use a dataset such as lenet.png")
     } else {
         Ok(word.into())
     }
 }
 
-/// File names may begin with a dash. Only lists of names need `--` before such a name, because options may follow them.
+/// Lets single positional arguments begin with a dash, as file names may. Lists still need `--`
+/// before such a name, because options may follow them.
 fn allow_dashes(command: clap::Command) -> clap::Command {
     command.mut_args(|arg| {
         let is_single = arg.is_positional() && matches!(arg.get_action(), ArgAction::Set);
@@ -272,12 +314,13 @@ fn allow_dashes(command: clap::Command) -> clap::Command {
     })
 }
 
-/// Parses a line, which has quotes and `\` as in a shell. A blank line has no command.
+/// Parses a console line with shell quoting and `~/` expansion. Returns `None` for a blank line.
 ///
-/// *Errors*: a text of at most three lines for the user, which may also be the help that the line asks for.
+/// # Errors
+/// The text to print: a usage error of at most three lines, or the help that the line requested.
 pub fn parse_line(line: &str) -> Result<Option<Command>, String> {
     let words = shlex::split(line)
-        .ok_or("error: a quote is not closed: put names with spaces in '…' or \"…\"")?;
+        .ok_or("error: unterminated quote: put names with spaces in '…' or \"…\"")?;
     if words.is_empty() {
         return Ok(None);
     }
@@ -286,21 +329,21 @@ pub fn parse_line(line: &str) -> Result<Option<Command>, String> {
         Some(rest) if !home.is_empty() => format!("{home}/{rest}"),
         _ => word,
     };
-    // clap expects the name of a program first.
+    // clap expects the program name as the first argument.
     let words = std::iter::once(String::new()).chain(words.into_iter().map(expand));
     Command::try_parse_from(words).map(Some).map_err(|error| {
         let text = error.to_string();
         if !error.use_stderr() {
             return text.trim_end().into();
         }
-        // Each of clap's paragraphs becomes a line: the reason, perhaps a similar name, the usage.
+        // One line per paragraph of clap's message: the reason, any suggestion, and the usage.
         let parts = text.split("\n\n").filter(|part| !part.ends_with("<COMMAND>"));
         let parts = parts.map(|part| part.trim().replace("\n  ", " "));
         parts.take(3).collect::<Vec<_>>().join("\n")
     })
 }
 
-/// The arguments of the command `name`, or a list of all commands if `name` is empty.
+/// Renders the help of the command `name`, or the list of all commands if `name` is empty.
 fn help(name: &str) -> Result<String, &'static str> {
     let mut commands = Command::command();
     if !name.is_empty() {
@@ -386,7 +429,7 @@ mod tests {
     #[test]
     fn the_help_fits_a_terminal_and_has_all_groups() {
         let Command::Help { text } = parse("help") else {
-            panic!("another command");
+            panic!("expected `Command::Help`");
         };
         let is_short = |line: &str| line.chars().count() <= 80;
         assert!(text.lines().all(is_short), "{text}");

@@ -1,4 +1,4 @@
-//! Lists and deletes all files of a data set.
+//! Lists and deletes the files of a dataset.
 
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{ReadRequest, Refusal, Reply};
@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::files::describe_versions;
 use crate::{Answer, answer, tables};
 
-/// Calls `handle` with the files of a data set, some at a time. An empty name means all files.
+/// Calls `handle` with each page of a dataset's files. An empty name means all files.
 pub fn for_each_page(
     client: &mut Client,
     dataset: &str,
@@ -30,6 +30,7 @@ pub fn for_each_page(
     }
 }
 
+/// `ls` and `ls --dataset`: lists the files in natural order.
 pub fn list(client: &mut Client, dataset: &str) -> Result<Answer, ClientError> {
     let mut files = Vec::new();
     for_each_page(client, dataset, |_, page| {
@@ -42,7 +43,8 @@ pub fn list(client: &mut Client, dataset: &str) -> Result<Answer, ClientError> {
     answer(tables::of(&files, &columns), json!({ "files": files }))
 }
 
-/// Deletes the labels of the data set too: they say nothing about other files with the same names.
+/// `delete --dataset`: also deletes the labels, which would not apply to later files with the same
+/// names.
 pub fn delete(client: &mut Client, dataset: &str) -> Result<Answer, ClientError> {
     let bar = progress::files(0, "delete");
     let mut labels = FileName::of_labels(dataset).ok();
@@ -53,7 +55,7 @@ pub fn delete(client: &mut Client, dataset: &str) -> Result<Answer, ClientError>
         let names = names.chain(labels.take()).collect();
         match client.change(CatalogCommand::Delete(names)) {
             Ok(_) => bar.inc(count),
-            // Somebody else has deleted them meanwhile.
+            // Another client deleted them concurrently.
             Err(ClientError::Refused(Refusal::NotFound(_))) => {}
             Err(error) => return Err(error),
         }

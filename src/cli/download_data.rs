@@ -1,7 +1,7 @@
-//! `download_data`: downloads all files of a data set to a folder.
+//! `download_data`: downloads all files of a dataset to a directory.
 //!
-//! The coordinator says which files there are, and where. Several threads each read a part of them, many over one connection,
-//! because a connection for each small file would cost more than its bytes.
+//! The coordinator lists the files and their replicas. Each of several threads reads its part over
+//! shared connections, because a connection per small file would cost more than the transfer.
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,7 @@ use serde_json::json;
 use crate::datasets::for_each_page;
 use crate::{Answer, answer};
 
-/// Creates the folder if it is missing, but not its parents.
+/// Downloads `dataset`. Creates the directory if it is missing, but not its parents.
 pub fn download_data(
     client: &mut Client,
     dataset: &str,
@@ -56,12 +56,13 @@ fn download_page(
     let local = |located: &Located| local_path(dataset, folder, &located.blob.name);
     let paths: Vec<PathBuf> = files.iter().map(local).collect::<Result<_, _>>()?;
     if let Some(link) = paths.iter().find(|path| path.is_symlink()) {
-        let why = "is a link, and would lead out of the folder: remove it, or name another folder";
+        let why = "is a link that could point outside the directory: remove it, or name another \
+                   directory";
         return Err(ClientError::local(link, why));
     }
     if !folder.is_dir() {
         let failed =
-            |error| ClientError::local(folder, format!("cannot create the folder: {error}"));
+            |error| ClientError::local(folder, format!("cannot create the directory: {error}"));
         std::fs::create_dir(folder).map_err(failed)?;
     }
     let dialer = client.dialer().clone();
@@ -69,7 +70,7 @@ fn download_page(
         let mut local = LocalFiles::new(paths, Some(bar.clone()))?;
         Ok(Puller::new(dialer.clone(), None).read(files, &mut local))
     };
-    // Small files cost more time here than on their way.
+    // For small files, local file system calls take longer than the transfer.
     let part = files.len().div_ceil(rayon::current_num_threads());
     let parts = files.par_chunks(part).zip(paths.par_chunks(part));
     let results: Vec<Vec<_>> = parts.map(read).collect::<Result<_, ClientError>>()?;
@@ -77,7 +78,7 @@ fn download_page(
         match result {
             Ok(()) => {}
             Err(PullError::Sink(why)) => return Err(ClientError::Other(why)),
-            // The coordinator may know better holders by now.
+            // The replicas may have moved, so locate the file again.
             Err(_) => {
                 let path = |_| path.display().to_string();
                 transfer::get(client, &file.blob.name, 1, false, path)?;
@@ -88,19 +89,20 @@ fn download_page(
     Ok(())
 }
 
-/// The path of an SDFS file of the data set in `folder`. The data set's own folder is left out:
-/// `a/lenet3.png` of `a/lenet.png` becomes `lenet3.png`.
+/// Maps an SDFS file of the dataset to a path in `directory`, without the dataset's own directory:
+/// `a/lenet3.png` of `a/lenet.png` becomes `lenet3.png`. Rejects names that could escape.
 fn local_path(dataset: &str, folder: &Path, name: &FileName) -> Result<PathBuf, ClientError> {
     if !Pattern::new(dataset).matches(name.as_str()) {
         return Err(ClientError::Other(format!(
-            "the node offered {name:?}, which is not a file of the data set {dataset:?}: ask another node"
+            "the node offered {name:?}, which is not a file of the dataset {dataset:?}: try another \
+             node"
         )));
     }
     let prefix = &dataset[..dataset.rfind('/').map_or(0, |slash| slash + 1)];
     let short = name.as_str().strip_prefix(prefix).unwrap_or(name.as_str());
     if short.contains('/') || matches!(short, "" | "." | "..") {
         return Err(ClientError::Other(format!(
-            "{name:?} cannot be a file name in {}: name a data set without such files, or use \
+            "{name:?} cannot be a file name in {}: name a dataset without such files, or use \
              `get` for each file",
             folder.display()
         )));

@@ -1,6 +1,5 @@
-//! The commands about SDFS files, except those that handle a whole data set.
-//!
-//! Leaves to others: how the bytes travel (`transfer`).
+//! The commands for individual SDFS files and their replication. [`dlc_client::transfer`] moves
+//! the data.
 
 use dlc_client::transfer::Downloaded;
 use dlc_client::{Client, ClientError, ask, transfer};
@@ -14,6 +13,7 @@ use crate::command::Retention;
 use crate::members::cannot_connect;
 use crate::{Answer, answer, jobs, tables};
 
+/// `put`: uploads a local file as the next version of `name`.
 pub fn put(client: &mut Client, local: &str, name: &FileName) -> Result<Answer, ClientError> {
     let content = transfer::Content::file(local.as_ref())?;
     let (version, file) = transfer::put_one(client, content, name)?;
@@ -29,12 +29,13 @@ fn describe_transfer(version: Version, blob: &Blob) -> Value {
     json!({ "file": blob.name, "version": version, "bytes": blob.bytes, "digest": blob.digest.to_string() })
 }
 
-/// The rows of `ls` and `store`.
+/// Returns the JSON rows of `ls` and `store`.
 pub fn describe_versions(versions: &[(Version, Blob)]) -> Vec<Value> {
     let row = |(version, blob): &(Version, Blob)| json!({ "file": blob.name, "version": version, "bytes": blob.bytes });
     versions.iter().map(row).collect()
 }
 
+/// `get`: downloads the newest version of a file, or the rows so far of a running job.
 pub fn get(
     client: &mut Client,
     name: &FileName,
@@ -52,12 +53,13 @@ pub fn get(
         }
         Downloaded::Job { job, inputs } => {
             let rows = jobs::download_rows(client, name, job, inputs, local)?;
-            // Without rows the job has just ended, so its result file exists now.
+            // `None` means that the job has just ended, so its result file exists now.
             rows.map_or_else(|| get(client, name, local, stale), Ok)
         }
     }
 }
 
+/// `get-versions`: downloads up to `newest` versions, each to `local` with a `_vK` suffix.
 pub fn get_versions(
     client: &mut Client,
     name: &FileName,
@@ -87,6 +89,7 @@ pub fn get_versions(
     answer(text, json!({ "file": name, "versions": rows }))
 }
 
+/// `delete`: deletes all versions of a file.
 pub fn delete(client: &mut Client, name: &FileName) -> Result<Answer, ClientError> {
     let delete = CatalogCommand::Delete(vec![name.clone()]);
     let versions = ask!(client.change(delete), Reply::Deleted)?;
@@ -94,6 +97,7 @@ pub fn delete(client: &mut Client, name: &FileName) -> Result<Answer, ClientErro
     answer("File deleted successfully", json)
 }
 
+/// `ls SDFS`: lists the live nodes with a replica of the newest version.
 pub fn list_replicas(client: &mut Client, name: &FileName) -> Result<Answer, ClientError> {
     let replicas = ReadRequest::Replicas(name.clone());
     let mut newest = ask!(client.request(replicas), Reply::Located)?;
@@ -103,6 +107,7 @@ pub fn list_replicas(client: &mut Client, name: &FileName) -> Result<Answer, Cli
     answer(tables::process_ids(&ids), json)
 }
 
+/// `store`: lists the versions on this node.
 pub fn store(client: &mut Client) -> Result<Answer, ClientError> {
     let holdings = ask!(client.request(NodeRequest::Holdings), Reply::Holdings)?;
     let rows = holdings.iter();
@@ -111,7 +116,7 @@ pub fn store(client: &mut Client) -> Result<Answer, ClientError> {
     answer(tables::table(&["SDFS File Names"], rows), json)
 }
 
-/// Changes how many versions are kept, or shows it where `retention` is `None`.
+/// `keep-versions`: sets the retention, or only shows it if `retention` is `None`.
 pub fn keep_versions(
     client: &mut Client,
     retention: Option<Retention>,
@@ -121,12 +126,13 @@ pub fn keep_versions(
         Some(Retention(newest)) => client.change(CatalogCommand::Keep(newest)).map(|_| newest)?,
     };
     let text = match newest {
-        Some(count) => format!("Versions kept of each file: the newest {count}"),
-        None => "Versions kept of each file: all".into(),
+        Some(count) => format!("Versions kept per file: the newest {count}"),
+        None => "Versions kept per file: all".into(),
     };
     answer(text, json!({ "keep": newest }))
 }
 
+/// `under`: lists the under-replicated versions and the progress of their repair.
 pub fn under_replicated(client: &mut Client) -> Result<Answer, ClientError> {
     let request = ReadRequest::UnderReplicated;
     let under = ask!(client.request(request), Reply::UnderReplicated)?;
@@ -145,19 +151,19 @@ pub fn under_replicated(client: &mut Client) -> Result<Answer, ClientError> {
 
 fn describe_repair(under: &UnderReplicated, eta: Option<u64>) -> String {
     let mut text = match under.total {
-        0 => "Every version has all its copies".to_string(),
+        0 => "Every version is fully replicated".to_string(),
         total => {
             let rows = under.files.iter().map(|file| {
                 let name = tables::versioned(file.file.as_str(), file.version);
                 vec![name, file.copies.to_string(), file.wanted.to_string()]
             });
-            let table = tables::table(&["SDFS File Names", "Copies", "Wanted"], rows);
+            let table = tables::table(&["SDFS File Names", "Replicas", "Target"], rows);
             let progress = match eta {
                 Some(seconds) => format!("{}/s, {seconds} s left", DecimalBytes(under.rate)),
-                None => "no copy was finished in the last 10 s".into(),
+                None => "no replica was completed in the last 10 s".into(),
             };
             format!(
-                "{table}\n{total} versions have too few copies. Still to copy: {} ({progress})",
+                "{table}\n{total} versions are under-replicated. Still to copy: {} ({progress})",
                 DecimalBytes(under.bytes)
             )
         }
@@ -165,14 +171,14 @@ fn describe_repair(under: &UnderReplicated, eta: Option<u64>) -> String {
     let lost = under.files.iter().filter(|file| file.copies == 0).count();
     if lost > 0 {
         text += &format!(
-            "\n{lost} of them have no copy on a live node: start the nodes that held them, or put \
-             the files again"
+            "\n{lost} of them have no replica on a live node: start the nodes that held them, or \
+             put the files again"
         );
     }
     text + &describe_troubles(under)
 }
 
-/// A further line for each member that does not get files as the others do.
+/// Describes each member with a disk or network problem. Every line starts with a line break.
 pub fn describe_troubles(under: &UnderReplicated) -> String {
     let disks = under.disks.iter().map(|(node, disk)| format!("the disk of {node} {disk}"));
     let slow = under.slow.iter().map(|node| format!("{node} {}", dlc_protocol::types::SLOW_LINK));

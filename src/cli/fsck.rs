@@ -1,6 +1,6 @@
-//! `fsck`: has every node read and check its copies, all at once.
+//! `fsck`: makes all nodes verify their replicas in parallel, and sums up the results.
 //!
-//! Leaves to others: the check itself (`threads::copies`) and the repair (`store::planner`).
+//! The daemon's scrubber does the verification, and the SDFS planner schedules the repairs.
 
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
@@ -12,13 +12,14 @@ use serde_json::json;
 
 use crate::{Answer, answer};
 
+/// Runs `fsck`. A node that fails is reported as unchecked rather than failing the command.
 pub fn fsck(client: &mut Client) -> Result<Answer, ClientError> {
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let addresses = members.iter().map(|member| member.addr).collect();
     let folders = u64::from(SURVEY_FOLDERS) * members.len() as u64;
     let bar = progress::steps(folders, "check");
-    // Read the counters of all nodes before the first check. A check leads to repairs, and a repair
-    // that reads a corrupt copy on another node raises the counter there.
+    // Read every node's counter before any verification starts. Verification triggers repairs, and
+    // a repair that reads a corrupt replica on another node increments that node's counter.
     let keyring = client.keyring().clone();
     let counted = in_parallel(addresses, |addr| {
         let mut client = Client::new(addr, keyring.clone());
@@ -40,7 +41,8 @@ pub fn fsck(client: &mut Client) -> Result<Answer, ClientError> {
     let (corrupt, orphaned) = (sum(|it| it.lost), sum(|it| it.orphaned));
     let (under, size) = (under.total, DecimalBytes(bytes));
     let mut text = format!(
-        "{checked} copies checked, {size}\nunder-replicated versions: {under}\ncorrupt copies: {corrupt}\norphaned copies: {orphaned}"
+        "{checked} replicas checked, {size}\nunder-replicated versions: {under}\n\
+         corrupt replicas: {corrupt}\norphaned replicas: {orphaned}"
     );
     let mut unchecked = Vec::new();
     for (member, result) in members.iter().zip(&results) {
@@ -55,14 +57,14 @@ pub fn fsck(client: &mut Client) -> Result<Answer, ClientError> {
     answer(text, json)
 }
 
-/// Runs `check` on each of `items` in a thread of its own, and returns the results in order.
+/// Runs `check` on each item in its own thread, and returns the results in order.
 fn in_parallel<I: Send, T: Send>(items: Vec<I>, check: impl Fn(I) -> T + Sync) -> Vec<T> {
     std::thread::scope(|scope| {
         let start = |item| scope.spawn(|| check(item));
-        // Starts all threads before the first one is waited for.
+        // Collect, so that all threads start before the first is joined.
         let threads: Vec<_> = items.into_iter().map(start).collect();
         let results = threads.into_iter().map(|thread| thread.join());
-        results.map(|it| it.expect("no check panics")).collect()
+        results.map(|it| it.expect("a verification thread panicked")).collect()
     })
 }
 

@@ -1,7 +1,7 @@
-//! The commands about inference jobs.
+//! The commands that submit, control and inspect inference jobs.
 //!
-//! The coordinator has the result rows of a running job. Once the job has ended, they are in its
-//! result file in SDFS, and are read from there.
+//! The coordinator holds the result rows of a running job. Once the job has ended, they are read
+//! from its result file in SDFS.
 
 use std::collections::VecDeque;
 use std::io::IsTerminal;
@@ -35,6 +35,7 @@ const STATS_COLUMNS: [(&str, &str); 10] = [
     ("assigned_nodes", "assigned_nodes"),
 ];
 
+/// `infer`: submits a job, and publishes its model first if necessary.
 pub fn infer(
     client: &mut Client,
     model: &str,
@@ -48,7 +49,7 @@ pub fn infer(
     let job = ask!(client.change(submit), Reply::Submitted)?;
     let mut text = format!("Inference job submitted\njob {job}");
     if std::io::stdout().is_terminal() {
-        text += &format!("\n`wait {job}` shows its progress, and `cancel {job}` ends it");
+        text += &format!("\n`wait {job}` shows its progress, and `cancel {job}` cancels it");
     }
     answer(text, json!({ "job": job }))
 }
@@ -68,12 +69,14 @@ pub fn control(
     answer(text, json!({ "job": job, "status": status }))
 }
 
+/// `cancel all`.
 pub fn cancel_all(client: &mut Client) -> Result<Answer, ClientError> {
     client.change(JobCommand::CancelAll)?;
-    let text = "every job that was waiting or running is CANCELLED";
+    let text = "every queued or running job is CANCELLED";
     answer(text, json!({ "job": "all", "status": JobStatus::Cancelled }))
 }
 
+/// `job_info`: lists all jobs, with an accuracy column if any has ground truth labels.
 pub fn job_info(client: &mut Client) -> Result<Answer, ClientError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let describe = |(job, _): &(JobInfo, JobStats)| {
@@ -96,14 +99,15 @@ pub fn job_info(client: &mut Client) -> Result<Answer, ClientError> {
     answer(tables::of(&rows, &columns), json)
 }
 
+/// `job_stats`: lists the latency, throughput and assigned nodes of all jobs.
 pub fn job_stats(client: &mut Client) -> Result<Answer, ClientError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let jobs: Vec<JobStats> = jobs.into_iter().map(|(_, stats)| stats).collect();
     answer(tables::of(&jobs, &STATS_COLUMNS), json!({ "jobs": jobs }))
 }
 
-/// Writes the rows so far of a running job to the file `local`. Returns `None` if the job has
-/// ended, because its result file exists then.
+/// Writes the current rows of a running job to the file `local`. Returns `None` if the job has
+/// ended, in which case its result file exists.
 pub fn download_rows(
     client: &mut Client,
     name: &FileName,
@@ -125,10 +129,11 @@ pub fn download_rows(
     let json = json!({
         "file": name, "version": null, "bytes": text.len(), "digest": digest.to_string(),
     });
-    let text = format!("File downloaded successfully (the rows that job {job} has now)");
+    let text = format!("File downloaded successfully (the rows of job {job} so far)");
     answer(text, json).map(Some)
 }
 
+/// `tail`: shows the newest `count` rows, but at most [`ROWS_MAX`] of a running job.
 pub fn tail(client: &mut Client, job: JobId, count: u32) -> Result<Answer, ClientError> {
     let (rows, may_lack_rows) = match client.request(ReadRequest::Tail { job, count })? {
         Reply::Rows(rows) => {
@@ -143,7 +148,8 @@ pub fn tail(client: &mut Client, job: JobId, count: u32) -> Result<Answer, Clien
         text = format!("job {job} has no rows yet");
     } else if may_lack_rows {
         text += &format!(
-            "These are only the newest {ROWS_MAX} rows: `get {job}.csv LOCAL` fetches all rows so far"
+            "These are only the newest {ROWS_MAX} rows: `get {job}.csv LOCAL` fetches all rows so \
+             far"
         );
     }
     let describe = |Row { file, outcome }: &Row| {
@@ -166,7 +172,7 @@ fn read_last_rows(client: &mut Client, job: JobId, count: usize) -> Result<Vec<R
     let mut rows = VecDeque::new();
     for record in reader.records() {
         let record = record.map_err(|error| failed(error.to_string()))?;
-        let row = parse_row(&record).ok_or_else(|| failed(format!("bad row {record:?}")))?;
+        let row = parse_row(&record).ok_or_else(|| failed(format!("invalid row {record:?}")))?;
         rows.push_back(row);
         if rows.len() > count {
             rows.pop_front();

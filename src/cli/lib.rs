@@ -1,8 +1,8 @@
-//! The commands that people type, on a node's stdin or as arguments of `dlc`.
+//! The commands of `dlc` and of a node's console.
 //!
-//! The console is a client over TCP, even of its own node, so that both ways run the same code.
-//! Decides: the command language, the texts, tables and JSON of the answers.
-//! Leaves to [`dlc_client`]: requests, and the bytes of files.
+//! This crate defines the command syntax and formats the output as text, tables and JSON. Requests
+//! and file transfers go through [`dlc_client`]. The console is an ordinary TCP client of its own
+//! node, so both front ends run the same code.
 
 pub mod api;
 pub mod command;
@@ -28,21 +28,22 @@ mod wait;
 use dlc_client::ClientError;
 use serde_json::Value;
 
-/// What a command prints.
+/// The output of a successful command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Answer {
+    /// The output for humans.
     pub text: String,
-    /// Printed instead of the text with `--json`.
+    /// Printed instead of the text with `--json`. `Null` if there is nothing left to print.
     pub json: Value,
 }
 
-/// The person or the program that runs a command.
+/// The I/O of the front end that runs a command.
 pub struct Caller<'a> {
-    /// Shows a person the text and returns the line that they type. It is empty if they type nothing.
+    /// Shows a prompt and returns the line that the user types, or an empty string.
     pub ask: &'a mut dyn FnMut(&str) -> String,
-    /// Prints a part of the answer before the command has ended.
+    /// Streams output while the command is still running.
     pub print: &'a mut dyn FnMut(&[u8]) -> std::io::Result<()>,
-    /// JSON instead of text.
+    /// Whether `--json` was given.
     pub wants_json: bool,
 }
 

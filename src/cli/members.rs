@@ -1,4 +1,5 @@
-//! The commands about the members and the node itself.
+//! The commands for membership and for the node itself: `join`, `leave`, `list_mem`, `list_self`,
+//! `why`, `stats` and `page`.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -14,11 +15,12 @@ use serde_json::{Value, json};
 
 use crate::{Answer, Caller, answer, tables};
 
-/// How soon Ctrl-C ends the page, and how soon `join` finds a restarted node.
+/// Interval between checks for Ctrl-C in `page`, and between retries of `join`.
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 /// How long `join` waits for a node that restarts.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// `join`: joins the cluster. With `is_new`, a node that belongs to no cluster starts a new one.
 pub fn join(client: &mut Client, is_new: bool) -> Result<Answer, ClientError> {
     let Reply::Identity(id) = request_join(client, is_new)? else {
         return Err(client.unexpected());
@@ -29,8 +31,8 @@ pub fn join(client: &mut Client, is_new: bool) -> Result<Answer, ClientError> {
     answer(format!("Joined as {id}{notice}"), json!({ "id": id }))
 }
 
-/// A node whose name is taken restarts under another one in the middle of the request. It keeps
-/// its port, so the request is repeated until the new process answers.
+/// Sends the join request. A node whose name is taken restarts under another name in the middle of
+/// it. The port stays the same, so the request is retried until the new process replies.
 fn request_join(client: &mut Client, is_new: bool) -> Result<Reply, ClientError> {
     let is_stopping = |error: &ClientError| {
         matches!(
@@ -51,12 +53,16 @@ fn request_join(client: &mut Client, is_new: bool) -> Result<Reply, ClientError>
     reply
 }
 
+/// `leave`: waits while the node hands off its replicas and leaves.
+///
+/// # Errors
+/// [`ClientError::SoleReplicas`] if the node has left but holds the only replica of some versions.
 pub fn leave(client: &mut Client) -> Result<Answer, ClientError> {
     let mut bar = None;
     loop {
         match client.request(NodeRequest::Leave)? {
             Reply::Leaving { left, moved } => {
-                let bar = bar.get_or_insert_with(|| progress::bytes(left, "hand over"));
+                let bar = bar.get_or_insert_with(|| progress::bytes(left, "hand off"));
                 let all = bar.length().unwrap_or(left);
                 bar.set_position(moved.clamp(all.saturating_sub(left), all));
             }
@@ -67,7 +73,7 @@ pub fn leave(client: &mut Client) -> Result<Answer, ClientError> {
                 let text = match short {
                     0 => "Left the cluster".to_string(),
                     _ => format!(
-                        "Left the cluster. {short} versions have too few copies until the other \
+                        "Left the cluster. {short} versions are under-replicated until the other \
                          nodes have repaired them; `under` lists them"
                     ),
                 };
@@ -84,45 +90,50 @@ pub fn page(client: &mut Client, wish: PageWish) -> Result<Answer, ClientError> 
     let here = &found.here;
     let text = match found.elsewhere.as_ref().zip(found.fingerprint.as_ref()) {
         Some((elsewhere, fingerprint)) => format!(
-            "On other machines: {elsewhere}\nOn this machine:   {here}\nBrowsers on other machines warn once, because nobody has \
-             signed the certificate of this node. Its fingerprint (SHA-256) is\n{fingerprint}\nEverybody who has an address may use \
-             the cluster. `page off` ends both"
+            "On other machines: {elsewhere}\nOn this machine:   {here}\nBrowsers on other machines \
+             warn once, because this node's certificate is self-signed. Its fingerprint (SHA-256) \
+             is\n{fingerprint}\nAnyone with one of these addresses can use the cluster. `page off` \
+             revokes both"
         ),
         None if wish == PageWish::Everywhere => format!(
-            "Other machines cannot open the page, because this machine has no network with a way to them. On this machine: {here}"
+            "Other machines cannot open the page, because this machine has no network route to \
+             them. On this machine: {here}"
         ),
         None => format!(
-            "The page is closed to other machines, and its addresses have ended. A new one for this machine: {here}"
+            "The page is closed to other machines, and its addresses are revoked. The new address \
+             for this machine: {here}"
         ),
     };
     answer(text, json!(found))
 }
 
-/// `page` with a node that ends with this command: shows the address, and waits for Ctrl-C.
+/// `page` on a temporary node: prints the local address, and blocks until Ctrl-C.
 pub fn serve_page(client: &mut Client, caller: &mut Caller) -> Result<Answer, ClientError> {
     let interruptible = Interruptible::begin();
     let Answer { json, .. } = page(client, PageWish::Here)?;
     let text = match caller.wants_json {
         true => format!("{json}\n"),
         false => format!(
-            "Open this address in a browser on this machine. Ctrl-C ends the page:\n{}\n",
+            "Open this address in a browser on this machine. Ctrl-C stops the page:\n{}\n",
             json["here"].as_str().unwrap_or_default()
         ),
     };
     (caller.print)(text.as_bytes()).map_err(|_| ClientError::Unread)?;
     while interruptible.check().is_ok() {
-        // Fails if the node has ended.
+        // Fails if the node has exited.
         client.request(ConnectionRequest::Stats)?;
         std::thread::sleep(POLL_PERIOD);
     }
     answer("", Value::Null)
 }
 
+/// `list_self`: prints the node's process id.
 pub fn list_self(client: &mut Client) -> Result<Answer, ClientError> {
     let id = ask!(client.request(NodeRequest::Identity), Reply::Identity)?;
     answer(&id, json!({ "id": id }))
 }
 
+/// `list_mem`: lists the members as this node sees them, with any disk or connectivity problems.
 pub fn list_members(client: &mut Client) -> Result<Answer, ClientError> {
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let mut text = tables::process_ids(members.iter().map(|member| &member.id));
@@ -149,15 +160,16 @@ pub fn list_members(client: &mut Client) -> Result<Answer, ClientError> {
     answer(text, json!({ "members": members }))
 }
 
-/// What is wrong with a member that only TCP reaches, and what to do.
+/// Explains that a member is reachable over TCP but not UDP, and how to fix that.
 fn no_datagrams(member: &MemberInfo) -> String {
     let (addr, port) = (member.addr, member.addr.port());
     format!(
-        "no datagrams reach {addr}, so failures are noticed later: open UDP port {port} in the firewall of this machine"
+        "no datagrams reach {addr}, so failure detection is slower: open UDP port {port} in the \
+         firewall of this machine"
     )
 }
 
-/// What is wrong between two live members, and what to do.
+/// Explains that `from` cannot open a TCP connection to a live member, and how to fix that.
 pub fn cannot_connect(from: &str, name: &NodeId, addr: SocketAddr) -> String {
     let port = addr.port();
     format!(
@@ -165,6 +177,7 @@ pub fn cannot_connect(from: &str, name: &NodeId, addr: SocketAddr) -> String {
     )
 }
 
+/// `why`: lists the membership events that this node has recorded about `node`.
 pub fn why(client: &mut Client, node: &str) -> Result<Answer, ClientError> {
     let request = ConnectionRequest::Why(Some(node.into()));
     let events = ask!(client.request(request), Reply::Events)?;

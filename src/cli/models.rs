@@ -52,7 +52,7 @@ fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, Clie
     })
 }
 
-/// `models`: a table of the published networks.
+/// `models`: lists the published models, and this user's saved probes that are not published.
 pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
     let models = published(client)?;
     let rows = models.iter().map(|it| {
@@ -70,7 +70,7 @@ pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
     let kept = local_manifests::names().into_iter().filter(|name| !is_published(name));
     let kept = kept.filter(|name| !removed.contains(name));
     let kept = kept.map(|name| {
-        let source = "you have trained it: its first use publishes it".into();
+        let source = "trained by you; published on first use".into();
         vec![name.to_string(), String::new(), String::new(), String::new(), source]
     });
     let rows = rows.chain(kept);
@@ -84,11 +84,11 @@ pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
     answer(table, json!({ "models": json.collect::<Vec<_>>() }))
 }
 
-/// `models remove`.
+/// `models remove`: unpublishes a model, and deletes this user's saved manifest of it.
 pub fn remove(client: &mut Client, name: &str) -> Result<Answer, ClientError> {
     let name = ModelName::resolve(name)?;
     let was_saved = registry::remove(client, &name)?;
     let copy = if was_saved { ", and so is your saved copy of it" } else { "" };
-    let text = format!("{name} is removed{copy}. Jobs that have begun go on");
+    let text = format!("{name} is removed{copy}. Jobs that have already started continue");
     answer(text, json!({ "removed": name }))
 }

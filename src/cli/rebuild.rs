@@ -1,12 +1,12 @@
-//! `rebuild`: continues with the remaining nodes after most voters are permanently lost.
+//! `rebuild`: disaster recovery after a majority of the Raft voters is permanently lost.
 //!
-//! Decides: which node's log to continue with, and which blobs on the nodes' disks are missing from
-//! its catalog. Leaves to others: how the other nodes come to follow that node (`consensus`), and
-//! that no node deletes blobs in the meantime (`coordinator`).
+//! Like etcd's `--force-new-cluster`, it makes one survivor the only voter. This module picks the
+//! survivor with the most complete log, and adopts the blobs on the nodes' disks that its catalog
+//! lacks. Raft brings the other nodes in line, and the coordinator suspends the deletion of blobs
+//! until the rebuild is complete.
 //!
-//! An interrupted `rebuild` can be run again. The files are adopted in the order of their uploads, and
-//! nothing else changes the catalog until the end. So those that are left are newer than the newest one in
-//! the catalog.
+//! An interrupted `rebuild` can be run again. Files are adopted in upload order, and nothing else
+//! modifies the catalog meanwhile, so the remaining ones are all newer than its newest entry.
 
 use std::collections::BTreeMap;
 
@@ -27,6 +27,7 @@ struct Survivor {
     log: LogState,
 }
 
+/// Describes the recovery plan, asks for confirmation through `prompt`, and carries it out.
 pub fn rebuild(
     client: &mut Client,
     ask: &mut dyn FnMut(&str) -> String,
@@ -41,16 +42,16 @@ pub fn rebuild(
     }
     let gone: Vec<&str> = log.missing.iter().map(|name| name.as_str()).collect();
     let typed = ask(&describe_plan(&survivors, chosen, lost.len(), &gone));
-    // A name makes the person think of that machine. Nobody is gone if only the logs were lost.
+    // Typing a name makes the operator consider that machine. No voter is missing if only the logs
+    // were lost.
     if !(gone.contains(&typed.trim()) || gone.is_empty() && typed.trim() == "yes") {
         return Err(ClientError::Other("nothing was changed".into()));
     }
-    // While the person was thinking, a coordinator may have come back and changed the logs.
+    // A coordinator may have come back and changed the logs while the prompt was open.
     survivors = find_survivors(client)?;
     chosen = choose(&survivors)?;
     let target = &mut survivors[chosen].client;
     target.request(NodeRequest::ForceNewCluster)?;
-    // The empty list ends the rebuild.
     for files in lost.chunks(PUT_FILES_MAX) {
         target.change(CatalogCommand::Adopt(files.to_vec()))?;
     }
@@ -73,7 +74,7 @@ fn find_survivors(client: &mut Client) -> Result<Vec<Survivor>, ClientError> {
         let log = log_state(&mut client).map_err(|error| {
             let name = &member.name;
             ClientError::Other(format!(
-                "every live node must take part, and {name} does not answer: {error}"
+                "every live node must take part, but {name} does not answer: {error}"
             ))
         })?;
         survivors.push(Survivor { member, client, log });
@@ -83,9 +84,9 @@ fn find_survivors(client: &mut Client) -> Result<Vec<Survivor>, ClientError> {
 
 /// Returns the index of the node with the most complete log.
 ///
-/// Without a quorum, that is the one with the last entry. With a quorum there is nothing to rebuild,
-/// unless the coordinator's catalog is empty, because all nodes have lost their logs, or a `rebuild` was
-/// interrupted.
+/// Without a quorum, that is the most up-to-date log by Raft's rule: last term, then last index.
+/// With a quorum, the rebuild is refused unless the coordinator's catalog is empty (all nodes lost
+/// their logs) or an earlier `rebuild` was interrupted.
 fn choose(survivors: &[Survivor]) -> Result<usize, ClientError> {
     if survivors.iter().any(|survivor| survivor.log.has_quorum) {
         let may_continue = |it: &Survivor| {
@@ -96,12 +97,12 @@ fn choose(survivors: &[Survivor]) -> Result<usize, ClientError> {
     }
     let logs = survivors.iter().map(|it| &it.log).enumerate();
     let most_complete = logs.max_by_key(|(_, log)| (log.last_term, log.last_index));
-    let nobody = || ClientError::Other("this node knows no member, not even itself".into());
+    let nobody = || ClientError::Other("this node's member list is empty".into());
     Ok(most_complete.ok_or_else(nobody)?.0)
 }
 
-/// Finds the uploads on the nodes' disks that are newer than `newest`, the last one in the
-/// catalog. Returns them in the order in which they were made.
+/// Scans the nodes' disks for uploads newer than `newest`, the last blob in the catalog. Returns
+/// them in upload order.
 fn find_lost_uploads(
     survivors: &mut [Survivor],
     newest: Option<BlobId>,
@@ -118,7 +119,7 @@ fn find_lost_uploads(
                 let upload = lost
                     .entry(blob.id)
                     .or_insert_with(|| UploadedFile { blob: blob.clone(), replicas: Vec::new() });
-                // The bytes of a blob never change, so another digest means a corrupt copy.
+                // Blobs are immutable, so a different digest means a corrupt replica.
                 if upload.blob == blob {
                     upload.replicas.push(server.clone());
                 }
@@ -134,15 +135,19 @@ fn describe_plan(survivors: &[Survivor], chosen: usize, lost: usize, gone: &[&st
     let question = match gone.join(", ").as_str() {
         "" => "To continue, type yes:".into(),
         gone => format!(
-            "Voters that are gone: {gone}. They may also be alive, and this machine be cut off: run `status` on one of them. If they \
-             come back after a `rebuild`, their newer deletions, jobs and results are undone; files that only they have are added.\n\
-             To continue, type the name of one that is gone for good. Anything else changes nothing:"
+            "Voters that are gone: {gone}. They may still be alive, with this machine partitioned \
+             from them: run `status` on one of them. If they return after a `rebuild`, their newer \
+             deletions, jobs and results are rolled back; files that only they have are added.\n\
+             To continue, type the name of one that is permanently lost. Anything else changes \
+             nothing:"
         ),
     };
     format!(
-        "`classify`, `find` and `page` work without `rebuild`. It is only for machines or disks that are lost for good.\n\
-         Live nodes: {count}. {name} has the most complete log; files in its catalog: {files}. It would become the coordinator. \
-         Uploads on the nodes' disks that are missing from its catalog ({lost} at most) become the newest versions of their files. \
-         Files without a copy on a live node stay lost.\n{question}"
+        "`classify`, `find` and `page` work without `rebuild`. Use it only if machines or disks \
+         are permanently lost.\n\
+         Live nodes: {count}. {name} has the most complete log; files in its catalog: {files}. It \
+         would become the coordinator. Uploads on the nodes' disks that are missing from its \
+         catalog ({lost} at most) become the newest versions of their files. Files without a \
+         replica on a live node stay lost.\n{question}"
     )
 }

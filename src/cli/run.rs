@@ -1,4 +1,4 @@
-//! Runs a [`Command`] on a node, for the console and for `dlc`.
+//! Dispatches a parsed [`Command`] to its implementation, for both the console and `dlc`.
 
 use dlc_client::{Client, ClientError};
 use dlc_protocol::client::PageWish;
@@ -84,6 +84,7 @@ pub fn run(
     }
 }
 
+/// Wraps rendered help as command output. It needs no node and never fails.
 pub fn help(text: &str) -> Result<Answer, ClientError> {
     answer(text, json!({ "help": text }))
 }

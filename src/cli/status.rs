@@ -1,4 +1,4 @@
-//! `status`: the whole cluster at a glance. The dashboard shows the same.
+//! `status`: an overview of members, files and jobs. The dashboard shows the same data.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -20,16 +20,17 @@ use crate::members::cannot_connect;
 use crate::{Answer, Caller, answer, tables};
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// How many of the newest events are shown.
+/// Number of recent events in the JSON output.
 const EVENTS: usize = 100;
+/// Number of recent events in the text output.
 const EVENTS_PRINTED: usize = 5;
-/// How many of the jobs that have ended are printed.
+/// Number of ended jobs in the text output.
 const ENDED_PRINTED: usize = 3;
 
 const MEMBER_COLUMNS: [(&str, &str); 4] =
     [("Node", "name"), ("Address", "addr"), ("State", "state"), ("Role", "role")];
 
-/// Shows the state once, or again and again if `is_watched` and stdout is a terminal.
+/// Shows the status once, or refreshes it until Ctrl-C if `is_watched` and stdout is a terminal.
 pub fn status(
     client: &mut Client,
     is_watched: bool,
@@ -46,7 +47,7 @@ pub fn status(
             Ok(state) => state.describe(),
             Err(error) => error.to_string(),
         };
-        let text = format!("{text}\n\nCtrl-C ends this.");
+        let text = format!("{text}\n\nPress Ctrl-C to exit.");
         if screen.show(&text).is_err() {
             break;
         }
@@ -56,11 +57,11 @@ pub fn status(
 }
 
 struct State {
-    /// The node that was asked.
+    /// The name of the queried node.
     node: String,
     members: Vec<MemberInfo>,
     events: Vec<String>,
-    /// What only the coordinator knows. `None` if there is none.
+    /// The coordinator's view. `None` if there is no coordinator.
     cluster: Option<Cluster>,
 }
 
@@ -154,9 +155,9 @@ impl Cluster {
         let files = &self.files;
         let (count, bytes) = (HumanCount(files.versions), DecimalBytes(files.stored));
         let copies = match (files.total, files.seconds_left()) {
-            (0, _) => "each with all its copies".into(),
-            (total, Some(seconds)) => format!("{total} with too few copies, {seconds} s left"),
-            (total, None) => format!("{total} with too few copies: see `under`"),
+            (0, _) => "all fully replicated".into(),
+            (total, Some(seconds)) => format!("{total} under-replicated, {seconds} s left"),
+            (total, None) => format!("{total} under-replicated: see `under`"),
         };
         format!("Files: {count} versions, {bytes}, {copies}{}", describe_troubles(files))
     }
@@ -185,19 +186,20 @@ impl Cluster {
                 left.unwrap_or_default(),
             ]
         });
-        let titles = ["Job", "Network", "Status", "Done", "Images/s", "Time left"];
+        let titles = ["Job", "Model", "Status", "Done", "Images/s", "Time left"];
         tables::table(&titles, rows)
     }
 }
 
-/// The numbers in the title of a page's job: see [`PAGE`].
+/// Parses `[page id, images in earlier jobs, total images]` from the title of a sorter page's job.
+/// See [`PAGE_TITLE_PREFIX`].
 fn page_of(info: &JobInfo) -> Option<[u64; 3]> {
     let numbers =
         info.dataset.strip_prefix(PAGE)?.split(',').map(|it| it.parse::<u32>().ok().map(u64::from));
     numbers.collect::<Option<Vec<_>>>()?.try_into().ok()
 }
 
-/// A page sends its photographs in parts. People see them as one job.
+/// Merges the jobs of each sorter page into one entry, because users think of them as one job.
 fn join_pages(jobs: Vec<(JobInfo, JobStats)>) -> Vec<(JobInfo, JobStats)> {
     let mut joined: Vec<(JobInfo, JobStats)> = Vec::new();
     for (info, mut stats) in jobs {
@@ -215,7 +217,7 @@ fn join_pages(jobs: Vec<(JobInfo, JobStats)>) -> Vec<(JobInfo, JobStats)> {
     joined
 }
 
-/// Until the job is done, at the present rate.
+/// Estimates the remaining time of a running job from its throughput over the last 10 s.
 fn seconds_left(info: &JobInfo, stats: &JobStats) -> Option<u64> {
     let is_running = info.status == JobStatus::InProgress && stats.rate_10s > 0.0;
     is_running

@@ -1,7 +1,7 @@
-//! The console of a node: reads commands from stdin, one on each line.
+//! The node console: reads commands from stdin, one per line.
 //!
-//! A terminal gets a prompt with history and completion, a pipe gets neither. A bad line prints its
-//! error, and the console continues. The end of the input leaves the node running.
+//! A terminal gets a prompt with history and completion; a pipe gets neither. An invalid line
+//! prints an error, and the console continues. The node keeps running at end of input.
 
 use std::borrow::Cow;
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
@@ -28,35 +28,35 @@ use crate::{Caller, command, members, run};
 
 const GREETING: &str =
     "Type `join` to join the cluster, `help` for all commands, Ctrl-C twice to quit.";
-/// How long [`finish_command`] waits. A command that takes longer is not the `leave`.
+/// How long [`finish_command`] waits. This is ample for `leave` to print its output.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Held while a command runs.
 static COMMAND: Mutex<()> = Mutex::new(());
 
-/// Why the console has ended.
+/// Why the console exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
     /// The input has ended. The node keeps running.
     Input,
     /// The node has carried out `leave` and is stopping or restarting.
     Left,
-    /// The user typed Ctrl-C twice: the node is to stop.
+    /// The user pressed Ctrl-C twice to stop the node.
     Interrupted,
 }
 
 /// What the console does before it reads the first command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// The node waits for `join`. A terminal is told what to type.
+    /// The node waits for `join`. A terminal gets a greeting.
     Idle,
-    /// Waits until the node has joined or has failed to, so that the first command finds a member.
+    /// Waits for the join to succeed or fail, so that the first command runs on a member.
     Join,
-    /// Answers the `join` that was typed before the node restarted under another name.
+    /// Completes the `join` that was typed before the node restarted under another name.
     ResumeJoin,
 }
 
-/// Runs commands on the node at `addr`.
+/// Runs the console against the node at `addr`, until it exits.
 pub fn run_stdin(addr: SocketAddr, keyring: Keyring, start: Start) -> End {
     let mut client = Client::new(addr, keyring);
     let is_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
@@ -73,13 +73,13 @@ pub fn run_stdin(addr: SocketAddr, keyring: Keyring, start: Start) -> End {
     if is_terminal { run_terminal(&mut client) } else { run_pipe(&mut client) }
 }
 
-/// Lets the current command print its answer, and keeps further ones from starting. To be called
-/// before the process ends or restarts.
+/// Waits for the current command to print its output, and blocks further commands for good. Call
+/// this before the process exits or restarts.
 pub fn finish_command() {
     std::mem::forget(COMMAND.try_lock_for(FINISH_TIMEOUT));
 }
 
-/// Standard input without the standard library's buffer.
+/// Unbuffered standard input.
 struct RawStdin;
 
 impl Read for RawStdin {
@@ -91,7 +91,7 @@ impl Read for RawStdin {
 fn run_pipe(client: &mut Client) -> End {
     // Like a shell, never reads ahead: the lines after `leave` are for the restarted process.
     let mut lines = BufReader::with_capacity(1, RawStdin);
-    // Bytes, because `lines()` would end at the first line that is not UTF-8.
+    // Read bytes, because `lines()` fails on invalid UTF-8.
     let mut line = Vec::new();
     loop {
         line.clear();
@@ -127,7 +127,7 @@ fn run_terminal(client: &mut Client) -> End {
             }
             Err(ReadlineError::Interrupted) if is_warned => return End::Interrupted,
             Err(ReadlineError::Interrupted | ReadlineError::Eof) if terminal::is_open() => {
-                show("Ctrl-C again stops this node. `leave` first copies its files to other nodes");
+                show("Ctrl-C again stops this node. Use `leave` to hand off its replicas first");
                 is_warned = true;
             }
             Err(_) => return End::Input,
@@ -138,7 +138,7 @@ fn run_terminal(client: &mut Client) -> End {
 /// The line editor of a terminal.
 struct Prompt {
     editor: Editor<CommandHelper, DefaultHistory>,
-    /// Makes the editor draw its line again. `None` if the log is not on this terminal.
+    /// Triggers a redraw of the input line. `None` if the log does not go to this terminal.
     redraw: Option<Sender<()>>,
 }
 
@@ -152,8 +152,9 @@ impl Prompt {
         let printer = printer.filter(|_| io::stderr().is_terminal());
         let redraw = printer.map(|mut printer| {
             let (redraw, requests) = bounded(1);
-            // After each text that is printed, the editor draws its line again. This text only moves the cursor up and
-            // down. The log lines do not go this way, because `print` may have to wait until a command has ended.
+            // The editor redraws its line after every external print, so print a no-op: cursor up,
+            // then down. Log lines do not take this path, because `print` can block until the
+            // current command ends.
             std::thread::spawn(move || {
                 for () in requests {
                     let _ = printer.print("\u{1b}[A\n".into());
@@ -183,7 +184,7 @@ impl Prompt {
     }
 }
 
-/// Runs one line and prints its answer or error. Returns `Some` after a successful `leave`.
+/// Runs one line and prints its output or error. Returns `Some` after a successful `leave`.
 fn run_line(client: &mut Client, line: &str, ask: &mut dyn FnMut(&str) -> String) -> Option<End> {
     let command = match command::parse_line(line.trim_end_matches(['\n', '\r'])) {
         Ok(command) => command?,
@@ -198,7 +199,7 @@ fn run_line(client: &mut Client, line: &str, ask: &mut dyn FnMut(&str) -> String
     match run::run(client, &command, &mut caller) {
         Ok(answer) if answer.json.is_null() => {}
         Ok(answer) => show(&answer.text),
-        // The process may end before it sends the reply to `leave`.
+        // The process may exit before it replies to `leave`.
         Err(ClientError::ConnectionLost { .. }) if is_leave => {}
         Err(error @ ClientError::OnlyHere(_)) => show(&format!("error: {error}")),
         Err(error) => {
@@ -209,12 +210,12 @@ fn run_line(client: &mut Client, line: &str, ask: &mut dyn FnMut(&str) -> String
     is_leave.then_some(End::Left)
 }
 
-/// Ignores errors: the node goes on if its stdout is closed.
+/// Prints `text`, ignoring errors: the node keeps running if its stdout is closed.
 fn show(text: &str) {
     let _ = print(text);
 }
 
-/// Prints a part of an answer, exactly unless it is for a person.
+/// Writes streamed output to stdout: sanitized on a terminal, and byte for byte otherwise.
 pub fn print_part(part: &[u8]) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
     if stdout.is_terminal() {
@@ -231,7 +232,7 @@ struct CommandHelper {
 }
 
 impl Highlighter for CommandHelper {
-    /// Puts the log lines that wait before the prompt. The editor has just cleared its own rows.
+    /// Prepends pending log lines to the prompt. The editor has just cleared its own rows.
     fn highlight_prompt<'b, 's: 'b, 'p: 'b>(&'s self, prompt: &'p str, _: bool) -> Cow<'b, str> {
         (terminal::take_log() + prompt).into()
     }

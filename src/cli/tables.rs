@@ -1,6 +1,6 @@
-//! The tables that commands print. Their layout is part of the outside contract.
+//! Renders the tables that commands print. Their layout is part of the public interface.
 //!
-//! A command describes each row once, as the object that `--json` prints. Its table shows some fields of these objects.
+//! A command describes each row once, as its `--json` object, and the table shows selected fields.
 
 use dlc_protocol::types::Version;
 use dlc_util::terminal;
@@ -10,25 +10,25 @@ use prettytable::{Cell, Row, Table};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// Columns of a cell in a turned table, where the text has blanks to break it at.
+/// Width at which the cells of a transposed table wrap, if they contain spaces.
 const TURNED_CELL: usize = 24;
 
-/// Returns a table with centred cells and no final line break. On a terminal that is too narrow for it, the table is
-/// turned: its rows become columns.
+/// Renders a table with centered cells and no final line break. The table is transposed if the
+/// terminal is too narrow for it.
 pub fn table(titles: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut lines = vec![titles.iter().map(|title| title.to_string()).collect()];
     lines.extend(rows);
     fit(&lines, terminal::width())
 }
 
-/// The [`table`] of a list of objects. Each column has a title, and the name of the field that it shows.
+/// Renders a list of objects as a [`table`]. Each column is a pair of a title and a field name.
 pub fn of(objects: &impl Serialize, columns: &[(&str, &str)]) -> String {
     let (titles, fields): (Vec<&str>, Vec<&str>) = columns.iter().copied().unzip();
     let row = |object: &Value| fields.iter().map(|field| cell(&object[field])).collect();
     table(&titles, json!(objects).as_array().into_iter().flatten().map(row))
 }
 
-/// A value as tables and sentences show it. A name is the same word as in `--json`.
+/// Formats a value for tables and messages. Enum variants are spelled as in `--json`.
 pub fn cell(value: &impl Serialize) -> String {
     match json!(value) {
         Value::Null => String::new(),
@@ -57,7 +57,7 @@ fn fit(lines: &[Vec<String>], width: Option<usize>) -> String {
     if rows.is_empty() {
         return draw(&turn(titles, rows));
     }
-    // Several tables below each other, if not all rows fit beside each other.
+    // If the transposed table is still too wide, split it into several.
     let mut tables = Vec::new();
     while !rows.is_empty() {
         let beside = |count: usize| draw(&turn(titles, &rows[..count]));
@@ -78,7 +78,7 @@ fn turn(titles: &[String], rows: &[Vec<String>]) -> Vec<Vec<String>> {
     titles.iter().enumerate().map(line).collect()
 }
 
-/// The first line has the titles.
+/// Renders `lines`, the first of which is the header.
 fn draw(lines: &[Vec<String>]) -> String {
     let mut table = Table::new();
     table.set_format(*FORMAT_NO_LINESEP_WITH_TITLE);
@@ -94,11 +94,12 @@ fn draw(lines: &[Vec<String>]) -> String {
     table.to_string().trim_end().to_string()
 }
 
+/// Renders the `Process IDs` table.
 pub fn process_ids<'a>(ids: impl IntoIterator<Item = &'a String>) -> String {
     table(&["Process IDs"], ids.into_iter().map(|id| vec![id.clone()]))
 }
 
-/// Puts `_vK` before the extension of the file name in `name`.
+/// Inserts `_vK` before the extension of the last component of `name`.
 pub fn versioned(name: &str, version: Version) -> String {
     let base = name.rfind('/').map_or(0, |slash| slash + 1);
     // A leading dot starts a hidden file's name, not an extension.

@@ -1,7 +1,7 @@
-//! The private node that `dlc` starts for one command where no node runs.
+//! The private node that `dlc` starts for a single command when no node is running.
 //!
 //! The node has its own key and data directory in `TMPDIR`, and shares nothing with other commands.
-//! The directory is removed by whoever is left:
+//! Whichever process survives removes the directory:
 //!
 //! | what happens | who removes it |
 //! |---|---|
@@ -27,9 +27,9 @@ use crate::members;
 
 /// Free space that the node needs for the largest jobs, in bytes.
 const BYTES_MIN: u64 = 300 << 20;
-/// Nobody listens there. The node begins a cluster of its own, and needs no introducer.
+/// An unused address. The node starts its own cluster and needs no introducer.
 const NO_INTRODUCER: &str = "127.0.0.1:1";
-/// Starts the name of each data directory.
+/// Prefix of each data directory's name.
 const PREFIX: &str = "dlc-node-";
 /// The file in the data directory that the command keeps locked. It contains the boot id.
 const OWNER: &str = "owner";
@@ -39,24 +39,44 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Why a temporary node did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum TemporaryNodeError {
+    /// The data directory could not be set up.
     #[error(
         "cannot create a directory for this command's node in {parent}: {cause}. Set TMPDIR to a \
          writable directory"
     )]
-    Directory { parent: PathBuf, cause: io::Error },
+    Directory {
+        /// The directory for temporary files.
+        parent: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// The file system has too little free space.
     #[error(
         "the disk of {parent} has {} MB free, and this command needs {} MB: free some space, or \
          set TMPDIR to a directory on another disk",
         .free / 1_000_000, BYTES_MIN / 1_000_000
     )]
-    NoSpace { parent: PathBuf, free: u64 },
+    NoSpace {
+        /// The directory for temporary files.
+        parent: PathBuf,
+        /// Free space in bytes.
+        free: u64,
+    },
+    /// The `node` executable could not be started.
     #[error("cannot start {program}: {cause}")]
-    Spawn { program: PathBuf, cause: io::Error },
-    /// With the last line of the node's log.
+    Spawn {
+        /// The executable's path.
+        program: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// The node exited during startup. Holds the last line of its log.
     #[error("the node for this command did not start: {0}")]
     Exited(String),
+    /// The cluster key could not be created.
     #[error(transparent)]
     Key(#[from] KeyError),
+    /// The node could not form its cluster.
     #[error(transparent)]
     Join(#[from] ClientError),
 }
@@ -71,7 +91,7 @@ pub struct TemporaryNode {
 impl TemporaryNode {
     /// Starts a single-node cluster, and returns a client of it.
     pub fn start() -> Result<(TemporaryNode, Client), TemporaryNodeError> {
-        terminal::notice("starting a node on this machine, which ends with this command");
+        terminal::notice("starting a node on this machine for the duration of this command");
         let parent = std::env::temp_dir();
         remove_abandoned(&parent);
         let failed = |cause| TemporaryNodeError::Directory { parent: parent.clone(), cause };
@@ -152,8 +172,8 @@ impl NodeDirectory {
     }
 }
 
-/// Removes the data directory of a node that was started with `--temporary`, unless it is some
-/// other directory than one that [`TemporaryNode`] created.
+/// Removes the data directory of a node that was started with `--temporary`. Does nothing unless
+/// its name shows that [`TemporaryNode`] created it.
 pub fn remove_directory(path: &Path) {
     if has_prefix(path) {
         let _ = fs::remove_dir_all(path);
@@ -184,10 +204,11 @@ fn is_abandoned(path: &Path) -> io::Result<bool> {
     Ok(!boot_id.is_empty() && boot_id == fs::read_to_string(BOOT_ID)? && owner.try_lock().is_ok())
 }
 
-/// The folder that has `models`: that of the unpacked archive, or of the clone in which the programs were built.
+/// Returns the directory that contains `models`: the root of the unpacked archive, or of the clone
+/// in which the executables were built.
 pub fn home() -> PathBuf {
     let program = std::env::current_exe().unwrap_or_default();
-    // The clone is not above programs that were built in another folder (`CARGO_TARGET_DIR`).
+    // With `CARGO_TARGET_DIR`, the clone is not an ancestor of the executable.
     let clone =
         Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("src/cli has two parents");
     let mut folders = program.ancestors().skip(1).chain([clone]);

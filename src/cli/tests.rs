@@ -1,4 +1,4 @@
-//! Commands on a node that gives prepared replies.
+//! Tests of the client and the commands against a fake node with scripted replies.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -17,15 +17,15 @@ use test_support::accept;
 
 use super::jobs;
 
-/// The bytes of every blob.
+/// The content of every blob.
 const CONTENT: &[u8] = b"content";
 
 fn keyring() -> Keyring {
     Keyring::new(Path::new("test"), vec![Key::new([1; 32])])
 }
 
-/// Returns a client of a new node. The node sends `replies` to the first request of each connection, and then closes
-/// the connection. It has every blob.
+/// Starts a fake node and returns its client. The node answers the first request of each connection
+/// with `replies`, then closes the connection. It serves every blob.
 fn client(replies: impl Fn(SocketAddr) -> Vec<Reply> + Send + 'static) -> Client {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap();

@@ -1,10 +1,12 @@
-//! `upload_data`: uploads the local files of a data set, and their labels.
+//! `upload_data`: uploads the local files of a dataset, and their labels.
 //!
-//! Data set `DIR/lenet.png` means every local file `DIR/lenet*.png`, in natural order. They become
-//! the SDFS files `lenet0.png`, `lenet1.png`, …. If the user asks for more files than there are, the
-//! local files repeat. A `labels.csv` beside them (columns `file` and `label`) is uploaded too, with
-//! the new names. Jobs over the data set compute their accuracy from it. A file that SDFS has already is skipped, so an interrupted
-//! upload continues.
+//! The dataset `DIR/lenet.png` means every local file `DIR/lenet*.png`, in natural order. They
+//! become the SDFS files `lenet0.png`, `lenet1.png`, and so on. If the user asks for more files
+//! than exist, the local files repeat. Files that SDFS already has are skipped, so an interrupted
+//! upload can be resumed.
+//!
+//! A `labels.csv` in the same directory (columns `file` and `label`) is uploaded too, with the new
+//! names. Jobs on the dataset compute their accuracy from it.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -25,8 +27,9 @@ use serde_json::json;
 use crate::datasets::for_each_page;
 use crate::{Answer, answer};
 
-/// A batch of files should take this many seconds, and have so many bytes. An interruption costs one batch.
+/// Target duration of a batch. An interruption loses at most one batch.
 const BATCH_SECONDS: f64 = 3.0;
+/// Lower and upper bound of the batch size, which adapts to the measured throughput.
 const BATCH_BYTES: [u64; 2] = [1 << 20, 64 << 20];
 /// Where `make data` writes sample images, relative to the working directory.
 const SAMPLES: &str = "data/samples";
@@ -39,7 +42,7 @@ pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<Ans
     let (replaced, skipped) = upload_files(client, dataset, &files, &bar).inspect_err(|_| {
         bar.abandon();
         notice(&format!(
-            "{} of {count} files are stored: the same command continues",
+            "{} of {count} files are stored: run the same command again to continue",
             bar.position()
         ));
     })?;
@@ -55,8 +58,7 @@ pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<Ans
         text += &format!("; {skipped} of them were there already");
     }
     if replaced > 0 {
-        text +=
-            &format!("; {replaced} of these names had a file before, and have a new version now");
+        text += &format!("; {replaced} of these names already existed, and now have a new version");
     }
     let labels_name = FileName::of_labels(dataset)?;
     let labelled = match read_labels(Path::new(folder), dataset, &files, count) {
@@ -101,12 +103,12 @@ fn split_folder(dataset: &str) -> (&str, &str) {
     }
 }
 
-/// Returns the files of the data set in `folder`, in natural order. There is at least one.
+/// Returns the files of the dataset in `directory`, in natural order. There is at least one.
 fn find_files(folder: &Path, dataset: &str) -> Result<Vec<PathBuf>, ClientError> {
     let local = |why: String| ClientError::local(folder, why);
     let entries = std::fs::read_dir(folder).map_err(|error| {
         local(format!(
-            "cannot list the folder: {error}; give DIR/{dataset} with an existing folder"
+            "cannot list the directory: {error}; give DIR/{dataset} with an existing directory"
         ))
     })?;
     let pattern = Pattern::new(dataset);
@@ -119,13 +121,13 @@ fn find_files(folder: &Path, dataset: &str) -> Result<Vec<PathBuf>, ClientError>
     if names.is_empty() {
         let (stem, extension) = (pattern.stem(), pattern.extension());
         return Err(local(format!(
-            "has no file {stem}*{extension}: check the folder and the data set's name"
+            "has no file {stem}*{extension}: check the directory and the dataset's name"
         )));
     }
     Ok(names.into_iter().map(|name| folder.join(name)).collect())
 }
 
-/// Returns `count` SDFS names with the local file of each.
+/// Returns `count` SDFS names, each with its local file.
 fn name_files<'a>(
     dataset: &str,
     files: &'a [PathBuf],
@@ -138,7 +140,7 @@ fn name_files<'a>(
     })
 }
 
-/// The length and the digest of each file of the data set that can be read in SDFS.
+/// Returns the length and digest of each file of the dataset that has a live replica.
 fn find_stored(
     client: &mut Client,
     dataset: &str,
@@ -155,7 +157,8 @@ fn find_stored(
     }
 }
 
-/// Uploads as many files as `bar` is long. Returns how many of them are new versions, and how many were there already.
+/// Uploads as many files as the length of `bar`. Returns how many replaced an older version, and
+/// how many were skipped as unchanged.
 fn upload_files(
     client: &mut Client,
     dataset: &str,
@@ -193,7 +196,7 @@ fn upload_files(
 }
 
 /// Returns the labels of the uploaded files as CSV with their SDFS names, and how many files have
-/// one. Returns `None` if the folder has no `labels.csv`.
+/// one. Returns `None` if the directory has no `labels.csv`.
 fn read_labels(
     folder: &Path,
     dataset: &str,

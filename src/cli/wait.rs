@@ -1,4 +1,4 @@
-//! `wait`: follows a job until it has ended.
+//! `wait`: shows a job's progress until it ends.
 
 use std::time::Duration;
 
@@ -16,10 +16,12 @@ use crate::{Answer, answer};
 
 const PERIOD: Duration = Duration::from_millis(500);
 
-/// Returns once the result file of `job` is complete. Another node answers if this one is gone, and without a
-/// coordinator the wait goes on.
+/// Blocks until the result file of `job` is complete.
 ///
-/// *Errors*: someone cancels the job, no node can run its network, or no node answers.
+/// Fails over to another node if necessary, and keeps waiting while there is no coordinator.
+///
+/// # Errors
+/// The job is cancelled, no node can run its model, or no node is reachable.
 pub fn wait(client: &mut Client, job: JobId) -> Result<Answer, ClientError> {
     let interruptible = Interruptible::begin();
     let mut nodes = Nodes::find(client)?;

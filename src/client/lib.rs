@@ -1,13 +1,14 @@
-//! What commands and the web server both need to use a cluster. A [`Client`] speaks with one node: one request, one reply at a time.
+//! The client library that the command line and the HTTP server share.
 //!
-//! | module | what it does |
+//! A [`Client`] talks to one node and has at most one request in flight.
+//!
+//! | module | purpose |
 //! |---|---|
-//! | [`transfer`] | uploads and downloads files |
-//! | [`networks`] | finds and publishes networks |
-//! | [`images`] | has images computed, keeps the answers, and gives them labels |
-//! | [`nodes`] | turns to another node if the client's own one is gone |
-//! | [`atomic_file`] | writes local files that appear whole or not at all |
-//! | [`progress`] | shows how far long work is |
+//! | [`transfer`] | uploads and downloads SDFS files |
+//! | [`registry`] | resolves, imports and publishes models |
+//! | [`images`] | runs inference on local images, caches the results and assigns labels |
+//! | [`probe`] | training data and evaluation for linear probes |
+//! | [`nodes`] | fails over to another node |
 
 pub mod images;
 pub mod nodes;
@@ -30,72 +31,122 @@ use dlc_transport::secure::{Channel, Keyring};
 use dlc_transport::{Dialer, dial};
 use dlc_util::signals::Interrupted;
 
+/// Timeout for connecting to a node.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longer than a node itself waits for a coordinator.
+/// Exceeds the time that a node waits for a coordinator, so that its own refusal arrives first.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a person is told that the reply is late.
+/// Interval between terminal notices while a reply is overdue.
 const NOTICE_PERIOD: Duration = Duration::from_secs(3);
 
-/// Why a command failed. `dlc` exits with status 2 for `NoNode` and `KeyRefused`, with 3 for `ErrorRows`,
-/// with 130 for `Interrupted`, and with 1 for the others.
+/// An error from a client operation.
+///
+/// `dlc` exits with status 2 for `NoNode` and `KeyRefused`, 3 for `ErrorRows`, 130 for
+/// `Interrupted`, and 1 otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    #[error("no node answers at {addr} ({why}): start one, or name another with --node HOST:PORT")]
-    NoNode { addr: SocketAddr, why: String },
+    /// The connection could not be established.
     #[error(
-        "the connection to {addr} was closed: the node has just stopped, it has too many connections, nothing is behind a \
-         tunnel, or the node's cluster key differs from {}. If so, copy the key file from a machine where the cluster works, or give its path with \
+        "no node answers at {addr} ({why}): start one, or select another with --node HOST:PORT"
+    )]
+    NoNode {
+        /// The node's address.
+        addr: SocketAddr,
+        /// The underlying transport error.
+        why: String,
+    },
+    /// The peer closed the connection during the handshake, usually because its key differs.
+    #[error(
+        "the connection to {addr} was closed: the node has just stopped, it has too many \
+         connections, nothing listens behind a tunnel, or the node's cluster key differs from {}. \
+         In that case, copy the key file from a working cluster machine, or give its path with \
          --cluster-key", .key.display()
     )]
-    KeyRefused { addr: SocketAddr, key: PathBuf },
+    KeyRefused {
+        /// The node's address.
+        addr: SocketAddr,
+        /// The path of this client's key file.
+        key: PathBuf,
+    },
+    /// The connection failed during a request, which may or may not have taken effect.
     #[error(
-        "the connection to the node at {addr} was lost ({why}). If the command changes something, check \
-         whether it was carried out before you repeat it. --node HOST:PORT asks another node"
+        "the connection to the node at {addr} was lost ({why}). If the command modifies the \
+         cluster, check whether it took effect before you retry. Use --node HOST:PORT to try \
+         another node"
     )]
-    ConnectionLost { addr: SocketAddr, why: String },
+    ConnectionLost {
+        /// The node's address.
+        addr: SocketAddr,
+        /// The underlying transport error.
+        why: String,
+    },
+    /// The node refused the request.
     #[error("{0}")]
     Refused(#[from] Refusal),
+    /// The reply has the wrong variant for the request, which suggests a version mismatch.
     #[error(
-        "the node at {addr} sent a reply that does not fit the request: run the same version \
-         on both"
+        "the node at {addr} sent an unexpected reply: run the same version on the client and the \
+         node"
     )]
-    UnexpectedReply { addr: SocketAddr },
+    UnexpectedReply {
+        /// The node's address.
+        addr: SocketAddr,
+    },
     /// A model in the node's model directory has an invalid manifest, or lacks its weights.
     #[error("cannot publish {name}: {problem}")]
-    IncompleteModel { name: ModelName, problem: String },
+    IncompleteModel {
+        /// The affected model.
+        name: ModelName,
+        /// What is missing or invalid.
+        problem: String,
+    },
+    /// The directory for the manifests of linear probes is not writable.
     #[error("cannot save trained models ({cause}): set XDG_DATA_HOME to a writable directory")]
-    ProbesUnwritable { cause: String },
+    ProbesUnwritable {
+        /// The directory and its I/O error, or why there is no directory.
+        cause: String,
+    },
+    /// `models remove` named a model that is neither published nor saved locally.
     #[error("there is no model {0} to remove: `models` lists them")]
     NothingToRemove(ModelName),
-    /// `classify` has written all rows, but not every image has a label.
-    #[error("{errors} of {images} images have no label: their rows say why")]
-    ErrorRows { errors: usize, images: usize },
-    /// The program that reads the output has ended, as `| head` does.
-    #[error("nobody reads the rest of the output")]
+    /// `classify` wrote all rows, but some of them are error rows.
+    #[error("{errors} of {images} images have no label: see the `error` column of their rows")]
+    ErrorRows {
+        /// Number of error rows.
+        errors: usize,
+        /// Total number of rows.
+        images: usize,
+    },
+    /// The reader of standard output has exited, as `| head` does.
+    #[error("standard output was closed")]
     Unread,
-    /// The node has left. It has the only copies of so many versions.
+    /// The node has left, but holds the only replicas of this many file versions.
     #[error(
-        "this node has left, but no other live node has copies of {0} versions of files: keep its data directory, \
-         and let the node join again if you need them. If it was the last member, it must join \
-         before any new node does, which would begin another cluster"
+        "this node has left, but no other live node has replicas of {0} file versions: keep its \
+         data directory, and rejoin the node if you need them. If it was the last member, it must \
+         join before any new node, which would otherwise start a new cluster"
     )]
     OnlyHere(u64),
+    /// The user interrupted the command.
     #[error("interrupted: run the same command again to continue")]
     Interrupted,
     /// A local file could not be written.
     #[error(transparent)]
     Write(#[from] dlc_util::atomic_file::WriteError),
+    /// Any other failure, with a message for the user.
     #[error("{0}")]
     Other(String),
 }
 
 impl ClientError {
-    /// Something is wrong with a file or folder on the client's machine.
+    /// Creates an error about a local file or directory, formatted as `path: reason`.
     pub fn local(path: impl AsRef<Path>, why: impl Display) -> ClientError {
         ClientError::Other(format!("{}: {why}", path.as_ref().display()))
     }
 
-    /// Whether the node does not answer. A node that dies during the handshake seems to refuse the key.
+    /// Returns whether the node is unreachable.
+    ///
+    /// This includes `KeyRefused`, because a node that dies during the handshake is
+    /// indistinguishable from one that rejects the key.
     pub fn is_node_gone(&self) -> bool {
         use ClientError::{ConnectionLost, KeyRefused, NoNode};
         matches!(self, NoNode { .. } | KeyRefused { .. } | ConnectionLost { .. })
@@ -114,14 +165,15 @@ impl From<NameError> for ClientError {
     }
 }
 
+/// A blocking client of one node.
 pub struct Client {
     addr: SocketAddr,
-    /// To the nodes that hold files.
+    /// Opens the data connections to the nodes that store replicas.
     dialer: Dialer,
     channel: Option<Channel>,
-    /// Takes the place of the channel in the node's own process.
+    /// Replaces `channel` when the client runs in the node's own process.
     handle: Option<Handle>,
-    /// To a member that reaches the coordinator, if the node of this client does not.
+    /// A client of another member, used while this client's node cannot reach the coordinator.
     detour: Option<Box<Client>>,
     /// Random, so that no two clients share request ids.
     id: u128,
@@ -129,11 +181,11 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects only with the first request.
+    /// Creates a client of the node at `addr`. It connects lazily, on the first request.
     pub fn new(addr: SocketAddr, keyring: Keyring) -> Client {
         let mut id = [0; 16];
         // The kernel's generator does not fail once the machine has booted.
-        getrandom::fill(&mut id).expect("kernel randomness");
+        getrandom::fill(&mut id).expect("the kernel provides random bytes");
         Client {
             addr,
             dialer: Dialer::new(keyring, Some(addr)),
@@ -145,26 +197,31 @@ impl Client {
         }
     }
 
-    /// A client in the process of its node.
+    /// Creates a client that runs in the node's own process and sends requests through `handle`.
     pub fn inside(addr: SocketAddr, keyring: Keyring, handle: Handle) -> Client {
         let handle = Some(handle);
         Client { handle, ..Client::new(addr, keyring) }
     }
 
+    /// Returns the node's address.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
+    /// Returns the cluster keys that authenticate this client.
     pub fn keyring(&self) -> &Keyring {
         &self.dialer.keyring
     }
 
+    /// Returns the dialer for data connections.
     pub fn dialer(&self) -> &Dialer {
         &self.dialer
     }
 
-    /// A new request id. The ids of the next `ATTEMPTS_MAX - 1` sequence numbers stay free, because
-    /// an upload uses one for each attempt.
+    /// Allocates a request id.
+    ///
+    /// The next `ATTEMPTS_MAX - 1` sequence numbers are reserved too, because an upload uses one
+    /// per attempt.
     pub fn request_id(&mut self) -> RequestId {
         self.sequence += ATTEMPTS_MAX;
         RequestId { client: self.id, sequence: self.sequence }
@@ -183,8 +240,13 @@ impl Client {
         Ok(self.channel.as_mut().expect("set above"))
     }
 
-    /// Returns the reply to `request`. A refusal is an error. If this node does not reach the coordinator and another
-    /// one does, that one gets the requests that only the coordinator can answer.
+    /// Sends `request` and waits for the reply.
+    ///
+    /// If this node cannot reach the coordinator but another member can, requests that need the
+    /// coordinator are sent to that member.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] if the node refuses the request, or a connection error.
     pub fn request(&mut self, request: impl Into<Request>) -> Result<Reply, ClientError> {
         let request = request.into();
         if matches!(request, Request::Node(_) | Request::Connection(_)) {
@@ -209,7 +271,7 @@ impl Client {
         result
     }
 
-    /// A member that knows a coordinator.
+    /// Returns a client of a reachable member that knows a coordinator.
     fn find_detour(&mut self) -> Option<Box<Client>> {
         let ask = |client: &mut Client| match client.request_here(&NodeRequest::Members.into()) {
             Ok(Reply::Members(members)) => members,
@@ -225,8 +287,8 @@ impl Client {
         if let Some(handle) = &self.handle {
             return accepted(handle(request.clone()));
         }
-        // The node may have been restarted, or has a new key. Further replies to an earlier request only come
-        // on its own connection, so `next_reply` keeps that.
+        // Reconnect if the node has restarted or changed its key. `next_reply` must not do this:
+        // follow-up replies arrive only on the connection that carried their request.
         self.channel.take_if(|channel| channel.is_closed());
         self.exchange(|channel| {
             write_message(channel, request)?;
@@ -234,13 +296,13 @@ impl Client {
         })
     }
 
-    /// Sends a request that changes the cluster. The same as [`Client::request`] otherwise.
+    /// Like [`Client::request`], for a state change. Assigns it a new request id.
     pub fn change(&mut self, change: impl Into<Change>) -> Result<Reply, ClientError> {
         let id = self.request_id();
         self.request(Request::Change(id, change.into()))
     }
 
-    /// Returns the next reply to the last request, if that has several.
+    /// Waits for the next reply to a request that has a stream of replies.
     pub fn next_reply(&mut self) -> Result<Reply, ClientError> {
         self.exchange(|_| Ok(()))
     }
@@ -263,13 +325,13 @@ impl Client {
         }
     }
 
-    /// The error for a reply of the wrong kind.
+    /// Returns the error for a reply of the wrong variant.
     pub fn unexpected(&self) -> ClientError {
         ClientError::UnexpectedReply { addr: self.addr }
     }
 }
 
-/// Another client of the same node, with requests of its own.
+/// Creates an independent client of the same node, with its own connection and request ids.
 impl Clone for Client {
     fn clone(&self) -> Client {
         let handle = self.handle.clone();
@@ -284,8 +346,10 @@ fn accepted(reply: Reply) -> Result<Reply, ClientError> {
     }
 }
 
-/// Returns the content of the reply, as in `ask!(client.request(ReadRequest::Kept), Reply::Kept)?`. A reply of
-/// another kind is an error.
+/// Sends a request and extracts the payload of the expected reply variant.
+///
+/// For example, `ask!(client.request(ReadRequest::Models), Reply::Models)?`. Any other variant
+/// yields [`ClientError::UnexpectedReply`].
 #[macro_export]
 macro_rules! ask {
     ($client:ident.$send:ident($request:expr), $kind:path) => {
@@ -297,12 +361,12 @@ macro_rules! ask {
     };
 }
 
-/// Waits until a reply begins to arrive. Tells a person at a terminal when it is late.
+/// Blocks until the first bytes of a reply arrive. Prints periodic notices if stderr is a terminal.
 fn wait_for_reply(channel: &mut Channel, addr: SocketAddr) -> Result<(), WireError> {
     let started = Instant::now();
     loop {
         let left = REPLY_TIMEOUT.saturating_sub(started.elapsed());
-        // The operating system takes a timeout of 0 for none.
+        // The operating system treats a zero timeout as no timeout.
         let timeout = NOTICE_PERIOD.min(left).max(Duration::from_millis(1));
         match channel.wait(Some(timeout)) {
             Ok(_) => return Ok(()),
@@ -310,7 +374,7 @@ fn wait_for_reply(channel: &mut Channel, addr: SocketAddr) -> Result<(), WireErr
                 if std::io::stderr().is_terminal() {
                     eprintln!(
                         "no reply from {addr} for {} of at most {} s: the node may be starting, \
-                         hang, or have no coordinator",
+                         hung, or without a coordinator",
                         started.elapsed().as_secs(),
                         REPLY_TIMEOUT.as_secs()
                     );
@@ -318,7 +382,8 @@ fn wait_for_reply(channel: &mut Channel, addr: SocketAddr) -> Result<(), WireErr
             }
             Err(error) if error.kind() == ErrorKind::TimedOut => {
                 let why = format!(
-                    "no reply within {} s; a node that has just started may still read its disk",
+                    "no reply within {} s; a node that has just started may still be scanning its \
+                     disk",
                     REPLY_TIMEOUT.as_secs()
                 );
                 return Err(std::io::Error::new(ErrorKind::TimedOut, why).into());

@@ -1,4 +1,4 @@
-//! The members that a client can ask, one after the other, if its own node is gone.
+//! Client-side failover: retries an operation on other members when a node becomes unreachable.
 
 use std::net::SocketAddr;
 
@@ -6,21 +6,27 @@ use dlc_protocol::client::{NodeRequest, Reply};
 
 use crate::{Client, ClientError, ask};
 
-/// The members of the cluster, one of which answers.
+/// The members that a client can fail over to. The default has none.
 #[derive(Clone, Default)]
 pub struct Nodes {
-    /// Those that were not asked yet.
+    /// Addresses that have not been tried yet.
     others: Vec<SocketAddr>,
 }
 
 impl Nodes {
+    /// Fetches the member list from the client's node.
     pub fn find(client: &mut Client) -> Result<Nodes, ClientError> {
         let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
         let others = members.into_iter().map(|member| member.addr);
         Ok(Nodes { others: others.filter(|addr| *addr != client.addr()).collect() })
     }
 
-    /// Runs `action`, which may be repeated. If the client's node is gone, the client uses another one from now on.
+    /// Runs `action`, which must be safe to retry.
+    ///
+    /// Whenever the node is unreachable, `client` is replaced with a client of the next member.
+    ///
+    /// # Errors
+    /// Any other error of `action`, or the last connection error once no member is left.
     pub fn run<T>(
         &mut self,
         client: &mut Client,

@@ -1,11 +1,11 @@
-//! Which requests of clients others may want to know about: to stop, delete or replace something.
+//! Selects the client requests for the audit log: those that stop, delete or replace something.
 
 use dlc_protocol::client::{NodeRequest, Request};
 use dlc_protocol::peer::Change::{Catalog, Job};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::CatalogCommand;
 
-/// What `request` asks for, beginning with a verb. `None` if only the client needs to know.
+/// Describes `request` as a verb phrase, or returns `None` if it is not audited.
 pub(crate) fn noteworthy(request: &Request) -> Option<String> {
     Some(match request {
         Request::Node(NodeRequest::Leave) => "leave".into(),
@@ -13,15 +13,15 @@ pub(crate) fn noteworthy(request: &Request) -> Option<String> {
         Request::Change(_, change) => match change {
             Catalog(CatalogCommand::Delete(names)) => match (names.len(), names.first()?) {
                 (1, first) => format!("delete {first:?}"),
-                (count, first) => format!("delete {count} files from {first:?} on"),
+                (count, first) => format!("delete {count} files, starting with {first:?}"),
             },
             Catalog(CatalogCommand::Keep(Some(newest))) => {
                 format!("keep only the newest {newest} versions of each file")
             }
             Job(JobCommand::Publish { model, .. }) => {
-                format!("publish the network {:?}", model.name)
+                format!("publish model {:?}", model.name)
             }
-            Job(JobCommand::Remove(name)) => format!("remove the network {name:?}"),
+            Job(JobCommand::Remove(name)) => format!("remove model {name:?}"),
             Job(JobCommand::Control { job, control: JobControl::Cancel }) => {
                 format!("cancel job {job}")
             }

@@ -1,4 +1,4 @@
-//! The clock of a process. The cores get [`Time`] as an argument.
+//! Monotonic and wall-clock time. State machines never read a clock: they are passed a [`Time`].
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -9,19 +9,22 @@ use dlc_protocol::types::{Time, WallTime};
 pub struct Clock(Instant);
 
 impl Clock {
+    /// Starts a clock at zero.
     pub fn start() -> Clock {
         Clock(Instant::now())
     }
 
+    /// The time elapsed since [`Clock::start`].
     pub fn now(&self) -> Time {
         Time(self.0.elapsed().as_nanos() as u64)
     }
 
-    /// Time left until `due`: zero if it has passed, and never more than `longest`.
+    /// The time left until `deadline`, clamped to `0..=max_wait`. Without a deadline, `max_wait`.
     pub fn until(&self, due: Option<Time>, longest: Duration) -> Duration {
         due.map_or(longest, |due| due.since(self.now()).min(longest))
     }
 
+    /// The wall-clock time, in milliseconds since the Unix epoch.
     pub fn wall(&self) -> WallTime {
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
         WallTime(since.map_or(0, |since| since.as_millis() as u64))

@@ -1,7 +1,7 @@
-//! The command-line arguments of `node` and `introducer`, and where the cluster key is.
+//! Command-line arguments of `node` and `introducer`, and the location of the cluster key file.
 //!
-//! A wrong argument ends the process with status 2 before it opens anything. Periods and limits
-//! that must be the same on all nodes are constants of their modules, not arguments.
+//! An invalid argument makes the process exit with status 2 before it opens anything. Intervals and
+//! limits that must match on all nodes are constants in their modules, not arguments.
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
@@ -17,81 +17,85 @@ use dlc_transport::host_name;
 use dlc_transport::secure::{KeyError, Keyring};
 use dlc_util::dirs::user_folder;
 
-/// How many nodes can run with the default name in one working directory.
+/// Maximum number of nodes that can run under the default name in one working directory.
 const NODES_PER_HOST_MAX: u32 = 999;
 
+/// Command-line arguments of `node`.
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "node",
-    about = "One member of the cluster. Commands come from standard input; `help` lists them.",
+    about = "Runs a cluster node. Commands are read from standard input; `help` lists them.",
     args_override_self = true,
     version
 )]
 pub struct NodeArguments {
-    /// Name of this node: 1 to 63 of the characters A-Z a-z 0-9 . _ -
-    /// [default: the host name, followed by -2, -3, … if another node has that]
+    /// Node name: 1 to 63 characters from A-Z a-z 0-9 . _ -
+    /// [default: the host name, with the suffix -2, -3, … if it is taken]
     #[arg(long, value_parser = node_name)]
     pub name: Option<NodeId>,
-    /// Port for TCP and UDP, on all addresses of this machine, or for this machine only if HOST is 127.0.0.1;
-    /// port 0 takes a free one [default: 0.0.0.0:0, or 127.0.0.1:0 if the introducer is on this machine]
+    /// TCP and UDP port to listen on, on all interfaces unless HOST is 127.0.0.1; port 0 picks a
+    /// free port [default: 0.0.0.0:0, or 127.0.0.1:0 if the introducer is on this machine]
     #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     pub listen: Option<SocketAddr>,
-    /// Where other machines reach this node, if that is not an address of this machine: behind a router or in a container
+    /// Address to advertise to other nodes, if this node is behind NAT or in a container
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<Host>,
-    /// Introducers, separated by commas; only the first one can start a new cluster
+    /// Comma-separated introducers; only the first can bootstrap a new cluster
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6000", value_delimiter = ',')]
     pub introducer: Vec<Host>,
-    /// Folder for this node's files, log and identity [default: run/NAME]
+    /// Directory for this node's replicas, log and identity [default: run/NAME]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Join the cluster at once instead of waiting for the command `join`, and exit after `leave`
+    /// Join the cluster at startup instead of waiting for `join`, and exit after `leave`
     #[arg(long)]
     pub join: bool,
-    /// Continue a `join` after the node has restarted itself under another name
+    /// Resume a `join` after the node has restarted itself under a new name
     #[arg(long, hide = true)]
     pub resume_join: bool,
-    /// Cores that inference uses, if the machine has as many [default: all]
+    /// Number of inference threads, capped at the number of cores [default: all cores]
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = threads)]
     pub threads: Option<usize>,
     /// Device for inference: auto, cpu or cuda:N
     #[arg(long, default_value = "auto", value_parser = device)]
     pub device: String,
-    /// Folder of the models that `train` publishes: NAME.toml and its weights
+    /// Directory of the models that `train` publishes, each a NAME.toml and its weights
     #[arg(long, value_name = "DIR", default_value = "models")]
     pub models: PathBuf,
     /// Address of the dashboard, or `off` [default: 127.0.0.1:6080 or the next free port]
     #[arg(long, value_name = "HOST:PORT")]
     pub http: Option<HttpOption>,
-    /// Folder on this machine whose photographs people may use on the page of `dlc page`; can be given several times
+    /// Local directory whose photos are available on the sorter page (`dlc page`); may be repeated
     #[arg(long, value_name = "DIR")]
     pub photos: Vec<PathBuf>,
-    /// Hours within which every copy on this disk is checked once; 0 turns the check off
+    /// Scrub period: every local replica is verified once in this many hours; 0 disables scrubbing
     #[arg(long, value_name = "HOURS", default_value_t = 24.0, value_parser = hours)]
     pub scrub: f64,
     /// Duty cycle, in percent, of each repair thread while this node runs inference
     #[arg(long, value_name = "PERCENT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub repair_share: u32,
-    /// Stop at the end of standard input, and remove the data directory. `dlc` starts such a node
-    /// for a single command
+    /// Exit at the end of standard input and remove the data directory. `dlc` starts such a node to
+    /// run a single command
     #[arg(long, hide = true)]
     pub temporary: bool,
+    /// Location of the cluster key file.
     #[command(flatten)]
     pub key: KeyArgument,
 }
 
 impl NodeArguments {
+    /// The value of `--name`, or the host name.
     pub fn node_name(&self) -> NodeId {
         self.name.clone().unwrap_or_else(host_name)
     }
 
+    /// The value of `--data-dir`, or `run/NAME`.
     pub fn data_directory(&self) -> PathBuf {
         let default = || Path::new("run").join(self.node_name().as_str());
         self.data_dir.clone().unwrap_or_else(default)
     }
 
-    /// The names and data directories that the node may take, in order of preference. There are
-    /// several only if the user gave neither: `run/HOST`, `run/HOST-2`, `run/HOST-3` and so on.
+    /// The names and data directories that the node may use, in order of preference. There are
+    /// several only if neither was given: `run/HOST`, `run/HOST-2`, `run/HOST-3` and so on.
     pub fn candidates(&self) -> Vec<(NodeId, PathBuf)> {
         let first = self.node_name();
         let mut candidates = vec![(first.clone(), self.data_directory())];
@@ -105,7 +109,7 @@ impl NodeArguments {
         candidates
     }
 
-    /// Whether the node joins without waiting for the command `join`.
+    /// Whether the node joins without waiting for the `join` command.
     pub fn joins_at_start(&self) -> bool {
         self.join || self.resume_join
     }
@@ -115,21 +119,23 @@ impl NodeArguments {
         self.key.cluster_key.is_none() && self.introducer.iter().all(Host::is_this_machine)
     }
 
-    /// Has the token with which scripts use the web server.
+    /// The file that holds the HTTP API token for scripts.
     pub fn token_file(&self) -> PathBuf {
         self.data_directory().join("token")
     }
 
-    /// Where to listen.
+    /// The address to listen on.
     ///
-    /// *Errors*: other machines could not reach the node.
+    /// # Errors
+    ///
+    /// Fails if `--listen` is a loopback address although an introducer is remote.
     pub fn listen_address(&self) -> Result<SocketAddr, clap::Error> {
         let remote = self.introducer.iter().find(|it| !it.is_this_machine());
         match (self.listen, remote) {
             (Some(listen), Some(remote)) if listen.ip().is_loopback() => {
                 let why = format!(
-                    "--listen {listen} is for this machine only, but the introducer is at {remote}: leave out \
-                     --listen, or use 0.0.0.0:{}",
+                    "--listen {listen} is a loopback address, but the introducer is at {remote}: \
+                     omit --listen, or use 0.0.0.0:{}",
                     listen.port()
                 );
                 Err(Self::command().error(ErrorKind::ValueValidation, why))
@@ -140,20 +146,20 @@ impl NodeArguments {
         }
     }
 
-    /// How many threads compute at once.
+    /// The size of the compute thread pool.
     pub fn lanes(&self) -> usize {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-        // More threads would take turns, which is slower.
+        // Oversubscribing the cores lowers throughput.
         self.threads.unwrap_or(cores).min(cores)
     }
 
-    /// `None` means never.
+    /// The scrub period, or `None` if scrubbing is disabled.
     pub fn scrub_period(&self) -> Option<Duration> {
         (self.scrub > 0.0).then(|| Duration::from_secs_f64(self.scrub * 3600.0))
     }
 }
 
-/// `HOST:PORT`, as the user typed it. The host may get another address at any time.
+/// An unresolved `HOST:PORT`. The host's address may change at any time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host(String);
 
@@ -165,7 +171,7 @@ impl FromStr for Host {
         if parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
             Ok(Host(text.into()))
         } else {
-            Err("use HOST:PORT, as in 127.0.0.1:6000".into())
+            Err("expected HOST:PORT, such as 127.0.0.1:6000".into())
         }
     }
 }
@@ -177,12 +183,16 @@ impl fmt::Display for Host {
 }
 
 impl Host {
-    /// The address, unless the host is a name.
+    /// The address, if the host is an IP literal.
     pub fn literal(&self) -> Option<SocketAddr> {
         self.0.parse().ok()
     }
 
-    /// The present address. May wait for the name service.
+    /// Resolves the host. May block on DNS.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the lookup fails or returns no address.
     pub fn look_up(&self) -> Result<SocketAddr, String> {
         address(&self.0).map_err(|error| format!("{self}: {error}"))
     }
@@ -192,18 +202,19 @@ impl Host {
     }
 }
 
-/// The current addresses of the hosts that the user named.
+/// The current addresses of the hosts given on the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NamedAddresses {
+    /// The introducers that could be resolved, in command-line order.
     pub introducers: Vec<SocketAddr>,
-    /// Whether the first introducer that the user named is the first one of these.
+    /// Whether the first introducer was resolved. Only that one can bootstrap a cluster.
     pub has_first: bool,
-    /// What the user wants to be announced as this node's address.
+    /// The resolved value of `--advertise`.
     pub advertised: Option<SocketAddr>,
 }
 
 impl NamedAddresses {
-    /// `address` looks up one host.
+    /// Resolves each host in `arguments` with `resolver`, skipping those that fail.
     pub fn find(
         arguments: &NodeArguments,
         address: impl Fn(&Host) -> Option<SocketAddr>,
@@ -217,30 +228,34 @@ impl NamedAddresses {
     }
 }
 
+/// Command-line arguments of `introducer`.
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "introducer",
-    about = "Tells new nodes who the members of the cluster are. It stores nothing that cannot be rebuilt.",
+    about = "Runs an introducer, which tells joining nodes the members of the cluster. It keeps \
+             only soft state.",
     version
 )]
 pub struct IntroducerArguments {
-    /// Address to listen on, with the same port for TCP and UDP; port 0 takes a free one
+    /// Address to listen on, for both TCP and UDP; port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6000", value_parser = address)]
     pub listen: SocketAddr,
+    /// Location of the cluster key file.
     #[command(flatten)]
     pub key: KeyArgument,
 }
 
+/// The `--cluster-key` option, shared by all executables.
 #[derive(Clone, Debug, clap::Args)]
 pub struct KeyArgument {
-    /// File of the cluster key. The introducer creates it; copy it to all other machines
-    /// [default: dlc/cluster.key in your configuration folder, or /etc/dlc/cluster.key]
+    /// Cluster key file. The introducer creates it; copy it to all other machines
+    /// [default: dlc/cluster.key in your configuration directory, or /etc/dlc/cluster.key]
     #[arg(long, global = true, value_name = "FILE")]
     pub cluster_key: Option<PathBuf>,
 }
 
 impl KeyArgument {
-    /// The path that was given, or the default.
+    /// The given path. Defaults to the user's key file, or the system-wide one if only that exists.
     fn path(&self) -> Result<PathBuf, KeyError> {
         if let Some(path) = &self.cluster_key {
             return Ok(path.clone());
@@ -255,18 +270,26 @@ impl KeyArgument {
         }
     }
 
-    /// The keys, for `node` and `dlc`.
+    /// Loads the keys. Used by `node` and `dlc`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key file is missing, invalid or world-readable.
     pub fn load(&self) -> Result<Keyring, KeyError> {
         Keyring::load(&self.path()?)
     }
 
-    /// The keys, for `introducer`, which creates a missing file.
+    /// Loads the keys, creating the file if it is missing. Used by `introducer`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key file cannot be created, or is invalid or world-readable.
     pub fn load_or_create(&self) -> Result<Keyring, KeyError> {
         let path = self.path()?;
         if self.cluster_key.is_none()
             && let Some(folder) = path.parent()
         {
-            // If this fails, the file cannot be created either, and the error names it.
+            // If this fails, so does creating the file, with an error that names the path.
             let _ = std::fs::create_dir_all(folder);
         }
         Keyring::load_or_create(&path)
@@ -277,19 +300,21 @@ fn node_name(text: &str) -> Result<NodeId, String> {
     NodeId::new(text).map_err(|error| error.to_string())
 }
 
-/// Whether the GPU exists is checked later, by libtorch.
+/// Checks only the syntax. libtorch checks later whether the GPU exists.
 fn device(text: &str) -> Result<String, String> {
     let number = text.strip_prefix("cuda:").map(str::parse::<u16>);
     match (text, number) {
         ("auto" | "cpu", _) | (_, Some(Ok(_))) => Ok(text.into()),
-        _ => Err("use auto, cpu, or cuda:N with the number of a GPU".into()),
+        _ => Err("expected auto, cpu or cuda:N, where N is a GPU index".into()),
     }
 }
 
-/// The option `--http`.
+/// The value of `--http`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HttpOption {
+    /// Disables the HTTP server.
     Off,
+    /// Serves HTTP at this address.
     At(SocketAddr),
 }
 
@@ -304,24 +329,28 @@ impl FromStr for HttpOption {
     }
 }
 
-/// Resolves `HOST:PORT`. Prefers IPv4.
+/// Resolves `HOST:PORT`, preferring IPv4.
+///
+/// # Errors
+///
+/// Fails if `text` is malformed or the host cannot be resolved.
 pub fn address(text: &str) -> Result<SocketAddr, String> {
     let addresses = text
         .to_socket_addrs()
-        .map_err(|error| format!("{error}: use HOST:PORT, as in 127.0.0.1:6000"))?;
+        .map_err(|error| format!("{error}: expected HOST:PORT, such as 127.0.0.1:6000"))?;
     addresses
         .min_by_key(SocketAddr::is_ipv6)
-        .ok_or_else(|| "the host has no address: use HOST:PORT".into())
+        .ok_or_else(|| "the host resolves to no address: check HOST:PORT".into())
 }
 
 fn threads(text: &str) -> Result<usize, String> {
     let threads = text.parse().ok().filter(|threads| *threads > 0);
-    threads.ok_or("use a whole number from 1 up".into())
+    threads.ok_or("expected a positive integer".into())
 }
 
 fn hours(text: &str) -> Result<f64, String> {
-    let hours: f64 = text.parse().map_err(|_| "give a number of hours")?;
-    if (0.0..=1e5).contains(&hours) { Ok(hours) } else { Err("give 0 to 100000 hours".into()) }
+    let hours: f64 = text.parse().map_err(|_| "expected a number of hours")?;
+    if (0.0..=1e5).contains(&hours) { Ok(hours) } else { Err("expected 0 to 100000 hours".into()) }
 }
 
 #[cfg(test)]
@@ -357,7 +386,7 @@ mod tests {
         };
         let error = listen("127.0.0.1:7000", "127.0.0.1:6000,10.0.0.1:6000").expect_err("refused");
         assert_eq!(error.exit_code(), 2);
-        assert!(error.to_string().contains("leave out --listen"), "{error}");
+        assert!(error.to_string().contains("omit --listen"), "{error}");
         for (own, introducer) in [
             ("127.0.0.1:7000", "127.0.0.1:6000"),
             ("10.0.0.2:7000", "10.0.0.1:6000"),
@@ -410,8 +439,8 @@ mod tests {
 
     #[test]
     fn a_host_with_both_kinds_of_address_is_used_by_ipv4() {
-        // Where `localhost` is `::1` too, that address may come first.
-        let addr = address("localhost:7000").expect("known everywhere");
+        // Where `localhost` also resolves to `::1`, that address may come first.
+        let addr = address("localhost:7000").expect("localhost resolves");
         assert_eq!(addr.to_string(), "127.0.0.1:7000");
     }
 

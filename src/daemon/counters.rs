@@ -1,16 +1,20 @@
-//! What a process counts for the command `stats`. No protocol depends on these numbers.
+//! Process-wide counters for `stats` and `/metrics`. No protocol decision depends on them.
+//!
+//! The field names are the keys of `stats --json`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
+        /// The counters of one process.
         #[derive(Debug, Default)]
         pub struct Counters {
             $($(#[$doc])* pub $name: AtomicU64,)*
         }
 
         impl Counters {
+            /// The current values, by name.
             pub fn snapshot(&self) -> BTreeMap<String, u64> {
                 BTreeMap::from([
                     $((stringify!($name).to_string(), self.$name.load(Ordering::Relaxed)),)*
@@ -21,63 +25,72 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Connections of processes that have the cluster key.
+    /// Authenticated connections accepted.
     connections_accepted,
-    /// Connections of processes that do not have the cluster key.
+    /// Connections refused because they failed authentication.
     strangers_refused,
-    /// Closed, because too many connections were open.
+    /// Connections closed because the connection limit was reached.
     connections_refused,
-    /// Open now.
+    /// Connections currently open (a gauge).
     connections_open,
-    /// Connections that were closed because of an invalid frame or `Hello`.
+    /// Connections closed because of an invalid frame or `Hello`.
     frames_bad,
-    /// Frames from members that held no valid message. They were dropped.
+    /// Frames from members that were dropped because they held no valid message.
     messages_bad,
-    /// Connections from a process of another cluster, or meant for another node.
+    /// Peer connections from another cluster, or addressed to another node.
     peers_refused,
+    /// UDP datagrams sent.
     datagrams_sent,
+    /// UDP payload bytes sent.
     datagram_bytes_sent,
+    /// UDP datagrams received, valid or not.
     datagrams_received,
+    /// UDP payload bytes received.
     datagram_bytes_received,
-    /// Datagrams that were dropped: from strangers, or from before a restart.
+    /// Datagrams dropped as unauthenticated, malformed, or from a session before a restart.
     datagrams_bad,
-    /// Datagrams that the operating system refused to send.
+    /// Datagrams that could not be encoded or sent.
     datagrams_unsent,
-    /// Messages to members that were lost, because the connection was down or its queue full.
+    /// Peer messages dropped because the connection was down or its queue was full.
     messages_lost,
-    /// Messages to members.
+    /// Peer messages sent.
     messages_sent,
-    /// Client commands that were refused, because too many were waiting.
+    /// Client requests refused because of overload.
     requests_refused,
-    /// Writes to the log, with one sync each.
+    /// Writes to the Raft log, with one sync each.
     log_writes,
+    /// Entries written to the Raft log.
     log_entries,
-    /// Log writes that replaced the log by a snapshot.
+    /// Log writes that compacted the log into a snapshot.
     log_snapshots,
-    /// Images that a network has classified.
+    /// Images passed to a model.
     images_classified,
+    /// Inference tasks run.
     tasks,
-    /// Time from the arrival of the tasks to their results, in microseconds.
+    /// Total task latency from assignment to result, in microseconds.
     task_us,
-    /// Bytes of files that were received and stored.
+    /// Blob bytes received in uploads and stored.
     blob_bytes_stored,
-    /// Bytes of files that were sent.
+    /// Blob bytes sent to readers.
     blob_bytes_read,
-    /// Uploads that this disk could not store.
+    /// Uploads that could not be stored on this disk.
     uploads_refused,
-    /// Copies that were corrupt or that the disk could not read.
+    /// Replicas found corrupt or unreadable.
     blobs_corrupt,
-    /// Copies that the scrub or `fsck` read to the end and found intact.
+    /// Replicas that the scrubber or `fsck` verified as intact.
     copies_checked,
+    /// Total size of the verified replicas, in bytes.
     copy_bytes_checked,
-    /// Outputs of a core that were not carried out, because a channel was full.
+    /// State machine outputs that were not executed because a channel was full.
     orders_refused,
 }
 
+/// Adds 1 to `counter`.
 pub fn count(counter: &AtomicU64) {
     add(counter, 1);
 }
 
+/// Adds `amount` to `counter`.
 pub fn add(counter: &AtomicU64, amount: u64) {
     counter.fetch_add(amount, Ordering::Relaxed);
 }

@@ -1,7 +1,7 @@
-//! What has happened to the members, and which client asked for what. The command `why` prints it.
+//! A bounded log of membership events and audited client requests, printed by the `why` command.
 //!
-//! Decides: how much is remembered. The thread `disk` saves it, so that it outlives a restart. Leaves to others: what
-//! is worth a line (`membership::evidence`, `audit`).
+//! The `disk` thread persists it across restarts. The entries come from `dlc_membership` and from
+//! the `audit` module.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -9,7 +9,7 @@ use std::fmt::Display;
 use dlc_protocol::types::{NodeId, WallTime};
 use parking_lot::Mutex;
 
-/// Older lines are dropped.
+/// Beyond this many lines, the oldest are dropped.
 const LINES_MAX: usize = 2_000;
 
 #[derive(Debug, Default)]
@@ -17,18 +17,18 @@ pub(crate) struct History(Mutex<Lines>);
 
 #[derive(Debug, Default)]
 struct Lines {
-    /// Oldest first. Each has the name of the node that it is about, a tab, and the text.
+    /// Oldest first, each formatted as `NODE<tab>TEXT`.
     newest: VecDeque<String>,
     unsaved: bool,
 }
 
 impl History {
-    /// Begins with what an earlier process has saved.
+    /// Restores the history saved by a previous run.
     pub(crate) fn restore(&self, saved: &str) {
         self.0.lock().newest = saved.lines().map(String::from).collect();
     }
 
-    /// Remembers that `event` happened to `node`, and logs it.
+    /// Records and logs an event that concerns `node`.
     pub(crate) fn add(&self, at: WallTime, node: &NodeId, event: impl Display) {
         let event = event.to_string().replace('\n', " ");
         log::info!("{event}");
@@ -40,7 +40,7 @@ impl History {
         lines.unsaved = true;
     }
 
-    /// One line for each event of `node` or of all, oldest first.
+    /// The events of `node`, or of all nodes if it is `None`, oldest first.
     pub(crate) fn lines(&self, node: Option<&str>) -> Vec<String> {
         let lines = self.0.lock();
         let lines = lines.newest.iter().filter_map(|line| line.split_once('\t'));
@@ -48,7 +48,7 @@ impl History {
         meant.map(|(_, text)| text.into()).collect()
     }
 
-    /// All lines, if there are new ones since the last call.
+    /// Serializes the whole history if it has changed since the last call.
     pub(crate) fn take_unsaved(&self) -> Option<String> {
         let mut lines = self.0.lock();
         std::mem::take(&mut lines.unsaved)

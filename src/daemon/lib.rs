@@ -1,72 +1,78 @@
-//! A process's threads, sockets and clocks: they run the cores on real machines.
+//! The runtime of a node or an introducer: the threads, sockets, disks and clocks that drive the
+//! state machines.
 //!
-//! The cores (`node`, `membership`) make every decision of a protocol. The threads read the
-//! clock, the network and the disk, pass what they read to the cores, and carry out the outputs.
-//! One thread owns each core, so that no core needs a lock.
+//! The protocols are sans-I/O state machines (`dlc_node`, `dlc_membership`) that make all
+//! decisions. The threads in this crate feed them events from the clock, the network and the disk,
+//! and execute their outputs. Each state machine is owned by one thread, so none needs a lock.
 //!
 //! # Threads
 //!
-//! | thread | what it does | module |
+//! | thread | role | module |
 //! |---|---|---|
-//! | main | waits for a signal or a failed thread, then stops all threads | here |
-//! | `ping` | owns the UDP socket and the `membership` core: who is alive | `ping`, `membership_driver` |
-//! | `dial-N` | makes membership's requests over TCP | `dial` |
-//! | `node` | owns the `node` core: replicated log, files, jobs, and the coordinator while this node leads | `node_driver` |
-//! | `log` | appends to the log on disk and syncs it | `writers` |
-//! | `disk` | writes the node's identity, and the history of events, removes blobs, watches the free space | `writers` |
-//! | `connections` | accepts TCP connections, and limits those of strangers | `connections`, `greetings` |
-//! | `connection-N` | makes the handshake, and serves one connection: a member's messages, a client's commands, or file bytes, also for another member | `node_service` |
-//! | `pass-on`, `sync` | for a `connection-N` with an upload: send it to other nodes, and sync it to this disk | `node_service` |
-//! | `peer-N` | sends this node's messages to one other member | `peers` |
-//! | `fetch-N` | copies files from other nodes to this disk | `fetch` |
-//! | `link` | measures whether this machine is behind a slow link | `link` |
-//! | `results` | sends the result files of jobs to their holders | `result_files` |
-//! | `names` | looks up the hosts that the user named | `names` |
-//! | `keys` | reads the file of the cluster key again, so that the key can be changed | here |
-//! | `scrub` | reads all copies on this disk again and again to find corrupt ones | `copies` |
-//! | `load` | loads networks, and compares results with labels | `load` |
-//! | `prepare` | reads and decodes the images of a task | `prepare` |
-//! | `infer` | runs the networks, one task at a time | `infer` |
-//! | `lane-N` | decodes images for `prepare` and computes for `infer`; one for each processor core | `start` |
-//! | `http`, `http-client` | serve browsers and scripts | `http` |
-//! | `users` | stops a node that `dlc` has started for itself, when no command uses it any more | `bin/node.rs` |
-//! | `console` | runs the commands that are typed at the node's prompt | `console::stdin` |
+//! | main | waits for a signal or a thread failure, then stops all threads | crate root |
+//! | `ping` | owns the UDP socket and the membership state machine | `membership` |
+//! | `dial-N` | sends membership requests over TCP | `net::dial` |
+//! | `node` | owns the node state machine: Raft, SDFS, jobs, coordinator | `node_driver` |
+//! | `log` | appends to the write-ahead log and syncs it | `storage::writers` |
+//! | `disk` | saves identity and history, removes blobs, monitors space | `storage::writers` |
+//! | `connections` | accepts TCP connections, limits pending handshakes | `net::connections` |
+//! | `connection-N` | authenticates and serves one connection | `node_service` |
+//! | `forward`, `sync` | forward an upload to other nodes, and sync it locally | `node_service` |
+//! | `peer-N` | sends this node's messages to one member | `net::peers` |
+//! | `fetch-N` | fetches replicas from other nodes | `storage::fetch` |
+//! | `bandwidth` | detects whether this machine is behind a slow link | `net::bandwidth` |
+//! | `results` | uploads the result files of jobs | `storage::result_files` |
+//! | `dns` | re-resolves the configured host names | `net::dns` |
+//! | `keys` | reloads the cluster key file, for key rotation | crate root |
+//! | `scrub` | periodically verifies all local replicas | `storage::scrub` |
+//! | `load` | loads models, computes the accuracy of jobs | `worker::load` |
+//! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
+//! | `infer` | runs the models, one task at a time | `worker::infer` |
+//! | `compute-N` | Rayon pool for `preprocess` and `infer`, one thread per core | `start` |
+//! | `http`, `http-client` | serve browsers and scripts | `dlc_http` |
+//! | `users` | stops a temporary node once no `dlc` command uses it | `bin/node.rs` |
+//! | `console` | runs the commands typed at the node's prompt | `dlc_cli` |
 //!
-//! `load` and `infer` also wait for the processes of users' networks ([`dlc_util::sandbox`]).
+//! `load` and `infer` also wait for the subprocesses of untrusted models ([`dlc_util::sandbox`]).
 //!
-//! An introducer has only `ping`, `keys`, `connections` and `connection-N` (`introducer`).
+//! An introducer runs only `ping`, `keys`, `connections` and `connection-N`.
 //!
 //! # Channels
 //!
-//! Every channel between the threads is bounded.
+//! Every channel between threads is bounded.
 //!
-//! | from | to | carries | capacity | when it is full |
+//! | from | to | carries | capacity | when full |
 //! |---|---|---|---|---|
-//! | `ping` | `node` | how a join or a leave proceeds | 16 | `ping` queues them |
-//! | `ping` | `node` | the newest view | 1 | the newer view replaces the older one |
-//! | `ping` | `dial-N` | TCP requests | 64 | the request counts as timed out |
-//! | `ping`, `node` | `disk` | disk commands | 64 | the sender queues them |
-//! | `node` | `results` | finished jobs | 1 | `node` queues them |
-//! | `node`, `disk`, `dial-N`, `peer-N`, `connection-N`, `names` | `ping` | ping commands | 256 | `node` queues them, `peer-N` drops them, the others wait |
-//! | `connection-N`, `link` | `node` | messages from members, and whether the link is slow | 256 | the connection waits |
-//! | `connection-N`, `link`, `scrub`, `lane-N`, `load` | `node` | core requests | 256 | after 1 s the client is told `Busy`, and a report of a lost copy is dropped |
-//! | `node`, `ping` | `connection-N` | the reply to a request | 1 | cannot happen |
-//! | `pass-on`, `sync` | `connection-N` | who has stored an upload | 9 | cannot happen |
-//! | `node` | `peer-N` | messages | 256 | the message is lost; the core repeats what matters |
-//! | `node` | `log` | log writes | 4 | cannot happen: consensus has at most two in flight |
-//! | `node` | `fetch-N` | files to copy | 64 | the core is told that the copy failed, and retries |
-//! | `node` | `load` | networks, jobs whose accuracy is to be computed | 4 | `node` queues the jobs, and has one network loaded at a time |
-//! | `node` | `prepare` | tasks | 1 | cannot happen: there is one task at a time |
-//! | `prepare` | `infer` | decoded tasks | 1 | `prepare` waits |
-//! | `log`, `disk`, `fetch-N`, `results`, `load`, `prepare`, `infer`, `peer-N` | `node` | results | 64 | the sender waits |
-//! | any | main | why the process ends | 1 | dropped: the first reason counts |
+//! | `ping` | `node` | join and leave progress | 16 | `ping` queues locally |
+//! | `ping` | `node` | the latest view | 1 | the new view replaces the old one |
+//! | `ping` | `dial-N` | TCP requests | 64 | the request fails as timed out |
+//! | `ping`, `node` | `disk` | disk commands | 64 | the sender queues locally |
+//! | `node` | `results` | finished jobs | 1 | `node` queues locally |
+//! | `node`, `disk`, `dial-N`, `peer-N`, `connection-N`, `dns` | `ping` | ping commands | 256 | `node` queues locally, `peer-N` drops, the others block |
+//! | `connection-N`, `bandwidth` | `node` | peer messages, slow-link events | 256 | the sender blocks |
+//! | `connection-N`, `bandwidth`, `scrub`, `compute-N`, `load` | `node` | driver requests | 256 | after 1 s a client gets `Busy`, and a lost-replica report is dropped |
+//! | `node`, `ping` | `connection-N` | the reply to a request | 1 | never full |
+//! | `forward`, `sync` | `connection-N` | upload acknowledgements | 9 | never full |
+//! | `node` | `peer-N` | messages | 256 | dropped; the state machine retransmits as needed |
+//! | `node` | `log` | log writes | 4 | never full: Raft has at most two in flight |
+//! | `node` | `fetch-N` | blobs to fetch | 64 | reported as failed; the state machine retries |
+//! | `node` | `load` | model loads, accuracy computations | 4 | `node` queues the computations, and requests one load at a time |
+//! | `node` | `preprocess` | tasks | 1 | never full: one task runs at a time |
+//! | `preprocess` | `infer` | decoded tasks | 1 | `preprocess` blocks |
+//! | `log`, `disk`, `fetch-N`, `results`, `load`, `preprocess`, `infer`, `peer-N` | `node` | results | 64 | the sender blocks |
+//! | any | main | the exit reason | 1 | dropped: the first reason wins |
 //!
-//! **No deadlock.** `node` and `ping` never wait for room in a channel. All other threads wait
-//! only for these two, except that `prepare` also waits for `infer`, and both wait for the lanes.
-//! `pass-on` waits for other nodes, but each node of an upload only for those behind it.
+//! # Deadlock freedom
 //!
-//! **Stopping.** The only voter gives its vote away (`node::stopping`). The connections end next, while `node` still answers their requests. Then
-//! `node` and `ping` end. That closes the channels on which the other threads wait.
+//! `node` and `ping` never block on a full channel. All other threads block only on these two,
+//! except that `preprocess` also waits for `infer`, and both wait for the compute threads.
+//! `forward` waits for other nodes, but only for those further down the upload's replication chain.
+//!
+//! # Shutdown
+//!
+//! A node that is the only voter first hands over its vote (`dlc_node::stopping`). Connections end
+//! next, while `node` still answers their requests. Then `node` and `ping` exit, which closes the
+//! channels that the remaining threads block on.
 
 mod audit;
 mod clock;
@@ -114,14 +120,14 @@ use self::supervisor::ThreadSupervisor;
 pub use self::worker::accuracy::accuracy;
 use crate::storage::disk::DiskError;
 
-/// How often the file of the cluster key is read again.
+/// How often the cluster key file is reloaded.
 const KEY_INTERVAL: Duration = Duration::from_millis(200);
-/// Time for connections to finish the reply that they are sending.
+/// Grace period for connections to finish the reply they are sending.
 const CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for all other threads to end.
+/// Grace period for all other threads to exit.
 const THREADS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What all threads of a process share.
+/// State shared by all threads of a process.
 pub(crate) struct Shared {
     clock: Clock,
     supervisor: ThreadSupervisor,
@@ -129,9 +135,9 @@ pub(crate) struct Shared {
     history: History,
     inference: InferenceActivity,
     connections: Connections,
-    /// This node and its disk. An introducer does not use it.
+    /// This node's name and storage id. Unused by an introducer.
     me: Server,
-    /// Where others reach this process, as far as it knows.
+    /// The address that this process advertises to others.
     announced: RwLock<SocketAddr>,
     /// `None` until this node has joined a cluster.
     cluster: RwLock<Option<ClusterId>>,
@@ -140,12 +146,13 @@ pub(crate) struct Shared {
     encoder: OnceLock<Encoder>,
 }
 
-/// Opens the page to other machines, which reach this one at the given address, or closes it.
+/// Enables or disables remote access to the sorter page. The second argument is this machine's
+/// external IP address, if it has one.
 pub type Page =
     Box<dyn Fn(PageWish, Option<IpAddr>) -> Result<PageAddresses, String> + Send + Sync>;
 
 impl Shared {
-    /// Also returns the channel on which the threads say why the process ends.
+    /// Creates the shared state, and the channel that receives the exit reason.
     fn new(
         me: Server,
         announced: SocketAddr,
@@ -173,16 +180,17 @@ impl Shared {
 
     fn fail_if_stopping(&self) -> Result<(), WireError> {
         if self.supervisor.is_stopping() {
-            Err(std::io::Error::other("this node stops").into())
+            Err(std::io::Error::other("this node is shutting down").into())
         } else {
             Ok(())
         }
     }
 }
 
-/// Why a process did not start.
+/// Why a process failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
+    /// The data directory cannot be opened or read.
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// The operating system refused a thread or another resource.
@@ -198,69 +206,77 @@ impl From<String> for StartError {
 
 /// A running node or introducer. Dropping it stops its threads.
 pub struct Running {
-    /// For clients in this process. An introducer refuses everything.
+    /// Request handler for in-process clients. An introducer refuses all requests.
     pub handle: Handle,
     shared: Arc<Shared>,
     endings: Receiver<Ending>,
     addr: SocketAddr,
     ping: Waker,
-    /// Dropped to end the threads `node` and `ping`.
+    /// Dropping it stops the `node` and `ping` threads.
     stop: Option<Sender<()>>,
 }
 
-/// Stops a process from another thread: a signal handler or a console.
+/// Stops the process from another thread, such as a signal handler or the console.
 #[derive(Clone)]
 pub struct Stopper(ThreadSupervisor);
 
 impl Stopper {
+    /// Requests a graceful shutdown, without waiting for it.
     pub fn stop(&self) {
         self.0.end_process(Ending::Requested);
     }
 }
 
-/// Stops the process in order on the first SIGINT, SIGTERM or SIGHUP, and at once on the second.
+/// Shuts down gracefully on the first SIGINT, SIGTERM or SIGHUP, and exits immediately on the
+/// second.
+///
+/// # Errors
+///
+/// Fails if the signal handlers cannot be installed.
 pub fn stop_on_signals(stopper: Stopper) -> Result<(), StartError> {
     let signalled = AtomicBool::new(false);
     let handle = move |signal| {
         if signals::interrupt() {
             return;
         }
-        log::info!("this process stops, because it got the signal {signal}");
+        log::info!("received signal {signal}, shutting down");
         if signalled.swap(true, Ordering::SeqCst) {
             exit(130);
         }
         stopper.stop();
     };
     signals::on_signals(handle)
-        .map_err(|error| StartError::System(format!("cannot handle signals: {error}")))
+        .map_err(|error| StartError::System(format!("cannot install signal handlers: {error}")))
 }
 
 impl Running {
-    /// Where programs on this machine reach the process.
+    /// The address at which local clients reach this process.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Where people on other machines reach this one. `None` without a network.
+    /// The IP address at which other machines reach this one, or `None` if it is offline.
     pub fn outside(&self) -> Option<IpAddr> {
         outside(self.shared.announced.read().ip())
     }
 
-    /// To be called once, when the web server has started.
+    /// Registers the handler of `page` requests once the HTTP server has started. Later calls are
+    /// ignored.
     pub fn set_page(&self, page: Page) {
         let _ = self.shared.page.set(page);
     }
 
-    /// To be called once.
+    /// Registers the text encoder. Later calls are ignored.
     pub fn set_encoder(&self, encoder: Encoder) {
         let _ = self.shared.encoder.set(encoder);
     }
 
+    /// Returns a handle that stops the process from another thread.
     pub fn stopper(&self) -> Stopper {
         Stopper(self.shared.supervisor.clone())
     }
 
-    /// Waits until the process has a reason to end, stops all threads, and returns the reason.
+    /// Blocks until the process has a reason to exit, stops all threads, and returns that reason.
     pub fn wait(mut self) -> Ending {
         let ending = self.endings.recv().unwrap_or(Ending::Requested);
         let is_orderly = matches!(ending, Ending::Requested | Ending::Left);
@@ -269,13 +285,13 @@ impl Running {
         }
         let late = self.stop_threads();
         if is_orderly && !late.is_empty() {
-            // Neither loading a model nor a disk that hangs can be interrupted.
-            log::warn!("these threads were still at work: {}", late.join(", "));
+            // Neither a model load nor a hung disk can be interrupted.
+            log::warn!("threads still running at shutdown: {}", late.join(", "));
         }
         ending
     }
 
-    /// Returns the names of the threads that did not end in time.
+    /// Returns the names of the threads that did not exit in time.
     fn stop_threads(&mut self) -> Vec<String> {
         let supervisor = &self.shared.supervisor;
         supervisor.set_stopping();
@@ -284,14 +300,14 @@ impl Running {
         supervisor.join("connection", CONNECTIONS_TIMEOUT);
         self.stop = None;
         self.ping.wake();
-        // Connections that still wait for the core tell their clients now that the node stops.
+        // Connections still waiting for the state machine now report the shutdown to their clients.
         supervisor.join("connection", CONNECTIONS_TIMEOUT);
         self.shared.connections.end();
         supervisor.join("", THREADS_TIMEOUT)
     }
 
-    /// Connects to this process, because the thread `connections` looks whether it must end only
-    /// after it has accepted a connection.
+    /// Connects to this process to unblock `accept`: the `connections` thread checks for shutdown
+    /// only after accepting a connection.
     fn wake_accept(&self) {
         let _ = TcpStream::connect_timeout(&self.addr, Duration::from_secs(1));
     }
@@ -305,7 +321,8 @@ impl Drop for Running {
     }
 }
 
-/// Starts the thread `keys`. It keeps the token of scripts in the file `token`, and ends when `stop` closes.
+/// Starts the `keys` thread, which reloads the cluster keys and keeps the HTTP API token in
+/// `token_file` up to date. It exits when `stop` is closed.
 fn start_keys(
     shared: &Arc<Shared>,
     token: Option<PathBuf>,
@@ -318,7 +335,7 @@ fn start_keys(
                 && let Err(error) = own.keyring.write_token(path)
             {
                 log::warn!(
-                    "scripts have no token, because {} cannot be written: {error}",
+                    "cannot write the API token to {}, so scripts cannot authenticate: {error}",
                     path.display()
                 );
             }
@@ -329,12 +346,12 @@ fn start_keys(
             match own.keyring.reload() {
                 Ok(true) => {
                     changes += 1;
-                    log::info!("change {changes}: the cluster keys in {file} have changed");
+                    log::info!("reloaded the cluster keys in {file} (change {changes})");
                     own.connections.end_removed_keys(&own.keyring);
                     write_token();
                 }
                 Err(error) => {
-                    log::warn!("the cluster keys stay as they are: {error}");
+                    log::warn!("cannot reload the cluster keys, keeping the current ones: {error}");
                 }
                 Ok(false) => {}
             }
@@ -343,7 +360,7 @@ fn start_keys(
     })
 }
 
-/// Random bytes from the operating system.
+/// Returns random bytes from the operating system.
 fn random<const N: usize>() -> Result<[u8; N], StartError> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).map_err(|error| {

@@ -1,7 +1,7 @@
-//! Thread `node`: owns the core of the node, and carries out its outputs.
+//! The `node` thread: the event loop that owns the node state machine and executes its outputs.
 //!
-//! The thread never waits for another one: it only calls `try_send`. If a channel is full, the output
-//! is queued here, or the core is told at once that the work failed.
+//! It never blocks on another thread, and sends only with `try_send`. If a channel is full, the
+//! output is queued locally or immediately reported to the state machine as failed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ use crate::storage::writers::DiskCommand;
 use crate::supervisor::Ending;
 use crate::worker::load::LoadCommand;
 
-/// Inputs that one turn of the loop takes at most, before it carries out outputs.
+/// Maximum number of inputs per loop iteration, after which the outputs are executed.
 const TURN_MAX: usize = 64;
 // Capacities of the channels to this thread.
 pub(crate) const RESULTS_MAX: usize = 64;
@@ -37,40 +37,40 @@ pub(crate) const MESSAGES_MAX: usize = 256;
 pub(crate) const REQUESTS_MAX: usize = 256;
 pub(crate) const EVENTS_MAX: usize = 16;
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// How soon the thread retries a send to a channel that was full.
+/// Retry interval for sends to a full channel.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// The core is told when a turn took at least this long: it read no messages meanwhile, so it must
-/// not take the silence for a failure of others. To apply a log entry about a million files takes a
-/// large part of an election timeout.
+/// An iteration this long is reported to the state machine as a stall. No messages were read in the
+/// meantime, so the silence is no evidence that peers have failed. Applying a log entry for a
+/// million files takes a large fraction of an election timeout.
 const SLOW_TURN: Duration = Duration::from_millis(50);
 
-/// The channels to this thread. Earlier ones are read first.
+/// The channels to this thread, in priority order.
 pub(crate) struct Inputs {
-    /// Closes when the thread must end.
+    /// Closed on shutdown.
     pub(crate) stop: Receiver<()>,
-    /// From membership: how a join or a leave proceeds.
+    /// Join and leave progress from membership.
     pub(crate) events: Receiver<NodeEvent>,
-    /// From membership: the newest view.
+    /// The latest membership view.
     pub(crate) views: Receiver<View>,
-    /// From the threads in [`Devices`].
+    /// Results from the threads behind [`OutputChannels`].
     pub(crate) results: Receiver<NodeEvent>,
-    /// From other members.
+    /// Messages from other members.
     pub(crate) messages: Receiver<NodeEvent>,
     pub(crate) requests: Receiver<CoreRequest>,
 }
 
-/// The threads that do the work of the core's outputs.
+/// The channels to the threads that execute the state machine's outputs.
 pub(crate) struct Devices {
     pub(crate) ping: PingHandle,
     pub(crate) log: Sender<LogWrite>,
     pub(crate) disk: Sender<DiskCommand>,
     pub(crate) fetch: Sender<Vec<Located>>,
-    /// To threads of their own, because clients wait for new files.
+    /// A separate pool for new files, so that waiting clients do not queue behind repairs.
     pub(crate) fetch_new: Sender<Vec<Located>>,
     pub(crate) result_files: Sender<result_files::Order>,
     pub(crate) load: Sender<LoadCommand>,
     pub(crate) prepare: Sender<(Assignment, Time)>,
-    /// To this thread, from `peer-N`.
+    /// Loops back to this thread. Cloned for each `peer-N` thread.
     pub(crate) results: Sender<NodeEvent>,
 }
 
@@ -79,22 +79,22 @@ pub(crate) struct NodeDriver {
     shared: Arc<Shared>,
     inputs: Inputs,
     devices: Devices,
-    /// Where the core's replies go.
+    /// Reply channels of the requests in progress.
     waiting: BTreeMap<RequestToken, Sender<Reply>>,
     last_token: u64,
     peers: BTreeMap<Server, PeerHandle>,
     /// This node's address in the last view.
     own_addr: Option<SocketAddr>,
     last_peer: u64,
-    /// Failures to tell the core, because a channel was full.
+    /// Failures caused by full channels, not yet reported to the state machine.
     failures: VecDeque<NodeEvent>,
-    /// Commands for which there was no room in the channel to `disk`.
+    /// Overflow queue of the channel to `disk`.
     disk_commands: VecDeque<DiskCommand>,
-    /// Commands for which there was no room in the channel to `ping`.
+    /// Overflow queue of the channel to `ping`.
     ping_commands: VecDeque<PingCommand>,
-    /// Ended jobs whose accuracy is not computed yet.
+    /// Pending accuracy computations of finished jobs.
     accuracies: VecDeque<LoadCommand>,
-    /// Those for which there was no room in the channel to `results`.
+    /// Overflow queue of the channel to `results`.
     result_files: VecDeque<result_files::Order>,
 }
 
@@ -154,7 +154,7 @@ impl NodeDriver {
         }
     }
 
-    /// Waits for the next input until the core's next timeout. Breaks when the process stops.
+    /// Blocks until the next input or the state machine's next timeout. Breaks on shutdown.
     fn wait_for_input(&mut self) -> ControlFlow<(), Option<NodeEvent>> {
         if let Some(input) = self.failures.pop_front() {
             return ControlFlow::Continue(Some(input));
@@ -177,15 +177,15 @@ impl NodeDriver {
             },
             default(wait) => return ControlFlow::Continue(None),
         };
-        // The channel is closed: its thread has died, and the process is about to end. The sleep
-        // keeps this loop from using a whole core until then.
+        // A closed channel means that its thread has died and the process is about to exit. Sleep
+        // to avoid spinning until then.
         if input.is_none() {
             std::thread::sleep(RETRY_INTERVAL);
         }
         ControlFlow::Continue(input)
     }
 
-    /// Returns the next input without waiting for one.
+    /// Returns the next input without blocking.
     fn try_next_input(&mut self) -> Option<NodeEvent> {
         if let Ok(event) = self.inputs.events.try_recv() {
             return Some(event);
@@ -203,7 +203,7 @@ impl NodeDriver {
         self.take_request(request)
     }
 
-    /// Returns what the core must know.
+    /// Registers a request, and converts it to a state machine event if it needs one.
     fn take_request(&mut self, request: CoreRequest) -> Option<NodeEvent> {
         self.last_token += 1;
         let token = RequestToken(self.last_token);
@@ -226,12 +226,12 @@ impl NodeDriver {
         })
     }
 
-    /// Starts and ends the threads `peer-N`, so that there is one for each other member.
+    /// Starts and stops `peer-N` threads so that there is one for each other member of `view`.
     fn take_view(&mut self, view: View) -> NodeEvent {
         let me = &self.shared.me.node;
         let own = view.members.get(me).map(|member| member.addr);
         if own != self.own_addr {
-            // Connections from the former address are dead, and the kernel does not know that yet.
+            // Connections from the old address are dead, but the kernel has not noticed yet.
             self.own_addr = own;
             self.peers.clear();
         }
@@ -259,7 +259,7 @@ impl NodeDriver {
             ) {
                 Ok(peer) => drop(self.peers.insert(server, peer)),
                 Err(error) => log::error!(
-                    "no connection to {} until the membership changes again: {error}",
+                    "cannot connect to {} until the next membership change: {error}",
                     member.node
                 ),
             }
@@ -267,7 +267,7 @@ impl NodeDriver {
         NodeEvent::View(view)
     }
 
-    /// Carries out all outputs of the core.
+    /// Executes all pending outputs of the state machine, and retries queued sends.
     pub(crate) fn carry_out(&mut self) -> Result<(), String> {
         while let Some(output) = self.node.poll_output() {
             self.handle_output(output)?;
@@ -275,7 +275,7 @@ impl NodeDriver {
         send_queued(&mut self.disk_commands, &self.devices.disk);
         send_queued(&mut self.result_files, &self.devices.result_files);
         self.devices.ping.send_queued(&mut self.ping_commands);
-        // Only one at a time is in the channel, so that it always has room for a network.
+        // Send one at a time, so that the channel always has capacity for a model load.
         if self.devices.load.is_empty()
             && let Some(command) = self.accuracies.pop_front()
         {
@@ -289,7 +289,7 @@ impl NodeDriver {
             Output::Send { to, message } => self.send(&to, message),
             Output::Reply { token, reply } => {
                 if let Some(client) = self.waiting.remove(&token) {
-                    // It fails if the client has gone.
+                    // Fails if the client has disconnected.
                     let _ = client.try_send(reply);
                 }
             }
@@ -298,9 +298,9 @@ impl NodeDriver {
                 count(&counters.log_writes);
                 add(&counters.log_entries, write.entries.len() as u64);
                 add(&counters.log_snapshots, write.snapshot.is_some().into());
-                // There is always room: consensus has fewer writes in flight.
+                // Never full: Raft has fewer writes in flight than the channel holds.
                 let sent = self.devices.log.try_send(write);
-                sent.map_err(|error| format!("cannot send a write to thread log: {error}"))?;
+                sent.map_err(|error| format!("cannot send a write to the log thread: {error}"))?;
             }
             Output::Fetch { blobs, are_new } => {
                 let fetch = if are_new { &self.devices.fetch_new } else { &self.devices.fetch };
@@ -319,9 +319,9 @@ impl NodeDriver {
             }
             Output::Run(assignment) => {
                 let task = (assignment, self.shared.clock.now());
-                // There is always room: the core runs one task at a time.
+                // Never full: the state machine runs one task at a time.
                 let sent = self.devices.prepare.try_send(task);
-                sent.map_err(|error| format!("cannot send a task to thread prepare: {error}"))?;
+                sent.map_err(|error| format!("cannot send a task for preprocessing: {error}"))?;
             }
             Output::ComputeAccuracy { job, labels } => {
                 let command = LoadCommand::ComputeAccuracy(job, labels);
@@ -343,13 +343,13 @@ impl NodeDriver {
         }
     }
 
-    /// There is always room: the core loads one network at a time.
+    /// The channel is never full: the state machine loads one model at a time.
     fn load(&self, command: LoadCommand) -> Result<(), String> {
         let sent = self.devices.load.try_send(command);
-        sent.map_err(|error| format!("cannot send a command to thread load: {error}"))
+        sent.map_err(|error| format!("cannot send a command to the load thread: {error}"))
     }
 
-    /// Tells the core that an output was not carried out, because a channel was full.
+    /// Queues a failure event for an output that was dropped because its channel was full.
     fn report_failure(&mut self, input: NodeEvent) {
         count(&self.shared.counters.orders_refused);
         self.failures.push_back(input);

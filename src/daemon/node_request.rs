@@ -1,4 +1,4 @@
-//! What other threads ask and tell the core of the thread `node`.
+//! Requests and notifications from other threads to the `node` thread.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use dlc_protocol::types::BlobId;
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Each `reply` has room for one reply.
+/// A request to the node driver. Each `reply` channel has capacity 1.
 pub(crate) enum CoreRequest {
-    /// A client's command.
+    /// A client request.
     Request { request: Request, reply: Sender<Reply> },
-    /// Tell all members.
+    /// Broadcasts an audit entry to all members.
     Audit(AuditEntry),
-    /// This node's copy of the blob is corrupt or missing.
+    /// The local replica of this blob is corrupt or missing.
     Corrupt(BlobId),
-    /// Uploaded blobs are synced to this disk. The reply is `Done`, once the core knows them.
+    /// Uploaded blobs are durable. The reply is `Done` once the state machine has recorded them.
     Stored { blobs: Vec<BlobId>, reply: Sender<Reply> },
 }
 
-/// Waits for the core's reply. Returns `None` if it does not come in time.
+/// Sends a request and blocks for the reply. Returns `None` on timeout or shutdown.
 pub(crate) fn ask(
     core: &Sender<CoreRequest>,
     request: impl FnOnce(Sender<Reply>) -> CoreRequest,

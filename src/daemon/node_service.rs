@@ -1,8 +1,9 @@
-//! Threads `connection-N` of a node: each serves one TCP connection of another process.
+//! A node's request handlers, which run on the `connection-N` threads.
 //!
-//! A connection carries messages of another member, one membership request, the commands of a
-//! client, or file bytes. An upload is answered only when its bytes are synced to disk and the core
-//! knows of them. These threads connect to other nodes only to pass on the files of an upload, and for clients that reach no other node.
+//! A connection carries peer messages, one membership request, client requests, or blob transfers.
+//! An upload is acknowledged only after it is synced to disk and recorded by the state machine.
+//! These threads dial other nodes only to forward an upload along its replication chain, and to
+//! relay for clients that can reach no other node.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -39,20 +40,20 @@ use crate::storage::scrub::CopyChecker;
 use crate::worker::local_models::LocalModels;
 use crate::{Shared, audit, outside};
 
-/// Connections that only other members may use, so that clients cannot keep them out.
+/// Connection slots reserved for members, so that clients cannot starve them.
 const MEMBER_CONNECTIONS: usize = 64;
-/// Nodes that one request can name.
+/// Maximum number of downstream nodes in an upload request.
 const TARGETS_MAX: usize = 8;
-/// How often the sender of an upload hears that other nodes have not answered.
+/// Interval of the keepalives sent to an uploader while downstream nodes have not responded.
 const WAITING_PERIOD: Duration = Duration::from_millis(250);
-/// How long a connection waits for room in a channel.
+/// How long a connection blocks on a full channel.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often `fsck` gets the progress of its check.
+/// Interval of the progress reports sent to `fsck`.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a connection that waits for the core checks whether its client has gone.
+/// How often a connection that is waiting for the state machine checks for a client disconnect.
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What all connections of a node share.
+/// State shared by all connections of a node.
 pub(crate) struct NodeService {
     pub(crate) shared: Arc<Shared>,
     pub(crate) ping: PingHandle,
@@ -73,7 +74,8 @@ impl Service for NodeService {
                 if own != Some(cluster) || to != self.shared.me {
                     count(&self.shared.counters.peers_refused);
                     log::debug!(
-                        "connection of {from:?} refused: it is for {to:?} in cluster {cluster:?}"
+                        "refused connection from {from:?}: it is addressed to {to:?} in cluster \
+                         {cluster:?}"
                     );
                     return Ok(());
                 }
@@ -105,7 +107,7 @@ pub(crate) fn answer<T: serde::Serialize>(
     send_message(&mut connection.channel, reply)
 }
 
-/// Passes a request to the membership core. `None` if the core has no reply in time.
+/// Reads one request and passes it to the membership state machine. Returns `None` on timeout.
 pub(crate) fn ask_membership(
     connection: &mut Connection,
     ping: &PingHandle,
@@ -125,7 +127,7 @@ impl NodeService {
                         continue;
                     }
                     Ok(message) => message,
-                    // The frame was read to its end, so the next one can still be read.
+                    // The whole frame was consumed, so the stream is still in sync.
                     Err(error) => {
                         count(&self.shared.counters.messages_bad);
                         log::warn!("message from {} dropped: {error}", from.node);
@@ -149,8 +151,8 @@ impl NodeService {
         Ok(())
     }
 
-    /// Serves a client until its connection ends. Then aborts the uploads that the client began and
-    /// did not finish, because no other client can commit them.
+    /// Serves a client until it disconnects, then aborts its unfinished uploads, which no other
+    /// client can commit.
     fn serve_client(&self, connection: &mut Connection) -> Result<(), WireError> {
         let mut begun = BTreeSet::new();
         let served = self.serve_requests(connection, &mut begun);
@@ -195,25 +197,25 @@ impl NodeService {
         Ok(())
     }
 
-    /// Answers a client in this process.
+    /// Handles a request from an in-process client.
     pub(crate) fn handle(&self, request: Request) -> Reply {
         self.note(*self.shared.announced.read(), &request);
         let reply = self.reply(None, request).ok().flatten();
         reply.unwrap_or(Reply::Refused(Refusal::Stopping))
     }
 
-    /// Remembers the request of `client`, and tells the other members, if they may want to know.
+    /// If `request` is audited, records it in the history and broadcasts it to the other members.
     fn note(&self, client: SocketAddr, request: &Request) {
         if let Some(request) = audit::noteworthy(request) {
             let (at, node) = (self.shared.clock.wall(), self.shared.me.node.clone());
             let entry = AuditEntry { at, client, node, request };
             self.shared.history.add(at, &entry.node, &entry);
-            // Best effort: this node remembers it too.
+            // Best effort: the entry is in the local history either way.
             let _ = self.core_requests.try_send(CoreRequest::Audit(entry));
         }
     }
 
-    /// `None` if the client closes its connection first.
+    /// Handles one request. Returns `None` if the client disconnects first.
     fn reply(
         &self,
         connection: Option<&mut Connection>,
@@ -230,7 +232,7 @@ impl NodeService {
             ConnectionRequest::LocalModels => self.models.list(),
             ConnectionRequest::Page(wish) => {
                 let page = self.shared.page.get();
-                let page = page.ok_or("this node has no web server: start it without --http off");
+                let page = page.ok_or("this node has no HTTP server: start it without --http off");
                 let to = outside(self.shared.announced.read().ip());
                 let addresses = page.map_err(Into::into).and_then(|page| page(wish, to));
                 addresses.map_or_else(|why| Reply::Refused(Refusal::Failed(why)), Reply::Page)
@@ -246,8 +248,8 @@ impl NodeService {
         let is_short = |text: &String| text.len() <= TEXT_MAX;
         let encoded = match self.shared.encoder.get() {
             Some(encode) if texts.len() <= TEXTS_MAX && texts.iter().all(is_short) => encode(texts),
-            Some(_) => Err("these texts are too long".into()),
-            None => Err("this node cannot read texts: use another node".into()),
+            Some(_) => Err("the prompts are too long or too many: shorten them".into()),
+            None => Err("this node has no text encoder: use another node".into()),
         };
         encoded.map_or_else(|why| Reply::Refused(Refusal::Failed(why)), Reply::Encoded)
     }
@@ -265,7 +267,7 @@ impl NodeService {
         Reply::Survey(self.shared.me.clone(), self.blobs.survey(folder))
     }
 
-    /// Checks all copies on this disk, and sends the client the progress.
+    /// Verifies all local replicas for `fsck`, streaming progress to the client.
     fn verify(&self, mut connection: Option<&mut Connection>) -> Result<Reply, WireError> {
         let mut verified = Verified::default();
         let clock = self.shared.clock;
@@ -276,7 +278,7 @@ impl NodeService {
             };
             verified.orphaned += held.orphaned;
             for (blob, bytes) in held.copies {
-                // `check` tells the core if the copy is lost.
+                // The scrubber reports a lost replica to the state machine.
                 let _ = self.copies.check(blob, |_| {
                     self.shared.fail_if_stopping()?;
                     if let Some(connection) = &mut connection
@@ -298,7 +300,7 @@ impl NodeService {
         Ok(Reply::Verified(verified))
     }
 
-    /// Waits for the core's reply. Returns `None` if the client closes its connection first.
+    /// Blocks for the state machine's reply. Returns `None` if the client disconnects first.
     fn ask_core(&self, connection: Option<&Connection>, request: Request) -> Option<Reply> {
         let (reply, replies) = bounded(1);
         let request = CoreRequest::Request { request, reply };
@@ -313,8 +315,8 @@ impl NodeService {
                 Err(RecvTimeoutError::Disconnected) => {
                     return Some(Reply::Refused(Refusal::Stopping));
                 }
-                // While the process stops, it has ended the reading side itself, and the reply may
-                // still come.
+                // During shutdown this process closes the read half itself. That is not a client
+                // disconnect, and the reply may still arrive.
                 Err(RecvTimeoutError::Timeout) => {
                     if !self.shared.supervisor.is_stopping()
                         && connection.is_some_and(|it| it.channel.is_closed())
@@ -326,7 +328,7 @@ impl NodeService {
         }
     }
 
-    /// Connects a client to another member.
+    /// Proxies a client's connection to the member at `addr`.
     fn relay(&self, connection: &mut Connection, addr: SocketAddr) -> Result<(), WireError> {
         let members = self.ask_core(Some(connection), NodeRequest::Members.into());
         let is_member = |members: &[MemberInfo]| members.iter().any(|it| it.addr == addr);
@@ -334,11 +336,11 @@ impl NodeService {
             return Ok(());
         }
         let other = connect(addr, CONNECT_TIMEOUT)?;
-        log::info!("connecting {} to {addr}", connection.from);
+        log::info!("relaying {} to {addr}", connection.from);
         answer(connection, &())?;
         let own = connection.channel.stream().clone();
         own.set_read_timeout(None)?;
-        // What the two sides say is encrypted. The client ends it, or the other node does.
+        // The stream is encrypted end to end. Either side may close it.
         let pass = |mut from: &TcpStream, mut to: &TcpStream, end| {
             let _ = std::io::copy(&mut from, &mut to);
             let _ = to.shutdown(end);
@@ -364,7 +366,7 @@ impl NodeService {
                     connection.channel.flush()?;
                 }
                 BlobRequest::Check(blobs) if blobs.len() <= PUT_FILES_MAX => self.check(&blobs)?,
-                // A slow reader ends the connection early.
+                // A reader on a slow link disconnects early, which is not an error.
                 BlobRequest::Sample => {
                     return bandwidth::send_sample(&mut connection.channel).or(Ok(()));
                 }
@@ -376,16 +378,17 @@ impl NodeService {
         Ok(())
     }
 
-    /// Checks copies after another process got other bytes than it expected.
+    /// Verifies replicas after a reader has reported a digest mismatch.
     fn check(&self, blobs: &[BlobId]) -> Result<(), WireError> {
         for blob in blobs {
-            // `check` tells the core if the copy is lost.
+            // The scrubber reports a lost replica to the state machine.
             let _ = self.copies.check(*blob, |_| self.shared.fail_if_stopping())?;
         }
         Ok(())
     }
 
-    /// Writes an upload to disk, and has `copies` of the `next` nodes do the same. The sender hears from each of them.
+    /// Stores an upload and forwards it to `replicas` of the `next` nodes (chain replication). The
+    /// sender receives one acknowledgement per node.
     fn store(
         &self,
         connection: &mut Connection,
@@ -405,7 +408,7 @@ impl NodeService {
             if copies > 0 {
                 let (answers, incoming) = (answers.clone(), &incoming);
                 let pass_on = move || self.pass_on(incoming, headers, (next, copies), &answers);
-                begin("pass-on").spawn_scoped(scope, pass_on)?;
+                begin("forward").spawn_scoped(scope, pass_on)?;
             }
             let stream = connection.channel.stream().clone();
             let turn = self.uploads.begin(headers, stream);
@@ -429,7 +432,7 @@ impl NodeService {
         })
     }
 
-    /// Has `copies` of the `next` nodes store what arrives, and tells their answers.
+    /// Streams an upload to the downstream nodes as it arrives, and sends their results to `acks`.
     fn pass_on(
         &self,
         incoming: &Incoming,
@@ -444,15 +447,16 @@ impl NodeService {
             !incoming.has_ended()
         };
         let dialer = Dialer::new(self.shared.keyring.clone(), None);
-        // It ends early only if the blobs do not all arrive. Then the sender asks the others itself.
+        // Ends early only if the upload is incomplete. The sender then contacts the others itself.
         let _ = push(&dialer, headers, targets, incoming, &mut tell);
     }
 
-    /// Makes the blobs durable, and tells the core of them. Otherwise it would delete them.
+    /// Makes the blobs durable and registers them with the state machine, which would otherwise
+    /// garbage-collect them.
     fn sync(&self, batch: BlobBatch, headers: &[BlobHeader]) -> Result<(), String> {
         if let Err(error) = batch.finish() {
             count(&self.shared.counters.uploads_refused);
-            log::error!("an upload failed: {error}");
+            log::error!("cannot commit an upload to disk: {error}");
             return Err(error.to_string());
         }
         let blobs = headers.iter().map(|header| header.blob).collect();
@@ -462,19 +466,22 @@ impl NodeService {
         known.map(drop).ok_or_else(|| Refusal::Busy.to_string())
     }
 
-    /// Says why this node does not store an upload.
+    /// Rejects an upload and tells the sender why.
     fn refuse(&self, connection: &mut Connection, why: &str) -> Result<(), WireError> {
         count(&self.shared.counters.uploads_refused);
         log::error!("upload from {} failed: {why}", connection.from);
         answer(connection, &BlobReply::Stored(0, Err(why.into())))?;
-        // The sender reads the reason only if this side takes what is on its way.
+        // Drain the bytes in flight, or the sender never gets to read the reason.
         let mut stream = &**connection.channel.stream();
         stream.shutdown(Shutdown::Write)?;
         Ok(std::io::copy(&mut stream, &mut std::io::sink()).map(drop)?)
     }
 
-    /// Sends a blob, unchecked: the reader checks it, and asks for a check of the copy if it is wrong.
-    /// Fails if the reader expects bytes that will not come: only the end of the connection can tell it.
+    /// Sends a blob without verifying it. The reader checks the digest, and requests a check of the
+    /// replica on a mismatch.
+    ///
+    /// A read error in mid-transfer is returned, because closing the connection is the only way to
+    /// tell the reader that the remaining bytes will not come.
     fn send(&self, connection: &mut Connection, blob: BlobId) -> Result<(), WireError> {
         let mut reader = match self.blobs.open_unchecked(blob) {
             Ok(reader) => reader,
@@ -497,7 +504,7 @@ impl NodeService {
     }
 }
 
-/// Passes on what this node and others have answered to an upload.
+/// Relays the local and downstream acknowledgements of an upload to its sender.
 fn answer_all(
     connection: &mut Connection,
     answered: &Receiver<BlobReply>,
@@ -509,7 +516,7 @@ fn answer_all(
                 has_answered |= matches!(reply, BlobReply::Stored(0, _));
                 answer(connection, &reply)?;
             }
-            // A node whose disk hangs says nothing.
+            // No keepalives before the local sync is done, so that a hung disk causes a timeout.
             Err(RecvTimeoutError::Timeout) if !has_answered => {}
             Err(RecvTimeoutError::Timeout) => answer(connection, &BlobReply::Waiting)?,
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
@@ -523,6 +530,6 @@ fn broken(error: DiskError) -> WireError {
 
 fn too_many_files() -> WireError {
     WireError::Malformed(format!(
-        "one request names more than {PUT_FILES_MAX} files: send several requests"
+        "a request names more than {PUT_FILES_MAX} files: split it into several requests"
     ))
 }

@@ -1,4 +1,4 @@
-//! Starts a node: opens its data directory, creates its cores, its channels and its threads.
+//! Node startup: opens the data directory, and wires up the state machines, channels and threads.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
@@ -38,18 +38,23 @@ use crate::worker::priority::Priority;
 use crate::worker::{infer, load};
 use crate::{Running, Shared, StartError, node_driver, random, start_keys};
 
-/// Length of the log, in bytes, at which a snapshot replaces it. A node reads this much in well
-/// under a second when it starts.
+/// Log size, in bytes, that triggers compaction into a snapshot. A restarting node replays this
+/// much in well under a second.
 const SNAPSHOT_BYTES: usize = 16 << 20;
 
-/// Where others reach the node, as far as this is known at its start. Without a network, the IP address is unspecified.
+/// The address that the node advertises at startup. Its IP address is unspecified if the machine
+/// is offline.
 pub fn own_address(arguments: &NodeArguments, bound: &Bound) -> SocketAddr {
     let named = NamedAddresses::find(arguments, Host::literal);
     let unknown = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), bound.listen.port());
     address::observe(bound.listen, &named, None).unwrap_or(unknown)
 }
 
-/// Starts a node on bound sockets. Waits neither for a network nor for other nodes.
+/// Starts a node on bound sockets, without waiting for connectivity or for other nodes.
+///
+/// # Errors
+///
+/// Fails if the log or the blob store cannot be opened, or the system refuses a resource.
 pub fn start(
     arguments: &NodeArguments,
     directory: DataDirectory,
@@ -66,7 +71,7 @@ pub fn start(
     let (shared, endings) = Shared::new(me, addr, identity.cluster, keyring);
     shared.history.restore(&directory.history());
     let seed = u64::from_le_bytes(random()?);
-    // Before anything asks for the lanes. That would start one for each core.
+    // Must precede any use of Rayon, which would create a default pool with one thread per core.
     start_lanes(arguments.lanes());
     let images = loader.images_at_once();
     let node = new_node(&shared, recovered, held, (seed, images), arguments.joins_at_start());
@@ -110,7 +115,7 @@ pub fn start(
     start_ping(driver, bound.socket, (&ping, ping_commands), &stopped, &shared)?;
     start_keys(&shared, Some(arguments.token_file()), stopped.clone())?;
     let (hosts, stop_names, names_ping) = (arguments.clone(), stopped.clone(), ping.clone());
-    shared.supervisor.spawn("names", move || dns::run(&hosts, &stop_names, &names_ping))?;
+    shared.supervisor.spawn("dns", move || dns::run(&hosts, &stop_names, &names_ping))?;
     start_scrub(arguments.scrub_period(), &copies)?;
     let inputs = Inputs {
         stop: stopped.clone(),
@@ -133,7 +138,7 @@ pub fn start(
         models: LocalModels(arguments.models.clone()),
     });
     let own = service.clone();
-    shared.supervisor.spawn("link", move || bandwidth::run(&own, &stopped))?;
+    shared.supervisor.spawn("bandwidth", move || bandwidth::run(&own, &stopped))?;
     connections::start(bound.listener, &shared, service.clone())?;
     Ok(Running {
         handle: Arc::new(move |request| service.handle(request)),
@@ -145,17 +150,23 @@ pub fn start(
     })
 }
 
-/// Makes a new node of the data directory `path`, whose identity the live node at `holder` has.
+/// Gives the data directory `path` a new identity, because the live node at `holder` has its
+/// current one.
+///
+/// # Errors
+///
+/// Fails if the directory is in use, or its identity cannot be read or written.
 pub fn replace_identity(path: &Path, name: &NodeId, holder: SocketAddr) -> Result<(), StartError> {
     let fresh = StorageId(u128::from_le_bytes(random()?));
     Ok(crate::storage::disk::replace_identity(path, name, holder, fresh)?)
 }
 
-/// Locks the first of [`NodeArguments::candidates`] that no other process uses, and records it in
-/// `arguments`. The lock decides, so nodes that start at the same moment get different directories.
+/// Locks the first of [`NodeArguments::candidates`] that is not in use, and records it in
+/// `arguments`. The file lock ensures that nodes starting concurrently get different directories.
 ///
 /// # Errors
-/// All candidates are in use, or the first free one cannot be opened.
+///
+/// Fails if all candidates are in use, or the first free one cannot be opened.
 pub fn open_directory(
     arguments: &mut NodeArguments,
     bound: &Bound,
@@ -175,7 +186,7 @@ pub fn open_directory(
     let mut directory = opened?;
     arguments.data_dir = Some(directory.path().into());
     directory.set_address(bound.addr);
-    // On a full disk, the thread `disk` saves the directory as soon as there is room.
+    // If the disk is full, the `disk` thread retries once there is space.
     if let Err(error) = directory.save()
         && !error.is_full()
     {
@@ -183,7 +194,7 @@ pub fn open_directory(
     }
     let path = directory.path().display();
     let name = &directory.identity().node;
-    log::info!("node {name}: reading log and files in {path}");
+    log::info!("node {name}: recovering the log and blobs from {path}");
     Ok(directory)
 }
 
@@ -208,16 +219,16 @@ fn new_node(
     };
     let mut node = Node::new(start, now);
     if join {
-        // Nobody waits for the reply: a refusal is logged, and `list_self` shows the progress.
+        // Nobody waits for the reply: a refusal is logged, and `list_self` shows progress.
         let (token, request) = (RequestToken(0), NodeRequest::Join { is_new: false }.into());
         node.handle(now, NodeEvent::Request { token, request });
-        // Clients see this until membership says what the join waits for.
+        // Clients see this status until membership reports what the join is waiting for.
         node.handle(now, NodeEvent::JoinWaits("it is joining".into()));
     }
     node
 }
 
-/// Starts `scrub`, unless it is turned off.
+/// Starts the `scrub` thread, unless scrubbing is disabled.
 fn start_scrub(period: Option<Duration>, copies: &CopyChecker) -> Result<(), StartError> {
     if let Some(period) = period {
         let ([first], own) = (random()?, copies.clone());
@@ -257,8 +268,8 @@ fn start_disk(
     Ok(disk)
 }
 
-/// Starts the threads `fetch-N` from the number `first` on. While this node runs inference, they work this `share` of
-/// their time, in percent.
+/// Starts a pool of `fetch-N` threads, numbered from `first_index`. `duty_cycle` is the percentage
+/// of time that they may work while this node runs inference.
 fn start_fetchers(
     first: usize,
     share: u32,
@@ -277,11 +288,12 @@ fn start_fetchers(
     Ok(fetch)
 }
 
-/// Starts the lanes: the threads on which `prepare` decodes images and `infer` runs networks. They take no tasks.
+/// Starts the global Rayon pool, on which `preprocess` decodes images and `infer` runs models. Its
+/// threads never receive tasks directly.
 fn start_lanes(count: usize) {
     let lanes = rayon::ThreadPoolBuilder::new().num_threads(count);
-    let lanes = lanes.thread_name(|number| format!("lane-{number}"));
-    // Fails if another node of this process, in a test, has started them.
+    let lanes = lanes.thread_name(|number| format!("compute-{number}"));
+    // Fails only in tests, where another node in this process may have built the pool already.
     let _ = lanes.start_handler(|_| Priority::Computing.apply()).build_global();
 }
 
@@ -303,7 +315,7 @@ fn start_load(
     Ok(load)
 }
 
-/// Starts `prepare` and `infer`.
+/// Starts the `preprocess` and `infer` threads.
 fn start_inference(
     networks: Networks,
     copies: &CopyChecker,
@@ -321,13 +333,13 @@ fn start_inference(
         prefetcher: Prefetcher::default(),
     };
     let supervisor = &shared.supervisor;
-    supervisor.spawn("prepare", move || thread.run(assignments))?;
+    supervisor.spawn("preprocess", move || thread.run(assignments))?;
     let (own, results) = (shared.clone(), results.clone());
     supervisor.spawn("infer", move || infer::run(tasks, results, &networks, &own))?;
     Ok(prepare)
 }
 
-/// Starts `ping` and `dial-N`.
+/// Starts the `ping` and `dial-N` threads.
 fn start_ping(
     core: MembershipDriver,
     socket: UdpSocket,

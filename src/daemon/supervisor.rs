@@ -1,7 +1,7 @@
-//! The threads of a process: how they start, and what happens when one of them fails.
+//! Thread supervision with fail-stop semantics.
 //!
-//! A thread that fails or panics ends the whole process, with an error that names the thread: the
-//! cluster recovers from the loss of a process, and not from half a process.
+//! A thread that fails or panics terminates the whole process, with an error that names the
+//! thread. The cluster tolerates a crashed process, but not a partially working one.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,20 +16,21 @@ use parking_lot::Mutex;
 use crate::clock::Clock;
 use crate::worker::priority::Priority;
 
-/// Why the process ends.
+/// Why the process exits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
     /// A user or a signal stopped it.
     Requested,
     /// The node has left the cluster.
     Left,
-    /// The live node at this address has this node's identity. The process must start again as a new node with this name.
+    /// The live node at this address has the same identity. The process must restart as a new node
+    /// with this name.
     Replaced(NodeId, SocketAddr),
-    /// A thread failed: its name and the error.
+    /// A thread failed. The message contains its name and the error.
     Failed(String),
 }
 
-/// Starts threads and watches them.
+/// Spawns threads, and shuts the process down when one of them fails.
 #[derive(Clone, Debug)]
 pub struct ThreadSupervisor {
     clock: Clock,
@@ -38,11 +39,11 @@ pub struct ThreadSupervisor {
     stopping: Arc<AtomicBool>,
 }
 
-/// Reports how a thread ended when it is dropped, which happens after a panic too.
+/// Reports a thread's outcome on drop, so that panics are reported too.
 struct ExitReport {
     supervisor: ThreadSupervisor,
     name: String,
-    /// The thread must run until the process stops.
+    /// Whether the thread must keep running until shutdown.
     permanent: bool,
     result: Result<(), String>,
 }
@@ -53,7 +54,7 @@ impl Drop for ExitReport {
         let error = match &self.result {
             _ if thread::panicking() => "panicked; see the message above".to_string(),
             Err(error) => error.clone(),
-            Ok(()) if self.permanent && !stopping => "ended while the process runs".to_string(),
+            Ok(()) if self.permanent && !stopping => "exited unexpectedly".to_string(),
             Ok(()) => return,
         };
         let failed = Ending::Failed(format!("thread {} failed: {error}", self.name));
@@ -62,7 +63,7 @@ impl Drop for ExitReport {
 }
 
 impl ThreadSupervisor {
-    /// Also returns the channel that gets the first reason to end the process.
+    /// Creates a supervisor, and the channel that receives the first exit reason.
     pub fn new(clock: Clock) -> (ThreadSupervisor, Receiver<Ending>) {
         let (ending, endings) = bounded(1);
         let supervisor =
@@ -70,7 +71,7 @@ impl ThreadSupervisor {
         (supervisor, endings)
     }
 
-    /// Starts a thread that runs until the process stops.
+    /// Spawns a thread that must run until shutdown. Returning earlier counts as a failure.
     pub fn spawn(
         &self,
         name: &str,
@@ -79,7 +80,7 @@ impl ThreadSupervisor {
         self.start(name, true, body)
     }
 
-    /// Starts a thread that ends when its work is done.
+    /// Spawns a thread that may exit when its work is done.
     pub fn spawn_temporary(
         &self,
         name: &str,
@@ -99,13 +100,13 @@ impl ThreadSupervisor {
         let handle = thread::Builder::new()
             .name(name.into())
             .spawn(move || {
-                // The thread owns the report, so that a panic in `body` drops it here.
+                // Move the whole guard into the thread, so that a panic in `body` drops it here.
                 let mut report = report;
                 Priority::Responsive.apply();
                 report.result = body();
             })
             .map_err(|error| {
-                format!("cannot start thread {name}: {error}: raise the limit on threads")
+                format!("cannot start thread {name}: {error}: raise the thread limit")
             })?;
         let mut handles = self.handles.lock();
         handles.retain(|handle| !handle.is_finished());
@@ -113,22 +114,23 @@ impl ThreadSupervisor {
         Ok(())
     }
 
-    /// Makes the main thread stop the process in order. Only the first reason counts.
+    /// Asks the main thread to shut the process down. The first reason wins.
     pub fn end_process(&self, ending: Ending) {
         let _ = self.ending.try_send(ending);
     }
 
-    /// From now on, permanent threads may end without an error.
+    /// Marks the start of shutdown, after which permanent threads may exit.
     pub fn set_stopping(&self) {
         self.stopping.store(true, Ordering::SeqCst);
     }
 
+    /// Whether shutdown has begun.
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::SeqCst)
     }
 
-    /// Waits until all threads whose names start with `prefix` have ended. Returns the names of
-    /// those that still run after `timeout`.
+    /// Waits for all threads whose names start with `prefix` to exit. Returns the names of those
+    /// still running after `timeout`.
     pub fn join(&self, prefix: &str, timeout: Duration) -> Vec<String> {
         let deadline = self.clock.now() + timeout;
         loop {

@@ -1,5 +1,5 @@
-//! Single threads with real files, sockets and channels. Tests of whole processes are in
-//! `tests/loopback.rs`.
+//! Tests of individual threads, with real files, sockets and channels. Whole processes are tested
+//! in `tests/loopback.rs`.
 
 use std::collections::VecDeque;
 use std::net::TcpListener;
@@ -67,7 +67,7 @@ fn blob(counter: u64) -> BlobId {
 fn store(blobs: &Blobs, counter: u64, content: &[u8]) {
     let name = FileName::new("f").expect("a valid name");
     let length = content.len() as u64;
-    let mut writer = blobs.create(blob(counter), &name, length).expect("room");
+    let mut writer = blobs.create(blob(counter), &name, length).expect("enough space");
     writer.write(content).expect("written");
     writer.finish().expect("stored");
 }
@@ -77,7 +77,7 @@ struct Holder {
     _directory: tempfile::TempDir,
 }
 
-/// A node that holds these blobs.
+/// Starts a node that holds these blobs.
 fn holder(contents: &[(u64, Vec<u8>)]) -> Holder {
     let at = tempfile::tempdir().expect("a temporary directory");
     let name = NodeId::new("holder").expect("a valid name");
@@ -117,7 +117,7 @@ fn target(name: &str, addr: SocketAddr) -> Member {
     }
 }
 
-/// An address where nothing listens. The system gives this port to nobody who asks for a free one.
+/// An address where nothing listens. Port 1 is never assigned as an ephemeral port.
 fn unused_address() -> SocketAddr {
     ([127, 0, 0, 1], 1).into()
 }
@@ -134,7 +134,7 @@ fn located(counter: u64, content: &[u8], sources: Vec<Member>) -> Located {
     }
 }
 
-/// Its networks tell bright images from dark ones. Counts the loads.
+/// Loads stub models that classify images as dark or bright, and counts the loads.
 #[derive(Default)]
 struct BrightnessClassifier(Arc<AtomicUsize>);
 
@@ -143,7 +143,7 @@ impl NetworkLoader for BrightnessClassifier {
         self.0.fetch_add(1, Ordering::SeqCst);
         match w {
             b"weights" => Ok(Box::new(BrightnessNetwork(m.input.len()))),
-            _ => Err("these are no weights".into()),
+            _ => Err("invalid weights".into()),
         }
     }
 
@@ -152,13 +152,13 @@ impl NetworkLoader for BrightnessClassifier {
     }
 }
 
-/// Holds the length of one input.
+/// A stub backend. The field is the length of one input tensor.
 pub(crate) struct BrightnessNetwork(pub(crate) usize);
 
 impl Network for BrightnessNetwork {
     fn classify(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
         assert_eq!(pixels.len(), count * self.0);
-        // The answer to a grey image is not finite.
+        // A grey image yields NaN.
         let answer = |input: &[f32]| match input[0] {
             0.2..0.4 => vec![f32::NAN, 0.5],
             0.5.. => vec![0.25, 0.75],
@@ -168,7 +168,7 @@ impl Network for BrightnessNetwork {
     }
 
     fn features(&self, _: &[f32], _: usize) -> Result<Vec<Vec<f32>>, String> {
-        Err("it has no features".into())
+        Err("the stub model has no embeddings".into())
     }
 }
 
@@ -178,7 +178,7 @@ fn copies_come_from_the_first_source_that_has_the_right_bytes() {
         .map(|(counter, length)| (counter, vec![counter as u8; length]))
         .into();
     let good = holder(&contents);
-    // The same ids with other bytes: a copy from here must not be accepted.
+    // The same ids with different content, which must be rejected.
     let wrong: Vec<(u64, Vec<u8>)> =
         contents.iter().map(|(counter, content)| (*counter, vec![99; content.len()])).collect();
     let bad = holder(&wrong);
@@ -202,7 +202,7 @@ fn copies_come_from_the_first_source_that_has_the_right_bytes() {
     order.push(located(6, b"no sources", vec![]));
     let (orders, ordered) = bounded(1);
     let (results, done) = bounded(1);
-    orders.send(order).expect("taken");
+    orders.send(order).expect("sent");
     drop(orders);
     fetch::run(ordered, blobs.clone(), shared, 100, results).expect("ended");
     let Ok(NodeEvent::Fetched(fetched)) = done.recv() else {
@@ -211,7 +211,7 @@ fn copies_come_from_the_first_source_that_has_the_right_bytes() {
     let wanted = [(1, true), (2, true), (3, true), (4, true), (5, false), (6, false)];
     assert_eq!(fetched, wanted.map(|(counter, ok)| (blob(counter), ok)));
     for (counter, content) in contents {
-        assert_eq!(blobs.read(blob(counter)).expect("here"), content);
+        assert_eq!(blobs.read(blob(counter)).expect("stored"), content);
     }
     assert!(blobs.read(blob(5)).is_err());
     let incoming = std::fs::read_dir(at.path().join("incoming")).expect("listed");
@@ -241,7 +241,8 @@ pub(crate) fn manifest() -> Manifest {
     Manifest::parse(MANIFEST.as_bytes(), "m.toml").expect("valid")
 }
 
-/// The thread `prepare` on the disk `blobs`, and what it tells the core: results and lost copies.
+/// A preprocessing stage that reads from `blobs`, with the receivers of its task results and of its
+/// lost-replica reports.
 fn prepare_thread(
     blobs: Arc<Blobs>,
     infer: Sender<Task>,
@@ -270,7 +271,7 @@ struct Workers {
     shared: Arc<Shared>,
 }
 
-/// Threads `load`, `prepare` and `infer` on the disk `blobs`.
+/// Starts the `load`, `preprocess` and `infer` threads on `blobs`.
 fn workers(blobs: Arc<Blobs>) -> Workers {
     let (load, commands) = bounded(1);
     let (tasks, assignments) = bounded(1);
@@ -289,7 +290,7 @@ fn workers(blobs: Arc<Blobs>) -> Workers {
     let networks = preparing.networks.clone();
     let started = [
         supervisor.spawn("load", move || loading.run(commands)),
-        supervisor.spawn("prepare", move || preparing.run(assignments)),
+        supervisor.spawn("preprocess", move || preparing.run(assignments)),
         supervisor.spawn("infer", move || infer::run(decoded, results, &networks, &counted)),
     ];
     assert!(started.iter().all(Result::is_ok));
@@ -339,8 +340,8 @@ fn a_task_gets_one_row_for_each_input_wherever_its_bytes_are() {
     bytes[20] ^= 1;
     std::fs::write(&corrupt, bytes).expect("written");
     let workers = workers(Arc::new(blobs));
-    workers.load.send(load(b"weights", (1, 2))).expect("taken");
-    let loaded = workers.results.recv_timeout(PATIENCE).expect("an answer");
+    workers.load.send(load(b"weights", (1, 2))).expect("sent");
+    let loaded = workers.results.recv_timeout(PATIENCE).expect("a load result");
     assert!(
         matches!(&loaded, NodeEvent::ModelLoaded { network, result: Ok(_), .. } if network.0 == "m"),
         "{loaded:?}"
@@ -356,7 +357,7 @@ fn a_task_gets_one_row_for_each_input_wherever_its_bytes_are() {
         assigned(9, 13, &png(80), vec![]),
     ];
     let task = (assignment(inputs, holders), Time(0));
-    workers.tasks.send(task).expect("taken");
+    workers.tasks.send(task).expect("sent");
     let healed = workers.reports.recv_timeout(PATIENCE).expect("a report");
     assert!(matches!(healed, CoreRequest::Corrupt(id) if id == blob(12)));
     let Ok(NodeEvent::TaskDone(TaskResult { rows, waited, .. })) =
@@ -370,10 +371,10 @@ fn a_task_gets_one_row_for_each_input_wherever_its_bytes_are() {
     assert_eq!(rows[0], (3, label("bright")));
     assert!(matches!(&rows[1], (4, Outcome::Error(e)) if e.contains("not an image")));
     assert!(matches!(&rows[2], (5, Outcome::Unread(e)) if e.contains("is damaged")));
-    assert!(matches!(&rows[3], (6, Outcome::Unread(e)) if e.contains("no copy")));
+    assert!(matches!(&rows[3], (6, Outcome::Unread(e)) if e.contains("no replica")));
     assert_eq!(rows[4], (7, label("dark")));
     assert_eq!(rows[5], (8, label("dark")));
-    // An image without a finite answer has an error of its own, and its neighbours none.
+    // A non-finite output fails only its own row, not the rest of the batch.
     assert!(matches!(&rows[6], (9, Outcome::Error(e)) if e.contains("no finite answer")));
 }
 
@@ -402,13 +403,13 @@ fn what_a_task_may_ask_for_next_is_read_and_decoded_ahead() {
     assert!(prepare.prepare(first, Time(0)));
     let (waiting, next) = bounded(1);
     let task = (assignment(vec![], vec![]), Time(0));
-    waiting.send(task).expect("there is room");
+    waiting.send(task).expect("the channel is empty");
     prepare.prefetch(&next);
-    assert!(!prepare.prefetcher.is_idle(), "a task has to wait");
-    next.recv().expect("it is there");
+    assert!(!prepare.prefetcher.is_idle(), "prefetching must yield to a waiting task");
+    next.recv().expect("the task is queued");
     prepare.prefetch(&next);
     assert!(prepare.prefetcher.is_idle());
-    // Nothing is read again: the copies are gone.
+    // Remove the replicas to prove that they are not read again.
     blobs.remove(&[blob(11), blob(12)]).expect("removed");
     let inputs = vec![
         assigned(2, 12, &png(255), vec![]),
@@ -467,10 +468,10 @@ fn jobs_whose_accuracy_is_computed_leave_room_for_networks() {
         driver.carry_out().expect("sent");
     }
     let LoadCommand::Load(files, needed) = self::load(b"weights", (1, 2)) else {
-        panic!("a network");
+        panic!("expected a load command");
     };
     let network = Output::Load { files, needed };
-    driver.handle_output(network).expect("room for a network");
+    driver.handle_output(network).expect("capacity for a model load");
     let (mut computed, mut loaded) = (0, 0);
     while let Ok(command) = commands.try_recv() {
         match command {
@@ -491,11 +492,11 @@ fn a_network_that_cannot_be_loaded_says_why_and_its_tasks_are_tried_again() {
     store(&blobs, 10, &png(0));
     let workers = workers(Arc::new(blobs));
     for (command, reason) in [
-        (load(b"rubbish", (1, 2)), "these are no weights"),
-        (load(b"weights", (1, 3)), "no copy could be read"),
+        (load(b"rubbish", (1, 2)), "invalid weights"),
+        (load(b"weights", (1, 3)), "no replica could be read"),
     ] {
-        workers.load.send(command).expect("taken");
-        let loaded = workers.results.recv_timeout(PATIENCE).expect("an answer");
+        workers.load.send(command).expect("sent");
+        let loaded = workers.results.recv_timeout(PATIENCE).expect("a load result");
         assert!(
             matches!(&loaded, NodeEvent::ModelLoaded { result: Err(error), .. } if error.reason().contains(reason)),
             "{loaded:?}"
@@ -503,7 +504,7 @@ fn a_network_that_cannot_be_loaded_says_why_and_its_tasks_are_tried_again() {
     }
     assert_eq!(workers.loads.load(Ordering::SeqCst), 1);
     let task = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
-    workers.tasks.send((task, Time(0))).expect("taken");
+    workers.tasks.send((task, Time(0))).expect("sent");
     let done = workers.results.recv_timeout(PATIENCE).expect("rows");
     let NodeEvent::TaskDone(TaskResult { rows, .. }) = done else {
         panic!("{done:?}");
@@ -519,11 +520,11 @@ fn a_thread_that_dies_ends_the_process_with_its_name() {
     for (name, body, wanted) in [
         ("panics", (|| panic!("on purpose")) as fn() -> Result<(), String>, "panicked"),
         ("fails", || Err("disk on fire".into()), "disk on fire"),
-        ("returns", || Ok(()), "ended while"),
+        ("returns", || Ok(()), "exited unexpectedly"),
     ] {
         let (supervisor, endings) = ThreadSupervisor::new(Clock::start());
         supervisor.spawn(name, body).expect("started");
-        let ending = endings.recv_timeout(PATIENCE).expect("an ending");
+        let ending = endings.recv_timeout(PATIENCE).expect("an exit reason");
         let Ending::Failed(error) = ending else {
             panic!("{ending:?}");
         };
@@ -566,7 +567,7 @@ fn a_peer_gets_messages_in_order_and_its_end_is_told_at_once() {
         assert_eq!(message, PeerMessage::Retry { token: wanted });
     }
     drop((channel, listener));
-    let command = told.recv_timeout(PATIENCE).expect("told");
+    let command = told.recv_timeout(PATIENCE).expect("a notification");
     assert!(matches!(command, PingCommand::ConnectionClosed(node) if node == server("other").node));
     // While the connection is down, messages are dropped.
     for token in 0..2 * peers::MESSAGES_MAX as u64 {
@@ -586,7 +587,7 @@ fn a_node_starts_on_a_full_disk_unless_it_is_a_new_one() {
     disk.fill();
     match start_node("n1", &new) {
         Err(StartError::Disk(error)) => assert!(error.is_full(), "{error}"),
-        _ => panic!("a new data directory on a full disk"),
+        _ => panic!("creating a data directory on a full disk must fail"),
     }
     let node = start_node("n1", &old).expect("started");
     let has_life = |number| {
@@ -634,14 +635,14 @@ fn thread_disk_notes_the_identity_once_a_full_disk_has_room() {
     let incarnation = DiskCommand::Incarnation(Incarnation(70));
     let cluster = DiskCommand::Cluster(ClusterId(5));
     for command in [incarnation, cluster, DiskCommand::Remove(vec![])] {
-        commands.send(command).expect("taken");
+        commands.send(command).expect("sent");
     }
     let early = commanded.recv_timeout(Duration::from_millis(1500));
-    assert!(early.is_err(), "it is not on disk");
-    commands.send(DiskCommand::Remove(vec![blob(1)])).expect("taken");
-    let noted = commanded.recv_timeout(PATIENCE).expect("noted");
+    assert!(early.is_err(), "the cluster id is not durable yet");
+    commands.send(DiskCommand::Remove(vec![blob(1)])).expect("sent");
+    let noted = commanded.recv_timeout(PATIENCE).expect("a notification");
     assert!(matches!(noted, PingCommand::Entered(ClusterId(5))));
-    // The space that is free now is reserved for the log.
+    // The space just freed is reserved for the log.
     let has_room = |event: NodeEvent| matches!(event, NodeEvent::Disk(_));
     assert!(!told.try_iter().any(has_room));
     disk.clear();
@@ -684,7 +685,7 @@ fn a_log_goes_on_where_the_disk_has_no_room_for_its_snapshot() {
     let (writes, written) = bounded(writers::WRITES_MAX);
     let (results, told) = bounded(node_driver::RESULTS_MAX);
     for write in [own.clone(), write(3, vec![entry(4)])] {
-        writes.send(write).expect("taken");
+        writes.send(write).expect("sent");
     }
     drop(writes);
     let thread =

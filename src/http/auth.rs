@@ -1,13 +1,17 @@
-//! Who may use the server. Any account of a machine reaches it, and can take its port when the node has gone.
+//! Token authentication, and defences against DNS rebinding and cross-site requests.
 //!
-//! | secret | who has it | for how long |
+//! Loopback is not trusted: any local account can connect to the server, and can take over its port
+//! once the node has exited.
+//!
+//! | secret | held by | valid |
 //! |---|---|---|
-//! | the token of the page | everybody who has got an address from `dlc page` | until `page off`, or the end of the node |
-//! | the token of scripts | everybody who can read the file `token` in a node's data directory | as long as the cluster key |
-//! | the key for what a browser keeps | an open page, in its memory | as long as the cluster key |
+//! | page token | anyone with a link from `dlc page` | until `page off`, or the node exits |
+//! | API token | anyone who can read `token` in a data directory | as long as the cluster key |
+//! | browser storage key | an open page, in memory only | as long as the cluster key |
 //!
-//! Without a token, this machine may read figures, and nothing else. A page sends nothing before the server has proved that it
-//! knows the page's token: see `door.js`.
+//! Without a token, local clients have read-only access to metrics and statistics. The page sends
+//! no data until the server has proved, by an HMAC challenge-response, that it knows the page
+//! token; see `web/api.js`.
 
 use dlc_transport::secure::Keyring;
 use parking_lot::RwLock;
@@ -16,43 +20,49 @@ use serde_json::{Value, json};
 
 use crate::message::{Method, Request, Response};
 
+/// The BLAKE3 key derivation context. Changing it makes existing browser storage unreadable.
 const KEPT_CONTEXT: &str = "dlc 2026-12 what a browser keeps";
 
+/// Holds the valid tokens and authorizes requests.
 pub struct Access {
     keyring: Keyring,
     page: RwLock<String>,
 }
 
-/// How a request has reached the server.
+/// How a request reached the server.
 #[derive(Clone, Copy)]
 pub struct Way {
-    /// Whether the server listens only to this machine.
+    /// Whether the server listens on loopback only.
     pub is_local: bool,
-    /// Whether it is encrypted, or has not left this machine.
+    /// Whether the connection is encrypted or comes from this machine.
     pub is_private: bool,
+    /// The server's port.
     pub port: u16,
 }
 
+/// Formats bytes as lowercase hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn new_token() -> String {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).expect("the node has got random bytes before");
+    getrandom::fill(&mut bytes).expect("the system's random source worked at startup");
     hex(&bytes)
 }
 
 impl Access {
+    /// Accepts the API tokens derived from `keyring`, and a new random page token.
     pub fn new(keyring: Keyring) -> Access {
         Access { keyring, page: RwLock::new(new_token()) }
     }
 
+    /// Returns the current page token.
     pub fn page_token(&self) -> String {
         self.page.read().clone()
     }
 
-    /// Ends all addresses of the page.
+    /// Replaces the page token, which revokes all links to the page.
     pub fn replace_page_token(&self) {
         *self.page.write() = new_token();
     }
@@ -61,13 +71,15 @@ impl Access {
         self.keyring.tokens().into_iter().chain([self.page_token()])
     }
 
-    /// The key for what one browser keeps. `salt` is that browser's own, so that no guest gets the key of another one.
+    /// Derives the key that encrypts one browser's storage, as `{"key": HEX}`. Each browser has its
+    /// own `salt`, so one guest cannot obtain another's key.
     pub fn kept_key(&self, salt: &[u8]) -> Value {
         let material = [self.keyring.keys()[0].bytes(), salt].concat();
         json!({ "key": hex(&blake3::derive_key(KEPT_CONTEXT, &material)) })
     }
 
-    /// Signs the port and a page's random number with each token. With the port, nobody can pass on the answer of a node.
+    /// Answers a page's challenge with an HMAC of the port and nonce under each token. Including
+    /// the port stops an impostor from relaying the challenge to a real node on another port.
     fn prove(&self, port: u16, nonce: &str) -> Response {
         let sign = |token: String| {
             let key = hmac::Key::new(hmac::HMAC_SHA256, token.as_bytes());
@@ -76,27 +88,32 @@ impl Access {
         Response::json(200, &json!({ "proofs": self.tokens().map(sign).collect::<Vec<_>>() }))
     }
 
-    /// Returns whether the request has a token. The error is the answer to one that goes no further.
+    /// Authorizes a request, and returns whether it carries a valid token.
+    ///
+    /// # Errors
+    ///
+    /// Returns the response to send without calling the handler: a 401, a 403, or the answer to a
+    /// challenge at `/api/proof`.
     pub fn check(&self, request: &Request, way: Way) -> Result<bool, Response> {
         if !way.is_private {
             return Err(Response::text(
                 403,
-                "other machines must use https:// in place of http://\n",
+                "other machines must use https:// instead of http://\n",
             ));
         }
         let host = request.host.as_deref().unwrap_or_default();
         let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-        // A page of another site can make a browser ask this machine, but only under that site's name.
+        // DNS rebinding: another site can point a browser at loopback, but only under its own name.
         if way.is_local && !["localhost", "127.0.0.1", "[::1]"].contains(&name) {
-            let why = "use the address http://127.0.0.1, as the node has printed it\n";
+            let why = "unexpected Host header: use http://127.0.0.1, as printed by the node\n";
             return Err(Response::text(403, why));
         }
         let origin = request.origin.as_deref();
         let is_other = |origin: &str| origin.split_once("://").is_none_or(|it| it.1 != host);
-        // A link on another site may lead to the dashboard.
+        // Other sites may link to the dashboard, but may not call the API.
         let is_api = request.path.first().is_some_and(|it| it == "api");
         if origin.is_some_and(is_other) || request.is_cross_site && is_api {
-            let why = "pages of other sites may not use this server\n";
+            let why = "cross-site requests are not allowed\n";
             return Err(Response::text(403, why));
         }
         if let Some(nonce) = request.query.get("nonce").filter(|_| request.path == ["api", "proof"])
@@ -104,7 +121,7 @@ impl Access {
             return Err(self.prove(way.port, nonce));
         }
         let given = request.token.as_deref().unwrap_or_default();
-        // Hashes are compared in constant time.
+        // `blake3::Hash` compares in constant time.
         let is_given =
             |token: String| blake3::hash(token.as_bytes()) == blake3::hash(given.as_bytes());
         let has_token = self.tokens().any(is_given);
@@ -113,7 +130,7 @@ impl Access {
         }
         Err(Response::text(
             401,
-            "This address is not complete, or has ended. `dlc page` prints a new one.\n",
+            "This link is incomplete or has expired. Run `dlc page` to get a new one.\n",
         ))
     }
 }

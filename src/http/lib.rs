@@ -1,15 +1,17 @@
-//! The web server of a node: the dashboard, `/metrics`, `/healthz` and `/api`.
+//! A node's HTTP server: the dashboard, `/metrics`, `/healthz`, `/api` and the photo sorter page.
 //!
-//! It is a client of its own node, which it asks through a [`Handle`](dlc_protocol::client::Handle). Answers are kept for a
-//! second: many open dashboards cost the cluster as much as one.
+//! The server is an ordinary client of its own node, which it reaches through an in-process
+//! [`Handle`](dlc_protocol::client::Handle). Responses are cached for about a second, so many open
+//! dashboards cost the cluster no more than one.
 //!
-//! | file | what it does |
+//! | module | responsibility |
 //! |---|---|
-//! | [`server`], [`slots`], [`message`] | HTTP and HTTPS, within limits |
-//! | [`access`], `door.js` | who may ask what, and how a page knows that it talks to its node |
-//! | [`pages`], [`metrics`], `dashboard.html` | what only reads |
-//! | [`images`], [`lesson`], [`folders`], [`waiting`] | what computes |
-//! | `teach.html`, `teach.js`, `kept.js`, `zip.js` | the page that sorts photographs |
+//! | `server`, `slots`, `message` | HTTP/1.1 and TLS; connection, size and rate limits |
+//! | `auth`, `web/api.js` | client authentication, and server authentication for the page |
+//! | `routes`, `metrics`, `web/dashboard.html` | the read-only `GET` endpoints |
+//!
+//! The `POST` endpoints that run inference, and the sorter's HTML and JavaScript, are in the crate
+//! `dlc-photos`.
 
 mod application;
 mod auth;
@@ -39,36 +41,43 @@ use self::auth::{Access, hex};
 use self::routes::{Commands, Pages};
 use self::server::{Listener, Site};
 
-/// The address of this machine for its own browsers.
+/// The address that local browsers use.
 const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+/// The default port for local HTTP.
 const PORT: u16 = 6080;
-/// For HTTPS, where other machines may use the page.
+/// The default port for HTTPS, which serves the sorter page to other machines.
 const OPEN_PORT: u16 = 6443;
-/// How many ports are tried after the first one, because a machine can run several nodes.
+/// How many further ports to try if the default is taken. A machine may run several nodes.
 const MORE_PORTS: u16 = 100;
 
 /// A running web server.
 pub struct Web {
     access: Arc<Access>,
     site: Arc<Site>,
-    /// Where it always listens.
+    /// The endpoint that is open for the lifetime of the server.
     own: Door,
-    /// While other machines may use the page.
+    /// The HTTPS endpoint for other machines, open between `page` and `page off`.
     open: Mutex<Option<Door>>,
 }
 
+/// A listening socket. Dropping it closes the socket.
 struct Door {
-    /// Where browsers reach it.
+    /// The address to put in URLs.
     addr: SocketAddr,
-    /// Of its certificate, if other machines reach it.
+    /// The SHA-256 fingerprint of the TLS certificate. `None` for a loopback endpoint.
     fingerprint: Option<String>,
     _listener: Listener,
 }
 
-/// Starts the server of the node of `client`. Without the address `at`, it is for this machine only. Other machines reach this one
-/// at `outside`. People may use the photographs in the folders `photos`.
+/// Starts the web server for the node that `client` is connected to.
 ///
-/// *Errors*: name the address that cannot be used.
+/// It listens on `listen_addr`, or by default on the first free loopback port from 6080.
+/// `external_ip` is this machine's address as other machines see it. The sorter page may read
+/// photos below `photo_dirs`.
+///
+/// # Errors
+///
+/// Fails if the address cannot be bound, or if the certificate or the thread cannot be created.
 pub fn start(
     at: Option<SocketAddr>,
     outside: Option<IpAddr>,
@@ -83,17 +92,21 @@ pub fn start(
     };
     let listener = bound.map_err(|error| {
         let addr = at.unwrap_or((HERE, PORT).into());
-        format!("the dashboard cannot listen at {addr}: {error}: give another address with --http, or --http off")
+        format!(
+            "the dashboard cannot listen on {addr}: {error}: choose another address with --http, \
+             or use --http off"
+        )
     })?;
     let access = Arc::new(Access::new(client.keyring().clone()));
     let site = Arc::new(Site { pages: Pages::new(client, commands), application });
     let own = Door::open(listener, outside.unwrap_or(HERE), &access, &site);
-    let own = own.map_err(|error| format!("the dashboard cannot start: {error}"))?;
+    let own = own.map_err(|error| format!("cannot start the dashboard: {error}"))?;
     Ok(Web { access, site, own, open: Mutex::default() })
 }
 
 impl Door {
-    /// If the listener has all addresses of this machine, others use `outside`.
+    /// Serves `listener`, with TLS unless it is bound to loopback. If it is bound to the wildcard
+    /// address, URLs and the certificate use `external_ip`.
     fn open(
         listener: TcpListener,
         outside: IpAddr,
@@ -114,30 +127,37 @@ impl Door {
     }
 }
 
-/// Takes the first free port, with `bind`.
+/// Binds the first free port from `first`. If none is free, returns the error for `first`.
 fn listen(first: u16, bind: impl Fn(u16) -> io::Result<TcpListener>) -> io::Result<TcpListener> {
     let mut listeners = (first..=first + MORE_PORTS).map(&bind);
     listeners.find(Result::is_ok).unwrap_or_else(|| bind(first))
 }
 
 impl Web {
-    /// The address of the dashboard, and what other machines need for it. `token` is the file with the token of scripts.
+    /// Returns the dashboard's URL, followed by instructions for remote access if it is not on
+    /// loopback. `token_file` is the file that holds the API token.
     pub fn dashboard(&self, token: &Path) -> String {
         let (link, token) = (self.own.link(), token.display());
         match &self.own.fingerprint {
             None => link,
             Some(_) if self.own.addr.ip().is_loopback() => {
                 format!(
-                    "{link}\nThis machine has no network with a way to others, so they cannot open the dashboard"
+                    "{link}\nThis machine has no route to other machines, so they cannot open the \
+                     dashboard"
                 )
             }
             Some(print) => format!(
-                "{link}\nAdd ?token= and the content of {token}. The certificate has the fingerprint {print}"
+                "{link}\nAppend ?token= and the contents of {token}. Certificate fingerprint: {print}"
             ),
         }
     }
 
-    /// Opens the page to other machines, which reach this one at `outside`, or closes it. Returns its addresses.
+    /// Opens or closes remote access to the sorter page, and returns the page's URLs. Closing also
+    /// revokes all links issued so far. Other machines reach this one at `external_ip`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the HTTPS endpoint cannot be opened.
     pub fn page(&self, wish: PageWish, outside: Option<IpAddr>) -> Result<PageAddresses, String> {
         let mut open = self.open.lock();
         if wish == PageWish::Off {
@@ -145,7 +165,7 @@ impl Web {
             *open = None;
             self.access.replace_page_token();
         }
-        // The certificate names the address, which may have changed.
+        // The certificate is issued for the IP address, which may have changed.
         if wish == PageWish::Everywhere && open.as_ref().map(|door| door.addr.ip()) != outside {
             *open = None;
             let start = |ip| {
@@ -163,7 +183,8 @@ impl Web {
     }
 }
 
-/// TLS with a new certificate for this machine, which only this node has signed. Also returns its SHA-256, as browsers show it.
+/// Creates a TLS configuration with a new self-signed certificate for this host and `ip`. Also
+/// returns the certificate's SHA-256 fingerprint, in the format that browsers display.
 fn certify(ip: IpAddr) -> anyhow::Result<(Arc<ServerConfig>, String)> {
     let names = vec![host_name().to_string(), ip.to_string()];
     let CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(names)?;

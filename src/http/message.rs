@@ -1,4 +1,4 @@
-//! HTTP requests and answers.
+//! HTTP/1.1 messages: request parsing (with `httparse`), responses and JSON errors.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -8,45 +8,59 @@ use dlc_client::ClientError;
 use dlc_protocol::client::Refusal;
 use serde_json::{Value, json};
 
+/// The maximum size of the request line and headers, in bytes.
 const HEAD_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
 
+/// The supported request methods.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Method {
+    /// `GET`: read-only endpoints.
     Get,
-    /// Only the headers are wanted.
+    /// `HEAD`: like `GET`, without the response body.
     Head,
+    /// `POST`: endpoints that compute or change something. They always require a token.
     Post,
 }
 
+/// The parsed head of a request.
 pub struct Request {
+    /// The request method.
     pub method: Method,
-    /// The segments of the path, without their escapes.
+    /// The non-empty path segments, percent-decoded.
     pub path: Vec<String>,
+    /// The query parameters, with percent-decoded values.
     pub query: BTreeMap<String, String>,
+    /// The `Host` header.
     pub host: Option<String>,
-    /// The site whose page makes a browser send this.
+    /// The `Origin` header.
     pub origin: Option<String>,
-    /// Whether the browser says that another site asks.
+    /// Whether the browser sent `Sec-Fetch-Site: cross-site`.
     pub is_cross_site: bool,
-    /// From the query, or from the header `Authorization`.
+    /// The query parameter `token`, or else the bearer token in the `Authorization` header.
     pub token: Option<String>,
-    /// Bytes of the body.
+    /// The `Content-Length` header, in bytes.
     pub length: Option<u64>,
-    /// The client sends the body only when it is asked to.
+    /// Whether the client waits for `100 Continue` before it sends the body.
     pub waits: bool,
 }
 
-/// The status and the answer of a refusal.
+/// An error response of the JSON API.
 #[derive(Clone)]
-pub struct Refused(pub u16, pub Value);
+pub struct Refused(
+    /// The status code.
+    pub u16,
+    /// The body: an object with at least the field `error`.
+    pub Value,
+);
 
+/// Creates an error response with the body `{"error": reason}`.
 pub fn refuse(status: u16, why: impl ToString) -> Refused {
     Refused(status, json!({ "error": why.to_string() }))
 }
 
 impl From<ClientError> for Refused {
-    /// The status tells scripts whether to try again.
+    /// Chooses the status code so that scripts can tell whether to retry (503) or not (4xx).
     fn from(error: ClientError) -> Refused {
         let status = match error {
             ClientError::Refused(Refusal::UnknownModel { .. }) => 404,
@@ -59,28 +73,35 @@ impl From<ClientError> for Refused {
     }
 }
 
+/// A fully buffered response. Clones share the body.
 #[derive(Clone)]
 pub struct Response {
+    /// The status code.
     pub status: u16,
+    /// The `Content-Type` header.
     pub kind: &'static str,
+    /// The response body.
     pub body: Arc<[u8]>,
 }
 
 impl Response {
+    /// Creates a response with any content type.
     pub fn new(status: u16, kind: &'static str, body: impl Into<Vec<u8>>) -> Response {
         let body = body.into().into();
         Response { status, kind, body }
     }
 
+    /// Creates an `application/json` response.
     pub fn json(status: u16, json: &Value) -> Response {
         Response::new(status, "application/json", json.to_string())
     }
 
+    /// Creates a UTF-8 `text/plain` response.
     pub fn text(status: u16, text: &str) -> Response {
         Response::new(status, "text/plain; charset=utf-8", text)
     }
 
-    /// What comes before the body.
+    /// Formats the status line and headers, including the terminating blank line.
     pub fn head(&self) -> String {
         let Response { status, kind, body } = self;
         let reason = match status {
@@ -97,7 +118,8 @@ impl Response {
             431 => "Request Header Fields Too Large",
             _ => "Service Unavailable",
         };
-        // The page has its style and its script in itself, and may load nothing else. Its address may hold the token.
+        // Pages inline their CSS and JavaScript, so the policy forbids loading anything else.
+        // `no-referrer` is needed because a page's URL may contain the token.
         format!(
             "HTTP/1.1 {status} {reason}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\nConnection: close\r\n\
          Cache-Control: no-store\r\nReferrer-Policy: no-referrer\r\nX-Content-Type-Options: nosniff\r\n\
@@ -108,7 +130,12 @@ impl Response {
     }
 }
 
-/// Reads the head of a request, and the first bytes of its body. The inner error is the answer to a bad one.
+/// Reads the head of a request. Returns it with any body bytes that were read along with it.
+///
+/// # Errors
+///
+/// The outer error is an I/O failure or an early end of the stream. The inner error is the response
+/// to send for a malformed, oversized or unsupported request.
 pub fn read_head(stream: &mut impl Read) -> io::Result<(Result<Request, Response>, Vec<u8>)> {
     let mut head = Vec::new();
     let mut buffer = [0; 2048];
@@ -121,9 +148,9 @@ pub fn read_head(stream: &mut impl Read) -> io::Result<(Result<Request, Response
             }
             Ok(httparse::Status::Partial) if head.len() < HEAD_MAX => None,
             Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => {
-                Some(Response::text(431, "the request is too long\n"))
+                Some(Response::text(431, "the request headers are too large\n"))
             }
-            Err(_) => Some(Response::text(400, "this is not an HTTP request\n")),
+            Err(_) => Some(Response::text(400, "malformed HTTP request\n")),
         };
         if let Some(refusal) = refusal {
             return Ok((Err(refusal), Vec::new()));
@@ -140,7 +167,7 @@ fn understand(request: &httparse::Request) -> Result<Request, Response> {
         Some("GET") => Method::Get,
         Some("HEAD") => Method::Head,
         Some("POST") => Method::Post,
-        _ => return Err(Response::text(405, "use GET or POST\n")),
+        _ => return Err(Response::text(405, "unsupported method: use GET or POST\n")),
     };
     let header = |name: &str| {
         let mut headers = request.headers.iter();
@@ -167,7 +194,8 @@ fn understand(request: &httparse::Request) -> Result<Request, Response> {
     })
 }
 
-/// Replaces `%2F` and the like by the bytes that they stand for.
+/// Decodes percent-encoding (RFC 3986, section 2.1). Malformed escapes are kept literally, and
+/// invalid UTF-8 becomes U+FFFD.
 fn unescape(segment: &str) -> String {
     let mut bytes = Vec::with_capacity(segment.len());
     let mut rest = segment.as_bytes();

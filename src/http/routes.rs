@@ -1,4 +1,4 @@
-//! What each path shows.
+//! The read-only routes, with a short-lived response cache that coalesces concurrent requests.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -15,18 +15,21 @@ use crate::message::Response;
 use crate::metrics;
 
 const DASHBOARD: &str = include_str!("web/dashboard.html");
-/// For how long an answer is given again.
+/// How long a response is served from the cache.
 const FRESH: Duration = Duration::from_millis(900);
-/// For how long the size of the stored files is not counted again: that takes a while with many files.
+/// How long the total size of stored files is cached. Computing it is slow with many files.
 const STORED_FRESH: Duration = Duration::from_secs(10);
 const ANSWERS_MAX: usize = 100;
 
-/// An answer and when it was made. Its lock is held by the request that makes it, and the others wait.
+/// A cached response and its creation time. The request that computes it holds the lock, and
+/// concurrent requests wait for the result.
 type Kept = Arc<Mutex<Option<(Instant, Response)>>>;
 
-/// Runs the command that a path below `/api` names. Returns the status and the answer, with or without names.
+/// Runs the command named by a path below `/api`, and returns the status code and JSON body. The
+/// flag says whether the request has a token; without one, file names and labels are redacted.
 pub type Commands = fn(&mut Client, &[String], bool) -> (u16, Value);
 
+/// Handles `GET` and `HEAD` requests.
 pub struct Pages {
     commands: Commands,
     client: Client,
@@ -35,10 +38,12 @@ pub struct Pages {
 }
 
 impl Pages {
+    /// Creates the routes for the node that `client` is connected to.
     pub fn new(client: Client, commands: Commands) -> Pages {
         Pages { commands, client, answers: Mutex::default(), stored: Mutex::default() }
     }
 
+    /// Returns the response for `path`, given as decoded segments.
     pub fn answer(&self, path: &[String], has_token: bool) -> Response {
         let key = (path.to_vec(), has_token);
         let words: Vec<&str> = path.iter().map(String::as_str).collect();
@@ -50,11 +55,11 @@ impl Pages {
             }),
             ["metrics"] => self.fresh(key, |client| self.metrics(client)),
             ["healthz"] => self.fresh(key, health),
-            _ => Response::text(404, "there are only /, /metrics, /healthz and /api/COMMAND\n"),
+            _ => Response::text(404, "not found: use /, /metrics, /healthz or /api/COMMAND\n"),
         }
     }
 
-    /// The answer that somebody got just now, or a new one.
+    /// Returns the cached response for `key`, or computes and caches it if there is no fresh one.
     fn fresh(
         &self,
         key: (Vec<String>, bool),
@@ -62,14 +67,14 @@ impl Pages {
     ) -> Response {
         let kept = {
             let mut answers = self.answers.lock();
-            // Nobody needs what is older, and it may be large.
+            // Evict expired entries eagerly, because they may be large.
             let is_fresh = |kept: &Kept| {
                 kept.try_lock()
                     .is_none_or(|it| matches!(&*it, Some((at, _)) if at.elapsed() < FRESH))
             };
             answers.retain(|_, kept| Arc::strong_count(kept) > 1 || is_fresh(kept));
             if answers.len() >= ANSWERS_MAX {
-                return Response::text(503, "too many questions at once\n");
+                return Response::text(503, "too many concurrent requests: try again\n");
             }
             answers.entry(key).or_default().clone()
         };
@@ -94,7 +99,7 @@ impl Pages {
         }
     }
 
-    /// The counters of `stats`, and the other figures of [`metrics`].
+    /// Returns the counters of `stats`, plus the gauges that [`metrics`] exports.
     fn figures(&self, client: &mut Client) -> Result<BTreeMap<String, u64>, ClientError> {
         let mut figures = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
         let members = match ask!(client.request(NodeRequest::Members), Reply::Members) {
@@ -119,7 +124,7 @@ impl Pages {
         Ok(figures)
     }
 
-    /// Bytes of the files on the node's disk.
+    /// Returns the total size of the replicas on this node's disk, in bytes.
     fn stored(&self, client: &mut Client) -> Result<u64, ClientError> {
         let mut stored = self.stored.lock();
         if let Some((_, bytes)) = stored.filter(|(at, _)| at.elapsed() < STORED_FRESH) {
@@ -132,7 +137,7 @@ impl Pages {
     }
 }
 
-/// Whether the node is a member of a cluster that works.
+/// `/healthz`: 200 if the node is a member and knows a coordinator, otherwise 503 with the reason.
 fn health(client: &mut Client) -> Response {
     match ask!(client.request(NodeRequest::Members), Reply::Members) {
         Ok(members) if members.iter().any(|member| member.role == Role::Coordinator) => {

@@ -1,4 +1,5 @@
-//! Reads HTTP requests and writes the answers, each on a connection and a thread of its own. [`crate::slots`] has the limits.
+//! A blocking HTTP/1.1 server with optional TLS: one thread per connection, one request per
+//! connection. [`crate::slots`] enforces the limits.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener};
@@ -15,13 +16,13 @@ use crate::message::{Method, Request, Response, read_head};
 use crate::routes::Pages;
 use crate::slots::{START_TIME, Slot, Slots};
 
-/// Bytes of a body that are read at once.
+/// The size of each read from a request body, in bytes.
 const PART_BYTES: usize = 64 << 10;
-/// Bytes of an answer that are written at once.
+/// The size of each write of a response body, in bytes.
 const ANSWER_BYTES: usize = 8 << 10;
-/// For what a client still sends after its answer.
+/// How long to drain the socket after the response (a lingering close).
 const REST_TIME: Duration = Duration::from_millis(500);
-/// The first byte of an encrypted connection.
+/// The first byte of a TLS connection: the record type `handshake`.
 const TLS_START: u8 = 22;
 
 /// The request handlers.
@@ -30,25 +31,26 @@ pub struct Site {
     pub application: Arc<dyn Application>,
 }
 
-/// Dropping it ends the server. Requests that have begun are still answered.
+/// A handle that stops the server when dropped. Requests in progress still complete.
 pub struct Listener(TcpListener);
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        // Frees the port and wakes the thread. It fails for no listener.
+        // Releases the port and wakes the accept thread. This cannot fail on a listening socket.
         let _ = SockRef::from(&self.0).shutdown(Shutdown::Both);
     }
 }
 
 struct Server {
-    /// `None` if it listens only to this machine.
+    /// `None` if the server listens on loopback only.
     tls: Option<Arc<ServerConfig>>,
     access: Arc<Access>,
     site: Arc<Site>,
     slots: Slots,
 }
 
-/// Starts the thread `http`. With `tls`, clients on other machines must use HTTPS.
+/// Spawns the accept thread, `http`. With `tls`, remote clients must use HTTPS; local ones may
+/// still use plain HTTP on the same port.
 pub fn start(
     listener: TcpListener,
     tls: Option<Arc<ServerConfig>>,
@@ -67,7 +69,7 @@ impl Server {
             match stream.map(|stream| self.slots.take(stream)) {
                 Ok(Some(slot)) => {
                     let server = self.clone();
-                    // A machine without room for a thread has no room for a dashboard.
+                    // If no thread can be spawned, shed load by dropping the connection.
                     let _ = Builder::new()
                         .name("http-client".into())
                         .spawn(move || server.serve(&slot));
@@ -75,13 +77,13 @@ impl Server {
                 Ok(None) => {}
                 // The `Listener` was dropped.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
-                // Too many files are open.
+                // Probably out of file descriptors.
                 Err(_) => std::thread::sleep(Duration::from_millis(100)),
             }
         }
     }
 
-    /// Fails if the client has gone, or is too slow.
+    /// Serves one connection. Fails if the client disconnects or is too slow.
     fn serve(&self, slot: &Slot) -> io::Result<()> {
         let (own, other) = (slot.stream.local_addr()?, slot.stream.peer_addr()?.ip());
         let is_here = other.to_canonical().is_loopback() || other == own.ip();
@@ -97,7 +99,7 @@ impl Server {
         } else {
             self.exchange(&mut { slot }, slot, way)?;
         }
-        // A client that still sends would get a reset instead of the answer.
+        // Closing with unread data would send a TCP reset, and the client could lose the response.
         slot.stream.shutdown(Shutdown::Write)?;
         slot.allow(Some(REST_TIME));
         io::copy(&mut { slot }, &mut io::sink()).map(drop)
@@ -136,7 +138,7 @@ impl Server {
         }
     }
 
-    /// Reads the rest of `body`. Its first bytes have come with the head.
+    /// Reads the rest of the request body. `body` holds the bytes that arrived with the head.
     fn read_body(
         &self,
         stream: &mut (impl Read + Write),
@@ -144,19 +146,20 @@ impl Server {
         request: &Request,
         body: &mut Vec<u8>,
     ) -> Result<(), Response> {
-        let unknown = "the header Content-Length is missing: send one image as the body\n";
+        let unknown = "the Content-Length header is missing: send one image as the body\n";
         let length = request.length.ok_or_else(|| Response::text(411, unknown))?;
         let most = self.site.application.body_bytes_max(request);
         if length > most {
-            return Err(Response::text(413, &format!("an image has at most {} MiB\n", most >> 20)));
+            let reason = format!("the image is larger than the limit of {} MiB\n", most >> 20);
+            return Err(Response::text(413, &reason));
         }
-        let late = |_| Response::text(408, "the image came too slowly: send it again\n");
+        let late = |_| Response::text(408, "the upload timed out: send the image again\n");
         if request.waits {
             let asked = stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n");
             asked.and_then(|()| stream.flush()).map_err(late)?;
         }
         let (mut part, mut count) = (vec![0; PART_BYTES], body.len());
-        // Takes memory only for bytes that have come.
+        // The buffer grows as bytes arrive, so a false Content-Length costs no memory.
         while self.slots.admit(slot, count) {
             if body.len() as u64 >= length {
                 body.truncate(length as usize);
@@ -164,10 +167,10 @@ impl Server {
             }
             count = stream.read(&mut part).map_err(late)?;
             if count == 0 {
-                return Err(Response::text(400, "the connection ended within the image\n"));
+                return Err(Response::text(400, "the connection closed during the upload\n"));
             }
             body.extend_from_slice(&part[..count]);
         }
-        Err(Response::text(503, "too many images at once: send this one again\n"))
+        Err(Response::text(503, "too many uploads at once: send the image again\n"))
     }
 }

@@ -1,7 +1,9 @@
-//! The limits of the web server: one for the number of connections, and a lowest speed for each.
+//! Admission control: limits on connections and buffered bytes, and a minimum transfer rate. These
+//! defend against slow-client (Slowloris) attacks.
 //!
-//! Each connection has a deadline, which every byte of a body or an answer moves on. When all slots are taken, a new connection
-//! replaces the one with the nearest deadline. So silent strangers replace each other, and not a slow upload.
+//! Each connection has a deadline that is extended by every byte of a request or response body.
+//! When all slots are taken, a new connection evicts the one with the earliest deadline. Idle
+//! unauthenticated connections therefore evict each other, rather than a slow upload.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -12,36 +14,39 @@ use dlc_model::preprocess::FILE_BYTES_MAX;
 use parking_lot::Mutex;
 
 const SLOTS: usize = 256;
-/// Slots that images which wait for their answers leave to the dashboard.
+/// Slots reserved for the dashboard: requests that wait for inference cannot occupy them.
 const SPARE: usize = 56;
-/// Bytes of all bodies together.
+/// The limit on all buffered request bodies together, in bytes.
 const BODIES_MAX: u64 = 8 * FILE_BYTES_MAX;
-/// Bytes a second.
+/// The minimum transfer rate, in bytes per second.
 const SPEED_MIN: u32 = 2_000;
-/// A client has this long for the head of its request, and for the first bytes of the answer.
+/// The time a client has to send the request head, and later to start reading the response.
 pub const START_TIME: Duration = Duration::from_secs(5);
-/// However fast a connection was, it may not stall for longer.
+/// The longest a connection may stall, however fast it was before.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
+/// The open connections of a server.
 #[derive(Default)]
 pub struct Slots(Mutex<Vec<Weak<Slot>>>);
 
-/// A connection. Reading and writing fail after its deadline.
+/// An admitted connection. Reads and writes time out at its deadline.
 pub struct Slot {
+    /// The socket. Using it directly bypasses the deadline.
     pub stream: TcpStream,
     state: Mutex<State>,
 }
 
 #[derive(Clone, Copy)]
 struct State {
-    /// `None` while the client waits for the node.
+    /// `None` while the request is being handled.
     deadline: Option<Instant>,
-    /// Bytes of its body that have come.
+    /// Request body bytes received so far.
     body: u64,
 }
 
 impl Slots {
-    /// `None` if all other clients wait for the node.
+    /// Admits a connection, evicting the one with the earliest deadline if necessary. Returns
+    /// `None` if every slot holds a request that is being handled.
     pub fn take(&self, stream: TcpStream) -> Option<Arc<Slot>> {
         let mut slots = self.0.lock();
         slots.retain(|slot| slot.strong_count() > 0);
@@ -51,7 +56,7 @@ impl Slots {
                 open.filter_map(|(place, slot)| Some((slot?.state.lock().deadline?, place)));
             let (_, place) = deadlines.min()?;
             if let Some(slowest) = slots.swap_remove(place).upgrade() {
-                // Its thread ends.
+                // This ends the connection's thread.
                 let _ = slowest.stream.shutdown(Shutdown::Both);
             }
         }
@@ -62,7 +67,8 @@ impl Slots {
         Some(slot)
     }
 
-    /// Counts further bytes of the body of `slot`. Returns whether the server has room for them.
+    /// Accounts for `bytes` more of the request body of `slot`, and extends its deadline. Returns
+    /// `false` if the server is overloaded.
     pub fn admit(&self, slot: &Slot, bytes: usize) -> bool {
         slot.state.lock().body += bytes as u64;
         slot.reward(bytes);
@@ -74,12 +80,12 @@ impl Slots {
 }
 
 impl Slot {
-    /// Sets the deadline. With `None`, no other connection can replace this one.
+    /// Sets the deadline to `timeout` from now. With `None`, the connection cannot be evicted.
     pub fn allow(&self, time: Option<Duration>) {
         self.state.lock().deadline = time.map(|time| Instant::now() + time);
     }
 
-    /// Moves the deadline on, because so many bytes have passed.
+    /// Extends the deadline by the time that `bytes` would take at the minimum rate.
     pub fn reward(&self, bytes: usize) {
         if let Some(deadline) = &mut self.state.lock().deadline {
             let earned = Duration::from_secs(bytes as u64) / SPEED_MIN;
@@ -87,7 +93,7 @@ impl Slot {
         }
     }
 
-    /// The next byte, which stays to be read.
+    /// Returns the next byte without consuming it.
     pub fn peek(&self) -> io::Result<u8> {
         let mut byte = [0];
         self.stream.set_read_timeout(self.time_left()?)?;

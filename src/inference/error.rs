@@ -1,6 +1,6 @@
-//! Errors of the libraries, worded for the person who has to fix them.
+//! Reduces errors from libtorch and ONNX Runtime to one readable line.
 
-/// The first line of a message, without libtorch's C++ stack.
+/// Returns the first non-empty line of a message, without libtorch's C++ backtrace.
 pub(super) fn first_line(text: &str) -> String {
     let text = text.split("Exception raised from").next().unwrap_or("");
     let line = text.lines().find(|line| !line.trim().is_empty());

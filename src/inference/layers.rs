@@ -1,21 +1,22 @@
-//! The layer that LeNet and ResNet-50 consist of: a weight and a bias, on ordinary operators of libtorch.
+//! Convolutional and linear layers for LeNet and ResNet-50, built on standard libtorch operators.
 //!
-//! A batch norm is folded into the convolution before it. This gives the same logits with half the memory traffic.
-//! The memory layout is channels last, in which libtorch convolves and pools fastest.
+//! Each batch norm is folded into the preceding convolution, which gives the same logits with half
+//! the memory traffic (Jacob et al., "Quantization and Training of Neural Networks for Efficient
+//! Integer-Arithmetic-Only Inference", 2017, section 3.2). Tensors use the channels-last memory
+//! format, in which libtorch's convolution and pooling are fastest.
 //!
-//! All operators are the fallible ones (`f_`), so that a batch that does not fit into memory is an error and no panic.
-//!
-//! *Source*: Jacob et al., "Quantization and Training of Neural Networks for Efficient
-//! Integer-Arithmetic-Only Inference", 2017, section 3.2.
+//! The forward pass uses only the fallible (`f_`) operators, so that running out of memory is an
+//! error rather than a panic.
 
 use anyhow::Result;
 use tch::{TchError, Tensor};
 
 use crate::weights::Weights;
 
-/// What PyTorch's batch norm adds to the variance.
+/// PyTorch's default `eps` for batch norm.
 const EPSILON: f64 = 1e-5;
 
+/// The parameters of a convolutional or linear layer.
 pub(super) struct Layer {
     /// `[outputs, inputs]`, or `[outputs, inputs, kernel, kernel]` for a convolution.
     pub(super) weight: Tensor,
@@ -24,14 +25,14 @@ pub(super) struct Layer {
 }
 
 impl Layer {
-    /// Takes the layer `name`, whose weight has this shape.
+    /// Loads the layer `name`, whose weight must have the given shape.
     pub(super) fn take(weights: &mut Weights, name: &str, shape: &[i64]) -> Result<Layer> {
         let weight = weights.take(&format!("{name}.weight"), shape)?;
         let bias = weights.take(&format!("{name}.bias"), &weight.size()[..1])?;
         Ok(Layer { weight: weights.to_device(&weight)?, bias: weights.to_device(&bias)? })
     }
 
-    /// Takes the convolution `name`, which has no bias, and folds the batch norm `norm` into it.
+    /// Loads the bias-free convolution `name`, and folds the batch norm `norm` into it.
     pub(super) fn fold(
         weights: &mut Weights,
         name: &str,
@@ -54,7 +55,8 @@ impl Layer {
     ) -> Result<Tensor, TchError> {
         let bias = Some(&self.bias);
         if (self.weight.size()[2], stride, padding) == (1, 1, 0) {
-            // One product of matrices for all pixels of all images. `conv2d` makes one for each image, which is slower.
+            // Run a 1 x 1 convolution as one matrix product over the whole batch. `conv2d` computes
+            // one per image, which is slower.
             let (pixels, weight) = (maps.f_permute([0, 2, 3, 1])?, self.weight.f_flatten(1, -1)?);
             return pixels.f_linear(&weight, bias)?.f_permute([0, 3, 1, 2]);
         }
@@ -66,10 +68,11 @@ impl Layer {
     }
 }
 
-/// The same four-dimensional tensor, with its channels innermost in memory.
+/// Converts an NCHW tensor to the channels-last memory format. Its logical shape is unchanged.
 pub(super) fn channels_last(tensor: &Tensor) -> Result<Tensor, TchError> {
     let pixels = tensor.f_permute([0, 2, 3, 1])?;
-    // Unlike `contiguous`, flattening also renews the stride of a single channel, by which libtorch recognises the layout.
+    // Unlike `contiguous`, flattening also resets the stride of a channel dimension of size 1, from
+    // which libtorch infers the memory format.
     let numbers = pixels.f_flatten(0, -1)?;
     numbers.f_view_as(&pixels)?.f_permute([0, 3, 1, 2])
 }

@@ -1,11 +1,9 @@
-//! LeNet-5: two convolutions and three linear layers for digits of 28 x 28 pixels.
+//! LeNet-5: two convolutions and three linear layers, for 28 x 28 images of digits.
 //!
-//! This is the usual modern variant of the paper's network: ReLU instead of tanh, max
-//! pooling instead of trainable sub-sampling, a fully connected second convolution, and a
-//! linear output layer.
-//!
-//! *Source*: LeCun et al., "Gradient-Based Learning Applied to Document Recognition",
-//! 1998, section II.B.
+//! This is the common modern variant of the architecture in LeCun et al., "Gradient-Based Learning
+//! Applied to Document Recognition", 1998, section II.B. It uses ReLU instead of tanh, max pooling
+//! instead of trainable subsampling, a second convolution that connects all channels, and a linear
+//! output layer.
 
 use anyhow::Result;
 use tch::{TchError, Tensor};
@@ -22,7 +20,8 @@ pub(super) struct LeNet {
 }
 
 impl LeNet {
-    /// `layer` gets the name of each layer and the shape of its weight. It reads the layer from a file, or creates it for training.
+    /// Builds the model by calling `layer` with each layer's name and weight shape. The callback
+    /// either loads the parameters or initializes them for training.
     pub(super) fn new(mut layer: impl FnMut(&str, &[i64]) -> Result<Layer>) -> Result<LeNet> {
         Ok(LeNet {
             conv1: layer("conv1", &[6, 1, 5, 5])?,
@@ -36,7 +35,7 @@ impl LeNet {
 
 impl Module for LeNet {
     fn embed(&self, images: &Tensor) -> Result<Tensor, TchError> {
-        // Pooling and ReLU commute. In this order, ReLU has a quarter of the work.
+        // Max pooling and ReLU commute, and pooling first leaves ReLU a quarter of the work.
         let halve = |maps: Tensor| maps.f_max_pool2d(2, 2, 0, 1, false)?.f_relu();
         let maps = halve(self.conv1.convolve(&channels_last(images)?, 1, 2)?)?;
         let maps = halve(self.conv2.convolve(&maps, 1, 0)?)?;

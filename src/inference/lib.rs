@@ -1,8 +1,8 @@
-//! Networks. Each engine has one task: libtorch trains and runs the project's two networks, LeNet and ResNet-50.
-//! ONNX Runtime runs all others: those of strangers in processes of their own.
+//! Inference backends. libtorch trains and runs LeNet and ResNet-50. ONNX Runtime runs all other
+//! models, and each untrusted one gets its own sandbox process.
 //!
-//! This is a package of its own, so that everything else is compiled without libtorch.
-//! Manifests and images are in `dlc_model`.
+//! This is a separate crate so that the rest of the workspace builds without libtorch. Manifests
+//! and image preprocessing are in `dlc_model`.
 
 mod error;
 mod layers;
@@ -26,22 +26,28 @@ use self::sandboxed::IsolatedNetwork;
 pub use self::text_encoder::Texts;
 use self::torch::Engine;
 
-/// Loads each network into its engine.
+/// Loads each model into the backend for its architecture.
 pub struct Engines {
     device: tch::Device,
     onnx: OnnxLoader,
 }
 
 impl Engines {
-    /// `device` is the value of `--device`.
+    /// Creates a loader. `device` is the value of `--device`: `auto`, `cpu` or `cuda:N`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the device name is invalid or the GPU is not available.
     pub fn new(device: &str) -> Result<Engines> {
         let (device, onnx) = (torch::device(device)?, OnnxLoader::default());
         Ok(Engines { device, onnx })
     }
 
-    /// Loads a network, and runs it once. One that `is_trusted` runs in this process.
+    /// Loads a model and warms it up. An ONNX model runs in a sandbox unless `is_trusted` is set.
     ///
-    /// *Errors*: say what is wrong with the weights, or does not fit the manifest.
+    /// # Errors
+    ///
+    /// Fails if the weights are invalid or do not match the manifest.
     pub fn start(
         &mut self,
         manifest: &Manifest,
@@ -65,7 +71,7 @@ impl Engines {
     }
 }
 
-/// Runs a network once, and checks that its outputs fit the manifest.
+/// Runs a model on one blank image, and checks its output against the manifest.
 fn checked(network: Box<dyn Network>, manifest: &Manifest) -> Result<Box<dyn Network>> {
     let image = vec![0.0; manifest.input.len()];
     let (wanted, answer) = match &manifest.layer {
@@ -75,12 +81,14 @@ fn checked(network: Box<dyn Network>, manifest: &Manifest) -> Result<Box<dyn Net
     let numbers = answer.map_err(Error::msg)?.concat();
     ensure!(
         numbers.iter().all(|number| number.is_finite()),
-        "it returns NaN or infinity for an image of the mean colour: train it again, or correct the mean and the standard deviation"
+        "the output for a blank image contains NaN or infinity: retrain the model, or correct its \
+         mean and standard deviation"
     );
     let found = numbers.len();
     ensure!(
         [0, found].contains(&wanted),
-        "{wanted} labels do not fit its {found} outputs: correct the labels, or train the classes again"
+        "the manifest expects {wanted} outputs, but the model has {found}: correct the labels, or \
+         retrain the linear head"
     );
     Ok(network)
 }
@@ -92,7 +100,7 @@ impl NetworkLoader for Engines {
         let needs_trial = is_own && !is_safe && !self.onnx.has(&Digest::of(weights));
         let tried = if needs_trial { sandboxed::try_own(manifest, weights) } else { Ok(()) };
         let loaded = tried.and_then(|()| self.start(manifest, weights, is_own));
-        loaded.map_err(|error| format!("network {}: {error}", manifest.name))
+        loaded.map_err(|error| format!("model {}: {error}", manifest.name))
     }
 
     fn images_at_once(&self) -> u16 {

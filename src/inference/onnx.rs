@@ -1,8 +1,8 @@
-//! Networks in ONNX files, on ONNX Runtime.
+//! The ONNX Runtime backend.
 //!
-//! Each lane computes its images in a session of its own: this is faster than one session whose operators use
-//! several threads, most of all with small operators. Sessions do not share weights, so there are fewer of them, with more threads
-//! each, if memory is short.
+//! Each compute thread runs its share of a batch in its own session. This data parallelism is
+//! faster than one session with intra-op parallelism, especially for small operators. Sessions do
+//! not share weights, so when memory is short there are fewer of them, each with more threads.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -27,62 +27,68 @@ use crate::error::first_line;
 use crate::torch::lanes;
 
 const LIBRARY: &str = "libonnxruntime.so";
-/// The sessions of a network may take this share of the free memory.
+/// A model's sessions may use the available memory divided by this.
 const MEMORY_SHARE: u64 = 2;
-/// Sessions that start at the same time.
+/// Maximum number of sessions that are created concurrently.
 const STARTING_MAX: usize = 4;
-/// Images that a session computes together, at most.
+/// Maximum number of images in one session run.
 const TOGETHER: usize = 8;
-/// In an isolated process, fewer if they would need more time or memory than this.
+/// In a sandbox, batches are reduced until they are expected to need at most this time and memory.
 const TOGETHER_TIME: Duration = Duration::from_millis(250);
 const TOGETHER_BYTES: u64 = 256 << 20;
-/// Images may take so many times the time and the memory of those in the trial, and a little more time.
+/// In a sandbox, a batch may use these multiples of the time and memory measured during warm-up.
 const TIME_FACTOR: u32 = 8;
 const MEMORY_FACTOR: u64 = 4;
-/// An image may seem to need nothing, because it has used memory that was free.
+/// Lower bound on the memory estimate per image. The measurement can be zero if the allocator
+/// reuses freed memory.
 const IMAGE_BYTES_MIN: u64 = 4 << 20;
+/// Added to the time limit of every batch.
 const TIME_MIN: Duration = Duration::from_millis(300);
-/// The name of the output with the embeddings. Without one, the first output serves as embedding.
+/// Name of the embedding output. A model without one uses its first output as the embedding.
 const FEATURES: &str = "features";
 
-/// Loads networks. Those with the same file share its sessions.
+/// Loads ONNX models in this process. Models with the same file share their sessions.
 #[derive(Default)]
 pub struct OnnxLoader {
     loaded: HashMap<Digest, Weak<Sessions>>,
 }
 
+/// A model that runs on ONNX Runtime in this process.
 pub struct OnnxNetwork {
     pub(super) input: Input,
     pub(super) sessions: Arc<Sessions>,
 }
 
-/// What runs a network.
+/// The sessions for one ONNX file, and the resource use measured during warm-up.
 pub(super) struct Sessions {
-    /// With the threads of all lanes.
+    /// Uses all compute threads, for batches that are too small to split.
     wide: Mutex<Session>,
-    /// They compute at the same time. Empty if there is one lane, or no room for two.
+    /// Sessions that run in parallel. Empty if there is one compute thread, or no memory for two.
     narrow: Vec<Mutex<Session>>,
-    /// Images that a session computes at once, at most.
+    /// Maximum number of images in one session run.
     together: usize,
     gives_probabilities: bool,
-    /// What a session needs for itself.
+    /// Memory per session, excluding activations.
     session_bytes: u64,
-    /// What an image has needed in the trial, on all threads together.
+    /// Memory per image during warm-up.
     image_bytes: u64,
+    /// CPU time per image during warm-up, summed over all threads.
     image_time: Duration,
-    /// Whether this process ends if images take much longer.
+    /// Whether exceeding a batch's time limit kills this process.
     is_limited: bool,
 }
 
 impl OnnxLoader {
-    /// Whether the file with this digest is loaded.
+    /// Returns whether the file with this digest is loaded.
     pub fn has(&self, digest: &Digest) -> bool {
         self.loaded.get(digest).is_some_and(|it| it.strong_count() > 0)
     }
 
-    /// `digest` is that of the file.
+    /// Loads a model, reusing the sessions of a loaded one whose file has the same `digest`.
     ///
-    /// *Errors*: as [`Sessions::start`].
+    /// # Errors
+    ///
+    /// Fails if the file is invalid, or if the model's input or output is unsupported.
     pub fn load(&mut self, input: Input, file: &[u8], digest: Digest) -> Result<OnnxNetwork> {
         let sessions = match self.loaded.get(&digest).and_then(Weak::upgrade) {
             Some(sessions) => sessions,
@@ -122,7 +128,7 @@ impl OnnxNetwork {
             let numbers = parts.map(|images| self.run(&mut session, images, output));
             return Ok(numbers.collect::<Result<Vec<_>>>()?.concat());
         }
-        // The parts get smaller, so that all lanes end at about the same time.
+        // Guided self-scheduling: chunks shrink, so that all threads finish at about the same time.
         let next = Mutex::new(0..count);
         let take = || {
             let mut rest = next.lock();
@@ -160,13 +166,17 @@ enum Output {
 }
 
 impl Sessions {
-    /// Starts the wide session, and tries it with two images of noise.
+    /// Creates the shared session, and warms it up on two noise images to measure its time and
+    /// memory use.
     ///
-    /// *Errors*: say what is wrong with the file, or what does not fit.
+    /// # Errors
+    ///
+    /// Fails if the file is invalid, or if the model's input or output is unsupported.
     pub(super) fn start(file: &[u8], input: &Input) -> Result<Sessions> {
         let refuse = |external: onnx::External| {
             Err(format!(
-                "its weights are in another file, {:?}: publish it with `classify --model FILE.onnx`, which packs both",
+                "the weights are in an external file, {:?}: publish the model with \
+                 `classify --model FILE.onnx`, which inlines them",
                 external.file
             ))
         };
@@ -174,7 +184,7 @@ impl Sessions {
         let description = onnx::describe(file).map_err(anyhow::Error::msg)?;
         let before = own_memory("VmRSS:");
         let mut wide = start_session(file, lanes())?;
-        // While a session starts, it holds the weights twice.
+        // A session holds two copies of the weights while it is being created.
         let session_bytes = own_memory("VmRSS:").saturating_sub(before).max(2 * file.len() as u64);
         release_freed_memory();
         let is_single = check_input(wide.inputs(), input)?;
@@ -198,7 +208,8 @@ impl Sessions {
             description.gives_probabilities || answers.iter().all(|it| is_distribution(it));
         ensure!(
             answers[0].len() > 1 || gives_probabilities,
-            "it has one output, which would be the answer to all images: export it with an output for each label"
+            "the model has a single output, so every image would get the same label: export it \
+             with one output per label"
         );
         Ok(Sessions {
             wide: Mutex::new(wide),
@@ -212,7 +223,7 @@ impl Sessions {
         })
     }
 
-    /// Starts as many narrow sessions as the free memory allows.
+    /// Creates one session per compute thread, or as many as fit in memory.
     pub(super) fn add_lanes(&mut self, file: &[u8]) -> Result<()> {
         let each = self.session_bytes + self.image_bytes;
         let room = free_memory().map_or(u64::MAX, |free| free / MEMORY_SHARE / each);
@@ -226,7 +237,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Limits the time of images from now on. Returns the bytes that all sessions together may need for them.
+    /// Enables the time limit for batches, and reduces the batch size accordingly. Returns the
+    /// memory budget in bytes for the activations of all sessions.
     pub(super) fn limit(&mut self) -> u64 {
         let fitting = TOGETHER_TIME.div_duration_f32(self.image_time) as usize;
         self.together =
@@ -237,17 +249,17 @@ impl Sessions {
 }
 
 fn release_freed_memory() {
-    // SAFETY: any thread may call it at any time.
+    // SAFETY: `malloc_trim` is thread-safe and has no preconditions.
     unsafe { libc::malloc_trim(0) };
 }
 
-/// For how long this process has computed.
+/// Returns the CPU time that this process has used.
 fn own_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
-/// Whether the numbers are probabilities that add up to one, as after a softmax in any form. Rounding to 8 bits may
-/// have changed them.
+/// Returns whether the values are non-negative and sum to 1, as after a softmax, however the graph
+/// computes it. The tolerance allows for 8-bit quantization.
 fn is_distribution(answer: &[f32]) -> bool {
     let sum: f32 = answer.iter().sum();
     answer.len() > 1 && answer.iter().all(|it| *it >= 0.0) && (sum - 1.0).abs() < 0.02
@@ -261,41 +273,41 @@ pub(super) fn start_session(file: &[u8], threads: usize) -> Result<Session> {
         environment.map_err(|error| error.to_string())
     });
     let environment = environment.as_ref().map_err(|why| {
-        anyhow!(
-            "ONNX Runtime does not start ({why}): run `make libtorch`, or install this node again"
-        )
+        anyhow!("cannot load ONNX Runtime ({why}): run `make libtorch`, or reinstall this node")
     })?;
     let start = || {
-        // Threads that spin while they wait take time from other processes.
+        // Spin-waiting threads would take CPU time from other processes.
         let builder = Session::builder(environment)?.with_intra_threads(threads)?;
         builder.with_intra_op_spinning(false)?.commit_from_memory(file)
     };
     start().map_err(|error: ort::Error| {
-        anyhow!("ONNX Runtime refuses it: {}", first_line(error.message()))
+        anyhow!("ONNX Runtime rejected the model: {}", first_line(error.message()))
     })
 }
 
-/// Checks that the network takes images of this size. Returns whether it takes only one at once.
+/// Checks the model's input against the manifest. Returns whether its batch size is fixed at 1.
 fn check_input(inputs: &[Outlet], input: &Input) -> Result<bool> {
     let [outlet] = inputs else {
         bail!(
-            "it has {} inputs: export a network that takes only images. For Keras, export a SavedModel, and convert that with tf2onnx",
+            "the model has {} inputs: export it with images as its only input. For Keras, export a \
+             SavedModel and convert that with tf2onnx",
             inputs.len()
         );
     };
     let wanted = [1, input.channels, input.height, input.width].map(i64::from);
     let ValueType::Tensor { ty: TensorElementType::Float32, shape, .. } = outlet.dtype() else {
-        bail!("its input is {}: export it with an input of 32-bit floats", outlet.dtype());
+        bail!("the model's input is {}: export it with a float32 input", outlet.dtype());
     };
     let fits = |(found, wanted): (&i64, i64)| [-1, wanted].contains(found);
     ensure!(
         shape.len() == 4 && shape.iter().zip(wanted).all(fits),
-        "its input has the shape {shape:?} instead of {wanted:?}, which are images, channels, height and width: export it with one image at once, or with any number"
+        "the model's input has shape {shape:?} instead of {wanted:?} (batch, channels, height, \
+         width): export it with a batch size of 1 or a dynamic one"
     );
     Ok(shape[0] == 1)
 }
 
-/// Runs the network once, and returns the numbers for each image.
+/// Runs one batch, and returns the selected output for each image.
 fn run(
     session: &mut Session,
     images: &[f32],
@@ -305,9 +317,9 @@ fn run(
     let count = images.len() / input.len();
     let failed = |error: ort::Error| match error.message() {
         why if why.contains("Failed to allocate") || why.contains("bad_alloc") => {
-            anyhow!("it needs too much memory")
+            anyhow!("inference needs too much memory")
         }
-        why => anyhow!("ONNX Runtime fails: {}", first_line(why)),
+        why => anyhow!("ONNX Runtime failed: {}", first_line(why)),
     };
     let [channels, height, width] =
         [input.channels, input.height, input.width].map(|it| it as usize);
@@ -320,7 +332,7 @@ fn run(
     };
     let unusable = || {
         anyhow!(
-            "it returns {} instead of a 32-bit float for each label: export a classifier",
+            "the model returns {} instead of one float32 per label: export a classifier",
             result.dtype()
         )
     };

@@ -1,9 +1,7 @@
-//! ResNet-50 as torchvision builds it: the 3 x 3 convolution of a bottleneck has the stride.
+//! ResNet-50 v1.5, torchvision's variant, in which a bottleneck's 3 x 3 convolution has the stride.
 //!
-//! Layers, their order and their names are those of torchvision and timm, so their weights load unchanged.
-//!
-//! *Source*: He et al., "Deep Residual Learning for Image Recognition", 2015, table 1;
-//! torchvision's `resnet50` (version 1.5 of the network).
+//! The layers and their names match torchvision and timm, so their weights load unchanged. See He
+//! et al., "Deep Residual Learning for Image Recognition", 2015, table 1.
 
 use anyhow::Result;
 use tch::{TchError, Tensor};
@@ -14,17 +12,17 @@ use crate::weights::Weights;
 
 /// Number of blocks in each stage.
 const STAGES: [usize; 4] = [3, 4, 6, 3];
-/// Inner channels of the blocks in the first stage. Each later stage has twice as many.
+/// Bottleneck width in the first stage. It doubles with each stage.
 const WIDTH: i64 = 64;
-/// Output channels of a block for each inner channel.
+/// Ratio of a block's output channels to its bottleneck width.
 const EXPANSION: i64 = 4;
 
-/// A bottleneck: convolutions of 1 x 1, 3 x 3 and 1 x 1, and a shortcut around them.
+/// A bottleneck block: 1 x 1, 3 x 3 and 1 x 1 convolutions with a residual connection.
 struct Block {
     reduce: Layer,
     spatial: Layer,
     expand: Layer,
-    /// Without a layer, the shortcut adds the input itself.
+    /// The projection shortcut, or `None` for the identity.
     shortcut: Option<Layer>,
     stride: i64,
 }
@@ -72,7 +70,7 @@ pub(super) struct ResNet50 {
 }
 
 impl ResNet50 {
-    /// The last layer can have any number of outputs.
+    /// Loads the model. The number of classes is taken from the weights.
     pub(super) fn take(weights: &mut Weights) -> Result<ResNet50> {
         let stem = Layer::fold(weights, "conv1", "bn1", [WIDTH, 3, 7, 7])?;
         let (mut blocks, mut inputs) = (Vec::new(), WIDTH);

@@ -1,13 +1,13 @@
-//! The work of an [`Isolated`] process, and its limits.
+//! The workloads that run in a [`Sandbox`] process, and their resource limits.
 //!
-//! | work | first question | other questions | limits |
+//! | workload | first request | later requests | limits |
 //! |---|---|---|---|
-//! | `network` | the ONNX file, for a trial | images | follow from what the trial needed |
-//! | `own` | one of the project's networks, for a trial where memory is short | | the free memory |
-//! | `texts` | | a text | fixed |
-//! | `heif` | | a HEIC or AVIF file | fixed |
+//! | `onnx` | an untrusted ONNX file to load | a batch of images | derived from the warm-up |
+//! | `builtin` | a built-in model, for a dry run if memory is short | none | available memory |
+//! | `text` | a text to embed | the same | fixed |
+//! | `heif` | a HEIC or AVIF file to transcode | the same | fixed |
 //!
-//! Each network has a process of its own, so that its end costs no other one.
+//! Each model has its own process, so that a crash does not affect other models.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,29 +25,31 @@ use crate::onnx::{OnnxNetwork, Sessions};
 use crate::text_encoder::Texts;
 use crate::torch::lanes;
 
-/// A trial may compute for this long, and for another second for so many bytes of the file.
+/// CPU time limit for loading and warming up a model. It grows by one second for every
+/// [`FILE_BYTES_PER_SECOND`] of the file.
 const TRIAL_TIME: Duration = Duration::from_secs(8);
 const TRIAL_BYTES: u64 = 5 << 20;
-/// A process may take this share of the memory that is free.
+/// A sandbox may use the available memory divided by this.
 const MEMORY_SHARE: u64 = 2;
-/// The trial of one of the project's networks ends when fewer bytes are free, before the kernel has to end some process.
+/// The dry run of a built-in model aborts below this much free memory, to preempt the OOM killer.
 const FREE_MIN: u64 = 48 << 20;
 const WATCH_PERIOD: Duration = Duration::from_millis(2);
-/// Limits for a text, and for an image of 64 megapixels.
+/// Limits for the `text` and `heif` workloads, enough for an image of 64 megapixels.
 const FIXED_TIME: Duration = Duration::from_secs(60);
 const FIXED_BYTES: u64 = 2 << 30;
-/// The pixels of one question take about so many bytes at most.
+/// Batches are split into requests of about this size at most.
 const QUESTION_BYTES: usize = 64 << 20;
 
-/// Does the work if this is an isolated process, and does not return then. `main` must call it first.
+/// If this process was started as a sandbox, runs its workload and exits. Otherwise returns
+/// immediately. `main` must call this first.
 pub fn run_if_isolated() {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(|it| it.to_str().unwrap_or_default()).collect();
-    // Each one ends with an error when the node has gone.
+    // Every workload returns an error once the node closes the socket.
     let _ = match arguments[..] {
-        [FLAG, "network", lanes, input] => serve_network(lanes, input),
-        [FLAG, "own", lanes, length] => serve_own(lanes, length),
-        [FLAG, "texts", lanes, models] => serve_texts(lanes, models),
+        [FLAG, "onnx", lanes, input] => serve_network(lanes, input),
+        [FLAG, "builtin", lanes, length] => serve_own(lanes, length),
+        [FLAG, "text", lanes, models] => serve_texts(lanes, models),
         [FLAG, "heif"] => {
             serve_fixed(|file| heif::to_jpeg(&file).map_err(Error::msg)).map_err(Error::from)
         }
@@ -61,7 +63,7 @@ fn start_lanes(count: &str) -> Result<()> {
 }
 
 fn serve_fixed(work: impl Fn(Vec<u8>) -> Result<Vec<u8>>) -> std::io::Result<()> {
-    // Each thread of a library has a stack of 8 MiB.
+    // Allow for the threads that native libraries spawn, each of which has an 8 MiB stack.
     let stacks = std::thread::available_parallelism()?.get() as u64 * (64 << 20);
     limit_memory(Some(FIXED_BYTES + stacks));
     serve(|question| {
@@ -70,9 +72,10 @@ fn serve_fixed(work: impl Fn(Vec<u8>) -> Result<Vec<u8>>) -> std::io::Result<()>
     })
 }
 
-/// Has the network for texts in the folder `models` read them.
+/// Returns a function that embeds texts in a sandbox, using the text encoder in the directory
+/// `models`.
 pub fn encoder(models: &Path) -> Encoder {
-    let process = Isolated::new(&["texts", &lanes().to_string(), &models.to_string_lossy()]);
+    let process = Isolated::new(&["text", &lanes().to_string(), &models.to_string_lossy()]);
     let encode = move |text: &String| Ok(pod_collect_to_vec(&process.ask(&[text.as_bytes()])?));
     Box::new(move |texts| texts.iter().map(&encode).collect())
 }
@@ -83,24 +86,29 @@ fn serve_texts(lanes: &str, models: &str) -> Result<()> {
     Ok(serve_fixed(|text| Ok(cast_slice(&texts.encode(str::from_utf8(&text)?)?).into()))?)
 }
 
-/// Finds out whether one of the project's networks fits into the memory, without a risk for the node.
+/// Checks that a built-in model fits in memory by running it in a sandbox, where running out of
+/// memory cannot kill the node.
+///
+/// # Errors
+///
+/// Fails if the model does not fit or cannot be loaded.
 pub fn try_own(manifest: &Manifest, weights: &[u8]) -> Result<()> {
     let text = manifest.to_bytes();
-    let process = Isolated::new(&["own", &lanes().to_string(), &text.len().to_string()]);
+    let process = Isolated::new(&["builtin", &lanes().to_string(), &text.len().to_string()]);
     match process.ask(&[&text, weights]) {
         Ok(_) => Ok(()),
         Err(why) if process.is_running() => bail!(why),
         Err(_) => bail!(
-            "it needs more memory than is free on this machine: end other programs, or use a \
-             larger machine or a smaller model"
+            "not enough free memory on this machine: close other programs, or use a larger machine \
+             or a smaller model"
         ),
     }
 }
 
-/// The question is a manifest of this `length`, and the weights.
+/// Serves a dry run. The request is a manifest of `length` bytes, followed by the weights.
 fn serve_own(count: &str, length: &str) -> Result<()> {
     start_lanes(count)?;
-    // A limit on addresses would not do: libtorch reserves many that it never uses.
+    // Poll instead of setting an rlimit: libtorch reserves much address space that it never uses.
     std::thread::Builder::new().spawn(|| {
         while free_memory().is_none_or(|free| free >= FREE_MIN) {
             std::thread::sleep(WATCH_PERIOD);
@@ -109,11 +117,11 @@ fn serve_own(count: &str, length: &str) -> Result<()> {
     })?;
     Ok(serve(|question| {
         let (manifest, weights) =
-            question.split_at_checked(length.parse()?).context("no manifest")?;
+            question.split_at_checked(length.parse()?).context("the request has no manifest")?;
         let manifest = Manifest::parse(manifest, "the manifest")?;
         let network = Engines::new("cpu")?.start(&manifest, weights, true)?;
         drop(question);
-        // As large as the tasks of `classify`.
+        // The task size that `classify` uses.
         let images = 4 * lanes();
         let compute = if manifest.layer.is_some() { Network::features } else { Network::classify };
         compute(&*network, &vec![0.5; images * manifest.input.len()], images)
@@ -122,20 +130,24 @@ fn serve_own(count: &str, length: &str) -> Result<()> {
     })?)
 }
 
-/// A network in a process of its own.
+/// A proxy for an untrusted ONNX model that runs in its own sandbox process.
 pub struct IsolatedNetwork {
     process: Isolated,
     input: Input,
 }
 
 impl IsolatedNetwork {
-    /// *Errors*: say why the network has failed its trial.
+    /// Starts a sandbox, and loads and warms up the model in it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the model is invalid, or exceeds the time or memory limit during warm-up.
     pub fn start(file: &[u8], input: Input) -> Result<IsolatedNetwork> {
-        let process = Isolated::new(&["network", &lanes().to_string(), &toml::to_string(&input)?]);
+        let process = Isolated::new(&["onnx", &lanes().to_string(), &toml::to_string(&input)?]);
         match process.ask(&[file]) {
             Ok(_) => Ok(IsolatedNetwork { process, input }),
             Err(why) if process.is_running() => bail!(why),
-            Err(why) => bail!("{why}: export a smaller network, or one without loops"),
+            Err(why) => bail!("{why}: export a smaller model, or one without loops"),
         }
     }
 
@@ -145,7 +157,7 @@ impl IsolatedNetwork {
         for part in pixels.chunks(images * each) {
             let answer = self.process.ask(&[cast_slice(part), &[wants_features.into()]]);
             let numbers: Vec<f32> = pod_collect_to_vec(&answer.map_err(|why| {
-                format!("{why}. It worked in its trial, so tell its makers of this image")
+                format!("{why}. The model passed its warm-up, so report this image to its authors")
             })?);
             let length = numbers.len() / (part.len() / each);
             rows.extend(numbers.chunks(length.max(1)).map(<[f32]>::to_vec));
@@ -176,7 +188,7 @@ fn serve_network(lanes: &str, input: &str) -> Result<()> {
             loaded = Some(try_network(&question, input)?);
             return Ok(Vec::new());
         };
-        let wants_features = question.pop().context("no question")? == 1;
+        let wants_features = question.pop().context("the request is empty")? == 1;
         let pixels: Vec<f32> = pod_collect_to_vec(&question);
         let compute = if wants_features { Network::features } else { Network::classify };
         let rows = compute(network, &pixels, pixels.len() / input.len()).map_err(Error::msg)?;
@@ -184,7 +196,7 @@ fn serve_network(lanes: &str, input: &str) -> Result<()> {
     })?)
 }
 
-/// Loads a network within generous limits. Its images get limits that follow from what it has needed.
+/// Loads and warms up a model under generous limits, then tightens them based on the measurements.
 fn try_network(file: &[u8], input: Input) -> Result<OnnxNetwork> {
     let share = || free_memory().map(|bytes| bytes / MEMORY_SHARE);
     limit_memory(share());
@@ -192,7 +204,7 @@ fn try_network(file: &[u8], input: Input) -> Result<OnnxNetwork> {
     let limit = TimeLimit::of_thread(time)?;
     let mut sessions = Sessions::start(file, &input)?;
     drop(limit);
-    // The other sessions repeat what the first one has done.
+    // The other sessions only repeat what the first has done, so they need no limit.
     limit_memory(None);
     sessions.add_lanes(file)?;
     let wanted = sessions.limit() + 4 * QUESTION_BYTES as u64;

@@ -1,4 +1,4 @@
-//! Turns texts into numbers that can be compared with those of photographs.
+//! SigLIP's text encoder, which maps text into the same embedding space as images.
 
 use std::path::{Path, PathBuf};
 
@@ -11,21 +11,23 @@ use parking_lot::Mutex;
 use crate::onnx::start_session;
 use crate::torch::lanes;
 
-/// The network for texts. The first text loads it.
+/// A tokenizer and text model, both loaded on first use.
 pub struct Texts {
     models: PathBuf,
     loaded: Mutex<Option<(Tokens, Session)>>,
 }
 
 impl Texts {
-    /// `models` is the folder of the networks.
+    /// Creates an encoder that loads its files from the directory `models`.
     pub fn new(models: PathBuf) -> Texts {
         Texts { models, loaded: Mutex::default() }
     }
 
-    /// Returns the numbers of a text, as a vector of the length 1.
+    /// Returns the embedding of a text, with unit norm.
     ///
-    /// *Errors*: the network is missing, or does not work.
+    /// # Errors
+    ///
+    /// Fails if the model cannot be loaded, or if inference fails.
     pub fn encode(&self, text: &str) -> Result<Vec<f32>> {
         let mut loaded = self.loaded.lock();
         let (tokens, session) = match loaded.take() {
@@ -42,10 +44,10 @@ impl Texts {
 fn load(models: &Path) -> Result<(Tokens, Session)> {
     let read = |name: &str| {
         let path = models.join(name);
-        let missing = || format!("{}: run `make models`, or install again", path.display());
+        let missing = || format!("cannot read {}: run `make models`, or reinstall", path.display());
         std::fs::read(&path).with_context(missing)
     };
     let table = String::from_utf8(read("siglip-text.tokens")?)?;
-    let tokens = Tokens::parse(&table).context("siglip-text.tokens is damaged")?;
+    let tokens = Tokens::parse(&table).context("siglip-text.tokens is corrupt")?;
     Ok((tokens, start_session(&read("siglip-text.onnx")?, lanes())?))
 }

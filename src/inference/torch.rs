@@ -1,4 +1,4 @@
-//! Runs LeNet and ResNet-50 on libtorch, on the lanes of the CPU or on a GPU. Preprocessed images in, probabilities out.
+//! The libtorch backend, which runs LeNet and ResNet-50 on the CPU's compute threads or on a GPU.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -17,29 +17,31 @@ use crate::lenet::LeNet;
 use crate::resnet50::ResNet50;
 use crate::weights::Weights;
 
-/// Images that keep a GPU busy.
+/// The batch size that saturates a GPU.
 const GPU_IMAGES: u16 = 32;
 
-/// The layers of a network.
+/// A model architecture: a backbone followed by a linear head.
 pub(super) trait Module: Send {
-    /// Computes the embeddings of a batch: the inputs of the last layer.
+    /// Computes the embeddings of a batch, which are the input of the head.
     ///
-    /// *Shape*: `[images, channels, height, width]` to `[images, dimensions]`, in the number type
-    /// of the weights.
+    /// Maps `[batch, channels, height, width]` to `[batch, dimensions]`, in the data type of the
+    /// weights.
     ///
-    /// *Errors*: the batch does not fit into memory.
+    /// # Errors
+    ///
+    /// Fails if the batch does not fit in memory.
     fn embed(&self, images: &Tensor) -> Result<Tensor, TchError>;
 
-    /// The last layer, which turns embeddings into logits.
+    /// Returns the last layer, which maps embeddings to logits.
     fn head(&self) -> &Layer;
 
-    /// Computes the logits of a batch, `[images, labels]`.
+    /// Computes the logits of a batch, with the shape `[batch, classes]`.
     fn forward(&self, images: &Tensor) -> Result<Tensor, TchError> {
         self.head().linear(&self.embed(images)?)
     }
 
-    /// Images that a lane computes together, at most. They share the fixed cost of each operator, but their maps
-    /// should fit into the cache.
+    /// Returns the maximum batch size per compute thread. Larger batches amortize the overhead of
+    /// each operator, but their activations should fit in the CPU cache.
     fn images_together(&self) -> usize;
 }
 
@@ -49,18 +51,20 @@ enum Output {
     Embeddings,
 }
 
+/// A model that runs on libtorch in this process.
 pub(super) struct Engine {
     input: Input,
-    /// The number type and the device of the weights.
+    /// The data type and the device of the weights.
     target: (Kind, Device),
     module: Box<dyn Module>,
 }
 
-// SAFETY: a loaded network is only read, and libtorch allows several threads to read the same tensors.
+// SAFETY: the weights are never modified after loading, and libtorch allows concurrent reads of a
+// tensor.
 unsafe impl Sync for Engine {}
 
 impl Engine {
-    /// Loads LeNet or ResNet-50 from a safetensors file. A GPU computes in 16-bit floats.
+    /// Loads LeNet or ResNet-50 from a safetensors file. On a GPU, it uses half precision.
     pub(super) fn start(manifest: &Manifest, file: &[u8], device: Device) -> Result<Engine> {
         keep_freed_memory();
         let kind = if device.is_cuda() { Kind::Half } else { Kind::Float };
@@ -79,8 +83,8 @@ impl Engine {
         Ok(Engine { input: manifest.input, target, module })
     }
 
-    /// Each lane computes parts of the batch with one thread, because that is faster than to compute each operator
-    /// with several threads. If there are fewer images than lanes, the operators use all of them.
+    /// Splits a batch across the compute threads, which is faster than intra-op parallelism. Falls
+    /// back to the latter if there are fewer images than threads.
     fn compute_on_lanes(
         &self,
         pixels: &[f32],
@@ -91,17 +95,17 @@ impl Engine {
         if count < lanes || device.is_cuda() {
             return self.compute(pixels, lanes, output);
         }
-        // The parts are about equal, and each lane gets as many, so that all lanes end together.
+        // Give each thread the same number of near-equal chunks, so that all finish together.
         let parts = count.div_ceil(self.module.images_together()).next_multiple_of(lanes);
         let start = |part: usize| part * count / parts * self.input.len();
-        // One by one, so that a slow core leaves parts to the others.
+        // One Rayon job per chunk, so that idle threads can steal work from a slow core.
         let parts = (0..parts).into_par_iter().with_max_len(1);
         let answers =
             parts.map(|part| self.compute(&pixels[start(part)..start(part + 1)], 1, output));
         Ok(answers.collect::<Result<Vec<_>, _>>()?.concat())
     }
 
-    /// Computes a batch on the calling thread. libtorch's operators may use `threads` threads.
+    /// Runs a batch on the calling thread, with up to `threads` intra-op threads.
     fn compute(
         &self,
         pixels: &[f32],
@@ -133,22 +137,23 @@ impl Network for Engine {
     }
 }
 
-/// Images that a machine with this device computes at once.
+/// Returns the number of images that this machine processes in parallel on `device`.
 pub(super) fn images_at_once(device: Device) -> u16 {
     if device.is_cuda() { GPU_IMAGES } else { lanes().try_into().unwrap_or(u16::MAX) }
 }
 
-/// How many threads may compute at once.
+/// Returns the size of the current Rayon thread pool, which runs all inference.
 pub(super) fn lanes() -> usize {
     rayon::current_num_threads()
 }
 
-/// Parses the option `--device auto|cpu|cuda:N`. `auto` is the first GPU that libtorch
-/// can use, or the CPU if there is none.
+/// Parses `--device auto|cpu|cuda:N`. `auto` selects the first GPU that libtorch can use, or else
+/// the CPU.
 pub(super) fn device(text: &str) -> Result<Device> {
     let unknown = || {
         anyhow!(
-            "device {text:?} does not exist: use auto, cpu, or cuda:N with the number of a GPU that libtorch can use"
+            "device {text:?} does not exist: use auto, cpu, or cuda:N, where N is the index of a \
+             GPU that libtorch can use"
         )
     };
     match text {
@@ -156,7 +161,7 @@ pub(super) fn device(text: &str) -> Result<Device> {
         "auto" => {
             let device = Device::cuda_if_available();
             if !device.is_cuda() {
-                log::info!("libtorch finds no usable GPU: networks run on the CPU");
+                log::info!("libtorch found no usable GPU: models will run on the CPU");
             }
             Ok(device)
         }
@@ -171,7 +176,7 @@ pub(super) fn device(text: &str) -> Result<Device> {
     }
 }
 
-/// Lets libtorch's operators use `threads` threads, at least 1, if this thread calls them.
+/// Sets the number of intra-op threads (at least 1) for operators called from this thread.
 pub(super) fn use_threads(threads: usize) {
     let threads = i32::try_from(threads.max(1)).unwrap_or(i32::MAX);
     if tch::get_num_threads() != threads {
@@ -179,10 +184,12 @@ pub(super) fn use_threads(threads: usize) {
     }
 }
 
-/// Restarts this process with [`LIBRARIES`], unless the environment has these settings. It executes the
-/// same program again, in the same process. Call this first in `main`.
+/// Re-executes this program with the variables in [`LIBRARY_ENV`], unless they are all set already.
+/// Call this early in `main`, before starting any thread.
 ///
-/// *Errors*: the program could not be executed again. The process can continue, but is slower.
+/// # Errors
+///
+/// Fails if `exec` fails. The process can continue, but inference is slower.
 pub fn restart_with_settings() -> io::Result<()> {
     let is_set = |name: &str| std::env::var_os(name).is_some();
     if LIBRARIES.iter().all(|(name, _)| is_set(name)) {
@@ -198,19 +205,18 @@ pub fn restart_with_settings() -> io::Result<()> {
     Err(command.exec())
 }
 
-/// Makes the allocator keep up to 256 MiB of freed memory for the next batch. Returning
-/// it to the system after each batch costs a network of ordinary operators up to a sixth
-/// of its speed.
+/// Makes glibc's allocator retain up to 256 MiB of freed memory for the next batch. Returning it to
+/// the kernel after each batch costs up to a sixth of the throughput.
 fn keep_freed_memory() {
     #[cfg(target_env = "gnu")]
     {
         const MIB: libc::c_int = 1 << 20;
-        // SAFETY: `mallopt` takes two integers, and may be called at any time from any
-        // thread.
+        // SAFETY: `mallopt` takes two integers and is thread-safe.
         unsafe {
             libc::mallopt(libc::M_MMAP_THRESHOLD, 32 * MIB);
             libc::mallopt(libc::M_TRIM_THRESHOLD, 256 * MIB);
-            // Other threads than the first have heaps of 64 MiB, and return an empty one in any case without this.
+            // Without this, threads other than the main one unmap each empty 64 MiB heap regardless
+            // of the trim threshold.
             libc::mallopt(libc::M_TOP_PAD, 64 * MIB);
         }
     }

@@ -1,6 +1,7 @@
-//! Trains LeNet on MNIST with the parts of `tch`, on one machine and without a cluster.
+//! Trains LeNet on MNIST with `tch`, on a single machine and without a cluster.
 //!
-//! All randomness comes from libtorch's generator. Equal recipes give equal weights on the same machine.
+//! All randomness comes from libtorch's seeded generator, so the same options reproduce the same
+//! weights on the same machine.
 
 use std::f64::consts::PI;
 use std::fs;
@@ -18,42 +19,48 @@ use crate::layers::Layer;
 use crate::lenet::LeNet;
 use crate::torch::{Module as _, use_threads};
 
-/// The shape of a batch of digits.
+/// The NCHW shape of a batch of digits.
 const DIGITS: [i64; 4] = [-1, 1, 28, 28];
 const BATCH: i64 = 128;
 const LEARNING_RATE: f64 = 3e-3;
-/// The learning rate rises during this share of the steps.
+/// Fraction of the steps used for learning rate warm-up.
 const WARM_UP: f64 = 0.05;
-/// Largest rotation, in degrees.
+/// Maximum rotation, in degrees.
 const ROTATION: f64 = 10.0;
-/// Largest change of size, relative to the original.
+/// Maximum relative change of scale.
 const SCALING: f64 = 0.1;
-/// Largest horizontal shift of a row, relative to its distance from the centre.
+/// Maximum horizontal shear factor.
 const SHEAR: f64 = 0.1;
-/// Largest shift: 2 of the 14 pixels between the centre and the edge.
+/// Maximum translation, in normalized coordinates: 2 of the 14 pixels from the center to the edge.
 const SHIFT: f64 = 2.0 / 14.0;
 
+/// Options for training LeNet.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Recipe {
-    /// Folder of the MNIST files
+    /// Directory that contains the MNIST files
     #[arg(long, default_value = "data/mnist")]
     data: PathBuf,
-    /// Folder of lenet.toml; the weights are written there
+    /// Directory that contains lenet.toml; the weights are written there
     #[arg(long, default_value = "models")]
     models: PathBuf,
     /// Number of passes over the training images
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
     epochs: u32,
-    /// Seed of the random numbers
+    /// Random seed
     #[arg(long, default_value_t = 1)]
     seed: i64,
-    /// Threads for each operator; another number gives slightly different weights
+    /// Intra-op threads; the resulting weights depend slightly on this number
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
     threads: u16,
 }
 
-/// Trains LeNet, and replaces the weights beside `lenet.toml`. Prints a line for each epoch. Returns the share of the
-/// test images that the new weights classify correctly.
+/// Trains LeNet, printing the loss of each epoch, and replaces the weights next to `lenet.toml`.
+/// Returns the test accuracy, from 0 to 1.
+///
+/// # Errors
+///
+/// Fails if the manifest or MNIST cannot be read, if training diverges, or if the weights cannot be
+/// written.
 pub fn train(recipe: &Recipe) -> Result<f64> {
     let path = recipe.models.join("lenet.toml");
     let manifest = Manifest::read(&path)?;
@@ -83,7 +90,8 @@ pub fn train(recipe: &Recipe) -> Result<f64> {
         println!("epoch {}/{epochs}: loss {mean_loss:.4}", epoch + 1);
         ensure!(
             mean_loss.is_finite(),
-            "the loss is not finite, so the old weights stay: check the images, and `mean` and `std` in lenet.toml"
+            "the loss is not finite, so the existing weights were kept: check the images, and \
+             `mean` and `std` in lenet.toml"
         );
     }
     let answers = tch::no_grad(|| logits(&digits.test_images))?;
@@ -95,24 +103,24 @@ pub fn train(recipe: &Recipe) -> Result<f64> {
     Ok(accuracy.double_value(&[]))
 }
 
-/// The images have the shape [`DIGITS`], and pixels from 0 to 1.
+/// Loads MNIST. The images have the shape [`BATCH_SHAPE`] and pixel values from 0 to 1.
 fn read_mnist(folder: &Path) -> Result<Dataset> {
     let advice =
-        "cannot read MNIST: run `make data`, or name the folder that has its uncompressed files";
+        "cannot read MNIST: run `make data`, or specify the directory of its uncompressed files";
     let mut digits = mnist::load_dir(folder).context(advice)?;
     digits.train_images = digits.train_images.f_view(DIGITS).context(advice)?;
     digits.test_images = digits.test_images.f_view(DIGITS).context(advice)?;
     ensure!(
         digits.train_labels.size()[0] >= BATCH,
-        "{}: a training needs at least {BATCH} images: add more",
+        "{}: training needs at least {BATCH} images: add more",
         folder.display()
     );
     Ok(digits)
 }
 
-/// The learning rate when this share of the steps is done. It rises to its peak, then falls along a cosine to 0.
+/// Returns the learning rate at `progress` (0 to 1): linear warm-up, then cosine annealing to 0.
 ///
-/// *Source*: Loshchilov and Hutter, "SGDR", 2016, equation 5, without restarts.
+/// See Loshchilov and Hutter, "SGDR", 2016, equation 5, without restarts.
 fn learning_rate(done: f64) -> f64 {
     if done < WARM_UP {
         return LEARNING_RATE * done / WARM_UP;
@@ -121,7 +129,7 @@ fn learning_rate(done: f64) -> f64 {
     LEARNING_RATE * (1.0 + angle.cos()) / 2.0
 }
 
-/// Rotates, scales, shears and shifts each image by its own small random amounts.
+/// Applies an independent small random rotation, scale, shear and translation to each image.
 fn augment(images: &Tensor) -> Tensor {
     const BILINEAR: i64 = 0;
     const ZEROS_OUTSIDE: i64 = 0;
@@ -136,7 +144,8 @@ fn augment(images: &Tensor) -> Tensor {
     images.grid_sampler(&grid, BILINEAR, ZEROS_OUTSIDE, false)
 }
 
-/// Writes the weights beside the manifest at `path`. If the manifest has a digest, it gets the new one and keeps its comments.
+/// Writes the weights next to the manifest at `path`. If the manifest has a digest, it is replaced
+/// textually, to preserve comments.
 fn save(store: &VarStore, manifest: &Manifest, path: &Path) -> Result<()> {
     let weights = path.with_file_name(&manifest.weights);
     store.save(&weights)?;

@@ -1,8 +1,8 @@
-//! Reads weights as named tensors from a safetensors file.
+//! Loads and validates named tensors from a safetensors file.
 //!
-//! A network takes the tensors that it needs. Each must exist, have the right shape and
-//! contain finite numbers. A tensor that no layer takes is an error too, so that weights
-//! of another architecture are noticed.
+//! A model takes each tensor that it needs, which must exist, have the expected shape and be
+//! finite. Leftover tensors are an error too, as in PyTorch's strict `load_state_dict`, so that
+//! weights for another architecture are detected.
 
 use std::collections::BTreeMap;
 
@@ -12,23 +12,28 @@ use tch::{Device, Kind, Tensor};
 
 use crate::error::torch_error;
 
-/// torchvision stores these counters beside batch norms. Inference does not need them.
+/// torchvision saves these batch norm counters, which inference does not need.
 const IGNORED_SUFFIX: &str = ".num_batches_tracked";
 const OTHER_ARCHITECTURE: &str = "the weights belong to another architecture; correct `weights` or `architecture` in the manifest";
 
-/// The tensors of one weights file that were not taken yet.
+/// The tensors of a weights file that have not been taken yet.
 pub(super) struct Weights<'a> {
     tensors: BTreeMap<String, TensorView<'a>>,
-    /// The number type and the device with which the network computes.
+    /// The data type and the device used for inference.
     target: (Kind, Device),
 }
 
 impl<'a> Weights<'a> {
-    /// *Errors*: the file is damaged, or is a Python pickle.
+    /// Parses a safetensors file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is corrupt or is a Python pickle.
     pub(super) fn read(bytes: &'a [u8], target: (Kind, Device)) -> Result<Weights<'a>> {
         ensure!(
             !bytes.starts_with(b"PK\x03\x04"),
-            "the weights are a Python pickle (.pt), not a safetensors file: save them with safetensors.torch.save_file(network.state_dict(), FILE)"
+            "the weights are a Python pickle (.pt), not a safetensors file: save them with \
+             safetensors.torch.save_file(model.state_dict(), FILE)"
         );
         let file = SafeTensors::deserialize(bytes).map_err(|error| {
             anyhow!("the weights are not an intact safetensors file ({error}): fetch or train them again")
@@ -38,9 +43,12 @@ impl<'a> Weights<'a> {
         Ok(Weights { tensors, target })
     }
 
-    /// Takes the tensor `name` as 32-bit floats on the CPU. It must have `shape`, in which -1 stands for any length.
+    /// Removes the tensor `name`, and returns it as 32-bit floats on the CPU. In `shape`, -1
+    /// matches any size.
     ///
-    /// *Errors*: the tensor is missing, has another shape, or contains integers, NaN or infinity.
+    /// # Errors
+    ///
+    /// Fails if the tensor is missing, has another shape, or contains integers, NaN or infinity.
     pub(super) fn take(&mut self, name: &str, shape: &[i64]) -> Result<Tensor> {
         let Some(view) = self.tensors.remove(name) else {
             bail!("the weights have no tensor {name}: {OTHER_ARCHITECTURE}");
@@ -68,7 +76,7 @@ impl<'a> Weights<'a> {
         Ok(tensor)
     }
 
-    /// Moves a finished tensor to the device of the network, in its number type.
+    /// Converts a tensor to the target data type and device.
     pub(super) fn to_device(&self, tensor: &Tensor) -> Result<Tensor> {
         let moved = tensor.f_to_dtype_layout(self.target, false, false);
         moved.map_err(torch_error)

@@ -1,10 +1,8 @@
-//! How a member admits other nodes.
+//! Admission of joining nodes by a member: name conflicts, cluster identity and reachability.
 //!
-//! Decides: which nodes may join, under which name, and whether the others can reach them. Leaves to others: whom a node
-//! asks (`join`), and whether the holder of a name is alive (`detector`).
-//!
-//! Before a member admits a node, it connects to the address that the node gives. Otherwise a node behind a firewall would
-//! be a member on which nothing works. If this member cannot connect, the node asks others.
+//! Before admitting a node, a member connects to its advertised address. Otherwise a node behind a
+//! firewall would become a member that nobody can use. If this member cannot connect, it refers the
+//! node to other members.
 
 use std::net::SocketAddr;
 
@@ -16,19 +14,19 @@ use dlc_protocol::types::{Incarnation, Member, MemberState, NodeId, Time, WallTi
 use crate::members::is_live;
 use crate::{ExchangeError, ExchangePurpose, INCARNATION_MAX, Membership, Phase, config};
 
-/// Whether this member can connect to a node that wants to join.
+/// A pending or cached check of whether this member can connect to a joining node.
 #[derive(Clone, Debug)]
 pub(super) struct Check {
-    /// Identifies the process.
+    /// The join time, which identifies the process.
     joined: WallTime,
-    /// When the check began or ended.
+    /// When the check started or completed.
     at: Time,
-    /// See [`Membership::check`].
+    /// See [`Membership::check_reachability`].
     result: Result<bool, WaitReason>,
 }
 
 impl Membership {
-    /// Answers a node that asks this member to be admitted.
+    /// Handles a join request.
     pub(super) fn admit(&mut self, now: Time, request: JoinRequest) -> MembershipReply {
         let JoinRequest { mut member, cluster: shown, .. } = request;
         if let Some(refusal) = self.find_copy(now, &member) {
@@ -88,25 +86,26 @@ impl Membership {
         }
     }
 
-    /// Refuses a node that has this node's name, or its whole data directory. This node may itself be joining.
+    /// Rejects a node with this node's name or a clone of its data directory. This node may itself
+    /// still be joining.
     fn find_copy(&mut self, now: Time, member: &Member) -> Option<MembershipReply> {
         let is_running = matches!(self.phase, Phase::Joining | Phase::Member);
         if member.node != self.me.node || !is_running {
             return None;
         }
         let is_copy = member.storage == self.me.storage;
-        // A node that has a new address may ask itself at the old one.
+        // A node whose address has changed may reach itself at the old one.
         if is_copy && member.addr == self.me.addr {
             return Some(MembershipReply::Absent);
         }
-        // Another node may get the name as long as this one is not a member.
+        // Another node may take the name as long as this one is not a member.
         (is_copy || self.is_member()).then(|| {
             let refusal = self.refuse_name(now, &member.node, self.me.addr, is_copy);
             MembershipReply::Refused(refusal)
         })
     }
 
-    /// Why the name `taken` belongs to the node at `holder`.
+    /// Builds the refusal for a name that the node at `holder` owns, and suggests a free one.
     pub(super) fn refuse_name(
         &mut self,
         now: Time,
@@ -116,7 +115,7 @@ impl Membership {
     ) -> JoinRefusal {
         self.promised_names.retain(|_, at| now.since(*at) < config::CHECK_LIFETIME);
         let free = self.free_name(taken);
-        // Machines that start together must not get the same one.
+        // Reserve it, so that machines starting together get different suggestions.
         self.promised_names.insert(free.clone(), now);
         if is_copy {
             JoinRefusal::Copy { holder, free }
@@ -125,7 +124,7 @@ impl Membership {
         }
     }
 
-    /// The first of `NAME-2`, `NAME-3` … that nobody has.
+    /// Returns the first unused name among `NAME-2`, `NAME-3` and so on.
     fn free_name(&self, taken: &NodeId) -> NodeId {
         let numbered = taken.as_str().rsplit_once('-');
         let base = numbered.filter(|(base, number)| {
@@ -147,8 +146,8 @@ impl Membership {
             || self.promised_names.contains_key(name)
     }
 
-    /// A live member at another address, or with another data directory, uses the name. The newcomer must ask again
-    /// until that member has answered a new ping or has been removed.
+    /// Handles a join under a name that a live member with another address or data directory holds.
+    /// The newcomer must retry until that member has acked a fresh probe or has been removed.
     fn probe_holder(&mut self, now: Time, holder: &Member, newcomer: &Member) -> MembershipReply {
         let since = self.holder_probes.get(&holder.node).copied();
         let since = since.filter(|since| now.since(*since) < config::CHECK_LIFETIME);
@@ -169,8 +168,8 @@ impl Membership {
         MembershipReply::Wait(WaitReason::ProbingHolder)
     }
 
-    /// Whether this member can connect to `member`, and whether that one gets datagrams. The reason to wait if this is
-    /// not known yet, or if it cannot.
+    /// Checks that this member can connect to `member`, and returns whether `member` receives
+    /// datagrams. Fails with the reason to wait while the check is pending or if it cannot connect.
     pub(super) fn check(&mut self, now: Time, member: &Member) -> Result<bool, WaitReason> {
         let addr = member.addr;
         self.checks.retain(|_, check| now.since(check.at) < config::CHECK_LIFETIME);

@@ -1,8 +1,8 @@
-//! How views that differ become equal again.
+//! Anti-entropy and partition healing.
 //!
-//! Decides: when two members exchange everything they believe, how the parts of a partitioned
-//! cluster find each other, and what the introducers are told. Leaves to others: the merge
-//! (`members`), and the usual ways of an update (`gossip`, `suspicion`).
+//! Pings and acks carry a digest of the sender's view. Two members whose digests keep differing
+//! perform a push-pull sync of their full state over TCP. Members also ping removed members and
+//! announce themselves to the introducers, so that the sides of a partition find each other again.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,10 +14,10 @@ use dlc_protocol::types::{Member, MemberState, NodeId, SUCCESSORS, Time};
 use crate::members::Record;
 use crate::{DIFFERING_VIEWS_MAX, ExchangePurpose, Membership, config};
 
-/// Lost members are sought more often for this long after the newest removal, or after the start.
+/// Reconnection attempts are more frequent for this long after startup or the latest removal.
 const RECONNECT_EAGER: Duration = Duration::from_secs(60);
 
-/// A member whose view has another digest than this node's view.
+/// A member whose view digest differs from this node's.
 #[derive(Clone, Debug)]
 pub(super) struct DifferingView {
     pub(super) since: Time,
@@ -42,7 +42,7 @@ impl Membership {
             return;
         }
         let room = self.differing_views.len() < DIFFERING_VIEWS_MAX;
-        // An exchange with an unknown member is due at once.
+        // A sync with an unknown member is due immediately.
         let since = if unknown { now - config::SYNC_AFTER } else { now };
         let known = self.differing_views.get(&sender.node).map(|it| it.since);
         if room || known.is_some() {
@@ -57,8 +57,7 @@ impl Membership {
         (!self.is_exchanging(ExchangePurpose::Sync)).then(|| since + config::SYNC_AFTER)
     }
 
-    /// Exchanges everything with the member whose view has differed longest. Runs one exchange at a
-    /// time.
+    /// Syncs with the member whose view has differed the longest. Only one sync runs at a time.
     pub(super) fn synchronise(&mut self, now: Time) {
         if self.sync_due().is_none_or(|due| due > now) {
             return;
@@ -70,12 +69,12 @@ impl Membership {
         let Some((node, addr)) = due.map(|(node, peer)| (node.clone(), peer.addr)) else {
             return;
         };
-        // If the exchange fails, the next ping or ack with another digest schedules a new one.
+        // If the sync fails, the next ping or ack with a different digest schedules another.
         self.differing_views.remove(&node);
         self.synchronise_with(now, addr);
     }
 
-    /// Exchanges everything with the member at `addr`, unless another exchange runs.
+    /// Starts a full state sync with the member at `addr`, unless one is already running.
     pub(super) fn synchronise_with(&mut self, now: Time, addr: SocketAddr) {
         let is_running = self.is_exchanging(ExchangePurpose::Sync);
         let Some(cluster) = self.cluster.filter(|_| !is_running) else {
@@ -90,9 +89,8 @@ impl Membership {
         self.exchange(now, addr, request, ExchangePurpose::Sync);
     }
 
-    /// Pings one removed member, so that the parts of a partitioned cluster find each other. Only
-    /// the ring predecessors of a removed member ping it, so the cost for each member does not grow
-    /// with the cluster.
+    /// Pings one removed member, to heal partitions. Only its ring predecessors do so, which keeps
+    /// the cost per member independent of the cluster size.
     pub(super) fn reconnect(&mut self, now: Time) {
         let failed: Vec<NodeId> = self
             .members
@@ -103,7 +101,7 @@ impl Membership {
             .map(|record| record.member.node.clone())
             .collect();
         let newest = self.members.tombstones().next_back().map(|(at, _)| *at);
-        // Members that were not found since the start may never return either.
+        // Former members not seen since startup may never return either, so back off for them too.
         let newest = newest.unwrap_or(self.joining.alone_at);
         let eager = now.since(newest) < RECONNECT_EAGER;
         let factor = if eager { 1 } else { 5 };
@@ -117,7 +115,7 @@ impl Membership {
             let request = MembershipRequest::Check(self.me.clone());
             self.exchange(now, addr, request, ExchangePurpose::CheckSelf);
         }
-        // If this node started alone, it has no record of the others.
+        // A node that started alone has no records of the others, only their addresses.
         let members = &self.members.view().members;
         let lost = &mut self.contacts.former_members;
         lost.retain(|addr| members.values().all(|member| member.addr != *addr));
@@ -127,14 +125,15 @@ impl Membership {
         }
     }
 
-    /// Tells the introducers where this member is.
+    /// Announces this member's address and view digest to the introducers.
     pub(super) fn announce(&mut self, now: Time) {
         self.next_announce = now + config::ANNOUNCE_PERIOD;
         let (addr, digest) = (self.me.addr, self.members.digest());
         self.tell_introducers(&Message::Announce { addr, digest });
     }
 
-    /// One may also have been started on this machine without the knowledge of this node.
+    /// Sends `message` to each configured introducer, and to the same ports on this machine, where
+    /// an introducer may have been started without this node's knowledge.
     pub(super) fn tell_introducers(&mut self, message: &Message) {
         let given = self.contacts.introducers.iter();
         let here = |addr: &SocketAddr| SocketAddr::new(self.me.addr.ip(), addr.port());

@@ -1,10 +1,7 @@
-//! How datagrams are handled and addressed.
+//! Sending, validating and dispatching membership datagrams.
 //!
-//! Decides: which datagrams are foreign, and what each message leads to. Leaves to others: the probes that answers
-//! belong to (`detector`), the updates on board (`suspicion`), and the encoding (`wire`).
-//!
-//! A datagram identifies its sender only by a tag. A receiver that does not know the tag exchanges everything with the
-//! sender. Until then the sender's pings count as lost.
+//! A datagram identifies its sender only by a short hash, its tag. A receiver that does not know
+//! the tag starts a full sync with the sender, and ignores its pings until then.
 
 use std::net::SocketAddr;
 
@@ -17,7 +14,7 @@ use crate::members::Record;
 use crate::{Membership, Output, Phase};
 
 impl Membership {
-    /// Handles one datagram. Invalid and foreign ones are counted and dropped.
+    /// Handles a datagram. Invalid and misaddressed ones are dropped and counted.
     pub fn handle_datagram(&mut self, now: Time, from: SocketAddr, datagram: Datagram) {
         self.notice_pause(now);
         if !matches!(self.phase, Phase::Member | Phase::Leaving { .. }) {
@@ -46,7 +43,7 @@ impl Membership {
             return self.synchronise_with(now, from);
         };
         if record.member.node == self.me.node {
-            // Another process uses this node's name. The other members tell one of the two.
+            // Another process uses this node's name. The other members will notify one of the two.
             self.stats.invalid += 1;
             return;
         }
@@ -54,7 +51,7 @@ impl Membership {
         self.handle_member_message(now, from, &sender, datagram.message);
     }
 
-    /// `sender` has the incarnation that it claims.
+    /// Dispatches a message. `sender` carries the incarnation that the datagram claims.
     fn handle_member_message(
         &mut self,
         now: Time,
@@ -94,14 +91,14 @@ impl Membership {
         }
     }
 
-    /// What the sender must know about itself: that others suspect, removed or replaced it.
+    /// Returns the update that tells `sender` it was suspected, removed or replaced, if any.
     fn correction(&self, sender: &Member) -> Vec<Update> {
         let record = self.members.record(&sender.node);
         let stale = record.filter(|record| is_stale(&record.member, sender));
         stale.map(Record::update).into_iter().collect()
     }
 
-    /// Answers a ping. `asked` is the digest that the ping contained.
+    /// Acks a ping. `ping_digest` is the view digest that the ping carried.
     fn acknowledge(
         &mut self,
         to: SocketAddr,
@@ -118,8 +115,8 @@ impl Membership {
         self.transmit(to, Some(&sender.node), message, extra);
     }
 
-    /// Pings a live or removed member. The ping tells a suspected or removed member about its
-    /// state.
+    /// Pings a live or removed member. A suspected or removed member learns its state from the
+    /// ping.
     pub(super) fn ping(&mut self, target: &NodeId, sequence: u64) {
         let Some(record) = self.members.record(target) else {
             return;
@@ -132,8 +129,8 @@ impl Membership {
         self.transmit(addr, Some(target), message, extra);
     }
 
-    /// Sends a message with `updates` to a member or, without a name, to an introducer. Pings and acks also carry queued
-    /// updates.
+    /// Sends a message with `updates` to the member `node`, or to an introducer if that is `None`.
+    /// Queued gossip is piggybacked on pings and acks.
     pub(super) fn transmit(
         &mut self,
         to: SocketAddr,
@@ -160,7 +157,7 @@ impl Membership {
     }
 }
 
-/// Whether the cluster knows a newer incarnation or a worse state than the sender itself.
+/// Returns whether the cluster knows a newer incarnation or a worse state than `sender` claims.
 fn is_stale(believed: &Member, sender: &Member) -> bool {
     believed.incarnation > sender.incarnation
         || believed.incarnation == sender.incarnation && believed.state != MemberState::Alive

@@ -1,23 +1,22 @@
-//! When to probe which member, and when silence is enough to accuse it.
+//! The failure detector: schedules pings, indirect probes and TCP probes, and decides when a probe
+//! has failed.
 //!
-//! Decides: the timing of pings, retries, indirect probes and TCP probes; when a probe has failed;
-//! and when this node should doubt itself instead of the target. Leaves to others: which members
-//! are monitored and who helps (`suspicion` and `probing`, from the ring), and what follows from an
-//! accusation (`suspicion`).
+//! The caller chooses the targets and helpers from the ring (`suspicion`, `probing`) and acts on
+//! failed probes (`suspicion`).
 //!
-//! A *probe* is a series of pings that ends with an answer or with a miss. There are two kinds:
+//! A *probe* is a series of pings that ends in an ack or a failure. There are two kinds:
 //!
-//! - A *monitored* member is one of this node's ring successors. A probe of it starts in each
-//!   period. If neither the member nor a helper answers within the probe window, this node accuses
-//!   it.
-//! - A *requested* probe helps another member. It starts at once and asks no further helpers. If
-//!   the target stays silent, that only supports the accusation of another member.
+//! - A *periodic* probe targets a monitored member, one of this node's ring successors. If no ack
+//!   arrives within the probe window, directly or through a helper, this node accuses the target.
+//! - An *indirect* probe runs on behalf of another member. It starts immediately and uses no
+//!   further helpers. If the target stays silent, that can only confirm another member's
+//!   accusation.
 //!
-//! Over TCP, a probe can also end with a refusal: the host runs, but the process is gone. Two
-//! refusals are enough for an accusation by any member.
+//! Over TCP, a probe can also be refused, which means that the host is up but the process is gone.
+//! After two refusals, any member may accuse the target.
 //!
-//! Sources: SWIM, section 3.1 (indirect probes); Lifeguard, section 3.1 (a member that receives
-//! little trusts its own accusations less).
+//! Sources: SWIM, section 3.1 (indirect probes); Lifeguard, section 3.1 (local health: a member
+//! that receives little is slower to accuse).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -28,52 +27,65 @@ use dlc_protocol::types::{NodeId, Rng, Server, Time};
 use crate::config;
 use crate::evidence::Miss;
 
-/// How long the result of a requested probe is kept. A failed one supports an accusation that
+/// How long the result of an indirect probe is retained. A failure confirms any accusation that
 /// arrives within this time.
 const FINDING_LIFETIME: Duration = Duration::from_secs(2);
-/// A refused connection is tried a second time after this delay. Only two refusals count.
+/// Delay before a refused connection is retried. It takes two refusals to fail a probe.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
-/// Probes are numbered from 1 to this, again and again, so that the number takes one byte in a datagram.
+/// Sequence numbers cycle from 1 to this value, so that they encode as a single byte.
 const SEQUENCE_MAX: u64 = 250;
-/// How many members can wait for the result of one probe. Further ones are ignored.
+/// Maximum number of members waiting for the result of one probe. Further ones are ignored.
 const REQUESTERS_MAX: usize = 8;
-/// How many round-trip times are kept for the statistics.
+/// Number of recent round-trip times used for the statistics.
 const ROUND_TRIPS_KEPT: usize = 256;
 
-/// What the caller must do for a probe.
+/// An action for the owner of a [`Detector`] to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
+    /// Send a ping.
     Ping {
+        /// The member to ping.
         target: NodeId,
+        /// Sequence number of the probe, which the ack echoes.
         sequence: u64,
     },
-    /// Ask the next helpers to probe the target too.
+    /// Ask the next helpers to probe the target indirectly.
     AskHelpers {
+        /// The member to probe.
         target: NodeId,
+        /// Sequence number of the probe.
         sequence: u64,
-        /// Counts from 0 within a probe. Each round asks other helpers.
+        /// Round within the probe, from 0. Each round uses different helpers.
         round: u32,
-        /// The target's connection closed, so the helpers should connect to it at once.
+        /// The target's connection was closed, so the helpers should try TCP immediately.
         connect: bool,
     },
     /// Probe the target over TCP.
     Connect {
+        /// The server to connect to.
         target: Server,
+        /// Sequence number of the probe.
         sequence: u64,
     },
-    /// The target did not answer within the window, or refused connections.
+    /// A probe failed: the target did not ack within the window, or refused connections.
     Missed {
+        /// The member that was probed.
         target: NodeId,
+        /// How the probe failed.
         miss: Miss,
-        /// Whether this node may accuse the target although nobody else has. True if it monitors
-        /// the target, or if the target's host refused two connections.
+        /// Whether this node may be the first to accuse the target. True if it monitors the target,
+        /// or if the target's host refused two connections.
         accuse: bool,
     },
-    /// The target answered. Tell the member that requested the probe.
+    /// The target of an indirect probe responded. Relay that to the requester.
     Answered {
+        /// The member that requested the probe.
         requester: NodeId,
+        /// The requester's address.
         addr: SocketAddr,
+        /// Sequence number of the requester's own probe.
         sequence: u64,
+        /// The server that responded.
         target: Server,
     },
 }
@@ -89,15 +101,15 @@ struct Probe {
     rounds: u32,
     /// Connections refused so far.
     refused: u32,
-    /// The target's connection closed: ping it and connect to it at once.
+    /// The target's connection was closed, so it is probed over UDP and TCP immediately.
     urgent: bool,
-    /// Ask helpers with the first ping already, because the target closed its connection to this
-    /// node. A probe that another member requested never does this: two helpers would ask each
-    /// other for ever.
+    /// Request indirect probes with the very first ping, because the target closed its connection
+    /// to this node. Never set on behalf of another member: two helpers would ask each other
+    /// forever.
     asks_at_once: bool,
-    /// This node doubted itself and has extended the deadline once.
+    /// The deadline has been extended once, because this node may be isolated.
     extended: bool,
-    /// Whom to tell about an answer: their address, and the number of their request.
+    /// Members to relay an ack to, each with its address and the sequence number of its request.
     requesters: BTreeMap<NodeId, (SocketAddr, u64)>,
 }
 
@@ -106,55 +118,56 @@ struct Watch {
     server: Server,
     monitored: bool,
     next_probe: Time,
-    /// When to start the second probe. Set until the first one is answered.
+    /// When to start the second probe. Cleared once the first one succeeds.
     second_probe: Option<Time>,
     probe: Option<Probe>,
     missed_at: Option<Time>,
-    /// The last probe failed because the host refused connections: it runs, but the process does
-    /// not.
+    /// The last probe failed with refused connections: the host is up, but the process is not.
     refused: bool,
     answered_at: Option<Time>,
 }
 
+/// Counters and round-trip statistics of a [`Detector`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProbeCounts {
-    /// Started probes.
+    /// Probes started.
     pub probes: u64,
     /// Probes that needed more than one ping.
     pub retried: u64,
-    /// Failed probes.
+    /// Probes that failed.
     pub missed: u64,
-    /// Ignored requests of other members, because too many probes were running.
+    /// Probe requests dropped because too many probes were running.
     pub ignored: u64,
-    /// Over the newest round trips; zero if there are none.
+    /// Median of the recent round-trip times, or zero if there are none.
     pub round_trip_median: Duration,
-    /// Also over the newest round trips.
+    /// Maximum of the recent round-trip times, or zero if there are none.
     pub round_trip_max: Duration,
 }
 
-/// All probes of one node.
+/// The state of all of a node's probes.
 #[derive(Clone, Debug, Default)]
 pub struct Detector {
     watches: BTreeMap<NodeId, Watch>,
     sequence: u64,
-    /// The health score: 0 is healthy (see [`config::HEALTH_STEP`]).
+    /// The local health score, where 0 is healthy (see `config::LOCAL_HEALTH_STEP`).
     health: u32,
-    /// The last two members that this node received a datagram from, newest first. Two are enough
-    /// to tell when it last received one from anybody but a given member.
+    /// The last two distinct members that this node heard from, most recent first. Two are enough
+    /// to tell when it last heard from anyone other than a given member.
     heard: [Option<(NodeId, Time)>; 2],
-    /// What the caller must do, oldest first.
+    /// Pending actions, oldest first.
     actions: Vec<Action>,
     counts: ProbeCounts,
-    /// Oldest first.
+    /// Recent round-trip times, oldest first.
     round_trips: VecDeque<Duration>,
 }
 
 impl Detector {
-    /// What the caller must do after the `handle_*` calls so far.
+    /// Returns the actions queued since the last call, oldest first.
     pub fn take_actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.actions)
     }
 
+    /// Returns the current counters and round-trip statistics.
     pub fn counts(&self) -> ProbeCounts {
         let mut sorted: Vec<Duration> = self.round_trips.iter().copied().collect();
         sorted.sort();
@@ -165,14 +178,15 @@ impl Detector {
         }
     }
 
-    /// The members that are pinged in each period.
+    /// Returns the members that are probed periodically.
     pub fn monitored(&self) -> impl Iterator<Item = &NodeId> {
         let monitored = |(_, watch): &(&NodeId, &Watch)| watch.monitored;
         self.watches.iter().filter(monitored).map(|(node, _)| node)
     }
 
-    /// Monitors exactly `successors`. New ones are pinged at once, because they may have failed
-    /// while they had no monitor.
+    /// Sets the monitored members to exactly `successors`.
+    ///
+    /// New ones are pinged immediately, because they may have failed while they had no monitor.
     pub fn monitor(&mut self, now: Time, successors: &[Server], rng: &mut Rng) {
         for server in successors {
             if let Some(watch) = watch_of(&mut self.watches, server) {
@@ -183,8 +197,8 @@ impl Detector {
                 continue;
             }
             let mut watch = Watch::new(server.clone(), true, now);
-            // The second probe starts at a random time within the period. Otherwise all monitors of
-            // a member would ping it at the same moment.
+            // The second probe starts at a random offset within the period, so that a member's
+            // monitors do not all ping it at the same moment.
             watch.second_probe = Some(now + rng.span(Duration::ZERO, config::PROBE_PERIOD));
             self.watches.insert(server.node.clone(), watch);
         }
@@ -195,8 +209,10 @@ impl Detector {
         self.drop_idle_watches(now);
     }
 
-    /// Starts a probe of `server` now, on request of another member if `requester` is given. If
-    /// `connect` is set, it also tries TCP at once.
+    /// Starts a probe of `server` immediately, unless one is already running.
+    ///
+    /// If `connect` is set, the probe also tries TCP right away. For an indirect probe, `requester`
+    /// is the name, address and sequence number of the member to relay the ack to.
     pub fn probe_now(
         &mut self,
         now: Time,
@@ -222,8 +238,7 @@ impl Detector {
             Probe::new(now, sequence, watch.monitored, self.health)
         });
         if connect && !probe.urgent {
-            // A new sequence number, because the target may have answered an earlier ping before it
-            // died.
+            // Use a new sequence number: the target may have acked an earlier ping before it died.
             probe.sequence = sequence;
             probe.urgent = true;
             probe.connect_at = now;
@@ -237,7 +252,7 @@ impl Detector {
         }
     }
 
-    /// This node received a datagram from `node`, so it is not deaf.
+    /// Records a message from `node`, which shows that this node is not isolated.
     pub fn record_heard(&mut self, now: Time, node: &NodeId) {
         match &mut self.heard {
             [Some((newest, at)), _] if newest == node => *at = now,
@@ -245,7 +260,7 @@ impl Detector {
         }
     }
 
-    /// `server` answered probe `sequence` directly, through a helper, or over TCP.
+    /// Handles an ack from `server` for probe `sequence`: direct, relayed, or over TCP.
     pub fn handle_answer(&mut self, now: Time, server: &Server, sequence: u64) {
         let Some(watch) = watch_of(&mut self.watches, server) else {
             return;
@@ -277,8 +292,8 @@ impl Detector {
         self.drop_idle_watches(now);
     }
 
-    /// The host of `server` refused the TCP connection of probe `sequence`, or another process
-    /// answered there. After the second refusal the process counts as gone.
+    /// Handles a refused TCP probe: the host of `server` refused the connection, or a different
+    /// process responded. The second refusal fails the probe.
     pub fn handle_refusal(&mut self, now: Time, server: &Server, sequence: u64) {
         let Some(watch) = watch_of(&mut self.watches, server) else {
             return;
@@ -295,30 +310,30 @@ impl Detector {
         self.actions.push(watch.fail(now, Miss::Refused));
     }
 
-    /// When `node` last answered a probe of this node, if that is still known.
+    /// Returns when `node` last acked one of this node's probes, if that is still recorded.
     pub fn answered_at(&self, node: &NodeId) -> Option<Time> {
         self.watches.get(node).and_then(|watch| watch.answered_at)
     }
 
-    /// Whether a probe of `node` failed recently, and `node` has not answered since.
+    /// Returns whether a probe of `node` failed recently, with no ack since.
     pub fn missed_recently(&self, now: Time, node: &NodeId) -> bool {
         let missed_at = self.watches.get(node).and_then(|watch| watch.missed_at);
         missed_at.is_some_and(|at| now.since(at) < FINDING_LIFETIME)
     }
 
-    /// Whether the host of `node` refused connections, and `node` has not answered since.
+    /// Returns whether the host of `node` refused connections, with no ack since.
     pub fn was_refused(&self, node: &NodeId) -> bool {
         self.watches.get(node).is_some_and(|watch| watch.refused)
     }
 
-    /// Whether `node` currently leaves pings unanswered.
+    /// Returns whether an ack from `node` is overdue, or a probe of it failed recently.
     pub fn is_unresponsive(&self, now: Time, node: &NodeId) -> bool {
         let probe = self.watches.get(node).and_then(|watch| watch.probe.as_ref());
         probe.is_some_and(|probe| now.since(probe.started) >= config::ACK_TIMEOUT)
             || self.missed_recently(now, node)
     }
 
-    /// This process was paused, so all running probes start again.
+    /// Restarts all running probes after a pause of this process.
     pub fn handle_pause(&mut self, now: Time) {
         self.health = (self.health + 1).min(config::HEALTH_MAX);
         for watch in self.watches.values_mut() {
@@ -326,8 +341,8 @@ impl Detector {
         }
     }
 
-    /// `server` has a new incarnation. Its earlier silence no longer counts, and neither does what
-    /// is known about the server that had its name before.
+    /// Handles a new incarnation of `server`, discarding earlier evidence against it and all state
+    /// about a previous server of the same name.
     pub fn handle_new_incarnation(&mut self, now: Time, server: &Server) {
         match self.watches.get_mut(&server.node) {
             Some(watch) if watch.server == *server => watch.restart(now, self.health),
@@ -337,8 +352,10 @@ impl Detector {
         }
     }
 
-    /// Runs everything that is due. `has_other_members`: the view contains members besides this
-    /// node and the target.
+    /// Advances all probes that are due.
+    ///
+    /// `has_other_members` says whether the view contains members besides this node and the target.
+    /// Only then does total silence suggest that this node is isolated.
     pub fn handle_timeout(&mut self, now: Time, has_other_members: bool) {
         let due: Vec<NodeId> = self
             .watches
@@ -352,6 +369,7 @@ impl Detector {
         self.drop_idle_watches(now);
     }
 
+    /// Returns when to call [`Detector::handle_timeout`] next, or `None` if there are no targets.
     pub fn poll_timeout(&self) -> Option<Time> {
         self.watches.values().map(Watch::due).min()
     }
@@ -401,7 +419,7 @@ impl Detector {
         other.map_or(Time(0), |(_, at)| *at)
     }
 
-    /// Drops watches that nobody needs any more.
+    /// Drops targets that are unmonitored and have neither a running probe nor a recent result.
     fn drop_idle_watches(&mut self, now: Time) {
         self.watches.retain(|_, watch| {
             let kept = |at: Time| now.since(at) < FINDING_LIFETIME;
@@ -411,7 +429,7 @@ impl Detector {
     }
 }
 
-/// `None` also if the watch is of another server with the same name.
+/// Looks up the state of a server. A different server of the same name does not match.
 fn watch_of<'a>(watches: &'a mut BTreeMap<NodeId, Watch>, of: &Server) -> Option<&'a mut Watch> {
     watches.get_mut(&of.node).filter(|it| it.server == *of)
 }
@@ -435,7 +453,7 @@ impl Watch {
         }
     }
 
-    /// Ends the probe without an answer.
+    /// Ends the probe as failed.
     fn fail(&mut self, now: Time, miss: Miss) -> Action {
         self.probe = None;
         self.missed_at = Some(now);
@@ -451,7 +469,7 @@ impl Watch {
         }
     }
 
-    /// Forgets the failure, and starts a running probe again.
+    /// Clears any recorded failure, and restarts the probe if one is running.
     fn restart(&mut self, now: Time, health: u32) {
         self.missed_at = None;
         self.refused = false;
@@ -494,7 +512,7 @@ impl Probe {
         }
     }
 
-    /// Sends a ping, and asks helpers too if the answer is overdue.
+    /// Sends a ping, and also requests indirect probes if the ack is overdue.
     fn send_ping(
         &mut self,
         now: Time,

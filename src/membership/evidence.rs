@@ -1,7 +1,4 @@
-//! Why members joined and were removed. The command `why NAME` prints it.
-//!
-//! Decides: what is recorded of each change, and its wording. Leaves to others: the changes
-//! themselves (`suspicion`, `detector`).
+//! Membership events: the audit trail that the `why NAME` command prints.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,20 +9,21 @@ use dlc_protocol::types::{Incarnation, NodeId, WallTime};
 /// Why a probe failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Miss {
-    /// The target answered none of the pings.
+    /// The target acked none of the pings.
     Silent {
-        /// Time since the first unanswered ping.
+        /// Time since the first unacknowledged ping.
         span: Duration,
+        /// Number of pings sent.
         pings: u32,
     },
-    /// The target's host refused two connections, or another process answered there.
+    /// The target's host refused two connections, or a different process responded.
     Refused,
 }
 
 /// Why a member was removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RemovalReason {
-    /// These members all got no answer from it.
+    /// These members all accused it.
     Agreement(Vec<NodeId>),
     /// It did not refute the suspicion in time.
     Expired,
@@ -46,37 +44,45 @@ impl RemovalReason {
     }
 }
 
+/// What happened to the member that an [`Event`] is about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EventKind {
+    /// It joined the cluster.
     Joined,
-    /// It took over the name of the process at this address.
+    /// It joined and took over the name of the process at this address.
     TookOver(SocketAddr),
     /// This node's probe of it failed.
     Missed(Miss),
-    /// `by` accuses it.
+    /// It was accused by [`Event::by`].
     Suspected,
     /// It refuted a suspicion with a higher incarnation.
     Refuted,
-    /// It was removed and returned with a higher incarnation.
+    /// It returned with a higher incarnation after being removed.
     Returned,
+    /// It was removed as failed.
     Removed(RemovalReason),
+    /// It left the cluster gracefully.
     Left,
-    /// Its machine has this new address.
+    /// It moved to this address.
     Moved(SocketAddr),
-    /// This process was paused for this long, and dropped its evidence against others.
+    /// This process was paused for this long, and discarded its evidence against other members.
     Paused(Duration),
     /// A newer process took over its name.
     Evicted,
 }
 
+/// A membership change or observation, as recorded by one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// By the clock of the node that recorded it.
+    /// Wall-clock time on the node that recorded the event.
     pub at: WallTime,
+    /// The member that the event is about.
     pub member: NodeId,
+    /// That member's incarnation.
     pub incarnation: Incarnation,
-    /// The member that caused or reported it.
+    /// The member that caused or reported the event.
     pub by: NodeId,
+    /// What happened.
     pub kind: EventKind,
 }
 

@@ -1,14 +1,9 @@
-//! Updates that travel on pings and acks.
+//! Infection-style dissemination: updates piggybacked on pings and acks (SWIM, section 4.1).
 //!
-//! Decides: which updates a datagram carries, and how often each is sent. Leaves to others: which
-//! updates exist (`members`), and what is sent to everyone at once (`suspicion`).
-//!
-//! Every change is also broadcast once, and some of these datagrams are lost. Piggybacking repairs
-//! that: a member exchanges pings and acks with six ring neighbours, and repeats each update to
-//! each of them about twice. A member that still missed an update is found by the digest of its
-//! view (`convergence`).
-//!
-//! Source: SWIM, section 4.1 (infection-style dissemination by piggybacking).
+//! Every change is also broadcast once (see `suspicion`), and piggybacking makes up for lost
+//! broadcasts. A member exchanges pings and acks with six ring neighbours, and repeats each update
+//! to each of them about twice. A member that still misses an update is detected by its view digest
+//! (see `convergence`).
 
 use std::collections::BTreeMap;
 
@@ -25,30 +20,31 @@ struct Queued {
     sent: u32,
 }
 
-/// The newest update about each member, until it has been sent often enough.
+/// Queue of the latest update about each member, held until it has been sent often enough.
 #[derive(Clone, Debug, Default)]
 pub struct Gossip {
     queue: BTreeMap<NodeId, Queued>,
 }
 
 impl Gossip {
-    /// Queues `update`. It replaces an older update about the same member.
+    /// Queues `update`, replacing any older update about the same member.
     pub fn push(&mut self, now: Time, update: Update) {
         let node = update.member.node.clone();
         let new = Queued { update, since: now, sent: 0 };
         self.queue.insert(node, new);
     }
 
-    /// Drops updates that were queued before `since`. Such updates exist if that many members joined
-    /// or failed at once that the datagrams had no room. Members that missed them notice by the
-    /// digest of their views.
+    /// Drops the updates that were queued before `since`.
+    ///
+    /// Updates only get that old when so many members join or fail at once that the datagrams have
+    /// no room for them. Members that missed them catch up through the view digest.
     pub fn expire(&mut self, since: Time) {
         self.queue.retain(|_, queued| queued.since >= since);
     }
 
-    /// Adds as many updates to `datagram` as fit, those sent least often first.
+    /// Adds as many updates to `datagram` as fit, least often sent first.
     pub fn piggyback(&mut self, datagram: &mut MemberDatagram) {
-        // One byte says that the datagram is from a member.
+        // One byte is the tag of `Datagram::Member`.
         let mut size = 1 + datagram_size(datagram);
         let mut waiting: Vec<&mut Queued> = self.queue.values_mut().collect();
         waiting.sort_by_key(|queued| queued.sent);

@@ -1,13 +1,14 @@
-//! The introducer: an address book. A new node asks it for members, and one of those admits the node.
+//! The introducer: a discovery service that refers joining nodes to existing members.
 //!
-//! Decides: which members a node is told, and whether a node may begin a cluster. Leaves to others: who may join
-//! (`admission`). The introducer is not a member and stores nothing on disk: members announce themselves every second, so
-//! it can be restarted or replaced at any time.
+//! The introducer is not a member and does not admit nodes; members do (see `admission`). It holds
+//! only soft state: members announce themselves every second, so it can be restarted or replaced at
+//! any time.
 //!
-//! An introducer cannot tell its first start from a move to another machine, where it knows nobody yet. So it lets only a
-//! node on its own machine begin a cluster, and only if it has waited for members and knows none.
+//! It also authorizes the bootstrap of a new cluster. It cannot distinguish its first start from a
+//! move to another machine, where it knows no members yet. It therefore authorizes only a node on
+//! its own machine, and only after it has waited for announcements and knows no members.
 //!
-//! Contract: as for [`Membership`](crate::Membership), but without timers.
+//! It is driven like [`Membership`](super::Membership), but has no timers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -19,39 +20,41 @@ use dlc_protocol::membership::{
 };
 use dlc_protocol::types::{Rng, Server, Time};
 
-/// Time for members to announce themselves after the start.
+/// Grace period after startup for existing members to announce themselves.
 const STARTUP_WAIT: Duration = Duration::from_secs(3);
-/// A member without an announcement for this long no longer counts as live.
+/// A member that has not announced itself for this long is no longer considered live.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// After one node was permitted to begin a cluster, no other node gets that permission for this long. By then, the first
-/// one must have the log and the id of the new cluster on disk.
+/// Once a node is authorized to bootstrap a cluster, no other node is for this long. By then, it
+/// must have persisted the new cluster's log and id.
 pub(super) const FORMING_TIMEOUT: Duration = Duration::from_secs(30);
-/// How many addresses are remembered. Beyond that, the one that was silent longest is forgotten.
+/// Maximum number of addresses stored. The one that has been silent longest is evicted first.
 const MEMBERS_MAX: usize = 5000;
-/// How many members a node is told.
+/// Maximum number of members returned to a joining node.
 const NAMED_MAX: usize = 5;
 
-/// A member, by its last announcement.
+/// A member's latest announcement.
 #[derive(Clone, Copy, Debug)]
 struct Entry {
-    /// This introducer's address in the member's cluster, which identifies the cluster.
+    /// The announcement's destination hash, which is derived from the cluster id and identifies it.
     cluster: Address,
-    /// Of the member's view.
+    /// Digest of the member's view.
     digest: ViewDigest,
     heard: Time,
 }
 
+/// The sans-I/O state machine of an introducer.
 #[derive(Clone, Debug)]
 pub struct Introducer {
     started: Time,
     members: BTreeMap<SocketAddr, Entry>,
-    /// The node that may begin a cluster, and until when.
+    /// The node authorized to bootstrap a cluster, and when that authorization expires.
     forming: Option<(Server, Time)>,
     rng: Rng,
     outputs: VecDeque<(SocketAddr, Datagram)>,
 }
 
 impl Introducer {
+    /// Creates an introducer that knows no members. `seed` determines its random referrals.
     pub fn new(seed: u64, now: Time) -> Introducer {
         Introducer {
             started: now,
@@ -62,11 +65,12 @@ impl Introducer {
         }
     }
 
-    /// The next datagram to send, and where. It may be lost.
+    /// Returns the next datagram to send and its destination. Delivery is best effort.
     pub fn poll_output(&mut self) -> Option<(SocketAddr, Datagram)> {
         self.outputs.pop_front()
     }
 
+    /// Handles a member's announcement or departure. Other datagrams are ignored.
     pub fn handle_datagram(&mut self, now: Time, from: SocketAddr, datagram: Datagram) {
         let Datagram::Member(MemberDatagram { to, message, .. }) = datagram else {
             return;
@@ -83,7 +87,8 @@ impl Introducer {
                 }
                 self.forming = None;
                 self.add(addr, to, digest, now);
-                // This heals a partition whose sides do not know each other, for example after a restart of all nodes.
+                // Heal a partition whose sides do not know each other, such as after a full
+                // restart.
                 let differs = |_, entry: &Entry| entry.cluster == to && entry.digest != digest;
                 if let Some(other) = self.choose(now, 1, differs).pop() {
                     self.outputs.push_back((from, Datagram::Meet(other)));
@@ -95,7 +100,9 @@ impl Introducer {
         }
     }
 
-    /// `is_local`: the request comes from this machine.
+    /// Handles a join request and returns the reply. Any other request gets `Absent`.
+    ///
+    /// `is_local` says whether the request comes from this machine.
     pub fn handle_request(
         &mut self,
         now: Time,
@@ -113,7 +120,7 @@ impl Introducer {
         if now < self.started + STARTUP_WAIT {
             return MembershipReply::Wait(WaitReason::Starting);
         }
-        // The node belongs to a cluster, so it can go on without others.
+        // The node already belongs to a cluster, so it can start alone.
         if own.is_some() {
             return MembershipReply::Members(Vec::new());
         }
@@ -126,7 +133,8 @@ impl Introducer {
         }
     }
 
-    /// Members of the cluster `own`. If there are none, those of another one, which tell the node what is wrong.
+    /// Returns members of the cluster `own`. If there are none, returns members of the largest
+    /// other cluster, which admit a new node or explain the mismatch.
     fn members_for(
         &mut self,
         now: Time,
@@ -172,7 +180,7 @@ impl Introducer {
         }
     }
 
-    /// Up to `count` random live members for which `is_wanted` holds.
+    /// Returns up to `count` random live members that satisfy `predicate`.
     fn choose(
         &mut self,
         now: Time,

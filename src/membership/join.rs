@@ -1,11 +1,12 @@
-//! Joining and leaving.
+//! Joining and leaving, from the perspective of the node that does so.
 //!
-//! Decides: whom this node asks to be admitted, and how often; when it goes on without the others; and how it announces
-//! that it leaves. Leaves to others: the answers of a member (`admission`) and of an introducer (`introducer`).
+//! A joining node makes rounds of requests, with exponential backoff: to the introducers, to the
+//! members that they return, and to its former members. The other side is in `admission` and
+//! `introducer`.
 //!
-//! A node asks in rounds: the introducers, the members that they name, and its former members. A node that belongs to a
-//! cluster and finds nobody of it becomes a member alone. Otherwise a cluster could not start again after a power cut.
-//! Views that differ become equal later (`convergence`).
+//! A node that belongs to a cluster but reaches none of its members starts alone. Otherwise a
+//! cluster could not restart after a power outage. Divergent views are reconciled later (see
+//! `convergence`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -18,48 +19,50 @@ use dlc_protocol::types::{ClusterId, Incarnation, MemberState, Time};
 use crate::evidence::EventKind;
 use crate::{ExchangeError, ExchangePurpose, INCARNATION_MAX, Membership, Output, Phase, config};
 
-/// Whom a node may ask to be admitted.
+/// The addresses that a node may send join requests to.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Contacts {
     pub(super) introducers: Vec<SocketAddr>,
-    /// The first introducer may permit a new cluster. It may not if the one that the user named first has no address
-    /// and is missing from the list.
+    /// Whether the first introducer may authorize a new cluster. False if the first configured
+    /// introducer has no address and is missing from the list.
     pub(super) first_permits: bool,
-    /// The members before this start. They include this node itself if it had another address. If a process answers
-    /// there, this data directory is a copy.
+    /// Members from before this start. Includes this node's previous address if it has changed: a
+    /// process that responds there reveals this data directory as a clone.
     pub(super) former_members: Vec<SocketAddr>,
-    /// They were more than this node.
+    /// Whether the former members included any other node.
     pub(super) knows_others: bool,
 }
 
-/// The progress of a join.
+/// State of a join in progress.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Joining {
-    /// The user wants a new cluster.
+    /// The user requested a new cluster.
     is_new: bool,
-    /// From then on, a node that finds nobody of its cluster becomes a member alone.
+    /// From this time on, a node that reaches no member of its cluster starts alone.
     pub(super) alone_at: Time,
     pub(super) next_at: Time,
     rounds: u32,
-    /// Whom to ask in this round.
+    /// Contacts still to try in this round.
     queue: VecDeque<SocketAddr>,
-    /// The contacts that were asked in this round.
+    /// Contacts already tried in this round.
     asked: BTreeSet<SocketAddr>,
-    /// In this round, the first introducer has permitted a new cluster.
+    /// In this round, the first introducer authorized a new cluster.
     may_form: bool,
-    /// In this round, a process that may know the cluster has told the node to wait.
+    /// In this round, a process that may know the cluster told this node to wait.
     must_wait: bool,
-    /// In this round, a member of another cluster has answered. Another contact may serve the right one.
+    /// In this round, a member of another cluster replied. Other contacts may serve the right one.
     wrong_cluster: Option<JoinRefusal>,
-    /// The last reason of each contact that did not admit the node.
+    /// For each contact, the latest reason why it did not admit this node.
     reasons: BTreeMap<SocketAddr, WaitReason>,
-    /// The driver is saving the cluster id.
+    /// The driver is persisting the cluster id.
     saving_cluster: bool,
 }
 
 impl Membership {
-    /// The command `join`, or `join --new` if `is_new`. The node asks until it is admitted or refused. Without effect
-    /// on a member, and on a node that has left.
+    /// Handles the `join` command, or `join --new` if `is_new_cluster`.
+    ///
+    /// The node retries until it is admitted or refused. Does nothing on a member or on a node that
+    /// has left.
     pub fn handle_join(&mut self, now: Time, is_new: bool) {
         match self.phase {
             Phase::Idle => {
@@ -67,7 +70,8 @@ impl Membership {
                 self.me.joined = self.wall(now);
                 self.joining = Joining { is_new, alone_at: now, ..Joining::default() };
                 if !self.contacts.former_members.is_empty() {
-                    // Random, so that one node begins after a power cut and admits the others.
+                    // Randomized, so that after a power outage one node starts first and admits the
+                    // rest.
                     let wait = self.rng.span(config::ALONE_AFTER, 2 * config::ALONE_AFTER);
                     self.joining.alone_at = now + wait;
                 }
@@ -83,7 +87,7 @@ impl Membership {
         }
     }
 
-    /// The command `leave`. `Output::Left` follows after several announcements.
+    /// Handles the `leave` command. [`Output::Left`] follows once the departure is announced.
     pub fn handle_leave(&mut self, now: Time) {
         match self.phase {
             Phase::Member => {
@@ -101,7 +105,7 @@ impl Membership {
         }
     }
 
-    /// What a join is waiting for, as a text for the user. `None` if no join is running.
+    /// Describes to the user what the join is waiting for, or returns `None` if none is running.
     pub fn status(&self) -> Option<String> {
         if !matches!(self.phase, Phase::Joining) {
             return None;
@@ -113,7 +117,7 @@ impl Membership {
             return Some("waiting for a network: this machine has no address yet".into());
         }
         let is_introducer = |addr: &SocketAddr| self.contacts.introducers.contains(addr);
-        // A member knows more than an introducer.
+        // A member's reason is more informative than an introducer's.
         let reasons = self.joining.reasons.iter();
         let reason = reasons.max_by_key(|(addr, reason)| (!is_introducer(addr), *reason));
         if let Some((addr, reason)) = reason {
@@ -124,7 +128,7 @@ impl Membership {
         let contacts = contacts.introducers.iter().chain(&contacts.former_members);
         let contacts: Vec<String> = contacts.map(SocketAddr::to_string).collect();
         Some(if contacts.is_empty() {
-            "waiting for the address of an introducer: name one with --introducer".into()
+            "waiting for the address of an introducer: specify one with --introducer".into()
         } else {
             format!(
                 "waiting for an introducer or a member at {}. Start it, or open its port for TCP and UDP in the firewall \
@@ -139,21 +143,21 @@ impl Membership {
         let joining = &mut self.joining;
         joining.queue = self.contacts.introducers.iter().copied().collect();
         joining.asked.clear();
-        // Many silent machines would take long.
+        // Try only a sample: waiting for many unresponsive machines would take too long.
         for _ in 0..config::FORMER_MEMBERS_ASKED.min(former.len()) {
             let chosen = self.rng.below(former.len() as u64) as usize;
             joining.queue.push_back(former.swap_remove(chosen));
         }
     }
 
-    /// Asks the next contact, unless it is too early for that.
+    /// Sends the next join request if one is due.
     pub(super) fn advance_join(&mut self, now: Time) {
         let is_asking = self.is_exchanging(ExchangePurpose::Join);
         if is_asking || self.joining.saving_cluster || self.joining.next_at > now {
             return;
         }
         if self.me.addr.ip().is_unspecified() {
-            // `handle_address` goes on.
+            // `handle_address_change` resumes the join.
             self.joining.next_at = Time::MAX;
             return;
         }
@@ -170,19 +174,19 @@ impl Membership {
             cluster: self.cluster,
             first: contacts.first_permits && contacts.introducers.first() == Some(&to),
         };
-        // No timer is needed before this attempt has a result.
+        // No timer is needed until this attempt completes.
         self.joining.next_at = now + config::EXCHANGE_TIMEOUT;
         let request = MembershipRequest::Join(request);
         self.exchange(now, to, request, ExchangePurpose::Join);
     }
 
-    /// All contacts were asked, and none has admitted this node.
+    /// Ends a round in which no contact admitted this node.
     fn end_round(&mut self, now: Time) {
         let joining = &mut self.joining;
         let wrong_cluster = joining.wrong_cluster.take();
         let may_form = std::mem::take(&mut joining.may_form);
         if !std::mem::take(&mut joining.must_wait) {
-            // A node that knows others of its cluster goes on with them.
+            // A node that knows other members of its own cluster stays with that cluster.
             let knows_others = self.contacts.knows_others;
             if let Some(reason) = wrong_cluster.filter(|_| !knows_others) {
                 return self.abort_join(reason);
@@ -192,8 +196,8 @@ impl Membership {
                 Some(cluster) if joining.alone_at <= now => {
                     if knows_others {
                         log::warn!(
-                            "no other member answers at {:?}: this node starts alone and keeps trying. If their addresses \
-                             have changed, start it with the new address of one after --introducer",
+                            "no other member responds at {:?}: this node starts alone and keeps trying. If their addresses \
+                             have changed, restart it with the new address of one of them in --introducer",
                             self.contacts.former_members
                         );
                     }
@@ -205,7 +209,7 @@ impl Membership {
         let backoff = config::JOIN_BACKOFF * (1 << joining.rounds.min(16));
         let backoff = backoff.min(config::JOIN_BACKOFF_MAX);
         joining.rounds += 1;
-        // A random wait, so that nodes that started together do not ask together.
+        // Jitter keeps nodes that started together from retrying in lockstep.
         joining.next_at = now + self.rng.span(backoff / 2, backoff);
         self.start_round();
     }
@@ -222,7 +226,7 @@ impl Membership {
         }
         let joining = &mut self.joining;
         joining.next_at = now;
-        // While a member checks again, the last result counts.
+        // While a member repeats its reachability check, keep reporting the previous result.
         let is_checking = matches!(result, Ok(MembershipReply::Wait(WaitReason::Connecting(_))));
         let last = joining.reasons.remove(&to).filter(|_| is_checking);
         match result {
@@ -252,7 +256,7 @@ impl Membership {
                     joining.next_at = now + config::CHECK_INTERVAL;
                 }
             }
-            // That can happen if an introducer was taken over by another cluster.
+            // This can happen if another cluster has taken over an introducer.
             Ok(MembershipReply::Refused(reason @ JoinRefusal::WrongCluster { .. })) => {
                 joining.wrong_cluster = Some(reason);
             }
@@ -267,7 +271,7 @@ impl Membership {
         self.advance_join(now);
     }
 
-    /// Asks these members next, unless they were asked in this round.
+    /// Moves `members` to the front of the queue, except those already tried in this round.
     fn ask_too(&mut self, members: Vec<SocketAddr>) {
         let (own, joining) = (self.me.addr, &mut self.joining);
         let is_new = |addr: &SocketAddr| *addr != own && !joining.asked.contains(addr);
@@ -278,7 +282,7 @@ impl Membership {
     }
 
     fn form_cluster(&mut self) {
-        // Nobody needs to admit this node.
+        // The founder needs no admission.
         self.joining = Joining::default();
         let cluster = ClusterId(self.rng.next_u128());
         self.save_cluster(cluster, true);
@@ -290,7 +294,7 @@ impl Membership {
         self.outputs.push_back(Output::Enter { cluster, begins });
     }
 
-    /// The cluster id of [`Output::Enter`] is on disk. The node asks again, now with that id.
+    /// Reports that the id from [`Output::SaveClusterId`] is on disk, and resumes the join with it.
     pub fn handle_entered(&mut self, now: Time, cluster: ClusterId) {
         self.notice_pause(now);
         if matches!(self.phase, Phase::Joining) && self.joining.saving_cluster {
@@ -328,7 +332,7 @@ impl Membership {
         self.record_own(now, EventKind::Joined);
         let recorded = self.events.len();
         self.apply_updates(now, updates);
-        // The others had joined before.
+        // The other members were there first, so they get no join events.
         let mut news = self.events.split_off(recorded);
         news.retain(|event| event.kind != EventKind::Joined);
         self.events.append(&mut news);

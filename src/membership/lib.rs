@@ -1,32 +1,46 @@
-//! Core: who is alive.
+//! Group membership and failure detection: a SWIM-style protocol on a hash ring, as a sans-I/O
+//! state machine.
 //!
-//! Decides: whether this node is a member, which other members are live, and when each of them is
-//! pinged, suspected, removed and admitted again. Leaves to others: sockets, clocks and encoding
-//! (`threads`, `wire`), and everything that depends on the view (`node`).
+//! [`Membership`] tracks whether this node is a member and which other members are live. It decides
+//! when each of them is probed, suspected, removed and readmitted. Sockets, clocks and encoding
+//! belong to the driver.
 //!
-//! Contract: call one `handle_*`, drain [`Membership::poll_output`] until it is `None`, then wait
-//! for the next input or for [`Membership::poll_timeout`]. Read all waiting datagrams before
-//! [`Membership::handle_timeout`], so that answers that have arrived count.
+//! # Usage
 //!
-//! **How a silent member is removed.** The three members before it on the ring are its monitors.
-//! Each of them pings it every second. If an answer is missing, the monitor repeats the ping quickly
-//! and asks helpers to probe the member too ([`detector`]). If the whole probe window passes without
-//! an answer, the monitor accuses the member: it is now suspect, and everyone is told. The suspect
-//! can refute with a higher incarnation. It is removed if a second member accuses it, or if it does
-//! not refute in time (`suspicion`).
+//! Call one `handle_*` method, drain [`Membership::poll_output`] until it returns `None`, then wait
+//! for the next input or until [`Membership::poll_timeout`]. Process all queued datagrams before
+//! [`Membership::handle_timeout`], so that acks that have already arrived are counted.
 //!
-//! **How updates travel.** A change is broadcast once, and repeated on pings and acks ([`gossip`]).
-//! Two members whose views stay different exchange everything they believe (`convergence`). All
-//! nodes resolve conflicting updates alike, because updates are totally ordered ([`members`]).
+//! # Failure detection
 //!
-//! **Conditions.** A member tells the others when its disk is full or hangs, and when it is about to leave. It raises its
-//! incarnation for that, as for a refutation, so that the news replaces what they believe. It does not wait for its disk.
+//! A member's three ring predecessors are its *monitors*, and each pings it every second. If an ack
+//! is missing, the monitor retries quickly and asks *helpers* to probe the member indirectly
+//! ([`detector`]). If the probe window passes without an ack, the monitor *accuses* the member: it
+//! marks it as suspect and broadcasts that. The suspect can refute with a higher incarnation. It is
+//! removed if a second member accuses it, or if it does not refute in time (`suspicion`).
 //!
-//! **Incarnations.** A raised incarnation is used at once; the driver saves it later
-//! ([`Output::Incarnation`]). A crash in between is harmless: a node that joins gets an incarnation
-//! above all that were seen under its name.
+//! # Dissemination
 //!
-//! Sources: SWIM (Das, Gupta, Motivala 2002); Lifeguard (Dadgar, Phillips, Currey 2018).
+//! Each change is broadcast once and then piggybacked on pings and acks ([`gossip`]). Two members
+//! whose views keep differing perform a full state sync (`convergence`). Updates are totally
+//! ordered, so all nodes resolve conflicts the same way ([`members`]).
+//!
+//! # Health
+//!
+//! A member announces when its disk is full or stalled, and when it is about to leave. As with a
+//! refutation, it increments its incarnation so that the update supersedes its old record. The
+//! announcement does not wait for the disk.
+//!
+//! # Incarnations
+//!
+//! A new incarnation is used immediately and persisted later ([`Output::SaveIncarnation`]). A crash
+//! in between is harmless, because a joining node is assigned an incarnation above any seen under
+//! its name.
+//!
+//! # References
+//!
+//! - SWIM (Das, Gupta and Motivala, 2002)
+//! - Lifeguard (Dadgar, Phillips and Currey, 2018)
 
 mod admission;
 mod config;
@@ -62,86 +76,109 @@ pub use self::introducer::Introducer;
 use self::join::{Contacts, Joining};
 use self::members::{Members, is_live};
 
-/// Greater incarnations are invalid. No node restarts or refutes that often, and an incarnation
-/// near `u64::MAX` could not be raised any more.
+/// Incarnations from this value on are invalid. No node restarts or refutes that often, and an
+/// incarnation near `u64::MAX` could not be incremented.
 pub const INCARNATION_MAX: Incarnation = Incarnation(1 << 62);
-/// How many updates are read from one datagram or exchange. The rest is ignored and counted.
+/// Maximum number of updates applied from one datagram or sync. The rest are dropped and counted.
 pub const UPDATES_MAX: usize = 8192;
-/// How many members with a different view are remembered. Others are noticed again later.
+/// Maximum number of tracked members with a divergent view. Others are detected again later.
 const DIFFERING_VIEWS_MAX: usize = 64;
-/// What a node that is not a member sees.
+/// The view of a node that is not a member.
 static EMPTY_VIEW: View = View { number: 0, members: BTreeMap::new(), failed: BTreeSet::new() };
 
+/// Identifies a request-response exchange over TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ExchangeId(pub u64);
 
 /// Why a TCP exchange failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExchangeError {
-    /// The host answered, but nothing listens on the port.
+    /// The host is up, but nothing listens on the port.
     Refused,
-    /// The host did not answer, or the connection broke.
+    /// The host did not respond, or the connection broke.
     Unreachable,
+    /// No reply arrived in time.
     TimedOut,
 }
 
-/// What the driver must do, in the order of the outputs.
+/// An action for the driver. Actions must be executed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Send a datagram. It may be lost.
-    Transmit { to: SocketAddr, datagram: Datagram },
-    /// Connect, send the request, and report the result with [`Membership::handle_exchanged`].
-    Exchange { id: ExchangeId, to: SocketAddr, request: MembershipRequest },
-    /// Read the new [`Membership::view`].
+    /// Send a datagram. Delivery is best effort.
+    Transmit {
+        /// The destination address.
+        to: SocketAddr,
+        /// The datagram to send.
+        datagram: Datagram,
+    },
+    /// Send a request over TCP and report the result with [`Membership::handle_exchange_result`].
+    Exchange {
+        /// Identifies the exchange when its result is reported.
+        id: ExchangeId,
+        /// The address to connect to.
+        to: SocketAddr,
+        /// The request to send.
+        request: MembershipRequest,
+    },
+    /// [`Membership::view`] has changed.
     ViewChanged,
-    /// The node may join its first cluster. Save the cluster id, then call
-    /// [`Membership::handle_entered`]. Only a node that has the id on disk is admitted.
+    /// This node may join its first cluster. Persist the cluster id, then call
+    /// [`Membership::handle_cluster_id_saved`]. A node is admitted only once the id is on its disk.
     Enter {
+        /// The id to persist.
         cluster: ClusterId,
-        /// This node forms the cluster. Create its log before you save the id.
+        /// This node founds the cluster. Create its Raft log before persisting the id.
         begins: bool,
     },
-    /// This node is a member now.
+    /// This node has become a member.
     Joined {
-        /// As the other members know it.
+        /// This node's record, as the other members see it.
         member: Member,
+        /// The cluster that it joined.
         cluster: ClusterId,
     },
-    /// The join was refused. The node does not try again by itself.
-    JoinRefused { reason: JoinRefusal },
-    /// This node has announced several times that it leaves. The process may end.
+    /// The join was refused. The node does not retry on its own.
+    JoinRefused {
+        /// Why it was refused.
+        reason: JoinRefusal,
+    },
+    /// This node has finished announcing its departure. The process may exit.
     Left,
-    /// Another process owns the name of this one, which must end.
-    Evicted { reason: JoinRefusal },
-    /// Save this incarnation. The next start must use a higher one.
+    /// Another process owns this node's name, so this process must stop.
+    Evicted {
+        /// Describes the name conflict.
+        reason: JoinRefusal,
+    },
+    /// Persist this incarnation. The next start must use a higher one.
     Incarnation(Incarnation),
 }
 
-/// Counters for the command `stats`.
+/// Counters for the `stats` command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Dropped because this node was not a member.
+    /// Datagrams dropped because this node was not a member.
     pub not_member: u64,
-    /// Datagrams and requests that were dropped because they were meant for another member or another cluster.
+    /// Datagrams and requests dropped because they were addressed to another member or cluster.
     pub wrong_destination: u64,
-    /// Datagrams from unknown senders. The node asked each of them who it is.
+    /// Datagrams from unknown senders, which trigger a full sync.
     pub unknown_senders: u64,
-    /// Dropped updates, datagrams and requests with impossible content.
+    /// Updates, datagrams and requests dropped as invalid.
     pub invalid: u64,
-    /// Updates dropped because the cluster is full.
+    /// Updates dropped because the cluster is at its maximum size.
     pub refused_members: u64,
-    /// How often this node accused a member.
+    /// Accusations made by this node.
     pub accusations: u64,
-    /// How often this node refuted its own suspicion or removal.
+    /// Times that this node refuted its own suspicion or removal.
     pub refutations: u64,
-    /// How many removals of other members this node applied.
+    /// Removals of other members that this node applied.
     pub removals: u64,
-    /// How many removed members returned without a restart.
+    /// Removed members that returned without a restart.
     pub flaps: u64,
-    /// Full exchanges that this node started.
+    /// Full state syncs initiated by this node.
     pub syncs: u64,
     /// Detected pauses of this process.
     pub pauses: u64,
+    /// Counters of the failure detector.
     pub probes: ProbeCounts,
 }
 
@@ -154,16 +191,16 @@ enum Phase {
         next_at: Time,
         rounds: u32,
     },
-    /// The node left or was evicted. This phase is final.
+    /// The node has left or was evicted. This phase is final.
     Ended,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ExchangePurpose {
     Join,
-    /// Finds out whether a new node can be reached.
+    /// Checks whether a joining node is reachable.
     Check,
-    /// Asks another member whether this one gets datagrams now.
+    /// Asks another member whether this node can receive datagrams by now.
     CheckSelf,
     Sync,
     Probe {
@@ -179,6 +216,7 @@ struct PendingExchange {
     expires: Time,
 }
 
+/// The membership state machine of one node. See the [crate documentation](crate) for its usage.
 #[derive(Clone, Debug)]
 pub struct Membership {
     me: Member,
@@ -195,21 +233,22 @@ pub struct Membership {
     exchanges: BTreeMap<ExchangeId, PendingExchange>,
     exchange_counter: u64,
     differing_views: BTreeMap<NodeId, DifferingView>,
-    /// New nodes that this member tries to reach, by address.
+    /// Reachability checks of joining nodes, by address.
     checks: BTreeMap<SocketAddr, Check>,
-    /// Since when the holders of names that new nodes want are probed.
+    /// For each name claimed by a joining node, when the probe of its current holder began.
     holder_probes: BTreeMap<NodeId, Time>,
-    /// Names that refused nodes were told to take, and when.
+    /// Alternative names suggested to refused nodes, with the time of the suggestion.
     promised_names: BTreeMap<NodeId, Time>,
-    /// A node that could not join because this one has an address for its own machine only.
+    /// A node that could not join because this node's address is local to its machine.
     outsider: Option<SocketAddr>,
-    /// Whether datagrams arrive that this node has not asked for. Found out when it was admitted.
+    /// Whether this node receives unsolicited datagrams, as determined at admission.
     gets_datagrams: bool,
-    /// When this node last contradicted news of a live process with its data directory at another address.
+    /// When this node last refuted a report of a live process with its storage id at another
+    /// address.
     rival_at: Option<Time>,
     next_announce: Time,
     next_reconnect: Time,
-    /// When the driver should have called [`Membership::handle_timeout`]. If that was long ago, this process was paused.
+    /// When [`Membership::handle_timeout`] was due. If that is long past, the process was paused.
     timer_due: Time,
     clock_origin: (Time, WallTime),
     reported_view: u64,
@@ -217,8 +256,10 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// A node that has not joined yet. Others reach it at `addr`, for both TCP and UDP. Without a network, the IP address is
-    /// unspecified. `wall` is the wall-clock time at `now`.
+    /// Creates a node that has not joined yet.
+    ///
+    /// Other nodes reach it at `addr` over both TCP and UDP. The IP address is unspecified if the
+    /// machine has no network. `wall` is the wall-clock time at `now`.
     pub fn new(me: Identity, addr: SocketAddr, seed: u64, now: Time, wall: WallTime) -> Membership {
         let member = Member {
             node: me.node,
@@ -263,18 +304,21 @@ impl Membership {
         }
     }
 
-    /// Corrects the wall-clock time. It may have been wrong when the process started.
+    /// Corrects the wall-clock time, which may have been wrong at startup.
     pub fn set_wall(&mut self, now: Time, wall: WallTime) {
         self.clock_origin = (now, wall);
     }
 
-    /// The introducers have these addresses. `first_permits`: see [`Contacts`].
+    /// Sets the addresses of the introducers.
+    ///
+    /// `first_may_bootstrap` says whether the first address may authorize a new cluster. Pass
+    /// `false` if the first configured introducer has no address and is missing from the list.
     pub fn set_introducers(&mut self, introducers: Vec<SocketAddr>, first_permits: bool) {
         self.contacts.introducers = introducers;
         self.contacts.first_permits = first_permits;
     }
 
-    /// This machine has another address. The node stays the same member.
+    /// Reports that this machine's address has changed. The node keeps its identity.
     pub fn handle_address(&mut self, now: Time, addr: SocketAddr) {
         self.notice_pause(now);
         if addr == self.me.addr {
@@ -296,7 +340,7 @@ impl Membership {
         self.finish_input(now);
     }
 
-    /// The condition of this member has changed.
+    /// Reports this node's health, which is broadcast if it has changed.
     pub fn handle_condition(&mut self, now: Time, condition: Condition) {
         self.notice_pause(now);
         if self.is_member() && self.me.condition != condition {
@@ -306,7 +350,8 @@ impl Membership {
         self.finish_input(now);
     }
 
-    /// A process to which this node's address should lead. `None` if it knows nobody yet.
+    /// Returns a peer that this node's address should be routable to, or `None` if it knows no
+    /// peer.
     pub fn correspondent(&self) -> Option<SocketAddr> {
         let own = &self.me.node;
         let mut members = self.members.view().members.values();
@@ -315,12 +360,12 @@ impl Membership {
         other.or(self.contacts.former_members.first().copied())
     }
 
-    /// Whether datagrams arrive that this node has not asked for, as the member that admitted it has found out.
+    /// Returns whether this node receives unsolicited datagrams, as tested by another member.
     pub fn gets_datagrams(&self) -> bool {
         self.gets_datagrams
     }
 
-    /// Answers a request that arrived over TCP.
+    /// Handles a request that arrived over TCP and returns the reply.
     pub fn handle_request(&mut self, now: Time, request: MembershipRequest) -> MembershipReply {
         self.notice_pause(now);
         let reply = match request {
@@ -357,7 +402,7 @@ impl Membership {
         reply
     }
 
-    /// The result of a TCP exchange. Results that arrive after the timeout are ignored.
+    /// Reports the result of an [`Output::Exchange`]. Results after its timeout are ignored.
     pub fn handle_exchanged(
         &mut self,
         now: Time,
@@ -387,8 +432,9 @@ impl Membership {
         self.finish_input(now);
     }
 
-    /// This node's TCP connection to `node` closed or was refused, so its process may have died. The
-    /// ring predecessors of `node` probe it at once, and tell the others.
+    /// Reports that a TCP connection to `node` was closed or refused, so its process may have died.
+    ///
+    /// If this node is one of its ring predecessors, it probes `node` immediately.
     pub fn handle_connection_closed(&mut self, now: Time, node: &NodeId) {
         self.notice_pause(now);
         if self.is_member()
@@ -402,13 +448,13 @@ impl Membership {
         self.finish_input(now);
     }
 
-    /// Whether this node is one of the `count` members before `node` on the ring.
+    /// Returns whether this node is among the `count` nearest ring predecessors of `node`.
     fn is_predecessor(&self, node: &NodeId, count: usize) -> bool {
         let mut near = self.members.after(node).rev().take(count);
         near.any(|member| member.node == self.me.node)
     }
 
-    /// Runs everything that is due. May be called at any time.
+    /// Fires all timers that are due. May be called at any time.
     pub fn handle_timeout(&mut self, now: Time) {
         self.notice_pause(now);
         self.timer_due = now;
@@ -434,12 +480,12 @@ impl Membership {
         self.finish_input(now);
     }
 
-    /// Call it until it returns `None`.
+    /// Returns the next action for the driver. Call this until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// When to call [`Membership::handle_timeout`].
+    /// Returns when to call [`Membership::handle_timeout`] next, or `None` if no timer is pending.
     pub fn poll_timeout(&self) -> Option<Time> {
         let exchange = self.exchanges.values().map(|pending| pending.expires).min();
         let phase = match &self.phase {
@@ -458,7 +504,7 @@ impl Membership {
         exchange.into_iter().chain(phase).min()
     }
 
-    /// The live members. Empty while this node is not a member.
+    /// Returns the live members. The view is empty while this node is not a member.
     pub fn view(&self) -> &View {
         match self.phase {
             Phase::Member => self.members.view(),
@@ -466,21 +512,23 @@ impl Membership {
         }
     }
 
-    /// This node, as the other members know it.
+    /// Returns this node's record, as the other members see it.
     pub fn me(&self) -> &Member {
         &self.me
     }
 
+    /// Returns the id of the cluster that this node's data directory belongs to, if any.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster
     }
 
+    /// Returns whether this node has joined and has neither begun to leave nor been evicted.
     pub fn is_member(&self) -> bool {
         matches!(self.phase, Phase::Member)
     }
 
-    /// Addresses of this member, the other live ones, and some former ones that were not found since the start. Save them
-    /// for the next start.
+    /// Returns the addresses to persist as contacts for the next start: this node, the other live
+    /// members, and some former members that have not been seen since startup.
     pub fn member_addrs(&self) -> Vec<SocketAddr> {
         let members = self.members.after(&self.me.node).map(|other| other.addr);
         let lost = self.contacts.former_members.iter().copied();
@@ -488,16 +536,21 @@ impl Membership {
         std::iter::once(self.me.addr).chain(members).chain(lost).collect()
     }
 
-    /// What has happened since the last call, oldest first.
+    /// Returns the events since the last call, oldest first.
     pub fn take_events(&mut self) -> VecDeque<Event> {
         std::mem::take(&mut self.events)
     }
 
+    /// Returns the current values of the counters.
     pub fn stats(&self) -> Stats {
         Stats { probes: self.detector.counts(), ..self.stats }
     }
 
-    /// Panics if the parts contradict one another. For tests and simulation.
+    /// Checks internal consistency, for tests and the simulator.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an invariant is violated.
     pub fn check_invariants(&self) {
         self.members.check_invariants();
         if !self.is_member() {
@@ -514,18 +567,19 @@ impl Membership {
         assert!(self.differing_views.len() <= DIFFERING_VIEWS_MAX);
     }
 
-    /// Detects that this process was paused: a timer is far too late. Other members may have sent
-    /// answers in that time, so their silence is not evidence.
+    /// Detects a pause of this process from an overdue timer. Other members may have replied during
+    /// the pause, so their apparent silence is not evidence of failure.
     fn notice_pause(&mut self, now: Time) {
         if !self.is_member() {
             self.timer_due = now;
             return;
         }
-        // `poll_timeout()` would be wrong here. If the last possible accuser becomes suspect too, a
-        // suspicion expires earlier than planned. That can lie in the past without any pause.
+        // `poll_timeout()` would be wrong here. When the last potential accuser becomes suspect
+        // too, a suspicion expires earlier than planned, so its deadline can be in the past without
+        // any pause.
         let late = now.since(self.timer_due);
         if late > config::PAUSE_TOLERANCE {
-            // Many inputs may be waiting after a pause. Only the first one reports it.
+            // Many inputs may be queued after a pause. Only the first one reports it.
             self.timer_due = now;
             self.stats.pauses += 1;
             self.detector.handle_pause(now);
@@ -581,24 +635,24 @@ impl Membership {
         });
     }
 
-    /// Records an event of this node itself.
+    /// Records an event about this node.
     fn record_own(&mut self, now: Time, kind: EventKind) {
         self.record(now, &self.me.clone(), self.me.node.clone(), kind);
     }
 
-    /// Must run at the end of each input.
+    /// Must be called after handling each input.
     fn finish_input(&mut self, now: Time) {
         self.report_view_change(now);
         let due = self.poll_timeout().unwrap_or(Time::MAX);
         self.timer_due = if due > now { due } else { self.timer_due.min(now) };
     }
 
-    /// Reports a changed view, at most once for each input.
+    /// Emits [`Output::ViewChanged`] if needed, at most once per input.
     fn report_view_change(&mut self, now: Time) {
         if !self.is_member() || self.reported_view == self.members.view().number {
             return;
         }
-        // A removal can give this node a new successor, which must be pinged at once.
+        // A removal can give this node a new successor, which must be pinged immediately.
         self.run_detector(now);
         self.reported_view = self.members.view().number;
         self.differing_views

@@ -1,12 +1,8 @@
-//! What one node believes about the other members.
+//! The membership table: one node's records of live and removed members, and the ring they form.
 //!
-//! Decides: which of two updates about a member is newer, which members are live, in what order they
-//! form the ring, and which removed members are remembered. Leaves to others: how silence is noticed
-//! (`detector`), how updates travel (`gossip`), and how a node reacts to updates about itself
-//! (`suspicion`).
-//!
-//! Updates about one name are totally ordered, and a merge keeps the greater one. Nodes that
-//! received the same updates therefore believe the same, whatever the order of arrival.
+//! Updates about a name are totally ordered, and a merge keeps the greater one, as in a
+//! last-writer-wins register. Nodes that have received the same updates therefore agree, regardless
+//! of the order of arrival. Removed members are retained as tombstones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -19,11 +15,11 @@ use dlc_protocol::types::{
 
 use crate::config::{MEMBERS_MAX, TOMBSTONE_LIFETIME, TOMBSTONES_MAX};
 
-/// How many accusers of one member are recorded. Two are enough to remove it.
+/// Maximum number of accusers recorded per member. Two are enough to remove it.
 const ACCUSERS_MAX: usize = 4;
 
-/// Order of the states of one process: SWIM, section 4.2, with `Left` as the greatest because the
-/// member itself announced it.
+/// Orders the states of one process as in SWIM, section 4.2. `Left` ranks highest because the
+/// member announced it itself.
 const fn rank(state: MemberState) -> u8 {
     match state {
         MemberState::Alive => 0,
@@ -35,49 +31,53 @@ const fn rank(state: MemberState) -> u8 {
 
 /// Orders all processes that ever used one name; the greatest one owns it.
 ///
-/// The incarnation decides. Ties are broken the same way on every node: by the storage id, and for
-/// two processes on copies of one disk by the address. The join time separates two join requests
-/// of the same process; both times come from the clock of one host.
+/// The incarnation is compared first. Ties are broken deterministically by the storage id and then,
+/// for two processes on clones of one disk, by the address. The join time distinguishes two join
+/// requests of the same process, so both times come from the same clock.
 pub(super) fn precedence(member: &Member) -> (Incarnation, StorageId, SocketAddr, WallTime) {
     let Member { incarnation, storage, addr, joined, .. } = *member;
     (incarnation, storage, addr, joined)
 }
 
-/// Whether `new` replaces `old`. Both are about the same name.
+/// Returns whether `new` replaces `old`. Both must be about the same name.
 pub fn supersedes(old: &Member, new: &Member) -> bool {
     (precedence(new), rank(new.state)) > (precedence(old), rank(old.state))
 }
 
+/// Returns whether a member in `state` belongs to the view, that is, is alive or suspect.
 pub const fn is_live(state: MemberState) -> bool {
     matches!(state, MemberState::Alive | MemberState::Suspect)
 }
 
-/// What a node believes about one name.
+/// A node's latest knowledge about one member name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
+    /// The member, with its state and incarnation.
     pub member: Member,
     /// The author of the update: the member itself, or the one that accused or removed it.
     pub by: NodeId,
-    /// When this node began to believe it.
+    /// When this node accepted the update.
     pub since: Time,
-    /// The members that accuse it in this incarnation. Empty unless it is suspect.
+    /// The members that have accused this incarnation. Empty unless it is suspect.
     pub accusers: BTreeSet<NodeId>,
-    /// Whether this node ever heard that the member is live. If not, it tells nobody of the removal.
+    /// Whether this node ever saw the member reported as live. If not, it does not gossip the
+    /// removal.
     pub was_live: bool,
 }
 
 impl Record {
+    /// Returns this record as an update for other members.
     pub fn update(&self) -> Update {
         Update { member: self.member.clone(), by: self.by.clone() }
     }
 }
 
-/// Everything a node believes, including the removed members.
+/// The records of all known members, live and removed.
 #[derive(Clone, Debug, Default)]
 pub struct Members {
     records: BTreeMap<NodeId, Record>,
     tags: BTreeMap<Tag, NodeId>,
-    /// The live members, ordered by position.
+    /// The live members, ordered by ring position.
     ring: BTreeSet<(u64, NodeId)>,
     view: View,
     suspects: BTreeSet<NodeId>,
@@ -86,8 +86,9 @@ pub struct Members {
 }
 
 impl Members {
-    /// Merges `update`. Returns whether it changed anything. It does not if there are too many live
-    /// members.
+    /// Merges `update` and returns whether anything changed.
+    ///
+    /// A new live member is ignored if the table is full.
     pub fn merge(&mut self, now: Time, update: Update) -> bool {
         let Update { member, by } = update;
         if let Some(old) = self.records.get_mut(&member.node)
@@ -150,7 +151,7 @@ impl Members {
         };
     }
 
-    /// Forgets removed members, the oldest first, once they are too old or too many.
+    /// Drops tombstones that are too old or too many, oldest first.
     pub fn forget_tombstones(&mut self, now: Time) {
         while let Some((since, node)) = self.tombstones.first().cloned() {
             if self.tombstones.len() <= TOMBSTONES_MAX && now.since(since) < TOMBSTONE_LIFETIME {
@@ -164,8 +165,8 @@ impl Members {
         }
     }
 
-    /// Extends every suspicion by `span`, the time that this process was paused. It could not
-    /// receive a refutation in that time.
+    /// Extends every suspicion by `span`, the length of a pause during which this process could not
+    /// receive refutations.
     pub fn postpone_suspicions(&mut self, span: Duration) {
         for node in &self.suspects {
             if let Some(record) = self.records.get_mut(node) {
@@ -174,12 +175,14 @@ impl Members {
         }
     }
 
+    /// Returns the view of the live members.
     pub fn view(&self) -> &View {
         &self.view
     }
 
-    /// All other live members in ring order, beginning with the successor of `node`, which need not
-    /// be live itself. In reverse, they begin with its predecessor.
+    /// Iterates over the other live members in ring order, starting at the successor of `node`.
+    ///
+    /// In reverse, it starts at the predecessor. `node` itself need not be live.
     pub fn after(&self, node: &NodeId) -> impl DoubleEndedIterator<Item = &Member> {
         let own = (ring_position(node.as_str()), node.clone());
         let after = self.ring.range(own.clone()..);
@@ -187,48 +190,57 @@ impl Members {
         all.filter(move |place| **place != own).map(|(_, name)| &self.view.members[name])
     }
 
-    /// What is believed about `node`, live or removed.
+    /// Returns the record of `node`, live or removed.
     pub fn record(&self, node: &NodeId) -> Option<&Record> {
         self.records.get(node)
     }
 
-    /// What is believed about the member with `tag`, live or removed.
+    /// Returns the record of the member with `tag`, live or removed.
     pub fn by_tag(&self, tag: Tag) -> Option<&Record> {
         self.tags.get(&tag).and_then(|node| self.records.get(node))
     }
 
+    /// Returns the member `node` if it is alive or suspect.
     pub fn live(&self, node: &NodeId) -> Option<&Member> {
         self.view.members.get(node)
     }
 
+    /// Iterates over the records of all suspects.
     pub fn suspects(&self) -> impl Iterator<Item = &Record> {
         self.suspects.iter().filter_map(|node| self.records.get(node))
     }
 
+    /// Returns the number of live members that are not suspect.
     pub fn alive_count(&self) -> usize {
         self.view.members.len() - self.suspects.len()
     }
 
-    /// The removed members (failed or left) with the time of removal, oldest first.
+    /// Iterates over the removed members (failed or left) with their removal times, oldest first.
     pub fn tombstones(&self) -> impl DoubleEndedIterator<Item = &(Time, NodeId)> {
         self.tombstones.iter()
     }
 
-    /// What other nodes must know. Removals that this node only heard of are left out: each node
-    /// remembers a removal for a day from when it learned of it, so if nodes kept telling one
-    /// another, it would never be forgotten.
+    /// Returns the updates for a full state sync.
+    ///
+    /// Tombstones of members that this node never saw live are omitted. Each node retains a
+    /// tombstone for a day after learning of it, so passing those on could keep them alive forever.
     pub fn updates(&self) -> Vec<Update> {
         let news = self.records.values().filter(|record| record.was_live);
         news.map(Record::update).collect()
     }
 
-    /// Equal at nodes that have the same live members with the same incarnations. It does not cover
-    /// suspicion, because suspicion ends within seconds.
+    /// Returns a digest that is equal on nodes with the same live members and incarnations.
+    ///
+    /// It ignores suspicion, which resolves within seconds.
     pub fn digest(&self) -> ViewDigest {
         self.digest.to_be_bytes()
     }
 
-    /// Panics if the fields contradict one another. For tests and simulation.
+    /// Checks internal consistency, for tests and the simulator.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an invariant is violated.
     pub fn check_invariants(&self) {
         let mut digest = 0_u64;
         let mut live = 0;
@@ -257,8 +269,8 @@ impl Members {
     }
 }
 
-/// Adds an accuser to a member that is already suspect in the same incarnation. Returns whether it is
-/// a new one.
+/// Adds an accuser to a member that is already suspect in the same incarnation. Returns whether it
+/// was added.
 fn add_accuser(old: &mut Record, new: &Member, by: NodeId) -> bool {
     let same = precedence(&old.member) == precedence(new);
     let suspect =
@@ -267,7 +279,7 @@ fn add_accuser(old: &mut Record, new: &Member, by: NodeId) -> bool {
     suspect && room && old.accusers.insert(by)
 }
 
-/// The member's share of the digest.
+/// Returns the member's contribution to the view digest.
 fn fingerprint(member: &Member) -> u64 {
     let mut hasher = blake3::Hasher::new();
     hasher.update(member.node.as_str().as_bytes());

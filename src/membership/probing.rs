@@ -1,7 +1,7 @@
-//! Runs the actions that the detector asks for.
+//! Executes the failure detector's actions: pings, indirect probes and TCP probes.
 //!
-//! Decides: who helps with an indirect probe. Leaves to others: when to probe (`detector`), what a
-//! ping contains (`datagrams`), and what a failed probe leads to (`suspicion`).
+//! Helpers for an indirect probe are chosen round-robin from the target's nearest responsive ring
+//! predecessors.
 
 use std::net::SocketAddr;
 
@@ -55,7 +55,7 @@ impl Membership {
             .map(|member| (member.node.clone(), member.addr))
             .collect();
         if near.is_empty() {
-            // Nobody can help, so this node sends another ping itself.
+            // No helper is available, so send another direct ping instead.
             self.ping(target, sequence);
         }
         let count = config::HELPERS.min(near.len());
@@ -80,7 +80,7 @@ impl Membership {
         self.exchange(now, addr, request, purpose);
     }
 
-    /// The result of a probe over TCP.
+    /// Handles the result of a TCP probe.
     pub(super) fn handle_probe_result(
         &mut self,
         now: Time,
@@ -93,7 +93,7 @@ impl Membership {
             Ok(MembershipReply::Present { digest, .. }) => {
                 self.detector.record_heard(now, &target.node);
                 self.detector.handle_answer(now, target, sequence);
-                // If no datagrams arrive from there, this is how the two views become equal.
+                // This lets the two views converge even if no datagrams get through.
                 if let Some(member) = self.members.live(&target.node).cloned() {
                     self.compare_digest(now, addr, &member, digest);
                 }

@@ -1,8 +1,8 @@
-//! What a node does with updates: merge, accuse, remove, refute, broadcast.
+//! The suspicion protocol: applying updates, accusing and removing members, and refuting false
+//! reports about this node.
 //!
-//! Decides: when a suspicion becomes a removal, how this node reacts to updates about itself, and
-//! which changes are broadcast. Leaves to others: which of two updates is newer (`members`), and
-//! how silence is noticed (`detector`).
+//! A suspect is removed when a second member accuses it or when its suspicion times out.
+//! Accusations, removals and refutations are broadcast to all live members.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,12 +16,12 @@ use crate::evidence::{EventKind, Miss, RemovalReason};
 use crate::members::{Record, is_live, precedence};
 use crate::{INCARNATION_MAX, Membership, Output, Phase, UPDATES_MAX, config};
 
-/// A live process with a copy of this node's data directory contradicts this node within this time.
+/// A live process on a clone of this node's data directory counters a refutation within this time.
 const RIVAL_SPAN: Duration = Duration::from_secs(60);
 
 impl Membership {
-    /// Applies updates that `sender` sent, if it is known. A removed member cannot remove others: it may be the one
-    /// that receives nothing.
+    /// Applies updates from `sender`, if known. A removed member cannot remove others, because it
+    /// may be the isolated one.
     pub(super) fn apply_updates_from(
         &mut self,
         now: Time,
@@ -36,7 +36,7 @@ impl Membership {
         self.apply_updates(now, updates);
     }
 
-    /// Applies updates up to a bound.
+    /// Applies at most `UPDATES_MAX` updates, skipping invalid ones.
     pub(super) fn apply_updates(&mut self, now: Time, updates: Vec<Update>) {
         for (index, update) in updates.into_iter().enumerate() {
             if index >= UPDATES_MAX || update.member.incarnation >= INCARNATION_MAX {
@@ -55,7 +55,7 @@ impl Membership {
             self.apply_update_about_self(now, update);
             return;
         }
-        // A removed member cannot accuse others: it may be the one that receives nothing.
+        // A removed member cannot accuse others, because it may be the isolated one.
         if update.member.state == MemberState::Suspect && self.members.live(&update.by).is_none() {
             return;
         }
@@ -65,8 +65,8 @@ impl Membership {
         }
     }
 
-    /// Merges an update about another member, passes it on, records the event and chooses the
-    /// successors again. Returns whether the update changed anything.
+    /// Merges an update about another member, queues it for gossip, records the event and
+    /// recomputes the successors. Returns whether anything changed.
     fn merge(&mut self, now: Time, update: Update, reason: RemovalReason) -> bool {
         let (member, by) = (update.member.clone(), update.by.clone());
         let old = self.members.record(&member.node);
@@ -97,7 +97,7 @@ impl Membership {
         true
     }
 
-    /// The members that this node monitors: its nearest successors on the ring.
+    /// Returns the members that this node monitors: its nearest ring successors.
     pub(super) fn successors(&self) -> impl Iterator<Item = Server> {
         let after = self.members.after(&self.me.node);
         after.map(Member::server).take(SUCCESSORS)
@@ -108,9 +108,9 @@ impl Membership {
         self.detector.monitor(now, &successors, &mut self.rng);
     }
 
-    /// Reacts to an accusation of `node` by another member. Two accusers remove it. A node whose
-    /// own probe failed recently becomes the second accuser. The other monitors probe `node` at
-    /// once.
+    /// Handles another member's accusation of `node`. Two accusers remove it. If this node's own
+    /// probe failed recently, it becomes the second accuser. Otherwise, if it is a monitor of
+    /// `node`, it probes immediately.
     fn handle_accusation(&mut self, now: Time, node: &NodeId) {
         let Some(record) = self.members.record(node) else {
             return;
@@ -125,8 +125,8 @@ impl Membership {
         }
     }
 
-    /// A probe of `node` failed. A requested probe only supports the accusation of another member:
-    /// one that exists already, or one that arrives soon.
+    /// Handles a failed probe of `node`. An indirect probe only confirms another member's
+    /// accusation, either an existing one or one that arrives soon.
     pub(super) fn handle_miss(&mut self, now: Time, node: &NodeId, miss: Miss, accuse: bool) {
         let Some(record) = self.members.record(node) else {
             return;
@@ -141,7 +141,7 @@ impl Membership {
         }
     }
 
-    /// Accuses `node` and broadcasts the accusation. `node` receives it too and may refute it.
+    /// Accuses `node` and broadcasts the accusation, including to `node`, which may refute it.
     fn accuse(&mut self, now: Time, node: &NodeId) {
         let Some(member) = self.members.live(node) else {
             return;
@@ -151,7 +151,7 @@ impl Membership {
         let (addr, by) = (member.addr, self.me.node.clone());
         let update = Update { member, by };
         if !self.merge(now, update.clone(), RemovalReason::Reported) {
-            // This node has accused it before. The target may not have received that.
+            // Already accused by this node. Resend in case the target missed it.
             self.transmit(addr, Some(node), Message::News, vec![update]);
             return;
         }
@@ -165,7 +165,7 @@ impl Membership {
     }
 
     /// Removes `node`. Only its accusers broadcast the removal, because the other members received
-    /// the same accusations and remove it themselves.
+    /// the same accusations and remove it on their own.
     fn remove(&mut self, now: Time, node: &NodeId) {
         let Some(record) = self.members.record(node) else {
             return;
@@ -185,13 +185,13 @@ impl Membership {
         }
     }
 
-    /// When a suspected member is removed, unless it refutes the suspicion earlier.
+    /// Returns when a suspect is removed unless it refutes the suspicion first.
     pub(super) fn suspicion_expiry(&self, record: &Record) -> Time {
         let node = &record.member.node;
         let certain = self.members.alive_count() <= 1 || self.detector.was_refused(node);
         let span =
             if certain { config::SUSPICION_TIMEOUT_SHORT } else { config::SUSPICION_TIMEOUT };
-        // A member that still answers has probably not received the accusation yet.
+        // A member that still acks has probably not received the accusation yet.
         let answered = self.detector.answered_at(node);
         record.since.max(answered.unwrap_or(record.since)) + span
     }
@@ -210,10 +210,10 @@ impl Membership {
 
     /// Handles an update about this node's own name.
     ///
-    /// The node refutes a false update with a higher incarnation: one that calls this process
-    /// suspect, failed or left, or one about a newer process that is gone. If a newer process is
-    /// live at another address, that process owns the name and this one ends. Otherwise the two
-    /// would refute each other for ever.
+    /// A false update is refuted with a higher incarnation: one that declares this process suspect,
+    /// failed or left, or one about a newer process that is no longer live. If a newer process is
+    /// live at another address, it owns the name and this process is evicted. Otherwise the two
+    /// would refute each other forever.
     fn apply_update_about_self(&mut self, now: Time, update: Update) {
         let claim = &update.member;
         let newer = precedence(claim) > precedence(&self.me);
@@ -221,13 +221,12 @@ impl Membership {
         if !newer && !worse {
             return;
         }
-        // At this node's own address no other process can be live. Such an update comes from an
-        // earlier join request of this process, or from a process that ended before this one
-        // started.
+        // No other process can be live at this node's own address. Such an update stems from an
+        // earlier join request of this process, or from a process that has since exited.
         let other_process = claim.addr != self.me.addr && newer && is_live(claim.state);
         let is_copy = claim.storage == self.me.storage;
-        // Old news of this node at its former address looks like a process with a copy of its data directory. Only a live
-        // one soon raises the incarnation again.
+        // A stale update about this node at its former address looks like a process on a clone of
+        // its data directory. Only a real clone raises the incarnation again soon afterwards.
         let rival_at = self.rival_at.filter(|at| now.since(*at) < RIVAL_SPAN);
         if other_process && is_copy {
             self.rival_at = Some(now);
@@ -247,7 +246,8 @@ impl Membership {
         self.record(now, &me, update.by, kind);
     }
 
-    /// Replaces what the members believe about this one. `known` is the highest incarnation that they may know.
+    /// Broadcasts this node's record with an incarnation above `known`, the highest that other
+    /// members may have seen.
     pub(super) fn raise_incarnation(&mut self, now: Time, known: Incarnation) {
         let incarnation = Incarnation(known.0 + 1);
         self.me.incarnation = incarnation;
@@ -258,7 +258,7 @@ impl Membership {
         self.broadcast(&own);
     }
 
-    /// Sends `update` directly to all live members, and to the member that it reports as failed.
+    /// Sends `update` directly to all live members and, if it is a failure, to its subject.
     pub(super) fn broadcast(&mut self, update: &Update) {
         let others = self.members.view().members.values();
         let mut to: Vec<(NodeId, SocketAddr)> = others
@@ -274,8 +274,8 @@ impl Membership {
     }
 }
 
-/// The event for the log if `new` replaces `old`. `None` if a member was removed that was not live
-/// here anyway.
+/// Returns the event to record when `new` replaces `old`, or `None` if the change is not
+/// noteworthy, such as the removal of a member that was not live here.
 fn event(old: Option<&Member>, new: &Member, reason: RemovalReason) -> Option<EventKind> {
     let process = |member: &Member| (member.storage, member.joined);
     let same_process = old.filter(|old| process(old) == process(new));
@@ -289,7 +289,7 @@ fn event(old: Option<&Member>, new: &Member, reason: RemovalReason) -> Option<Ev
             EventKind::Moved(new.addr)
         }
         (MemberState::Alive, Some(MemberState::Suspect)) => EventKind::Refuted,
-        // Its condition has changed, or it has refuted a suspicion that this node has not heard of.
+        // Its health changed, or it refuted a suspicion that this node never saw.
         (MemberState::Alive, Some(MemberState::Alive)) => return None,
         (MemberState::Alive, Some(MemberState::Failed | MemberState::Left)) => EventKind::Returned,
         (MemberState::Alive, _) => match live {

@@ -1,4 +1,4 @@
-//! Unit tests of this core: order of updates, ring, detector, bounds, introducer.
+//! Unit tests of update ordering, the ring, the failure detector, limits and the introducer.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ fn server(text: &str) -> Server {
     alive(text).server()
 }
 
-/// A node with the name `own` that begins to join. `first_permits`: the first introducer has an address.
+/// Creates a node named `own` that has started to join.
 fn joining(now: Time, first_permits: bool) -> Membership {
     let me = Identity {
         node: name("own"),
@@ -68,7 +68,7 @@ fn joining(now: Time, first_permits: bool) -> Membership {
     core
 }
 
-/// The only member of a new cluster.
+/// Creates the only member of a new cluster.
 fn single_member(now: Time) -> Membership {
     let mut core = joining(now, true);
     let asked = |core: &mut Membership| match core.poll_output() {
@@ -86,7 +86,7 @@ fn single_member(now: Time) -> Membership {
     core
 }
 
-/// A datagram from this member to `core`.
+/// Builds a datagram from the member `from` to `membership`.
 fn datagram(core: &Membership, from: &Member, message: Message, updates: Vec<Update>) -> Datagram {
     let cluster = core.cluster().expect("a member");
     Datagram::Member(MemberDatagram {
@@ -98,7 +98,7 @@ fn datagram(core: &Membership, from: &Member, message: Message, updates: Vec<Upd
     })
 }
 
-/// A datagram of the member `a` without updates. Without `to`, it is for an introducer.
+/// Builds a datagram from member `a` with no updates. If `to` is `None`, it is for an introducer.
 fn bare(cluster: ClusterId, to: Option<&NodeId>, message: Message) -> MemberDatagram {
     MemberDatagram {
         to: Address::of(cluster, to),
@@ -109,7 +109,7 @@ fn bare(cluster: ClusterId, to: Option<&NodeId>, message: Message) -> MemberData
     }
 }
 
-/// The request of a node that belongs to `cluster`, or to none yet.
+/// Builds the join request of a node that belongs to `cluster`, or to none yet.
 fn join(node: &str, cluster: Option<u128>) -> MembershipRequest {
     MembershipRequest::Join(JoinRequest {
         member: alive(node),
@@ -118,7 +118,7 @@ fn join(node: &str, cluster: Option<u128>) -> MembershipRequest {
     })
 }
 
-/// Sends `updates` to `core`.
+/// Delivers `updates` to `membership`.
 fn send_updates(core: &mut Membership, now: Time, updates: Vec<Update>) {
     let sender = member("sender", 99, 1, MemberState::Alive);
     let datagram = datagram(core, &sender, Message::News, updates);
@@ -148,8 +148,8 @@ fn updates_are_totally_ordered_as_in_swim() {
         let new = member("a", 1, new, is);
         assert_eq!(supersedes(&old, &new), expected, "{old:?} -> {new:?}");
     }
-    // Another disk under the same name: the higher incarnation wins in any state. With equal
-    // incarnations, the storage id decides.
+    // Same name, different disk: the higher incarnation wins in any state, and the storage id
+    // breaks ties.
     let alive = member("a", 2, 1, Alive);
     assert!(supersedes(&alive, &member("a", 1, 2, Left)));
     let left = member("a", 1, 1, Left);
@@ -192,7 +192,7 @@ fn foreign_and_impossible_input_is_counted_and_changes_nothing() {
     assert_eq!(core.view().members.len(), 1);
 }
 
-/// How far `to` comes after `from` on the ring.
+/// Returns the distance from `from` forward to `to` on the ring.
 fn distance(from: &NodeId, to: &NodeId) -> u64 {
     ring_position(to.as_str()).wrapping_sub(ring_position(from.as_str()))
 }
@@ -272,9 +272,9 @@ fn an_introducer_lets_only_one_node_on_its_machine_form_a_cluster() {
         (3_000, "b", false, wait(WaitReason::NoMembers)),
         (3_000, "a", true, MembershipReply::Form),
         (3_100, "b", true, wait(WaitReason::Forming)),
-        // The same node may ask again, because the reply may be lost.
+        // The same node may retry, because the reply may have been lost.
         (3_200, "a", true, MembershipReply::Form),
-        // "a" never formed the cluster, so the permission expires.
+        // "a" never bootstrapped the cluster, so its authorization expires.
         (33_300, "b", true, MembershipReply::Form),
     ] {
         let now = Time(0) + millis(milliseconds);
@@ -283,7 +283,7 @@ fn an_introducer_lets_only_one_node_on_its_machine_form_a_cluster() {
     }
 }
 
-/// A member of `cluster` sends a message to an introducer, a second after its start.
+/// Delivers a message from a member of `cluster` to the introducer, one second after its start.
 fn tell(introducer: &mut Introducer, cluster: u128, message: Message) {
     let datagram = Datagram::Member(bare(ClusterId(cluster), None, message));
     introducer.handle_datagram(Time(0) + secs(1), addr(50), datagram);
@@ -293,7 +293,7 @@ fn tell(introducer: &mut Introducer, cluster: u128, message: Message) {
 fn an_introducer_answers_by_the_members_that_it_knows() {
     let mut introducer = Introducer::new(1, Time(0));
     for (cluster, index, digest) in [(5, 2, 0), (5, 3, 0), (6, 4, 0), (5, 5, 1)] {
-        assert_eq!(introducer.poll_output(), None, "equal views need no meeting");
+        assert_eq!(introducer.poll_output(), None, "equal views need no sync");
         let (addr, digest) = (addr(index), [digest; 8]);
         tell(&mut introducer, cluster, Message::Announce { addr, digest });
     }
@@ -302,12 +302,12 @@ fn an_introducer_answers_by_the_members_that_it_knows() {
     let members = |all: &[u8]| MembershipReply::Members(all.iter().copied().map(addr).collect());
     let silent = WaitReason::MembersSilent { last: addr(5) };
     for (seconds, cluster, expected) in [
-        // A new node gets the larger cluster.
+        // A new node is referred to the larger cluster.
         (2, None, members(&[2, 3, 5])),
         (2, Some(6), members(&[4])),
-        // The members of another cluster tell the node what is wrong.
+        // Members of another cluster will explain the mismatch to the node.
         (2, Some(7), members(&[2, 3, 5])),
-        // A node of a silent cluster can go on alone. A new node must not replace that cluster.
+        // A node of a silent cluster may start alone. A new node must not replace that cluster.
         (7, Some(5), members(&[])),
         (7, None, MembershipReply::Wait(silent)),
     ] {
@@ -325,13 +325,13 @@ fn an_introducer_answers_by_the_members_that_it_knows() {
     assert_eq!(reply, MembershipReply::Form, "all members have left");
 }
 
-/// What `detector` does at `now`.
+/// Advances `detector` to `now` and returns its actions.
 fn due(detector: &mut Detector, now: Time) -> Vec<Action> {
     detector.handle_timeout(now, true);
     detector.take_actions()
 }
 
-/// Otherwise two monitors of one member would ask each other thousands of times a second.
+/// Otherwise two monitors of one member would exchange thousands of requests per second.
 #[test]
 fn a_requested_probe_asks_no_further_helpers() {
     let target = server("target");
@@ -360,7 +360,7 @@ fn new_successors_are_probed_at_once() {
     }
 }
 
-/// Otherwise the traffic would grow with the age of the cluster.
+/// Otherwise traffic would grow with the age of the cluster.
 #[test]
 fn the_number_of_a_probe_always_takes_one_byte() {
     let target = server("a");
@@ -394,7 +394,7 @@ fn only_a_second_refused_connection_counts_as_a_failure() {
     assert_eq!(detector.take_actions(), [expected]);
 }
 
-/// The probe must end, because the new server's answers do not count for it. Otherwise that server would be accused.
+/// The new server's acks do not count for the old probe, which would end in a false accusation.
 #[test]
 fn a_probe_ends_when_another_server_takes_the_name() {
     let now = Time(0) + secs(7);
@@ -445,7 +445,7 @@ fn a_new_successor_is_pinged_in_the_same_step_as_the_removal() {
     assert!(pinged.iter().any(|it| it.to == last), "{pinged:?}");
 }
 
-/// The datagrams that `core` has sent since the last call.
+/// Returns the datagrams that `membership` has sent since the last call.
 fn sent(core: &mut Membership) -> Vec<MemberDatagram> {
     std::iter::from_fn(|| core.poll_output())
         .filter_map(|output| match output {
@@ -480,9 +480,9 @@ fn a_ping_gets_a_short_ack_and_an_unknown_sender_an_exchange() {
     let same = answer(digest);
     assert_eq!(same.message, ack(None));
     assert!(encode_datagram(&Datagram::Member(same)).unwrap().len() <= 24);
-    // Another digest is answered with this node's digest.
+    // If the digests differ, the ack carries this node's digest.
     assert_eq!(answer([0; 8]).message, ack(Some(digest)));
-    // A process with another disk is unknown, although it uses the same name.
+    // A process with a different disk is unknown, even though it uses the same name.
     let stranger = member("a", 2, 1, MemberState::Alive);
     let ping = ping(&core, &stranger, digest);
     core.handle_datagram(now, addr(1), ping);
@@ -532,8 +532,8 @@ fn a_suspicion_that_expires_early_is_not_taken_for_a_pause() {
             core.handle_timeout(now);
         }
     };
-    // b is suspect, and c could still agree. Then c becomes suspect itself. Nobody is left who
-    // could agree, so the short timeout applies: for b it has passed already, for c it begins.
+    // b is suspect, and c could still confirm that. Then c becomes suspect too. With nobody left to
+    // confirm, the short timeout applies: it has already expired for b, and starts now for c.
     let later = start + millis(1_000);
     run(&mut core, later);
     send_updates(&mut core, later, vec![suspect("c", "b")]);
@@ -557,8 +557,8 @@ fn without_the_first_introducer_no_join_request_may_form_a_cluster() {
     }
 }
 
-/// Each node remembers a removal for a day from when it learned of it. If it told new nodes of removals that it was only
-/// told of itself, and these told others, no failed member would ever be forgotten.
+/// Each node retains a tombstone for a day after learning of it. If nodes passed second-hand
+/// tombstones on to new nodes, no failed member would ever be forgotten.
 #[test]
 fn a_removal_is_only_told_to_those_who_may_not_know_it() {
     let now = Time(0);

@@ -1,34 +1,45 @@
-//! The interface between a node and its inference engines.
+//! The interface between a node and its inference backends.
 //!
-//! `dlc_inference` implements it, and `bin/node.rs` hands the implementation to the daemon. Tests of
-//! the daemon use a stub, so they need no libtorch.
+//! `dlc_inference` implements these traits, and `bin/node.rs` passes the implementation to the
+//! daemon. The daemon's tests use a stub, so they do not need libtorch.
 
 use crate::manifest::Manifest;
 
-/// Loads networks.
+/// Creates a [`Backend`] for each model that a node loads.
 pub trait NetworkLoader: Send {
-    /// Loads a network and runs it once, so that its first task is as fast as the others.
+    /// Loads a model and warms it up, so that its first task is as fast as later ones.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the weights are invalid, do not match the manifest, or do not fit in memory.
     fn load(&mut self, manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Network>, String>;
 
-    /// Images that this machine computes at once.
+    /// Returns the number of images that this machine processes in parallel.
     fn images_at_once(&self) -> u16;
 }
 
-/// A loaded network.
+/// A loaded model, ready for inference.
 pub trait Network: Send + Sync {
-    /// Returns the probability of each label for each of `count` images.
+    /// Returns the class probabilities of each of `count` images.
     ///
-    /// *Shape*: `[count, channels, height, width]`.
+    /// `pixels` has the shape `[count, channels, height, width]`.
+    ///
+    /// # Errors
+    ///
+    /// Fails for the whole batch if the runtime reports an error, or if a sandboxed model exceeds
+    /// its time or memory limit.
     fn classify(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String>;
 
-    /// As `classify`, but returns the numbers before the last layer.
+    /// Returns the embedding of each of `count` images, that is, the input of the last layer.
+    ///
+    /// The input and the errors are the same as for [`Backend::classify`].
     fn features(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String>;
 
-    /// Whether the process of this network has ended, so that it must be loaded again.
+    /// Returns whether the model's sandbox process has exited, in which case it must be reloaded.
     fn has_ended(&self) -> bool {
         false
     }
 }
 
-/// Turns texts into numbers that can be compared with the features of photographs.
+/// Embeds texts in the image embedding space, one vector per text.
 pub type Encoder = Box<dyn Fn(&[String]) -> Result<Vec<Vec<f32>>, String> + Send + Sync>;

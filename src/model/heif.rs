@@ -1,4 +1,4 @@
-//! Decodes HEIC and AVIF files, which phones write, with libheif if this machine has it.
+//! Decodes HEIC and AVIF images with libheif, which is optional and loaded at run time.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr::{null, null_mut};
@@ -10,21 +10,22 @@ use libloading::Library;
 use crate::preprocess::{check_size, put_on_white};
 
 static LIBRARY: LazyLock<Option<Library>> = LazyLock::new(|| {
-    // SAFETY: this library does nothing when it is loaded.
+    // SAFETY: loading libheif runs no initialization code with side effects.
     unsafe { Library::new("libheif.so.1") }.ok()
 });
 
-const MISSING: &str = "this machine cannot read HEIC and AVIF images: install its package for libheif (on Debian and Ubuntu: libheif1), and run this again";
+const MISSING: &str = "this machine cannot decode HEIC and AVIF images: install libheif (package \
+                       libheif1 on Debian and Ubuntu), then try again";
 
-/// An image is cut from tiles, which may reach so far beyond it.
+/// Images are stored as tiles, which may extend this many pixels past the edge.
 const TILE_SIDE: u32 = 1024;
 
-// Constants of the library.
+// Values of `heif_colorspace`, `heif_channel` and `heif_chroma`.
 const RGB: c_int = 1;
 const INTERLEAVED: c_int = 10;
 const INTERLEAVED_RGBA: c_int = 11;
 
-/// What most functions return. `code` is 0 if they succeeded.
+/// `heif_error`, which most libheif functions return. `code` is 0 on success.
 #[repr(C)]
 struct Failure {
     code: c_int,
@@ -37,18 +38,18 @@ impl Failure {
         if self.code == 0 {
             return Ok(());
         }
-        // SAFETY: the library always gives a text.
+        // SAFETY: libheif guarantees that `message` is a valid C string.
         let message = unsafe { CStr::from_ptr(self.message) };
-        Err(format!("libheif cannot read it: {}", message.to_string_lossy()))
+        Err(format!("libheif cannot decode the file: {}", message.to_string_lossy()))
     }
 }
 
-/// An object of the library, and the function that releases it.
+/// An owned libheif object, and the name of the function that releases it.
 struct Object<'a>(*mut c_void, &'a [u8]);
 
 impl Drop for Object<'_> {
     fn drop(&mut self) {
-        // SAFETY: the function belongs to the object.
+        // SAFETY: the named function is the destructor for this type of object.
         let release = function::<unsafe extern "C" fn(*mut c_void)>(self.1);
         release.map(|release| unsafe { release(self.0) }).ok();
     }
@@ -56,12 +57,16 @@ impl Drop for Object<'_> {
 
 fn function<T: Copy>(name: &[u8]) -> Result<T, String> {
     let library = LIBRARY.as_ref().ok_or(MISSING)?;
-    // SAFETY: the callers know the signatures of libheif 1.
+    // SAFETY: all callers instantiate `T` with the symbol's signature in libheif 1.
     let function = unsafe { library.get::<T>(name) };
     function.map(|function| *function).map_err(|error| error.to_string())
 }
 
-/// The main image of a file as a JPEG file, which nodes can decode.
+/// Transcodes the primary image of a HEIC or AVIF file to JPEG, which every node can decode.
+///
+/// # Errors
+///
+/// Fails if libheif is not installed, or if the image is corrupt or too large.
 pub fn to_jpeg(bytes: &[u8]) -> Result<Vec<u8>, String> {
     decode(bytes, |image| {
         let mut image = image.into();
@@ -70,7 +75,8 @@ pub fn to_jpeg(bytes: &[u8]) -> Result<Vec<u8>, String> {
     })
 }
 
-/// Passes the main image of a file to `then`, upright.
+/// Decodes the primary image, applies its orientation, and passes it to `consume` while the memory
+/// permit is held.
 fn decode<T>(bytes: &[u8], then: impl FnOnce(RgbaImage) -> T) -> Result<T, String> {
     type Read = unsafe extern "C" fn(*mut c_void, *const u8, usize, *const c_void) -> Failure;
     type Get = unsafe extern "C" fn(*mut c_void, *mut *mut c_void) -> Failure;
@@ -89,8 +95,8 @@ fn decode<T>(bytes: &[u8], then: impl FnOnce(RgbaImage) -> T) -> Result<T, Strin
     let width: Side = function(b"heif_image_get_width")?;
     let height: Side = function(b"heif_image_get_height")?;
     let plane: Plane = function(b"heif_image_get_plane_readonly")?;
-    // SAFETY: `bytes` outlives the context, and the objects are used in the order that libheif demands. A row has
-    // `length` bytes, of which four for each pixel are used.
+    // SAFETY: `bytes` outlives the context, and the calls are in the order that libheif requires.
+    // Each row spans `stride` bytes, which include four bytes per pixel.
     unsafe {
         let context = Object(create(), b"heif_context_free");
         read(context.0, bytes.as_ptr(), bytes.len(), null()).check()?;
@@ -99,7 +105,7 @@ fn decode<T>(bytes: &[u8], then: impl FnOnce(RgbaImage) -> T) -> Result<T, Strin
         let size = stated.map(|side| side(handle.0) as u32);
         let bytes = (u64::from(size[0]) * u64::from(size[1])).saturating_mul(8);
         let _turn = check_size(size.into(), bytes).map_err(|error| error.to_string())?;
-        // The parts of the file may be larger than it says.
+        // The coded tiles may be larger than the declared size.
         limit(context.0, (size[0].max(size[1]) + TILE_SIDE) as c_int);
         let mut image = Object(null_mut(), b"heif_image_release");
         decode(handle.0, &mut image.0, RGB, INTERLEAVED_RGBA, null()).check()?;
@@ -109,7 +115,7 @@ fn decode<T>(bytes: &[u8], then: impl FnOnce(RgbaImage) -> T) -> Result<T, Strin
         let row = |row| std::slice::from_raw_parts(pixels.add(row * length as usize), 4 * size[0]);
         let pixels = (0..size[1]).flat_map(|number| row(number).iter().copied());
         let image = RgbaImage::from_raw(size[0] as u32, size[1] as u32, pixels.collect());
-        Ok(then(image.expect("as many bytes as pixels")))
+        Ok(then(image.expect("the buffer matches the dimensions")))
     }
 }
 
@@ -137,7 +143,7 @@ mod tests {
         }
         let mut file = include_bytes!("../../data/fixtures/half-red.heic").to_vec();
         for place in 0..file.len() - 16 {
-            // The box with the size, and the one that cuts a part out.
+            // `ispe` is the image size, and `clap` the clean aperture (crop).
             if file[place..].starts_with(b"ispe") {
                 file[place + 8..place + 16].copy_from_slice(&9000u32.to_be_bytes().repeat(2));
             } else if file[place..].starts_with(b"clap") {
@@ -146,6 +152,6 @@ mod tests {
             }
         }
         let error = to_jpeg(&file).expect_err("too large");
-        assert!(error.contains("9000x9000 pixels are too many"), "{error}");
+        assert!(error.contains("too large (9000x9000 pixels)"), "{error}");
     }
 }

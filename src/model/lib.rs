@@ -1,7 +1,7 @@
-//! Models without their networks: manifests, images, and what a node makes of the outputs.
+//! Everything about models that needs no inference runtime: manifests, image preprocessing, ONNX
+//! inspection, tokenization, linear heads, and postprocessing of outputs.
 //!
-//! The networks themselves need libtorch: they are in the package `src/networks`. Threads, the
-//! publishing of models in the cluster and the result files of jobs are elsewhere.
+//! The backends, which need libtorch and ONNX Runtime, are in `dlc_inference`.
 
 pub mod backend;
 pub mod heif;

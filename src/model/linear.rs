@@ -1,34 +1,41 @@
-//! The last layer of a network: a row of numbers for each label. Examples or words give the rows.
+//! Linear classification heads on embeddings, and the training of linear probes.
 //!
-//! *Source* of the training: Nesterov, "Introductory Lectures on Convex Optimization", 2004, section 2.2.
+//! A head has one weight vector and one bias per class. The weights are either label embeddings
+//! (zero-shot), or are fitted to examples by L2-regularized multinomial logistic regression. The
+//! optimizer is full-batch accelerated gradient descent (Nesterov, "Introductory Lectures on Convex
+//! Optimization", 2004, section 2.2).
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
 
 use crate::outputs::softmax;
 
-/// More steps do not raise the accuracy any more.
+/// Gradient descent iterations. More do not improve accuracy.
 const STEPS: usize = 100;
-/// How much the loss of all samples weighs against the squares of the weights. It hardly changes which label is the best, and makes
-/// the shares larger: of flowers with more than 0.9, 99.7 % are right.
+/// Weight of the summed loss relative to the L2 penalty (`C` in scikit-learn). It barely affects
+/// the top label, but raises the probabilities: on the flowers dataset, 99.7 % of the predictions
+/// above 0.9 are correct.
 const LOSS_WEIGHT: f32 = 0.02;
-/// How much further apart samples get where the names of the labels differ. With it, 93 % of the flowers are right after one example of
-/// each kind, and 80 % without.
+/// How strongly embeddings are stretched along the directions in which the label embeddings differ.
+/// This raises one-shot accuracy on the flowers dataset from 80 % to 93 %.
 const STRETCH: f32 = 10.0;
-/// For numbers that hardly change.
+/// Lower bound on a feature's standard deviation, so that near-constant features are not amplified.
 const DEVIATION_MIN: f32 = 1e-3;
 
-/// Row by row.
+/// A dense matrix of 32-bit floats in row-major order.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<Row>", into = "Vec<Row>")]
 pub struct Matrix {
+    /// Number of rows.
     pub rows: usize,
+    /// Number of columns.
     pub columns: usize,
+    /// The `rows * columns` elements.
     pub numbers: Vec<f32>,
 }
 
-/// A row in a manifest: little-endian 32-bit floats in Base64. Parsing them as decimal text would
-/// delay each command.
+/// A matrix row as stored in a manifest: little-endian 32-bit floats in Base64. Parsing decimal
+/// text would slow down every command.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
 struct Row(String);
@@ -38,7 +45,7 @@ impl TryFrom<Vec<Row>> for Matrix {
 
     fn try_from(rows: Vec<Row>) -> Result<Matrix, &'static str> {
         let unpack = |Row(text)| {
-            let bytes = BASE64_STANDARD.decode(text).or(Err("a row is not Base64"))?;
+            let bytes = BASE64_STANDARD.decode(text).or(Err("a matrix row is not valid Base64"))?;
             Ok(bytes.as_chunks().0.iter().map(|it| f32::from_le_bytes(*it)).collect())
         };
         rows.into_iter().map(unpack).collect::<Result<Vec<Vec<f32>>, Self::Error>>()?.try_into()
@@ -58,7 +65,7 @@ impl TryFrom<Vec<Vec<f32>>> for Matrix {
     fn try_from(rows: Vec<Vec<f32>>) -> Result<Matrix, &'static str> {
         let columns = rows.first().map_or(0, Vec::len);
         if rows.iter().any(|row| row.len() != columns) {
-            return Err("the rows are not equally long");
+            return Err("the matrix rows differ in length");
         }
         Ok(Matrix { rows: rows.len(), columns, numbers: rows.concat() })
     }
@@ -72,29 +79,44 @@ impl From<Matrix> for Vec<Vec<f32>> {
 }
 
 impl Matrix {
+    /// Creates a matrix filled with zeros.
     pub fn zeros(rows: usize, columns: usize) -> Matrix {
         let numbers = vec![0.0; rows * columns];
         Matrix { rows, columns, numbers }
     }
 
-    /// The rows with these numbers.
+    /// Returns a matrix of the rows with the given indices.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an index is out of bounds.
     pub fn select(&self, rows: &[usize]) -> Matrix {
         let numbers = rows.iter().flat_map(|row| self.row(*row)).copied();
         Matrix { rows: rows.len(), columns: self.columns, numbers: numbers.collect() }
     }
 
+    /// Returns the row with the given index.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the index is out of bounds.
     pub fn row(&self, row: usize) -> &[f32] {
         &self.numbers[row * self.columns..][..self.columns]
     }
 
-    /// `self` times the transpose of `other`.
+    /// Computes `self * otherᵀ`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the matrices have different numbers of columns.
     pub fn times_transposed(&self, other: &Matrix) -> Matrix {
         assert_eq!(self.columns, other.columns);
         let strides = (1, other.columns);
         self.times(false, other, strides, other.rows)
     }
 
-    /// The rows, further apart in the directions of `others`.
+    /// Computes `self * (I + STRETCH * directionsᵀ * directions)`, which amplifies each row's
+    /// components along the rows of `directions`.
     fn stretched(&self, others: &Matrix) -> Matrix {
         let along = self.times_transposed(others);
         let mut stretched = along.times(false, others, (others.columns, 1), others.columns);
@@ -103,7 +125,7 @@ impl Matrix {
         stretched
     }
 
-    /// The rows without their mean.
+    /// Subtracts the mean row from every row.
     fn centred(&self) -> Matrix {
         let mut mean = vec![0.0; self.columns];
         for row in 0..self.rows {
@@ -114,12 +136,13 @@ impl Matrix {
         Matrix { numbers: numbers.map(|(number, mean)| number - mean).collect(), ..*self }
     }
 
-    /// The transpose of `self`, times `other`.
+    /// Computes `selfᵀ * other`.
     fn transposed_times(&self, other: &Matrix) -> Matrix {
         self.times(true, other, (other.columns, 1), other.columns)
     }
 
-    /// `strides` are the distances between the rows, and between the columns, of the second factor.
+    /// Multiplies `self`, optionally transposed, by `other`, which is read with the given row and
+    /// column strides. The product has `columns` columns.
     fn times(
         &self,
         is_transposed: bool,
@@ -136,7 +159,7 @@ impl Matrix {
             assert_eq!(matrix.numbers.len(), matrix.rows * matrix.columns);
         }
         let mut product = Matrix::zeros(rows, columns);
-        // SAFETY: all indexes that follow from the sizes and strides are inside the three vectors.
+        // SAFETY: every index implied by the dimensions and strides is within the three buffers.
         unsafe {
             matrixmultiply::sgemm(
                 rows,
@@ -159,12 +182,13 @@ impl Matrix {
     }
 }
 
-/// A layer that gives a logit for each label.
+/// A linear layer that maps an embedding to one logit per class.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Layer {
-    /// A row for each label.
+    /// Shape `[classes, dimensions]`.
     pub weights: Matrix,
+    /// One bias per class.
     pub biases: Vec<f32>,
 }
 
@@ -173,13 +197,21 @@ impl Layer {
         Layer { weights: Matrix::zeros(classes, features), biases: vec![0.0; classes] }
     }
 
-    /// Trains a layer. Each sample is a row of `features`, and `labels` has the numbers of their classes. All classes are
-    /// equally important, however many samples they have. `names` has a row for the name of each class: they tell which
-    /// differences matter, and harm nothing if they are wrong. Rows of zeros say nothing.
+    /// Trains a linear probe.
+    ///
+    /// `embeddings` has one row per sample, and `labels` holds each sample's class index. The loss
+    /// is class-balanced. `label_embeddings` has one row per class, the text embedding of its name.
+    /// It acts as a prior on which directions matter, and does no harm if the names are wrong. Pass
+    /// zeros for no prior.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the matrices have different numbers of columns, or if a class index is out of
+    /// bounds.
     pub fn train(features: &Matrix, labels: &[usize], names: &Matrix) -> Layer {
         let names = names.centred();
         let mut layer = Layer::fit(&features.stretched(&names), labels, names.rows);
-        // So the layer takes the features as they are.
+        // Fold the stretch into the weights, so that the head accepts unmodified embeddings.
         layer.weights = layer.weights.stretched(&names);
         layer
     }
@@ -193,7 +225,7 @@ impl Layer {
         let decay = 1.0 / (LOSS_WEIGHT * labels.len() as f32);
         let step = 1.0 / (0.5 * largest_eigenvalue(&samples, &weights) + decay);
         let mut layer = Layer::zeros(classes, features.columns);
-        // Where the gradient is taken: ahead of `layer`, in the direction of the last step.
+        // Nesterov's lookahead point, at which the gradient is evaluated.
         let mut ahead = Layer::zeros(classes, features.columns);
         for count in 0..STEPS {
             let mut errors = ahead.probabilities(&samples);
@@ -223,7 +255,11 @@ impl Layer {
         layer
     }
 
-    /// The softmax for each sample and class.
+    /// Returns the class probabilities of each sample, with the shape `[samples, classes]`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the samples and the weights have different numbers of columns.
     pub fn probabilities(&self, samples: &Matrix) -> Matrix {
         let mut shares = samples.times_transposed(&self.weights);
         for row in shares.numbers.chunks_mut(self.biases.len()) {
@@ -233,7 +269,7 @@ impl Layer {
         shares
     }
 
-    /// Makes the layer accept the original features.
+    /// Folds the standardization into the weights and biases.
     fn undo_standardisation(&mut self, moments: &[(f32, f32)]) {
         let rows = self.weights.numbers.chunks_mut(moments.len());
         for (row, bias) in rows.zip(&mut self.biases) {
@@ -245,7 +281,8 @@ impl Layer {
     }
 }
 
-/// The features with mean 0 and variance 1, and the means and standard deviations that they had.
+/// Standardizes each column to mean 0 and variance 1. Also returns the original mean and standard
+/// deviation of each column.
 fn standardised(features: &Matrix) -> (Matrix, Vec<(f32, f32)>) {
     let count = features.rows as f32;
     let mut moments = vec![(0.0, 0.0); features.columns];
@@ -268,10 +305,11 @@ fn standardised(features: &Matrix) -> (Matrix, Vec<(f32, f32)>) {
     (samples, moments)
 }
 
-/// Of the samples' covariance matrix, by power iteration. The weights of the samples add up to 1.
+/// Estimates the largest eigenvalue of the weighted covariance matrix by power iteration. `weights`
+/// must sum to 1.
 fn largest_eigenvalue(samples: &Matrix, weights: &[f32]) -> f32 {
     let mut vector = Matrix::zeros(1, samples.columns);
-    // Any start that is not orthogonal to the eigenvector.
+    // Any initial vector works unless it is orthogonal to the dominant eigenvector.
     vector.numbers = (0..samples.columns).map(|n| 1.0 + (n % 7) as f32).collect();
     let mut length = 0.0;
     for _ in 0..20 {
@@ -305,7 +343,7 @@ mod tests {
     fn it_finds_the_features_that_tell_the_classes_apart() {
         let mut random = Rng::new(3);
         let labels: Vec<usize> = (0..300).map(|sample| sample % 3).collect();
-        // Feature 0 is constant, 1 to 3 are raised for one class each, and 4 is large noise.
+        // Feature 0 is constant, features 1 to 3 each indicate one class, and 4 is large noise.
         let numbers = labels.iter().flat_map(|label| {
             let mut raised = |class| f32::from(u8::from(*label == class)) + 0.5 * random.unit();
             let mut features = vec![7.0, raised(0), raised(1), raised(2)];

@@ -1,10 +1,9 @@
-//! Model manifests, `models/NAME.toml`: what input a network expects and what its outputs
-//! mean.
+//! Model manifests (`models/NAME.toml`): the input that a model expects and the meaning of its
+//! outputs.
 //!
-//! This module validates manifests. The package `networks` checks the contents of the weights file.
-//!
-//! A manifest may come from another node, so nothing in it is trusted. For example,
-//! `weights` must be a plain file name, so that it cannot point outside the directory.
+//! A manifest may come from another node, so every field is validated as untrusted input. For
+//! example, `weights` must be a plain file name, so that it cannot point outside the model
+//! directory. The contents of the weights file are checked by `dlc_inference`.
 
 use std::io;
 use std::path::Path;
@@ -16,40 +15,51 @@ use serde::{Deserialize, Serialize};
 use crate::linear::Layer;
 use crate::outputs::rank;
 
-/// Enough for a last layer with 1,000 classes.
+/// Maximum size of a manifest in bytes, enough for a linear head with 1,000 classes.
 pub const MANIFEST_BYTES_MAX: u64 = 32 << 20;
-/// The label of a photograph that no other label fits.
+/// The abstention label, predicted when no other label matches an image.
 pub const NOT_SURE: &str = "not sure";
-/// A further label fits a photograph if its probability is not this many times smaller than that of the best one.
+/// A lower-ranked label also matches if its probability is within this factor of the top one.
 const FITTING_SHARES: f32 = 10.0;
-/// The labels of a short list are rivals. In a longer one, several often mean nearly the same.
+/// Label lists up to this length are treated as mutually exclusive. Longer ones usually contain
+/// near-synonyms.
 const RIVALS_MAX: usize = 20;
-/// The best label needs this many times the probability of a rival. That halves the wrong labels of flowers.
+/// Among mutually exclusive labels, the top one needs this multiple of the runner-up's probability.
+/// This halves the misclassifications on the flowers dataset.
 const LEAD: f32 = 3.0;
-/// A label with this many times the probability of [`NOT_SURE`] needs no lead: a photograph can show a dog and a beach.
+/// A label with this multiple of the probability of [`NOT_SURE`] needs no margin over the
+/// runner-up: an image can show both a dog and a beach.
 const CLEAR_SHARES: f32 = 50.0;
 const INPUT_SIDE_MAX: u32 = 4096;
-/// A node holds the decoded images of several tasks, with 12 bytes for each pixel.
+/// Bounds memory use: a node holds the preprocessed images of several tasks, at 12 bytes per pixel.
 const INPUT_PIXELS_MAX: u32 = 2 << 20;
+/// Maximum number of labels of a model.
 pub const LABELS_MAX: usize = 100_000;
 const LABEL_LENGTH_MAX: usize = 200;
 
+/// Validates a label.
+///
+/// # Errors
+///
+/// Fails if the label is empty, is longer than 200 bytes, or contains control characters.
 pub fn check_label(label: &str) -> Result<(), String> {
     if label.is_empty() || label.len() > LABEL_LENGTH_MAX || label.chars().any(char::is_control) {
         return Err(format!(
-            "{label:?}: a label has 1 to {LABEL_LENGTH_MAX} bytes and no control characters"
+            "{label:?}: a label must have 1 to {LABEL_LENGTH_MAX} bytes and no control characters"
         ));
     }
     Ok(())
 }
 
+/// A model's architecture, which determines its backend and the format of its weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Architecture {
+    /// LeNet-5, for 28 x 28 grayscale images.
     Lenet,
-    /// The tensors have torchvision's names.
+    /// ResNet-50, with torchvision's tensor names.
     Resnet50,
-    /// Any network: the weights file is an ONNX file, which also describes the layers.
+    /// Any architecture: the weights file is an ONNX file, which also contains the graph.
     Onnx,
 }
 
@@ -63,87 +73,105 @@ impl Architecture {
     }
 }
 
-/// Shape of one input, and how an image is scaled to it. At the end, the centre is cut out.
+/// The shape of one input tensor, and how an image is resized and center-cropped to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Input {
-    /// 1 (grey) or 3 (red, green, blue).
+    /// 1 (grayscale) or 3 (RGB).
     pub channels: u32,
+    /// Height of the crop in pixels.
     pub height: u32,
+    /// Width of the crop in pixels.
     pub width: u32,
-    /// Defaults to the larger one of `height` and `width`, for the shorter side.
+    /// The size before cropping. By default, the shorter side is resized to `max(height, width)`.
     pub resize: Option<Resize>,
+    /// The resampling filter.
     #[serde(default, skip_serializing_if = "is_default")]
     pub filter: Filter,
-    /// Whether a margin of the crop that ends in half a pixel is rounded down, as by Hugging Face. Otherwise as by torchvision.
+    /// Whether a half-pixel crop margin is rounded down, as Hugging Face does, rather than to even,
+    /// as torchvision does.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rounds_down: bool,
 }
 
-/// The size to which an image is scaled, in pixels.
+/// The size to which an image is resized before cropping, in pixels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Resize {
-    /// The shorter side gets this size, and the longer one keeps its proportion.
+    /// Resizes the shorter side to this length, preserving the aspect ratio.
     Shorter(u32),
-    /// Height and width, whatever the proportion.
+    /// Resizes to `[height, width]`, ignoring the aspect ratio.
     Exact([u32; 2]),
 }
 
-/// How an image is scaled. All but the last one are as in Pillow.
+/// A resampling filter. All except [`Filter::Linear`] match the Pillow filter of the same name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Filter {
+    /// Nearest neighbor.
     Nearest,
+    /// Box filter (area average).
     Box,
+    /// Triangle filter with antialiasing.
     #[default]
     Bilinear,
+    /// Hamming-windowed sinc.
     Hamming,
+    /// Catmull-Rom spline.
     Bicubic,
+    /// Lanczos with three lobes.
     Lanczos,
-    /// Between the four nearest pixels, however many are skipped: what TensorFlow and OpenCV call bilinear.
+    /// Interpolates between the four nearest pixels without antialiasing, which TensorFlow and
+    /// OpenCV call bilinear.
     Linear,
 }
 
 impl Input {
+    /// Returns the number of elements in one input tensor.
     pub fn len(&self) -> usize {
         self.channels as usize * self.height as usize * self.width as usize
     }
 
+    /// Returns whether any dimension is zero.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
+    /// Returns the `resize` field, or its default.
     pub fn scaling(&self) -> Resize {
         let larger = Resize::Shorter(self.height.max(self.width));
         self.resize.unwrap_or(larger)
     }
 }
 
+/// The contents of a model's `NAME.toml`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// The manifest file is called `NAME.toml`.
+    /// The model's name, which must match the manifest's file name.
     pub name: ModelName,
+    /// Selects the backend and the format of the weights.
     pub architecture: Architecture,
     /// File name of the weights, in the same directory as the manifest.
     pub weights: ModelFile,
     /// BLAKE3 digest of the weights file, 64 hexadecimal digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
+    /// Input shape and resizing.
     pub input: Input,
-    /// For each channel: subtracted from the pixel values, which range from 0 to 1.
+    /// Per-channel mean, subtracted from pixel values in the range 0 to 1.
     pub mean: Vec<f32>,
-    /// For each channel: divides the result.
+    /// Per-channel standard deviation, by which the centered values are divided.
     pub std: Vec<f32>,
-    /// One label for each output of the network, in order. Without labels, the answers are the numbers of the outputs.
+    /// One label per model output, in order. If empty, predictions are output indices.
     #[serde(default)]
     pub labels: Vec<String>,
     /// For a linear probe: the model whose embeddings it classifies, as `--model` names it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backbone: Option<String>,
-    /// A linear head on the model's embeddings. It replaces the model's own outputs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// A linear head on the model's embeddings, which replaces the model's own outputs. Its TOML
+    /// key is `layer`.
+    #[serde(rename = "layer", default, skip_serializing_if = "Option::is_none")]
     pub layer: Option<Layer>,
 }
 
@@ -152,11 +180,15 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl Manifest {
-    /// Parses and validates a manifest. `path` appears in errors only.
+    /// Parses and validates a manifest. `path` is used only in error messages.
+    ///
+    /// # Errors
+    ///
+    /// Fails on invalid UTF-8, TOML or field values. The message names the line or the field.
     pub fn parse(bytes: &[u8], path: &str) -> Result<Manifest> {
         let syntax = |cause: String| anyhow!("{path}: {cause}: correct the manifest");
         let text = std::str::from_utf8(bytes)
-            .map_err(|error| syntax(format!("it is not UTF-8 text ({error})")))?;
+            .map_err(|error| syntax(format!("the file is not valid UTF-8 ({error})")))?;
         let manifest: Manifest = toml::from_str(text).map_err(|error| {
             let start = error.span().map_or(0, |span| span.start);
             let line = 1 + text.bytes().take(start).filter(|byte| *byte == b'\n').count();
@@ -166,19 +198,24 @@ impl Manifest {
         Ok(manifest)
     }
 
+    /// Serializes the manifest as TOML.
     pub fn to_bytes(&self) -> Vec<u8> {
         let text = toml::to_string(self).expect("a manifest is a table");
         text.into_bytes()
     }
 
-    /// Reads and validates the manifest file `path`, whose file name must match the
-    /// model's name.
+    /// Reads and validates the manifest at `path`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is unreadable, too large or invalid, or if it is not named after the
+    /// model.
     pub fn read(path: &Path) -> Result<Manifest> {
         let shown = path.display().to_string();
         let length = std::fs::metadata(path).map_err(read_error(path))?.len();
         ensure!(
             length <= MANIFEST_BYTES_MAX,
-            "{shown}: {length} bytes are too many: the limit is {MANIFEST_BYTES_MAX}: correct the manifest"
+            "{shown}: the file has {length} bytes, but the limit is {MANIFEST_BYTES_MAX}: correct the manifest"
         );
         let bytes = std::fs::read(path).map_err(read_error(path))?;
         let manifest = Manifest::parse(&bytes, &shown)?;
@@ -186,7 +223,7 @@ impl Manifest {
         let name = &manifest.name;
         ensure!(
             stem == name.as_str(),
-            "{shown}: field `name`: {name} is not the name of the file: rename the file to {name}.toml or change the field"
+            "{shown}: field `name`: {name} does not match the file name: rename the file to {name}.toml or change the field"
         );
         Ok(manifest)
     }
@@ -228,7 +265,7 @@ impl Manifest {
     fn check_input(&self) -> Result<(), String> {
         let Input { channels, height, width, .. } = self.input;
         if channels != 1 && channels != 3 {
-            return Err(format!("channels = {channels}: use 1 (grey) or 3 (colour)"));
+            return Err(format!("channels = {channels}: use 1 (grayscale) or 3 (RGB)"));
         }
         for (side, pixels) in [("height", height), ("width", width)] {
             if !(1..=INPUT_SIDE_MAX).contains(&pixels) {
@@ -245,7 +282,7 @@ impl Manifest {
         for (resize, least) in sides.into_iter().zip([height, width]) {
             if !(least..=INPUT_SIDE_MAX).contains(&resize) {
                 return Err(format!(
-                    "resize = {resize}: use {least} to {INPUT_SIDE_MAX}, so that the crop fits into the scaled image"
+                    "resize = {resize}: use {least} to {INPUT_SIDE_MAX}, so that the crop fits within the resized image"
                 ));
             }
         }
@@ -263,7 +300,7 @@ impl Manifest {
     fn check_channels(&self, field: &str, values: &[f32]) -> Result<(), String> {
         if values.len() != self.input.channels as usize {
             return Err(format!(
-                "{} numbers: give one {field} for each of the {} channels",
+                "{} values: give one {field} for each of the {} channels",
                 values.len(),
                 self.input.channels
             ));
@@ -285,7 +322,7 @@ impl Manifest {
         let may_lack = self.architecture == Architecture::Onnx && self.layer.is_none();
         if (self.labels.is_empty() && !may_lack) || self.labels.len() > LABELS_MAX {
             return Err(format!(
-                "{} labels: name each output of the network, 1 to {LABELS_MAX}",
+                "{} labels: give one label per model output, 1 to {LABELS_MAX} in total",
                 self.labels.len()
             ));
         }
@@ -301,19 +338,26 @@ impl Manifest {
             || !numbers.all(|number| number.is_finite())
         {
             return Err(
-                "it does not fit the network or the labels: make it with `train NAME FOLDER`"
+                "the linear head does not match the labels or is not finite: create it with `train NAME FOLDER`"
                     .into(),
             );
         }
         Ok(())
     }
 
-    /// The best labels for these probabilities, best first. There is at least one. Those after [`NOT_SURE`] do not fit.
+    /// Returns the top labels with their probabilities in descending order. The list is never
+    /// empty.
+    ///
+    /// If the model can abstain, only matching labels are returned, or [`NOT_SURE`] alone.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `probabilities` is empty or not finite, or if a top output has no label.
     pub fn rank(&self, shares: &[f32]) -> Result<Vec<(String, f32)>, String> {
         let name = &self.name;
         let ranked = rank(shares).filter(|ranked| !ranked.is_empty());
         let ranked = ranked.ok_or_else(|| {
-            format!("model {name} gave no finite answer to this image: train the model again")
+            format!("model {name} produced no finite output for this image: train the model again")
         })?;
         let named = ranked.into_iter().map(|(number, share)| {
             let label = match self.labels.get(number) {
@@ -321,7 +365,7 @@ impl Manifest {
                 Some(label) => label.clone(),
                 None => {
                     return Err(format!(
-                        "model {name} answered {number}, for which it has no label: correct the labels"
+                        "model {name} predicted class {number}, which has no label: correct the labels"
                     ));
                 }
             };
@@ -334,25 +378,25 @@ impl Manifest {
         Ok(named)
     }
 
-    /// Whether the network can say that no label fits.
+    /// Returns whether the model can abstain, that is, whether its last label is [`NOT_SURE`].
     pub fn knows_none(&self) -> bool {
         self.labels.last().is_some_and(|it| it == NOT_SURE)
     }
 
-    /// Removes the labels that do not fit. `none` is the share of [`NOT_SURE`].
+    /// Removes the labels that do not match. `not_sure` is the probability of [`NOT_SURE`].
     fn keep_fitting(&self, ranked: &mut Vec<(String, f32)>, none: f32) {
         let (best, second) = (ranked[0].1, ranked.get(1).filter(|it| it.0 != NOT_SURE));
         let is_close = second.is_some_and(|(_, share)| best < LEAD * share);
         if is_close && self.labels.len() <= RIVALS_MAX && best < CLEAR_SHARES * none {
             *ranked = vec![(NOT_SURE.into(), none)];
         }
-        // A daisy is also a little like a dahlia.
+        // Drop labels that are merely similar: a daisy also scores a little as a dahlia.
         let fits =
             |(label, share): &&(String, f32)| label != NOT_SURE && *share >= best / FITTING_SHARES;
         ranked.truncate(ranked.iter().take_while(fits).count().max(1));
     }
 
-    /// Whether its weights come with the program. No file of a user is published under such a name.
+    /// Returns whether the weights are built in. User files are never published under such a name.
     pub fn has_own_weights(&self) -> bool {
         self.weights.is_builtin()
     }
@@ -361,10 +405,10 @@ impl Manifest {
     /// preprocessing, but not the head, so that all probes on a backbone share cached embeddings.
     pub fn embedding_digest(&self, weights: Digest) -> Digest {
         let inputs = serde_json::to_vec(&(weights, self.input, &self.mean, &self.std));
-        Digest::of(&inputs.expect("numbers can be written as JSON"))
+        Digest::of(&inputs.expect("plain numbers serialize to JSON"))
     }
 
-    /// The digest that the weights must have, if the manifest has one.
+    /// Returns the expected digest of the weights, if the manifest specifies one.
     pub fn weights_digest(&self) -> Option<Digest> {
         let hash = blake3::Hash::from_hex(self.digest.as_deref()?).ok()?;
         Some(Digest(*hash.as_bytes()))
@@ -373,7 +417,7 @@ impl Manifest {
 
 pub fn read_error(path: &Path) -> impl Fn(io::Error) -> anyhow::Error {
     move |cause| {
-        anyhow!("{}: cannot read it: {cause}: check that it exists and is readable", path.display())
+        anyhow!("{}: cannot read: {cause}: check that it exists and is readable", path.display())
     }
 }
 

@@ -1,9 +1,10 @@
-//! What a client and a node must know of an ONNX file before ONNX Runtime reads it.
+//! Inspects and rewrites ONNX files without loading them into ONNX Runtime.
 //!
-//! An ONNX file can keep weights in other files, which it names. A client packs them into the file. A node refuses
-//! them, or a network could read the node's files.
+//! An ONNX file can reference external data files for its weights. The client inlines them before
+//! publishing a model. Nodes reject such references, because a malicious model could use them to
+//! read local files.
 //!
-//! *Source*: `onnx.proto` of ONNX, for the numbers of fields and types.
+//! Field numbers and data types follow `onnx.proto`.
 
 mod adapt;
 mod describe;
@@ -15,12 +16,12 @@ pub use self::adapt::{Wishes, adapt};
 pub use self::describe::{Description, Scaling, describe};
 use self::protobuf::{MALFORMED, Value, fields, header, last};
 
-/// ONNX files are messages of Protocol Buffers, which are not longer.
+/// Maximum size of an ONNX file in bytes, which is the limit for a protobuf message.
 pub const FILE_BYTES_MAX: u64 = i32::MAX as u64;
-/// Deeper messages are refused, because each level takes a part of the stack.
+/// Maximum nesting depth of messages, to prevent a stack overflow.
 const DEPTH_MAX: usize = 100;
 
-/// Messages that can contain tensors.
+/// The protobuf messages that can contain tensors.
 #[derive(Clone, Copy)]
 enum Kind {
     Model,
@@ -34,7 +35,7 @@ enum Kind {
 }
 
 impl Kind {
-    /// What the field with this number is.
+    /// Returns the message type of the field with this number, if it can contain tensors.
     fn field(self, number: u64) -> Option<Kind> {
         Some(match (self, number) {
             (Kind::Model, 7) | (Kind::Training, 1 | 2) | (Kind::Attribute, 6 | 11) => Kind::Graph,
@@ -51,21 +52,27 @@ impl Kind {
     }
 }
 
-/// Weights in another file.
+/// A reference to tensor data in another file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct External {
-    /// Its path, from the folder of the ONNX file.
+    /// Path relative to the directory of the ONNX file. It is untrusted and has not been validated.
     pub file: String,
+    /// Start of the data in the file, in bytes.
     pub offset: u64,
-    /// `None` means to the end of the file.
+    /// Length in bytes. `None` means up to the end of the file.
     pub length: Option<u64>,
 }
 
-/// A file in parts, most of which are those of another one.
+/// A rewritten file as a sequence of chunks, most of which borrow from the original.
 pub type Parts<'a> = Vec<Cow<'a, [u8]>>;
 type Read<'r> = &'r mut dyn FnMut(External) -> Result<Vec<u8>, String>;
 
-/// Replaces references to other files by what `read` returns for them. Returns `None` if there are none.
+/// Replaces each external data reference with the bytes that `read` returns for it. Returns `None`
+/// if the file has no such references.
+///
+/// # Errors
+///
+/// Fails if the file is malformed or nested too deeply, or if `read` fails.
 pub fn pack<'a>(file: &'a [u8], read: Read) -> Result<Option<Parts<'a>>, String> {
     pack_message(file, Kind::Model, DEPTH_MAX, read)
 }
@@ -148,7 +155,7 @@ mod tests {
                 node(last, &["y"], &["z"], &[]),
                 node("Flatten", &["z"], &["out"], &[]),
             ];
-            // Older exporters list weights as inputs, too.
+            // Older exporters also list the weights as inputs.
             let inputs = [value("w", 1, &[7]), value("x", 1, &[-1, 3, 96, 128])];
             let outputs = [value("out", 1, &[-1, 37]), value("more", 1, &[5])];
             file(graph(&nodes, &[weights("w", 1, &[7], vec![0; 28])], &inputs, &outputs))
@@ -169,7 +176,7 @@ mod tests {
             node("QLinearSigmoid", &["a"], &["b"], &[]),
             node("DequantizeLinear", &["b"], &["y"], &[]),
         ];
-        // 1 / 255 in 16 bits.
+        // 1 / 255 as a half-precision float.
         let factor = weights("c", 10, &[], vec![0x04, 0x1c]);
         let file = file(graph(
             &nodes,
@@ -198,7 +205,7 @@ mod tests {
         let (file, offset, length) = ("data.bin".into(), 8, None);
         let wanted = External { file, offset, length };
         assert_eq!(asked, [wanted]);
-        // The same but for the order of the fields.
+        // Identical except for the order of the fields.
         assert_eq!(packed.len(), inner(weights("w", 1, &[2], vec![7; 8])).len());
         assert_eq!(pack(&packed, &mut refuse), Ok(None));
         assert_eq!(pack(&separate, &mut refuse), Err("data.bin".into()));

@@ -1,35 +1,38 @@
-//! What a node makes of the numbers that a network returns for an image.
+//! Postprocessing of model outputs: softmax, top-k ranking, and normalization and quantization of
+//! embeddings.
 
 use dlc_protocol::scheduler::{FEATURES_MAX, RANKING_MAX};
 
-/// Features travel as 16-bit integers, in steps of 1 / this. Those that tell photographs apart have the length 1.
+/// Embeddings are sent and cached as 16-bit fixed-point values with this scale. It covers the range
+/// -1 to 1, which is enough for unit vectors.
 const FEATURE_SCALE: f32 = i16::MAX as f32;
 
-/// The most dimensions that an embedding may have.
+/// Maximum number of dimensions of an embedding.
 pub const EMBEDDING_DIMENSIONS_MAX: usize = FEATURES_MAX / size_of::<i16>();
 
-/// Scales an embedding to Euclidean length 1, which [`pack_features`] and linear heads expect. A
-/// vector of zeros stays as it is.
+/// Scales an embedding to unit L2 norm, as [`quantize_embedding`] and linear heads expect. A zero
+/// vector is left unchanged.
 pub fn normalize(embedding: &mut [f32]) {
     let length = embedding.iter().map(|value| value * value).sum::<f32>().sqrt();
     let length = length.max(f32::MIN_POSITIVE);
     embedding.iter_mut().for_each(|value| *value /= length);
 }
 
+/// Quantizes a normalized embedding to little-endian 16-bit integers.
 pub fn pack_features(features: &[f32]) -> Vec<u8> {
-    // `as` cuts off what is too large.
+    // The cast saturates for values outside -1 to 1.
     let pack = |number: &f32| ((number * FEATURE_SCALE).round() as i16).to_le_bytes();
     features.iter().flat_map(pack).collect()
 }
 
-/// What [`pack_features`] was given.
+/// Dequantizes an embedding produced by [`quantize_embedding`].
 pub fn unpack_features(bytes: &[u8]) -> impl Iterator<Item = f32> {
     let (numbers, _) = bytes.as_chunks();
     let unpack = |number: &[u8; 2]| f32::from(i16::from_le_bytes(*number)) * FEATURE_SCALE.recip();
     numbers.iter().map(unpack)
 }
 
-/// Turns logits into probabilities.
+/// Converts logits to probabilities in place.
 pub fn softmax(logits: &mut [f32]) {
     let largest = logits.iter().copied().fold(f32::MIN, f32::max);
     logits.iter_mut().for_each(|logit| *logit = (*logit - largest).exp());
@@ -37,8 +40,8 @@ pub fn softmax(logits: &mut [f32]) {
     logits.iter_mut().for_each(|share| *share /= sum);
 }
 
-/// The numbers of the best labels with their probabilities, best first, at most [`RANKING_MAX`]. Of equal ones, the
-/// first comes first. `None` if a probability is not finite.
+/// Returns the top classes as `(index, probability)` in descending order, at most as many as a
+/// result row can hold. Ties go to the lower index. Returns `None` if a probability is not finite.
 pub fn rank(probabilities: &[f32]) -> Option<Vec<(usize, f32)>> {
     if probabilities.iter().fold(false, |is_odd, share| is_odd | !share.is_finite()) {
         return None;

@@ -1,17 +1,14 @@
-//! Preprocessing: turns an image file into the input of a network.
+//! Converts an image file to a model's input tensor.
 //!
-//! The steps are those of torchvision's `Resize`, `CenterCrop`, `ToTensor` and
-//! `Normalize` on Pillow's images: scale the image with an anti-aliasing filter, cut out
-//! the centre, and compute (value / 255 - mean) / std. White is behind transparent pixels. Grey
-//! is computed with the weights of ITU-R BT.601. Unlike torchvision, an image with an
-//! EXIF orientation is turned upright first.
+//! The pipeline matches torchvision's `Resize`, `CenterCrop`, `ToTensor` and `Normalize` on Pillow
+//! images: resize with an antialiasing filter, crop the center, and compute
+//! `(value / 255 - mean) / std`. Transparent pixels are composited onto white, and grayscale uses
+//! the ITU-R BT.601 weights. Unlike torchvision, the EXIF orientation is applied first.
 //!
-//! Only the part that the crop keeps is scaled. This gives the same pixels as scaling the
-//! whole image, for less work.
+//! Only the region that survives the crop is resized, which yields the same pixels with less work.
 //!
-//! `decode` and `jpeg` decode the files and bound the memory that this takes. The text of
-//! an [`ImageError`] is written into a row of `JOB.csv`, so it is one short line that
-//! says what to do.
+//! Image files are untrusted, so the decoders bound their memory use. The message of an
+//! [`ImageError`] ends up in a row of `JOB.csv`, so it is one short line that says what to do.
 
 use dlc_resize::{FilterType, ResizeAlg};
 use dlc_util::memory::free_memory;
@@ -33,61 +30,94 @@ use self::pixels::from_pixels;
 pub use self::pixels::put_on_white;
 pub use self::raw::{end, preview, segments};
 
-/// Raised whenever some file gives other pixels, so that answers that were kept are computed again.
+/// Version of the decoding pipeline. Increment it whenever some file decodes to different pixels,
+/// to invalidate cached results.
 pub const DECODING: u32 = 2;
-/// Larger files are refused.
+/// Maximum size of an image file in bytes.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
-/// Images with a longer side are refused.
+/// Maximum width or height of an image in pixels.
 pub const SIDE_MAX: u32 = 65_535;
-/// Images with more pixels are refused.
+/// Maximum number of pixels of a decoded image.
 pub const PIXELS_MAX: u64 = 64 << 20;
-/// Memory for a decoded image, including what the decoder holds at the same time:
-/// [`PIXELS_MAX`] of 16 bytes, twice.
+/// Maximum memory in bytes for a decoded image and the decoder's buffers: two copies of
+/// [`PIXELS_MAX`] pixels at 16 bytes each.
 pub const DECODED_BYTES_MAX: u64 = 32 * PIXELS_MAX;
-/// Images that take more memory are decoded one at a time.
+/// Images that need more memory than this are decoded one at a time.
 const LARGE_BYTES: u64 = PIXELS_MAX;
-/// A JPEG file is decoded at least this many times as large as the network needs it, so that the filter for scaling
-/// decides what the pixels look like. Source: Pillow's `reducing_gap`.
+/// A JPEG is decoded at no less than this multiple of the target size, so that the resampling
+/// filter rather than DCT scaling determines the result. Equivalent to Pillow's `reducing_gap`.
 const REDUCING_GAP: u32 = 2;
-/// A longer message of a decoder is cut off, in characters.
+/// Decoder messages are truncated to this many characters.
 const REASON_LENGTH_MAX: usize = 80;
 
+/// The reason why an image cannot be decoded or preprocessed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ImageError {
+    /// The file has a length of zero.
     #[error("the file is empty: use an intact copy")]
     Empty,
-    #[error("{0} images are not supported: convert it to PNG or JPEG")]
+    /// The named format was recognized, but has no decoder.
+    #[error("{0} images are not supported: convert the file to PNG or JPEG")]
     UnsupportedFormat(&'static str),
-    #[error("this kind of {0} file is not supported: convert it to PNG or JPEG")]
+    /// The file uses a feature of the named format that the decoder lacks.
+    #[error("this {0} variant is not supported: convert the file to PNG or JPEG")]
     UnsupportedKind(&'static str),
+    /// The file is HEIC or AVIF, and must be transcoded with [`crate::heif`] first.
     #[error(
-        "a node does not decode HEIC and AVIF images: `classify` converts them, or `heif-convert` (package libheif-examples)"
+        "nodes do not decode HEIC and AVIF images: use `classify`, which converts them, or \
+         `heif-convert` (package libheif-examples)"
     )]
     Heif,
-    #[error("this node cannot decode JPEG files ({0}): install it again")]
+    /// libjpeg-turbo could not be loaded, for the given reason.
+    #[error("this node cannot decode JPEG files ({0}): reinstall it")]
     NoDecoder(String),
+    /// The file has no known image signature.
     #[error("not an image: use JPEG, PNG, WebP, GIF, BMP, TIFF or HEIC")]
     NotAnImage,
+    /// The image exceeds [`SIDE_MAX`], [`PIXELS_MAX`] or the decoder's memory limit.
     #[error(
-        "{width}x{height} pixels are too many: scale it to at most {SIDE_MAX} a side and 64 megapixels"
+        "the image is too large ({width}x{height} pixels): resize it to at most {SIDE_MAX} pixels \
+         per side and 64 megapixels"
     )]
-    TooLarge { width: u32, height: u32 },
+    TooLarge {
+        /// Width in pixels.
+        width: u32,
+        /// Height in pixels.
+        height: u32,
+    },
+    /// Decoding needs this many MiB, which are not available at the moment.
     #[error(
-        "it needs {0} MiB of memory, and less is free: close other programs, or convert it to JPEG"
+        "decoding needs {0} MiB of memory, which is more than is free: close other programs, or \
+         convert the file to JPEG"
     )]
     NoMemory(u64),
-    #[error("the {0} file is truncated: use the whole file")]
+    /// A file of the named format ends before its pixel data is complete.
+    #[error("the {0} file is truncated: use the complete file")]
     Truncated(&'static str),
-    #[error("the {format} file is damaged ({reason}): use an intact copy")]
-    Damaged { format: &'static str, reason: String },
-    #[error("the image cannot be scaled ({0}): convert it to another size")]
+    /// The decoder rejected the file or panicked.
+    #[error("the {format} file is corrupt ({reason}): use an intact copy")]
+    Damaged {
+        /// Name of the format.
+        format: &'static str,
+        /// The decoder's message, shortened to one line.
+        reason: String,
+    },
+    /// Resizing failed, for the given reason.
+    #[error("the image cannot be resized ({0}): convert it to another size")]
     Unscalable(String),
 }
 
-/// Held while a large image is in memory.
+/// Held while a large image is in memory, so that a process has only one at a time. `None` for
+/// small images.
 pub type Turn = Option<MutexGuard<'static, ()>>;
 
-/// Refuses an image by its size when decoded, before any pixel is. `bytes` is the memory that this takes at once.
+/// Checks an image's dimensions before its pixels are decoded. `bytes` is the peak memory that
+/// decoding needs. For a large image, this blocks until no other one is in memory.
+///
+/// # Errors
+///
+/// [`ImageError::TooLarge`] if a limit is exceeded, or [`ImageError::OutOfMemory`] if too little
+/// memory is free.
 pub fn check_size((width, height): (u32, u32), bytes: u64) -> Result<Turn, ImageError> {
     static LARGE: Mutex<()> = Mutex::new(());
     let pixels = u64::from(width) * u64::from(height);
@@ -101,7 +131,7 @@ pub fn check_size((width, height): (u32, u32), bytes: u64) -> Result<Turn, Image
     Ok(turn)
 }
 
-/// Reduces a decoder's message to one short line.
+/// Builds an [`ImageError::Corrupt`], reducing the decoder's message to one short line.
 fn damaged(format: &'static str, message: &str) -> ImageError {
     let reason = message
         .trim()
@@ -112,18 +142,24 @@ fn damaged(format: &'static str, message: &str) -> ImageError {
     ImageError::Damaged { format, reason }
 }
 
-/// Decodes an image file and turns it into the input that `manifest` describes.
+/// Decodes an image file and converts it to the input tensor that `manifest` describes.
 ///
-/// *Shape*: `channels x height x width`, row by row, channel after channel.
+/// The result has the shape `[channels, height, width]`. Memory use is bounded for any input.
 ///
-/// *Errors*: [`ImageError`]. Memory is bounded for any input.
+/// # Errors
+///
+/// Fails if the file is not a supported image, is corrupt, or is too large.
 pub fn prepare(bytes: &[u8], manifest: &Manifest) -> Result<Vec<f32>, ImageError> {
     let mut numbers = Vec::with_capacity(manifest.input.len());
     prepare_into(bytes, manifest, &mut numbers)?;
     Ok(numbers)
 }
 
-/// Like [`prepare`], but appends to `numbers`. An error leaves `numbers` unchanged.
+/// Like [`preprocess_image`], but appends to `tensor`.
+///
+/// # Errors
+///
+/// As for [`preprocess_image`]. On error, `tensor` is unchanged.
 pub fn prepare_into(
     bytes: &[u8],
     manifest: &Manifest,
@@ -136,22 +172,26 @@ pub fn prepare_into(
     Ok(())
 }
 
-/// The part of an image that a network with this input sees, upright and with as many pixels.
+/// Returns the image as the model sees it: upright, resized and cropped, but not normalized.
+///
+/// # Errors
+///
+/// As for [`preprocess_image`].
 pub fn crop(bytes: &[u8], input: &Input) -> Result<DynamicImage, ImageError> {
     let decoded = decode::decode_as_stored(bytes, Some(input))?;
-    // Until the large image is gone.
+    // Hold the permit until the full-size image has been dropped.
     let _turn = decoded.turn;
     fit(decoded.image, decoded.size, decoded.orientation, input)
 }
 
-/// Appends one normalised plane for each element of `mean`.
+/// Appends one normalized plane per element of `mean`.
 ///
-/// Alpha, the last of 2 or 4 channels, is left out. A grey image fills all planes. A
-/// colour image becomes grey here, after scaling, because fewer pixels are left.
+/// Alpha, the last of 2 or 4 channels, is dropped. A grayscale image is replicated to all planes.
+/// Color is converted to grayscale here, after resizing, because there are fewer pixels by then.
 fn append_planes(pixels: &[u8], channels: u8, mean: &[f32], std: &[f32], numbers: &mut Vec<f32>) {
     for (plane, (mean_of_plane, std)) in mean.iter().zip(std).enumerate() {
-        // (value / 255 - mean) / std, rearranged without divisions, which are slow. The
-        // result differs in the last bit or two.
+        // (value / 255 - mean) / std, rearranged to avoid slow divisions. The result differs by one
+        // or two ulps.
         let scale = 1.0 / (255.0 * std);
         let shift = -mean_of_plane / std;
         let number = |value: u8| f32::from(value) * scale + shift;
@@ -165,8 +205,8 @@ fn append_planes(pixels: &[u8], channels: u8, mean: &[f32], std: &[f32], numbers
             (3, 1) => numbers.extend(threes.map(|pixel| number(to_grey(pixel)))),
             (3, _) => numbers.extend(threes.map(|pixel| number(pixel[plane]))),
             (_, 1) => numbers.extend(fours.map(|pixel| number(to_grey(pixel)))),
-            // Shifting the channel out of a 32-bit word, without a check for overflow, lets the compiler convert
-            // several pixels at once.
+            // Extracting the channel from a 32-bit word with an unchecked shift lets the compiler
+            // vectorize the loop.
             (_, _) => numbers.extend(fours.map(|pixel| {
                 let value = u32::from_le_bytes(*pixel).wrapping_shr(bits) & 0xff;
                 value as i32 as f32 * scale + shift
@@ -175,15 +215,15 @@ fn append_planes(pixels: &[u8], channels: u8, mean: &[f32], std: &[f32], numbers
     }
 }
 
-/// Grey with the weights of ITU-R BT.601, like Pillow and the luma of a JPEG. (`image`
-/// uses those of ITU-R BT.709.)
+/// Converts RGB to luma with the ITU-R BT.601 weights, as Pillow and JPEG do. The `image` crate
+/// uses BT.709 instead.
 fn to_grey<const N: usize>(pixel: &[u8; N]) -> u8 {
     let [red, green, blue] = [pixel[0], pixel[1], pixel[2]].map(u32::from);
-    // The result is below 256, because the weights add up to 65,536.
+    // The result is below 256, because the weights sum to 65,536.
     ((red * 19_595 + green * 38_470 + blue * 7_471 + 0x8000) >> 16) as u8
 }
 
-/// A range of pixels along one side of an image.
+/// A fractional range of pixels along one axis of an image.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Span {
     from: f64,
@@ -195,8 +235,8 @@ impl Span {
         Span { from: 0.0, length: side.into() }
     }
 
-    /// The range that becomes the middle `wanted` pixels if `whole` pixels are scaled to
-    /// `scaled`.
+    /// Returns the source range that becomes the central `crop` pixels when an axis of `extent`
+    /// pixels is resized to `resized`.
     fn middle(whole: u32, scaled: u32, wanted: u32, rounds_down: bool) -> Span {
         let scale = f64::from(whole) / f64::from(scaled);
         let margin =
@@ -205,13 +245,13 @@ impl Span {
         Span { from, length: f64::from(wanted) * scale }.within(whole)
     }
 
-    /// The same range, counted from the other end.
+    /// Returns the same range, measured from the opposite edge.
     fn mirrored(self, whole: u32) -> Span {
         let from = f64::from(whole) - self.from - self.length;
         Span { from, ..self }.within(whole)
     }
 
-    /// Corrects a rounding error that puts the end of the range just outside the image.
+    /// Clamps the range to the image, which rounding errors can make it overshoot.
     fn within(self, whole: u32) -> Span {
         let whole = f64::from(whole);
         let from = self.from.max(0.0);
@@ -223,15 +263,15 @@ impl Span {
     }
 }
 
-/// Number of pixels before the middle `wanted` of `whole`. A half is rounded to the even
-/// number, like Python's `round`, which torchvision's `CenterCrop` uses.
+/// Returns the offset of a centered crop. Halves round to even, like Python's `round`, which
+/// torchvision's `CenterCrop` uses.
 fn margin(whole: u32, wanted: u32) -> u32 {
     let surplus = whole.saturating_sub(wanted);
     let half = surplus / 2;
     half + (surplus % 2) * (half % 2)
 }
 
-/// Width and height after the shorter side is scaled to `side`. The longer side is
+/// Returns the width and height after resizing the shorter side to `side`. The longer side is
 /// rounded down, as in torchvision's `Resize`.
 fn scaled_size(width: u32, height: u32, side: u32) -> (u32, u32) {
     let shorter = width.min(height).max(1);
@@ -242,8 +282,8 @@ fn scaled_size(width: u32, height: u32, side: u32) -> (u32, u32) {
     (scaled(width), scaled(height))
 }
 
-/// How the stored pixels relate to the upright image: whether rows and columns are
-/// swapped, whether the stored columns are reversed, and whether the stored rows are.
+/// Decomposes an EXIF orientation into `(transposed, columns_reversed, rows_reversed)`, where
+/// columns and rows are those of the stored image.
 fn transformation(orientation: Orientation) -> (bool, bool, bool) {
     match orientation {
         Orientation::NoTransforms => (false, false, false),
@@ -257,10 +297,10 @@ fn transformation(orientation: Orientation) -> (bool, bool, bool) {
     }
 }
 
-/// Smallest side of an image that is decoded for `input`.
+/// Returns the minimum length of the shorter side at which an image may be decoded for `input`.
 fn side_min(input: &Input) -> u32 {
     let side = match input.scaling() {
-        // These filters take single pixels, which a smaller image does not have.
+        // These filters sample individual source pixels, so they need the full resolution.
         _ if matches!(input.filter, Filter::Nearest | Filter::Linear) => u32::MAX,
         Resize::Shorter(side) => side,
         Resize::Exact([height, width]) => height.max(width),
@@ -268,8 +308,10 @@ fn side_min(input: &Input) -> u32 {
     side.saturating_mul(REDUCING_GAP)
 }
 
-/// The columns and the rows of the stored pixels that the crop keeps. The crop is computed on the upright image and then
-/// translated to the stored one. `stored` is the size of the pixels, and `size` that of the file, which may be larger.
+/// Returns the columns and rows of the decoded image that the crop covers.
+///
+/// The crop is computed on the upright image and then mapped back to the stored orientation.
+/// `decoded_size` is smaller than `original_size` if the file was decoded at a reduced scale.
 fn kept(
     stored: (u32, u32),
     size: (u32, u32),
@@ -299,7 +341,8 @@ fn turned<T>((across, down): (T, T), transposed: bool) -> (T, T) {
     if transposed { (down, across) } else { (across, down) }
 }
 
-/// How many stored rows are needed. The arguments are those of [`kept`].
+/// Returns how many rows must be decoded to cover the crop. The arguments are the same as for
+/// [`crop_region`].
 fn rows_needed(
     stored: (u32, u32),
     size: (u32, u32),
@@ -307,14 +350,14 @@ fn rows_needed(
     input: &Input,
 ) -> u32 {
     let [_, rows] = kept(stored, size, orientation, input);
-    // The widest filter looks 3 pixels further, in the larger one of both images.
+    // The widest filter (Lanczos) has a radius of 3 pixels in the coarser of the two images.
     let scale = rows.length / f64::from(input.height.min(input.width));
     let end = rows.from + rows.length + 3.0 * scale.max(1.0);
     stored.1.min(end.ceil() as u32 + 1)
 }
 
-/// Scales an image, cuts out the centre and turns the result upright. Only what remains is scaled and turned. `size` is that
-/// of the file, of which the image may be a smaller version.
+/// Resizes, center-crops and orients an image. Only the cropped region is resized and rotated.
+/// `original_size` is the size declared in the file, which may be larger than `image`.
 fn fit(
     image: DynamicImage,
     size: (u32, u32),
@@ -335,8 +378,11 @@ fn fit(
     Ok(fitted)
 }
 
-/// Scales a part of an image to `size`. Filters that overshoot scale the upright image across first, as in Pillow: the other
-/// order gives other pixels. The other filters take half the time if they choose the order.
+/// Resizes a region of an image to `size`.
+///
+/// With filters that overshoot, the order of the two passes affects the result, so the horizontal
+/// pass (of the upright image) runs first, as in Pillow. For the other filters the resizer picks
+/// the order, which is twice as fast.
 fn scale(
     image: &DynamicImage,
     [columns, rows]: [Span; 2],
@@ -364,7 +410,7 @@ fn scale(
         let length = (columns.length, rows.length);
         let pixels = dlc_resize::scale(&stored, from, length, algorithm, size);
         let pixels = pixels.map_err(|error| ImageError::Unscalable(error.to_string()))?;
-        Ok(from_pixels(channels, size, pixels).expect("as many bytes as pixels"))
+        Ok(from_pixels(channels, size, pixels).expect("the buffer matches the dimensions"))
     };
     if !matches!(filter, Filter::Bicubic | Filter::Lanczos) {
         return scale(image, columns, rows, size);

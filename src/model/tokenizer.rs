@@ -1,30 +1,34 @@
-//! Cuts texts into the tokens that SigLIP's network for texts takes.
+//! A SentencePiece unigram tokenizer with byte fallback, for SigLIP's text encoder.
 //!
-//! *Source*: Kudo and Richardson, "SentencePiece", 2018. The pieces and their scores come with the network.
+//! See Kudo and Richardson, "SentencePiece", 2018. The vocabulary and its scores are distributed
+//! with the model.
 
 use std::collections::HashMap;
 
 use unicode_normalization::UnicodeNormalization as _;
 
-/// Tokens of a text.
+/// The text encoder's fixed sequence length, in tokens.
 pub const LENGTH: usize = 64;
-/// Ends a text, and fills the rest.
+/// The end-of-sequence token, which also serves as padding.
 const END: i64 = 1;
-/// Stands for a space, also for the one before the first word.
+/// Marks the start of each word, including the first.
 const SPACE: char = '\u{2581}';
-/// A character that no piece has costs so much more than the worst piece. Its bytes become tokens.
+/// An out-of-vocabulary character scores this much below the lowest-scoring piece. It is encoded as
+/// one token per UTF-8 byte.
 const UNKNOWN: f64 = 10.0;
 
+/// Converts text to token IDs.
 pub struct Tokens {
-    /// The number and the score of each piece.
+    /// The token ID and the score of each piece.
     pieces: HashMap<String, (i64, f64)>,
-    /// Characters of the longest piece.
+    /// Length of the longest piece, in characters.
     longest: usize,
     lowest: f64,
 }
 
 impl Tokens {
-    /// `table` has a line for each piece: its score, a tab, and the piece. `None` if it has not.
+    /// Parses a vocabulary with one `SCORE<tab>PIECE` line per token, in the order of token IDs.
+    /// Returns `None` if it is empty or malformed.
     pub fn parse(table: &str) -> Option<Tokens> {
         let pieces = table.lines().zip(0..).map(|(line, number)| {
             let (score, piece) = line.split_once('\t')?;
@@ -36,7 +40,10 @@ impl Tokens {
         Some(Tokens { longest, lowest: scores.fold(0.0, f64::min), pieces })
     }
 
-    /// Cuts the text into the pieces whose scores have the largest sum.
+    /// Tokenizes a text, using the Viterbi algorithm to find the highest-scoring segmentation.
+    ///
+    /// The text is first lowercased, stripped of ASCII punctuation and normalized to NFKC. The
+    /// result is truncated or padded, and always ends with the end-of-sequence token.
     pub fn of(&self, text: &str) -> [i64; LENGTH] {
         let text = text.to_lowercase();
         let text = text.chars().filter(|it| !it.is_ascii_punctuation());
@@ -44,7 +51,7 @@ impl Tokens {
         let words =
             text.split_whitespace().flat_map(|word| std::iter::once(SPACE).chain(word.chars()));
         let letters: Vec<char> = words.collect();
-        // For each place: the best sum up to there, and where its last piece begins.
+        // For each prefix: its best total score, and the start of its last piece.
         let mut best = vec![(0.0, 0)];
         for end in 1..=letters.len() {
             let begins = end.saturating_sub(self.longest)..end;
@@ -73,7 +80,7 @@ impl Tokens {
         self.pieces.get(&letters.iter().collect::<String>()).copied()
     }
 
-    /// The token of a piece, or one for each byte of an unknown character.
+    /// Returns the token ID of a piece, or the byte-fallback IDs of an unknown character.
     fn numbers(&self, part: &[char]) -> Vec<i64> {
         if let Some((number, _)) = self.piece(part) {
             return vec![number];
@@ -94,7 +101,7 @@ mod tests {
         let tokens = Tokens::parse(table).expect("valid");
         let of = |text: &str| {
             let all = tokens.of(text);
-            let end = all.iter().position(|it| *it == END).expect("it ends");
+            let end = all.iter().position(|it| *it == END).expect("an end-of-sequence token");
             assert!(all[end..].iter().all(|it| *it == END));
             all[..end].to_vec()
         };

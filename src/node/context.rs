@@ -1,5 +1,5 @@
-//! What a node and its coordinator share: the log, the applied state, the members as the node
-//! sees them, and the way to send messages.
+//! The state that a node shares with its coordinator: Raft, the replicated state, the membership
+//! view and the output queues.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -16,49 +16,57 @@ use dlc_sdfs::catalog::VersionRecord;
 use crate::io::{Output, RequestToken};
 use crate::state::State;
 
+/// The part of a node that its coordinator borrows on every call.
 pub struct Context {
+    /// This node's identity.
     pub me: Server,
+    /// The time of the latest event. It never goes backwards.
     pub now: Time,
-    /// One moment on both clocks.
+    /// One instant on both the monotonic and the wall clock.
     pub(super) wall: (Time, WallTime),
-    /// When the last entry of the log was applied.
+    /// When the last log entry was applied.
     pub(super) applied: Time,
+    /// This node's Raft instance.
     pub consensus: Consensus,
+    /// The state as of the last applied entry.
     pub state: State,
+    /// The latest membership view.
     pub view: View,
-    /// The members to which this node cannot connect.
+    /// The members that this node cannot connect to.
     pub unreachable: BTreeSet<Server>,
-    /// While this node is about to be shut down: who waits for that, and until when.
+    /// During a graceful shutdown: the waiting client and its deadline.
     pub stopping: Option<(RequestToken, Time)>,
+    /// The outputs that the driver has not polled yet.
     pub outputs: VecDeque<Output>,
-    /// Messages of this node to itself.
+    /// This node's messages to itself.
     pub(super) local: VecDeque<PeerMessage>,
 }
 
 impl Context {
-    /// The wall clock, for what is shown to people.
+    /// Returns the current wall-clock time, for display only.
     pub fn wall_now(&self) -> WallTime {
         WallTime(self.wall.1.0 + self.now.since(self.wall.0).as_millis() as u64)
     }
 
-    /// How long the cluster has run. A new leader continues where the log ends.
+    /// Returns the cluster's uptime. A new leader continues from the last applied entry.
     pub fn uptime(&self) -> Duration {
         self.state.jobs.uptime + self.now.since(self.applied)
     }
 
-    /// Proposes a change to the log. Fails silently where this node has just lost the leadership:
-    /// then the consensus core announces that.
+    /// Proposes a change to the log. The proposal is dropped silently if this node has just lost
+    /// its leadership, which Raft reports separately.
     pub fn propose(&mut self, request: Option<RequestId>, change: impl Into<Change>) {
         let command = self.command(request, change.into());
         let _ = self.consensus.propose(self.now, command);
     }
 
-    /// A change as the log has it.
+    /// Encodes a change as the payload of a log entry.
     pub(super) fn command(&self, request: Option<RequestId>, change: Change) -> Arc<[u8]> {
         let uptime = self.uptime();
         LogCommand { request, uptime, change }.encode()
     }
 
+    /// Queues a message for a member, which may be this node itself.
     pub fn send(&mut self, to: Server, message: PeerMessage) {
         if to == self.me {
             self.local.push_back(message);
@@ -67,28 +75,29 @@ impl Context {
         }
     }
 
-    /// Tells the coordinator something about the copies on this disk, if there is a coordinator.
+    /// Sends a report about local replicas to the coordinator, if one is known.
     pub(super) fn report(&mut self, report: StoreMessage) {
         if let Some(leader) = self.consensus.leader().cloned() {
             self.send(leader, PeerMessage::Store(report));
         }
     }
 
-    /// Answers a client of this node.
+    /// Replies to a client of this node.
     pub(super) fn reply(&mut self, token: RequestToken, reply: Reply) {
         self.outputs.push_back(Output::Reply { token, reply });
     }
 
-    /// A blob and its live holders.
+    /// Returns the blob of `record` with its live holders.
     pub fn located(&self, record: &VersionRecord) -> Located {
         Located::at(&record.blob, &record.replicas, &self.view)
     }
 
+    /// Like [`Context::locate_blob`], with the version number.
     pub fn located_version(&self, record: &VersionRecord) -> (Version, Located) {
         (record.version, self.located(record))
     }
 
-    /// Where a published network can be read. `None` if its files are gone.
+    /// Locates the files of a published model. Returns `None` if the catalog no longer has them.
     pub fn model_files(&self, model: &Model) -> Option<ModelFiles> {
         let located = |blob| Some(self.located(self.state.catalog.record(blob)?));
         Some(ModelFiles {
@@ -99,7 +108,7 @@ impl Context {
         })
     }
 
-    /// Where the newest versions of a file can be read, as this node knows it.
+    /// Locates the newest versions of a file, according to this node's state.
     pub fn locate(&self, name: &FileName, newest: u64) -> Reply {
         let versions = self.state.catalog.versions(name, newest);
         if versions.is_empty() {

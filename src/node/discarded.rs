@@ -1,8 +1,9 @@
-//! The files of a log that another one has replaced.
+//! Salvages the files of a log that has been replaced by another one.
 //!
-//! `rebuild` may run on one side of a cut network while the other side still stores files. Or a copy of a node's data
-//! directory was the coordinator of a cluster of its own. When the two meet, the nodes of one side discard their log. Decides: which of its files the cluster's catalog has never had.
-//! Leaves to others: adding them as the newest versions (`coordinator`).
+//! Two logs can diverge if `rebuild` runs on one side of a network partition while the other side
+//! still stores files, or if a node with a cloned data directory led a cluster of its own. When the
+//! sides meet, the nodes of one side discard their log. They then report the files that the
+//! surviving catalog has never contained, and the coordinator adopts them as the newest versions.
 
 use dlc_protocol::client::PUT_FILES_MAX;
 use dlc_protocol::sdfs::StoreMessage;
@@ -11,21 +12,21 @@ use dlc_sdfs::catalog::{Catalog, VersionRecord};
 use crate::Node;
 
 impl Node {
-    /// This node discards its log, and with it the catalog `former`.
+    /// Remembers the files of the `previous` catalog, which is being discarded with its log.
     pub(super) fn keep_discarded(&mut self, former: &Catalog) {
         log::warn!(
-            "the cluster has another log than this node, which copies that one in place of its own. Files that only \
-             this node knew become the newest versions; its own deletions and jobs are lost"
+            "this node's log has diverged from the cluster's and is being replaced. Files known \
+             only to this node become the newest versions; its own deletions and jobs are lost"
         );
-        // A job of the cluster may have the same number as one of this log, and needs the name of its result file.
+        // Skip result files: a job of the cluster may have the same id, and needs that file name.
         let is_file = |record: &&VersionRecord| !record.deleted && !record.blob.name.is_reserved();
         let files = former.records().filter(is_file);
         self.discarded.extend(files.map(|record| self.ctx.located_version(record)));
     }
 
-    /// Tells the coordinator which of these files its catalog has never had.
+    /// Reports the salvaged files that the coordinator's catalog has never contained.
     pub(super) fn report_discarded(&mut self) {
-        // Before this node has applied an entry of the leader's term, its catalog is incomplete.
+        // The local catalog is incomplete until an entry of the leader's term has been applied.
         if self.ctx.consensus.leader().is_none() || self.ctx.state.term != self.ctx.consensus.term()
         {
             return;

@@ -1,8 +1,6 @@
-//! Commands of this node's clients that only the coordinator can answer.
+//! Forwards the requests that only the coordinator can serve, with retransmission and timeouts.
 //!
-//! Decides: when a command is sent to the coordinator, when it is sent again, and when its client
-//! is told that there is no coordinator. Commands may be repeated because each change carries a
-//! request id.
+//! Retransmission is safe because every change carries a request id, which makes it idempotent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,15 +14,15 @@ use dlc_protocol::types::{DiskState, NodeId, Server, Time};
 use crate::Node;
 use crate::io::RequestToken;
 
-/// How long a client waits for a coordinator.
+/// How long a request waits for the coordinator's reply.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long a client waits while no leader is known. Several elections fit into it.
+/// How long a request waits while no leader is known. Long enough for several elections.
 const LEADERLESS_PATIENCE: Duration = Duration::from_secs(4);
-/// A command without an answer is sent again after this time: the command or its answer was lost.
+/// A request without a reply is retransmitted after this time, in case either was lost.
 const RESEND: Duration = Duration::from_millis(1000);
-/// A coordinator that was not ready gets the command again after this time.
+/// The delay before retrying a request that the coordinator was not ready for.
 const NOT_READY: Duration = Duration::from_millis(50);
-/// Maximum number of commands that wait at one node. Further ones are refused as busy.
+/// Maximum number of pending requests per node. Further ones are refused as busy (backpressure).
 const PENDING_MAX: usize = 1024;
 
 #[derive(Clone, Debug)]
@@ -36,7 +34,7 @@ struct Pending {
 }
 
 impl Pending {
-    /// When its client has waited long enough. While no leader is known, that is earlier.
+    /// Returns when the request times out, which is sooner while no leader is known.
     fn deadline(&self, leaderless_since: Option<Time>) -> Time {
         let deadline = self.since + PATIENCE;
         leaderless_since
@@ -44,7 +42,7 @@ impl Pending {
     }
 }
 
-/// The commands of this node's clients that wait for the leader.
+/// The requests of this node's clients that wait for the leader.
 #[derive(Clone, Debug)]
 pub struct Gateway {
     next: u64,
@@ -53,13 +51,13 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// A gateway that knows no leader. `base`, the number before the first token, must be random,
-    /// so that answers meant for an earlier process are ignored.
+    /// Creates a gateway that knows no leader. Tokens count up from `base`, which must be random so
+    /// that replies meant for an earlier process are ignored.
     pub fn new(base: u64, now: Time) -> Gateway {
         Gateway { next: base, pending: BTreeMap::new(), leaderless_since: Some(now) }
     }
 
-    /// Takes a command. Returns false if too many wait.
+    /// Queues a request. Returns false if the queue is full.
     pub fn enqueue(&mut self, now: Time, client: RequestToken, request: Request) -> bool {
         if self.pending.len() >= PENDING_MAX {
             return false;
@@ -70,7 +68,7 @@ impl Gateway {
         true
     }
 
-    /// The leader has changed: everything is sent again, once a leader `is_known`.
+    /// Handles a leader change: all requests are retransmitted as soon as a leader is known.
     pub fn handle_leader(&mut self, now: Time, is_known: bool) {
         self.leaderless_since = if is_known { None } else { self.leaderless_since.or(Some(now)) };
         for pending in self.pending.values_mut() {
@@ -78,23 +76,25 @@ impl Gateway {
         }
     }
 
-    /// The receiver was not the leader, or was not ready.
+    /// Schedules a retry, because the receiver was not the leader or was not ready.
     pub fn handle_retry(&mut self, now: Time, token: u64) {
         if let Some(pending) = self.pending.get_mut(&token) {
             pending.send_at = now + NOT_READY;
         }
     }
 
+    /// Returns the number of pending requests.
     pub fn len(&self) -> usize {
         self.pending.len()
     }
 
-    /// The client of an answered command. `None` if the command was answered before.
+    /// Completes a request and returns its client, or `None` if it is no longer pending.
     pub fn handle_answer(&mut self, token: u64) -> Option<RequestToken> {
         self.pending.remove(&token).map(|pending| pending.client)
     }
 
-    /// The commands to send now. Call it only while a leader is known.
+    /// Returns the requests to send now, and schedules their retransmission. Call it only while a
+    /// leader is known.
     pub fn due(&mut self, now: Time) -> Vec<(u64, Request)> {
         let mut due = Vec::new();
         for (token, pending) in &mut self.pending {
@@ -110,7 +110,7 @@ impl Gateway {
         due
     }
 
-    /// The clients that have waited too long.
+    /// Removes the requests that have timed out, and returns their clients.
     pub fn expired(&mut self, now: Time) -> Vec<RequestToken> {
         let leaderless_since = self.leaderless_since;
         let is_expired = |_: &u64, pending: &mut Pending| pending.deadline(leaderless_since) <= now;
@@ -118,8 +118,10 @@ impl Gateway {
         expired.map(|(_, pending)| pending.client).collect()
     }
 
-    /// When a command must be sent, or its client has waited long enough. `is_known`: consensus knows a leader. If the
-    /// disk of this node hangs, consensus may have lost its leader before [`Gateway::handle_leader`] is called.
+    /// Returns when the next request must be sent or times out.
+    ///
+    /// `has_leader` is Raft's current knowledge. If this node's disk hangs, Raft may lose its
+    /// leader before [`Gateway::handle_leader`] is called.
     pub fn poll_timeout(&self, is_known: bool) -> Option<Time> {
         let is_sent = is_known && self.leaderless_since.is_none();
         let next = |pending: &Pending| {
@@ -131,7 +133,7 @@ impl Gateway {
 }
 
 impl Node {
-    /// Sends the commands that are due, and refuses those that have waited too long.
+    /// Sends the requests that are due, and refuses those that have timed out.
     pub(super) fn forward_requests(&mut self) {
         let now = self.ctx.now;
         if let Some(leader) = self.ctx.consensus.leader().cloned() {
@@ -146,8 +148,8 @@ impl Node {
         }
     }
 
-    /// The voters that a coordinator may lack: they have failed, did not answer a candidate, or
-    /// have a disk that hangs.
+    /// Returns the voters that may be missing from a quorum: those that have failed, did not reply
+    /// to a candidate, or have a hanging disk.
     fn missing_voters(&self) -> Vec<NodeId> {
         let (consensus, view) = (&self.ctx.consensus, &self.ctx.view);
         let is_missing = |voter: &&Server| {
@@ -160,7 +162,7 @@ impl Node {
             missing.extend(consensus.unreachable(self.ctx.now).into_iter().map(|voter| voter.node));
         }
         if consensus.voters().is_empty() {
-            // Without the log this node knows no voters. They are among the members that failed.
+            // Without the log this node knows no voters, but they are among the failed members.
             missing.extend(view.failed.iter().cloned());
         }
         missing.into_iter().collect()

@@ -1,8 +1,9 @@
-//! What this node tells the others about itself, and which members it cannot reach.
+//! This node's self-reported health, and the members that it cannot reach.
 //!
-//! Decides: when the members hear that this node's disk is full, hangs or fails, that its link is slow, or that it is about to
-//! leave. Their views show it, so that nothing waits for such a node (P13, P17). Leaves to others: spreading it (`membership`), when a
-//! disk hangs (`consensus`, which writes to it), when it is full, when a link is slow, and when a member cannot be reached (the driver).
+//! The node announces when its disk is full, hanging or failing, when its link is slow, and when it
+//! is leaving. Membership gossips that to all views, so that nothing waits for a degraded node
+//! (guarantees P13 and P17). Raft detects a hanging disk from its log writes; the driver detects
+//! full disks, slow links and unreachable members.
 
 use std::time::Duration;
 
@@ -11,8 +12,9 @@ use dlc_protocol::types::{Condition, DiskState, Server};
 use crate::Node;
 use crate::io::Output;
 
-/// A disk fails while it has lost so many copies within this time, in which the scrub reads each copy twice.
+/// A disk counts as failing while it has lost this many replicas within [`LOSS_WINDOW`].
 const LOSSES_MAX: usize = 5;
+/// Long enough for the scrubber to read every replica twice.
 const LOSSES_TIME: Duration = Duration::from_secs(48 * 3600);
 
 impl Node {
@@ -30,15 +32,15 @@ impl Node {
         Condition { is_leaving: self.leaving.is_some(), disk, is_slow: self.is_slow }
     }
 
-    /// A copy on this disk was found to be corrupt or gone.
+    /// Records that a local replica was found corrupt or missing.
     pub(super) fn count_loss(&mut self) {
         self.lost_copies += 1;
         self.losses.push_front(self.ctx.now);
         self.losses.truncate(LOSSES_MAX);
     }
 
-    /// Tells the members when the condition of this node changes. A view that was on its way may still show the former
-    /// one. Then this node tells them again, which has no effect.
+    /// Announces this node's health if it has changed. A view that was already in flight may still
+    /// show the previous value and trigger another announcement, which is harmless.
     pub(super) fn announce_condition(&mut self) {
         let condition = self.condition();
         if let Some(me) = &mut self.joining.member
@@ -49,15 +51,15 @@ impl Node {
         }
     }
 
-    /// This node has connected to a member, or has failed to for some time.
+    /// Records that this node has connected to a member, or has failed to for some time.
     pub(super) fn handle_connection(&mut self, to: Server, is_reachable: bool) {
         let unreachable = &mut self.ctx.unreachable;
         if is_reachable {
             if unreachable.remove(&to) {
-                log::info!("{} can be reached again", to.node);
+                log::info!("{} is reachable again", to.node);
             }
         } else if self.ctx.view.server(&to).is_some() && unreachable.insert(to.clone()) {
-            log::warn!("cannot connect to {}: `list_mem` says what to do", to.node);
+            log::warn!("cannot connect to {}: run `list_mem` for advice", to.node);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! What a node tells its driver to do, and what the driver tells the node.
+//! The interface between a node and its driver: events in, outputs out.
 //!
-//! The driver is `threads` on real machines and `tests/sim` in the simulation. Each output is one
-//! device call or one send. The driver matches outputs without a wildcard.
+//! The driver is `dlc-daemon` in production and `tests/sim` in simulation. Each output is a single
+//! I/O operation. Drivers match outputs without a wildcard, so the compiler reports a missing case.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,136 +18,189 @@ use dlc_protocol::types::{
 use dlc_raft::{LogWrite, Recovered};
 use dlc_scheduler::jobs::Job;
 
-/// Names a client's request until its [`Output::Reply`]. The driver chooses it.
+/// Matches a client request to its [`Output::Reply`]. The driver chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestToken(pub u64);
 
-/// What a node starts from.
+/// The recovered state and the settings that a node starts with.
 #[derive(Clone, Debug)]
 pub struct Start {
+    /// This node's identity.
     pub me: Server,
-    /// Wall clock at the start, for people only.
+    /// The wall-clock time at startup, for display only.
     pub wall: WallTime,
-    /// The log on disk.
+    /// The Raft state recovered from disk.
     pub recovered: Recovered,
-    /// Blobs that are complete on disk.
+    /// The blobs that are complete on disk.
     pub held: Vec<BlobId>,
+    /// Seeds all of the node's randomness.
     pub seed: u64,
-    /// Length of the log, in bytes, at which a snapshot replaces it. A larger value makes the start
-    /// slower, a smaller one writes the state more often.
+    /// The log size, in bytes, that triggers a snapshot. A larger value slows down startup; a
+    /// smaller one writes the state more often.
     pub snapshot_bytes: usize,
-    /// Images that this machine computes at once.
+    /// The number of images that this machine processes concurrently.
     pub images: u16,
 }
 
-/// An event outside the node.
+/// An event that the driver delivers to the node.
 #[derive(Clone, Debug)]
 pub enum NodeEvent {
-    /// This node is about to join its first cluster. The answer is [`Output::SaveCluster`], once the
-    /// log is ready for that.
+    /// This node is about to join its first cluster. It responds with [`Output::SaveCluster`] once
+    /// its log is ready.
     Enter {
+        /// The cluster to join.
         cluster: ClusterId,
-        /// The node starts this cluster, and therefore its log.
+        /// This node creates the cluster, and must therefore bootstrap its log.
         begins: bool,
     },
-    /// This node is a member.
-    Joined { member: Member, cluster: ClusterId },
-    /// Whether this member gets datagrams that it has not asked for. True at the start, sent at each change.
+    /// This node has become a member.
+    Joined {
+        /// Its member record.
+        member: Member,
+        /// The cluster that it has joined.
+        cluster: ClusterId,
+    },
+    /// Whether this node receives unsolicited datagrams. Initially true; sent on every change.
     Datagrams(bool),
-    /// What a join that takes long waits for.
+    /// The join is taking long, for this reason.
     JoinWaits(String),
-    /// With the reason.
+    /// The join was refused, for this reason.
     JoinRefused(String),
-    /// The newest view of the members. The driver may skip older ones.
+    /// The latest membership view. The driver may skip intermediate ones.
     View(View),
-    /// The members know that this node leaves: the process may end.
+    /// The members know that this node is leaving, so the process may exit.
     Left,
     /// A message from a member.
     Message {
-        /// The sender, as its connection has proved.
+        /// The sender, as authenticated by its connection.
         from: Server,
+        /// The message.
         message: PeerMessage,
     },
-    /// The driver has connected to a member, or has failed to for some time although the member is live.
-    Connection { to: Server, is_reachable: bool },
-    /// A client's command.
-    Request { token: RequestToken, request: Request },
-    /// Uploaded blobs are fsynced on this node's disk. The answer is `Reply::Done`.
-    Stored { token: RequestToken, blobs: Vec<BlobId> },
-    /// The log write with this ticket, and all before it, are fsynced.
+    /// The reachability of a live member.
+    Connection {
+        /// The member.
+        to: Server,
+        /// True if the driver has connected to it; false if it has failed to for some time.
+        is_reachable: bool,
+    },
+    /// A client request.
+    Request {
+        /// Echoed in the reply.
+        token: RequestToken,
+        /// The request.
+        request: Request,
+    },
+    /// Uploaded blobs are synced to this node's disk. The node replies with [`Reply::Done`].
+    Stored {
+        /// Echoed in the reply.
+        token: RequestToken,
+        /// The new local replicas.
+        blobs: Vec<BlobId>,
+    },
+    /// The log write with this ticket and all earlier ones are synced to disk.
     Persisted(u64),
-    /// So many more bytes of an [`Output::Fetch`] have arrived. Sent about twice a second while they do.
+    /// An [`Output::Fetch`] has received this many more bytes. Sent about twice a second while data
+    /// arrives.
     Fetching(u64),
-    /// End of an [`Output::Fetch`]: whether each blob is on disk with the right digest.
+    /// Completes an [`Output::Fetch`]: whether each blob is on disk with the correct digest.
     Fetched(Vec<(BlobId, bool)>),
-    /// End of an [`Output::PushResult`]: the file, and those of the targets that have it.
+    /// Completes an [`Output::PushResult`]: the file, and the targets that have stored it.
     Pushed(UploadedFile),
-    /// End of an [`Output::Remove`].
+    /// Completes an [`Output::Remove`].
     Removed(Vec<BlobId>),
-    /// This node's copy of the blob failed its check, or is gone.
+    /// This node's replica of the blob is corrupt or missing.
     Corrupt(BlobId),
-    /// Whether the disk has room for further copies, or fails to tell. `Ok` at the start, sent at each change.
+    /// Whether the disk has space for more replicas, or does not respond to that check. Initially
+    /// `Ok`; sent on every change.
     Disk(DiskState),
-    /// Whether this node gets bytes slowly from all other machines. False at the start, sent at each change.
+    /// Whether transfers from all other machines are slow. Initially false; sent on every change.
     SlowLink(bool),
-    /// End of an [`Output::Run`].
+    /// Completes an [`Output::Run`].
     TaskDone(TaskResult),
-    /// End of an [`Output::ComputeAccuracy`].
+    /// Completes an [`Output::ComputeAccuracy`].
     AccuracyComputed {
+        /// The job that was scored.
         job: JobId,
-        /// `None` if the labels could not be read.
+        /// Its accuracy; `None` if the labels could not be read.
         accuracy: Option<Accuracy>,
     },
-    /// End of an [`Output::Load`].
-    ModelLoaded { network: ModelKey, result: Result<(), LoadFailure> },
-    /// These networks had to make room for another one.
+    /// Completes an [`Output::Load`].
+    ModelLoaded {
+        /// The model.
+        network: ModelKey,
+        /// Whether it is loaded now.
+        result: Result<(), LoadFailure>,
+    },
+    /// These models were evicted to make room for another one.
     Unloaded(Vec<ModelKey>),
-    /// The driver took in nothing for this long, because the work for the last inputs took that
-    /// long. This input comes before those that waited meanwhile.
+    /// The event loop was blocked for this long by the previous events. Delivered before the events
+    /// that queued up in the meantime.
     Stalled(Duration),
-    /// The clock has reached `poll_timeout`.
+    /// The time returned by [`crate::Node::poll_timeout`] has been reached.
     Timeout,
 }
 
-/// An order for the driver.
+/// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
     /// Send a message to a member. Drop it if the connection is down or its queue is full.
-    Send { to: Server, message: PeerMessage },
-    /// Answer a [`NodeEvent::Request`] or a [`NodeEvent::Stored`].
-    Reply { token: RequestToken, reply: Reply },
-    /// Write to the log and fsync, in order. Ends with `Persisted`.
+    Send {
+        /// The recipient.
+        to: Server,
+        /// The message.
+        message: PeerMessage,
+    },
+    /// Reply to a [`NodeEvent::Request`] or a [`NodeEvent::Stored`].
+    Reply {
+        /// Echoed from the event.
+        token: RequestToken,
+        /// The reply.
+        reply: Reply,
+    },
+    /// Write to the log and fsync, in order. Completes with [`NodeEvent::Persisted`].
     Persist(LogWrite),
-    /// Write the cluster's id to disk, then tell membership that the node is ready to join it.
+    /// Persist the cluster id, then tell membership that the node is ready to join.
     SaveCluster(ClusterId),
-    /// Copy these blobs from one of their sources to this node's disk, unless they are there. Check and fsync them. Ends
-    /// with `Fetched`.
+    /// Pull blobs to this node's disk unless they are already there, then verify and fsync them.
+    /// Completes with [`NodeEvent::Fetched`].
     Fetch {
+        /// The blobs and their sources.
         blobs: Vec<Located>,
-        /// The catalog does not list them yet, because a client waits until they are copied.
+        /// They belong to an uncommitted upload, so a client is waiting for these replicas.
         are_new: bool,
     },
-    /// Have these targets store the result file of this job ([`Job::csv`]), as a client does. Ends with `Pushed`.
+    /// Upload the job's result file ([`Job::csv`]) to the placement's targets, as a client would.
+    /// Completes with [`NodeEvent::Pushed`].
     PushResult(Box<Job>, Placement),
-    /// Remove these blobs from this node's disk.
+    /// Delete these blobs from this node's disk. Completes with [`NodeEvent::Removed`].
     Remove(Vec<BlobId>),
-    /// Read, decode and classify the inputs of this task. Ends with `TaskDone`. There is one task
-    /// at a time.
+    /// Read and decode the inputs of this task, and run its model on them. Completes with
+    /// [`NodeEvent::TaskDone`]. Only one task runs at a time.
     Run(Assignment),
-    /// Compare the rows of a job with the labels of its data set. Ends with `AccuracyComputed`.
-    ComputeAccuracy { job: Box<Job>, labels: Located },
-    /// Fetch this model, load it and warm it up. Ends with `ModelLoaded`.
+    /// Score a job's rows. Completes with [`NodeEvent::AccuracyComputed`].
+    ComputeAccuracy {
+        /// The job, with its rows.
+        job: Box<Job>,
+        /// The file with the ground-truth labels of its dataset.
+        labels: Located,
+    },
+    /// Fetch, load and warm up a model. Completes with [`NodeEvent::ModelLoaded`].
     Load {
+        /// The model and the locations of its files.
         files: ModelFiles,
-        /// Networks that stay loaded. If memory is short, the driver unloads others.
+        /// The models that must stay loaded. The driver evicts others if memory is low.
         needed: BTreeSet<ModelKey>,
     },
-    /// Tell membership to join. Ends with `Joined` or `JoinRefused`.
-    Join { is_new: bool },
-    /// Tell membership the condition of this node. The next views show it.
+    /// Tell membership to join. Completes with [`NodeEvent::Joined`] or [`NodeEvent::JoinRefused`].
+    Join {
+        /// Bootstrap a new cluster, unless the node already belongs to one.
+        is_new: bool,
+    },
+    /// Have membership gossip this node's health. Later views reflect it.
     Condition(Condition),
-    /// Tell membership to leave. Ends with `Left`.
+    /// Tell membership to leave. Completes with [`NodeEvent::Left`].
     Leave,
-    /// This node has left: end the process with exit status 0.
+    /// This node has left: exit the process with status 0.
     Exit,
 }

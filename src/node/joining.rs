@@ -1,6 +1,7 @@
-//! `join`: from the first command until this node is a member and has the cluster's log.
+//! The `join` command, from the request until this node is a member and has the cluster's log.
 //!
-//! Decides: what the clients that wait are told. Leaves to others: the admission (`membership`).
+//! Membership handles the admission. This module tracks the waiting clients, and tells them why a
+//! join takes long.
 
 use std::time::Duration;
 
@@ -11,35 +12,35 @@ use dlc_raft::Role;
 use crate::Node;
 use crate::io::{Output, RequestToken};
 
-/// How long a client waits for `join`. The node keeps trying after that.
+/// How long a client waits for `join`. The node keeps trying afterwards.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Joining {
-    /// This node as a member, once it has joined.
+    /// This node's member record, once it has joined.
     pub(super) member: Option<Member>,
-    /// What the join waits for, if it takes long.
+    /// Why the join is delayed or was refused.
     pub(super) status: Option<String>,
-    /// Only those datagrams arrive that this node has asked for.
+    /// This node receives no unsolicited datagrams.
     pub(super) lacks_datagrams: bool,
     /// The cluster that this node joins as soon as its log is ready.
     cluster: Option<ClusterId>,
     /// The last known coordinator, and when it was last known. On a slow link, heartbeats queue
-    /// behind the parts of a snapshot, so consensus forgets a live leader between two parts.
+    /// behind the chunks of a snapshot, so Raft forgets a live leader between two chunks.
     coordinator: Option<(NodeId, Time)>,
-    /// The clients that wait, and until when.
+    /// The waiting clients and their deadlines.
     clients: Vec<(RequestToken, Time)>,
 }
 
 impl Joining {
-    /// When the first client has waited too long.
+    /// Returns the earliest deadline of a waiting client.
     pub(super) fn poll_timeout(&self) -> Option<Time> {
         self.clients.iter().map(|(_, deadline)| *deadline).min()
     }
 }
 
 impl Node {
-    /// A client of this node asks it to join.
+    /// Handles a client's request to join.
     pub(super) fn join(&mut self, client: RequestToken, is_new: bool) {
         let deadline = self.ctx.now + PATIENCE;
         self.joining.clients.push((client, deadline));
@@ -69,9 +70,9 @@ impl Node {
         }
     }
 
-    /// Enters the first cluster once the log is ready, and answers the clients that wait.
+    /// Persists the cluster id once the log is ready, and replies to the waiting clients.
     pub(super) fn advance_join(&mut self) {
-        // If this node begins the cluster, the log must be on disk first. Otherwise a crash could
+        // A node that bootstraps the cluster must persist the log first. Otherwise a crash could
         // leave a cluster without a log.
         let consensus = &self.ctx.consensus;
         let is_ready = consensus.last_index() == Index(0) || consensus.role() == Role::Leader;
@@ -106,10 +107,10 @@ impl Node {
         }
     }
 
-    /// What this node waits for if it is a member without the cluster's log. If all voters have
-    /// failed, such a member would look healthy although no command works.
+    /// Explains the delay if this node has not received the cluster's log yet. If all voters have
+    /// failed, such a member would otherwise look healthy although no command works.
     ///
-    /// `rebuild` can discard committed changes, so it is mentioned only if no coordinator is heard
+    /// `rebuild` can discard committed changes, so it is suggested only if there is no coordinator
     /// and members have failed. Without the log, this node cannot tell whether those were voters.
     fn lacks_log(&self) -> Option<String> {
         if self.ctx.consensus.commit() > Index(0) {
@@ -135,6 +136,6 @@ impl Node {
                 failed.join(", ")
             )
         };
-        Some(format!("it does not hear from a coordinator. {advice}"))
+        Some(format!("it has no contact with a coordinator. {advice}"))
     }
 }

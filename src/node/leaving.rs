@@ -1,7 +1,7 @@
-//! `leave`: this node leaves after others have its copies and its leadership.
+//! Decommissioning (`leave`): the node hands off its replicas and its vote, and then leaves.
 //!
-//! Decides: what must be elsewhere before this node leaves, and how long it waits for that.
-//! Leaves to others: telling the members (`membership`), and the copies and the new leader (`coordinator`).
+//! The coordinator re-replicates the files and changes the voters. This module waits until that is
+//! done or has stalled, and then tells membership to leave.
 
 use std::time::Duration;
 
@@ -11,47 +11,48 @@ use dlc_protocol::types::{DiskState, Time};
 use crate::Node;
 use crate::io::{Output, RequestToken};
 
-/// The node leaves anyway if no byte has moved for this long. The coordinator gives an order to another member before that.
+/// The node leaves anyway after this long without progress. The coordinator reassigns a stalled
+/// pull to another member sooner than that.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Time between two checks of the copies that are left.
+/// The interval between checks of the remaining replicas.
 const CHECK_PERIOD: Duration = Duration::from_millis(250);
-/// After this time a client hears how much is left, and asks again.
+/// After this time a waiting client gets a progress reply, and sends its request again.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
 
-/// The copies here that others do not have.
+/// The local replicas that the cluster still depends on.
 #[derive(Clone, Copy, Default)]
 struct NeededCopies {
-    /// Versions that would have too few copies without this node's, among the members that stay.
+    /// The number of versions that would have too few replicas on the members that stay.
     short: usize,
-    /// Versions of which no other live member has a copy on a disk that answers.
+    /// The number of versions that no other live member has on a responsive disk.
     only_here: usize,
-    /// The bytes of `short`.
+    /// The size of the `under_replicated` versions, in bytes.
     bytes: u64,
 }
 
-/// A leave that is under way.
+/// The state of a leave in progress.
 pub(super) struct Leaving {
-    /// The clients that wait, and when each one gets an answer.
+    /// The waiting clients, and when each one is due a progress reply.
     clients: Vec<(RequestToken, Time)>,
     copies: NeededCopies,
     /// See [`Reply::Leaving`].
     moved: u64,
     check_at: Time,
-    /// The node leaves at this time, even if some files still lack copies.
+    /// The node leaves at this time even if some files are still under-replicated.
     give_up: Time,
     /// Membership has been told to leave.
     is_told: bool,
 }
 
 impl Leaving {
-    /// So many bytes of copies have arrived at some member.
+    /// Records that some member has pulled `bytes` more bytes, which extends the deadline.
     pub(super) fn handle_copying(&mut self, now: Time, bytes: u64) {
         if self.copies.short > 0 {
             (self.moved, self.give_up) = (self.moved.saturating_add(bytes), now + PATIENCE);
         }
     }
 
-    /// When the next step is due.
+    /// Returns when the next step is due.
     pub(super) fn poll_timeout(&self) -> Option<Time> {
         let answer = self.clients.iter().map(|(_, at)| *at).min();
         let steps = [Some(self.check_at), Some(self.give_up), answer];
@@ -60,10 +61,10 @@ impl Leaving {
 }
 
 impl Node {
-    /// A client of this node asks it to leave.
+    /// Handles a client's request to leave.
     pub(super) fn leave(&mut self, client: RequestToken) {
         if self.joining.member.is_none() {
-            // There is nobody to tell.
+            // The node is not a member, so there is nobody to notify.
             let left = Reply::Left { short: 0, only_here: 0 };
             self.ctx.reply(client, left);
             return self.ctx.outputs.push_back(Output::Exit);
@@ -80,7 +81,7 @@ impl Node {
         leaving.clients.push((client, now + ANSWER_TIME));
     }
 
-    /// Leaves once nothing depends on this node any more, or nothing has moved for long.
+    /// Leaves once nothing depends on this node any more, or the handoff has stalled.
     pub(super) fn advance_leave(&mut self) {
         let now = self.ctx.now;
         let Some(mut leaving) = self.leaving.take_if(|leaving| !leaving.is_told) else {
@@ -99,7 +100,7 @@ impl Node {
             self.ctx
                 .reply(client, Reply::Leaving { left: leaving.copies.bytes, moved: leaving.moved });
         }
-        // The coordinator gives its vote to another member.
+        // The coordinator transfers this node's vote to another member.
         let is_voter = self.ctx.consensus.voters().contains(&self.ctx.me);
         let is_needed = is_voter && self.ctx.view.members.len() > 1;
         let is_free = leaving.copies.short == 0 && !is_needed;
@@ -110,7 +111,7 @@ impl Node {
         self.leaving = Some(leaving);
     }
 
-    /// The members know that this node leaves.
+    /// Completes the leave, which the members now know about.
     pub(super) fn handle_left(&mut self) {
         if let Some(leaving) = self.leaving.take() {
             let left = Reply::Left {

@@ -1,27 +1,27 @@
-//! One node: the cores and the coordinator put together.
+//! The state machine of one node, which combines Raft, SDFS and the scheduler. It does no I/O.
 //!
-//! A [`Node`] has what every node has: the log (`consensus`), the replicated [`state`], its copies
-//! of files (`store::local_copies`), its worker (`schedule::worker`) and the commands of its clients.
-//! While it leads the log it also has a [`Coordinator`]. The failure detector (`membership`) runs
-//! on a thread of its own and sends views.
+//! Every [`Node`] has a Raft instance, the replicated [`state`], its local replicas, a worker, and
+//! the pending requests of its clients. While it is the Raft leader it also runs the coordinator.
+//! The failure detector (`dlc-membership`) runs on its own thread and delivers views as events.
 //!
-//! | file | what it does |
+//! | module | responsibility |
 //! |---|---|
-//! | `requests` | the entry point for clients' commands |
-//! | `gateway` | forwards commands to the coordinator, and returns the answers |
-//! | `copies` | carries out the coordinator's orders about files |
-//! | `discarded` | keeps the files of a log that `rebuild` has replaced |
-//! | [`state`] | applies the entries of the log |
-//! | `joining`, `leaving`, `stopping` | how this node becomes a member, how it leaves, and what it does before it is shut down |
-//! | `condition` | tells the members what is wrong with this node's disk or link, and knows who cannot be reached |
-//! | [`io`] | what the node and its driver tell each other |
-//! | [`context`] | what the node and its coordinator share |
+//! | [`io`] | the events and outputs that a node exchanges with its driver |
+//! | [`state`] | applies log entries to the catalog and the jobs |
+//! | [`context`] | the state that a node shares with its coordinator |
+//! | `requests` | the entry point for client requests |
+//! | `gateway` | forwards requests to the coordinator, with retries and timeouts |
+//! | `coordinator` | everything that only the leader does |
+//! | `replicas` | executes the coordinator's replication commands |
+//! | `discarded` | salvages the files of a log that `rebuild` has replaced |
+//! | `joining`, `leaving`, `stopping` | joining, decommissioning and graceful shutdown |
+//! | `health` | reports this node's disk and link health, and tracks unreachable members |
 //!
-//! Decides: which part hears of which event. Leaves to others: the rules of each part, and all
-//! devices (`threads`).
+//! # Driving a node
 //!
-//! Contract: any number of [`Node::handle`] calls, then [`Node::poll_output`] until it is `None`,
-//! then [`Node::poll_timeout`]. All proposals of such a turn share one log write.
+//! In each iteration of its event loop, the driver calls [`Node::handle`] any number of times, then
+//! [`Node::poll_output`] until it returns `None`, then [`Node::poll_timeout`]. All proposals of one
+//! iteration share one log write (group commit).
 
 pub mod context;
 mod coordinator;
@@ -61,39 +61,42 @@ use self::leaving::Leaving;
 use self::state::State;
 use crate::coordinator::Coordinator;
 
+/// The state machine of one node. The crate documentation describes how to drive it.
 pub struct Node {
     ctx: Context,
-    /// Only while this node leads the log.
+    /// Present only while this node is the Raft leader.
     coordinator: Option<Coordinator>,
     joining: Joining,
     leaving: Option<Leaving>,
-    /// Clients that wait for this node to rebuild the log.
+    /// The clients that wait for this node's `rebuild`.
     rebuilding: Vec<RequestToken>,
     worker: Worker,
     gateway: Gateway,
     copies: LocalCopies,
-    /// When the leader next hears of copies that are missing or not in the catalog.
+    /// When to next report missing and unlisted replicas to the leader.
     report_at: Time,
-    /// Number of the last question about copies that are not in the catalog. Starts at a random
-    /// number, so that answers meant for an earlier process are ignored.
+    /// The id of the last report of unlisted replicas. It starts at a random value, so that replies
+    /// meant for an earlier process are ignored.
     question: u64,
-    /// Copies that were found to be corrupt or gone since the start.
+    /// The number of replicas found corrupt or missing since the start.
     lost_copies: u64,
-    /// When the last of them were found, the newest first.
+    /// The times of the most recent of those losses, newest first.
     losses: VecDeque<Time>,
-    /// The files of a discarded log which the catalog may never have had.
+    /// The files of a discarded log that the cluster's catalog may never have contained.
     discarded: Vec<(Version, Located)>,
-    /// See [`NodeEvent::Disk`] and [`NodeEvent::SlowLink`].
+    /// The last [`NodeEvent::Disk`].
     disk: DiskState,
+    /// The last [`NodeEvent::SlowLink`].
     is_slow: bool,
-    /// See [`Start::snapshot_bytes`].
+    /// See [`StartupState::snapshot_bytes`].
     snapshot_bytes: usize,
 }
 
-/// The state in a snapshot. The snapshot of an empty log has none.
+/// Decodes the state in a snapshot. The snapshot of an empty log yields the initial state.
 ///
-/// *Panics* if the snapshot cannot be read: it came from this node's disk or from the leader, and
-/// without it the node would contradict all others.
+/// # Panics
+/// If the snapshot cannot be decoded. It came from this node's disk or from the leader, and without
+/// it this node's state would diverge from the others'.
 fn restore(snapshot: &dlc_raft::Snapshot) -> State {
     if snapshot.index.0 == 0 {
         return State::default();
@@ -104,15 +107,18 @@ fn restore(snapshot: &dlc_raft::Snapshot) -> State {
             state
         }
         Err(error) => panic!(
-            "the snapshot of log entry {} cannot be read ({error}): move the files `log` and `format` out \
-             of this node's data directory and start it again; it keeps its copies of files",
+            "the snapshot at log entry {} cannot be decoded ({error}): move the files `log` and \
+             `format` out of this node's data directory and restart it; it keeps its replicas",
             snapshot.index.0
         ),
     }
 }
 
 impl Node {
-    /// A node that starts and has not joined yet.
+    /// Creates a node that has not joined yet.
+    ///
+    /// # Panics
+    /// If the recovered snapshot cannot be decoded.
     pub fn new(start: Start, now: Time) -> Node {
         let mut seeds = dlc_protocol::types::Rng::new(start.seed);
         let config = dlc_raft::Config {
@@ -158,7 +164,7 @@ impl Node {
         node
     }
 
-    /// Takes in one event. Its effects come with the next [`Node::poll_output`].
+    /// Handles one event. Its effects are returned by the following [`Node::poll_output`] calls.
     pub fn handle(&mut self, now: Time, input: NodeEvent) {
         self.ctx.now = self.ctx.now.max(now);
         let now = self.ctx.now;
@@ -210,7 +216,10 @@ impl Node {
         }
     }
 
-    /// The next output for the driver. `None` if there is none.
+    /// Returns the next output for the driver, or `None` once there are no more.
+    ///
+    /// # Panics
+    /// If a committed log entry or a snapshot cannot be decoded.
     pub fn poll_output(&mut self) -> Option<Output> {
         if self.ctx.outputs.is_empty() {
             self.settle();
@@ -218,14 +227,14 @@ impl Node {
         self.ctx.outputs.pop_front()
     }
 
-    /// When to call [`Node::handle`] with a timeout, at the latest.
+    /// Returns the time by which the driver must deliver [`NodeEvent::Timeout`].
     pub fn poll_timeout(&self) -> Option<Time> {
         let consensus = &self.ctx.consensus;
         let disk_deadline = consensus.disk_deadline();
         let coordinator = self.coordinator.as_ref();
         let times = [
             consensus.poll_timeout(),
-            // Once it has passed, the disk is known to hang.
+            // Once this deadline has passed, the disk is already known to hang.
             disk_deadline.filter(|deadline| *deadline > self.ctx.now),
             self.worker.poll_timeout(),
             self.gateway.poll_timeout(consensus.leader().is_some()),
@@ -238,30 +247,33 @@ impl Node {
         times.into_iter().flatten().min()
     }
 
-    /// The replicated state, for watchers and counters.
+    /// Returns the replicated state, for invariant checkers and metrics.
     pub fn state(&self) -> &State {
         &self.ctx.state
     }
 
-    /// The log, for watchers and counters.
+    /// Returns the Raft instance, for invariant checkers and metrics.
     pub fn consensus(&self) -> &Consensus {
         &self.ctx.consensus
     }
 
-    /// How many commands of clients wait here, as their node or as the coordinator.
+    /// Returns the number of client requests pending here, in the gateway and in the coordinator.
     pub fn waiting(&self) -> usize {
         let coordinator = self.coordinator.as_ref();
         self.gateway.len() + coordinator.map_or(0, Coordinator::waiting)
     }
 
-    /// Whether a copy of `blob` that the catalog does not know may still be listed, as far as this
-    /// node, the leader, knows. For tests and the simulator.
+    /// Returns whether the catalog lists `blob` or may still come to list it. Only the leader can
+    /// rule that out; other nodes return true. For tests and the simulator.
     pub fn may_list(&self, blob: &BlobId) -> bool {
         let coordinator = self.coordinator.as_ref();
         coordinator.is_none_or(|it| it.may_list(&self.ctx.state, blob))
     }
 
-    /// Panics where the state contradicts itself.
+    /// Checks the node's internal consistency.
+    ///
+    /// # Panics
+    /// If an invariant is violated.
     pub fn check_invariants(&self) {
         self.ctx.consensus.check_invariants();
         self.ctx.state.catalog.check_invariants();
@@ -271,8 +283,8 @@ impl Node {
         }
     }
 
-    /// Passes messages and outputs between the parts until none is left. `handle` only records an event; the
-    /// work happens here.
+    /// Routes messages and outputs between the components until none are left. `handle` only
+    /// records an event; the resulting work happens here.
     fn settle(&mut self) {
         loop {
             self.advance();
@@ -291,7 +303,7 @@ impl Node {
             if moved {
                 continue;
             }
-            // Last, so that all proposals of the turn share one write.
+            // Raft goes last, so that all proposals of this iteration share one log write.
             while let Some(output) = self.ctx.consensus.poll_output() {
                 moved = true;
                 self.handle_consensus_output(output);
@@ -302,9 +314,9 @@ impl Node {
         }
     }
 
-    /// Runs every duty whose time has come or whose log entry is applied.
+    /// Runs all work that a timer or a newly applied entry has made due.
     fn advance(&mut self) {
-        // First, because this node may lead the next term too, before that is announced.
+        // This comes first: the node may already lead a later term that Raft has not announced yet.
         let deposed = self.coordinator.take_if(|coordinator| coordinator.is_deposed(&self.ctx));
         if let Some(deposed) = deposed {
             deposed.dismiss(&mut self.ctx);
@@ -321,7 +333,7 @@ impl Node {
         self.compact_log();
     }
 
-    /// Loads the next network, if one is missing.
+    /// Starts loading the next model that is needed, if any.
     fn load_next_network(&mut self) {
         let ctx = &self.ctx;
         let networks = &mut self.worker.networks;
@@ -331,8 +343,8 @@ impl Node {
         }
     }
 
-    /// Replaces a log that has grown large by a snapshot. The log must be twice as large as the
-    /// state: then all snapshots together take no more writing than the log.
+    /// Compacts the log into a snapshot once it is large enough. It must also be twice the size of
+    /// the state, so that all snapshots together write no more bytes than the log does.
     fn compact_log(&mut self) {
         let (log, state) = self.ctx.consensus.log_bytes();
         if log >= self.snapshot_bytes.max(2 * state) {
@@ -341,7 +353,7 @@ impl Node {
         }
     }
 
-    /// Calls the coordinator, if this node leads.
+    /// Calls the coordinator, if this node is the leader.
     fn as_leader(&mut self, call: impl FnOnce(&mut Coordinator, &mut Context)) {
         if let Some(coordinator) = &mut self.coordinator {
             call(coordinator, &mut self.ctx);
@@ -365,7 +377,7 @@ impl Node {
                 log::warn!("the disk of {node} {}", new.disk);
             }
             if new.is_slow != old.is_slow {
-                log::warn!("{node} {}", if new.is_slow { SLOW_LINK } else { "keeps up again" });
+                log::warn!("{node} {}", if new.is_slow { SLOW_LINK } else { "is no longer slow" });
             }
         }
         let unreachable = &mut self.ctx.unreachable;
@@ -402,7 +414,7 @@ impl Node {
                 }
                 None => self.ctx.send(from, PeerMessage::Retry { token }),
             },
-            // The drivers send and keep them.
+            // The driver sends and stores audit entries.
             PeerMessage::Audit(_) => {}
             PeerMessage::Answer { token, reply } => {
                 if let Some(client) = self.gateway.handle_answer(token) {

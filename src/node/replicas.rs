@@ -1,7 +1,7 @@
-//! The copies of files on this node's disk: orders of the coordinator, and reports to it.
+//! Executes the coordinator's replication commands, and reports on this node's replicas.
 //!
-//! Decides: that orders of a deposed coordinator are refused (P10). Leaves to others: which copies
-//! stay (`store::local_copies`), and the disk itself (`threads`).
+//! Commands from a deposed coordinator are fenced off by their term (guarantee P10). The rules for
+//! which replicas to keep are in `dlc_sdfs::local_replicas`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use dlc_protocol::types::{BlobId, Server};
 use crate::Node;
 use crate::io::Output;
 
-/// Time between two reports of copies that are missing or not in the catalog.
+/// The interval between reports of missing and unlisted replicas.
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
 
 impl Node {
     pub(super) fn handle_store_message(&mut self, from: Server, message: StoreMessage) {
         match message {
-            // Orders of a deposed coordinator. One of a later term is valid: this node's log hears of that term soon.
+            // Ignore a deposed coordinator. A later term is valid: Raft will learn of it soon.
             StoreMessage::Pull { term, .. } | StoreMessage::Release { term, .. }
                 if term < self.ctx.consensus.term() => {}
             StoreMessage::Pull { blobs, .. } => {
@@ -47,7 +47,8 @@ impl Node {
         }
     }
 
-    /// So many bytes of copies have arrived. The coordinator waits while they move, and so do the members that leave.
+    /// Reports pull progress to the coordinator and to leaving members, which extend their
+    /// deadlines while data is moving.
     pub(super) fn handle_fetching(&mut self, bytes: u64) {
         let leaving = self.ctx.view.members.values().filter(|it| it.condition.is_leaving);
         let waiting = leaving.map(|it| it.server()).chain(self.ctx.consensus.leader().cloned());
@@ -56,7 +57,7 @@ impl Node {
         }
     }
 
-    /// Copies that were ordered are on disk, or could not be made.
+    /// Reports which pulls have succeeded and which have failed.
     pub(super) fn handle_fetched(&mut self, results: Vec<(BlobId, bool)>) {
         let report = self.copies.handle_fetched(results);
         if !report.stored.is_empty() {
@@ -76,15 +77,14 @@ impl Node {
         self.copies.lost() > 0 || self.copies.has_unlisted() || !self.discarded.is_empty()
     }
 
-    /// Reports the copies that should be here and are missing, and asks the coordinator whether
-    /// copies that the catalog does not list may go.
+    /// Reports missing replicas, and asks the coordinator for permission to delete unlisted ones.
     pub(super) fn report_copies(&mut self) {
         if self.report_at > self.ctx.now || !self.has_copies_to_report() {
             return;
         }
         self.report_at = self.ctx.now + REPORT_PERIOD;
         if !self.discarded.is_empty() {
-            // Until the catalog has their files, the coordinator would have the copies deleted.
+            // The coordinator would release these replicas until the catalog has their files.
             return self.report_discarded();
         }
         let missing = self.copies.missing();
@@ -97,7 +97,7 @@ impl Node {
         }
     }
 
-    /// Removes the copies of files that were deleted. Call this whenever the catalog has changed.
+    /// Deletes the replicas of deleted files. Call it after every change to the catalog.
     pub(super) fn remove_deleted(&mut self) {
         let deleted = self.copies.sweep(&self.ctx.state.catalog);
         self.remove(deleted);

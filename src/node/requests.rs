@@ -1,5 +1,5 @@
-//! Entry point for the commands of this node's clients. It answers those that need only this node, and gives
-//! the others to `gateway`.
+//! The entry point for client requests. Serves those that need only this node, and passes the rest
+//! to the gateway.
 
 use dlc_protocol::client::{
     FolderCopies, LogState, MemberInfo, NodeRequest, Refusal, Reply, Request, Role, SURVEY_FOLDERS,
@@ -13,7 +13,7 @@ use crate::Node;
 use crate::io::RequestToken;
 
 impl Node {
-    /// Answers a command, or keeps it until the coordinator has answered it.
+    /// Replies to a request, or queues it until its reply is available.
     pub(super) fn handle_request(&mut self, token: RequestToken, request: Request) {
         let reply = match request {
             Request::Node(NodeRequest::Join { is_new }) => return self.join(token, is_new),
@@ -41,13 +41,13 @@ impl Node {
                 Reply::FolderCopies(self.folder_copies(folder))
             }
             Request::Upload(_) | Request::Read(_) | Request::Change(..) => {
-                // `gateway` sends it to the coordinator at the end of this turn.
+                // The gateway forwards it at the end of this iteration.
                 if self.gateway.enqueue(self.ctx.now, token, request) {
                     return;
                 }
                 Reply::Refused(Refusal::Busy)
             }
-            // Does not happen: the connection's thread answers these.
+            // Never reached: the connection's thread serves these.
             Request::Connection(_) => Reply::Refused(Refusal::Busy),
         };
         self.ctx.reply(token, reply);
@@ -95,9 +95,10 @@ impl Node {
         }
     }
 
-    /// Continues with this node's log and without the voters that are lost. If a coordinator is
-    /// possible, only that coordinator may do this: while the catalog has never had a file, or to
-    /// continue an interrupted `rebuild`.
+    /// Forces a new cluster from this node's log, without the lost voters.
+    ///
+    /// While there is a quorum, only the coordinator accepts this, and only if the catalog has
+    /// never contained a file or an interrupted `rebuild` is being resumed.
     fn rebuild(&mut self, token: RequestToken) {
         if self.coordinator.is_some() && self.ctx.state.is_rebuilding {
             return self.ctx.reply(token, Reply::Done);
@@ -115,7 +116,7 @@ impl Node {
         self.rebuilding.push(token);
     }
 
-    /// Answers the clients that wait for `rebuild`, once it has succeeded or failed.
+    /// Replies to the clients that wait for `rebuild`, once it has succeeded or failed.
     pub(super) fn answer_rebuilding(&mut self) {
         let consensus = &self.ctx.consensus;
         if self.rebuilding.is_empty() || consensus.is_rebuilding() {
@@ -140,7 +141,7 @@ impl Node {
         holdings
     }
 
-    /// The copies in one folder of this node's disk.
+    /// Lists the local replicas in one shard.
     fn folder_copies(&self, folder: u8) -> FolderCopies {
         let folders = u64::from(SURVEY_FOLDERS);
         let blobs = self.copies.held();

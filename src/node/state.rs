@@ -1,8 +1,8 @@
-//! The replicated state: catalog and jobs, as the entries of the log have made them.
+//! The replicated state machine: the SDFS catalog and the jobs.
 //!
-//! Every member applies the same entries in the same order, and has the same state. Decides: how
-//! one entry changes catalog and jobs together, and that a repeated request is carried out once.
-//! Leaves to others: what may be proposed (`coordinator`), and how entries get here (`consensus`).
+//! Every member applies the same log entries in the same order, and so reaches the same state. One
+//! entry may change both catalog and jobs atomically. Outcomes are cached by request id, so a
+//! retried request is executed only once (Raft, section 8).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,29 +19,32 @@ use dlc_scheduler::jobs::{INPUTS_MAX, Jobs, MODELS_MAX, UNFINISHED_INPUTS_MAX, U
 use dlc_sdfs::catalog::Catalog;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of outcomes that are kept for repeated requests, counted in files. The oldest ones are
-/// forgotten first. A client repeats a request for some tens of seconds, and other clients do not
-/// make this many requests in that time.
+/// The capacity of the deduplication cache, where a put counts once per file. The oldest outcomes
+/// are evicted first. A client retries for some tens of seconds, and the cluster does not see this
+/// many requests in that time.
 const OUTCOMES_MAX: usize = 100_000;
 
-/// What an applied command has done.
+/// The outcome of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Applied {
-    /// Each file's name, blob and version.
+    /// The name, blob and version of each file that was put.
     Put(Vec<(FileName, BlobId, Version)>),
-    /// How many versions there were.
+    /// The number of deleted versions.
     Deleted(u64),
+    /// The id of the new job.
     Submitted(JobId),
-    /// The version of a network.
+    /// The version of the published model.
     Published(u64),
     /// The job's new status.
     Controlled(JobStatus),
+    /// The command succeeded and has no result.
     Done,
+    /// The command was refused.
     Refused(Refusal),
 }
 
 impl Applied {
-    /// What it counts towards [`OUTCOMES_MAX`].
+    /// Returns how much it counts towards [`OUTCOMES_MAX`].
     fn weight(&self) -> usize {
         match self {
             Applied::Put(files) => files.len().max(1),
@@ -50,39 +53,45 @@ impl Applied {
     }
 }
 
+/// The state that the log determines. A snapshot is its encoding.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct State {
+    /// The files, their versions and their replica sets.
     pub catalog: Catalog,
+    /// The jobs and the published models.
     pub jobs: Jobs,
-    /// The last applied entry.
+    /// The index of the last applied entry.
     pub applied: Index,
     /// The term of that entry.
     pub term: Term,
-    /// Whether a `rebuild` has begun and not ended: the catalog may lack files that are on the disks.
+    /// Whether a `rebuild` is in progress, so that the catalog may lack files that are on disk.
     ///
-    /// Clients can change nothing until it ends. So the catalog has no newer blob than those that were
-    /// adopted, and an interrupted `rebuild` continues after the newest one.
+    /// Client writes are refused until it ends. The catalog therefore has no newer blob than the
+    /// adopted ones, and an interrupted `rebuild` resumes after the newest of them.
     pub is_rebuilding: bool,
-    /// Outcomes of requests, and the entries that carried them out.
+    /// The deduplication cache: the outcome of each request, and the entry that executed it.
     outcomes: BTreeMap<RequestId, (Index, Applied)>,
     /// The keys of `outcomes`, oldest first.
     order: VecDeque<RequestId>,
-    /// Sum over `outcomes`.
+    /// The total weight of `outcomes`.
     weight: usize,
 }
 
 impl State {
-    /// As a snapshot.
+    /// Encodes the state for a snapshot.
     pub fn encode(&self) -> Arc<[u8]> {
         dlc_protocol::encode(self).into()
     }
 
-    /// From a snapshot.
+    /// Decodes the state of a snapshot.
+    ///
+    /// # Errors
+    /// The bytes are corrupt or have another format.
     pub fn decode(bytes: &[u8]) -> Result<State, WireError> {
         dlc_protocol::decode_large(bytes)
     }
 
-    /// Applies the next entry. If it is a command, returns its outcome and the client's request.
+    /// Applies the next entry. If it is a command, returns its request id and its outcome.
     ///
     /// # Errors
     /// The command cannot be decoded. The state is unchanged, and no later entry may be applied.
@@ -122,7 +131,7 @@ impl State {
         outcome
     }
 
-    /// The outcome of an earlier request, and the entry that carried it out.
+    /// Returns the cached outcome of an earlier request, and the entry that executed it.
     pub fn outcome(&self, id: &RequestId) -> Option<&(Index, Applied)> {
         let forgotten = failpoints::is(Bug::RequestTwice);
         self.outcomes.get(id).filter(|_| !forgotten)
@@ -158,7 +167,7 @@ impl State {
                 (count, _) => return Ok(Applied::Deleted(count as u64)),
             },
             CatalogCommand::Adopt(files) => {
-                // New jobs must not take the numbers of lost jobs whose result files are adopted.
+                // New jobs must not reuse the ids of lost jobs whose result files are adopted.
                 for job in files.iter().filter_map(|file| file.blob.name.job()) {
                     self.jobs.skip(job);
                 }
@@ -170,7 +179,7 @@ impl State {
         Ok(Applied::Done)
     }
 
-    /// The unfinished job to which one of these result files belongs.
+    /// Returns the unfinished job that owns one of these files as its result file, if any.
     fn writer_of(&self, names: &[FileName]) -> Option<JobId> {
         let mut jobs = names.iter().filter_map(FileName::job);
         jobs.find(|job| self.jobs.unfinished().any(|it| it.id == *job))
@@ -217,7 +226,7 @@ impl State {
             }
             JobCommand::CancelAll => {
                 for job in Vec::from_iter(self.jobs.unfinished().map(|job| job.id)) {
-                    // A job that has all its rows ends by itself.
+                    // This fails only for a job that has all its rows, which ends anyway.
                     let _ = self.jobs.control(job, JobControl::Cancel);
                 }
             }
@@ -246,15 +255,16 @@ impl State {
         let before = self.jobs.model_blobs();
         let Some(version) = self.jobs.publish(model) else {
             return Err(Refusal::BadArgument(format!(
-                "{MODELS_MAX} networks are published, which is the limit: remove one with `models remove NAME`"
+                "the limit of {MODELS_MAX} published models is reached: remove one with \
+                 `models remove NAME`"
             )));
         };
         self.pin_models(&before);
         Ok(Applied::Published(version))
     }
 
-    /// Pins the files of networks that nodes may load now, but not `before`, and unpins the others.
-    /// A node that restarts can load a network even if its files were deleted or replaced.
+    /// Pins the model files that are needed now but were not `before`, and unpins those that are no
+    /// longer needed. A restarted node can thus load a model whose files were deleted or replaced.
     fn pin_models(&mut self, before: &BTreeSet<BlobId>) {
         let now = self.jobs.model_blobs();
         let new: Vec<BlobId> = now.difference(before).copied().collect();
@@ -279,12 +289,12 @@ impl State {
             return Ok(());
         }
         Err(Refusal::BadArgument(format!(
-            "at most {UNFINISHED_MAX} jobs with {UNFINISHED_INPUTS_MAX} inputs can wait, and this one does not fit: wait for one to \
-             end, or use `cancel JOB` or `cancel all`"
+            "the job queue is full (at most {UNFINISHED_MAX} jobs and {UNFINISHED_INPUTS_MAX} \
+             inputs): wait for a job to end, or use `cancel JOB` or `cancel all`"
         )))
     }
 
-    /// The newest versions of the files in `dataset` as the inputs of a job, in natural order of their names.
+    /// Resolves `dataset` to the newest versions of its files, in natural order, and pins them.
     fn find_inputs(&mut self, dataset: &str) -> Result<Arc<[Blob]>, Refusal> {
         let blobs = self.catalog.matching(dataset);
         let (count, most) = (blobs.len() as u64, INPUTS_MAX as u64);
@@ -302,9 +312,10 @@ impl State {
     }
 }
 
+/// Returns the refusal that client writes get while a `rebuild` is in progress.
 pub fn rebuild_refusal() -> Refusal {
-    let why = "`rebuild` has not added all files to the catalog yet: wait until it ends, or run it again if \
-               it was interrupted";
+    let why = "`rebuild` has not added all files to the catalog yet: wait until it ends, or run \
+               it again if it was interrupted";
     Refusal::Failed(why.into())
 }
 
@@ -331,7 +342,7 @@ mod tests {
         }
     }
 
-    /// A state with a published network and some files.
+    /// Returns a state with a published model and some files.
     fn stocked() -> State {
         let mut state = State::default();
         let manifest = (name("m.toml"), blob(1, 100));
@@ -373,10 +384,10 @@ mod tests {
             state.apply_catalog(&CatalogCommand::Delete(vec![name])).unwrap();
         }
         let known = |state: &State| state.catalog.records().count() as u64;
-        // The jobs end in another order than they began, and a snapshot is restored in between.
+        // The jobs end out of order, and a snapshot is restored in between.
         end(&mut state, jobs[1]);
         assert_eq!(known(&state), FILES);
-        let mut state = State::decode(&state.encode()).expect("what was encoded");
+        let mut state = State::decode(&state.encode()).expect("the state round-trips");
         end(&mut state, jobs[0]);
         assert_eq!(known(&state), FILES);
         end(&mut state, jobs[2]);
@@ -393,10 +404,10 @@ mod tests {
         assert_eq!(state.apply_catalog(&delete), refused);
         let result = |counter| put(file.as_str(), blob(1, counter), &[]);
         state.apply_catalog(&result(50)).unwrap();
-        assert_eq!(state.apply_catalog(&delete), refused, "it is not complete");
+        assert_eq!(state.apply_catalog(&delete), refused, "the job has not ended");
         end(&mut state, job);
         assert_eq!(state.apply_catalog(&delete), Ok(Applied::Deleted(1)));
-        // Another coordinator has made the file too.
+        // Another coordinator has written the file too.
         state.apply_catalog(&result(51)).unwrap();
         let gone = Err(Refusal::NotFound(file));
         assert_eq!(state.apply_catalog(&delete), gone);
@@ -422,7 +433,7 @@ mod tests {
     fn a_network_keeps_its_files_for_as_long_as_it_may_be_loaded() {
         let mut state = stocked();
         state.apply_catalog(&CatalogCommand::Keep(Some(1))).unwrap();
-        // One more version of each of its files, and a publication.
+        // Puts a new version of both model files, and publishes them.
         let publish = |state: &mut State, first: u64| {
             state.apply_catalog(&put("m.toml", blob(1, first), &[])).unwrap();
             state.apply_catalog(&put("m.pt", blob(1, first + 1), &[])).unwrap();
@@ -443,11 +454,11 @@ mod tests {
         }
         assert!(is_known(&state, 10), "a job needs it");
         assert!(!is_known(&state, 20));
-        let mut state = State::decode(&state.encode()).expect("what was encoded");
+        let mut state = State::decode(&state.encode()).expect("the state round-trips");
         end(&mut state, job);
         assert!(!is_known(&state, 10));
         assert!(is_known(&state, 30));
-        // One more version of its files does not matter, until it is removed.
+        // A newer version of its files does not unpin them; only removing the model does.
         state.apply_catalog(&put("m.toml", blob(1, 50), &[])).unwrap();
         let publish = |model, is_new| JobCommand::Publish { model, is_new };
         let other = model((name("m.toml"), blob(1, 50)), (name("m.pt"), blob(1, 31)));

@@ -1,7 +1,8 @@
-//! A normal shutdown. One of two machines is the only voter, and the other one could do nothing without it. So it gives its vote
-//! away first. It copies no files, because it comes back.
+//! Graceful shutdown.
 //!
-//! Leaves to others: the change of the voters (`coordinator`).
+//! A cluster of two nodes has a single voter, without which the other node could do nothing. A sole
+//! voter therefore hands over its vote before it stops; the coordinator makes that change. Replicas
+//! are not handed off, because the node is expected to return.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use dlc_raft::Role;
 use crate::Node;
 use crate::io::RequestToken;
 
-/// The node stops after this time in any case.
+/// The node stops after this time even if it is still the sole voter.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 impl Node {
@@ -26,7 +27,7 @@ impl Node {
 
     pub(super) fn advance_stop(&mut self) {
         let ctx = &mut self.ctx;
-        // A leader without a vote goes on until that change is committed.
+        // A leader that has removed itself from the voters leads until that change is committed.
         let is_needed =
             ctx.consensus.role() == Role::Leader || ctx.consensus.voters().contains(&ctx.me);
         let is_free = !is_needed || ctx.view.members.len() < 2;

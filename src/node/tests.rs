@@ -1,4 +1,4 @@
-//! A cluster of one node, with its disk. The simulation tests larger ones.
+//! Tests of a single node with an in-memory disk. The simulator covers larger clusters.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,14 +15,14 @@ use test_fixtures::{blob, member, name, server, upload, view};
 use super::Node;
 use super::io::{NodeEvent, Output, RequestToken, Start};
 
-/// Longer than an election and several reports of the node's copies.
+/// Longer than an election and several replica reports.
 const SOON: Duration = Duration::from_secs(10);
 
 struct Cluster {
     node: Node,
     now: Time,
     log: Recovered,
-    /// The copies on the disk.
+    /// The replicas on the disk.
     held: BTreeSet<BlobId>,
     reply: Option<Reply>,
     requests: u64,
@@ -62,7 +62,7 @@ impl Cluster {
             match output {
                 Output::Persist(write) => {
                     let persisted = NodeEvent::Persisted(write.ticket);
-                    self.log.apply(write).expect("no gap");
+                    self.log.apply(write).expect("the log has no gap");
                     self.node.handle(self.now, persisted);
                 }
                 Output::Remove(blobs) => self.held.retain(|blob| !blobs.contains(blob)),
@@ -125,7 +125,7 @@ fn start(now: Time, log: &Recovered, held: &BTreeSet<BlobId>) -> Node {
     Node::new(start, now)
 }
 
-/// Otherwise it would look healthy, although no command works.
+/// Otherwise the node would look healthy although no command works.
 #[test]
 fn a_member_of_a_cluster_without_voters_says_whom_it_waits_for() {
     let mut cluster = Cluster::new(&[]);
@@ -133,7 +133,7 @@ fn a_member_of_a_cluster_without_voters_says_whom_it_waits_for() {
     members.failed = [server(1).node].into();
     cluster.handle(NodeEvent::View(members));
     let Reply::Refused(refusal) = cluster.ask(NodeRequest::Join { is_new: false }) else {
-        panic!("it seems to be ready");
+        panic!("the join succeeded without a log");
     };
     let text = refusal.to_string();
     assert!(text.contains("Failed: n1.") && text.contains("`rebuild`"), "{text}");
@@ -163,7 +163,7 @@ fn a_new_node_that_receives_a_large_snapshot_does_not_advise_rebuild() {
         cluster.run(Duration::from_secs(4));
     }
     let Some(Reply::Refused(refusal)) = cluster.reply.take() else {
-        panic!("the client still waits, or the node seems to be ready");
+        panic!("the join was not refused");
     };
     let text = refusal.to_string();
     assert!(text.contains("from the coordinator n1") && !text.contains("rebuild"), "{text}");
@@ -203,7 +203,7 @@ fn an_interrupted_rebuild_loses_nothing_and_can_continue() {
     let rest = [file("a", unlisted), file("b", found)];
     assert_eq!(cluster.adopt(&rest), Reply::Done);
     assert_eq!(cluster.adopt(&[]), Reply::Done);
-    assert!(matches!(cluster.adopt(&rest), Reply::Refused(_)), "ended");
+    assert!(matches!(cluster.adopt(&rest), Reply::Refused(_)), "the rebuild has ended");
     cluster.run(SOON);
     assert_eq!(cluster.held, [listed, unlisted, found].into());
     let put = cluster.ask(begin("b"));
@@ -216,7 +216,7 @@ fn an_empty_catalog_deletes_only_its_own_abandoned_uploads() {
     let mut cluster = Cluster::new(&[found]);
     cluster.handle(NodeEvent::Enter { cluster: ClusterId(1), begins: true });
     let Reply::Placements(placements) = cluster.ask(begin("a")) else {
-        panic!("the upload does not begin");
+        panic!("PutBegin was refused");
     };
     let uploaded = placements[0].blob;
     cluster.held.insert(uploaded);
@@ -257,7 +257,7 @@ fn an_undecodable_entry_stops_the_node_before_later_entries_are_applied() {
         let index = Index(cluster.log.last_index().0 + 1);
         cluster.log.entries.push(Entry { term, index, payload: Payload::Command(command) });
     }
-    let panic = catch_unwind(AssertUnwindSafe(|| cluster.restart())).expect_err("it must stop");
+    let panic = catch_unwind(AssertUnwindSafe(|| cluster.restart())).expect_err("the node panics");
     let message = panic.downcast_ref::<String>().expect("a message");
     let expected = format!("log entry {} cannot be decoded", last_good.0 + 1);
     assert!(message.contains(&expected), "{message}");

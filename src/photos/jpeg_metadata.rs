@@ -1,6 +1,7 @@
-//! What is written in a photograph, as XMP data. In a JPEG file, these can be replaced.
+//! Reads a photo's embedded XMP, IPTC and EXIF metadata, and replaces the XMP segment of a JPEG.
 //!
-//! *Sources*: Adobe, "XMP Specification Part 3: Storage in Files", 2020; IPTC, "Information Interchange Model", version 4.2.
+//! References: Adobe, "XMP Specification Part 3: Storage in Files", 2020; IPTC, "Information
+//! Interchange Model" (IIM), version 4.2.
 
 use std::ops::Range;
 
@@ -8,19 +9,22 @@ use dlc_model::preprocess::{end, segments, tiff_value};
 
 use crate::xmp;
 
-/// What the segments with XMP data begin with.
+/// The signature at the start of an XMP segment.
 const XMP: &[u8] = b"http://ns.adobe.com/xap/1.0/\0";
-/// A segment has no more bytes.
+/// The maximum payload of a JPEG segment.
 const SEGMENT_BYTES_MAX: usize = 65_533;
+/// The start-of-scan marker, which precedes the compressed image data.
 const PIXELS: u8 = 0xda;
-/// Markers of segments for other programs than the decoder.
+/// The markers of application segments, which hold metadata.
 const APP1: u8 = 0xe1;
 const APP2: u8 = 0xe2;
 const APP11: u8 = 0xeb;
 const APP13: u8 = 0xed;
-/// A note in an older form than XMP: its number, the property in XMP data, and the kind of its list.
+/// A legacy metadata field: its IPTC dataset number or EXIF tag, the equivalent XMP property, and
+/// that property's RDF array type (empty for a simple value).
 type Note = (u32, &'static str, &'static str);
-/// Notes about a photograph as IPTC and EXIF data have them. Programs do not look at them if XMP data say the same.
+/// The IPTC and EXIF fields that are carried over into XMP, keywords first. Programs ignore them
+/// when the XMP property exists.
 #[rustfmt::skip]
 pub const NOTES: [Note; 10] = [
     (KEYWORD, "dc:subject", "Bag"),
@@ -35,25 +39,29 @@ pub const NOTES: [Note; 10] = [
     (RATING, "xmp:Rating", ""),
 ];
 const KEYWORD: u32 = 25;
-/// Tags of EXIF data. Windows writes these.
+/// EXIF tags that Windows writes: `Rating` and `XPKeywords`.
 const RATING: u32 = 0x4746;
 const KEYWORDS: u32 = 0x9c9e;
-/// Cameras write these, with the number of the same note in IPTC data: a description, a comment, the photographer, and the rights.
+/// The EXIF tags `ImageDescription`, `UserComment`, `Artist` and `Copyright`, each with the
+/// equivalent IPTC dataset number.
 const TEXTS: [(u32, u32); 4] = [(0x10e, 120), (0x9286, 120), (0x13b, 80), (0x8298, 116)];
-/// Tags of TIFF files.
+/// The TIFF tags that hold XMP and IPTC data.
 const XMP_TAG: u32 = 700;
 const IPTC_TAG: u32 = 33_723;
 
-/// The file with other XMP data, or without any. Everything else stays as it is.
+/// Returns `jpeg` with its XMP segment replaced, or removed for `None`. All other bytes are kept.
 ///
-/// *Errors*: the file has no room for them, or would be damaged.
+/// # Errors
+///
+/// Fails if the file is corrupt, the packet does not fit in a segment, or the change would break a
+/// C2PA signature or the offset of a second image.
 pub fn replace(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, String> {
     let heads = heads(jpeg)?;
     let has = |marker, start: &[u8]| {
         let mut heads = heads.iter().filter(|it| it.0 == marker);
         heads.find(|it| jpeg[it.1.clone()].starts_with(start))
     };
-    // With the marker and the length.
+    // Include the four bytes of marker and length.
     let old = has(APP1, XMP).map(|it| it.1.start - 4..it.1.end);
     let place = old.unwrap_or_else(|| {
         let first = heads.iter().take_while(|it| matches!(it.0, 0xe0 | APP1));
@@ -67,15 +75,16 @@ pub fn replace(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, String> {
         None => Vec::new(),
     };
     if new.len() > SEGMENT_BYTES_MAX {
-        return Err("has no room for more keywords".into());
+        return Err("has no space for more keywords".into());
     }
     if heads.iter().any(|it| it.0 == APP11 && jpeg[it.1.clone()].windows(4).any(|it| it == b"c2pa"))
     {
-        return Err("has a signature, which any change would break".into());
+        return Err("has a C2PA signature, which any change would invalidate".into());
     }
-    // Its distance is noted before the place that grows.
+    // Multi-Picture Format offsets are relative to the MPF segment, so resizing a later segment
+    // breaks them. Without that segment, we cannot tell where an appended image's offset is stored.
     if pictures.map_or(rest.starts_with(b"\xff\xd8"), |it| it < place.start) {
-        return Err("has a second picture, which cameras would not find any more".into());
+        return Err("contains a second image, which cameras could no longer locate".into());
     }
     let length = (new.len() as u16 + 2).to_be_bytes();
     let head = [0xff, APP1, length[0], length[1]];
@@ -83,17 +92,19 @@ pub fn replace(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, String> {
     Ok([&jpeg[..place.start], head, &new, &jpeg[place.end..]].concat())
 }
 
-/// The XMP data in a photograph.
+/// Returns the XMP packet embedded in a photo of any format, if it has one.
 ///
-/// *Errors*: they are in an unknown encoding or place.
+/// # Errors
+///
+/// Fails if a JPEG is corrupt, or the packet has an unsupported encoding or location.
 pub fn xmp_data(photograph: &[u8]) -> Result<Option<String>, String> {
     let data = if is_jpeg(photograph) {
         let parts = parts(photograph, APP1)?;
         let data = parts.iter().find_map(|part| part.strip_prefix(XMP));
-        // Some programs are less strict, and would not see them any more.
+        // Lenient readers accept XMP without the signature, and a new packet would hide it.
         let is_hidden = |part: &&[u8]| find(part, b"rdf-syntax-ns").is_some();
         if data.is_none() && parts.iter().any(is_hidden) {
-            return Err("has notes in a form that `dlc` does not know".into());
+            return Err("has metadata in a format that `dlc` does not support".into());
         }
         data
     } else {
@@ -103,24 +114,26 @@ pub fn xmp_data(photograph: &[u8]) -> Result<Option<String>, String> {
     text.transpose()
 }
 
-/// The segments of a JPEG file before its pixels.
+/// Returns the marker and payload range of each JPEG segment before the first scan.
 ///
-/// *Errors*: there are no pixels after them, so there may be more.
+/// # Errors
+///
+/// Fails if no scan is found, because the list may then be incomplete.
 fn heads(jpeg: &[u8]) -> Result<Vec<(u8, Range<usize>)>, String> {
     let mut all: Vec<_> = segments(jpeg).collect();
     let pixels = all.iter().position(|it| it.0 == PIXELS);
-    all.truncate(pixels.ok_or("is damaged")?);
+    all.truncate(pixels.ok_or("is corrupt")?);
     Ok(all)
 }
 
-/// The contents of the segments with this marker.
+/// Returns the payloads of the header segments with this marker.
 fn parts(jpeg: &[u8], marker: u8) -> Result<Vec<&[u8]>, String> {
     let heads = heads(jpeg)?.into_iter();
     let wanted = heads.filter(|it| it.0 == marker);
     Ok(wanted.map(|it| &jpeg[it.1]).collect())
 }
 
-/// What a decoder needs of a JPEG file, without notes. All of another file.
+/// Returns the parts of a JPEG file that are not metadata. Other formats are returned whole.
 pub fn pixels(photograph: &[u8]) -> Vec<&[u8]> {
     let Ok(heads) = heads(photograph) else {
         return vec![photograph];
@@ -131,6 +144,7 @@ pub fn pixels(photograph: &[u8]) -> Vec<&[u8]> {
     parts.chain([&photograph[end..]]).collect()
 }
 
+/// Whether the bytes start with the JPEG signature.
 pub fn is_jpeg(photograph: &[u8]) -> bool {
     photograph.starts_with(b"\xff\xd8\xff")
 }
@@ -139,7 +153,8 @@ fn find(bytes: &[u8], part: &[u8]) -> Option<usize> {
     bytes.windows(part.len()).position(|it| it == part)
 }
 
-/// The largest XMP data in a file of any format. Previews and films within may have smaller ones.
+/// Scans a file of any format for its largest XMP packet. Embedded previews and videos may have
+/// smaller ones.
 fn packet(file: &[u8]) -> Option<&[u8]> {
     const END: &[u8] = b"</x:xmpmeta>";
     let (mut rest, mut largest) = (file, None::<&[u8]>);
@@ -156,7 +171,7 @@ fn packet(file: &[u8]) -> Option<&[u8]> {
     largest
 }
 
-/// These `notes` about a photograph, as XMP data.
+/// Converts the given IPTC and EXIF `fields` of a photo to an XMP packet.
 pub fn notes(photograph: &[u8], notes: &[Note]) -> String {
     let (exif, iptc) = if is_jpeg(photograph) {
         let named = |marker, name: &[u8]| -> Vec<&[u8]> {
@@ -203,7 +218,7 @@ pub fn notes(photograph: &[u8], notes: &[Note]) -> String {
     )
 }
 
-/// The notes in EXIF data.
+/// Extracts the keywords, text fields and rating from EXIF data.
 fn exif_notes(exif: &[u8]) -> Vec<(u32, String)> {
     let value = |tag| tiff_value(exif, tag).unwrap_or_default();
     let keywords = value(KEYWORDS).as_chunks::<2>().0.iter();
@@ -211,23 +226,24 @@ fn exif_notes(exif: &[u8]) -> Vec<(u32, String)> {
     let keywords = String::from_utf16_lossy(&keywords);
     let mut notes: Vec<_> = keywords.split(';').map(|it| (KEYWORD, it.to_string())).collect();
     for (tag, number) in TEXTS {
-        // A comment begins with its encoding.
+        // `UserComment` starts with an 8-byte character code.
         let text = value(tag);
         notes.push((number, decode(text.strip_prefix(b"ASCII\0\0\0").unwrap_or(text))));
     }
-    // In either order of bytes, because no photograph has more than five stars.
+    // The rating is at most 5, so it is the only nonzero byte in either byte order.
     let stars = value(RATING).iter().find(|it| **it > 0);
     notes.extend(stars.map(|stars| (RATING, stars.to_string())));
     notes
 }
 
-/// Notes should say which encoding they have, and often do not.
+/// Decodes text as UTF-8, or else as Latin-1. Files often fail to declare their encoding.
 fn decode(text: &[u8]) -> String {
     let known = String::from_utf8(text.into());
     known.unwrap_or_else(|_| text.iter().copied().map(char::from).collect())
 }
 
-/// The notes in IPTC data. Each has a marker, two numbers, and its length.
+/// Parses the IPTC datasets of record 2 (the application record). Each dataset starts with a tag
+/// marker, a record number, a dataset number and a length.
 fn iptc_notes(mut data: &[u8]) -> Vec<(u32, String)> {
     let mut notes = Vec::new();
     while let [0x1c, record, number, high, low, after @ ..] = data {
@@ -241,7 +257,8 @@ fn iptc_notes(mut data: &[u8]) -> Vec<(u32, String)> {
     notes
 }
 
-/// The IPTC data in a list of Photoshop's. Each entry has a number, a name of even length, and a length.
+/// Finds the IPTC data among Photoshop image resources. Each resource starts with an ID, a name
+/// that is padded to an even length, and a size.
 fn resource(list: &[u8]) -> Option<&[u8]> {
     const NUMBER: &[u8] = b"8BIM\x04\x04";
     let at = find(list, NUMBER)? + NUMBER.len();

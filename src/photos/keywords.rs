@@ -1,7 +1,8 @@
-//! `classify --keywords`: writes labels where programs for photographs look for keywords.
+//! `classify --keywords`: writes labels as XMP keywords, where photo managers look for them.
 //!
-//! That is a sidecar file (`IMG.jpg.xmp`) or the photograph itself. What other programs and people have written stays. As programs
-//! take a sidecar in place of what the photograph says, a new one begins with all of that.
+//! Keywords go into a sidecar (`IMG.jpg.xmp`) or into the photo itself. All other metadata is
+//! preserved. Photo managers read a sidecar instead of the embedded metadata, so a new sidecar
+//! starts as a copy of that metadata.
 
 use std::ffi::OsString;
 use std::fs::{File, FileTimes};
@@ -22,40 +23,45 @@ use crate::{jpeg_metadata, xmp};
 
 /// Larger sidecars are left alone.
 const SIDECAR_BYTES_MAX: u64 = 64 << 20;
-/// Names the raw file to which an `IMG.xmp` belongs.
+/// The property that gives the extension of the raw file to which an `IMG.xmp` belongs.
 const ENDING: xmp::Name =
     ("http://ns.adobe.com/photoshop/1.0/", "photoshop", "SidecarForExtension");
 
+/// Where `--keywords` writes. The variant names are the option's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Place {
     /// In a sidecar file.
     Beside,
-    /// In the photograph itself if it is a JPEG file, and otherwise beside it.
+    /// In the photo itself if it is a JPEG file, otherwise in a sidecar.
     Inside,
-    /// Nowhere: the keywords of earlier runs are removed.
+    /// Remove the keywords that earlier runs added.
     Remove,
 }
 
+/// Writes keywords for the photos below the paths on the command line.
 pub struct Keywords {
     place: Place,
-    /// The files and folders that the user has named. Nothing else is changed, wherever links lead.
+    /// The canonical paths that the user named. Nothing outside them is touched, even via symlinks.
     named: Vec<PathBuf>,
 }
 
 impl Keywords {
+    /// Creates a writer that is confined to `paths` and, for a file, to its directory.
     pub fn new(place: Place, paths: &[PathBuf]) -> Keywords {
         let real = |path: &Path| path.canonicalize().ok();
         let folder = |path: &PathBuf| real(std::path::absolute(path).ok()?.parent()?);
-        // A file has its sidecar beside it.
+        // A file's sidecar is in the same directory.
         let folders = paths.iter().filter(|path| path.is_file()).filter_map(folder);
         let named = paths.iter().filter_map(|path| real(path));
         Keywords { place, named: named.chain(folders).collect() }
     }
 
-    /// Gives the photograph at `path` these keywords in place of those of earlier runs. Returns its new digest if it has changed
-    /// itself.
+    /// Replaces the keywords that earlier runs gave the photo at `path` with `keywords`. Returns
+    /// the photo's new digest if the photo itself was modified.
     ///
-    /// *Errors*: say which file stays as it is, and why.
+    /// # Errors
+    ///
+    /// The message names the file that was left unchanged, and the reason.
     pub fn write(&self, path: &Path, words: &[&str]) -> Result<Option<Digest>, String> {
         let mut name = OsString::from(path);
         name.push(".xmp");
@@ -63,13 +69,13 @@ impl Keywords {
         let is_inside = self.place != Place::Beside && is_jpeg(path);
         let about = |path: &Path| {
             let path = path.display().to_string();
-            move |why: String| format!("{path} {why}: it stays as it is")
+            move |why: String| format!("{path} {why}: it was left unchanged")
         };
         let changed = match is_inside {
             true => self.write_inside(path, words).map_err(about(path))?,
             false => None,
         };
-        // Programs read what is in a sidecar, and not what is in the photograph.
+        // An existing sidecar overrides the embedded metadata, so it needs the keywords too.
         if !is_inside || sidecar.exists() {
             self.write_beside(path, sidecar, words).map_err(about(sidecar))?;
         }
@@ -78,7 +84,7 @@ impl Keywords {
 
     fn write_beside(&self, path: &Path, sidecar: &Path, words: &[&str]) -> Result<(), String> {
         let old = self.read(sidecar, SIDECAR_BYTES_MAX)?;
-        // A full disk leaves empty files.
+        // A full disk can leave an empty file behind; treat it as missing.
         let old = old.filter(|old| !old.is_empty());
         let old = old.map(|old| xmp::decode(&old)).transpose()?;
         let (old, wide) = old.map_or((None, None), |(text, wide)| (Some(text), wide));
@@ -91,12 +97,12 @@ impl Keywords {
         }
     }
 
-    /// Changes nothing in a JPEG file but its XMP data.
+    /// Rewrites the XMP segment of a JPEG file, and preserves all other bytes.
     fn write_inside(&self, path: &Path, words: &[&str]) -> Result<Option<Digest>, String> {
         let jpeg = self.read(path, UNCONVERTED_BYTES_MAX)?;
-        let jpeg = jpeg.ok_or("is not there any more")?;
+        let jpeg = jpeg.ok_or("no longer exists")?;
         let mut old = jpeg_metadata::xmp_data(&jpeg)?;
-        // Programs that find keywords in XMP data do not look at older notes.
+        // Readers ignore IPTC and EXIF keywords once the XMP packet has any, so carry them over.
         let hidden = jpeg_metadata::notes(&jpeg, &NOTES[..1]);
         if let Some(text) = &mut old
             && !words.is_empty()
@@ -113,17 +119,17 @@ impl Keywords {
         }
         let changed = jpeg_metadata::replace(&jpeg, new.as_deref())?;
         if jpeg_metadata::xmp_data(&changed)? != new {
-            return Err("cannot have keywords inside".into());
+            return Err("cannot store embedded keywords".into());
         }
         save(path, &changed, path)?;
         Ok(Some(Digest::of(&changed)))
     }
 
-    /// Everything that people and programs have noted about a photograph without a sidecar: inside, and in an `IMG.xmp` of Adobe's
-    /// programs.
+    /// Collects the metadata of a photo that has no sidecar yet into one XMP packet: embedded XMP,
+    /// IPTC and EXIF, and an Adobe-style `IMG.xmp`.
     fn said(&self, path: &Path) -> Result<String, String> {
         let photograph = self.read(path, UNCONVERTED_BYTES_MAX)?;
-        let photograph = photograph.ok_or("has no photograph any more")?;
+        let photograph = photograph.ok_or("belongs to a photo that no longer exists")?;
         let inside = xmp::merge(
             jpeg_metadata::xmp_data(&photograph)?.as_deref().unwrap_or(EMPTY),
             &jpeg_metadata::notes(&photograph, &NOTES),
@@ -132,7 +138,7 @@ impl Keywords {
             return xmp::complete(&inside);
         };
         let older = xmp::decode(&older)?.0;
-        // It may belong to the raw file of the same name.
+        // `IMG.xmp` may belong to a raw file with the same stem.
         let ending = path.extension().unwrap_or_default();
         let is_other = |it: &String| !ending.eq_ignore_ascii_case(it);
         if xmp::words(&older, ENDING)?.iter().any(is_other) {
@@ -141,9 +147,11 @@ impl Keywords {
         xmp::complete(&xmp::merge(&older, &inside)?)
     }
 
-    /// The content of a file. `None` if there is none.
+    /// Reads a file, or returns `None` if it does not exist.
     ///
-    /// *Errors*: nobody should read it.
+    /// # Errors
+    ///
+    /// Fails if it is outside the allowed paths, not a regular file, too large or unreadable.
     fn read(&self, path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>, String> {
         let failed = |error: std::io::Error| format!("cannot be read ({error})");
         let folder = path.parent().filter(|it| *it != Path::new(""));
@@ -154,18 +162,23 @@ impl Keywords {
         };
         let is_named = |path: &Path| self.named.iter().any(|it| path.starts_with(it));
         if !is_named(&real) || !is_named(&folder.map_err(failed)?) {
-            return Err("is behind a link that leads out of the folders that you have named".into());
+            return Err("is behind a symlink that leads outside the given folders".into());
         }
         let found = real.metadata().map_err(failed)?;
-        // A pipe would block, and a device may never end.
+        // Reading a FIFO would block, and reading a device might never end.
         if !found.is_file() || found.len() > bytes_max {
-            return Err("is too large, or is no regular file".into());
+            return Err("is too large or not a regular file".into());
         }
         std::fs::read(&real).map(Some).map_err(failed)
     }
 }
 
-/// `classify --keywords=remove`: takes away the keywords of earlier runs, which needs no node.
+/// `classify --keywords=remove`: removes the keywords that earlier runs added. Needs no node.
+///
+/// # Errors
+///
+/// Fails if `paths` cannot be scanned, if the user interrupts the command, or if some photos could
+/// not be updated. Each of those is reported on the terminal.
 pub fn remove(paths: &[PathBuf]) -> Result<usize, ClientError> {
     let mut files = files::find(paths)?;
     files.retain(|file| files::is_photograph(&file.path));
@@ -181,15 +194,18 @@ pub fn remove(paths: &[PathBuf]) -> Result<usize, ClientError> {
     }
     let photographs = files.len();
     if failed > 0 {
-        let why =
-            format!("{failed} of {photographs} photographs may still have keywords: see above");
+        let why = format!(
+            "{failed} of {photographs} photos may still have keywords: see the errors above"
+        );
         return Err(ClientError::Other(why));
     }
     Ok(photographs)
 }
 
-/// XMP data with other keywords. New ones begin with what `start` returns, and `None` says nothing else. They take the place of old
-/// ones that we have made, and that nobody has changed.
+/// Returns the XMP packet `old` with its keywords updated, or `None` if no packet is needed.
+///
+/// A packet that we created is sealed with its own digest. While the seal matches, nobody else has
+/// edited it, so it is rebuilt from `initial` like a missing one. Others are edited in place.
 fn change(
     old: Option<&str>,
     start: impl FnOnce() -> Result<String, String>,
@@ -212,8 +228,8 @@ fn change(
     seal.transpose()
 }
 
-/// Writes a file whole or not at all, even if the power fails. A new one belongs to the owner of the photograph at `path`, which
-/// keeps its date.
+/// Writes `target` atomically, and syncs it first if it replaces a file. A new file gets the owner
+/// of the photo at `path`. If `target` is that photo, it keeps its modification time.
 fn save(target: &Path, bytes: &[u8], path: &Path) -> Result<(), String> {
     let write = || {
         let photograph = path.metadata()?;

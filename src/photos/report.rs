@@ -1,4 +1,4 @@
-//! `classify --report`: a page that shows all images by label, in one file that needs no server.
+//! `classify --report`: a self-contained HTML file that shows thumbnails grouped by label.
 
 use std::io::{BufWriter, Write as _};
 
@@ -15,33 +15,39 @@ use rayon::prelude::*;
 use serde_json::{Value, json};
 
 const TEMPLATE: &str = include_str!("web/report.html");
-/// How each page begins.
+/// The first bytes of every report. They identify a file as a report that may be overwritten.
 pub const START: &str = "<!doctype html><!-- a report of `dlc classify` -->";
-/// Stands for the images in the template.
+/// The template's placeholder for the JSON data.
 const DATA: &str = "DATA";
-/// Side of a thumbnail, in pixels. 10,000 of them take about 60 MB.
+/// The side of a thumbnail, in pixels. 10,000 thumbnails take about 60 MB.
 const SIDE: u32 = 144;
 const QUALITY: u8 = 50;
-/// Images whose thumbnails are in memory at once.
+/// How many thumbnails are held in memory at once.
 const TOGETHER: usize = 256;
 
-/// An image with its best label, or the reason why it has none.
+/// An image and its classification result.
 pub struct Shown<'a> {
+    /// The image file.
     pub file: &'a Found,
+    /// The top label and its probability, or the reason why classification failed.
     pub best: Result<&'a (String, f32), &'a str>,
 }
 
-/// Writes the page. `model` is the network that has given the labels.
+/// Writes the report atomically. `model` names the model that produced the labels.
+///
+/// # Errors
+///
+/// Fails if the file cannot be written, or if the user interrupts the command.
 pub fn write(
     target: &AtomicFile,
     model: &str,
     images: &[Shown],
     interruptible: &Interruptible,
 ) -> Result<(), ClientError> {
-    let bar = progress::files(images.len() as u64, "draw");
+    let bar = progress::files(images.len() as u64, "report");
     let mut file = BufWriter::new(target.create()?);
-    let (start, end) = TEMPLATE.split_once(DATA).expect("it is in the template");
-    // The browser adds the paths of the user to it.
+    let (start, end) = TEMPLATE.split_once(DATA).expect("the template has the placeholder");
+    // The page resolves relative image paths against this URL.
     let folder = std::env::current_dir().unwrap_or_default();
     let folder = format!("file://{}/", folder.display());
     let start = format!(
@@ -67,7 +73,7 @@ pub fn write(
     Ok(target.commit()?)
 }
 
-/// JSON that a page can have in a `script` element.
+/// Serializes JSON so that it is safe to embed in a `script` element.
 fn escaped(json: &Value) -> String {
     json.to_string().replace('<', "\\u003c")
 }
@@ -82,7 +88,7 @@ fn describe(image: &Shown) -> Value {
     }
 }
 
-/// `None` if the file has changed meanwhile.
+/// Returns a Base64-encoded JPEG thumbnail, or `None` if the file can no longer be decoded.
 fn thumbnail(file: &Found) -> Option<String> {
     let Content::Image(image) = files::read(file) else {
         return None;

@@ -1,15 +1,16 @@
-//! `--sort-into`: copies photographs into folders that are named after their labels.
+//! `--sort-into`: copies photos into folders named after their labels.
 //!
-//! A record in the sorted folder says what was put where. With it, a second run moves the photographs that have another label now.
-//! What a person has changed, moved or removed there stays so, and gets no second copy. Only an emptied folder is filled again.
-//! No file is deleted, and nothing but unchanged copies is replaced.
+//! An index in the output folder maps each original to its copy, so that a later run can move the
+//! photos whose label has changed. Copies that the user has edited, moved or deleted are left alone
+//! and are not copied again, unless the whole folder was emptied. No file is ever deleted, and only
+//! unmodified copies are overwritten.
 //!
-//! | file | what it does |
+//! | module | responsibility |
 //! |---|---|
-//! | [`photographs`] | finds the files that are one photograph, and stay together |
-//! | [`record`] | knows which copy belongs to which photograph |
-//! | [`labels`] | names the folders |
-//! | [`copies`] | makes copies and links |
+//! | `companions` | groups the raw file, JPEG and sidecars of one photo |
+//! | `index` | reads and writes the index |
+//! | `labels` | turns labels into portable folder names |
+//! | `copies` | creates and compares copies and links |
 
 mod companions;
 mod copies;
@@ -36,30 +37,38 @@ use self::index::{Copies, Copy};
 use self::labels::{Folders, numbered, small};
 use crate::report::Shown;
 
-/// After a crash, the record lacks at most so much work.
+/// How often the index is saved, which bounds the work that a crash can lose.
 const SAVE_TIME: Duration = Duration::from_secs(60);
-/// Further photographs that cannot be sorted are only counted.
+/// How many failures are reported individually. The rest are only counted.
 const FAILURES_MAX: usize = 10;
-const NO_ROOM: &str = "free some space, name a folder on another disk, or use --link, which makes links in place of copies";
+const NO_ROOM: &str = "free some space, choose a folder on another disk, or use --link to create \
+                       links instead of copies";
 
+/// An open and locked output folder.
 pub struct Sorted {
-    /// As the user has typed it.
+    /// The folder as the user typed it, for messages.
     shown: String,
     folder: PathBuf,
-    /// The folder is locked while this exists.
+    /// An exclusive lock on the folder.
     lock: Locked,
     has_links: bool,
     copies: Copies,
-    /// The names in the sorted folder, without endings and in small letters. Each has the name of the original, or `None` if
-    /// not all files with this name are ours.
+    /// Maps each lowercase stem in the output folder to the stem of its original, or to `None` if
+    /// some file with that stem was not created by us.
     names: HashMap<String, Option<PathBuf>>,
     folders: Folders,
-    /// Counts photographs that stay as a person has left them.
+    /// The number of photos that were skipped because the user has touched their copies.
     left_alone: usize,
 }
 
 impl Sorted {
-    /// Prepares `folder` for the images under `paths`.
+    /// Creates and locks the output `folder` for the images under `paths`, and loads its index.
+    /// With `use_links`, photos are linked instead of copied.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the folder contains one of `paths`, is locked by another command, or is not
+    /// writable.
     pub fn open(folder: &Path, paths: &[PathBuf], has_links: bool) -> Result<Sorted, ClientError> {
         let refuse = |why: &str| ClientError::local(folder, why);
         let failed = |error: io::Error| refuse(&error.to_string());
@@ -67,13 +76,13 @@ impl Sorted {
         let real = folder.canonicalize().map_err(failed)?;
         let is_inside = |path: &PathBuf| path.canonicalize().is_ok_and(|it| it.starts_with(&real));
         if paths.iter().any(is_inside) {
-            let why = "has the images that are to be sorted: name another folder after --sort-into";
+            let why = "contains the images to be sorted: choose another folder for --sort-into";
             return Err(refuse(why));
         }
         let lock = File::open(&real).map_err(failed)?;
-        // Some network file systems know no locks.
+        // Other errors are ignored, because some network file systems do not support locks.
         if matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
-            let why = "another command sorts photographs into this folder: wait until it has ended";
+            let why = "another command is sorting photos into this folder: wait for it to finish";
             return Err(refuse(why));
         }
         let sorted = Sorted {
@@ -86,11 +95,12 @@ impl Sorted {
             folders: Folders::default(),
             left_alone: 0,
         };
-        // From now on, `files::find` leaves this folder out.
+        // Once the index exists, directory scans for images skip this folder.
         sorted.save()?;
         Ok(sorted)
     }
 
+    /// Fills `stem_owners` from the index and the files on disk.
     fn find_names(&mut self) {
         let mut owners = HashMap::new();
         for (original, copy) in &self.copies {
@@ -100,7 +110,7 @@ impl Sorted {
         let files = WalkDir::new(&self.folder).min_depth(2).max_depth(2);
         for file in files.into_iter().flatten() {
             let path = file.path().strip_prefix(&self.folder);
-            let path = path.expect("it is inside").to_path_buf();
+            let path = path.expect("the walk stays below the folder").to_path_buf();
             let owner = owners.get(&path);
             let name = self.names.entry(small(&stem(&path)));
             let name = name.or_insert_with(|| owner.cloned());
@@ -110,10 +120,16 @@ impl Sorted {
         }
     }
 
-    /// Sorts `images`. Names those that cannot be sorted, and returns their number.
+    /// Sorts `images` into the folder. Reports the photos that could not be sorted, and returns
+    /// their number.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk is too small, the index cannot be written, or the user interrupts the
+    /// command.
     pub fn sort(mut self, images: &[Shown], waiting: &Interruptible) -> Result<usize, ClientError> {
         let mut photographs = companions::collect(images);
-        // A symbolic link may have led into the sorted folder.
+        // An input may have been reached through a symlink into the output folder.
         photographs.retain(|it| !it.files[0].starts_with(&self.folder));
         let around = self.original(Path::new(""));
         for file in photographs.iter_mut().flat_map(|it| &mut it.files) {
@@ -132,11 +148,11 @@ impl Sorted {
         let failed = result?;
         saved?;
         let (count, folder) = (photographs.len() - failed, &self.shown);
-        let mut text = format!("{count} photographs are in the folders of {folder}");
+        let mut text = format!("Photos sorted into {folder}: {count}");
         if self.left_alone > 0 {
             let count = self.left_alone;
             text += &format!(
-                ", but {count} of them were changed, moved or removed there: these stay so"
+                " ({count} left alone, because their copies were edited, moved or deleted)"
             );
         }
         terminal::notice(&text);
@@ -172,7 +188,7 @@ impl Sorted {
         Ok(failed)
     }
 
-    /// Puts all files of a photograph where they belong, unless a person has changed something there.
+    /// Places all files of a photo in its label's folder, unless the user has touched its copies.
     fn add(&mut self, photograph: &Photograph) -> io::Result<()> {
         let files = &photograph.files;
         if files.iter().any(|file| self.is_other_picture(file)) {
@@ -189,7 +205,7 @@ impl Sorted {
         let name = name.unwrap_or_else(|| self.free_name(&folder, photograph));
         let taken = self.names.entry(small(&name)).or_default();
         if taken.as_ref().is_some_and(|other| *other != owner) {
-            // The same photograph has come from another folder.
+            // A duplicate of this photo from another source folder is already there.
             return Ok(());
         }
         *taken = Some(owner);
@@ -198,8 +214,8 @@ impl Sorted {
         files.try_for_each(|file| self.place(file, with_endings(&name, file)))
     }
 
-    /// Whether `file` is no longer the picture that was copied. Cameras use the names on an empty card again, and then the copy may
-    /// be the only one.
+    /// Whether `file` now holds a different picture than the one that was copied. Cameras reuse
+    /// file names after the card is erased, so the copy may be all that is left of the old one.
     fn is_other_picture(&self, file: &Path) -> bool {
         let Some(copy) = self.copies.get(file).filter(|_| !is_sidecar(file)) else {
             return false;
@@ -209,27 +225,28 @@ impl Sorted {
         !is_current && is_same_picture(&original, &path).is_ok_and(|is_same| !is_same)
     }
 
-    /// Leaves the copies of a photograph, and of its sidecars, to the person.
+    /// Drops a photo and its sidecars from the index, so that their copies count as the user's.
     fn give_up(&mut self, owner: &Path) {
         self.copies.retain(|file, _| stem(file) != owner);
         let names = self.names.values_mut();
         names.filter(|it| it.as_deref() == Some(owner)).for_each(|it| *it = None);
     }
 
-    /// Whether the copy of `file` is as we have left it. Also if there was none.
+    /// Whether the copy of `file` is as we left it. True if `file` was never copied.
     fn is_unchanged(&self, file: &Path) -> bool {
         let Some(copy) = self.copies.get(file) else {
             return true;
         };
         let path = self.folder.join(&copy.path);
         let has_stamp = stamp(&path).is_ok_and(|stamp| stamp == copy.own);
-        // Another file with its name may be a sidecar that somebody has made for the copy.
+        // An unknown file with the same stem may be a sidecar that someone created for the copy.
         let is_alone = self.names.get(&small(&stem(&copy.path))) == Some(&Some(stem(file)));
-        // Some file systems round dates.
+        // Fall back to comparing contents, because some file systems round modification times.
         is_alone && (has_stamp || is_same(&self.original(file), &path).unwrap_or(false))
     }
 
-    /// A name in `folder`, without endings, for a photograph that is not there. Many cameras begin again with `IMG_0001`.
+    /// Picks an unused stem in `folder` for a photo. Collisions are common, because many cameras
+    /// restart at `IMG_0001`.
     fn free_name(&self, folder: &str, photograph: &Photograph) -> PathBuf {
         let owner = stem(&photograph.files[0]);
         let is_new = !photograph.files.iter().any(|it| self.copies.contains_key(it));
@@ -240,10 +257,11 @@ impl Sorted {
         };
         let name = Path::new(folder).join(owner.file_name().unwrap_or_default());
         let mut names = (1..).map(|number| numbered(&name, number));
-        names.find(is_free).expect("numbers do not end")
+        names.find(is_free).expect("the sequence is infinite")
     }
 
-    /// Whether the files `name` are copies of a photograph. The record may lack them after a crash.
+    /// Whether the files with the stem `name` are copies of `photo`. After a crash, they may be
+    /// missing from the index.
     fn has_copy(&self, name: &Path, photograph: &Photograph) -> bool {
         let images = photograph.files.iter().filter(|file| !is_sidecar(file));
         let compare = |file: &PathBuf| {
@@ -254,26 +272,26 @@ impl Sorted {
         !found.is_empty() && found.iter().all(|is_same| *is_same)
     }
 
-    /// Moves the copy of `file` to `path`, or makes one. Replaces a copy that is out of date.
+    /// Moves the existing copy of `file` to `path`, or creates one. Replaces a stale copy.
     fn place(&mut self, file: &Path, path: PathBuf) -> io::Result<()> {
         let (original, target) = (self.original(file), self.folder.join(&path));
         let mut old = self.copies.get_mut(file);
         if let Some(old) = old.as_mut().filter(|old| old.path != path) {
             let before = self.folder.join(&old.path);
             copies::rename(&before, &target)?;
-            // Fails unless it is empty.
-            let _ = std::fs::remove_dir(before.parent().expect("that of a label"));
+            // This only succeeds if the label's folder is now empty.
+            let _ = std::fs::remove_dir(before.parent().expect("a copy is in a label's folder"));
             old.path = path.clone();
         }
         let make = match self.has_links {
             true => copies::link,
             false => copies::copy,
         };
-        let (now, folder) = (stamp(&original)?, target.parent().expect("that of a label"));
+        let (now, folder) = (stamp(&original)?, target.parent().expect("a label's folder"));
         if !target.exists() {
             make(&original, folder)?.persist_noclobber(&target)?;
         } else if old.is_none() && !is_same(&original, &target)? {
-            // Somebody else's sidecar.
+            // The target is a sidecar that we did not create.
             return Ok(());
         } else {
             let is_current = old.is_some_and(|old| old.original == now) || stamp(&target)? == now;
@@ -286,7 +304,7 @@ impl Sorted {
         Ok(())
     }
 
-    /// *Errors*: the copies do not fit on the disk.
+    /// Fails if the copies would not fit on the disk. Reflinks count as free.
     fn check_room(&mut self, photographs: &[Photograph]) -> Result<(), ClientError> {
         let (mut needed, mut shares) = (0, HashMap::new());
         for photograph in photographs {
@@ -301,7 +319,7 @@ impl Sorted {
                 let copy = self.folder.join(known.clone().unwrap_or_else(name));
                 let is_there = match copy.metadata() {
                     Ok(copy) => copy.len() == metadata.len() && copy.ino() != metadata.ino(),
-                    // If a person has removed it, it stays away.
+                    // A copy that the user has deleted is not created again.
                     Err(_) => known.is_some(),
                 };
                 let shares = shares.entry(metadata.dev());
@@ -314,16 +332,16 @@ impl Sorted {
         let space = rustix::fs::statvfs(&self.folder);
         let space = space.map_err(|error| self.refuse(error.to_string()))?;
         let free = space.f_bavail.saturating_mul(space.f_frsize);
-        // Some network file systems do not say how large they are.
+        // Some network file systems report a size of zero.
         if needed > free && space.f_blocks > 0 {
             let (needed, free) = (needed.div_ceil(1_000_000), free / 1_000_000);
-            let why = format!("the copies need {needed} MB, and {free} MB are free: {NO_ROOM}");
+            let why = format!("the copies need {needed} MB, but only {free} MB is free: {NO_ROOM}");
             return Err(self.refuse(why));
         }
         Ok(())
     }
 
-    /// Where the original `file` is.
+    /// Resolves an original's path in the index, which may be relative to the folder's parent.
     fn original(&self, file: &Path) -> PathBuf {
         self.folder.parent().unwrap_or(&self.folder).join(file)
     }
@@ -333,7 +351,7 @@ impl Sorted {
     }
 
     fn save(&self) -> Result<(), ClientError> {
-        // The record must not be on the disk before the copies are.
+        // The copies must be durable before the index that refers to them.
         let _ = rustix::fs::syncfs(&*self.lock);
         let written = index::write(&self.folder, &self.copies);
         written.map_err(|error| self.refuse(format!("cannot write {RECORD}: {error}")))

@@ -1,9 +1,13 @@
-//! Changes the keywords in XMP data, and nothing else.
+//! Edits the keywords in an XMP packet, and preserves everything else.
 //!
-//! XMP data are XML with the properties of a photograph. Programs write them in many forms, and read only some of these. So the
-//! text stays as it is wherever it is not about keywords, and the result is read again before anybody gets it.
+//! XMP is RDF/XML. Programs write it in many equivalent forms, and each reads only some of them.
+//! The packet is therefore never reserialized: edits are spliced into the original text, and the
+//! result is parsed again to verify it.
 //!
-//! *Source*: Adobe, "XMP Specification Part 1: Data Model, Serialization, and Core Properties", 2012.
+//! Error messages are predicates, to which the caller prepends the file name.
+//!
+//! Reference: Adobe, "XMP Specification Part 1: Data Model, Serialization, and Core Properties",
+//! 2012.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -11,12 +15,14 @@ use std::ops::Range;
 use roxmltree::{Document, Node};
 
 const RDF: &str = "http://www.w3.org/1999/02/22-rdf-syntax-ns#";
+/// The namespace of our own bookkeeping properties.
 pub const OWN: &str = "urn:dlc:classification#";
-/// A property: its namespace, the usual prefix of that, and the name within.
+/// A property name: the namespace URI, its conventional prefix, and the local name.
 pub type Name<'a> = (&'a str, &'a str, &'a str);
-/// The list of keywords that every program knows. It is made if it is missing.
+/// The standard keyword list, which every program reads. It is created if it is missing.
 const SUBJECT: Name = ("http://purl.org/dc/elements/1.1/", "dc", "subject");
-/// Each program reads only the first list that it knows, so a keyword goes into all lists that a file has.
+/// All keyword lists. A program reads only the first one that it knows, so keywords are added to
+/// every list in the packet.
 #[rustfmt::skip]
 const LISTS: [Name; 4] = [
     SUBJECT,
@@ -24,14 +30,16 @@ const LISTS: [Name; 4] = [
     ("http://ns.adobe.com/lightroom/1.0/", "lr", "hierarchicalSubject"),
     ("http://ns.microsoft.com/photo/1.0/", "MicrosoftPhoto", "LastKeywordXMP"),
 ];
-/// Lists the keywords that we have added. Only these are ever removed.
+/// The keywords that we added. Only these are ever removed.
 const ADDED: Name = (OWN, "dlc", "addedKeywords");
-/// The digest of data that we have made, without this property. It tells whether somebody else has changed them.
+/// The digest of a packet that we created, computed without this property. It reveals whether
+/// someone else has edited the packet.
 pub const SEAL: Name = (OWN, "dlc", "seal");
-/// Data with more properties, or more attributes or keywords in one place, are not those of a photograph. They could take hours.
+/// The limit on properties, attributes per element, and items per list. Real photos stay below it,
+/// and the quadratic algorithms could take hours on larger input.
 const PARTS_MAX: usize = 2000;
-const UNKNOWN: &str = "has a form that `dlc` does not know";
-/// XMP data that say nothing.
+const UNKNOWN: &str = "has an XMP structure that `dlc` does not support";
+/// An XMP packet without properties.
 pub const EMPTY: &str = "<?xpacket begin=\"\u{feff}\" id=\"W5M0MpCehiHzreSzNTczkc9d\"?>\n\
     <x:xmpmeta xmlns:x=\"adobe:ns:meta/\">\n\
     <rdf:RDF xmlns:rdf=\"http://www.w3.org/1999/02/22-rdf-syntax-ns#\">\n\
@@ -39,9 +47,12 @@ pub const EMPTY: &str = "<?xpacket begin=\"\u{feff}\" id=\"W5M0MpCehiHzreSzNTczk
     </x:xmpmeta>\n\
     <?xpacket end=\"w\"?>\n";
 
-/// `text` with the keywords `words` in place of those that an earlier call has added.
+/// Returns `text` with `keywords` instead of those that an earlier call added.
 ///
-/// *Errors*: say why the text cannot be changed without a risk.
+/// # Errors
+///
+/// Fails if `text` is malformed or cannot be edited safely. An edit is accepted only if it is
+/// idempotent and leaves all other properties unchanged.
 pub fn set_keywords(text: &str, words: &[&str]) -> Result<String, String> {
     let others = |text: &str| {
         let document = parse(text)?;
@@ -70,7 +81,7 @@ fn change_keywords(text: &str, words: &[&str]) -> Result<String, String> {
         }
         let mut wanted = list.words();
         wanted.retain(|word| !ours.contains(word));
-        // A word of ours that somebody has removed stays away, and what they say already needs no other word.
+        // Do not restore a keyword of ours that the user removed, or duplicate one of the user's.
         let is_new = |word: &&String| ours.contains(word) == there.contains(word);
         wanted.extend(words.iter().filter(is_new).cloned());
         data.set(name, list, &wanted);
@@ -81,7 +92,7 @@ fn change_keywords(text: &str, words: &[&str]) -> Result<String, String> {
     data.finish()
 }
 
-/// `text` with this seal in place of an earlier one.
+/// Returns `text` with its [`SEAL`] property set to `seal`, or removed for `None`.
 pub fn seal(text: &str, seal: Option<String>) -> Result<String, String> {
     let document = parse(text)?;
     let mut data = Data::new(&document)?;
@@ -90,7 +101,8 @@ pub fn seal(text: &str, seal: Option<String>) -> Result<String, String> {
     data.finish()
 }
 
-/// `text` with all keywords in each list that it has. Programs that know a list with levels do not look at the plain one.
+/// Copies missing `dc:subject` keywords into the packet's other keyword lists, because programs
+/// that read a hierarchical list ignore the flat one.
 pub fn complete(text: &str) -> Result<String, String> {
     let document = parse(text)?;
     let mut data = Data::new(&document)?;
@@ -111,9 +123,11 @@ pub fn complete(text: &str) -> Result<String, String> {
     data.finish()
 }
 
-/// `text` with all that only `other` says.
+/// Returns `text` plus the keywords and properties that only `other` has.
 ///
-/// *Errors*: as for [`set_keywords`].
+/// # Errors
+///
+/// Fails if a packet is malformed or unsupported, or if their namespace prefixes conflict.
 pub fn merge(text: &str, other: &str) -> Result<String, String> {
     let (document, other) = (parse(text)?, parse(other)?);
     let (mut data, other) = (Data::new(&document)?, Data::new(&other)?);
@@ -138,7 +152,7 @@ pub fn merge(text: &str, other: &str) -> Result<String, String> {
         let prefixes: Vec<_> = prefixes.collect();
         let is_other = |it: &&(&str, &str)| data.prefix(it.1, it.0) != it.0;
         if let Some((prefix, _)) = prefixes.iter().find(is_other) {
-            return Err(format!("has an unusual name in place of {prefix}"));
+            return Err(format!("uses a nonstandard XMP namespace prefix instead of {prefix}"));
         }
         let attributes: String = attributes.into_iter().map(said).collect();
         let elements: String = elements.into_iter().map(said).collect();
@@ -147,12 +161,14 @@ pub fn merge(text: &str, other: &str) -> Result<String, String> {
     data.finish()
 }
 
-/// Whether the text is stored in two bytes for each character, the higher one first or last.
+/// `None` for UTF-8, `Some(false)` for UTF-16LE, and `Some(true)` for UTF-16BE.
 pub type Wide = Option<bool>;
 
-/// The text of a file. XMP data are UTF-8 or UTF-16.
+/// Decodes a packet, and returns its text and the detected encoding.
 ///
-/// *Errors*: the encoding is another one.
+/// # Errors
+///
+/// Fails if it is neither UTF-8 nor UTF-16.
 pub fn decode(bytes: &[u8]) -> Result<(String, Wide), String> {
     let is_wide = |starts: [&[u8]; 2]| starts.iter().any(|it| bytes.starts_with(it));
     let (units, rest) = bytes.as_chunks::<2>();
@@ -175,7 +191,7 @@ pub fn decode(bytes: &[u8]) -> Result<(String, Wide), String> {
     Ok((text.ok_or("is neither UTF-8 nor UTF-16")?, wide))
 }
 
-/// The bytes of a text, stored as [`decode`] has found it.
+/// Encodes `text` in an encoding that [`decode`] detected.
 pub fn encode(text: &str, wide: Wide) -> Vec<u8> {
     let units = text.encode_utf16();
     match wide {
@@ -185,32 +201,35 @@ pub fn encode(text: &str, wide: Wide) -> Vec<u8> {
     }
 }
 
-/// What the data say under a name: one text, or a list.
+/// Returns the values of a property: one for a simple value, or the items of an array.
 ///
-/// *Errors*: as for [`set_keywords`].
+/// # Errors
+///
+/// Fails if the packet is malformed or unsupported.
 pub fn words(text: &str, name: Name) -> Result<Vec<String>, String> {
     Ok(Data::new(&parse(text)?)?.list(name)?.words())
 }
 
 fn parse(text: &str) -> Result<Document<'_>, String> {
-    // Each attribute of an element is compared with all others.
+    // The parser's check for duplicate attributes is quadratic.
     if text.split('<').any(|tag| tag.matches('=').count() > PARTS_MAX) {
         return Err(UNKNOWN.into());
     }
-    Document::parse(text).map_err(|error| format!("is no sound XMP file ({error})"))
+    Document::parse(text).map_err(|error| format!("is not valid XMP ({error})"))
 }
 
+/// Escapes `text` for XML content or a double-quoted attribute value.
 pub fn escape(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;");
     text.replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// Something that the data say of the photograph.
+/// A top-level property, written as an attribute or child element of an `rdf:Description`.
 struct Property<'a> {
-    /// The namespace, and the name within.
+    /// The namespace URI and the local name.
     name: (&'a str, &'a str),
     place: Range<usize>,
-    /// What has it.
+    /// The `rdf:Description` that contains it.
     description: Node<'a, 'a>,
     /// `None` if it is an attribute.
     element: Option<Node<'a, 'a>>,
@@ -222,15 +241,16 @@ impl Property<'_> {
     }
 }
 
-/// What the data say under the name of a list.
+/// The values of one property, gathered from all of its occurrences.
 #[derive(Default)]
 struct List {
-    /// Where they say it. Sound data have at most one place.
+    /// The byte range of each occurrence. A valid packet has at most one.
     places: Vec<Range<usize>>,
-    /// The place that has items, and these with their words.
+    /// The index in `ranges` of the occurrence that contains `items`.
     home: usize,
+    /// The byte range and value of each item of the first non-empty array.
     items: Vec<(Range<usize>, String)>,
-    /// Words in another form, or in a further list.
+    /// Values that are written as attributes or plain text, or in further arrays.
     loose: Vec<String>,
 }
 
@@ -241,21 +261,21 @@ impl List {
     }
 }
 
-/// XMP data, and how they are to change.
+/// A parsed packet with pending edits.
 struct Data<'a> {
     text: &'a str,
     rdf: Node<'a, 'a>,
     properties: Vec<Property<'a>>,
-    /// Places, and what is to stand there.
+    /// Byte ranges of `text`, and their replacements.
     edits: Vec<(Range<usize>, String)>,
-    /// What is to stand at the end.
+    /// New descriptions, to be inserted at the end of `rdf:RDF`.
     new: String,
 }
 
 impl<'a> Data<'a> {
     fn new(document: &'a Document<'a>) -> Result<Data<'a>, String> {
         let rdf = document.descendants().find(|it| it.has_tag_name((RDF, "RDF")));
-        let rdf = rdf.ok_or("is no XMP file (it has no rdf:RDF)")?;
+        let rdf = rdf.ok_or("is not an XMP file (it has no rdf:RDF element)")?;
         let around = rdf.parent_element();
         if around.is_some_and(|it| it.tag_name().namespace() != Some("adobe:ns:meta/")) {
             return Err(UNKNOWN.into());
@@ -270,7 +290,7 @@ impl<'a> Data<'a> {
         for description in data.descriptions() {
             let attributes = description.attributes();
             let attributes = attributes.map(|it| (it.namespace(), it.name(), it.range(), None));
-            // The others say which photograph is meant.
+            // RDF attributes such as `rdf:about` identify the resource, and are not properties.
             let attributes = attributes.filter(|it| it.0.is_some_and(|space| space != RDF));
             let elements = description.children().filter(Node::is_element);
             let elements = elements.map(|it| {
@@ -288,7 +308,7 @@ impl<'a> Data<'a> {
         let mut names = HashMap::new();
         for property in &data.properties {
             let written = tag(&data.text[property.place.clone()]);
-            // Programs that look at the prefixes only would take two properties for one.
+            // One prefix for two namespaces: readers that ignore URIs would confuse the properties.
             if *names.entry(written).or_insert(property.name) != property.name {
                 return Err(UNKNOWN.into());
             }
@@ -304,7 +324,7 @@ impl<'a> Data<'a> {
         all.filter(|it| it.has_tag_name((RDF, "Description")))
     }
 
-    /// *Errors*: the list has a form that the specification does not know.
+    /// Gathers the values of a property. Fails if it is a structure other than a plain RDF array.
     fn list(&self, name: Name) -> Result<List, String> {
         let text = |node: Node| {
             let texts = node.descendants().filter(Node::is_text);
@@ -338,7 +358,7 @@ impl<'a> Data<'a> {
         Ok(list)
     }
 
-    /// Makes the list say `words`. What says them already stays as it is.
+    /// Queues the edits that make `list` contain exactly `keywords`. Items that stay are untouched.
     fn set(&mut self, name: Name, list: &List, words: &[String]) {
         let there = list.words();
         let is_same =
@@ -374,7 +394,8 @@ impl<'a> Data<'a> {
         }
     }
 
-    /// What the text calls a namespace. exiv2 reads no file that has two prefixes for one.
+    /// Returns the prefix that the packet uses for `namespace`, or else `conventional`. exiv2
+    /// rejects files that have two prefixes for one namespace.
     fn prefix(&self, space: &str, usual: &str) -> String {
         let known = self.properties.iter().find(|it| it.name.0 == space);
         let place = match known {
@@ -386,7 +407,7 @@ impl<'a> Data<'a> {
         name.split_once(':').map_or(usual, |it| it.0).into()
     }
 
-    /// Adds properties, which use these `prefixes`. `rdf` is one of them.
+    /// Appends an `rdf:Description` that declares `prefixes`, which must include the prefix `rdf`.
     fn add(&mut self, rdf: &str, prefixes: &[(&str, &str)], attributes: &str, elements: &str) {
         let mut about = self.descriptions().filter_map(|it| it.attribute((RDF, "about")));
         let about = escape(about.next().unwrap_or_default());
@@ -399,6 +420,7 @@ impl<'a> Data<'a> {
         );
     }
 
+    /// Applies the pending edits, and returns the new text.
     fn finish(mut self) -> Result<String, String> {
         let end = self.rdf.range().end;
         let outside = &self.text[self.rdf.range()];
@@ -408,11 +430,11 @@ impl<'a> Data<'a> {
                 let at = self.rdf.range().start + tag;
                 self.edits.push((at..at, self.new));
             }
-            // An element without content.
+            // `rdf:RDF` is a self-closing tag.
             None => self.edits.push((end - 2..end, format!(">{}</{}>", self.new, tag(outside)))),
         }
         let mut text = self.text.to_string();
-        // From the end on, so that the earlier places stay.
+        // Apply edits back to front, so that the remaining ranges stay valid.
         self.edits.sort_by_key(|(place, _)| place.start);
         for (place, new) in self.edits.iter().rev() {
             text.replace_range(place.clone(), new);
@@ -421,20 +443,20 @@ impl<'a> Data<'a> {
     }
 }
 
-/// The name at the beginning of an element or an attribute.
+/// Returns the qualified name at the start of an element or attribute.
 fn tag(text: &str) -> &str {
     let name = text.trim_start_matches('<');
     let end = name.find(|c: char| c.is_whitespace() || "=/>".contains(c));
     &name[..end.unwrap_or(name.len())]
 }
 
-/// Removes descriptions that say nothing any more.
+/// Removes `rdf:Description` elements that have no properties left.
 fn without_empty(mut text: String) -> Result<String, String> {
     let document = parse(&text)?;
     let data = Data::new(&document)?;
     let is_empty = |it: &Node| {
         let is_blank = |it: Node| it.is_text() && it.text().is_none_or(|it| it.trim().is_empty());
-        // The photograph's own name, unless another description has it too.
+        // Keep the last description that carries a given non-empty `rdf:about`.
         let about = it.attribute((RDF, "about")).unwrap_or_default();
         let mut others = data.descriptions().filter(|other| other != it);
         let is_known =

@@ -1,5 +1,5 @@
-//! Serialises `Arc<[u8]>` in one piece. Without this, serde handles each byte on its own, which is
-//! slow. The encoding is the same.
+//! Serde adapter that handles an `Arc<[u8]>` as one byte string. By default serde visits each byte
+//! separately, which yields the same encoding but is slow.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
-//! What a client (`dlc`, or the console of a node) asks of a node, and the answers.
+//! The requests that a client (`dlc`, or a node's console) sends to a node, and the replies.
 //!
-//! Commands are grouped by who answers them. Each handler matches its group without a wildcard, so the compiler
-//! reports a missing case.
+//! Requests are grouped by the component that serves them. Each handler matches its group without a
+//! wildcard, so the compiler reports a missing case.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,28 +18,30 @@ use crate::types::{
     ModelFile, ModelName, NodeId, RequestId, Server, Term, Version,
 };
 
-/// Answers the requests of a client in the node's own process, which needs no connection.
+/// Serves the requests of an in-process client, which needs no connection.
 pub type Handle = Arc<dyn Fn(Request) -> Reply + Send + Sync>;
 
-/// One command to a node. The node forwards the last three groups to the coordinator, and repeats them every
-/// second until it gets an answer.
+/// A request to a node.
+///
+/// The node forwards `Upload`, `Read` and `Change` to the coordinator, and retransmits them every
+/// second until it gets a reply.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
-    /// Answered by the thread that serves the client's connection.
+    /// Served by the thread of the client's connection.
     Connection(ConnectionRequest),
-    /// Answered by the node.
+    /// Served by the node's state machine.
     Node(NodeRequest),
-    /// A step of an upload before its commit. Answered by the coordinator at once.
+    /// A step of an upload before its commit. The coordinator replies immediately.
     Upload(UploadRequest),
-    /// Answered by the coordinator after it has confirmed its leadership.
+    /// A linearizable read. The coordinator replies after it has confirmed its leadership.
     Read(ReadRequest),
-    /// Answered by the coordinator once the change is durable. A repeated command has the same id, and is not
-    /// carried out twice. The log keeps it as it is, with the coordinator's time.
+    /// A write. The coordinator adds its timestamp, appends the change to the log, and replies once
+    /// it is durable. A retry has the same id and is not executed twice.
     Change(RequestId, Change),
 }
 
 impl Request {
-    /// The uploads that are over when this request succeeds.
+    /// Returns the uploads that are committed or aborted if this request succeeds.
     pub fn ended_uploads(&self) -> Vec<BlobId> {
         match self {
             Request::Change(_, change) => {
@@ -51,105 +53,137 @@ impl Request {
     }
 }
 
+/// A request that the connection's thread serves without the node's state machine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ConnectionRequest {
-    /// The node's counters.
+    /// Returns the node's counters.
     Stats,
-    /// Why a member was suspected or removed, as far as this node knows. `None` means all members.
+    /// Returns what this node knows about why a member was suspected or removed. `None` means all
+    /// members.
     Why(Option<String>),
-    /// The models in this node's model directory.
+    /// Lists the models in this node's model directory.
     LocalModels,
-    /// The addresses of the node's page for photographs.
+    /// Opens or closes the sorter page, and returns its URLs.
     Page(PageWish),
-    /// Bytes of a file in the model directory from an offset, at most [`crate::CHUNK_MAX`].
-    ReadLocalModel { file: ModelFile, offset: u64 },
-    /// Turn texts into numbers like those of photographs. At most [`TEXTS_MAX`], of at most
-    /// [`TEXT_MAX`](crate::scheduler::TEXT_MAX) bytes.
+    /// Reads up to [`crate::CHUNK_MAX`] bytes of a file in the model directory.
+    ReadLocalModel {
+        /// The manifest or weights file.
+        file: ModelFile,
+        /// The byte offset to read from.
+        offset: u64,
+    },
+    /// Computes text embeddings in the image embedding space. Takes at most [`TEXTS_MAX`] texts of
+    /// at most [`TEXT_MAX`](crate::scheduler::TEXT_MAX) bytes each.
     Encode(Vec<String>),
-    /// The blobs in one of the folders of this node's disk; below [`SURVEY_FOLDERS`].
+    /// Lists the blobs in one of the [`BLOB_SHARDS`] shard directories on this node's disk.
     Survey(u8),
-    /// Read and check all copies on this node's disk. Answered by `Verifying` about every second,
-    /// and then by `Verified`.
+    /// Reads and verifies all replicas on this node's disk. The replies are `Verifying` about once
+    /// a second, and then `Verified`.
     Verify,
 }
 
+/// A request that the node's state machine serves without the coordinator.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum NodeRequest {
-    /// Join the cluster. Answered when the node has joined or was refused.
+    /// Joins the cluster. The reply comes once the node has joined or was refused.
     Join {
-        /// Begin a new cluster, unless the node belongs to one.
+        /// Bootstrap a new cluster, unless the node already belongs to one.
         is_new: bool,
     },
-    /// Leave the cluster, once other nodes have copies of this node's files.
-    /// `Left` is the final answer. `Leaving` says what is left to do: the client must ask again.
+    /// Leaves the cluster once this node's files are replicated elsewhere. `Left` is the final
+    /// reply. `Leaving` reports progress, and the client must send the request again.
     Leave,
-    /// The members as this node sees them.
+    /// Lists the members in this node's view.
     Members,
-    /// This node's process id.
+    /// Returns this node's process id.
     Identity,
-    /// The versions on this node's disk.
+    /// Lists the file versions on this node's disk.
     Holdings,
-    /// As [`ReadRequest::Locate`], from this node's own state: possibly a stale read.
-    LocateStale { name: FileName, newest: u64 },
-    /// How much of the cluster's log this node has.
+    /// Like [`ReadRequest::Locate`], but served from this node's own state, which may be stale.
+    LocateStale {
+        /// The file.
+        name: FileName,
+        /// How many of its newest versions to locate.
+        newest: u64,
+    },
+    /// Describes this node's replica of the log.
     LogState,
-    /// Continue with this node's log, without the voters that are permanently lost.
+    /// Forces a new cluster from this node's log, without the voters that are permanently lost.
     ForceNewCluster,
-    /// Load a model that is not published yet, to see whether it works. `Done` if it does, `Pending` if the client must
-    /// ask again.
+    /// Loads an unpublished model to check that it works. The reply is `Done` if it does, or
+    /// `Pending` if the client must send the request again.
     TryModel(Box<ModelFiles>),
-    /// The copies in one of the folders of this node's disk, as its state machine knows them;
-    /// below [`SURVEY_FOLDERS`].
+    /// Lists the replicas in one of the [`BLOB_SHARDS`] shards, according to the state machine.
     FolderCopies(u8),
-    /// The process is about to stop. `Done` comes once the others can go on without its vote, and after 3 s at the latest.
+    /// Prepares a graceful shutdown. The reply is `Done` once the cluster no longer needs this
+    /// node's vote, or after 3 s.
     PrepareStop,
 }
 
+/// A step of an upload that is not recorded in the log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum UploadRequest {
-    /// Blob ids and targets for files that the client is about to upload.
+    /// Allocates blob ids and target nodes for files that the client is about to upload.
     PutBegin {
+        /// The names of the files.
         names: Vec<FileName>,
         /// The targets that have failed in earlier attempts.
         failed: Vec<Server>,
     },
-    /// The client abandons these uploads.
+    /// Abandons these uploads.
     PutAbort(Vec<BlobId>),
 }
 
+/// A linearizable read, served by the coordinator.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ReadRequest {
-    /// Where the `newest` versions of a file can be read; newest first.
-    Locate { name: FileName, newest: u64 },
-    /// Where the newest versions of the files of a data set can be read: the first
-    /// [`LOCATED_MAX`] after the name `after`, in the order of their names' bytes. Result files count, and
-    /// an empty name means all files.
-    LocateData { dataset: String, after: Option<FileName> },
-    /// The live nodes that hold the newest version of a file.
+    /// Locates the newest versions of a file, newest first.
+    Locate {
+        /// The file.
+        name: FileName,
+        /// How many versions to locate.
+        newest: u64,
+    },
+    /// Locates the newest version of each file of a dataset, in pages of [`LOCATED_MAX`] files in
+    /// bytewise name order. Result files are included.
+    LocateData {
+        /// The dataset pattern. An empty one matches all files.
+        dataset: String,
+        /// The last name of the previous page.
+        after: Option<FileName>,
+    },
+    /// Lists the live nodes that hold the newest version of a file.
     Replicas(FileName),
-    /// The versions that have fewer copies than they should.
+    /// Lists the versions that have too few replicas.
     UnderReplicated,
-    /// How many versions of each file are kept.
+    /// Returns how many versions of each file are retained.
     Kept,
-    /// The published models.
+    /// Lists the published models.
     Models,
-    /// The names that `models remove` has removed, and that nobody has published since.
+    /// Lists the names that `models remove` has removed and that have not been published since.
     RemovedModels,
-    /// All jobs.
+    /// Lists all jobs.
     Jobs,
-    /// The nodes that do not get on with a job.
+    /// Lists the nodes that make no progress on a job.
     LateNodes,
-    /// Result rows of a job in the order of its inputs. Inputs without a row are left out.
+    /// Returns result rows of a job in input order, skipping inputs that have no row yet. Renews
+    /// the lease of an ephemeral job.
     Rows {
+        /// The job.
         job: JobId,
-        /// First input number.
+        /// The index of the first input.
         from: u32,
-        /// Inputs to look at, at most [`ROWS_MAX`].
+        /// The number of inputs to cover, at most [`ROWS_MAX`].
         count: u32,
     },
-    /// The newest result rows of a job in the order of their commits, at most [`ROWS_MAX`].
-    Tail { job: JobId, count: u32 },
-    /// One job. Refused if the job cannot go on, because no node can run its network.
+    /// Returns the newest result rows of a job in commit order.
+    Tail {
+        /// The job.
+        job: JobId,
+        /// The number of rows, at most [`ROWS_MAX`].
+        count: u32,
+    },
+    /// Describes one job. Refused if the job is stuck because no node can load its model.
     Progress(JobId),
 }
 
@@ -170,88 +204,98 @@ impl_from_groups!(
     Read(ReadRequest)
 );
 
-/// Maximum number of rows in one answer.
+/// Maximum number of rows in one reply.
 pub const ROWS_MAX: u32 = 10_000;
-/// Maximum number of files in the answer to `UnderReplicated`.
+/// Maximum number of files in the reply to `UnderReplicated`.
 pub const UNDER_MAX: usize = 10_000;
-/// Maximum number of texts in one `Encode`.
+/// Maximum number of texts in one `EmbedTexts`.
 pub const TEXTS_MAX: usize = 16;
-/// Folders of blobs on each node's disk.
+/// The number of shard directories that the blobs on a node's disk are spread over.
 pub const SURVEY_FOLDERS: u16 = 256;
-/// Maximum number of files in the answer to `LocateData`.
+/// Maximum number of files in the reply to `LocateDataset`.
 pub const LOCATED_MAX: usize = 1_000;
-/// Maximum number of files in one `PutBegin`, `Put`, `Attend` or `Adopt`.
+/// Maximum number of files in one `PutBegin`, `Put`, `SubmitEphemeral` or `Adopt`.
 pub const PUT_FILES_MAX: usize = 1_000;
 
-/// The client of an attended job is gone if it has not asked for rows for this long. It asks several times a second, but may have
-/// to find another node first.
+/// An ephemeral job is cancelled if its client has not polled for rows for this long. The client
+/// polls several times a second, but may have to fail over to another node first.
 pub const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// A row of `list_mem`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberInfo {
-    /// `NAME:HH:MM:SS`.
+    /// The process id, `NAME:HH:MM:SS`.
     pub id: String,
+    /// The node's name.
     pub name: NodeId,
+    /// Its address, for both TCP and UDP.
     pub addr: SocketAddr,
+    /// Whether it is alive or suspect.
     pub state: MemberState,
+    /// Its current incarnation.
     pub incarnation: Incarnation,
+    /// Its role in the Raft group.
     pub role: Role,
+    /// The state of its disk.
     pub disk: DiskState,
     /// Whether its link is slow.
     pub slow: bool,
-    /// Whether the node that was asked can connect to it.
+    /// Whether the queried node can connect to it.
     pub reachable: bool,
-    /// Whether it gets datagrams that it has not asked for. Only the node itself knows if it does not.
+    /// Whether it receives unsolicited datagrams. Only the affected node itself reports `false`.
     pub gets_datagrams: bool,
 }
 
-/// The part that a member plays in the replicated log.
+/// A member's role in the Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// The leader.
     Coordinator,
-    /// Another voter.
+    /// A voter other than the leader.
     Standby,
-    /// Not a voter.
+    /// A learner: it receives the log but does not vote.
     Member,
 }
 
-/// Where one file of an upload goes.
+/// The placement of one file of an upload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
+    /// The id to upload the file under.
     pub blob: BlobId,
-    /// The first ones get copies. Another one only gets a copy if one of these fails.
+    /// The nodes to write to, in order of preference. Those after the first `replicas` are spares,
+    /// used only if another one fails.
     pub targets: Vec<Member>,
-    /// How many copies the file should have. `store::planner` decides how many are enough.
+    /// The target number of replicas. The SDFS planner decides how many suffice for a commit.
     pub copies: u8,
 }
 
-/// The versions that have fewer copies than they should.
+/// The replication status of SDFS, as `under` and `status` show it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnderReplicated {
-    /// The oldest [`UNDER_MAX`] of them.
+    /// The oldest under-replicated versions, at most [`UNDER_REPLICATED_MAX`].
     pub files: Vec<UnderReplicatedFile>,
-    /// How many there are.
+    /// The number of under-replicated versions.
     pub total: u64,
-    /// Bytes of the missing copies.
+    /// The total size of the missing replicas, in bytes.
     pub bytes: u64,
-    /// Bytes that are copied in a second at present.
+    /// The current repair throughput, in bytes per second.
     pub rate: u64,
-    /// All versions, with and without enough copies.
+    /// The number of all versions, under-replicated or not.
     pub versions: u64,
-    /// Their bytes, each counted once.
+    /// The size of all versions in bytes, counting each version once.
     pub stored: u64,
-    /// The members with disks that are not in order, and those with slow links.
+    /// The members whose disks are unhealthy.
     pub disks: Vec<(NodeId, DiskState)>,
+    /// The members whose links are slow.
     pub slow: Vec<NodeId>,
-    /// The members to which the coordinator cannot connect.
+    /// The members that the coordinator cannot connect to.
     pub unreachable: Vec<(NodeId, SocketAddr)>,
 }
 
 impl UnderReplicated {
-    /// Until the repair ends, at the present rate. `None` if no copy was finished lately.
+    /// Estimates the remaining repair time at the current rate. Returns `None` if repair is making
+    /// no progress.
     pub fn seconds_left(&self) -> Option<u64> {
         match (self.total, self.bytes, self.rate) {
             (0, ..) => Some(0),
@@ -261,107 +305,130 @@ impl UnderReplicated {
     }
 }
 
+/// A file version that has too few replicas. The JSON field names are part of `under --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnderReplicatedFile {
+    /// The file's name.
     pub file: FileName,
+    /// The affected version.
     pub version: Version,
-    /// Copies on live members that are not leaving.
+    /// The number of replicas on live members that are not leaving.
+    #[serde(rename = "copies")]
     pub copies: u64,
+    /// The number of replicas that it should have.
+    #[serde(rename = "wanted")]
     pub wanted: u64,
 }
 
-/// The copies in one folder of a node's disk.
+/// The replicas in one shard directory of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FolderCopies {
-    /// Copies that the catalog lists, with their lengths.
+    /// The replicas that the catalog lists, with their sizes in bytes.
     pub copies: Vec<(BlobId, u64)>,
-    /// How many others there are.
+    /// The number of replicas that it does not list.
     pub orphaned: u64,
-    /// Copies in all folders that were found to be corrupt or gone since the node started.
+    /// The number of replicas, in all shards, found corrupt or missing since the node started.
     pub lost: u64,
 }
 
-/// The result of a check of all copies on a node.
+/// The result of verifying all replicas on a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verified {
-    /// Copies that were read.
+    /// The number of replicas that were read.
     pub copies: u64,
+    /// Their total size in bytes.
     pub bytes: u64,
-    /// [`FolderCopies::lost`] after the check.
+    /// [`ShardReplicas::lost`] after the verification.
     pub lost: u64,
-    /// Copies that the catalog does not list. They belong to unfinished or abandoned uploads, and
-    /// are removed without a command.
+    /// The number of replicas that the catalog does not list. They belong to unfinished or
+    /// abandoned uploads, and are garbage-collected automatically.
     pub orphaned: u64,
 }
 
-/// How much of the cluster's log a node has.
+/// The state of a node's replica of the log, as `rebuild` needs it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogState {
+    /// The term of the last entry.
     pub last_term: Term,
+    /// The index of the last entry.
     pub last_index: Index,
-    /// Files in the node's catalog.
+    /// The number of files in the node's catalog.
     pub files: u64,
     /// The newest blob in the node's catalog.
     pub newest: Option<BlobId>,
     /// Whether the node can reach a majority of the voters.
     pub has_quorum: bool,
-    /// Voters that are not live members.
+    /// The voters that are not live members.
     pub missing: Vec<NodeId>,
     /// Whether a `rebuild` has begun and not ended.
     pub is_rebuilding: bool,
 }
 
+/// What to do with the sorter page before returning its URLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PageWish {
     /// Changes nothing.
     Here,
     /// Opens the page to other machines.
     Everywhere,
-    /// Closes it to them, and ends all addresses so far.
+    /// Closes it to other machines, and revokes all URLs issued so far.
     Off,
 }
 
-/// With the token.
+/// The URLs of the sorter page, including the access token. The JSON field names are part of
+/// `page --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageAddresses {
+    /// The URL for this machine.
+    #[serde(rename = "here")]
     pub here: String,
-    /// For other machines, with the fingerprint of the certificate there.
+    /// The URL for other machines, if the page is open to them.
+    #[serde(rename = "elsewhere")]
     pub elsewhere: Option<String>,
+    /// The SHA-256 fingerprint of the TLS certificate at `remote_url`.
     pub fingerprint: Option<String>,
 }
 
 /// A model in a node's model directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalModel {
+    /// The model's name.
     pub name: String,
-    /// Why it cannot be published.
+    /// Why it cannot be published; `None` if it can.
     pub problem: Option<String>,
 }
 
+/// A published model and the locations of its files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishedModel {
+    /// The model's metadata.
     pub model: Model,
-    /// The first publication under a name is 0.
+    /// Counts the publications under this name, from 0.
     pub version: u64,
+    /// The manifest file.
     pub manifest: Located,
+    /// The weights file.
     pub weights: Located,
 }
 
+/// The lifecycle state of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum JobStatus {
     /// No task has been assigned yet.
     Queued,
+    /// At least one task has been assigned.
     InProgress,
-    /// By the user.
+    /// Paused by the user.
     Paused,
     /// The result file is committed.
     Completed,
-    /// By the user.
+    /// Cancelled by the user.
     Cancelled,
 }
 
 impl JobStatus {
+    /// Returns whether this is a terminal state.
     pub fn has_ended(self) -> bool {
         matches!(self, JobStatus::Completed | JobStatus::Cancelled)
     }
@@ -370,55 +437,67 @@ impl JobStatus {
 /// A row of `job_info`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobInfo {
+    /// The job's id.
     pub job: JobId,
-    /// Name and digest of the model.
+    /// The model's name.
     pub model: String,
+    /// The model's digest.
     pub digest: Digest,
+    /// The job's lifecycle state.
     pub status: JobStatus,
-    /// Inputs in one task.
+    /// The batch size: the maximum number of inputs per task.
     pub batch: u32,
-    /// Share relative to other jobs.
+    /// The job's fair-share weight relative to other jobs.
     pub weight: u32,
-    /// Data set pattern.
+    /// The dataset pattern.
     pub dataset: String,
-    /// Set when the job has ended, if its data set has labels.
+    /// Set once the job has ended, if its dataset has labels.
     pub accuracy: Option<Accuracy>,
 }
 
-/// A row of `job_stats`. A query is the inference of one input. Its time, in seconds, runs from
-/// the task's assignment until its result reaches the coordinator. Rates are in queries per second.
+/// A row of `job_stats`.
+///
+/// A query is the inference of one input. Its latency, in seconds, runs from the assignment of its
+/// task until the result reaches the coordinator. Rates are in queries per second.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct JobStats {
+    /// The job's id.
     pub job: JobId,
-    /// Finished queries, error rows included.
+    /// The number of finished queries, including error rows.
     pub count: u64,
-    /// Inputs of the job.
+    /// The number of inputs.
     pub total: u64,
-    /// Finished queries and those in tasks. After the job has ended, finished queries.
+    /// The number of finished and in-flight queries. Equal to `count` once the job has ended.
     pub served: u64,
-    /// Error rows.
+    /// The number of error rows.
     pub errors: u64,
+    /// The mean latency.
     pub mean: f64,
-    /// Standard deviation of the population.
+    /// The population standard deviation of the latency.
     pub std: f64,
+    /// The 25th percentile of the latency.
     pub p25: f64,
+    /// The 75th percentile of the latency.
     pub p75: f64,
+    /// The 99th percentile of the latency.
     pub p99: f64,
-    /// Rate of the last 10 s, or since the last job started or was resumed, if that is later.
+    /// The rate over the last 10 s, or since a job last started or resumed if that is later.
     pub rate_10s: f64,
-    /// Rate from the submission until now, or until the last row of a job that has ended.
+    /// The rate from submission until now, or until the last row if the job has ended.
     pub rate_total: f64,
-    /// Live nodes that got one of its tasks in the last 10 s. Empty after the job has ended.
+    /// The live nodes that were assigned one of its tasks in the last 10 s. Empty after it ends.
     pub assigned_nodes: Vec<NodeId>,
 }
 
-/// A node that does not get on with a job.
+/// A node that makes no progress on a job. The JSON field names are part of `status --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LateNode {
+    /// The node's name.
     pub name: NodeId,
-    /// How long it has had its task. 0 without a task.
+    /// The time since its task was assigned; 0 if it has no task.
     pub seconds: u64,
-    /// The rest of a sentence that begins with the name: "waits for files …".
+    /// Completes a sentence that starts with the node's name: "waits for files …".
+    #[serde(rename = "why")]
     pub why: String,
 }
 
@@ -427,25 +506,27 @@ pub struct LateNode {
 pub struct Row {
     /// The input.
     pub file: FileName,
+    /// The prediction or error for it.
     pub outcome: Outcome,
 }
 
 impl Row {
-    /// First line of a result file.
+    /// The header line of a result file.
     pub const CSV_HEADER: &str = "file,label,confidence,error\n";
 
-    /// The row as a line of the result file, with its line break (RFC 4180 quoting).
+    /// Formats the row as a line of the result file, with RFC 4180 quoting and a line break.
     pub fn to_csv(&self) -> String {
         let (label, confidence, error) = match self.outcome.label() {
             Ok((label, confidence)) => (csv_label(label), format!("{confidence:.6}"), ""),
             Err(error) => (String::new(), String::new(), error),
         };
         let line = csv_line([self.file.as_str(), &label, &confidence, error]);
-        String::from_utf8(line).expect("all fields are text")
+        String::from_utf8(line).expect("all fields are UTF-8")
     }
 }
 
-/// A label in a table. A stranger's network may have one that a spreadsheet would run as a formula.
+/// Escapes a label against CSV injection: an untrusted model may have labels that a spreadsheet
+/// would evaluate as formulas.
 pub fn csv_label(label: &str) -> String {
     let text = label.trim_start();
     let is_formula =
@@ -453,175 +534,229 @@ pub fn csv_label(label: &str) -> String {
     format!("{}{label}", if is_formula { "'" } else { "" })
 }
 
-/// A line of CSV with its line break. The fields are bytes, because paths need not be UTF-8.
+/// Formats a CSV line with its line break. Fields are bytes, because paths need not be UTF-8.
 pub fn csv_line<T: AsRef<[u8]>>(fields: impl IntoIterator<Item = T>) -> Vec<u8> {
     let mut builder = csv::WriterBuilder::new();
-    // The usual buffer is far longer than a row.
+    // The default buffer is much larger than a row.
     let mut writer = builder.buffer_capacity(256).from_writer(Vec::new());
     let written = writer.write_record(fields);
-    written.expect("memory takes everything");
-    writer.into_inner().expect("memory takes everything")
+    written.expect("writing to a Vec cannot fail");
+    writer.into_inner().expect("writing to a Vec cannot fail")
 }
 
-/// A node's answer.
+/// A node's reply to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
     /// To `Join` and `Identity`: the process id.
     Identity(String),
+    /// The request succeeded and has no result.
     Done,
     /// To `Leave`: the node has left.
     Left {
-        /// Versions that have too few copies now.
+        /// The number of versions that are now under-replicated.
         short: u64,
-        /// Versions of which no other live node has a copy.
+        /// The number of versions that have no replica on another live node.
         only_here: u64,
     },
-    /// To `Leave`: not yet, ask again.
+    /// To `Leave`: the handoff is still in progress; send the request again.
     Leaving {
-        /// Bytes of the versions that must be copied first.
+        /// The size in bytes of the versions that must still be replicated.
         left: u64,
-        /// Bytes that the members have copied since the leave began, in unfinished copies too.
+        /// The bytes that members have pulled since the leave began, including partial replicas.
         moved: u64,
     },
+    /// To `Members`.
     Members(Vec<MemberInfo>),
+    /// To `StoredVersions`: sorted by name and version.
     Holdings(Vec<(Version, Blob)>),
+    /// To `Stats`: the counters by name.
     Stats(BTreeMap<String, u64>),
     /// To `Why`: one line for each event, oldest first.
     Events(Vec<String>),
+    /// To `LocalModels`.
     LocalModels(Vec<LocalModel>),
+    /// To `Page`.
     Page(PageAddresses),
+    /// To `LogState`.
     LogState(LogState),
-    /// To `Survey`: the node and its blobs.
+    /// To `ListShard`: the node, and its blobs in that shard.
     Survey(Server, Vec<Blob>),
+    /// To `ShardReplicas`.
     FolderCopies(FolderCopies),
-    /// To `Verify`: how many of the folders are done.
+    /// To `Verify`: the number of shards verified so far.
     Verifying(u64),
+    /// To `Verify`: the final result.
     Verified(Verified),
+    /// To `UnderReplicated`.
     UnderReplicated(UnderReplicated),
+    /// To `Retention`: the number of retained versions; `None` means all.
     Kept(Option<u64>),
-    /// To `ReadLocalModel`: bytes from the offset; empty at the end.
+    /// To `ReadLocalModel`: the bytes from the offset on; empty at the end of the file.
     Bytes(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// To `Encode`: the numbers of each text.
+    /// To `EmbedTexts`: one embedding per text.
     Encoded(Vec<Vec<f32>>),
-    /// To `Locate` and `LocateStale`: newest first. To `LocateData`: empty after the last file. To `Replicas`: the newest
-    /// version. To `Put`: in the order of the files.
+    /// To `Locate` and `LocateStale`: newest first. To `LocateDataset`: empty after the last file.
+    /// To `Replicas`: the newest version. To `Put`: in the order of the files.
     Located(Vec<(Version, Located)>),
-    /// To `Locate` of the result file of a job that has not ended: `Rows` reads its rows.
+    /// To `Locate` for the result file of a job that has not ended. Use `Rows` to read its rows.
     LocatedJob {
+        /// The job that will write the file.
         job: JobId,
+        /// Its number of inputs.
         inputs: u32,
     },
     /// To `PutBegin`, in the order of the names.
     Placements(Vec<Placement>),
-    /// Not yet, ask again. To `Put` and `Attend`: copies are still being made. To `TryModel`: the model is still loading.
+    /// Send the request again. To `Put` and `SubmitEphemeral`: replication is still in progress. To
+    /// `TryModel`: the model is still loading.
     Pending,
-    /// To `Delete`: how many versions there were.
+    /// To `Delete`: the number of deleted versions.
     Deleted(u64),
+    /// To `Models`.
     Models(Vec<PublishedModel>),
+    /// To `RemovedModels`.
     RemovedModels(Vec<String>),
-    /// To `Publish`: the version.
+    /// To `Publish`: the model's version.
     Published(u64),
+    /// To `Submit` and `SubmitEphemeral`: the new job.
     Submitted(JobId),
     /// To `Control`: the job's new status.
     Status(JobStatus),
     /// To `Jobs` and `Progress`.
     Jobs(Vec<(JobInfo, JobStats)>),
+    /// To `Stragglers`.
     LateNodes(Vec<LateNode>),
     /// To `Rows` and `Tail`.
     Rows(Vec<Row>),
-    /// To `Rows` and `Tail` of a job that has ended: its result file has the rows.
+    /// To `Rows` and `Tail` for a job that has ended: read its result file instead.
     RowsFiled,
+    /// The request failed.
     Refused(Refusal),
 }
 
-/// Why a command was not carried out. Nothing was changed, unless the variant says so.
+/// Why a request was not executed. Nothing has changed, unless the variant says otherwise.
 ///
-/// Snapshots on disk contain refusals, as the outcomes of requests, and know each variant by its position. So a new variant comes
-/// last, and none can be removed without a new format.
+/// Snapshots store refusals as request outcomes, and identify variants by position. Add new
+/// variants at the end; removing one requires a new disk format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
+    /// The node is not a member.
     #[error("this node has not joined a cluster: type `join`, or ask another node with --node")]
     NotJoined,
-    /// What the node waits for.
+    /// The node is still joining. Carries what it is waiting for.
     #[error("this node has not joined a cluster yet: {0}")]
     Joining(String),
+    /// The join was refused or timed out, for this reason.
     #[error("cannot join: {0}")]
     JoinRefused(String),
-    /// The command may have been carried out. The client may repeat it with the same request id.
+    /// No coordinator replied in time. Carries the voters that are missing.
+    ///
+    /// The request may have been executed. The client may retry it with the same request id.
     #[error(
-        "no coordinator with a majority of the voters answered{}: start the missing nodes, check their \
-         disks and the network, or wait. If they or their disks are lost for good, `rebuild` continues without \
-         them. A change may still be carried out", in_brackets("missing", .0)
+        "no coordinator with a quorum of the voters replied{}: start the missing nodes, check \
+         their disks and the network, or wait. If they or their disks are permanently lost, \
+         `rebuild` continues without them. A requested change may still take effect",
+        in_brackets("missing", .0)
     )]
     NoQuorum(Vec<NodeId>),
+    /// `rebuild` was requested although the cluster has a quorum.
     #[error(
-        "there is nothing to rebuild, because enough voters are up: if there is no coordinator yet, \
-         wait some seconds"
+        "there is nothing to rebuild, because a quorum of the voters is up: if there is no \
+         coordinator yet, wait a few seconds"
     )]
     HasQuorum,
+    /// `rebuild` did not get the agreement of all live nodes.
     #[error(
-        "not every live node agreed within 5 s to continue with this node's log: try again, and \
-         stop the nodes that do not answer"
+        "not every live node agreed within 5 s to continue with this node's log: stop the nodes \
+         that do not respond, and try again"
     )]
     NotAgreed,
+    /// The file does not exist.
     #[error("no file {0:?} in SDFS: `ls` lists all files")]
     NotFound(FileName),
     /// All holders of the version are down or have lost it.
     #[error(
-        "no live node holds a copy of {name:?} version {}: start one of {}. If none of them has the \
-         copy any more, put the file again", .version.0, list(.holders)
+        "no live node holds a replica of {name:?} version {}: start one of {}. If none of them \
+         still has it, put the file again",
+        .version.0,
+        list(.holders)
     )]
-    NoCopies { name: FileName, version: Version, holders: Vec<NodeId> },
+    NoCopies {
+        /// The file.
+        name: FileName,
+        /// The unavailable version.
+        version: Version,
+        /// The nodes that the catalog lists as its holders.
+        holders: Vec<NodeId>,
+    },
+    /// Only jobs may write a file with this name.
     #[error(
-        "{0:?} is reserved for jobs: use a name that is not digits and `.csv`, and does not begin with `job-input/`"
+        "{0:?} is reserved for jobs: use a name that does not have the form NUMBER.csv and does \
+         not start with `job-input/`"
     )]
     Reserved(FileName),
-    /// The coordinator has changed, or has given the upload up.
+    /// The coordinator has changed, or has abandoned the upload.
     #[error(
-        "the upload was interrupted, because the coordinator or the nodes with the file failed: put the file again"
+        "the upload was interrupted, because the coordinator or the nodes that held the file \
+         failed: put the file again"
     )]
     UnknownUpload,
+    /// An upload could not be replicated widely enough to be committed.
     #[error(
-        "only {stored} of {wanted} copies of {name:?} could be made: `list_mem` shows full disks and nodes that cannot be \
-         reached. Free some space, or add a node"
+        "only {stored} of {wanted} replicas of {name:?} could be stored: `list_mem` shows full \
+         disks and unreachable nodes. Free some space, or add a node"
     )]
     TooFewCopies {
+        /// The file.
         name: FileName,
-        /// Copies on the disks of live members.
+        /// The number of replicas on live members.
         stored: u64,
-        /// Copies that P3 promises.
+        /// The number of replicas that guarantee P3 requires.
         wanted: u64,
     },
+    /// No model is published under this name.
     #[error(
         "there is no model {model:?}{}: {}",
         in_brackets("available", .known),
         unknown_model_advice(.model)
     )]
-    UnknownModel { model: String, known: Vec<String> },
-    #[error("somebody has replaced the network {0} meanwhile: run the same command again")]
+    UnknownModel {
+        /// The requested name.
+        model: String,
+        /// The names of the published models.
+        known: Vec<String>,
+    },
+    /// Another model was published under this name concurrently.
+    #[error("model {0} was replaced in the meantime: run the same command again")]
     ModelReplaced(String),
-    #[error("no node can load the network {0:?}: {1}")]
+    /// Every live node has rejected the model. Carries its name and one node's reason.
+    #[error("no node can load model {0:?}: {1}")]
     ModelNotLoaded(String, String),
-    #[error("data set {0:?} matches no file in SDFS: upload it with `upload_data`")]
+    /// The dataset pattern matches nothing.
+    #[error("dataset {0:?} matches no file in SDFS: upload it with `upload_data`")]
     EmptyDataset(String),
-    #[error(
-        "data set {0:?} matches {1} files, and a job takes {2} at most: use a narrower pattern"
-    )]
+    /// The dataset exceeds the input limit. Carries the pattern, its file count and the limit.
+    #[error("dataset {0:?} matches {1} files, but a job takes at most {2}: use a narrower pattern")]
     DatasetTooLarge(String, u64, u64),
+    /// The request is invalid or exceeds a limit. Carries the complete message.
     #[error("{0}")]
     BadArgument(String),
+    /// The job does not exist.
     #[error("no job {0}: `job_info` lists the jobs")]
     UnknownJob(JobId),
-    #[error("job {0} has not ended, and its result file is not complete: `cancel {0}` ends it")]
+    /// The result file of an unfinished job cannot be deleted.
+    #[error("job {0} has not ended, so its result file is incomplete: `cancel {0}` ends it")]
     JobRuns(JobId),
     /// The job has all its rows, or was cancelled.
     #[error("job {0} has ended: its rows are final")]
     JobEnded(JobId),
-    /// Too many commands wait.
+    /// Too many requests are pending.
     #[error("the node is busy: try again")]
     Busy,
+    /// The node is shutting down.
     #[error("the node is stopping: use another node")]
     Stopping,
+    /// Any other failure. Carries the complete message.
     #[error("{0}")]
     Failed(String),
 }
@@ -631,7 +766,6 @@ fn list<T: ToString>(items: &[T]) -> String {
     items.join(", ")
 }
 
-/// The items in brackets after `title`, or nothing if there are none.
 fn unknown_model_advice(model: &str) -> &'static str {
     if ModelName::resolve(model).is_ok_and(|name| name.is_builtin()) {
         "`make models` fetches it into the node's model directory"
@@ -640,6 +774,7 @@ fn unknown_model_advice(model: &str) -> &'static str {
     }
 }
 
+/// Formats ` (TITLE: ITEMS)`, or an empty string if there are no items.
 fn in_brackets<T: ToString>(title: &str, items: &[T]) -> String {
     if items.is_empty() { String::new() } else { format!(" ({title}: {})", list(items)) }
 }

@@ -1,74 +1,77 @@
-//! Deliberate bugs, which prove that the simulator's checks work: each bug must make a check fail.
+//! Failpoints that inject deliberate bugs, to prove that the simulator's invariant checkers work:
+//! each one must make a check fail.
 //!
-//! The code asks [`is`] at the place of each bug. Outside the unit tests the answer is `false` at
-//! compile time, so that no executable contains a bug. A test plants one bug for its own thread, and
-//! `make sim SEEDS=2000 PLANT=vote-twice` does the same.
+//! The code calls [`is_active`] at the site of each bug. Without the cargo feature `failpoints`
+//! that is `false` at compile time, so release executables contain none of them. A test activates
+//! one failpoint for its own thread, as does `make sim SEEDS=2000 FAILPOINT=vote-twice`.
 
+/// A bug that can be injected. P1 to P17 are the guarantees in `bin/deploy/README.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "failpoints", derive(clap::ValueEnum))]
 pub enum Bug {
-    /// A voter acknowledges log entries before they are on disk (against P3, P10).
+    /// A voter acknowledges log entries before they are on disk (violates P3, P10).
     AckBeforeFsync,
-    /// The suspicion of a single monitor removes a member (against P2).
+    /// The suspicion of a single monitor removes a member (violates P2).
     RemovalWithoutAgreement,
-    /// Inputs that were handed out are handed out again.
+    /// Inputs that are already assigned are assigned again.
     TaskTwice,
-    /// A repeated report of a task counts its rows again (against P7).
+    /// The rows of a duplicated task report are counted again (violates P7).
     RowTwice,
-    /// A candidate counts one vote twice (against P10).
+    /// A candidate counts one vote twice (violates P10).
     VoteTwice,
-    /// The term and the vote are not written to disk (against P10).
+    /// The term and the vote are not persisted (violates P10).
     TermNotPersisted,
-    /// A server votes for a candidate whose log lacks entries (against P3).
+    /// A server votes for a candidate whose log lacks entries (violates P3).
     VoteForShorterLog,
-    /// The leader commits an entry of an older term by counting its copies (Raft's figure 8).
+    /// The leader commits an entry of an earlier term by counting replicas (Raft, figure 8).
     OldEntryByCounting,
-    /// The vote of a node counts although the node has lost the disk that made it a voter.
+    /// A node's vote counts although it has lost the disk that made it a voter.
     WipedVoterVotes,
     /// A leader changes the voters before it knows which entries are committed, or while another
     /// change is pending.
     VotersInHaste,
     /// A server acknowledges a snapshot before it is on disk.
     SnapshotBeforeFsync,
-    /// A repeated command of a client is executed again.
+    /// A retried client request is executed again.
     RequestTwice,
-    /// A leader answers reads without confirming that it is still the leader (against P4).
+    /// A leader serves reads without confirming its leadership (violates P4).
     ReadWithoutConfirmation,
-    /// A worker accepts a task while it runs another one (against P8).
+    /// A worker accepts a task while it is running another one (violates P8).
     TwoTasksAtOnce,
-    /// The leader does not replace lost copies (against P5).
+    /// The leader does not replace lost replicas (violates P5).
     NoRepair,
-    /// A node does not report that one of its copies is damaged (against P5, P6).
+    /// A node does not report a corrupt replica (violates P5, P6).
     DecayIgnored,
-    /// An upload is committed with too few copies (against P3).
+    /// An upload is committed with too few replicas (violates P3).
     CommitShort,
-    /// A node deletes copies that its catalog does not list yet (against P3).
+    /// A node deletes replicas that its catalog does not list yet (violates P3).
     SweptInHaste,
-    /// The leader permits the deletion of a copy while a change of copies waits in the log (against P3).
+    /// The leader releases a replica while a replica set change is unapplied (violates P3).
     ReleasedInHaste,
-    /// The versions of a file start at 0 again after a delete (against P4).
+    /// A file's version numbers restart at 0 after a delete (violates P4).
     NumberedAnew,
-    /// A leader whose disk hangs does not give up leadership (against P13).
+    /// A leader whose disk hangs does not step down (violates P13).
     HangingLeaderStays,
-    /// Clients wait for disks that hang or are full (against P13).
+    /// Clients wait for disks that hang or are full (violates P13).
     BadDisksAwaited,
-    /// The leader does not replace a voter that is about to leave (against P13).
+    /// The leader does not replace a voter that is about to leave (violates P13).
     VoteLeftBehind,
-    /// A put is answered as soon as its log entry is committed, before it is on four disks (against P3).
+    /// A put is acknowledged once its entry is committed, before it is on four disks (violates P3).
     AnsweredAtCommit,
-    /// The leader does not forget the reads that it has answered.
+    /// The leader never frees the reads that it has served.
     ReadsKept,
-    /// The leader remembers each repetition of a command separately, without a bound.
+    /// The leader queues every retransmission of a request separately, without a bound.
     WaitersPileUp,
-    /// A node repeats a command without a pause until it gets an answer.
+    /// A node retransmits a request without delay until it gets a reply.
     ResentAtOnce,
-    /// Files keep one version fewer than the user has set (against P3).
+    /// Files retain one version fewer than the user has configured (violates P3).
     KeptShort,
-    /// The jobs of clients that are gone go on.
+    /// An ephemeral job keeps running after its lease has expired.
     ClientAwaited,
-    /// When a node of a chain fails, those behind it get nothing more, and nobody hears of them.
+    /// When a node of a replication chain fails, the downstream nodes get no more data and are
+    /// never reported.
     ChainForgotten,
-    /// A sender takes the answers of a chain in the order of its nodes, whoever gives them (against P3).
+    /// A sender attributes a chain's replies by arrival order instead of by position (violates P3).
     AnswersInOrder,
 }
 
@@ -91,11 +94,12 @@ mod active {
         static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
     }
 
-    /// Plants `bug` in this thread, and removes the one before.
+    /// Activates `failpoint` for this thread, and deactivates the previous one.
     pub fn plant(bug: Option<Bug>) {
         PLANTED.set(bug);
     }
 
+    /// Returns whether `failpoint` is active on this thread.
     pub fn is(bug: Bug) -> bool {
         PLANTED.get() == Some(bug)
     }

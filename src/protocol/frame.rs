@@ -1,4 +1,4 @@
-//! Encodes messages, and reads and writes frames. The parent module describes the format.
+//! Message encoding (bincode) and length-prefixed framing. The crate root describes the format.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -10,13 +10,13 @@ use serde::de::DeserializeOwned;
 
 use crate::membership::{DATAGRAM_PAYLOAD, Datagram};
 
-/// The version of all messages. Raise it when the format changes.
+/// The version of the wire protocol. Increment it whenever a message format changes.
 pub const PROTOCOL_VERSION: u8 = 33;
-/// Largest payload of a frame, in bytes. A longer one ends the connection.
+/// Maximum payload of a frame, in bytes. A larger one closes the connection.
 pub const FRAME_MAX: usize = 16 << 20;
-/// Largest value for [`decode_large`], in bytes.
+/// Maximum size of a value for [`decode_large`], in bytes.
 const LARGE_MAX: usize = 4 << 30;
-/// Largest number of file bytes in one frame.
+/// Maximum payload of a chunk frame, in bytes.
 pub const CHUNK_MAX: usize = 256 << 10;
 
 const KIND_MESSAGE: u8 = 1;
@@ -26,40 +26,49 @@ const HEADER_BYTES: usize = 5;
 /// Why a frame or datagram could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
+    /// The underlying connection failed.
     #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
-    /// The bytes are no value of the expected type.
+    /// The bytes do not encode a value of the expected type.
     #[error("malformed message: {0}")]
     Malformed(String),
-    /// The size and the limit.
-    #[error("the message has {0} bytes, and at most {1} are allowed")]
+    /// A payload exceeds its limit. Carries the size and the limit, in bytes.
+    #[error("the message is {0} bytes long, but the limit is {1}")]
     TooLarge(usize, usize),
-    /// This process has tried the key file at this path.
+    /// The peer closed the connection during the handshake. Carries the path of the local key file.
     #[error(
-        "the other side closed the connection: it has just stopped, has too many connections, or its cluster key differs from {}. If so, copy the key file from a machine where the cluster works", .0.display()
+        "the peer closed the connection: it has just stopped, has too many connections, or its \
+         cluster key differs from {}. If so, copy the key file from a working machine of the \
+         cluster",
+        .0.display()
     )]
     KeyRefused(PathBuf),
-    #[error("the other side does not have the cluster key")]
+    /// The peer failed to authenticate.
+    #[error("the peer does not have the cluster key")]
     Stranger,
-    /// The addresses that the connection was meant for and where it arrived.
+    /// The connection was redirected. Carries the dialed address and the one where it arrived.
     #[error(
-        "the connection was meant for {0} and arrived at {1}: neither addresses nor ports may be translated"
+        "the connection was meant for {0} but arrived at {1}: address and port translation (NAT) \
+         is not supported"
     )]
     Redirected(SocketAddr, SocketAddr),
+    /// The frame's kind is unknown, or not allowed here.
     #[error("unexpected frame kind {0}")]
     Kind(u8),
+    /// The peer uses this other protocol version.
     #[error(
-        "the other side speaks protocol version {0}, and this side {PROTOCOL_VERSION}: run the same \
-         release everywhere"
+        "the peer speaks protocol version {0}, but this process speaks {PROTOCOL_VERSION}: run \
+         the same release everywhere"
     )]
     Version(u8),
 }
 
+/// The payload of a TCP frame.
 #[derive(Debug)]
 pub enum Frame {
     /// An encoded message, for [`decode`].
     Message(Vec<u8>),
-    /// Bytes of a file.
+    /// Raw blob data.
     Chunk(Vec<u8>),
 }
 
@@ -68,30 +77,39 @@ fn codec() -> Configuration<LittleEndian, Fixint, Limit<FRAME_MAX>> {
 }
 
 /// Encodes the payload of a message frame, or a value for the disk.
+///
+/// # Panics
+/// If the value's `Serialize` implementation fails, which those of the protocol types never do.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    // Our own types fail to serialise only because of a size limit, and the encoder has none.
-    bincode::serde::encode_to_vec(value, codec()).expect("wire types are serialisable")
+    // Only a size limit could make our own types fail, and bincode applies it only when decoding.
+    bincode::serde::encode_to_vec(value, codec()).expect("wire types are serializable")
 }
 
-/// Fails if bytes are left over after the value.
+/// Decodes a value, and rejects trailing bytes.
 fn decode_with<T: DeserializeOwned>(bytes: &[u8], codec: impl Config) -> Result<T, WireError> {
     let decoded = bincode::serde::decode_from_slice(bytes, codec);
     let (value, used) = decoded.map_err(|error| WireError::Malformed(error.to_string()))?;
     match bytes.len() - used {
         0 => Ok(value),
-        left => Err(WireError::Malformed(format!("{left} bytes left over"))),
+        left => Err(WireError::Malformed(format!("{left} trailing bytes"))),
     }
 }
 
 /// Decodes the payload of a message frame.
+///
+/// # Errors
+/// [`WireError::Malformed`] unless `bytes` is exactly one value of at most [`FRAME_MAX`] bytes.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     decode_with(bytes, codec())
 }
 
-/// Decodes a value that may be larger than a frame: from this node's own disk, or put together from
-/// many messages of the leader.
+/// Decodes a value that may be larger than a frame. Only for trusted input: this node's own disk,
+/// or a snapshot reassembled from the leader's messages.
+///
+/// # Errors
+/// [`WireError::Malformed`] unless `bytes` is exactly one value of at most 4 GiB.
 pub fn decode_large<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    // A wrong length in the bytes can allocate as much as the limit.
+    // A corrupt length prefix can allocate up to the limit, so use the smaller one if possible.
     if bytes.len() <= FRAME_MAX {
         decode(bytes)
     } else {
@@ -99,14 +117,18 @@ pub fn decode_large<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     }
 }
 
-/// How many bytes a part of a datagram takes in it.
+/// Returns the number of bytes that `part` occupies in a datagram.
 pub fn datagram_size(part: &impl Serialize) -> usize {
     let mut size = bincode::enc::write::SizeWriter::default();
     let compact = bincode::config::standard();
-    bincode::serde::encode_into_writer(part, &mut size, compact).expect("it only counts");
+    bincode::serde::encode_into_writer(part, &mut size, compact).expect("counting cannot fail");
     size.bytes_written
 }
 
+/// Encodes a datagram, with variable-length integers.
+///
+/// # Errors
+/// [`WireError::TooLarge`] if it exceeds [`DATAGRAM_PAYLOAD_MAX`] bytes.
 pub fn encode_datagram(datagram: &Datagram) -> Result<Vec<u8>, WireError> {
     let compact = bincode::config::standard();
     let bytes = bincode::serde::encode_to_vec(datagram, compact)
@@ -118,6 +140,10 @@ pub fn encode_datagram(datagram: &Datagram) -> Result<Vec<u8>, WireError> {
     }
 }
 
+/// Decodes a decrypted datagram.
+///
+/// # Errors
+/// [`WireError::Malformed`] unless `bytes` is exactly one datagram.
 pub fn decode_datagram(bytes: &[u8]) -> Result<Datagram, WireError> {
     let compact = bincode::config::standard();
     decode_with(bytes, compact.with_limit::<DATAGRAM_PAYLOAD>())
@@ -134,18 +160,27 @@ fn write_frame(to: &mut impl Write, kind: u8, payload: &[u8]) -> Result<(), Wire
     Ok(to.write_all(payload)?)
 }
 
-/// Writes `message` as one frame. The caller flushes.
+/// Writes `message` as one frame, without flushing.
+///
+/// # Errors
+/// The write fails, or the encoded message exceeds [`FRAME_MAX`] bytes.
 pub fn write_message<T: Serialize>(to: &mut impl Write, message: &T) -> Result<(), WireError> {
     write_frame(to, KIND_MESSAGE, &encode(message))
 }
 
 /// Writes `message` as one frame, and flushes.
+///
+/// # Errors
+/// As for [`write_message`].
 pub fn send_message<T: Serialize>(to: &mut impl Write, message: &T) -> Result<(), WireError> {
     write_message(to, message)?;
     Ok(to.flush()?)
 }
 
-/// Writes bytes of a file, at most [`CHUNK_MAX`], as one frame. The caller flushes.
+/// Writes blob data as one frame, without flushing.
+///
+/// # Errors
+/// The write fails, or `chunk` exceeds [`CHUNK_MAX`] bytes.
 pub fn write_chunk(to: &mut impl Write, chunk: &[u8]) -> Result<(), WireError> {
     if chunk.len() > CHUNK_MAX {
         return Err(WireError::TooLarge(chunk.len(), CHUNK_MAX));
@@ -153,11 +188,18 @@ pub fn write_chunk(to: &mut impl Write, chunk: &[u8]) -> Result<(), WireError> {
     write_frame(to, KIND_CHUNK, chunk)
 }
 
+/// Reads the next frame.
+///
+/// # Errors
+/// The read fails, or the header has an unknown kind or a length above the limit.
 pub fn read_frame(from: &mut impl Read) -> Result<Frame, WireError> {
     read_frame_into(from, Vec::new())
 }
 
-/// Reads the next frame. `payload` is a buffer to use again.
+/// Reads the next frame, reusing `payload` as its buffer.
+///
+/// # Errors
+/// As for [`read_frame`].
 pub fn read_frame_into(from: &mut impl Read, mut payload: Vec<u8>) -> Result<Frame, WireError> {
     let mut header = [0; HEADER_BYTES];
     from.read_exact(&mut header)?;
@@ -171,7 +213,7 @@ pub fn read_frame_into(from: &mut impl Read, mut payload: Vec<u8>) -> Result<Fra
         return Err(WireError::TooLarge(length, limit));
     }
     let mut got = 0;
-    // The buffer grows with the bytes that arrive, because the length may be wrong or hostile.
+    // Grow the buffer as bytes arrive, because the length may be corrupt or malicious.
     while got < length {
         let end = length.min(got + CHUNK_MAX);
         payload.resize(end, 0);
@@ -183,6 +225,9 @@ pub fn read_frame_into(from: &mut impl Read, mut payload: Vec<u8>) -> Result<Fra
 }
 
 /// Reads the next frame, which must be a message of type `T`.
+///
+/// # Errors
+/// As for [`read_frame`] and [`decode`]; also if the frame is a chunk.
 pub fn read_message<T: DeserializeOwned>(from: &mut impl Read) -> Result<T, WireError> {
     match read_frame(from)? {
         Frame::Message(bytes) => decode(&bytes),

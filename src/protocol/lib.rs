@@ -1,22 +1,24 @@
-//! Everything that crosses the network: the messages, and how they become bytes.
+//! The types that all crates share, the messages of the cluster, and their wire format.
 //!
-//! | module | messages |
+//! | module | contents |
 //! |---|---|
-//! | [`datagram`] | membership: datagrams over UDP, requests over TCP |
-//! | [`client`] | the commands of clients and their replies |
-//! | [`peer`] | between members; the commands in the log; the first frame of each connection; file bytes |
-//! | [`consensus`] | the part of `peer` for the replicated log |
-//! | [`store`] | the part of `peer` for files |
-//! | [`schedule`] | the part of `peer` for jobs |
+//! | [`types`] | ids, names, time, members and views |
+//! | [`client`] | client requests and their replies |
+//! | [`membership`] | SWIM datagrams over UDP; join and sync requests over TCP |
+//! | [`peer`] | connection preamble, messages between members, log commands, blob transfers |
+//! | [`raft`] | Raft messages and log entries |
+//! | [`sdfs`] | catalog commands and replication messages |
+//! | [`scheduler`] | job commands, task assignments and worker reports |
+//! | [`patterns`] | dataset patterns and natural sort order |
+//! | [`failpoints`] | injected bugs that validate the simulator's invariant checkers |
 //!
-//! [`pull`], [`push`] and [`dial()`] are no messages: they read files from nodes, write them there, and open connections. [`secure`]
-//! encrypts everything with the cluster key.
+//! Messages are encoded with bincode. Sockets and encryption are in the crate `dlc-transport`.
 //!
-//! **TCP.** The side that connects sends a [`peer::Hello`] first, with the protocol version and the
-//! purpose of the connection. Every frame is `length: u32 LE, kind: u8, payload`. `length` counts
-//! only the payload.
+//! **TCP.** The connecting side first sends a [`peer::Hello`] with the protocol version and the
+//! purpose of the connection. Every frame is `length: u32 LE, kind: u8, payload`, where `length`
+//! counts only the payload.
 //!
-//! **UDP.** A datagram has one message, and at most [`DATAGRAM_MAX`] bytes with its encryption.
+//! **UDP.** A datagram holds one message and is at most [`DATAGRAM_MAX`] bytes after encryption.
 
 mod bytes;
 pub mod client;

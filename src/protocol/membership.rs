@@ -1,6 +1,8 @@
-//! The messages of membership: datagrams over UDP, and requests with their replies over TCP.
+//! Membership messages: SWIM datagrams over UDP, and join, sync and probe requests over TCP.
 //!
-//! Members send datagrams every second, so these have hashes in place of the names of their sender and receiver.
+//! Members send datagrams every second, so sender and recipient are identified by short hashes
+//! rather than by name. "SWIM" is Das, Gupta and Motivala, *SWIM: Scalable Weakly-consistent
+//! Infection-style Process Group Membership Protocol*.
 
 use std::net::SocketAddr;
 
@@ -8,34 +10,36 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{ClusterId, Incarnation, Member, NodeId, Server, WallTime};
 
-/// Longest datagram, in bytes. It needs no fragments on any IPv6 path, whose smallest MTU is 1,280.
+/// Maximum datagram size in bytes. It fits the minimum IPv6 MTU of 1,280 without fragmentation.
 pub const DATAGRAM_MAX: usize = 1200;
 /// Bytes that encryption adds to a datagram.
 pub const OVERHEAD_BYTES: usize = 19;
-/// The same before its encryption.
+/// Maximum size of a datagram before encryption, in bytes.
 pub const DATAGRAM_PAYLOAD: usize = DATAGRAM_MAX - OVERHEAD_BYTES;
 
-/// What the sender believes about a member.
+/// A gossiped claim about one member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Update {
+    /// The member's record.
     pub member: Member,
-    /// The source: the member itself, or the node that suspected or removed it.
+    /// The origin of the claim: the member itself, or the node that suspected or removed it.
     pub by: NodeId,
 }
 
 impl Update {
-    /// About `member`, in its own name.
+    /// Creates the update that `member` makes about itself.
     pub fn own(member: &Member) -> Update {
         Update { member: member.clone(), by: member.node.clone() }
     }
 }
 
-/// The sender of a datagram, as a hash of its name and storage id. In one of 10^12 clusters with 4,096 members, two
-/// members have the same tag.
+/// Identifies the sender of a datagram by a hash of its name and storage id. The probability of a
+/// collision among 4,096 members is about 10^-12.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Tag([u8; 8]);
 
 impl Tag {
+    /// Computes the tag of `server`.
     pub fn of(server: &Server) -> Tag {
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"member ");
@@ -45,13 +49,13 @@ impl Tag {
     }
 }
 
-/// The receiver of a datagram, as a hash of its name and cluster. Without it, a process of
-/// another cluster, or one that got the port of a dead member, would answer in its place.
+/// Identifies the recipient of a datagram by a hash of its name and cluster. Without it, a process
+/// of another cluster, or one that took over a dead member's port, would reply in its place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Address([u8; 4]);
 
 impl Address {
-    /// `None` stands for an introducer.
+    /// Computes the tag of the node `to` in `cluster`. `None` stands for an introducer.
     pub fn of(cluster: ClusterId, to: Option<&NodeId>) -> Address {
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"receiver ");
@@ -67,224 +71,288 @@ fn first_bytes<const N: usize>(hasher: &blake3::Hasher) -> [u8; N] {
     first
 }
 
-/// Equal at members that have the same view.
+/// A hash of a membership view. Members with the same view have the same digest.
 pub type ViewDigest = [u8; 8];
 
+/// The plaintext of a UDP datagram.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Datagram {
+    /// From a member.
     Member(MemberDatagram),
-    /// From an introducer: this member of the same cluster has another view.
+    /// From an introducer: sync with the member at this address, whose view of the cluster differs.
     Meet(SocketAddr),
 }
 
-/// A datagram from a member to another one, or to an introducer. A receiver that does not know the sender exchanges
-/// everything with it.
+/// A datagram from a member to another member or to an introducer. A recipient that does not know
+/// the sender starts a full state sync with it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberDatagram {
+    /// The intended recipient.
     pub to: Address,
+    /// The sender.
     pub from: Tag,
     /// The sender's incarnation.
     pub incarnation: Incarnation,
+    /// The probe, reply or announcement.
     pub message: Message,
+    /// Piggybacked gossip.
     pub updates: Vec<Update>,
 }
 
-/// `digest` is that of the sender's view. `sequence` comes back in the reply.
+/// A message of the failure detector.
 ///
 /// ```text
-/// monitor ── Ping ──▶ target        monitor ── PingReq ──▶ helper ── Ping ──▶ target
-///         ◀── Ack ───                       ◀── Ack ─────        ◀── Ack ───
-///                                           ◀─ Answered ─
+/// monitor ── Ping ──▶ target        monitor ─── PingReq ───▶ helper ── Ping ──▶ target
+///         ◀── Ack ───                       ◀───── Ack ─────        ◀── Ack ───
+///                                           ◀─ IndirectAck ─
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
+    /// A direct probe.
     Ping {
+        /// Echoed in the reply.
         sequence: u64,
+        /// The digest of the sender's view.
         digest: ViewDigest,
     },
-    /// The reply to `Ping`. A helper replies to `PingReq` with it at once too: this shows the
-    /// monitor that datagrams reach it, also if the target is dead.
+    /// The reply to `Ping`. A helper also sends it immediately on `PingReq`, which proves to the
+    /// monitor that it can receive datagrams even if the target is dead.
     Ack {
+        /// Echoed from the request.
         sequence: u64,
-        /// `None` if it is the same as in the ping.
+        /// The digest of the sender's view; `None` if it equals the one in the ping.
         digest: Option<ViewDigest>,
     },
-    /// The target did not answer the sender: ping it too, and report if it answers.
+    /// An indirect probe: asks a helper to ping a target that has not replied to the sender.
     PingReq {
+        /// Echoed in the replies.
         sequence: u64,
+        /// The member to probe.
         target: NodeId,
-        /// The target closed or refused a connection: try at once to connect to it.
+        /// The target closed or refused a TCP connection, so try to connect to it immediately.
         connect: bool,
     },
-    /// The target of a `PingReq` answered.
+    /// From a helper: the target of a `PingReq` has replied.
     Answered {
+        /// Echoed from the `PingReq`.
         sequence: u64,
+        /// The member that replied.
         target: Server,
     },
-    /// Only carries updates.
+    /// Carries only the piggybacked updates.
     News,
-    /// To an introducer, in each period: the sender is a member, and others reach it here.
+    /// A periodic heartbeat from a member to an introducer.
     Announce {
+        /// The address at which other members reach the sender.
         addr: SocketAddr,
+        /// The digest of the sender's view.
         digest: ViewDigest,
     },
-    /// To an introducer: the member at this address leaves.
+    /// To an introducer: the sender is leaving.
     Leave {
+        /// The address that it has announced.
         addr: SocketAddr,
     },
 }
 
-/// A request of membership over TCP. Each gets one [`MembershipReply`].
+/// A membership request over TCP. Each gets one [`MembershipReply`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembershipRequest {
-    /// To an introducer, which names members, or to a member, which admits the node.
+    /// Asks an introducer for the addresses of members, or a member for admission.
     Join(JoinRequest),
-    /// From a member that was admitted although it got no datagrams: does it get them now? The answer is `Present` or
-    /// `Wait`.
+    /// From a member that was admitted although it received no datagrams: tests whether it does
+    /// now. The reply is `Present` or `Wait`.
     Check(Member),
-    /// Exchanges all that two members believe, also about removed members.
-    Sync { cluster: ClusterId, from: NodeId, updates: Vec<Update> },
-    /// Asks whether this is the process of `target` that joined at `joined`.
+    /// Push-pull anti-entropy: two members exchange their full state, including removed members.
+    Sync {
+        /// The sender's cluster.
+        cluster: ClusterId,
+        /// The sender.
+        from: NodeId,
+        /// The sender's full state.
+        updates: Vec<Update>,
+    },
+    /// Asks whether the receiver is a particular process.
     Probe {
+        /// The expected server.
         target: Server,
+        /// The join time of the expected process.
         joined: WallTime,
-        /// The target asks to be admitted, so the asker also finds out whether its datagrams arrive.
+        /// The target is asking for admission, so the prober also tests whether datagrams reach it.
         is_new: bool,
     },
 }
 
+/// A node's request to join a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
     /// The node that wants to join.
     pub member: Member,
-    /// The cluster to which its data directory belongs, if any.
+    /// The cluster that its data directory belongs to, if any.
     pub cluster: Option<ClusterId>,
-    /// The request goes to the first introducer in the node's list. Only that one may permit a new
-    /// cluster, and only on its own machine.
+    /// The request is addressed to the first introducer in the node's list. Only that one may
+    /// authorize a new cluster, and only for a node on its own machine.
     pub first: bool,
 }
 
+/// The reply to a [`MembershipRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembershipReply {
     /// The node has joined.
     Welcome {
+        /// The cluster that it has joined.
         cluster: ClusterId,
-        /// The node's new incarnation. It is higher than any that the cluster has seen of its name.
+        /// The node's new incarnation, higher than any that the cluster has seen for its name.
         incarnation: Incarnation,
         /// Live and removed members.
         updates: Vec<Update>,
-        /// Whether the node gets datagrams that it has not asked for.
+        /// Whether the node receives unsolicited datagrams.
         gets_datagrams: bool,
     },
-    /// From an introducer: ask these members. There are none if it knows nobody in the node's cluster.
+    /// From an introducer: ask these members. Empty if it knows no member of the node's cluster.
     Members(Vec<SocketAddr>),
-    /// From an introducer: begin a cluster.
+    /// From an introducer: bootstrap a new cluster.
     Form,
-    /// Save the id of the cluster, and ask again with it.
+    /// Persist the cluster id, then repeat the request with it.
     Enter {
+        /// The id to persist.
         cluster: ClusterId,
     },
-    /// Ask again soon.
+    /// Retry shortly.
     Wait(WaitReason),
-    /// The member cannot connect to the node. These others may be able to.
+    /// The member cannot connect to the node.
     Unreachable {
+        /// Other members, which may be able to.
         others: Vec<SocketAddr>,
     },
+    /// The node may not join.
     Refused(JoinRefusal),
-    /// The reply to `Sync`: all that the member believes, after it has merged the sender's updates.
+    /// The reply to `Sync`.
     Synced {
+        /// The replying member.
         from: NodeId,
+        /// Its full state, after merging the requester's updates.
         updates: Vec<Update>,
     },
-    /// The reply to `Probe`: the target is here.
+    /// The reply to `Probe` if the receiver is the target, and to `CheckDatagrams` on success.
     Present {
-        /// Of its view.
+        /// The digest of the replying member's view.
         digest: ViewDigest,
-        /// Whether the asker's datagrams arrive. The asker finds it out.
+        /// Whether the prober's datagrams reach the target. The prober determines this.
         gets_datagrams: bool,
     },
-    /// This process is not a member, or not the one in the request.
+    /// The receiver is not a member, or not the process named in the request.
     Absent,
 }
 
-/// Why a join must wait.
+/// Why a join must wait. In the messages, "it" is the introducer or member that was asked.
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
 )]
 pub enum WaitReason {
-    #[error("it has just started and waits for members to announce themselves")]
+    /// The introducer does not know yet whether a cluster exists.
+    #[error("it has just started and is waiting for members to announce themselves")]
     Starting,
+    /// The introducer has told another node to bootstrap the cluster.
     #[error("another node is forming the cluster")]
     Forming,
+    /// There is no cluster, and this node may not bootstrap one on its own.
     #[error(
-        "it knows no member. Start a node on the introducer's machine, or type `join --new` to begin a cluster here"
+        "it knows no member. Start a node on the introducer's machine, or type `join --new` to \
+         start a new cluster here"
     )]
     NoMembers,
     /// The introducer knows a cluster that has no live member, and the node does not belong to it.
     #[error(
-        "all members of the cluster are silent, most recently the one at {last}; start one of them again, or restart \
-         the introducer if you want a new cluster"
+        "no member of the cluster is responding; the last one seen was at {last}. Start one of \
+         them again, or restart the introducer if you want a new cluster"
     )]
-    MembersSilent { last: SocketAddr },
-    #[error("another node has this name, and it checks whether that node is alive")]
+    MembersSilent {
+        /// The address of the member that was heard from last.
+        last: SocketAddr,
+    },
+    /// The name is taken, and the member is probing the node that has it.
+    #[error("it is checking whether another node with this name is still alive")]
     ProbingHolder,
-    #[error("it checks whether it can connect to this node at {0}")]
+    /// The member is testing the joining node's address.
+    #[error("it is checking whether it can connect to this node at {0}")]
     Connecting(SocketAddr),
-    /// Nobody sends this: it stands for `MembershipReply::Unreachable`.
+    /// Never sent: it represents [`MembershipReply::Unreachable`] locally.
     #[error(
-        "it cannot connect to this node at {0}. Open port {port} for TCP and UDP in the firewall of this machine, or \
-         name an address that works with --advertise", port = .0.port()
+        "it cannot connect to this node at {0}. Open port {port} for TCP and UDP in this \
+         machine's firewall, or specify a reachable address with --advertise",
+        port = .0.port()
     )]
     Unreachable(SocketAddr),
+    /// The two addresses differ in IP version, or only one is a loopback address.
     #[error(
-        "this node listens at {own} and the member at {member}, and these two cannot reach each other: start both \
-         with --listen addresses of the same network"
+        "this node listens at {own} and the member at {member}, which cannot reach each other: \
+         start both with --listen addresses in the same network"
     )]
-    OtherNetwork { own: SocketAddr, member: SocketAddr },
-    /// Nobody sends this: the node finds it out itself.
+    OtherNetwork {
+        /// The joining node's address.
+        own: SocketAddr,
+        /// The member's address.
+        member: SocketAddr,
+    },
+    /// Never sent: the joining node got no reply from this address.
     #[error(
-        "it does not answer. Start it, or open port {port} for TCP and UDP in the firewall of its machine", port = .0.port()
+        "it does not answer. Start it, or open port {port} for TCP and UDP in its machine's \
+         firewall",
+        port = .0.port()
     )]
     NoAnswer(SocketAddr),
-    /// Too many nodes join at once, or the cluster has its largest size.
+    /// Too many nodes are joining at once, or the cluster has reached its maximum size.
     #[error("it is busy")]
     Busy,
-    /// Nobody sends this: the node finds it out itself.
+    /// Never sent: the handshake failed with the key file at this path.
     #[error(
-        "it refuses the cluster key in {0}. Copy this file again from a machine where the cluster works"
+        "it refuses the cluster key in {0}. Copy this file again from a working machine of the \
+         cluster"
     )]
     OtherKey(String),
 }
 
+/// Why a node may not join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum JoinRefusal {
+    /// A live member with another data directory has the node's name.
     #[error(
         "a live node at {holder} has the same name: choose another --name for this node, or stop \
          the other one"
     )]
     NameInUse {
+        /// The address of that member.
         holder: SocketAddr,
-        /// A similar name that nobody has.
+        /// A similar name that is not in use.
         free: NodeId,
     },
+    /// A live member has the same storage id: the data directory was copied.
     #[error(
-        "this data directory is a copy of the one of the live node at {holder}, so this node joins as a new one. Files \
-         that only it has become the newest versions"
+        "this data directory was copied from the live node at {holder}, so this node joins as a \
+         new one. Files that exist only here become the newest versions"
     )]
     Copy {
+        /// The address of that member.
         holder: SocketAddr,
-        /// A similar name that nobody has.
+        /// A similar name that is not in use.
         free: NodeId,
     },
+    /// The node belongs to another cluster.
     #[error(
-        "the data directory belongs to cluster {own:?}, and the introducer serves cluster {served:?}: \
-         name an introducer of {own:?}. Or start with an empty --data-dir to join {served:?} without \
-         the files of this node"
+        "the data directory belongs to cluster {own:?}, but the introducer serves cluster \
+         {served:?}: specify an introducer of {own:?}, or start with an empty --data-dir to join \
+         {served:?} without this node's files"
     )]
-    WrongCluster { own: ClusterId, served: ClusterId },
-    /// The request has a state or an incarnation that no working node sends.
+    WrongCluster {
+        /// The cluster of the node's data directory.
+        own: ClusterId,
+        /// The cluster that it tried to join.
+        served: ClusterId,
+    },
+    /// The request has a state or an incarnation that no correct node sends.
     #[error(
-        "the join request has an invalid state or incarnation: the identity of this node is damaged, \
+        "the join request has an invalid state or incarnation: this node's identity is corrupt, \
          so start it with an empty --data-dir"
     )]
     Invalid,

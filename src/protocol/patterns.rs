@@ -1,12 +1,11 @@
-//! Rules about SDFS names: their natural order, and which names a data set pattern matches.
-//!
-//! Decides: that `lenet2` comes before `lenet10`, and what `lenet.png` matches as a data set.
-//! Leaves to others: which files exist, and which of them jobs may read.
+//! Natural sort order (`lenet2` before `lenet10`) and dataset patterns for SDFS file names.
 
 use std::cmp::Ordering;
 
-/// Natural order: runs of ASCII digits compare as numbers of any length, everything else byte
-/// by byte. The order is total: names that differ only in leading zeros compare as bytes.
+/// Compares two names in natural order.
+///
+/// Runs of ASCII digits compare as numbers of any length, and everything else compares bytewise.
+/// The order is total: names that differ only in leading zeros fall back to byte order.
 pub fn compare_natural(left: &str, right: &str) -> Ordering {
     let (mut a, mut b) = (left.as_bytes(), right.as_bytes());
     while let (Some(&x), Some(&y)) = (a.first(), b.first()) {
@@ -14,8 +13,8 @@ pub fn compare_natural(left: &str, right: &str) -> Ordering {
             let (first, rest_a) = split_number(a);
             let (second, rest_b) = split_number(b);
             (a, b) = (rest_a, rest_b);
-            // Without leading zeros the longer number is the larger one. No value is computed,
-            // so none can overflow.
+            // Without leading zeros, the longer number is the larger one. Nothing is parsed, so
+            // nothing can overflow.
             (first.len().cmp(&second.len())).then_with(|| first.cmp(second))
         } else {
             (a, b) = (&a[1..], &b[1..]);
@@ -28,7 +27,7 @@ pub fn compare_natural(left: &str, right: &str) -> Ordering {
     (a.len().cmp(&b.len())).then_with(|| left.cmp(right))
 }
 
-/// The digits at the start of `text` without leading zeros, and what follows them.
+/// Splits `text` into its leading digits, stripped of leading zeros, and the remainder.
 fn split_number(text: &[u8]) -> (&[u8], &[u8]) {
     let digit = |byte: &&u8| byte.is_ascii_digit();
     let end = text.iter().take_while(digit).count();
@@ -36,8 +35,9 @@ fn split_number(text: &[u8]) -> (&[u8], &[u8]) {
     (&text[zeros..end], &text[end..])
 }
 
-/// The names of a data set. `DIR/STEM.EXT` matches every name `DIR/STEM*.EXT`. Without an
-/// extension, it matches every name with that prefix. `*` may be empty or contain a `/`.
+/// A dataset pattern: `DIR/STEM.EXT` matches the names `DIR/STEM*.EXT`.
+///
+/// The wildcard may be empty or contain `/`. A pattern without an extension matches by prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pattern<'a> {
     stem: &'a str,
@@ -45,7 +45,7 @@ pub struct Pattern<'a> {
 }
 
 impl<'a> Pattern<'a> {
-    /// The extension begins at the last dot of the last path component.
+    /// Parses `dataset`. The extension starts at the last dot of the last path component.
     pub fn new(dataset: &'a str) -> Pattern<'a> {
         let component = dataset.rfind('/').map_or(0, |slash| slash + 1);
         let dot = dataset[component..].rfind('.').map(|dot| component + dot);
@@ -53,26 +53,29 @@ impl<'a> Pattern<'a> {
         Pattern { stem, extension }
     }
 
+    /// Returns everything before the extension, including directories.
     pub fn stem(&self) -> &'a str {
         self.stem
     }
 
-    /// Includes the dot; empty if the data set has no extension.
+    /// Returns the extension with its dot, or an empty string if there is none.
     pub fn extension(&self) -> &'a str {
         self.extension
     }
 
-    /// The number between stem and extension of `name`, if there is only a number without
-    /// leading zeros. Such names are in natural order if their numbers are.
+    /// Parses the part of `name` between stem and extension as a number without leading zeros.
+    ///
+    /// Sorting such names by this number yields their natural order.
     pub fn number(&self, name: &str) -> Option<u64> {
         let rest = name.strip_prefix(self.stem)?;
         let digits = rest.strip_suffix(self.extension)?;
         let plain = digits.bytes().all(|byte| byte.is_ascii_digit());
         let zeros = digits.len() > 1 && digits.starts_with('0');
-        // 19 digits always fit.
+        // 19 digits always fit in a `u64`.
         (plain && !zeros && digits.len() <= 19).then(|| digits.parse().ok())?
     }
 
+    /// Returns whether `name` matches. Stem and extension must not overlap in it.
     pub fn matches(&self, name: &str) -> bool {
         name.strip_prefix(self.stem).is_some_and(|rest| rest.ends_with(self.extension))
     }

@@ -1,5 +1,5 @@
-//! The first frame of each TCP connection, the messages between members, the commands in the
-//! replicated log, and the transfer of file bytes.
+//! The preamble of every TCP connection, the messages between members, the commands in the
+//! replicated log, and the blob transfer protocol.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -14,45 +14,51 @@ use crate::scheduler::{JobCommand, ScheduleMessage};
 use crate::sdfs::{CatalogCommand, StoreMessage, UploadedFile};
 use crate::types::{BlobId, ClusterId, FileName, NodeId, RequestId, Server, WallTime};
 
-/// The first frame of every TCP connection, from the side that connects.
+/// The first frame of every TCP connection, sent by the connecting side.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The sender's [`crate::PROTOCOL_VERSION`].
     pub version: u8,
-    /// Where the sender has connected to. Otherwise a stranger could redirect the connection to another
-    /// member, which would carry out commands that were meant for this one.
+    /// The address that the sender dialed. Without it, an attacker could redirect the connection to
+    /// another member, which would execute commands that were meant for this one.
     pub to: SocketAddr,
+    /// The protocol that follows.
     pub purpose: Purpose,
 }
 
-/// What a connection is for. It decides which frames may follow.
+/// What a connection is for, which determines the frames that may follow.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Purpose {
-    /// [`PeerMessage`] frames, only from the member `from` to the member `to`.
+    /// A one-way stream of [`PeerMessage`] frames between two members.
     Peer {
+        /// The sender's cluster.
         cluster: ClusterId,
+        /// The sender.
         from: Server,
-        /// If another server has this address now, it closes the connection.
+        /// The intended receiver. Any other server that now has its address closes the connection.
         to: Server,
     },
     /// One [`crate::membership::MembershipRequest`] and its reply.
     Membership,
     /// [`Request`] frames, and a [`Reply`] to each.
     Client,
-    /// [`BlobRequest`] frames, with the bytes of files and the replies.
+    /// [`BlobRequest`] frames, their replies, and blob data.
     Blobs,
-    /// The node connects to the member at this address. After its answer `()`, it passes everything on, as it is. For clients that
-    /// reach only one node.
+    /// The node connects to the member at this address, replies with `()`, and then proxies all
+    /// bytes unchanged. For clients that can reach only one node.
     Relay(SocketAddr),
 }
 
-/// A client has asked a node to stop, delete or replace something.
+/// An audit record of a client request to stop, delete or replace something.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditEntry {
+    /// When the request arrived.
     pub at: WallTime,
+    /// The client's address.
     pub client: SocketAddr,
+    /// The node that received the request.
     pub node: NodeId,
-    /// Begins with a verb.
+    /// A description of the request, starting with a verb.
     pub request: String,
 }
 
@@ -62,27 +68,35 @@ impl fmt::Display for AuditEntry {
     }
 }
 
-/// A message between members. It may be lost, repeated or late.
+/// A message between members. It may be lost, duplicated or delayed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PeerMessage {
+    /// Log replication and leader election.
     Consensus(raft::Message),
+    /// File replication.
     Store(StoreMessage),
+    /// Task assignments and worker reports.
     Schedule(ScheduleMessage),
-    /// From the node that was asked. Every member remembers it, because that node may stop.
+    /// From the node that received the request. All members record it, because that node may stop.
     Audit(AuditEntry),
-    /// To the leader: a client's command. `token` is the sender's number for it.
+    /// To the leader: a client request.
     Forward {
+        /// Chosen by the sender to match the reply to the request.
         token: u64,
+        /// The client's request.
         request: Request,
     },
     /// The leader's reply to a `Forward`.
     Answer {
+        /// Echoed from the `Forward`.
         token: u64,
+        /// The reply for the client.
         reply: Box<Reply>,
     },
-    /// The reply to a `Forward` if the receiver is not the leader, not ready, or has too many commands to
-    /// answer. The sender tries again.
+    /// The reply to a `Forward` if the receiver is not the leader, is not ready, or is overloaded.
+    /// The sender retries.
     Retry {
+        /// Echoed from the `Forward`.
         token: u64,
     },
 }
@@ -90,19 +104,23 @@ pub enum PeerMessage {
 /// A command in the replicated log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LogCommand {
-    /// Makes a client's retry idempotent: a command with an id that was applied before is not
-    /// applied again.
+    /// Makes client retries idempotent: a command whose id was applied before is not applied again.
     pub request: Option<RequestId>,
-    /// `Jobs::uptime` when it was proposed.
+    /// The cluster's uptime when the command was proposed: a clock that survives leader changes.
     pub uptime: Duration,
+    /// The change to apply.
     pub change: Change,
 }
 
-/// A change of one of the two replicated state machines. Clients ask for it in these words, and the log on disk knows each variant
-/// by its position: a new one comes last.
+/// A change to one of the two replicated state machines, as clients request it and the log stores
+/// it.
+///
+/// The on-disk log identifies variants by position, so add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Change {
+    /// A change to the SDFS catalog.
     Catalog(CatalogCommand),
+    /// A change to the jobs or the published models.
     Job(JobCommand),
 }
 
@@ -119,7 +137,7 @@ impl From<JobCommand> for Change {
 }
 
 impl Change {
-    /// The finished uploads that this change makes use of.
+    /// Returns the uploaded files that this change commits.
     pub fn uploads(&self) -> &[UploadedFile] {
         match self {
             Change::Catalog(CatalogCommand::Put(files))
@@ -128,6 +146,7 @@ impl Change {
         }
     }
 
+    /// Replaces the files that [`Change::uploads`] returns. Other changes are returned as they are.
     pub fn with_uploads(mut self, uploads: Vec<UploadedFile>) -> Change {
         if let Change::Catalog(CatalogCommand::Put(files))
         | Change::Job(JobCommand::Attend { inputs: files, .. }) = &mut self
@@ -139,48 +158,60 @@ impl Change {
 }
 
 impl LogCommand {
+    /// Encodes the command as the payload of a log entry.
     pub fn encode(&self) -> Arc<[u8]> {
         crate::encode(self).into()
     }
 }
 
-/// On a [`Purpose::Blobs`] connection, from the side that connected.
+/// A request on a [`Purpose::Blobs`] connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BlobRequest {
-    /// Store these blobs, and have `copies` of the `next` nodes store them too. Their bytes follow in chunks, one blob after the
-    /// other, and then their digests, `Vec<Digest>`. A chunk may end anywhere, also within a blob. The replies are
-    /// [`BlobReply::Stored`] for each node, in any order.
-    Store { blobs: Vec<BlobHeader>, next: Vec<SocketAddr>, copies: u8 },
-    /// Send these blobs. For each blob, in order, the reply is [`BlobReply::Sending`] and then the chunks, or
-    /// [`BlobReply::Refused`].
+    /// Stores blobs on the receiver, which pipelines them to further nodes (chain replication).
+    ///
+    /// The blobs' bytes follow back to back in chunks, and then their digests as a `Vec<Digest>`.
+    /// Chunk boundaries are independent of blob boundaries. Each node's [`BlobReply::Stored`] comes
+    /// back in any order.
+    Store {
+        /// The blobs, in the order of their bytes.
+        blobs: Vec<BlobHeader>,
+        /// The nodes after the receiver in the chain.
+        next: Vec<SocketAddr>,
+        /// How many of the `downstream` nodes should store the blobs too.
+        copies: u8,
+    },
+    /// Reads blobs. For each one, in order, the reply is either [`BlobReply::Sending`] followed by
+    /// chunks, or [`BlobReply::Refused`].
     Read(Vec<BlobId>),
-    /// These blobs arrived with a wrong digest: check the copies on disk.
+    /// Asks the receiver to verify its replicas of these blobs, which arrived with a wrong digest.
     /// There is no reply.
     Check(Vec<BlobId>),
-    /// Send some chunks that mean nothing, so that this side can measure its link.
+    /// Asks for chunks of filler bytes, so that the sender can measure its inbound bandwidth.
     Sample,
 }
 
+/// Announces one blob of a [`BlobRequest::Store`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobHeader {
-    /// The id that the leader gave to the upload.
+    /// The id that the leader assigned to the upload.
     pub blob: BlobId,
-    /// Kept with the bytes, so that `rebuild` can restore a lost catalog.
+    /// The SDFS name. Stored with the bytes, so that `rebuild` can restore a lost catalog.
     pub name: FileName,
+    /// The size in bytes.
     #[serde(deserialize_with = "crate::types::file_bytes")]
     pub bytes: u64,
 }
 
-/// On a [`Purpose::Blobs`] connection, from the side that accepted it.
+/// A reply on a [`Purpose::Blobs`] connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BlobReply {
-    /// From the node with this number in the request: 0 is the receiver, and 1 the first of the `next` ones. It has the blobs on disk,
-    /// or says why not.
+    /// The result from the node at this position in the chain, where 0 is the receiver and 1 the
+    /// first downstream node. `Ok` means that the blobs are on its disk.
     Stored(u8, Result<(), String>),
-    /// Not all nodes have answered yet.
+    /// Some nodes of the chain have not replied yet.
     Waiting,
     /// This many bytes follow in chunks.
     Sending(u64),
-    /// Why a blob cannot be read.
+    /// The blob cannot be read, for this reason.
     Refused(String),
 }

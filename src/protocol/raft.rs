@@ -1,7 +1,8 @@
-//! The messages of Raft, and the entries of the replicated log.
+//! Raft messages, log entries and snapshots.
 //!
-//! A message may be lost, repeated, late or out of order. "Raft" in this file is Ongaro and
-//! Ousterhout's paper, and "thesis" is Ongaro's.
+//! Messages may be lost, duplicated, delayed or reordered. "Raft" refers to Ongaro and Ousterhout,
+//! *In Search of an Understandable Consensus Algorithm*, and "thesis" to Ongaro, *Consensus:
+//! Bridging Theory and Practice*.
 
 use std::sync::Arc;
 
@@ -12,16 +13,16 @@ use crate::types::{Index, Server, Term};
 /// The content of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Payload {
-    /// A new leader appends it to commit the entries of earlier terms (Raft, section 8).
+    /// The no-op that a new leader appends to commit entries of earlier terms (Raft, section 8).
     Empty,
-    /// The voters from this entry on, sorted and without duplicates.
+    /// A configuration change: the voters from this entry on, sorted and without duplicates.
     Voters(Vec<Server>),
     /// An encoded [`crate::peer::LogCommand`].
     Command(#[serde(with = "crate::bytes")] Arc<[u8]>),
 }
 
 impl Payload {
-    /// The approximate size on the network, in bytes.
+    /// Returns the approximate encoded size, in bytes.
     pub fn size(&self) -> usize {
         match self {
             Payload::Empty => 0,
@@ -31,20 +32,25 @@ impl Payload {
     }
 }
 
+/// An entry of the replicated log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Term of the leader that created it.
+    /// The term of the leader that created the entry.
     pub term: Term,
+    /// Its position in the log.
     pub index: Index,
+    /// Its content.
     pub payload: Payload,
 }
 
-/// The state after an entry. It replaces that entry and all before it (Raft, section 7).
+/// The state as of a log entry. It replaces that entry and all earlier ones (Raft, section 7).
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
+    /// The index of the last entry that the snapshot covers.
     pub index: Index,
+    /// The term of that entry.
     pub term: Term,
-    /// The voters after that entry, sorted.
+    /// The voters as of that entry, sorted.
     pub voters: Vec<Server>,
     /// The encoded state machines.
     #[serde(with = "crate::bytes")]
@@ -59,99 +65,116 @@ impl std::fmt::Debug for Snapshot {
     }
 }
 
-/// What a server must not forget. It is on disk before the server sends a message that depends on
-/// it.
+/// A server's persistent election state. It is synced to disk before the server sends any message
+/// that depends on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardState {
     /// The highest term that the server has seen.
     pub term: Term,
-    /// The server that got its vote in that term.
+    /// The candidate that it voted for in that term.
     pub vote: Option<Server>,
 }
 
+/// A Raft message between two servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
-    /// The sender's term. It is on the sender's disk.
+    /// The sender's current term, which it has persisted.
     pub term: Term,
+    /// The request or reply.
     pub content: Content,
 }
 
-/// The last log entry of a candidate. A voter with a newer log refuses its vote.
+/// Describes a candidate's log. A voter whose log is more up to date refuses its vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidacy {
+    /// The index of the candidate's last entry.
     pub last_index: Index,
+    /// The term of that entry.
     pub last_term: Term,
 }
 
+/// The body of a [`Message`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Content {
     /// Asks for a vote in the term after [`Message::term`], without starting an election (thesis,
     /// section 9.6).
     PreVote(Candidacy),
-    /// The reply to [`Content::PreVote`]. It promises nothing.
+    /// The reply to [`MessageBody::PreVote`]. It is not binding.
     PreVoteReply {
         /// The term of the `PreVote`.
         asked: Term,
+        /// Whether the sender would grant its vote.
         granted: bool,
     },
     /// Asks for a vote in [`Message::term`] (Raft, section 5.2).
     Vote(Candidacy),
-    /// The reply to [`Content::Vote`]. A granted vote is on the voter's disk.
-    VoteReply { granted: bool },
-    /// Entries of the leader's log. Without entries it is a heartbeat, and checks that the logs
-    /// agree (Raft, section 5.3).
+    /// The reply to [`MessageBody::Vote`].
+    VoteReply {
+        /// Whether the vote is granted. If so, the voter has persisted it.
+        granted: bool,
+    },
+    /// `AppendEntries`. Without entries it is a heartbeat, which still checks that the logs match
+    /// (Raft, section 5.3).
     Append {
-        /// Index of the entry before `entries`.
+        /// The index of the entry that precedes `entries`.
         previous_index: Index,
-        /// Term of that entry; 0 if there is none.
+        /// The term of that entry; 0 if there is none.
         previous_term: Term,
+        /// Consecutive entries of the leader's log.
         entries: Vec<Entry>,
         /// The leader's commit index.
         commit: Index,
-        /// Comes back in the reply. So the leader confirms that it still leads, before it answers a
-        /// read (thesis, section 6.4).
+        /// The heartbeat round, echoed in the reply. The leader uses it to confirm its leadership
+        /// before it serves a read (ReadIndex; thesis, section 6.4).
         round: u64,
     },
-    /// The follower's log agrees with the leader's.
+    /// The follower's log matches the leader's.
     Appended {
-        /// Up to this index the entries agree **and** are on the follower's disk.
+        /// The logs match up to this index, **and** the follower has synced these entries.
         matched: Index,
-        /// Up to this index the entries agree. A crash may lose those after `matched`.
+        /// The logs match up to this index. A crash may lose the entries after `matched`.
         verified: Index,
         /// The highest round that the follower has seen in this term.
         round: u64,
     },
-    /// A part of the leader's snapshot, for a follower that lacks entries which the leader has
-    /// discarded (Raft, section 7). An empty part asks how much the follower has.
+    /// `InstallSnapshot`: a chunk of the leader's snapshot, for a follower that needs compacted
+    /// entries (Raft, section 7). An empty chunk asks for the follower's offset.
     Snapshot {
-        /// The last entry that the snapshot replaces.
+        /// The index of the last entry that the snapshot covers.
         index: Index,
+        /// The term of that entry.
         last_term: Term,
+        /// The voters as of that entry.
         voters: Vec<Server>,
-        /// Length of the whole state, in bytes.
+        /// The size of the whole state, in bytes.
         bytes: u64,
-        /// Position of `part` in the state.
+        /// The byte offset of `chunk` in the state.
         offset: u64,
+        /// The bytes from `offset` on.
         #[serde(with = "crate::bytes")]
         part: Arc<[u8]>,
+        /// The heartbeat round, as in [`MessageBody::Append`].
         round: u64,
     },
-    /// The reply to [`Content::Snapshot`].
+    /// The reply to [`MessageBody::Snapshot`].
     SnapshotReceived {
+        /// The index of the snapshot that is being received.
         index: Index,
-        /// The follower has all bytes before this one. They may not be on its disk yet.
+        /// The follower has all bytes before this offset, though not necessarily on disk.
         offset: u64,
+        /// The echoed heartbeat round.
         round: u64,
     },
-    /// The follower's log has no entry that agrees with `previous_index` and `previous_term`, or the
-    /// follower is in a newer term.
+    /// The follower has no entry that matches `previous_index` and `previous_term`, or it is in a
+    /// later term.
     Rejected {
-        /// From the refused `Append`.
+        /// Echoed from the rejected `Append`.
         previous_index: Index,
-        /// The last index at which the logs may agree.
+        /// The last index at which the logs may match.
         hint_index: Index,
         /// The follower's term at `hint_index`.
         hint_term: Term,
+        /// The echoed heartbeat round.
         round: u64,
     },
 }

@@ -1,4 +1,4 @@
-//! Inference jobs: the commands that change them, and the messages between the leader and the
+//! Inference jobs: the log commands that change them, and the messages between the leader and the
 //! workers. Every node is a worker.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,88 +9,97 @@ use serde::{Deserialize, Serialize};
 use crate::sdfs::{Located, UploadedFile};
 use crate::types::{Blob, BlobId, Digest, FileName, JobId, Member, NodeId, Term, WallTime};
 
-/// Name and digest of a model.
+/// Identifies one version of a model by its name and digest.
 pub type ModelKey = (String, Digest);
 
-/// A published network.
+/// The metadata of a published model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Model {
+    /// The name that it is published under.
     pub name: String,
     /// The SDFS file of the manifest, and the blob of the published version.
     pub manifest: (FileName, BlobId),
     /// The SDFS file of the weights, and the blob of the published version.
     pub weights: (FileName, BlobId),
-    /// See [`Model::digest_of`]. When it changes, the nodes load the model again.
+    /// See [`Model::digest_of`]. Nodes reload the model when it changes.
     pub digest: Digest,
     /// Equal for models that compute the same embeddings.
     pub embedding_digest: Digest,
-    /// Where it comes from, for people.
+    /// A human-readable description of its origin.
     pub source: String,
-    /// The number of its labels. 0 if its answers are numbers.
+    /// The number of its labels; 0 for an embedding model.
     pub labels: u32,
 }
 
 impl Model {
+    /// Returns its name and digest.
     pub fn key(&self) -> ModelKey {
         (self.name.clone(), self.digest)
     }
 
-    /// The digest of a model covers its manifest and its weights.
+    /// Computes a model's digest from those of its manifest and weights.
     pub fn digest_of(manifest: Digest, weights: Digest) -> Digest {
         Digest::of(&[manifest.0, weights.0].concat())
     }
 }
 
-/// Longest label or error text from a worker, in bytes. Longer text is cut.
+/// Maximum length of a label or error message from a worker, in bytes. Longer ones are truncated.
 pub const TEXT_MAX: usize = 1_024;
-/// How many bytes an [`Outcome::Features`] has at most: two for each dimension.
+/// Maximum size of an [`Outcome::Embedding`] in bytes, at two bytes per dimension.
 pub const FEATURES_MAX: usize = 4 * TEXT_MAX;
-/// How many labels an [`Outcome::Ranking`] has at most.
+/// Maximum number of labels in an [`Outcome::Ranking`].
 pub const RANKING_MAX: usize = 5;
 
-/// The row of an input in the result file.
+/// The result of inference on one input.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Outcome {
+    /// The top-1 prediction.
     Label {
+        /// The predicted label.
         label: String,
-        /// Softmax probability of the label, 0 to 1.
+        /// Its softmax probability, from 0 to 1.
         confidence: f32,
     },
-    /// Why there is no label.
+    /// Inference failed, for this reason.
     Error(String),
-    /// Why no copy of the input could be read. It is never a row: the coordinator has the input tried
-    /// again, and makes it an `Error` if that fails for too long.
+    /// No replica of the input could be read, for this reason. This never becomes a row: the
+    /// coordinator retries the input, and records an `Error` if it keeps failing for too long.
     Unread(String),
-    /// The best labels with their confidences, best first.
+    /// The top-k labels with their confidences, best first.
     Ranking(Vec<(String, f32)>),
-    /// The numbers before the network's last layer.
+    /// The quantized activations before the model's last layer.
     Features(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
-/// What a job wants to know of each input.
+/// The kind of [`Outcome`] that a job computes for each input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wanted {
+    /// An [`Outcome::Label`].
     Label,
-    /// Only attended jobs may want this or `Features`.
+    /// An [`Outcome::Ranking`]. Only for ephemeral jobs.
     Ranking,
+    /// An [`Outcome::Embedding`]. Only for ephemeral jobs.
     Features,
 }
 
 impl Outcome {
-    /// The best label and its confidence, or why there is none.
+    /// Returns the top-1 label and its confidence, or a placeholder for an embedding.
+    ///
+    /// # Errors
+    /// The reason why there is no label.
     pub fn label(&self) -> Result<(&str, f32), &str> {
         match self {
             Outcome::Label { label, confidence } => Ok((label, *confidence)),
             Outcome::Ranking(labels) => match labels.first() {
                 Some((label, confidence)) => Ok((label, *confidence)),
-                None => Err("the network has no labels"),
+                None => Err("the model has no labels"),
             },
             Outcome::Features(_) => Ok(("features", 1.0)),
             Outcome::Error(why) | Outcome::Unread(why) => Err(why),
         }
     }
 
-    /// The largest number of bytes that it takes, in units of [`TEXT_MAX`].
+    /// Returns an upper bound on its size, in units of [`TEXT_MAX`] bytes.
     pub fn size(&self) -> usize {
         match self {
             Outcome::Ranking(labels) => labels.len(),
@@ -103,108 +112,129 @@ impl Outcome {
 /// The rows of a finished task.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FinishedTask {
+    /// The job that the task belongs to.
     pub job: JobId,
     /// The node that ran the task.
     pub node: NodeId,
     /// Nanoseconds from dispatch to result, by the leader's clock.
     pub elapsed: u64,
-    /// By the inputs' indices in the job. A row for an input that has one already is ignored.
+    /// The outcomes by input index. A row for an input that already has one is ignored.
     pub rows: Vec<(u32, Outcome)>,
 }
 
-/// A change of the jobs. Every member applies it in the order of the log. `at` is the leader's wall
-/// clock, whatever a client has written there.
+/// A change to the jobs or the published models. Every member applies it in log order.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum JobCommand {
-    /// Replaces an earlier network with the same name, unless it must be new.
+    /// Publishes a model, replacing any earlier one with the same name.
     Publish {
+        /// The model. Its files must be in the catalog.
         model: Model,
+        /// Refuse instead of replacing a different model with the same name.
         is_new: bool,
     },
-    /// Removes the network with this name.
+    /// Removes the model with this name.
     Remove(String),
     /// Starts a job. Its inputs are the files that match `dataset` when this is applied.
     Submit {
+        /// The name of a published model.
         model: String,
-        /// Pattern for file names, as the user typed it.
+        /// The dataset pattern, as the user typed it.
         dataset: String,
-        /// Inputs in one task.
+        /// The batch size: the maximum number of inputs per task.
         batch: u32,
-        /// Share of the cluster relative to other jobs. The default is 1.
+        /// The job's fair-share weight relative to other jobs. The default is 1.
         weight: u32,
+        /// The submission time. The leader overwrites the client's value with its own clock.
         at: WallTime,
     },
+    /// Records the rows of finished tasks. Only the coordinator proposes it.
     Finished(Vec<FinishedTask>),
+    /// Pauses, resumes, cancels or reweights a job.
     Control {
+        /// The job.
         job: JobId,
+        /// The action.
         control: JobControl,
     },
-    /// The job has ended. Its result file is committed, unless it was an attended job, which has none.
+    /// Marks a job as ended, after its result file is committed. Ephemeral jobs have no such file.
+    /// Only the coordinator proposes it.
     Completed {
+        /// The job.
         job: JobId,
+        /// The end time, by the leader's clock.
         at: WallTime,
-        /// `None` if the data set has no labels.
+        /// The job's accuracy; `None` if the dataset has no labels.
         accuracy: Option<Accuracy>,
     },
-    /// Starts an attended job: a client waits for the rows, and the inputs go with the job.
+    /// Starts an ephemeral job: its client holds a lease on it by polling for rows, and its inputs
+    /// are deleted with it.
     Attend {
-        /// All rows of a client must come from the same network.
+        /// Includes the digest, because all of a client's rows must come from the same model.
         model: ModelKey,
+        /// What to compute for each input.
         wanted: Wanted,
-        /// What `job_info` shows as its data set.
+        /// What `job_info` shows as its dataset.
         title: String,
+        /// The inputs, which were uploaded for this job alone.
         inputs: Vec<UploadedFile>,
-        /// The coordinator chooses it.
+        /// The batch size. The coordinator chooses it.
         batch: u32,
+        /// The submission time. The leader overwrites the client's value with its own clock.
         at: WallTime,
     },
-    /// The client of an attended job needs it no more.
+    /// Ends an ephemeral job, because its client is done or its lease has expired.
     Finish(JobId),
+    /// Cancels all unfinished jobs.
     CancelAll,
 }
 
+/// A job's top-1 accuracy against the labels of its dataset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accuracy {
-    /// Rows with the right label.
+    /// The number of rows with the correct label.
     pub right: u64,
-    /// Rows whose right label is known. Rows with an error count too.
+    /// The number of rows that have a ground-truth label, including error rows.
     pub labelled: u64,
 }
 
 impl Accuracy {
-    /// The share of right answers, 0 to 1. `None` if no right label is known.
+    /// Returns the fraction of correct rows, or `None` if no row has a ground-truth label.
     pub fn share(self) -> Option<f64> {
         (self.labelled > 0).then(|| self.right as f64 / self.labelled as f64)
     }
 }
 
-/// What a user may do with a job that has not ended.
+/// A user's action on a job that has not ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobControl {
-    /// Assigns no more of its tasks. Running tasks are finished.
+    /// Stops assigning its tasks. Running tasks still finish.
     Pause,
+    /// Undoes `Pause`.
     Resume,
-    /// Ends the job. Its result file has the rows that exist.
+    /// Ends the job. Its result file gets the rows that exist so far.
     Cancel,
-    /// Changes the job's share of the cluster.
+    /// Sets the job's fair-share weight.
     Weight(u32),
 }
 
-/// Identifies one assignment of a task to a node. It is unique in a cluster.
+/// Identifies one assignment of a task to a node. Unique within a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AssignmentId {
-    /// Term of the leader that made it. A worker refuses a lower term than it knows.
+    /// The term of the assigning leader. A worker refuses the task if it knows a later term.
     pub term: Term,
+    /// Distinguishes the assignments within that term.
     pub counter: u64,
 }
 
+/// One input of a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignedInput {
-    /// Index of the input in the job.
+    /// The index of the input in its job.
     pub index: u32,
+    /// The input's content.
     pub blob: Blob,
-    /// Live members that hold the blob, as indices into [`Assignment::holders`]. The worker reads
-    /// from its own disk first.
+    /// The live members that hold the blob, as indices into [`Assignment::holders`]. The worker
+    /// prefers its own disk.
     pub sources: Vec<u16>,
 }
 
@@ -212,64 +242,73 @@ pub struct AssignedInput {
 /// node may get them instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hint {
+    /// The model that the inputs are for.
     pub model: ModelKey,
+    /// The inputs to prefetch.
     pub inputs: Vec<AssignedInput>,
 }
 
-/// The end of a task.
+/// A worker's result for one assignment.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TaskResult {
+    /// The assignment.
     pub id: AssignmentId,
-    /// One for each input of the assignment, by the inputs' indices in the job.
+    /// One outcome for each assigned input, with its index in the job.
     pub rows: Vec<(u32, Outcome)>,
     /// How long the task waited for files from other nodes.
     pub waited: Duration,
 }
 
-/// A task for one node. The node accepts it only while it is idle, and only with its current token.
+/// A task for one worker, which accepts it only while idle and only with its current token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
+    /// The id of this assignment.
     pub id: AssignmentId,
-    /// From [`WorkerStatus::token`].
+    /// Echoed from [`WorkerStatus::token`].
     pub token: u64,
+    /// The job that the task belongs to.
     pub job: JobId,
+    /// The model to run.
     pub model: ModelKey,
+    /// What to compute for each input.
     pub wanted: Wanted,
-    /// At most the job's batch size.
+    /// The inputs; at most as many as the job's batch size.
     pub inputs: Vec<AssignedInput>,
-    /// Only hints that the worker has not got before.
+    /// The prefetch hints that the worker has not received yet.
     pub hints: Vec<Hint>,
-    /// The members that hold the inputs and those of the hints.
+    /// The members that hold the inputs of the task and of the hints.
     pub holders: Vec<Member>,
 }
 
-/// The state of a worker. The leader gets it when it changes, and every half second.
+/// The state of a worker, sent to the leader on every change and every 500 ms.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerStatus {
-    /// The highest leader's term that the worker has seen.
+    /// The highest leader term that the worker has seen.
     pub term: Term,
-    /// The next assignment must have this number. It grows with each result, so that a late or
-    /// repeated assignment is refused.
+    /// The fencing token that the next assignment must carry. It increases with each result, so a
+    /// delayed or duplicated assignment is refused.
     pub token: u64,
     /// The running task: its assignment, its job and the indices of its inputs.
     pub running: Option<(AssignmentId, JobId, Vec<u32>)>,
     /// The loaded models.
     pub models: BTreeSet<ModelKey>,
+    /// The models that failed to load.
     pub failed_models: BTreeMap<ModelKey, LoadFailure>,
-    /// Images that the node computes at once. A smaller task leaves a part of the machine idle.
+    /// The number of images that the node processes concurrently. A smaller task underutilizes it.
     pub images: u16,
 }
 
-/// Why a node has not loaded a model.
+/// Why a node failed to load a model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LoadFailure {
-    /// Its files could not be read now. Their holders may come back.
+    /// Its files could not be read. This is transient, because their holders may come back.
     Unread(String),
-    /// The model was refused, and probably will be again.
+    /// The model was rejected, and a retry will probably fail too.
     Refused(String),
 }
 
 impl LoadFailure {
+    /// Returns the error message.
     pub fn reason(&self) -> &str {
         match self {
             LoadFailure::Unread(reason) | LoadFailure::Refused(reason) => reason,
@@ -277,32 +316,39 @@ impl LoadFailure {
     }
 }
 
+/// A worker's report to the leader.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Report {
+    /// The worker's current state.
     pub status: WorkerStatus,
-    /// Of the task that has ended since the last report.
+    /// The result of the task that has finished since the last report, if any.
     pub result: Option<TaskResult>,
 }
 
-/// Messages between the leader and the workers.
+/// A message between the leader and a worker.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ScheduleMessage {
-    /// To a worker. Repeated until the worker's status shows the task.
+    /// To a worker. Retransmitted until the worker's status shows the task.
     Assign(Assignment),
     /// To the leader.
     Report(Report),
 }
 
-/// A published model, and where a node can read its files.
+/// A model, and where a node can read its files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelFiles {
+    /// The model's name.
     pub name: String,
+    /// See [`Model::digest_of`].
     pub digest: Digest,
+    /// The manifest file.
     pub manifest: Located,
+    /// The weights file.
     pub weights: Located,
 }
 
 impl ModelFiles {
+    /// Returns the model's name and digest.
     pub fn key(&self) -> ModelKey {
         (self.name.clone(), self.digest)
     }

@@ -1,58 +1,62 @@
-//! Files in SDFS: the commands that change the catalog, and the messages between the leader and the
-//! members that hold copies.
+//! SDFS: the log commands that change the catalog, and the replication messages between the leader
+//! and the replica holders.
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::{Blob, BlobId, FileName, Member, Server, Term, Version, View};
 
-/// A file of a finished upload.
+/// A file whose upload has finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadedFile {
+    /// The uploaded content.
     pub blob: Blob,
-    /// The servers that have synced the blob to disk, and no others.
+    /// Exactly those servers that have synced the blob to disk.
     pub replicas: Vec<Server>,
 }
 
-/// A change of the servers that hold a blob.
+/// A change to the replica set of a blob.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaChange {
+    /// The blob whose replica set changes.
     pub blob: BlobId,
-    /// Servers that have synced a copy to disk.
+    /// Servers that have synced a replica to disk.
     pub add: Vec<Server>,
-    /// Servers whose copies no longer count: the server was replaced, or its copy is lost or
+    /// Servers whose replicas no longer count: the server was replaced, or its replica is lost or
     /// surplus.
     pub remove: Vec<Server>,
 }
 
-/// A change of the catalog. Every member applies it in the order of the log.
+/// A change to the catalog. Every member applies it in log order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CatalogCommand {
-    /// Adds a new version of each file. Its number is the next free one when this is applied.
+    /// Adds a new version of each file, with the next free number at the time it is applied.
     Put(Vec<UploadedFile>),
-    /// Deletes all versions of these files. A later version continues their numbers.
+    /// Deletes all versions of these files. A later put continues their version numbers.
     Delete(Vec<FileName>),
+    /// Updates replica sets. Only the coordinator proposes it.
     Replicas(Vec<ReplicaChange>),
-    /// `rebuild` has adopted every file that it found.
+    /// Ends a `rebuild`, which has adopted every file that it found.
     Rebuilt,
     /// Adds files that members still have on disk and that the catalog may have lost.
     Adopt(Vec<UploadedFile>),
-    /// Keeps only this many of the newest versions of each file from now on. `None` keeps all.
+    /// From now on, retains only this many of the newest versions of each file. `None` retains all.
     Keep(Option<u64>),
-    /// `rebuild` begins, and the catalog may lack files. Until `Rebuilt`, clients change nothing, and
-    /// no member deletes a copy that the catalog does not know.
+    /// Begins a `rebuild`. The catalog may be incomplete, so until `EndRebuild` client writes are
+    /// refused, and no member deletes a replica of a blob that the catalog does not know.
     Rebuilding,
 }
 
-/// A blob, and who can send it.
+/// A blob and the members that it can be read from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Located {
+    /// The blob's metadata.
     pub blob: Blob,
-    /// Live members that hold a copy.
+    /// The live members that hold a replica.
     pub sources: Vec<Member>,
 }
 
 impl Located {
-    /// With those of its `holders` that are live.
+    /// Locates `blob` at those of its `holders` that are live in `view`.
     pub fn at<'a>(
         blob: &Blob,
         holders: impl IntoIterator<Item = &'a Server>,
@@ -63,30 +67,44 @@ impl Located {
     }
 }
 
-/// Messages between the leader and the members. They are repeated until the catalog shows their
-/// effect. `term` is that of the leader which sends the message: a member refuses a lower term than
-/// it knows.
+/// A replication message between the leader and a member.
+///
+/// Messages are retransmitted until the catalog reflects their effect. The leader's messages carry
+/// its term as a fencing token: a member ignores them if it knows a later term.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoreMessage {
-    /// To a member: copy these blobs to your disk. The reply is `Stored` or `Missing`.
-    Pull { term: Term, blobs: Vec<Located> },
-    /// To the leader: the copies that it ordered are synced to my disk, with the right digests. Uploads are
-    /// not reported here: the client names their holders when it commits the put.
+    /// To a member: replicate these blobs to your disk. The reply is `Stored` or `Missing`.
+    Pull {
+        /// The leader's term.
+        term: Term,
+        /// The blobs and their sources.
+        blobs: Vec<Located>,
+    },
+    /// To the leader: these pulled blobs are verified and synced to the sender's disk. Uploads are
+    /// not reported this way: the client names their holders when it commits the put.
     Stored(Vec<BlobId>),
-    /// To the leader: this node has copies of these blobs, and the catalog does not list them. May it
-    /// delete them?
+    /// To the leader: the sender has replicas that the catalog does not list for it, and asks for
+    /// permission to delete them.
     Unlisted {
-        /// Number of the question, which comes back in `Release`.
+        /// Identifies this report. `Release` echoes it.
         question: u64,
+        /// The blobs of the unlisted replicas.
         blobs: Vec<BlobId>,
     },
-    /// To the leader: the log that this node has discarded had these files, and the catalog has never had them.
+    /// To the leader: files from the sender's discarded log that the catalog has never contained.
     Discarded(Vec<(Version, Located)>),
-    /// To a member: the reply to `Unlisted`, with the blobs to delete.
-    Release { term: Term, question: u64, blobs: Vec<BlobId> },
-    /// To the leader: these blobs could not be copied, or the catalog lists a copy here
-    /// that is not on this disk.
+    /// To a member: the reply to `Unlisted`.
+    Release {
+        /// The leader's term.
+        term: Term,
+        /// Echoed from `Unlisted`.
+        question: u64,
+        /// The blobs whose replicas the member may delete.
+        blobs: Vec<BlobId>,
+    },
+    /// To the leader: these blobs could not be pulled, or the catalog lists a replica on the sender
+    /// that is not on its disk.
     Missing(Vec<BlobId>),
-    /// To the leader, and to the members that wait to leave: so many more bytes of copies have arrived here.
+    /// To the leader and to leaving members: the sender has pulled this many more bytes.
     Copying(u64),
 }

@@ -1,7 +1,4 @@
-//! Types that all parts share: ids, time, versions and views.
-//!
-//! Decides: how these values are ordered and printed, and which names are valid. Leaves to
-//! others: when the values change.
+//! Value types that all crates share: ids, validated names, time, members and views.
 
 mod file;
 mod ids;
@@ -21,26 +18,39 @@ pub use self::model_names::{ModelFile, ModelName};
 pub use self::rng::Rng;
 pub use self::time::{RecentRate, Time, WallTime};
 
+/// A name failed validation. The variants carry the rejected name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
+    /// Not a valid [`NodeId`].
     #[error("{0:?} is not a valid node name: use 1 to 63 of the characters A-Z a-z 0-9 . _ -")]
     Node(String),
+    /// Not a valid [`FileName`].
     #[error(
         "{0:?} is not a valid SDFS file name: use 1 to 1024 bytes of text \
          without control characters"
     )]
     File(String),
+    /// Not a valid [`ModelName`].
     #[error(
         "{0:?} is not a valid model name: use 1 to 63 of the characters A-Z a-z 0-9 . _ -, \
          not starting with a dot or a dash"
     )]
     Model(String),
+    /// The name is reserved as an alias of another model.
     #[error("{alias:?} is an alias of {model}: choose another name")]
-    ModelAlias { alias: &'static str, model: &'static str },
+    ModelAlias {
+        /// The rejected name.
+        alias: &'static str,
+        /// The model that it refers to.
+        model: &'static str,
+    },
+    /// The name is reserved for a built-in model.
     #[error("{0:?} is the name of a built-in model: choose another one")]
     BuiltinModel(String),
+    /// The name ends in `.onnx`, so commands would treat it as a path.
     #[error("{0:?} looks like the name of a file: leave out .onnx")]
     ModelLikeFile(String),
+    /// Not a valid [`ModelFile`].
     #[error("{0:?} is not the plain name of a file in the model directory")]
     ModelFile(String),
 }

@@ -1,43 +1,43 @@
-//! The timeouts and limits of the replicated log. All servers of a cluster use the same.
+//! Raft timeouts and limits. They must be the same on all servers of a cluster.
 
 use std::time::Duration;
 
-/// Time between two heartbeats of the leader. Lost messages are repeated with the next heartbeat.
+/// Interval between the leader's heartbeats. Heartbeats also trigger retransmission.
 pub(super) const HEARTBEAT: Duration = Duration::from_millis(100);
-/// A follower that hears no leader waits for a random time between this minimum and the maximum
-/// below, and then starts an election. Until the minimum has passed it votes for nobody.
+/// Lower bound of the randomized election timeout. A follower that has heard from its leader within
+/// this time refuses all votes (leader stickiness).
 pub(super) const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(600);
-/// A leader gives up if no majority has replied for this long.
+/// Upper bound of the election timeout. A leader steps down if no majority replies within it.
 pub(super) const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(1200);
-/// When the failure detector reports the leader as failed, the voters start their elections one
-/// after the other, this far apart. A vote and its write usually fit into it.
+/// Delay between the voters' staggered elections after the failure detector reports the leader as
+/// failed. Usually long enough for one vote, including its disk write.
 pub(super) const SUCCESSION_STEP: Duration = Duration::from_millis(50);
-/// A disk that finishes no write for this long counts as failing: its server gives up
-/// leadership, and clients do not wait for its copy. Long enough for slow disks to take part.
+/// A disk that completes no write for this long is considered stalled: its server steps down as
+/// leader, and clients do not wait for its replica. Long enough for slow disks to participate.
 pub(super) const DISK_PATIENCE: Duration = Duration::from_secs(4);
 
-// Otherwise one lost message would start an election.
+// A single lost heartbeat must not trigger an election.
 const _: () = assert!(HEARTBEAT.as_millis() * 3 <= ELECTION_TIMEOUT_MIN.as_millis());
-// Without a random wait, two candidates could split the votes again and again.
+// Without randomization, two candidates could split the vote indefinitely.
 const _: () = assert!(ELECTION_TIMEOUT_MIN.as_millis() < ELECTION_TIMEOUT_MAX.as_millis());
 
-/// The limits that depend on the use. Tests set low ones.
+/// Tunable limits of a Raft server. Tests lower them to reach edge cases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Maximum number of bytes of entries in one append. A larger entry is sent alone.
+    /// Maximum total size of the entries in one append, in bytes. A larger entry is sent alone.
     pub entries_bytes_max: usize,
-    /// Maximum number of appends to one server without a reply.
+    /// Maximum number of unacknowledged appends per peer.
     pub in_flight_max: usize,
-    /// Maximum number of writes that the driver has at a time. Later changes share the next write.
+    /// Maximum number of outstanding disk writes. Further changes are batched into the next one.
     pub writes_max: usize,
-    /// A server that lacks more entries than this cannot become a voter.
+    /// A server that lags by more entries than this cannot be promoted to voter.
     pub caught_up_entries: u64,
-    /// Bytes of entries that stay in memory after a snapshot, so that a server that lags a little
-    /// does not need the whole snapshot.
+    /// Bytes of entries retained in memory after compaction, so that a slightly lagging server can
+    /// catch up without a snapshot.
     pub retained_bytes: usize,
-    /// Bytes of a snapshot in one message.
+    /// Maximum size of a snapshot chunk, in bytes.
     pub part_bytes: usize,
-    /// A part of a snapshot is sent again if there is no reply for this long.
+    /// A snapshot chunk is retransmitted if it is not acknowledged within this time.
     pub part_timeout: Duration,
 }
 

@@ -1,7 +1,8 @@
-//! Elections: pre-votes, votes, and when a leader gives up.
+//! Leader election: pre-vote, voting, leader stickiness and the leader's quorum check (Raft,
+//! section 5.2).
 //!
-//! Decides: when to start an election, whom to vote for, and who has won. Leaves to others: what a
-//! leader does (`replication`).
+//! When the failure detector reports the leader as failed, the voters skip the usual timeout and
+//! campaign in staggered order, which shortens failover.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,19 +19,20 @@ use crate::{Candidacy, Consensus, Content, Role};
 #[derive(Debug)]
 pub(super) struct Election {
     pub(super) rng: Rng,
-    /// A server that hears no leader until then starts an election.
+    /// When to start an election, unless a leader makes contact first.
     pub(super) deadline: Time,
     /// Time of the last message from the leader of this term.
     pub(super) leader_heard: Option<Time>,
-    /// When the failure detector reported the leader as failed. `None` once another leader is heard.
+    /// When the failure detector reported the leader as failed. Cleared once a leader makes
+    /// contact.
     pub(super) leader_lost: Option<Time>,
-    /// Pre-candidate: the servers that would vote for this one.
+    /// The servers that granted this pre-candidate a pre-vote.
     pub(super) pre_votes: BTreeSet<Server>,
-    /// The servers that have voted for this one in this term. `None` unless it is a candidate of this
-    /// term. A late vote counts too, because a slow disk may need longer than an election timeout.
+    /// The votes received in this term, or `None` if this server is not a candidate in it. Late
+    /// votes still count, because a slow disk can take longer than an election timeout.
     pub(super) votes: Option<BTreeSet<Server>>,
     pub(super) rebuild: Option<PendingRebuild>,
-    /// The term and the leader that the driver was told last.
+    /// The term and leader last reported to the driver.
     pub(super) announced: (Term, Option<Server>),
 }
 
@@ -50,7 +52,7 @@ impl Election {
 }
 
 impl Consensus {
-    /// Starts the election timeout again.
+    /// Resets the election timer.
     pub(super) fn rearm_election(&mut self, now: Time) {
         let wait = match self.succession_rank(now) {
             Some(rank) => {
@@ -65,14 +67,14 @@ impl Consensus {
         self.election.deadline = now + wait;
     }
 
-    /// A vote needs a write at the candidate and at the voter. The timeout grows with the time that a
-    /// write takes: otherwise candidates with slow disks would interrupt each other again and again.
+    /// A vote requires a write on both the candidate and the voter. The timeout therefore grows
+    /// with write latency, or candidates with slow disks would keep preempting each other.
     fn longest_election_timeout(&self) -> Duration {
         ELECTION_TIMEOUT_MAX + self.writes.last_duration * 4
     }
 
-    /// Records how long a write took. A write during which the disk hung says nothing about the
-    /// next one, so it does not delay elections.
+    /// Records the latency of a write. A write that stalled does not predict the next one, so it
+    /// does not lengthen the election timeout.
     pub(super) fn record_write_time(&mut self, now: Time, span: Duration) {
         if span < DISK_PATIENCE {
             self.writes.last_duration = span;
@@ -81,8 +83,10 @@ impl Consensus {
         self.election.deadline = self.election.deadline.min(latest);
     }
 
-    /// This server was busy for `span`, until now, and handled no input. It cannot tell who was silent
-    /// meanwhile, so all timeouts are extended by `span`.
+    /// Reports that this server processed no input during the last `duration`.
+    ///
+    /// It cannot tell which peers were silent in that time, so all timeouts are extended by as
+    /// much.
     pub fn handle_stall(&mut self, now: Time, span: Duration) {
         let later = |heard: Time| now.min(heard + span);
         self.election.leader_heard = self.election.leader_heard.map(later);
@@ -97,17 +101,18 @@ impl Consensus {
         }
     }
 
-    /// The failure detector has reported the leader as failed: the voters start their elections one
-    /// after the other, without the usual timeout. Only speed depends on the report: if it is wrong,
-    /// the voters follow the leader again as soon as they hear it.
+    /// Schedules a staggered election after the failure detector reported the leader as failed.
+    ///
+    /// The report affects only failover time, not safety: if it is wrong, the voters follow the
+    /// leader again as soon as it makes contact.
     pub(super) fn handle_lost_leader(&mut self, now: Time) {
         self.election.leader_lost = Some(now);
         self.election.leader_heard = None;
         self.rearm_election(now);
     }
 
-    /// This server's turn among the live voters to replace a failed leader. `None` if no leader has
-    /// failed lately: after one election timeout the usual random wait applies again.
+    /// Returns this server's rank among the live voters in a staggered election, or `None` if no
+    /// leader failed within the last election timeout.
     fn succession_rank(&self, now: Time) -> Option<u32> {
         let lost = self.election.leader_lost?;
         if now.since(lost) >= ELECTION_TIMEOUT_MAX {
@@ -118,8 +123,8 @@ impl Consensus {
         live.position(|member| *member == self.me).map(|rank| rank as u32)
     }
 
-    /// Leader stickiness: while this server hears a leader, it votes for nobody else (thesis,
-    /// section 4.2.3).
+    /// Leader stickiness: a server in contact with a leader grants no votes (thesis, section
+    /// 4.2.3).
     fn has_live_leader(&self, now: Time) -> bool {
         self.role == Role::Leader
             || self
@@ -128,21 +133,23 @@ impl Consensus {
                 .is_some_and(|heard| now.since(heard) < ELECTION_TIMEOUT_MIN)
     }
 
-    /// Whether this server starts an election when it hears no leader.
+    /// Returns whether this server may start an election when its timeout expires.
     pub(super) fn can_campaign(&self) -> bool {
         self.is_voter() || self.is_voter_until_commit() || self.election.rebuild.is_some()
     }
 
-    /// Whether the newest change of the voters is not committed and this server was a voter before
-    /// it. Such a server may have the only log with the change. Nobody with a shorter log can win
-    /// its vote, so it must be able to win itself (thesis, section 4.2.2).
+    /// Returns whether this server was a voter before the latest, still uncommitted configuration
+    /// change.
+    ///
+    /// Such a server may hold the only log with that change. No candidate with a shorter log can
+    /// get its vote, so it must be able to win the election itself (thesis, section 4.2.2).
     pub(super) fn is_voter_until_commit(&self) -> bool {
         let change = self.log.voters_index();
         let before = Index(change.0.saturating_sub(1));
         change > self.commit && self.log.voters_at(before).contains(&self.me)
     }
 
-    /// Asks whether this server would win an election, without starting a term (thesis, section 9.6).
+    /// Polls the voters without incrementing the term (thesis, section 9.6).
     pub(super) fn start_pre_vote(&mut self, now: Time) {
         self.role = Role::PreCandidate;
         self.election.pre_votes = [self.me.clone()].into();
@@ -154,7 +161,7 @@ impl Consensus {
         }
     }
 
-    /// Starts a term and asks for votes. This server's own vote counts once it is on disk.
+    /// Starts a new term and requests votes. The server's own vote counts once it is on disk.
     pub(super) fn campaign(&mut self, now: Time) {
         if self.term >= crate::TERM_MAX {
             return;
@@ -172,7 +179,7 @@ impl Consensus {
         Candidacy { last_index: self.log.last_index(), last_term: self.log.last_term() }
     }
 
-    /// Whether the candidate's log is at least as up-to-date as this one.
+    /// Returns whether the candidate's log is at least as up-to-date as the local one.
     fn is_up_to_date(&self, candidacy: Candidacy) -> bool {
         self.log.is_up_to_date(candidacy.last_index, candidacy.last_term)
             || failpoints::is(Bug::VoteForShorterLog)
@@ -215,7 +222,7 @@ impl Consensus {
         self.round = 0;
     }
 
-    /// Also gives up leadership, which fails the pending reads.
+    /// Becomes a follower of `leader`. A leader that steps down fails its pending reads.
     pub(super) fn become_follower(&mut self, now: Time, leader: Option<Server>) {
         if self.role == Role::Leader {
             self.reads.failed.extend(self.reads.pending.drain(..).map(|read| read.id));
@@ -234,7 +241,7 @@ impl Consensus {
         term: Term,
         candidacy: Candidacy,
     ) {
-        // This server stays in its term: a pre-vote changes nothing.
+        // A pre-vote changes no state, not even the term.
         let granted =
             term >= self.term && !self.has_live_leader(now) && self.is_up_to_date(candidacy);
         let asked = term;
@@ -294,7 +301,7 @@ impl Consensus {
         }
     }
 
-    /// Counts the candidate's vote for itself if it is on disk.
+    /// Counts the candidate's vote for itself once that vote is on disk.
     pub(super) fn count_own_vote(&mut self, now: Time) {
         if self.is_hard_state_persisted() {
             self.count_vote(now, self.me.clone());
@@ -312,12 +319,12 @@ impl Consensus {
         }
     }
 
-    /// When the leader gives up if no majority replies until then (thesis, section 6.2).
+    /// Returns when the leader steps down unless a majority replies first (thesis, section 6.2).
     pub(super) fn quorum_deadline(&self) -> Time {
         self.majority_replied().map_or(Time::MAX, |replied| replied + ELECTION_TIMEOUT_MAX)
     }
 
-    /// Leader: the latest time since which a majority of the voters has replied.
+    /// Leader only: returns the latest time since which a majority of the voters has replied.
     fn majority_replied(&self) -> Option<Time> {
         let voters = self.log.voters();
         let replied = voters.iter().map(|voter| self.last_reply(voter));
@@ -331,7 +338,7 @@ impl Consensus {
         self.leader_state.peers.get(voter).map_or(Time(0), |progress| progress.replied)
     }
 
-    /// Whether a majority of the voters can be reached, by this server or by the leader that it hears.
+    /// Returns whether this server, or the leader it follows, can reach a majority of the voters.
     pub fn quorum_reachable(&self, now: Time) -> bool {
         match self.role {
             Role::Leader => self
@@ -349,10 +356,12 @@ impl Consensus {
         }
     }
 
-    /// The voters that this server has not heard lately, to explain to users why there is no
-    /// leader. Not meaningful on a follower that has a leader: it hears only that one.
+    /// Returns the voters that have been silent recently, to explain to users why there is no
+    /// leader.
+    ///
+    /// Not meaningful on a follower with a leader, which receives messages only from that leader.
     pub fn unreachable(&self, now: Time) -> Vec<Server> {
-        // Without a leader the voters exchange messages only once per election timeout.
+        // Without a leader, voters exchange messages only once per election timeout.
         let patience = ELECTION_TIMEOUT_MAX * 2;
         let silent = |voter: &&Server| {
             **voter != self.me

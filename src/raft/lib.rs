@@ -1,24 +1,36 @@
-//! Core: the replicated log (Raft), and `rebuild`.
+//! Raft consensus as a sans-I/O state machine.
 //!
-//! Decides: which server is the leader (`election`), which entries are appended, sent, committed and
-//! applied (`replication`), when a read is up to date (`reads`), and which changes of the voters are
-//! safe. The algorithm is Raft (Ongaro and Ousterhout, 2014) with these parts of Ongaro's thesis
-//! (2014): pre-vote (9.6), leader stickiness (4.2.3), membership changes of one voter at a time
-//! (4.1), a leader that writes and sends in parallel (10.2.1), read index (6.4), snapshots (5).
-//! `rebuild` (`recovery`) is the only part that is not Raft.
+//! The algorithm is from "In Search of an Understandable Consensus Algorithm" (Ongaro and
+//! Ousterhout, 2014), cited in this crate as "Raft". These extensions are from Ongaro's thesis
+//! (2014), cited as "thesis":
 //!
-//! Leaves to others: what a command means, what a snapshot contains and when it is taken, who should
-//! be a voter, sockets, files, clocks.
+//! - pre-vote (section 9.6) and leader stickiness (4.2.3)
+//! - single-server configuration changes (4.1)
+//! - writing to the leader's disk in parallel with replication (10.2.1)
+//! - linearizable reads with a read index (6.4)
+//! - log compaction with snapshots (chapter 5)
 //!
-//! Takes: messages, timeouts, the live members, finished writes, commands. Emits: [`Output`].
+//! The only departure from Raft is [`Raft::rebuild`], an operator-initiated recovery from the
+//! permanent loss of a quorum.
 //!
-//! Guarantees: a term has at most one leader. Two logs that have the same entry have the same entries
-//! before it. Every later leader has all committed entries. All servers apply the same entries in the
-//! same order. A message that depends on a write leaves after the write is on disk.
+//! # Usage
 //!
-//! Whether a server is a voter is decided by the log of the candidate or leader that counts its reply.
-//! The server that replies does not check its own log (thesis, section 4.1): a new voter may be asked
-//! before it receives the entry that made it a voter.
+//! [`Raft`] has no sockets, files or clocks. The driver feeds it messages, timeouts, the set of
+//! live members, write completions and commands, and then executes each [`Output`] of
+//! [`Raft::poll_output`]. Commands and snapshot contents are opaque bytes. The caller decides when
+//! to take a snapshot and which servers should be voters.
+//!
+//! # Guarantees
+//!
+//! - Election safety: a term has at most one leader.
+//! - Log matching: two logs that share an entry also share all entries before it.
+//! - Leader completeness: every later leader has all committed entries.
+//! - State machine safety: all servers apply the same entries in the same order.
+//! - A message that depends on a write is sent only after that write is on disk.
+//!
+//! Whether a server is a voter is determined by the log of the candidate or leader that counts its
+//! reply. The replying server does not consult its own log (thesis, section 4.1), because a new
+//! voter may be asked for its vote before it receives the entry that added it.
 
 mod config;
 mod election;
@@ -50,40 +62,45 @@ use self::reads::Reads;
 use self::snapshots::{PartialSnapshot, PendingInstall};
 use self::writes::Writes;
 
-/// No cluster reaches a higher term, so a message with one is invalid.
+/// Messages with a higher term are rejected as invalid: no real cluster gets that far.
 const TERM_MAX: Term = Term(u64::MAX / 2);
-/// Maximum number of messages that wait for a write. Beyond it the oldest is dropped, as if the network had lost it.
+/// Maximum number of messages waiting for a write. Beyond it the oldest is dropped, which Raft
+/// tolerates like any other message loss.
 const WITHHELD_MAX: usize = 1024;
 
-/// What an operator must do when the log on a node's disk is damaged.
+/// Recovery instructions for the operator, appended to errors about a corrupt log.
 pub const DAMAGED_LOG_ADVICE: &str = "move `log` and `format` out of this node's data directory and \
      start it again: it joins as a new node and keeps its files";
 
-/// What the disk has when a server starts.
+/// The persistent state of a server, as read from disk at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
+    /// The current term and vote.
     pub hard_state: HardState,
-    /// The start of the log, if it was ever compacted.
+    /// The latest snapshot, if the log was ever compacted.
     pub snapshot: Option<Arc<Snapshot>>,
-    /// All entries after the snapshot, or from index 1 without one.
+    /// All entries after the snapshot, or from index 1 if there is none.
     pub entries: Vec<Entry>,
-    /// Entries up to here were known to be committed at the last write. 0 means unknown.
+    /// The commit index as of the last write, or 0 if unknown.
     pub commit: Index,
 }
 
 impl Recovered {
-    /// The last entry that the snapshot covers, 0 without a snapshot.
+    /// Returns the index of the last entry covered by the snapshot, or 0 if there is none.
     pub fn snapshot_index(&self) -> Index {
         self.snapshot.as_ref().map_or(Index(0), |it| it.index)
     }
 
+    /// Returns the index of the last entry, including those covered by the snapshot.
     pub fn last_index(&self) -> Index {
         Index(self.snapshot_index().0 + self.entries.len() as u64)
     }
 
-    /// Adds `write`, which has reached the disk.
+    /// Replays a write that has reached the disk.
     ///
-    /// *Errors*: an entry does not follow the one before it.
+    /// # Errors
+    ///
+    /// Fails if the entries of `write` do not continue the log without a gap.
     pub fn apply(&mut self, write: LogWrite) -> Result<(), String> {
         if let Some(snapshot) = write.snapshot {
             self.commit = snapshot.index;
@@ -99,7 +116,7 @@ impl Recovered {
         for entry in write.entries {
             let (found, wanted) = (entry.index.0, self.last_index().0 + 1);
             if found != wanted {
-                return Err(format!("entry {found} where {wanted} was due"));
+                return Err(format!("expected log entry {wanted}, found entry {found}"));
             }
             self.entries.push(entry);
         }
@@ -108,76 +125,102 @@ impl Recovered {
     }
 }
 
-/// One change of the log on disk. The driver writes it, syncs once, and then calls
-/// [`Consensus::handle_persisted`]. A crash leaves either the whole change on disk or nothing of it: the
-/// journal writes it as one frame with a checksum.
+/// An atomic update of the persistent state.
+///
+/// The driver writes it, syncs once, and then calls [`Raft::handle_persisted`]. After a crash,
+/// either all of it or none of it is on disk: the journal stores it as a single checksummed frame.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogWrite {
-    /// Number of this write: one more than that of the write before.
+    /// Sequence number of this write. Consecutive writes have consecutive tickets.
     pub ticket: u64,
-    /// Replaces the whole log on disk. The new log has this snapshot, the hard state and the entries.
+    /// If set, the whole log on disk is replaced by this snapshot, the hard state and `entries`.
     pub snapshot: Option<Arc<Snapshot>>,
+    /// The term and vote, if they changed or if this write contains a snapshot.
     pub hard_state: Option<HardState>,
-    /// Delete this entry and all after it, before `entries` are appended. With a snapshot, this only matters if the disk
-    /// has no room for it: then the driver skips the snapshot and changes the old log. `None` forbids that, because the
-    /// old log lacks entries that the snapshot covers.
+    /// Deletes this entry and all later ones before `entries` are appended.
+    ///
+    /// In a write with a snapshot, this matters only if the disk has no room for the snapshot: the
+    /// driver then skips the snapshot and updates the old log instead. `None` forbids that
+    /// fallback, because the old log lacks entries that the snapshot covers.
     pub truncate_from: Option<Index>,
-    /// Append these.
+    /// Entries to append.
     pub entries: Vec<Entry>,
-    /// Entries up to here are committed, those of this write included. A restarted server applies them
-    /// at once, without a leader. Nothing depends on this field, so it rarely gets a write of its own.
+    /// The commit index, which may cover entries of this write. It lets a restarted server apply
+    /// committed entries without waiting for a leader. Safety does not depend on it, so it is
+    /// usually piggybacked on other writes.
     pub commit: Option<Index>,
 }
 
-/// What the driver must do.
+/// An action for the driver to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Send `message` to exactly this server: not to the same node with another disk. It may get lost.
-    Send { to: Server, message: Message },
+    /// Send a message. Delivery is best effort.
+    Send {
+        /// The recipient. The same node with a different data directory must not receive it.
+        to: Server,
+        /// The message to send.
+        message: Message,
+    },
     /// Write this to disk, after all earlier writes.
     Persist(LogWrite),
-    /// Apply this entry, which is committed and on this server's disk. Entries come in order, without
-    /// gaps, and once per process start.
+    /// Apply this entry, which is committed and on the local disk. Entries are emitted in order,
+    /// without gaps, and once per process lifetime.
     Apply(Entry),
-    /// Replace the applied state by the leader's snapshot, which is already on disk. The entries after
-    /// it follow. A snapshot of index 0 is empty: this server discarded its log after a rebuild
-    /// (`recovery`), and its state starts empty.
+    /// Replace the applied state with the leader's snapshot, which is already on disk. Later
+    /// entries follow as [`Output::Apply`]. A snapshot at index 0 resets the state to empty: this
+    /// server has discarded its log after a rebuild.
     Restore(Arc<Snapshot>),
-    /// Leader: clients may get their answers for all entries up to here. These entries are committed,
-    /// applied, and on the disks of min(4, n) of the n live members whose disks answer. A new leader
-    /// reports them again from the first entry.
+    /// Leader only: all entries up to this index may be acknowledged to clients.
+    ///
+    /// They are committed, applied, and persisted on min(4, n) of the n live members with
+    /// responsive disks. A new leader reports them again, starting from the first entry.
     Durable(Index),
-    /// Serve this read now: all entries that were committed when it began are applied.
-    ReadReady { id: ReadId },
-    /// This server is no longer the leader: retry the read at the next leader.
-    ReadFailed { id: ReadId },
-    /// There is a new term or a new leader. The term is already on disk.
-    Leader { term: Term, leader: Option<Server> },
+    /// Serve a read: every entry that was committed when it began has been applied.
+    ReadReady {
+        /// The value returned by [`Raft::begin_read`].
+        id: ReadId,
+    },
+    /// This server lost its leadership: retry the read on the next leader.
+    ReadFailed {
+        /// The value returned by [`Raft::begin_read`].
+        id: ReadId,
+    },
+    /// The term or the leader changed.
+    Leader {
+        /// The current term, which is already on disk.
+        term: Term,
+        /// The leader of that term, if known.
+        leader: Option<Server>,
+    },
 }
 
-/// Number of a read, unique in this process.
+/// Identifies a linearizable read. Unique within this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(pub u64);
 
+/// The role of a server in its current term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Also the role of a learner: a server that gets the log and has no vote.
+    /// Replicates the leader's log. Also the role of a learner (a non-voting server).
     Follower,
+    /// Runs a pre-vote, without having incremented its term.
     PreCandidate,
+    /// Has started a new term and is collecting votes.
     Candidate,
+    /// Accepts proposals and replicates them.
     Leader,
 }
 
-/// One server of the replicated log.
+/// The Raft state machine of one server.
 #[derive(Debug)]
 pub struct Consensus {
     config: Config,
     me: Server,
-    /// The time of the last input.
+    /// Time of the most recent input.
     now: Time,
 
     term: Term,
-    /// The candidate that this server voted for in this term.
+    /// The candidate that this server voted for in the current term.
     vote: Option<Server>,
     log: Log,
     writes: Writes,
@@ -189,68 +232,72 @@ pub struct Consensus {
 
     commit: Index,
     applied: Index,
-    /// Size of the entries that were applied since the last snapshot, roughly.
+    /// Approximate size of the entries applied since the last snapshot.
     applied_bytes: usize,
-    /// The newest round of messages that the leader began. Replies name it, which confirms reads.
+    /// The leader's latest heartbeat round. Followers echo it, which confirms pending reads.
     round: u64,
     leader_state: LeaderState,
     follower_state: FollowerState,
     reads: Reads,
 
-    /// Messages, each with the ticket of the write that it waits for.
+    /// Outgoing messages, each with the ticket of the write that must complete first.
     withheld: VecDeque<(u64, Server, Message)>,
     dropped: u64,
 }
 
-/// What this server knows of the others.
+/// Liveness and health of the cluster's members.
 #[derive(Debug, Default)]
 struct Members {
-    /// The live members, this server included. Empty until the driver reports them.
+    /// The live members, including this server. Empty until the driver reports them.
     live: BTreeSet<Server>,
-    /// Members whose disks finish no write. No client waits for them.
+    /// Members whose disks are stalled. Client acknowledgements do not wait for them.
     hanging_disks: BTreeSet<Server>,
-    /// Nor for these, which are fewer than half of the members.
+    /// Members behind slow links, always a minority. Acknowledgements do not wait for them either.
     slow_links: BTreeSet<Server>,
     /// Time of the last message from each voter and live member.
     last_heard: BTreeMap<Server, Time>,
 }
 
-/// Used only while this server is the leader.
+/// Volatile state of a leader.
 #[derive(Debug, Default)]
 struct LeaderState {
-    /// All other voters and live members.
+    /// Replication progress of all other voters and live members.
     peers: BTreeMap<Server, Progress>,
-    /// The first entry of this term.
+    /// Index of the first entry of this term.
     term_start: Index,
     next_heartbeat: Time,
-    /// The last index that was reported as [`Output::Durable`].
+    /// The last index reported as [`Output::Durable`].
     durable: Index,
-    /// No append has carried the newest round yet.
+    /// No append has carried the latest round yet, so new reads can still share it.
     round_unsent: bool,
 }
 
-/// Used only while this server is not the leader.
+/// Volatile state of a server that is not the leader.
 #[derive(Debug, Default)]
 struct FollowerState {
-    /// Up to here this log is known to equal the leader's.
+    /// The local log is known to match the leader's up to this index.
     verified: Index,
-    /// Up to here this server told the leader that the entries are on its disk.
+    /// The last index reported to the leader as persisted.
     acknowledged: Index,
     entries_received: Time,
-    /// A snapshot that arrives in parts.
+    /// A snapshot whose chunks are still arriving.
     incoming: Option<PartialSnapshot>,
     /// A complete snapshot that is being written to disk.
     installing: Option<PendingInstall>,
-    /// A snapshot that is on disk and was not yet reported as [`Output::Restore`].
+    /// A persisted snapshot that has not been emitted as [`Output::Restore`] yet.
     installed: Option<Arc<Snapshot>>,
 }
 
 impl Consensus {
-    /// Starts the server `me`, which then waits for a leader, for its election timeout, or for
-    /// [`Consensus::bootstrap`].
+    /// Creates the server `me` as a follower.
+    ///
+    /// It then waits for a leader, for its election timeout, or for [`Raft::bootstrap`]. `seed`
+    /// determines the random election timeouts.
     ///
     /// # Panics
-    /// If `recovered` has a gap: the journal must refuse a damaged log.
+    ///
+    /// Panics if `recovered` has a gap or inconsistent terms. The journal must reject a corrupt
+    /// log.
     pub fn new(
         config: Config,
         me: Server,
@@ -285,18 +332,19 @@ impl Consensus {
         };
         assert!(
             term >= consensus.log.last_term(),
-            "the log on disk is damaged: it has {term:?} and entries of {:?}; {DAMAGED_LOG_ADVICE}",
+            "the log on disk is corrupt: its hard state has {term:?}, but it has entries of {:?}; {DAMAGED_LOG_ADVICE}",
             consensus.log.last_term(),
         );
-        // A single voter has no other leader to disturb, so it may start an election at once.
+        // A sole voter cannot disrupt another leader, so it campaigns immediately.
         if consensus.log.voters() != std::slice::from_ref(&consensus.me) {
             consensus.rearm_election(now);
         }
         consensus
     }
 
-    /// Creates a cluster: this server becomes its only voter and elects itself. Does nothing if this
-    /// server already has a log.
+    /// Creates a new cluster: this server becomes its only voter and elects itself.
+    ///
+    /// Does nothing if this server already has a log.
     pub fn bootstrap(&mut self, now: Time) {
         if self.log.last_index() > Index(0) {
             return;
@@ -310,8 +358,10 @@ impl Consensus {
         self.campaign(now);
     }
 
-    /// Reports the live members, this server included. All of them get the log, and their number
-    /// decides how many copies an entry needs before a client gets its answer.
+    /// Updates the set of live members, which includes this server.
+    ///
+    /// The log is replicated to all of them, and their number determines how many replicas an entry
+    /// needs before it is reported as [`Output::Durable`].
     pub fn handle_members(&mut self, now: Time, live: BTreeSet<Server>) {
         let was_live =
             |leader: &Server| self.members.live.contains(leader) && !live.contains(leader);
@@ -328,17 +378,17 @@ impl Consensus {
             .retain(|server, _| live.contains(server) || voters.contains(server));
     }
 
-    /// Reports the members whose disks finish no write at the moment.
+    /// Updates the set of members whose disks are currently stalled.
     pub fn handle_hanging_disks(&mut self, hanging: BTreeSet<Server>) {
         self.members.hanging_disks = hanging;
     }
 
-    /// Reports the members that are behind slower links than most others.
+    /// Updates the set of members whose network links are slower than most.
     pub fn handle_slow_links(&mut self, slow: BTreeSet<Server>) {
         self.members.slow_links = slow;
     }
 
-    /// Handles a message. An invalid one is dropped and counted.
+    /// Handles a message from another server. Invalid messages are dropped and counted.
     pub fn handle_message(&mut self, now: Time, from: Server, message: Message) {
         self.now = now;
         let Message { term, content } = message;
@@ -371,11 +421,12 @@ impl Consensus {
         }
     }
 
-    /// Starts an election, sends heartbeats or gives up leadership, whichever is due.
+    /// Starts an election, sends heartbeats or steps down, whichever is due.
     pub fn handle_timeout(&mut self, now: Time) {
         self.now = now;
         if self.role == Role::Leader {
-            // A majority has committed entries that this disk does not write: one of them should lead.
+            // A majority has committed entries that the local disk fails to persist, so one of
+            // those servers should lead instead.
             let is_disk_in_the_way = self.is_disk_failing(now)
                 && self.commit > self.log.persisted()
                 && !failpoints::is(Bug::HangingLeaderStays);
@@ -390,8 +441,8 @@ impl Consensus {
             self.leader = None;
             self.expire_rebuild(now);
             if self.follower_state.installing.is_some() || !self.is_hard_state_persisted() {
-                // A snapshot is about to replace this log, or the disk is slow. Then a vote in yet
-                // another term would only add a write.
+                // A snapshot is about to replace the log, or the disk is slow. Campaigning in yet
+                // another term would only queue one more write.
                 self.rearm_election(now);
             } else if self.can_campaign() {
                 self.start_pre_vote(now);
@@ -399,7 +450,7 @@ impl Consensus {
         }
     }
 
-    /// When to call [`Consensus::handle_timeout`]. `None` means never.
+    /// Returns when to call [`Raft::handle_timeout`] next, or `None` if no timer is pending.
     pub fn poll_timeout(&self) -> Option<Time> {
         match self.role {
             Role::Leader if self.leader_state.peers.is_empty() => None,
@@ -409,8 +460,9 @@ impl Consensus {
         }
     }
 
-    /// The next thing to do. After every other call that changes the state, call this until it
-    /// returns `None`.
+    /// Returns the next action for the driver.
+    ///
+    /// After every call that changes the state, call this until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.next_announcement()
             .or_else(|| self.next_failed_read())
@@ -450,7 +502,7 @@ impl Consensus {
         Some(Output::Apply(entry))
     }
 
-    /// Sends a message as soon as the hard state is on disk.
+    /// Queues a message, to be sent once the current hard state is on disk.
     fn send(&mut self, to: Server, content: Content) {
         if self.withheld.len() >= WITHHELD_MAX {
             self.withheld.pop_front();
@@ -464,18 +516,21 @@ impl Consensus {
         self.log.voters().contains(&self.me)
     }
 
-    /// Appends a command and returns its index. `None` if this server is not the leader. The command is
-    /// certain only once it is applied: a new leader may replace it by another entry at the same index.
-    /// Commands that are proposed before the next `poll_output` share one write and one message. The
-    /// caller bounds how many commands are pending.
+    /// Appends a command and returns its index, or `None` if this server is not the leader.
+    ///
+    /// The command has taken effect only once it is applied: until then, a new leader may overwrite
+    /// that index. Commands proposed before the next `poll_output` are batched into one write and
+    /// one message. The caller must limit the number of pending commands.
     pub fn propose(&mut self, now: Time, command: Arc<[u8]>) -> Option<Index> {
         self.now = now;
         let is_leader = self.role == Role::Leader;
         is_leader.then(|| self.append_as_leader(Payload::Command(command)))
     }
 
-    /// Appends an empty entry, as the leader, so that every member has to write: this reveals a disk
-    /// that hangs. Returns the entry's index.
+    /// Appends a no-op entry and returns its index.
+    ///
+    /// This forces every member to write, which exposes stalled disks. A server that is not the
+    /// leader appends nothing and returns its last index.
     pub fn touch_disks(&mut self, now: Time) -> Index {
         self.now = now;
         match self.role {
@@ -484,19 +539,21 @@ impl Consensus {
         }
     }
 
-    /// Adds or removes one voter. The new set of voters is in force at once, before the entry is
-    /// committed. Returns false, and changes nothing, if this server is not the leader or the change is
-    /// not safe at the moment.
+    /// Proposes a configuration change that adds or removes exactly one voter.
+    ///
+    /// The new configuration takes effect immediately, before its entry is committed. Returns
+    /// `false` and changes nothing if this server is not the leader or the change is currently
+    /// unsafe.
     pub fn propose_voters(&mut self, now: Time, voters: BTreeSet<Server>) -> bool {
         self.now = now;
         let present: BTreeSet<Server> = self.log.voters().iter().cloned().collect();
-        // After a larger change the old and the new voters could have two separate majorities.
+        // With a larger change, the old and new configurations could have disjoint majorities.
         let is_one_server = voters.symmetric_difference(&present).count() == 1;
-        // The change before this one is not committed, or the leader does not know yet which entries of
-        // earlier terms are committed (Ongaro's correction of 2015).
+        // The previous change is uncommitted, or the leader has not committed an entry of its own
+        // term yet (Ongaro's 2015 correction to single-server changes).
         let is_early =
             self.log.voters_index() > self.commit || self.commit < self.leader_state.term_start;
-        // A voter that lags would hold up every commit.
+        // A lagging voter could delay every commit.
         let is_caught_up = voters.difference(&present).all(|new| self.caught_up(new));
         if self.role != Role::Leader
             || voters.is_empty()
@@ -511,56 +568,62 @@ impl Consensus {
         true
     }
 
+    /// Returns the current term.
     pub fn term(&self) -> Term {
         self.term
     }
 
+    /// Returns the current role.
     pub fn role(&self) -> Role {
         self.role
     }
 
-    /// The leader of this term, if this server knows it.
+    /// Returns the leader of the current term, if known.
     pub fn leader(&self) -> Option<&Server> {
         self.leader.as_ref()
     }
 
-    /// The voters by this server's log, sorted. Empty before the first entry.
+    /// Returns the voters according to the local log, sorted. Empty if the log is empty.
     pub fn voters(&self) -> &[Server] {
         self.log.voters()
     }
 
-    /// The last entry that this server knows to be committed.
+    /// Returns the highest index that this server knows to be committed.
     pub fn commit(&self) -> Index {
         self.commit
     }
 
-    /// The last entry of this server's log, committed or not.
+    /// Returns the index of the last entry in the local log, committed or not.
     pub fn last_index(&self) -> Index {
         self.log.last_index()
     }
 
-    /// The term of that entry.
+    /// Returns the term of the last entry in the local log.
     pub fn last_term(&self) -> Term {
         self.log.last_term()
     }
 
-    /// The entry at `index` of this server's log, committed or not.
+    /// Returns the entry at `index`, committed or not, if it is in memory.
     pub fn entry(&self, index: Index) -> Option<&Entry> {
         self.log.get(index)
     }
 
-    /// The last entry that this server's snapshot covers, 0 without a snapshot.
+    /// Returns the index of the last entry covered by the snapshot, or 0 if there is none.
     pub fn snapshot_index(&self) -> Index {
         self.log.snapshot().map_or(Index(0), |snapshot| snapshot.index)
     }
 
-    /// How many messages were dropped because they were invalid, or because too many waited for a
-    /// write.
+    /// Returns how many messages were dropped, either as invalid or because too many were waiting
+    /// for a write.
     pub fn dropped(&self) -> u64 {
         self.dropped
     }
 
-    /// Panics if the state contradicts itself.
+    /// Checks internal consistency, for tests and the simulator.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an invariant is violated.
     pub fn check_invariants(&self) {
         self.log.check_invariants();
         assert!(self.term >= self.log.last_term());

@@ -1,11 +1,8 @@
-//! The log of one server: the entries in memory, and how many of them are on disk.
+//! The in-memory Raft log, with its voter configurations and its persistence state.
 //!
-//! Decides: which voters are in force, what the next write contains, and which entries a finished write
-//! has made durable. Leaves to others: when entries are appended, truncated, applied or compacted.
-//!
-//! On disk the log begins with the newest snapshot, if there is one. In memory it begins after
-//! `offset`, which may be earlier: a server that lags a little then gets entries instead of the
-//! whole snapshot.
+//! On disk, the log starts at the latest snapshot, if there is one. In memory it starts after
+//! `offset`, which may be earlier, so that a slightly lagging peer can be sent entries instead of
+//! the whole snapshot.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,17 +12,17 @@ use dlc_protocol::types::{Index, Server, Term};
 
 use crate::{DAMAGED_LOG_ADVICE, LogWrite};
 
-/// A write that the driver has and did not yet report as done.
+/// A write that was handed to the driver and has not completed yet.
 #[derive(Debug)]
 struct PendingWrite {
     ticket: u64,
-    /// When the write is done, entries up to here are on disk. Lowered if they are truncated before.
+    /// Completing the write persists the entries up to this index. Truncation lowers it.
     through: Index,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Log {
-    /// The last entry that is not in memory any more.
+    /// Index of the last entry that was dropped from memory.
     offset: Index,
     offset_term: Term,
     /// All entries after `offset`, without gaps. Their terms never decrease.
@@ -33,13 +30,13 @@ pub(super) struct Log {
     snapshot: Option<Arc<Snapshot>>,
     /// The snapshot is newer than the one on disk.
     snapshot_due: bool,
-    /// The changes of the voters, oldest first. At most one of them is at `offset` or before.
+    /// Voter configurations, oldest first. At most one of them is at or before `offset`.
     voters: Vec<(Index, Vec<Server>)>,
-    /// Up to here the driver has the entries.
+    /// Entries up to this index have been handed to the driver.
     written: Index,
-    /// Up to here the entries are on disk.
+    /// Entries up to this index are on disk.
     persisted: Index,
-    /// The next write deletes this entry and all after it.
+    /// The next write deletes this entry and all later ones.
     truncate_from: Option<Index>,
     pending_writes: VecDeque<PendingWrite>,
 }
@@ -53,7 +50,7 @@ impl Log {
         for entry in entries {
             assert!(
                 entry.index.0 == log.last_index().0 + 1 && entry.term >= log.last_term(),
-                "the log on disk is damaged: {:?} of {:?} follows {:?} of {:?}; {DAMAGED_LOG_ADVICE}",
+                "the log on disk is corrupt: {:?} of {:?} follows {:?} of {:?}; {DAMAGED_LOG_ADVICE}",
                 entry.index,
                 entry.term,
                 log.last_index(),
@@ -66,7 +63,7 @@ impl Log {
         log
     }
 
-    /// Replaces the whole log by `snapshot`, which is on disk.
+    /// Replaces the whole log with `snapshot`, which must already be on disk.
     pub(super) fn reset(&mut self, snapshot: Arc<Snapshot>) {
         let index = snapshot.index;
         self.offset = index;
@@ -83,8 +80,8 @@ impl Log {
         self.snapshot = Some(snapshot);
     }
 
-    /// Makes a snapshot from `state`, the applied state after the entry at `index`, and forgets the
-    /// entries that it covers, except for the last `retained` bytes.
+    /// Creates a snapshot from `state`, the applied state as of `index`, and drops the entries it
+    /// covers except for the last `retained` bytes.
     pub(super) fn compact(&mut self, index: Index, state: Arc<[u8]>, retained: usize) {
         let Some(term) = self.term(index) else {
             return;
@@ -144,8 +141,7 @@ impl Log {
         self.entries.get(usize::try_from(position).ok()?)
     }
 
-    /// The term of the entry at `index`: 0 before the first entry, `None` if the entry is not in
-    /// memory.
+    /// Returns the term at `index`: 0 before the first entry, `None` if it is not in memory.
     pub(super) fn term(&self, index: Index) -> Option<Term> {
         if index == self.offset {
             return Some(self.offset_term);
@@ -153,7 +149,7 @@ impl Log {
         self.get(index).map(|entry| entry.term)
     }
 
-    /// As many entries from `from` on as fit into `bytes_max`, but at least one.
+    /// Returns as many entries starting at `from` as fit into `bytes_max`, but at least one.
     pub(super) fn batch(&self, from: Index, bytes_max: usize) -> Vec<Entry> {
         let mut bytes = 0;
         let mut batch = Vec::new();
@@ -169,7 +165,7 @@ impl Log {
         batch
     }
 
-    /// The last entry up to `bound` whose term is at most `term`: its index and its term.
+    /// Returns the index and term of the last entry up to `bound` whose term is at most `term`.
     pub(super) fn last_at_most(&self, bound: Index, term: Term) -> (Index, Term) {
         let end = bound.0.saturating_sub(self.offset.0);
         let end = end.min(self.entries.len() as u64) as usize;
@@ -178,8 +174,8 @@ impl Log {
         (index, self.term(index).unwrap_or_default())
     }
 
-    /// Whether a log that ends with `index` of `term` is at least as up-to-date as this one (Raft,
-    /// section 5.4.1).
+    /// Returns whether a log that ends at `index` with `term` is at least as up-to-date as this one
+    /// (Raft, section 5.4.1).
     pub(super) fn is_up_to_date(&self, index: Index, term: Term) -> bool {
         (term, index) >= (self.last_term(), self.last_index())
     }
@@ -193,7 +189,7 @@ impl Log {
         self.entries.push(entry);
     }
 
-    /// Deletes `from` and all entries after it. A change of the voters among them is undone.
+    /// Deletes `from` and all later entries, reverting any configuration changes among them.
     pub(super) fn truncate(&mut self, from: Index) {
         debug_assert!(from > self.offset);
         let before = Index(from.0 - 1);
@@ -209,29 +205,29 @@ impl Log {
         }
     }
 
-    /// The voters in force, sorted. A change counts as soon as it is in the log, committed or not
-    /// (thesis, section 4.1).
+    /// Returns the current voters, sorted. A configuration takes effect as soon as it is in the
+    /// log, committed or not (thesis, section 4.1).
     pub(super) fn voters(&self) -> &[Server] {
         self.voters.last().map_or(&[], |(_, voters)| voters)
     }
 
-    /// The voters in force at `index`, which must not be before `offset`.
+    /// Returns the voters in effect at `index`, which must not be before `offset`.
     pub(super) fn voters_at(&self, index: Index) -> &[Server] {
         let before = self.voters.partition_point(|(at, _)| *at <= index);
         before.checked_sub(1).map_or(&[], |at| &self.voters[at].1)
     }
 
-    /// The entry with the newest change of the voters, 0 without one.
+    /// Returns the index of the latest configuration change, or 0 if there is none.
     pub(super) fn voters_index(&self) -> Index {
         self.voters.last().map_or(Index(0), |(index, _)| *index)
     }
 
-    /// Whether there is something that no write contains yet.
+    /// Returns whether any change has not been handed to the driver yet.
     pub(super) fn has_changes(&self) -> bool {
         self.snapshot_due || self.truncate_from.is_some() || self.written < self.last_index()
     }
 
-    /// The write `ticket`, with everything of the log that no write contains yet.
+    /// Moves all changes that were not yet handed to the driver into the write `ticket`.
     pub(super) fn take_changes(&mut self, ticket: u64) -> LogWrite {
         let snapshot = self.snapshot.clone().filter(|_| self.snapshot_due);
         let after = snapshot.as_ref().map_or(self.written, |new| new.index);
@@ -250,8 +246,8 @@ impl Log {
         }
     }
 
-    /// Records that the driver has the write `ticket`. When it is done, all entries that the driver
-    /// has now are on disk.
+    /// Registers the write `ticket`. Its completion persists all entries handed to the driver so
+    /// far.
     pub(super) fn record_write(&mut self, ticket: u64) {
         self.pending_writes.push_back(PendingWrite { ticket, through: self.written });
     }
@@ -262,13 +258,13 @@ impl Log {
         }
     }
 
-    /// Panics if the log contradicts itself.
+    /// Panics if an invariant of the log is violated.
     pub(super) fn check_invariants(&self) {
         let mut term = self.offset_term;
         let mut voters = Vec::new();
         for (position, entry) in self.entries.iter().enumerate() {
             assert_eq!(entry.index.0, self.offset.0 + position as u64 + 1);
-            assert!(entry.term >= term, "a term is lower than the one before");
+            assert!(entry.term >= term, "entry terms must not decrease");
             term = entry.term;
             if let Payload::Voters(named) = &entry.payload {
                 voters.push((entry.index, named.clone()));
@@ -292,11 +288,11 @@ impl Log {
             assert!(write.through <= self.written);
             through = through.max(write.through);
         }
-        assert_eq!(through, self.written, "an entry is in no write");
+        assert_eq!(through, self.written, "an entry is neither persisted nor in a pending write");
     }
 }
 
-/// The size of an entry in memory, on disk and on the network, roughly.
+/// Returns the approximate size of an entry in bytes: in memory, on disk or on the wire.
 pub(super) fn bytes_of(entry: &Entry) -> usize {
     const OVERHEAD: usize = 24;
     entry.payload.size() + OVERHEAD

@@ -1,5 +1,4 @@
-//! What a leader knows of another server: how far their logs match, and which part of a snapshot it
-//! has. `replication` and `snapshots` decide what to do with it.
+//! The leader's record of each peer's replication progress and snapshot transfer.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,20 +10,20 @@ use crate::{Content, Snapshot};
 
 #[derive(Debug)]
 pub(super) struct Progress {
-    /// Raft's `matchIndex`: up to here the leader's entries are on that server's disk.
+    /// Raft's `matchIndex`: the peer has persisted the leader's entries up to this index.
     pub(super) matched: Index,
     /// Raft's `nextIndex`: the next entry to send.
     pub(super) next: Index,
-    /// The server's log matches up to `next`, so that appends need not wait for replies.
+    /// The peer's log matches up to `next`, so appends are pipelined.
     pub(super) streaming: bool,
-    /// The last index of each append without a reply, in rising order.
+    /// The last index of each unacknowledged append, in ascending order.
     pub(super) in_flight: VecDeque<Index>,
-    /// Send an append even if it is empty.
+    /// An append is due even if it has no entries.
     pub(super) append_wanted: bool,
     pub(super) transfer: Option<Transfer>,
-    /// Time of the last reply in this term. Starts at the time when the server was added.
+    /// Time of the last reply in this term, or of the peer's addition if it has not replied yet.
     pub(super) replied: Time,
-    /// The newest round that the server replied to.
+    /// The latest heartbeat round that the peer has acknowledged.
     pub(super) round: u64,
 }
 
@@ -46,7 +45,7 @@ impl Progress {
         self.append_wanted = true;
     }
 
-    /// Searches again for the last entry that both logs have, which may be at `index`.
+    /// Falls back to probing for the last matching entry, starting at `index`.
     pub(super) fn probe(&mut self, index: Index) {
         self.next = Index(index.0.max(self.matched.0) + 1);
         self.streaming = false;
@@ -67,13 +66,13 @@ impl Progress {
     }
 }
 
-/// A snapshot that is being sent to another server.
+/// A snapshot that is being sent to a peer.
 #[derive(Debug)]
 pub(super) struct Transfer {
     pub(super) snapshot: Arc<Snapshot>,
-    /// How many bytes the server has.
+    /// Number of bytes that the peer has acknowledged.
     pub(super) offset: u64,
-    /// The next message carries a part, and is not only a heartbeat.
+    /// The next message carries a chunk instead of being an empty heartbeat.
     part_due: bool,
     part_due_since: Option<Time>,
 }
@@ -83,8 +82,8 @@ impl Transfer {
         Transfer { snapshot, offset: 0, part_due: false, part_due_since: None }
     }
 
-    /// The server has `offset` bytes. Returns whether to send it the next part: the last one has
-    /// arrived, or is taken as lost after `timeout`.
+    /// Records that the peer has `offset` bytes. Returns whether to send a chunk, which is the case
+    /// if the previous one arrived or is presumed lost after `timeout`.
     pub(super) fn advance(&mut self, now: Time, offset: u64, timeout: Duration) -> bool {
         let is_lost = self.part_due_since.is_none_or(|since| now.since(since) >= timeout);
         if offset <= self.offset && !is_lost {

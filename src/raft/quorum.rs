@@ -1,5 +1,4 @@
-//! Counting: how many servers are a majority, how many copies are enough, and what a number of servers
-//! have reached. Leaves to others: which servers count.
+//! Quorum arithmetic. The callers choose which servers are counted.
 
 use dlc_protocol::types::REPLICAS;
 
@@ -7,13 +6,13 @@ pub(super) fn majority(count: usize) -> usize {
     count / 2 + 1
 }
 
-/// How many live members must have an entry on disk before a client gets its answer.
+/// Returns how many of `live` members must persist an entry before it is acknowledged to clients.
 pub(super) fn copies_needed(live: usize) -> usize {
     live.min(REPLICAS)
 }
 
-/// The greatest value that at least `needed` of `values` have reached. `None` if `needed` is 0 or there
-/// are fewer values.
+/// Returns the greatest value that at least `needed` of `values` have reached, or `None` if
+/// `needed` is 0 or exceeds the number of values.
 pub(super) fn reached_by<T: Ord + Copy>(
     needed: usize,
     values: impl Iterator<Item = T>,

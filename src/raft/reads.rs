@@ -1,6 +1,4 @@
-//! Linearizable reads without a write: Raft's read index (thesis, section 6.4).
-//!
-//! Decides: when a read may be served. Leaves to others: what is read.
+//! Linearizable reads that bypass the log, using a read index (thesis, section 6.4).
 
 use std::collections::VecDeque;
 
@@ -21,19 +19,20 @@ pub(super) struct Reads {
 #[derive(Debug)]
 pub(super) struct PendingRead {
     pub(super) id: ReadId,
-    /// The read waits until this entry is applied.
+    /// The read index: the read waits until this entry is applied.
     index: Index,
-    /// The read waits until a majority has replied to this round, which began after the read did.
+    /// The read waits until a majority acknowledges this round, which was sent after the read
+    /// began.
     round: u64,
 }
 
 impl Consensus {
-    /// Begins a read. `None` if this server is not the leader.
+    /// Begins a linearizable read, or returns `None` if this server is not the leader.
     ///
-    /// [`Output::ReadReady`] follows when a majority has confirmed that this server is still the leader,
-    /// and when all entries are applied that are committed by now. [`Output::ReadFailed`] follows if this
-    /// server loses leadership first. Reads that begin before the next `poll_output` share one round of
-    /// messages. The caller bounds how many reads are pending.
+    /// [`Output::ReadReady`] follows once a majority has confirmed this server's leadership and all
+    /// entries committed so far are applied. [`Output::ReadFailed`] follows if leadership is lost
+    /// first. Reads begun before the next `poll_output` share one heartbeat round. The caller must
+    /// limit the number of pending reads.
     pub fn read(&mut self) -> Option<ReadId> {
         if self.role != Role::Leader {
             return None;
@@ -51,15 +50,15 @@ impl Consensus {
         self.reads.next_id += 1;
         self.reads.pending.push_back(PendingRead {
             id,
-            // A new leader does not know yet which entries of earlier terms are committed. All of them
-            // are before its own first entry.
+            // A new leader does not know yet which entries of earlier terms are committed, but all
+            // of them precede its own first entry.
             index: self.commit.max(self.leader_state.term_start),
             round: self.round,
         });
         Some(id)
     }
 
-    /// The newest round that a majority of the voters has replied to.
+    /// Returns the latest round that a majority of the voters has acknowledged.
     fn confirmed_round(&self) -> u64 {
         let voters = self.log.voters();
         let rounds = voters.iter().map(|voter| match self.leader_state.peers.get(voter) {

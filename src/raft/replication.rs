@@ -1,16 +1,13 @@
-//! Log replication from the leader to all other servers.
+//! Log replication, commitment and durability tracking (Raft, section 5.3).
 //!
-//! Decides: what to append and to send, which entries are committed, and when clients may get their
-//! answers. Leaves to others: who is the leader (`election`), and the log itself (`log`).
+//! The leader replicates to each peer in one of three modes:
 //!
-//! The leader treats each server in one of three ways:
-//! - *Probing:* it sends one empty append per heartbeat, until it finds the last entry that both
-//!   logs have.
-//! - *Streaming:* it sends several appends without waiting for replies.
-//! - *Snapshot:* the next entry is not in memory any more, so it sends a snapshot (`snapshots`).
+//! - *Probing:* it sends one empty append per heartbeat until it finds the last matching entry.
+//! - *Streaming:* it pipelines appends without waiting for replies.
+//! - *Snapshot:* the next entry has been compacted, so it sends a snapshot (see `snapshots`).
 //!
-//! Lost appends need no timer: each heartbeat names the entry before the next one to send, and a server
-//! that lacks that entry rejects the heartbeat.
+//! Lost appends need no retransmission timer: each heartbeat identifies the entry before the next
+//! one to send, and a peer that lacks that entry rejects the heartbeat.
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Bug;
@@ -21,9 +18,9 @@ use crate::progress::Progress;
 use crate::quorum::{copies_needed, majority, reached_by};
 use crate::{Consensus, Content, Entry, Message, Output, Payload, Role};
 
-/// The leader's side.
+/// Replication on the leader.
 impl Consensus {
-    /// Starts the term with an empty entry, which commits the entries of earlier terms (Raft,
+    /// Starts the term with a no-op entry, which commits the entries of earlier terms (Raft,
     /// section 8).
     pub(super) fn become_leader(&mut self, now: Time) {
         self.role = Role::Leader;
@@ -48,7 +45,7 @@ impl Consensus {
         self.append_as_leader(Payload::Empty);
     }
 
-    /// Makes exactly the other voters and live members the servers that get the log.
+    /// Updates the replication targets to be exactly the other voters and live members.
     pub(super) fn sync_peers(&mut self, now: Time) {
         if self.role != Role::Leader {
             return;
@@ -73,7 +70,7 @@ impl Consensus {
         index
     }
 
-    /// The next append or part of a snapshot.
+    /// Returns the next append or snapshot chunk to send.
     pub(super) fn next_append(&mut self) -> Option<Output> {
         if self.role != Role::Leader {
             return None;
@@ -167,19 +164,19 @@ impl Consensus {
             return;
         };
         if previous_index == Index(0) {
-            // That server's log is empty: it has discarded it after a rebuild (`recovery`).
+            // The peer's log is empty: it was discarded after a rebuild (see `recovery`).
             *progress = Progress::new(Index(1), now);
             return;
         }
-        // The rejection is late: meanwhile the server has accepted this entry, or is probed before it.
+        // Stale rejection: the peer has since accepted this entry, or is probed at an earlier one.
         if previous_index <= progress.matched || previous_index >= progress.next {
             return;
         }
         progress.probe(candidate);
     }
 
-    /// Records a reply, and returns the progress of its sender. `None` if it is not a reply to this
-    /// leader in this term.
+    /// Records a reply and returns its sender's progress, or `None` if the reply is not for this
+    /// leader and term.
     pub(super) fn record_reply(
         &mut self,
         now: Time,
@@ -199,7 +196,7 @@ impl Consensus {
         Some(progress)
     }
 
-    /// Whether a reply of `term` is for this server as the leader. A newer term ends its leadership.
+    /// Returns whether this server is the leader of `term`. A newer term makes it step down.
     fn accept_reply(&mut self, now: Time, term: Term) -> bool {
         if term > self.term {
             self.enter_term(now, term);
@@ -207,7 +204,7 @@ impl Consensus {
         term == self.term && self.role == Role::Leader
     }
 
-    /// The last of the leader's entries that `server` has on disk.
+    /// Returns the index of the last of the leader's entries that `server` has persisted.
     fn matched(&self, server: &Server) -> Index {
         if *server == self.me {
             return self.log.persisted();
@@ -215,9 +212,9 @@ impl Consensus {
         self.leader_state.peers.get(server).map_or(Index(0), |progress| progress.matched)
     }
 
-    /// Commits the entries that a majority of the voters has on disk, if the last of them is of
-    /// this term (Raft, section 5.4.2). A leader that has committed its own removal gives up
-    /// leadership.
+    /// Commits the entries persisted by a majority of the voters, provided that the last one is
+    /// from the current term (Raft, section 5.4.2). A leader steps down once its own removal is
+    /// committed.
     pub(super) fn advance_commit(&mut self, now: Time) {
         let voters = self.log.voters();
         let on_disk = voters.iter().map(|voter| self.matched(voter));
@@ -227,7 +224,7 @@ impl Consensus {
             return;
         }
         self.commit = reached;
-        // Followers learn the new commit index now, and not with the next heartbeat.
+        // Send the new commit index now instead of waiting for the next heartbeat.
         self.leader_state.peers.values_mut().for_each(Progress::want_append);
         if !self.is_voter() && self.log.voters_index() <= self.commit {
             self.become_follower(now, None);
@@ -255,9 +252,11 @@ impl Consensus {
         Some(Output::Durable(durable))
     }
 
-    /// Leader: whether clients wait for the copy on `server`. They do not wait for a server whose
-    /// disk hangs, or that does not reply to this leader for long. The latter may still be a live
-    /// member, if only this one link is cut. Packet loss delays replies by some seconds.
+    /// Leader only: returns whether client acknowledgements wait for the replica on `server`.
+    ///
+    /// They do not wait for a server whose disk is stalled or that has not replied for a long time.
+    /// Such a server may still be a live member if only its link to the leader is down. The timeout
+    /// is generous because packet loss can delay replies by several seconds.
     pub fn is_answering(&self, server: &Server) -> bool {
         let has_replied =
             |progress: &Progress| self.now.since(progress.replied) < DISK_PATIENCE * 3 / 2;
@@ -265,12 +264,12 @@ impl Consensus {
             && self.leader_state.peers.get(server).is_none_or(has_replied)
     }
 
-    /// Leader: whether `server` has the entry at `index` on disk.
+    /// Leader only: returns whether `server` has persisted the entry at `index`.
     pub fn has_on_disk(&self, server: &Server, index: Index) -> bool {
         self.matched(server) >= index
     }
 
-    /// Leader: whether the log of `server` is complete enough to make it a voter.
+    /// Leader only: returns whether `server` has caught up enough to be promoted to voter.
     pub fn caught_up(&self, server: &Server) -> bool {
         if *server == self.me {
             return self.role == Role::Leader;
@@ -282,7 +281,7 @@ impl Consensus {
     }
 }
 
-/// The follower's side.
+/// Replication on a follower.
 impl Consensus {
     pub(super) fn handle_append(&mut self, now: Time, from: Server, term: Term, content: Content) {
         let Content::Append { previous_index, previous_term, entries, commit, round } = content
@@ -302,12 +301,13 @@ impl Consensus {
         if self.is_contradicted((previous_index, previous_term), &entries) {
             return self.discard_log();
         }
-        // Entries that are not in memory any more are committed, so the leader has the same.
+        // Compacted entries are committed, so they match the leader's.
         let is_compacted = previous_index < self.log.offset();
         if !is_compacted && self.log.term(previous_index) != Some(previous_term) {
             let (bound, _) = self.log.last_at_most(previous_index, previous_term);
-            // A rejection of index 0 says that this log is empty. The leader must then forget which
-            // entries this server had: they may have been discarded after a rebuild (`recovery`).
+            // Rejecting index 0 signals an empty log. The leader must then reset this server's
+            // progress, because its entries may have been discarded after a rebuild (see
+            // `recovery`).
             let rejected = match self.log.last_index() {
                 Index(0) => Index(0),
                 _ => previous_index,
@@ -315,7 +315,7 @@ impl Consensus {
             self.reject(from, rejected, bound);
             return;
         }
-        // While the disk hangs, entries would pile up in memory. The leader sends them again later.
+        // Entries would pile up in memory while the disk is stalled. The leader resends them later.
         let entries = if self.is_disk_failing(now) { Vec::new() } else { entries };
         let verified = Index(previous_index.0 + entries.len() as u64);
         if !entries.is_empty() {
@@ -332,8 +332,8 @@ impl Consensus {
         self.acknowledge(from);
     }
 
-    /// Follows `from`, which claims to be the leader of `term`. Returns false if it is not. The
-    /// leader of an older term gets a rejection of `index`, so that it learns of the newer term.
+    /// Follows `from` as the leader of `term`, or returns `false` if that claim is invalid. A stale
+    /// leader is sent a rejection of `index`, from which it learns the newer term.
     pub(super) fn accept_leader(
         &mut self,
         now: Time,
@@ -349,7 +349,7 @@ impl Consensus {
         if term > self.term {
             self.enter_term(now, term);
         }
-        // A term has one leader, so this message is invalid.
+        // A term has at most one leader, so this message is invalid.
         if self.role == Role::Leader || self.leader.as_ref().is_some_and(|known| known != from) {
             self.dropped += 1;
             return false;
@@ -363,9 +363,10 @@ impl Consensus {
         true
     }
 
-    /// Appends the new entries. An entry that differs from the leader's is deleted first, with all
-    /// after it. Returns false if that entry is committed or came from this same leader. No leader
-    /// replaces such an entry, so the message is invalid.
+    /// Appends new entries, first truncating the log at any conflicting entry.
+    ///
+    /// Returns `false` if the conflicting entry is committed or came from the same leader. No
+    /// leader overwrites such an entry, so the message is invalid.
     fn append_as_follower(&mut self, entries: Vec<Entry>) -> bool {
         let offset = self.log.offset();
         for entry in entries.into_iter().filter(|entry| entry.index > offset) {
@@ -388,7 +389,7 @@ impl Consensus {
         self.send(to, Content::Rejected { previous_index, hint_index, hint_term, round });
     }
 
-    /// Replies to the leader at once, and reports the entries that are on disk by now.
+    /// Replies to the leader immediately, reporting the entries persisted so far.
     pub(super) fn acknowledge(&mut self, leader: Server) {
         self.follower_state.acknowledged = if failpoints::is(Bug::AckBeforeFsync) {
             self.follower_state.verified
@@ -405,7 +406,7 @@ impl Consensus {
         );
     }
 
-    /// Reports to the leader if more entries are on disk than it knows.
+    /// Notifies the leader if more entries have been persisted since the last acknowledgement.
     pub(super) fn acknowledge_persisted(&mut self) {
         if self.follower_state.verified.min(self.log.persisted()) > self.follower_state.acknowledged
             && let Some(leader) = self.leader.clone()
@@ -415,7 +416,7 @@ impl Consensus {
     }
 }
 
-/// Whether the indexes have no gap and the terms never decrease or exceed `term`.
+/// Returns whether the indexes are contiguous and the terms neither decrease nor exceed `term`.
 fn is_well_formed(
     term: Term,
     previous_index: Index,

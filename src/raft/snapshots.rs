@@ -1,14 +1,12 @@
-//! Snapshots: the applied state replaces the entries that led to it (Raft, section 7; thesis,
-//! chapter 5).
+//! Log compaction and snapshot transfer (Raft, section 7; thesis, chapter 5).
 //!
-//! Decides: how a snapshot replaces entries in this server's log, and how the leader sends one, in
-//! parts, to a server that needs older entries than the leader has. Leaves to others: when a
-//! snapshot is taken and what it contains (`node`).
+//! The caller decides when to take a snapshot and what it contains. The leader sends its snapshot
+//! to any peer that needs entries which have been compacted.
 //!
-//! The leader sends a part when the server has confirmed the one before. In between, heartbeats are
-//! empty parts, which ask how much the server has. While a server writes a complete snapshot to
-//! disk, it accepts no entries and starts no election, because the snapshot is about to replace its
-//! log.
+//! The transfer is stop-and-wait: each chunk is sent once the previous one is acknowledged. In
+//! between, empty chunks serve as heartbeats and ask for the peer's offset. While a follower writes
+//! a complete snapshot to disk, it accepts no entries and starts no election, because the snapshot
+//! is about to replace its log.
 
 use std::sync::Arc;
 
@@ -19,10 +17,10 @@ use dlc_protocol::types::{Index, Server, Term, Time};
 use crate::progress::{Progress, Transfer};
 use crate::{Consensus, Content, Output, Role, Snapshot};
 
-/// Largest state that a server accepts in a snapshot, in bytes.
+/// Maximum size of the state in a received snapshot, in bytes.
 const STATE_MAX: u64 = 4 << 30;
 
-/// A snapshot that arrives in parts.
+/// A snapshot whose chunks are still arriving.
 #[derive(Debug)]
 pub(super) struct PartialSnapshot {
     index: Index,
@@ -35,12 +33,12 @@ pub(super) struct PartialSnapshot {
 #[derive(Debug)]
 pub(super) struct PendingInstall {
     pub(super) snapshot: Arc<Snapshot>,
-    /// The write that contains the snapshot, once the driver has it.
+    /// The write that contains the snapshot, once it has been handed to the driver.
     pub(super) ticket: Option<u64>,
 }
 
 impl PendingInstall {
-    /// The snapshot for the write `ticket`. `None` if an earlier write contains it.
+    /// Assigns the snapshot to the write `ticket`. Returns `None` if an earlier write contains it.
     pub(super) fn take_snapshot(&mut self, ticket: u64) -> Option<Arc<Snapshot>> {
         if self.ticket.is_some() {
             return None;
@@ -51,8 +49,11 @@ impl PendingInstall {
 }
 
 impl Consensus {
-    /// Replaces the log up to `index` by a snapshot of `state`, the applied state after that entry.
-    /// Ignored if the log already has a newer snapshot.
+    /// Replaces the log up to `index` with a snapshot of `state`, the applied state as of that
+    /// entry.
+    ///
+    /// Does nothing if `index` is already covered by a snapshot or not applied yet, or while a
+    /// snapshot from the leader is being installed.
     pub fn compact(&mut self, index: Index, state: Arc<[u8]>) {
         let is_newer = self.snapshot_index() < index;
         if is_newer && index <= self.applied && self.follower_state.installing.is_none() {
@@ -61,19 +62,20 @@ impl Consensus {
         }
     }
 
-    /// Bytes of the entries that were applied since the last snapshot, and bytes of the state in it.
+    /// Returns the sizes in bytes of the entries applied since the last snapshot, and of that
+    /// snapshot's state.
     pub fn log_bytes(&self) -> (usize, usize) {
         let state = self.log.snapshot().map_or(0, |snapshot| snapshot.state.len());
         (self.applied_bytes, state)
     }
 
-    /// The last entry that was applied or that a restored snapshot covers.
+    /// Returns the index of the last entry that was applied or covered by a restored snapshot.
     pub fn applied(&self) -> Index {
         self.applied
     }
 }
 
-/// The leader's side.
+/// Sending snapshots, on the leader.
 impl Consensus {
     pub(super) fn snapshot_message(
         progress: &mut Progress,
@@ -111,7 +113,7 @@ impl Consensus {
     }
 }
 
-/// The follower's side.
+/// Receiving snapshots, on a follower.
 impl Consensus {
     pub(super) fn handle_snapshot(
         &mut self,
@@ -137,8 +139,9 @@ impl Consensus {
         }
         let is_known = self.commit >= index || self.log.term(index) == Some(last_term);
         if is_known && self.follower_state.installing.is_none() {
-            // The leader has everything that is committed here, and the snapshot covers only committed
-            // entries. The entries after it must stay: the leader may have counted them as copies.
+            // The leader has every entry committed here, and the snapshot covers only committed
+            // entries. Later entries must be retained: the leader may have counted them as
+            // replicas.
             self.commit = self.commit.max(index);
             self.follower_state.verified = self.follower_state.verified.max(self.commit);
             self.acknowledge(from);
@@ -154,8 +157,8 @@ impl Consensus {
         self.send(from, Content::SnapshotReceived { index, offset, round });
     }
 
-    /// Adds a part to the incoming snapshot, or to `empty` if the part is of another one. A part
-    /// that comes twice or too early changes nothing.
+    /// Appends a chunk to the incoming snapshot, or to `empty` if it belongs to a different
+    /// snapshot. Duplicate and out-of-order chunks are ignored.
     fn receive_part(
         &mut self,
         empty: PartialSnapshot,
@@ -193,7 +196,7 @@ impl Consensus {
         self.finish_installing(0);
     }
 
-    /// Starts to use the snapshot if one of the writes up to `ticket` contained it.
+    /// Completes the installation if the snapshot was in one of the writes up to `ticket`.
     pub(super) fn finish_installing(&mut self, ticket: u64) {
         let is_done =
             |installing: &mut PendingInstall| installing.ticket.is_some_and(|own| own <= ticket);

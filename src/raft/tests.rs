@@ -1,5 +1,5 @@
-//! One test for each rule of the core: here for messages and restarts, and in the modules
-//! beside this one for all others. `random_tests` combines them.
+//! Shared test helpers, and tests of message validation and restarts. The submodules cover the
+//! other rules one at a time, and `randomized` combines them.
 
 mod disks;
 mod elections;
@@ -45,7 +45,7 @@ pub(crate) fn append(previous: (u64, u64), entries: Vec<Entry>, commit: u64) -> 
     }
 }
 
-/// One of three voters. Its log has only the entry that names them.
+/// Creates one of three voters, whose log contains only the configuration entry.
 pub(crate) fn one_of_three(me: usize) -> Consensus {
     let voters = (0..3).map(server).collect();
     let recovered = Recovered {
@@ -96,10 +96,10 @@ fn a_single_voter_leads_again_at_once() {
     assert_eq!(cluster.leader(), Some(0));
     let last = cluster.core(0).last_index();
     cluster.call(0, |core, now| core.bootstrap(now));
-    assert_eq!(cluster.core(0).last_index(), last, "it has a log already");
+    assert_eq!(cluster.core(0).last_index(), last, "bootstrap must not touch an existing log");
 }
 
-/// A node that restarts in a minority partition then still knows its files.
+/// This lets a node that restarts in a minority partition still know its files.
 #[test]
 fn the_commit_index_is_written_when_idle_and_known_after_a_restart() {
     let mut core = one_of_three(1);
@@ -108,13 +108,13 @@ fn the_commit_index_is_written_when_idle_and_known_after_a_restart() {
     let (_, written) = sent_and_written(&mut core);
     assert_eq!(written[0].commit, Some(Index(1)));
     core.handle_persisted(Time(2), written[0].ticket);
-    // Shortly after an entry, the commit index waits for the write of the next one.
+    // Shortly after an append, the commit index waits to be piggybacked on the next one.
     let heartbeat = || message(1, append((3, 1), vec![], 2));
     core.handle_message(Time(0) + ms(50), server(0), heartbeat());
     assert_eq!(sent_and_written(&mut core).1, []);
     core.handle_message(Time(0) + ms(150), server(0), heartbeat());
     let (_, written) = sent_and_written(&mut core);
-    assert_eq!(written[0].commit, Some(Index(2)), "a write of its own");
+    assert_eq!(written[0].commit, Some(Index(2)), "the commit index gets its own write");
     assert_eq!(written[0].entries, []);
 
     let recovered = Recovered {

@@ -1,7 +1,7 @@
-//! This server's writes of its log to disk.
+//! Batching of log writes (group commit), and detection of a stalled disk.
 //!
-//! Decides: what the next write contains, and when the disk counts as failing. Everything that changes
-//! while a write is pending goes into the next one. Leaves to others: the format on disk (`disk`).
+//! Changes made while the maximum number of writes is outstanding are batched into the next write.
+//! The on-disk format is up to the driver.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use dlc_protocol::types::{Index, Server, Term, Time};
 use crate::config::DISK_PATIENCE;
 use crate::{Consensus, HardState, LogWrite, Output, Role};
 
-/// A disk that writes a snapshot counts as failing below this speed, in bytes per second.
+/// A disk that writes a snapshot slower than this, in bytes per second, is considered stalled.
 const SNAPSHOT_RATE_MIN: u64 = 16 << 20;
 
 #[derive(Debug)]
@@ -23,15 +23,15 @@ pub(super) struct Writes {
     hard_state_dirty: bool,
     /// The write that makes the current term and vote durable.
     pub(super) hard_state_ticket: u64,
-    /// The commit index on disk, once the pending writes are done.
+    /// The commit index that will be on disk once the pending writes complete.
     pub(super) commit: Index,
-    /// The commit index gets a write of its own, because no entries have come for a while.
+    /// The commit index needs its own write, because there were no recent entries to piggyback on.
     pub(super) commit_due: bool,
-    /// When the disk last finished a write, or got one after a pause. `None` if none is pending.
+    /// When the disk last completed a write or stopped being idle. `None` if no write is pending.
     pub(super) busy_since: Option<Time>,
-    /// Duration of the last write, except for writes during which the disk counted as failing.
+    /// Latency of the last write, ignoring writes during which the disk was stalled.
     pub(super) last_duration: Duration,
-    /// Extra time for the pending snapshot before the disk counts as failing.
+    /// Extra time allowed for a pending snapshot before the disk is considered stalled.
     snapshot_time: Duration,
 }
 
@@ -52,7 +52,7 @@ impl Writes {
 }
 
 impl Consensus {
-    /// The write `ticket` and all before it are on disk.
+    /// Reports that the write `ticket` and all earlier writes are on disk.
     pub fn handle_persisted(&mut self, now: Time, ticket: u64) {
         self.now = now;
         if ticket <= self.writes.persisted_ticket || ticket >= self.writes.next_ticket {
@@ -76,20 +76,21 @@ impl Consensus {
         }
     }
 
-    /// When this server's disk starts to count as failing if it finishes no write. `None` if no
-    /// write is pending.
+    /// Returns when the local disk will be considered stalled unless it completes a write, or
+    /// `None` if no write is pending.
     pub fn disk_deadline(&self) -> Option<Time> {
         let patience = DISK_PATIENCE + self.writes.snapshot_time;
         self.writes.busy_since.map(|since| since + patience)
     }
 
+    /// Returns whether [`Raft::disk_deadline`] has passed.
     pub fn is_disk_failing(&self, now: Time) -> bool {
         self.disk_deadline().is_some_and(|deadline| deadline <= now)
     }
 
     pub(super) fn next_write(&mut self) -> Option<Output> {
         let installing = self.follower_state.installing.as_mut();
-        // A snapshot is about to replace this log, so its entries need no write any more.
+        // A snapshot is about to replace the log, so its entries no longer need to be written.
         let is_log_due = match &installing {
             Some(installing) => installing.ticket.is_none(),
             None => self.log.has_changes(),
@@ -128,7 +129,7 @@ impl Consensus {
         }
         self.writes.hard_state_dirty = false;
         self.writes.commit_due = false;
-        // `self.commit` belongs to the old log: it may mean another entry in the one being installed.
+        // `self.commit` refers to the old log, and may denote a different entry in the new one.
         if self.commit > self.writes.commit && !is_installing {
             write.commit = Some(self.commit);
             self.writes.commit = self.commit;
@@ -136,8 +137,7 @@ impl Consensus {
         Some(Output::Persist(write))
     }
 
-    /// Changes the term or the vote. Messages of an older term that still wait for the disk are
-    /// dropped.
+    /// Sets the term and the vote. A new term drops all messages still waiting for the disk.
     pub(super) fn set_hard_state(&mut self, term: Term, vote: Option<Server>) {
         if term > self.term {
             self.withheld.clear();

@@ -1,27 +1,35 @@
-//! Scales images.
+//! Image resizing on top of `fast_image_resize`.
 //!
-//! This is a package of its own because its filters are generic, so that they are compiled here. They take a third of the
-//! time if the compiler optimises them together with what calls them: see `codegen-units` in the root's `Cargo.toml`.
+//! This is a separate crate because the resampling filters are generic and are therefore
+//! monomorphized here. They run three times as fast when they are optimized in the same codegen
+//! unit as their callers: see `codegen-units` in the workspace's `Cargo.toml`.
 
 use fast_image_resize::images::{TypedImage, TypedImageRef};
 use fast_image_resize::pixels::{U8, U8x2, U8x3, U8x4};
 pub use fast_image_resize::{FilterType, ResizeAlg, ResizeError};
 use fast_image_resize::{PixelTrait, ResizeOptions, Resizer};
 
-/// Interleaved pixels of 1 to 4 channels.
+/// A borrowed image with 8 bits per channel.
 pub struct Image<'a> {
+    /// Interleaved pixels in row-major order.
     pub pixels: &'a [u8],
+    /// The number of channels, 1 to 4.
     pub channels: u8,
-    /// Width and height.
+    /// Width and height in pixels.
     pub size: (u32, u32),
 }
 
-/// Scales the part of the image that begins at `from` and is `length` large, across and down, to `size`. Each channel is
-/// scaled for itself.
+/// Resizes the region of `image` at `origin` (x, y) with `extent` (width, height) to `size`.
+///
+/// Channels are resampled independently, without alpha premultiplication.
+///
+/// # Errors
+///
+/// Fails if the region is not within the image.
 ///
 /// # Panics
 ///
-/// If the image has too few pixels.
+/// Panics if the pixel buffer is too short for the image's size.
 pub fn scale(
     image: &Image<'_>,
     from: (f64, f64),
@@ -33,7 +41,7 @@ pub fn scale(
         .resize_alg(algorithm)
         .crop(from.0, from.1, length.0, length.1)
         .use_alpha(false);
-    // Not `Resizer::resize`: it compiles the filter for 13 types of pixels.
+    // `Resizer::resize` would instantiate the filter for all 13 pixel types.
     match image.channels {
         1 => scale_pixels::<U8>(image, &options, size),
         2 => scale_pixels::<U8x2>(image, &options, size),
@@ -50,8 +58,8 @@ fn scale_pixels<P: PixelTrait>(
     let mut pixels = vec![0; width as usize * height as usize * P::size()];
     let from = TypedImageRef::<P>::from_buffer(image.size.0, image.size.1, image.pixels);
     let to = TypedImage::<P>::from_buffer(width, height, &mut pixels);
-    let from = from.expect("as many bytes as pixels");
-    let mut to = to.expect("as many bytes as pixels");
+    let from = from.expect("the buffer matches the image size");
+    let mut to = to.expect("the buffer matches the image size");
     Resizer::new().resize_typed(&from, &mut to, options)?;
     Ok(pixels)
 }

@@ -1,14 +1,17 @@
-//! The inputs of one job that have no row yet: which may be handed out, and to whom.
+//! The work queue of one job: tracks the [`InputState`] of every input that has no row yet.
 //!
-//! Decides: the [`State`] of each input without a row. Leaves to others: which job is served, and
-//! every rule about nodes.
+//! A node receives inputs in this order of priority:
 //!
-//! A node gets inputs in this order: failed ones, one by one; returned ones; fresh ones that it was told to
-//! prefetch; fresh ones that it holds; other fresh ones; fresh ones that another node was told
-//! to prefetch. Last, and one by one, come quarantined inputs.
+//! 1. failed inputs, one per task;
+//! 2. requeued inputs;
+//! 3. fresh inputs that it was told to prefetch;
+//! 4. fresh inputs of which it has a replica;
+//! 5. other fresh inputs;
+//! 6. fresh inputs that another node was told to prefetch;
+//! 7. quarantined inputs, one per task.
 //!
-//! A fresh input is overtaken by at most [`SPAN`] later ones (or sixteen batches, if that is
-//! more), so none starves. It costs no memory until it enters the window.
+//! A fresh input is overtaken by at most [`REORDER_MAX`] later ones, or by 16 batches if that is
+//! more, so none starves. It uses no memory until it enters the sliding window.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,46 +23,46 @@ use dlc_protocol::types::{NodeId, Time};
 
 use crate::jobs::Job;
 
-/// How many tasks of a job a node prefetches. With more than one, a core that is done with its part of
-/// the running task still has something to do.
+/// Prefetch depth per node and job, in tasks. With more than one, a core that has finished its part
+/// of the running task still has work.
 const HINTED_TASKS: usize = 2;
-/// How many fresh inputs are considered for one task.
+/// Number of fresh inputs that are considered for one task.
 const WINDOW: usize = 256;
-/// A fresh input is handed out only if the oldest waiting one is at most this far behind.
+/// A fresh input is assigned only if the oldest waiting one is at most this far behind it.
 const SPAN: u32 = 1_024;
-/// After this many lost nodes, an input gets an error row. Three could be three innocent nodes
-/// on a bad network (simulated: one seed in 800). From the first loss on the input runs alone,
-/// so that its neighbours in a task are not blamed.
+/// Number of node crashes after which an input gets an error row. Three is too few: on a bad
+/// network they can be unrelated to the input (one simulator seed in 800). After the first crash
+/// the input runs alone, so that the rest of its batch is not blamed.
 pub(super) const LOSSES_MAX: u8 = 5;
-/// An input that stays unreadable for this long gets an error row. Until then, a node that
-/// holds a copy may return.
+/// An input that stays unreadable for this long gets an error row. Until then, a node with a
+/// replica may rejoin.
 const DEFER_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
-    /// In the window, and never handed out.
+    /// In the window, and never assigned.
     Fresh,
     /// Fresh, and this node was told to prefetch it.
     Hinted(NodeId),
-    /// Its task is late, or has ended without a result.
+    /// Its task is late, or ended without a result.
     Returned,
-    /// A node died while it ran the input, so the input may have killed it.
+    /// A node crashed while running the input, which may have been the cause.
     Quarantined,
-    /// This node reported an error. Another node tries, if there is one.
+    /// This node reported an error. Another node retries, if there is one.
     Failed(NodeId),
-    /// No copy of it could be read. It waits for [`Backlog::retry_deferred`].
+    /// No replica was readable. The input waits for [`Backlog::retry_deferred`].
     Deferred,
-    /// In this many tasks that are on time.
+    /// Part of this many tasks that are on time.
     Running(u32),
-    /// Its row is on the way into the log.
+    /// Its row is proposed, or queued for a proposal, but not yet applied.
     Proposed,
 }
 use State::*;
 
-/// What has gone wrong with an input so far.
+/// The failure history of an input.
 #[derive(Clone, Debug, Default)]
 struct Trouble {
-    /// How many nodes died while they ran it.
+    /// Number of nodes that crashed while running it.
     losses: u8,
     failed_on: Option<NodeId>,
     unreadable_since: Option<Time>,
@@ -69,10 +72,10 @@ struct Trouble {
 pub(super) struct Backlog {
     /// The first input that has never been in the window.
     next: u32,
-    /// See [`SPAN`].
+    /// See [`REORDER_MAX`].
     span: u32,
     states: BTreeMap<u32, State>,
-    /// The index of `states`. Only [`Backlog::set`] changes the two.
+    /// Inverse index of `states`. Only [`Backlog::set`] modifies either.
     by_state: BTreeMap<State, BTreeSet<u32>>,
     troubles: BTreeMap<u32, Trouble>,
 }
@@ -84,7 +87,7 @@ impl Backlog {
         backlog
     }
 
-    /// `None` forgets the input.
+    /// Sets the state of `input`, or stops tracking it if `state` is `None`.
     fn set(&mut self, input: u32, state: Option<State>) {
         if let Some(old) = self.states.remove(&input)
             && let Some(inputs) = self.by_state.get_mut(&old)
@@ -112,17 +115,17 @@ impl Backlog {
         self.sets(wanted).map(BTreeSet::len).sum()
     }
 
-    /// Number of inputs that run, or whose rows are on the way into the log.
+    /// Returns the number of inputs that are running or proposed.
     pub(super) fn served(&self) -> u64 {
         self.count(|state| matches!(state, Running(_) | Proposed)) as u64
     }
 
-    /// Whether the rows that are on the way into the log are the last ones of `job`.
+    /// Returns whether `job` will have all rows once the proposed ones are applied.
     pub(super) fn is_complete(&self, job: &Job) -> bool {
         job.counted + self.count(|state| *state == Proposed) as u64 == job.total
     }
 
-    /// Forgets the inputs that have a row by now.
+    /// Stops tracking the inputs that now have a row.
     pub(super) fn remove_finished(&mut self, job: &Job) {
         let inputs = self.states.keys().copied();
         for input in inputs.filter(|it| job.has_row(*it)).collect::<Vec<_>>() {
@@ -132,7 +135,8 @@ impl Backlog {
         self.fill_window(job);
     }
 
-    /// Must follow each change that takes fresh inputs, so that the window is empty only at the end of the job.
+    /// Refills the window. Must follow every change that takes fresh inputs, so that the window is
+    /// empty only at the end of the job.
     fn fill_window(&mut self, job: &Job) {
         let wanted = WINDOW.max(2 * job.batch as usize);
         while u64::from(self.next) < job.total && self.count(|state| *state == Fresh) < wanted {
@@ -143,19 +147,21 @@ impl Backlog {
         }
     }
 
-    /// Whether an input waits that any node may take.
+    /// Returns whether an input is waiting that any node may take.
     pub(super) fn has_work(&self) -> bool {
         let waits = |state: &State| matches!(state, Fresh | Hinted(_) | Returned | Quarantined);
         self.by_state.keys().any(waits)
     }
 
-    /// The failed inputs that `node` may retry. It retries its own only if it `is_alone` with the job's network.
+    /// Iterates over the failed inputs that `node` may retry. It retries its own failures only if
+    /// it is the only node with the job's model.
     pub(super) fn retries(&self, node: &NodeId, is_alone: bool) -> impl Iterator<Item = u32> {
         let may_retry = move |state: &State| matches!(state, Failed(on) if on != node || is_alone);
         self.sets(may_retry).flatten().copied()
     }
 
-    /// At most `count` inputs for `node`, ascending. `holds` tells whether the node holds an input.
+    /// Selects up to `count` inputs for `node`, in ascending order. `holds` says whether the node
+    /// has a replica of an input.
     pub(super) fn choose(
         &self,
         node: &NodeId,
@@ -163,7 +169,7 @@ impl Backlog {
         count: usize,
         holds: &dyn Fn(u32) -> bool,
     ) -> Vec<u32> {
-        // Alone, because its neighbour in a task may have caused the error.
+        // Retry it alone, because another input of its batch may have caused the error.
         if let Some(failed) = self.retries(node, is_alone).next() {
             return vec![failed];
         }
@@ -181,7 +187,7 @@ impl Backlog {
         chosen
     }
 
-    /// The fresh inputs that may be handed out now, those that the node holds first.
+    /// Iterates over the fresh inputs that may be assigned now, local ones first.
     fn fresh(&self, holds: &dyn Fn(u32) -> bool) -> impl Iterator<Item = u32> {
         let waiting = self.sets(|state| matches!(state, Fresh | Hinted(_)));
         let oldest = waiting.filter_map(BTreeSet::first).min().map_or(0, |it| *it);
@@ -191,8 +197,10 @@ impl Backlog {
         held.chain(near().filter(|it| !holds(*it)))
     }
 
-    /// Chooses fresh inputs for `node`, one of `nodes`, to prefetch. Together with its earlier hints they fill
-    /// [`HINTED_TASKS`] tasks of `size` inputs, or fewer near the end: inputs that another node gets first would be read in vain.
+    /// Selects fresh inputs for `node` to prefetch, in a cluster of `node_count` nodes.
+    ///
+    /// Together with its earlier hints they fill [`PREFETCH_TASKS`] tasks of `size` inputs. Near
+    /// the end of the job there are fewer, because prefetching what another node gets is wasted.
     pub(super) fn hint(
         &mut self,
         job: &Job,
@@ -202,7 +210,7 @@ impl Backlog {
     ) -> Vec<u32> {
         let unseen = job.total as usize - self.next as usize;
         let waiting = unseen + self.count(|state| matches!(state, Fresh | Hinted(_)));
-        // Each other node probably gets a task before this one gets its next.
+        // Every other node will probably get a task before this one gets its next.
         let left = waiting.saturating_sub((nodes - 1) * size) / nodes;
         let hinted = Hinted(node.clone());
         let known = self.count(|state| *state == hinted);
@@ -216,14 +224,14 @@ impl Backlog {
         chosen
     }
 
-    /// `node` has lost the inputs that it prefetched.
+    /// Drops the hints of `node`, which has lost its prefetched inputs.
     pub(super) fn forget_hints(&mut self, node: &NodeId) {
         for input in self.inputs(&Hinted(node.clone())).collect::<Vec<_>>() {
             self.set(input, Some(Fresh));
         }
     }
 
-    /// These inputs are in one more task that is on time.
+    /// Records that these inputs are part of one more task that is on time.
     pub(super) fn start(&mut self, job: &Job, inputs: &[u32]) {
         for &input in inputs {
             let state = match self.states.get(&input) {
@@ -237,7 +245,8 @@ impl Backlog {
         self.fill_window(job);
     }
 
-    /// A task with these inputs has ended or is late. Those without a row and without another task wait again.
+    /// Records that a task with these inputs has ended or is late. Those that have neither a row
+    /// nor another task are requeued.
     pub(super) fn stop(&mut self, inputs: &[u32]) {
         for input in inputs {
             let trouble = self.troubles.get(input);
@@ -272,7 +281,8 @@ impl Backlog {
         }
     }
 
-    /// Whether a second node may run `input` too. An input that has caused trouble could stop both nodes.
+    /// Returns whether a second node may run `input` speculatively. An input with a failure history
+    /// is excluded, because it could take down both nodes.
     pub(super) fn may_repeat(&self, input: u32) -> bool {
         self.states.get(&input) == Some(&Running(1)) && !self.troubles.contains_key(&input)
     }
@@ -282,8 +292,10 @@ impl Backlog {
         u64::from(input) < job.total && unfinished
     }
 
-    /// Returns whether the outcome that `node` has reported becomes the row of `input`. The first error does not, nor
-    /// one that a neighbour in the task may have caused. An input that cannot be read is tried again for [`DEFER_MAX`].
+    /// Returns whether the outcome that `node` reported becomes the row of `input`.
+    ///
+    /// The first error does not, nor does one that another input of the batch may have caused. An
+    /// unreadable input is retried for [`DEFER_MAX`].
     pub(super) fn accept(
         &mut self,
         now: Time,
@@ -310,7 +322,8 @@ impl Backlog {
         is_row
     }
 
-    /// A node died while it ran `input`. Returns whether the input gets an error row for that.
+    /// Records that a node crashed while running `input`, and returns whether the input now gets an
+    /// error row.
     pub(super) fn record_loss(&mut self, job: &Job, input: u32) -> bool {
         if !self.needs_row(job, input) {
             return false;
@@ -324,7 +337,8 @@ impl Backlog {
         is_row
     }
 
-    /// Checks that no input without a row is forgotten, and that the running ones are those of the tasks `on_time`.
+    /// Checks that every input without a row is accounted for, and that the running ones match
+    /// `on_time`, which counts the on-time tasks of each input.
     pub(super) fn check(&self, job: &Job, on_time: &BTreeMap<u32, u32>) -> Result<(), String> {
         for input in (0..job.total as u32).filter(|it| self.needs_row(job, *it)) {
             let (state, tasks) = (self.states.get(&input), on_time.get(&input));
@@ -335,7 +349,7 @@ impl Backlog {
             };
             if !is_right {
                 return Err(format!(
-                    "job {}: input {input} is {state:?}, and in {tasks:?} tasks",
+                    "job {}: input {input} is in state {state:?}, but in {tasks:?} tasks",
                     job.id
                 ));
             }

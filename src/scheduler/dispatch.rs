@@ -1,16 +1,16 @@
-//! Which job a free node serves next, and the assignment that it gets.
+//! Task dispatch: selects the job that a free node serves next, and builds its assignment.
 //!
-//! Decides: which jobs compete, where a job enters among them, that the job with the
-//! smallest pass is served (P9; the bound is in [`fair`](crate::fairness)), and how many inputs a task has. Leaves to others: which
-//! inputs of that job are taken ([`Backlog`](crate::backlog::Backlog)).
+//! This module determines which jobs compete, admits new ones, serves the job with the smallest
+//! pass (guarantee P9; see [`fairness`](crate::fairness) for the bound), and sizes the task. The
+//! job's [`Backlog`](crate::backlog::Backlog) selects the inputs.
 //!
-//! Each assignment carries hints of inputs that the node may get next. They are not binding:
-//! the job is chosen when the node is free, and another node takes hinted inputs if nothing
-//! else is left.
+//! Each assignment carries prefetch hints for inputs that the node may get next. They are not
+//! binding: the job is selected only once the node is free, and another node takes hinted inputs if
+//! nothing else is left.
 //!
-//! Speculative execution is one rule: a node with nothing else to do repeats a task that has
-//! taken [twice as long](PATIENCE) as this node would need. A task runs on two nodes at most, and the
-//! first result counts.
+//! Speculative execution mitigates stragglers: an otherwise idle node duplicates a task that has
+//! taken [twice as long](SPECULATION_FACTOR) as this node would need. A task runs on at most two
+//! nodes, and the first result wins.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,14 +22,14 @@ use crate::fairness::Share;
 use crate::jobs::{Job, Jobs};
 use crate::{ASSIGN_REPEAT, ActiveJob, Holds, ScheduleOutput, Scheduler, Task, WorkerRecord};
 
-/// Maximum number of jobs of which a node prefetches a task.
+/// Maximum number of jobs for which a node gets prefetch hints in one assignment.
 const HINTED_JOBS: usize = 4;
-/// A task should take no longer, because another job may wait for its node.
+/// Target upper bound of a task's duration, because another job may be waiting for the node.
 const TASK_TIME: Duration = Duration::from_secs(1);
-/// A node repeats a task that has taken this many times its own time. With a smaller factor, equal machines
-/// would repeat each other's tasks, and be busy when the next job comes.
+/// A node duplicates a task that has taken this multiple of the node's own estimate. With a smaller
+/// factor, identical machines would duplicate each other's tasks and be busy when a job arrives.
 const PATIENCE: u32 = 2;
-/// A busy machine delays a task by this much. Such a task is not repeated.
+/// Minimum age of a task before it is duplicated. A loaded machine can delay a task by this much.
 const PATIENCE_MIN: Duration = Duration::from_millis(50);
 
 impl Scheduler {
@@ -59,13 +59,13 @@ impl Scheduler {
         self.nodes.iter().filter(|(_, node)| node.task.is_none())
     }
 
-    /// Whether no other node has loaded the network of this job.
+    /// Returns whether no other node has loaded this job's model.
     fn is_alone(&self, node: &NodeId, active: &ActiveJob) -> bool {
         let mut others = self.nodes.iter().filter(|(name, _)| *name != node);
         !others.any(|(_, other)| other.has_loaded(&active.model))
     }
 
-    /// Has a free node repeat the task that is due first. If that is in the future, notes when.
+    /// Starts the speculative task that is due first, or sets the timer if it is not due yet.
     fn speculate(&mut self, now: Time, jobs: &Jobs, holds: Holds) -> Option<ScheduleOutput> {
         let pairs =
             self.free_nodes().flat_map(|free| self.tasks().map(move |(_, task)| (free, task)));
@@ -81,7 +81,7 @@ impl Scheduler {
         self.assign(now, jobs, node.clone(), task.job, inputs.collect(), holds)
     }
 
-    /// When the free node may repeat `task`, if ever.
+    /// Returns when this free node may duplicate `task`, or `None` if it may not.
     fn repeat_due(&self, (name, node): (&NodeId, &WorkerRecord), task: &Task) -> Option<Time> {
         let active = self.jobs.get(&task.job)?;
         let is_open = !task.late && task.inputs.iter().any(|it| active.backlog.may_repeat(*it));
@@ -126,8 +126,8 @@ impl Scheduler {
         }
     }
 
-    /// The share with the smallest pass among the competing jobs, or among the runnable ones if
-    /// no job competes.
+    /// Returns the share with the smallest pass among the competing jobs, or among the runnable
+    /// ones if no job competes.
     fn smallest_share(&self) -> Option<Share> {
         let least = |shares: &mut dyn Iterator<Item = &ActiveJob>| {
             let least = shares.min_by_key(|active| active.share.pass);
@@ -137,7 +137,7 @@ impl Scheduler {
             .or_else(|| least(&mut self.jobs.values().filter(|active| active.runnable)))
     }
 
-    /// The job that the node serves next: the smallest pass, then the newest, which may be short.
+    /// Selects the job with the smallest pass. Ties go to the newest job, which may be short.
     fn choose_job(&self, name: &NodeId, node: &WorkerRecord) -> Option<JobId> {
         let mut best: Option<(JobId, &ActiveJob)> = None;
         for (id, active) in &self.jobs {
@@ -167,7 +167,7 @@ impl Scheduler {
         self.counter += 1;
         let (term, counter) = (self.term, self.counter);
         let id = AssignmentId { term, counter };
-        // First, because the hints must not have these inputs.
+        // Start the task first, so that the hints exclude its inputs.
         self.begin_task(jobs, &node, Task::new(id, token, job, inputs.clone(), now));
         let assignment = Assignment {
             id,
@@ -193,8 +193,8 @@ impl Scheduler {
         self.nodes.entry(node.clone()).or_default().task = Some(task);
     }
 
-    /// New inputs for `node` to prefetch: a task of each of the jobs with the smallest passes, in the order of
-    /// [`Scheduler::choose_job`], because one of them is next.
+    /// Selects new inputs for `node` to prefetch from the jobs with the smallest passes, one of
+    /// which is served next. They are in the order of [`Scheduler::choose_job`].
     fn hints(&mut self, jobs: &Jobs, node: &NodeId, holds: Holds) -> Vec<Hint> {
         let known = &self.nodes[node];
         let mut next: Vec<(i128, JobId)> = Vec::with_capacity(HINTED_JOBS + 1);
@@ -219,19 +219,20 @@ impl Scheduler {
 }
 
 impl ActiveJob {
-    /// How many inputs `node` gets at once: a batch, or what it computes in [`TASK_TIME`]. Before a task of the job has been
-    /// measured, and if the network is slow, as many as it computes side by side.
+    /// Returns the task size for `node`: one batch, or what it processes in [`TASK_DURATION_MAX`]
+    /// if that is less. Until a task of the job has been timed, and for a slow model, this is the
+    /// number of images that the node processes in parallel.
     fn task_size(&self, node: &NodeId, known: &WorkerRecord) -> usize {
         let side_by_side = u128::from(known.status.as_ref().map_or(1, |it| it.images.max(1)));
         let query = self.query_time(node);
         let in_time = query.map_or(0, |one| TASK_TIME.as_nanos() / one.as_nanos().max(1));
-        // Whole rounds, so that no lane is idle during the last one.
+        // Use whole rounds, so that no compute thread is idle during the last one.
         let rounds = (in_time / side_by_side).max(1);
         (rounds * side_by_side).min(self.share.batch.into()) as usize
     }
 }
 
-/// The inputs with these indexes, without their sources.
+/// Builds the assigned inputs with these indexes. Their sources are left empty.
 fn assigned(indexes: &[u32], job: &Job) -> Vec<AssignedInput> {
     let assigned = |&index: &u32| AssignedInput {
         index,

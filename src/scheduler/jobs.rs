@@ -1,14 +1,12 @@
-//! Jobs and published networks: a deterministic state machine on the replicated log.
+//! Jobs and published models: a deterministic state machine driven by the Raft log.
 //!
-//! Decides: which network a name means, which rows a job has, and in which order they were
-//! committed. Each input gets exactly one row (P7), because a row counts only for an input
-//! without one. Leaves to others: what runs where (the leader's volatile
-//! [`Scheduler`](crate::Scheduler)), which inputs a data set has, and storing `JOB.csv`.
+//! It maps names to models, and records each job's rows in commit order. Only the first row of an
+//! input counts, so each input gets exactly one (guarantee P7). Every member calls the mutating
+//! methods in log order. The leader's volatile [`Scheduler`](crate::Scheduler) assigns the tasks,
+//! and the caller resolves datasets and stores `JOB.csv`.
 //!
-//! Memory of an unfinished job: 72 bytes for each input, shared by all jobs over the same
-//! files, and 16 bytes for each row. An ended job keeps neither.
-//!
-//! Every member calls the methods that change the state from log entries, in log order.
+//! An unfinished job uses 72 bytes per input, shared by all jobs over the same files, and 16 bytes
+//! per row. Both are freed when the job ends.
 
 mod snapshot;
 
@@ -24,91 +22,99 @@ use serde::{Deserialize, Serialize};
 use crate::rows::Rows;
 use crate::timing::Timing;
 
-/// Maximum number of inputs of one job. Larger data sets are refused.
+/// Maximum number of inputs per job. Larger datasets are refused.
 pub const INPUTS_MAX: usize = 1_000_000;
-/// Largest batch. The coordinator refuses a larger one; here it is cut.
+/// Maximum batch size. The coordinator refuses larger values, and this module clamps them.
 pub const BATCH_MAX: u32 = 1_024;
-/// Largest weight. The coordinator refuses a larger one; here it is cut.
+/// Maximum weight. The coordinator refuses larger values, and this module clamps them.
 pub const WEIGHT_MAX: u32 = 1_000;
-/// Maximum number of unfinished jobs. `node::state` refuses to start more.
+/// Maximum number of unfinished jobs. See [`Jobs::has_room`].
 pub const UNFINISHED_MAX: usize = 1_000;
-/// Maximum number of inputs of all unfinished jobs together: 320 MB of rows.
+/// Maximum total number of inputs of all unfinished jobs, which bounds their rows to 320 MB.
 pub const UNFINISHED_INPUTS_MAX: u64 = 20_000_000;
-/// Maximum number of ended jobs that are remembered. The oldest is forgotten, but its result file stays in
+/// Maximum number of ended jobs in the history. The oldest is evicted, but its result file stays in
 /// SDFS.
 pub const HISTORY_MAX: usize = 1_000;
-/// Maximum number of names of published networks. Publishing under a further name is refused.
+/// Maximum number of published model names. Publishing under a new name is then refused.
 pub const MODELS_MAX: usize = 1_000;
 
-/// The newest publication under a name.
+/// The newest model published under a name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Published {
+    /// The model's files, digest and metadata.
     pub model: Model,
     /// Number of earlier publications under this name.
     pub version: u64,
 }
 
+/// The replicated state of one inference job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Job {
+    /// The job's id. Ids increase in order of submission.
     pub id: JobId,
-    /// The network, as it was published when the job was submitted.
+    /// The model version that was published when the job was submitted.
     pub model: Model,
-    /// Data set pattern, as the user typed it.
+    /// The dataset pattern, as the user typed it.
     pub dataset: String,
     /// Maximum number of inputs in one task, at least 1.
     pub batch: u32,
-    /// Share relative to other jobs, at least 1.
+    /// The job's share of the cluster relative to other jobs, at least 1.
     pub weight: u32,
     /// When the job was submitted, by that leader's wall clock.
     pub submitted: WallTime,
     /// When the result file was committed.
     pub completed: Option<WallTime>,
-    /// How many answers are right. Set once the job has ended, if its data set has labels.
+    /// Set when the job ends, if its dataset has labels.
     pub accuracy: Option<Accuracy>,
-    /// What the rows of the job are.
+    /// The kind of output in the job's rows.
     pub wanted: Wanted,
-    /// Whether a client waits for the rows. Such a job has inputs of its own and no result file. It is
-    /// forgotten when its client cancels it or is gone.
+    /// Whether a client holds a lease on the job and reads its rows directly. An ephemeral job has
+    /// private inputs and no result file. It is removed when its client cancels it or disappears.
     pub is_attended: bool,
+    /// Whether a user has paused the job. Rows of running tasks still count.
     pub paused: bool,
-    /// A cancelled job gets no further rows.
+    /// Whether the job was cancelled. It then accepts no further rows.
     pub cancelled: bool,
-    /// What to classify, in natural order of the names; empty once the job has ended. All jobs
-    /// over the same files share one list, so a snapshot stores the lists separately.
+    /// The inputs in natural order of their names; empty once the job has ended. Jobs over the same
+    /// files share one list, so snapshots store the lists separately.
     #[serde(skip)]
     pub inputs: Arc<[Blob]>,
     /// Number of inputs.
     pub total: u64,
-    /// Empty once the job has ended, because the result file has the rows then.
+    /// Empty once the job has ended, because the rows are then in the result file.
     rows: Rows,
     /// Number of inputs that have a row, error rows included.
     pub counted: u64,
     /// Number of error rows.
     pub errors: u64,
-    /// [`Jobs::uptime`] at its submission, and at its newest row.
+    /// [`Jobs::uptime`] at submission.
     began: Duration,
+    /// [`Jobs::uptime`] at the newest row.
     last_row: Duration,
     timing: Timing,
     recent: RecentRate,
 }
 
 impl Job {
-    /// Whether `input` is one of the job's inputs and has a row.
+    /// Returns whether the input with this index exists and has a row.
     pub fn has_row(&self, input: u32) -> bool {
         self.rows.has(input)
     }
 
+    /// Returns whether every input has a row.
     pub fn rows_complete(&self) -> bool {
         self.counted == self.total
     }
 
-    /// Whether the job gets no more rows: all are there, or it was cancelled.
+    /// Returns whether the job accepts no more rows, because it is complete or was cancelled.
     pub fn is_final(&self) -> bool {
         self.cancelled || self.rows_complete()
     }
 
-    /// `started` says whether the leader has handed out a task of the job. The log does not
-    /// know that before the first row.
+    /// Returns the job's status.
+    ///
+    /// `started` says whether the leader has assigned a task of the job, which the log does not
+    /// show before the first row.
     pub fn status(&self, started: bool) -> JobStatus {
         if self.cancelled {
             JobStatus::Cancelled
@@ -123,7 +129,7 @@ impl Job {
         }
     }
 
-    /// Takes the rows of inputs that have none, and returns how many there were.
+    /// Records the rows of inputs that have none yet, and returns their number.
     fn finish(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
         if self.cancelled {
             return 0;
@@ -150,14 +156,16 @@ impl Job {
         Some(Row { file, outcome })
     }
 
-    /// How long the job has run until `uptime`, or until the last row of a job that gets no more.
+    /// Returns the job's run time up to `uptime`, or up to its last row if the job is final.
     pub fn lasted(&self, uptime: Duration) -> Duration {
         let until = if self.is_final() { self.last_row } else { uptime };
         until.saturating_sub(self.began)
     }
 
-    /// Statistics at `uptime`. `assigned` are the nodes that got a task of the job in the last 10 s. They are
-    /// left out once the job gets no more rows.
+    /// Returns the job's statistics at `uptime`.
+    ///
+    /// `assigned` lists the nodes that were assigned a task of the job in the last 10 s. They are
+    /// omitted once the job is final.
     pub fn stats(&self, uptime: Duration, assigned: Vec<NodeId>) -> JobStats {
         let millis = |time: Duration| time.as_millis() as u64;
         let lasted = millis(self.lasted(uptime)).max(1);
@@ -178,19 +186,19 @@ impl Job {
         }
     }
 
-    /// Queries per second in the 10 s before `uptime`, leaving out everything before `since`.
+    /// Returns the queries per second in the 10 s before `uptime`, excluding those before `since`.
     pub(super) fn rate_since(&self, since: Duration, uptime: Duration) -> f64 {
         // The bucket that contains `since` may also contain earlier queries.
         let bucket = since.max(self.began).as_millis() as u64 / RecentRate::BUCKET;
         self.recent.rate((bucket + 1) * RecentRate::BUCKET, uptime.as_millis() as u64)
     }
 
-    /// The rows so far, in the order of the inputs.
+    /// Iterates over the rows so far, in input order.
     pub fn rows(&self) -> impl Iterator<Item = Row> {
         (0..self.inputs.len() as u32).filter_map(|input| self.row(input))
     }
 
-    /// The result file: a header, then the rows.
+    /// Renders the result file: a CSV header, then the rows.
     pub fn csv(&self) -> Vec<u8> {
         let mut text = String::from(Row::CSV_HEADER);
         self.rows().for_each(|row| text.push_str(&row.to_csv()));
@@ -198,10 +206,11 @@ impl Job {
     }
 }
 
+/// All jobs and published models. Applying the same log always yields the same state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Jobs {
-    /// How long the cluster has run, by the monotonic clocks of its leaders. Rates use it, because wall clocks may
-    /// differ or be corrected.
+    /// The cluster's run time, accumulated from the monotonic clocks of its leaders. Rates are
+    /// based on it because wall clocks may be skewed or stepped.
     pub uptime: Duration,
     models: BTreeMap<String, Published>,
     /// The last [`MODELS_MAX`] names that were removed and not published again, oldest first.
@@ -215,7 +224,7 @@ pub struct Jobs {
 }
 
 impl Jobs {
-    /// Grows with every change, so that the scheduler sees whether there is anything new.
+    /// Returns a counter that increases with every change.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -235,7 +244,7 @@ impl Jobs {
         Some(version)
     }
 
-    /// Removes a network, and returns whether there was one. Jobs that use it go on.
+    /// Unpublishes a model, and returns whether it existed. Jobs that use it continue.
     pub fn remove(&mut self, name: &str) -> bool {
         if self.models.remove(name).is_none() {
             return false;
@@ -248,27 +257,31 @@ impl Jobs {
         true
     }
 
-    /// Names that clients must not publish on first use from a stale local copy.
+    /// Returns the names of removed models, which clients must not republish on first use from a
+    /// stale local file.
     pub fn removed_models(&self) -> &[String] {
         &self.removed_models
     }
 
+    /// Returns the model published as `name`.
     pub fn model(&self, name: &str) -> Option<&Published> {
         self.models.get(name)
     }
 
+    /// Iterates over the published models in order of name.
     pub fn models(&self) -> impl Iterator<Item = &Published> {
         self.models.values()
     }
 
-    /// The blobs of all networks that may have to be loaded: the published ones, and those of unfinished jobs.
+    /// Returns the blobs of all models that a node may have to load: the published ones, and those
+    /// of unfinished jobs.
     pub fn model_blobs(&self) -> BTreeSet<BlobId> {
         let published = self.models.values().map(|published| &published.model);
         let models = published.chain(self.unfinished().map(|job| &job.model));
         models.flat_map(|model| [model.manifest.1, model.weights.1]).collect()
     }
 
-    /// Numbers the next job above `job`, of which only the result file is left.
+    /// Ensures that new ids are greater than `job`, of which only the result file remains.
     pub fn skip(&mut self, job: JobId) {
         self.next = self.next.max(job.0.saturating_add(1));
     }
@@ -314,15 +327,15 @@ impl Jobs {
         id
     }
 
-    /// A client waits for the rows of `job`.
+    /// Marks `job` as ephemeral, and sets the kind of its output.
     pub fn attend(&mut self, job: JobId, wanted: Wanted) {
         if let Some(job) = self.jobs.get_mut(&job) {
             (job.is_attended, job.wanted) = (true, wanted);
         }
     }
 
-    /// The input list of an unfinished job over exactly these blobs. A new job over them shares
-    /// it.
+    /// Returns the input list of an unfinished job over exactly these blobs, for a new job to
+    /// share.
     pub fn shared_inputs(&self, blobs: &[BlobId]) -> Option<Arc<[Blob]>> {
         let same = |job: &&Job| {
             let own = job.inputs.iter().map(|input| &input.id);
@@ -332,8 +345,8 @@ impl Jobs {
         found.map(|job| Arc::clone(&job.inputs))
     }
 
-    /// Takes a task's rows, and returns how many inputs got their row from it. Rows of unknown
-    /// jobs, of unknown inputs, and of inputs that have a row do not count.
+    /// Records a task's rows, and returns how many were new. Rows of unknown jobs, of unknown
+    /// inputs, and of inputs that already have a row are ignored.
     pub fn finish(&mut self, task: &FinishedTask) -> u64 {
         let new = match self.jobs.get_mut(&task.job) {
             Some(job) => job.finish(task, self.uptime),
@@ -343,9 +356,15 @@ impl Jobs {
         new
     }
 
-    /// Pauses, resumes, cancels or reweights `job`. Returns its status, as [`Job::status`]
-    /// gives it for a job that has not started. A repetition changes nothing. Fails if the job
-    /// does not exist or gets no more rows.
+    /// Pauses, resumes, cancels or reweights `job`. Idempotent.
+    ///
+    /// Returns the new [`Job::status`], assuming that no task has been assigned.
+    ///
+    /// # Errors
+    ///
+    /// - [`Refusal::UnknownJob`] if the job does not exist.
+    /// - [`Refusal::JobEnded`] if the job was cancelled, or has all rows and is not ephemeral.
+    ///   Cancelling twice is not an error.
     pub fn control(&mut self, job: JobId, control: JobControl) -> Result<JobStatus, Refusal> {
         let found = self.jobs.get_mut(&job).ok_or(Refusal::UnknownJob(job))?;
         let is_over = found.cancelled || (found.rows_complete() && !found.is_attended);
@@ -363,8 +382,10 @@ impl Jobs {
         Ok(found.status(false))
     }
 
-    /// The result file of `job` is committed, so the job has ended. Returns whether that is
-    /// new. Beyond [`HISTORY_MAX`] ended jobs, the one that ended first is forgotten.
+    /// Ends `job` after its result file was committed. Returns `false` if the job is unknown, is
+    /// not final, or has already ended.
+    ///
+    /// If the history then exceeds [`HISTORY_MAX`] jobs, the one that ended first is evicted.
     pub fn complete(&mut self, job: JobId, at: WallTime, accuracy: Option<Accuracy>) -> bool {
         let Some(found) = self.jobs.get_mut(&job) else {
             return false;
@@ -380,7 +401,7 @@ impl Jobs {
             self.jobs.remove(&job);
             return true;
         }
-        // The result file has the inputs and the rows, so history need not keep them.
+        // The inputs and rows are in the result file, so the history need not keep them.
         (found.inputs, found.rows) = (Arc::default(), Rows::default());
         self.history.push_back(job);
         if self.history.len() > HISTORY_MAX
@@ -391,28 +412,32 @@ impl Jobs {
         true
     }
 
+    /// Returns an unfinished job, or an ended one that is still in the history.
     pub fn job(&self, job: JobId) -> Option<&Job> {
         self.jobs.get(&job)
     }
 
+    /// Iterates over the unfinished jobs and the history, in order of id.
     pub fn jobs(&self) -> impl Iterator<Item = &Job> {
         self.jobs.values()
     }
 
-    /// The jobs that have not ended, by number.
+    /// Iterates over the jobs that have not ended, in order of id.
     pub fn unfinished(&self) -> impl Iterator<Item = &Job> {
         self.unfinished.iter().filter_map(|id| self.jobs.get(id))
     }
 
-    /// Whether a job of `count` inputs may start. Attended jobs have these limits for themselves, so that a long queue keeps no
-    /// photograph out.
+    /// Admission control: returns whether a job with `count` inputs may start.
+    ///
+    /// The limits apply separately to ephemeral jobs, so that a long batch queue cannot lock out
+    /// interactive requests.
     pub fn has_room(&self, is_attended: bool, count: u64) -> bool {
         let others = || self.unfinished().filter(|job| job.is_attended == is_attended);
         others().count() < UNFINISHED_MAX
             && others().map(|job| job.total).sum::<u64>() + count <= UNFINISHED_INPUTS_MAX
     }
 
-    /// The rows of `job_info`; `started` as in [`Job::status`].
+    /// Returns the rows of `job_info`. See [`Job::status`] for `started`.
     pub fn infos(&self, started: &dyn Fn(JobId) -> bool) -> Vec<JobInfo> {
         let info = |job: &Job| JobInfo {
             job: job.id,
@@ -427,16 +452,19 @@ impl Jobs {
         self.jobs.values().map(info).collect()
     }
 
-    /// The rows of the inputs `from .. from + count`, in that order. Inputs without a row are
-    /// left out, and so are all rows of an ended job.
+    /// Returns the rows of the inputs `from..from + count` in order, or `None` for an unknown job.
+    ///
+    /// Inputs without a row are omitted. An ended job has no rows.
     pub fn rows(&self, job: JobId, from: u32, count: u32) -> Option<Vec<Row>> {
         let job = self.jobs.get(&job)?;
         let until = from.saturating_add(count).min(job.inputs.len() as u32);
         Some((from..until).filter_map(|input| job.row(input)).collect())
     }
 
-    /// The newest `count` rows, in the order in which they were committed. Once all rows are
-    /// there, the last `count` rows of the result file; none once the job has ended.
+    /// Returns the newest `count` rows in commit order, or `None` for an unknown job.
+    ///
+    /// Once every input has a row, these are the last rows of the result file instead. An ended job
+    /// has no rows.
     pub fn tail(&self, job: JobId, count: u32) -> Option<Vec<Row>> {
         let job = self.jobs.get(&job)?;
         if job.rows_complete() {
@@ -448,9 +476,9 @@ impl Jobs {
         Some(newest.filter_map(|input| job.row(input)).collect())
     }
 
-    /// The blobs that must outlive the deletion of their files because `job` reads them: its
-    /// inputs, until it has ended. Empty if another unfinished job shares its input list and
-    /// keeps them.
+    /// Iterates over the blobs that only `job` keeps pinned, which are its inputs until it ends.
+    ///
+    /// Yields nothing if another unfinished job shares the input list, and with it the pins.
     pub fn pinned_blobs(&self, job: JobId) -> impl Iterator<Item = BlobId> {
         let pinning = self.jobs.get(&job).filter(|job| job.completed.is_none());
         let pinning = pinning.filter(|job| self.sharing_jobs(&job.inputs) == 1);
@@ -458,7 +486,7 @@ impl Jobs {
         inputs.map(|input| input.id)
     }
 
-    /// How many unfinished jobs share this list.
+    /// Returns the number of unfinished jobs that share this list.
     fn sharing_jobs(&self, inputs: &Arc<[Blob]>) -> usize {
         let reads = |job: &&Job| Arc::ptr_eq(&job.inputs, inputs);
         self.unfinished().filter(reads).count()

@@ -1,30 +1,34 @@
-//! The scheduling core: which node runs which inputs of which job.
+//! The batch inference scheduler: decides which node runs which inputs of which job.
 //!
-//! A job has *inputs* (images), and each input gets one *row* in the job's result. A *task* is
-//! up to one batch of inputs that one node runs together.
+//! A job has *inputs* (images), and each input gets one *row* in the job's result. A *task* is up
+//! to one batch of inputs that one node runs together.
 //!
-//! Decides: which task a free node gets (the leader's [`Scheduler`]), whether a node accepts a
-//! task ([`worker::Worker`]), and which jobs exist ([`jobs::Jobs`], a state
-//! machine on the replicated log). Leaves to others: which files a data set has, where the
-//! bytes are, who leads, and running the network.
+//! - [`Jobs`] runs on every member. It is the replicated state machine that records jobs, their
+//!   rows and the published models.
+//! - [`Scheduler`] runs on the leader. It consumes the membership view, the workers' reports and
+//!   the applied jobs, and emits assignments for workers and finished tasks for the Raft log. Its
+//!   state is volatile: a new leader rebuilds it from the reports and the log.
+//! - [`worker::Worker`] runs on every member. It accepts assignments and reports their results.
 //!
-//! The scheduler takes the live members, the workers' statuses and results, and the applied
-//! jobs. It emits messages to workers, and finished tasks for the log. Its state is volatile: a
-//! new leader rebuilds it from the workers' reports and the log.
+//! This crate does no I/O. The caller resolves datasets, locates replicas and runs the models.
 //!
-//! Invariants, which [`Scheduler::check_invariants`] and the tests assert:
-//! - **One task per node (P8).** The scheduler tracks at most one task for each node. An
-//!   assignment consumes the token that came with the node's last report, and a worker accepts
-//!   it only while idle. A node whose task is late stays busy until that task ends.
-//! - **One row per input (P7).** An input without a row is waiting, in a task that is on time,
-//!   or proposed to the log. The log counts only the first row of an input.
-//! - **Fairness (P9).** The passes of competing jobs differ by at most the bound in [`fair`].
-//!   Two jobs compete if both have inputs that any node may take, and if every node that works
-//!   for such jobs has loaded their networks.
+//! # Invariants
 //!
-//! Tasks are not queued on a node, but data is prefetched: an assignment carries hints, which
-//! are inputs that the node will probably get next. The node reads and decodes them while it
-//! computes.
+//! [`Scheduler::check_invariants`] and the tests assert these:
+//!
+//! - **One task per node (guarantee P8).** The scheduler tracks at most one task per node. An
+//!   assignment consumes the token from the node's last report, and a worker accepts it only while
+//!   idle. A node whose task is late stays busy until that task ends.
+//! - **One row per input (guarantee P7).** An input without a row is waiting, in a task that is on
+//!   time, or proposed to the log. Only the first committed row of an input counts.
+//! - **Fairness (guarantee P9).** The passes of competing jobs differ by at most the bound in
+//!   [`fairness`]. Two jobs compete if both have inputs that any node may take, and every node that
+//!   works on such jobs has loaded both models.
+//!
+//! # Prefetching
+//!
+//! Nodes do not queue tasks. Instead, an assignment carries *hints*: inputs that the node will
+//! probably get next, and that it reads and decodes while the current task runs.
 
 mod backlog;
 mod dispatch;
@@ -53,38 +57,40 @@ use self::jobs::{Job, Jobs};
 
 /// Interval at which a worker reports its status.
 pub const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval at which unconfirmed assignments are repeated. It is longer than
-/// [`REPEAT_INTERVAL`], so that a status can confirm an assignment first.
+/// Retransmission interval of unconfirmed assignments. It is longer than [`STATUS_INTERVAL`], so
+/// that a status can confirm an assignment first.
 const ASSIGN_REPEAT: Duration = Duration::from_millis(750);
-/// Finished tasks wait this long for others, so that one log entry carries them all.
+/// How long finished tasks are batched, so that one log entry carries several.
 const PROPOSAL_DELAY: Duration = Duration::from_millis(10);
-/// A new leader waits this long for the reports of all live nodes before it assigns anything.
-/// Otherwise it would hand out inputs that some node is already running.
+/// How long a new leader waits for the reports of all live nodes before it assigns anything.
+/// Otherwise it would assign inputs that are already running.
 const REPORT_GRACE: Duration = Duration::from_millis(200);
-/// A task is late after this time at the earliest. The inputs of a late task are handed out
-/// again.
+/// Lower bound of a task's deadline. The inputs of a late task are reassigned.
 const DEADLINE_MIN: Duration = Duration::from_secs(10);
-/// Deadline of a task while no task of its job has been measured.
+/// Deadline of a task until a task of its job has been timed.
 const DEADLINE_UNMEASURED: Duration = Duration::from_secs(120);
-/// A task is late when it takes this many times what the job's slowest query would need.
+/// A task is late once it takes this multiple of its duration at the job's slowest query time.
 const DEADLINE_FACTOR: u32 = 8;
-/// Time that [`Scheduler::assigned_recently`] looks back.
+/// Length of the window of [`Scheduler::assigned_recently`].
 const ASSIGNED_WINDOW: Duration = Duration::from_secs(10);
-/// `status` names no node that has waited less than this for the files of a job.
+/// `status` warns about a node only if it has waited longer than this for a job's files.
 const WAIT_NOTICED: Duration = Duration::from_secs(1);
-/// Retry interval of inputs of which no copy can be read.
+/// Retry interval of inputs without a readable replica.
 const DEFER_TIME: Duration = Duration::from_secs(2);
-/// Maximum [size](dlc_protocol::scheduler::Outcome::size) of the rows in one proposal. Further rows follow in the next proposal of the same turn.
+/// Maximum total [size](dlc_protocol::scheduler::Outcome::size) of the rows in one proposal. The
+/// remaining rows follow immediately in further proposals.
 const PROPOSAL_ROWS_MAX: usize = 8_192;
 
-/// Whether a node holds the bytes of an input.
+/// Data locality predicate: whether a node has a replica of an input.
 pub type Holds<'a> = &'a dyn Fn(&NodeId, &Blob) -> bool;
 
+/// An action for the driver of a [`Scheduler`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum ScheduleOutput {
-    /// Send to the worker of this node, which may be the leader itself. It lacks the holders of its inputs.
+    /// Send the assignment to this node, which may be the leader itself. The caller must first fill
+    /// in the holders of the inputs.
     Assign(NodeId, Assignment),
-    /// Append to the log as `JobCommand::Finished`.
+    /// Append the tasks to the log as `JobCommand::Finished`.
     Propose(Vec<FinishedTask>),
 }
 
@@ -95,9 +101,9 @@ struct Task {
     job: JobId,
     inputs: Vec<u32>,
     dispatched: Time,
-    /// Past its deadline: its inputs are handed out again.
+    /// Whether the deadline has passed, so that the inputs were released for reassignment.
     late: bool,
-    /// When the assignment is sent again. `None` once a status has shown the task.
+    /// When to resend which assignment. `None` once a status has confirmed the task.
     repeat: Option<(Time, Assignment)>,
 }
 
@@ -109,7 +115,7 @@ impl Task {
 
 #[derive(Clone, Debug, Default)]
 struct WorkerRecord {
-    /// Its last status in this term.
+    /// The node's last status in this term.
     status: Option<WorkerStatus>,
     task: Option<Task>,
 }
@@ -121,12 +127,12 @@ impl WorkerRecord {
     }
 }
 
-/// What one node has done for a job in this term.
+/// One node's statistics for one job in this term.
 #[derive(Clone, Debug, Default)]
 struct Work {
-    /// When it got its last task.
+    /// When the node was last assigned a task.
     assigned: Time,
-    // Sums over its finished tasks.
+    // Totals over its finished tasks.
     queries: u32,
     elapsed: Duration,
     /// See [`TaskResult::waited`](dlc_protocol::scheduler::TaskResult::waited).
@@ -143,11 +149,11 @@ struct ActiveJob {
     /// Longest time per query of a finished task.
     slowest_query: Option<Duration>,
     work: BTreeMap<NodeId, Work>,
-    /// Paused by a user: no more of its tasks are handed out.
+    /// Whether a user has paused the job, so that no further tasks are assigned.
     paused: bool,
-    /// Has inputs that any node may take, and a node that has loaded its network.
+    /// Whether the job has inputs that any node may take, and some node has loaded its model.
     runnable: bool,
-    /// Runnable, and every working node has loaded its network.
+    /// Whether the job is runnable, and every working node has loaded its model.
     competing: bool,
 }
 
@@ -166,30 +172,31 @@ impl ActiveJob {
         }
     }
 
-    /// Whether any node may take an input of this job.
+    /// Returns whether the job has an input that any node may take.
     fn has_work(&self) -> bool {
         !self.paused && self.backlog.has_work()
     }
 
-    /// Must follow each change of the backlog. Returns whether `runnable` may be out of date.
+    /// Updates the share after a change of the backlog, and must follow every such change. Returns
+    /// whether `runnable` may be stale.
     fn settle(&mut self) -> bool {
         self.share.set_served(self.counted + self.backlog.served());
         self.runnable != self.has_work()
     }
 
-    /// What keeps a node from this job, as the rest of a sentence about it.
+    /// Describes what slows a node down on this job, as a phrase that follows the node's name.
     fn obstacle(&self, name: &NodeId, node: &WorkerRecord) -> Option<String> {
         if let Some(failure) = node.status.as_ref()?.failed_models.get(&self.model) {
             let (network, why) = (&self.model.0, failure.reason());
-            return Some(format!("cannot load the network {network}: {why}"));
+            return Some(format!("cannot load model `{network}`: {why}"));
         }
         let work = self.work.get(name)?;
         let waits = work.waited > WAIT_NOTICED.max(work.elapsed / 2);
         waits.then(|| "waits for files from other nodes most of the time: check its link".into())
     }
 
-    /// How long `node` needs for one query. Its own tasks decide, or those of all nodes if it has finished none.
-    /// `None` before the first result.
+    /// Estimates the time per query on `node` from its own tasks, or from those of all nodes if it
+    /// has finished none. Returns `None` before the first result.
     fn query_time(&self, node: &NodeId) -> Option<Duration> {
         let own = self.work.get(node);
         own.and_then(|it| it.elapsed.checked_div(it.queries)).or_else(|| {
@@ -199,7 +206,7 @@ impl ActiveJob {
     }
 }
 
-/// The leader's side of scheduling, for one term.
+/// The leader's scheduling state for one term.
 #[derive(Clone, Debug, Default)]
 pub struct Scheduler {
     term: Term,
@@ -209,32 +216,33 @@ pub struct Scheduler {
     nodes: BTreeMap<NodeId, WorkerRecord>,
     jobs: BTreeMap<JobId, ActiveJob>,
     finished: VecDeque<FinishedTask>,
-    /// When `finished` goes to the log at the latest.
+    /// When `finished` is proposed at the latest.
     propose_at: Time,
-    /// `runnable` and `competing` of the jobs may be out of date.
+    /// Whether the jobs' `runnable` and `competing` flags must be recomputed.
     competition_stale: bool,
-    /// When a job last entered the competition: it started, was resumed, or got another weight.
-    /// Attended jobs do not count, because a web client may submit several per second.
+    /// When a job was last admitted, because it started, resumed or changed its weight. Ephemeral
+    /// jobs do not count, because a web client may submit several per second.
     last_admission: Time,
-    /// No free node can get a task until something changes.
+    /// Set when no free node can get a task until something changes.
     nothing_to_assign: bool,
-    /// When a free node may get a copy of a running task.
+    /// When a free node may next start a speculative task.
     speculate_at: Option<Time>,
-    /// When unreadable inputs are tried again.
+    /// When to retry unreadable inputs.
     retry_at: Option<Time>,
 }
 
 impl Scheduler {
+    /// Creates the scheduler of a leader that was elected for `term` at `now`.
     pub fn new(term: Term, now: Time) -> Scheduler {
         Scheduler { term, began: now, ..Scheduler::default() }
     }
 
-    /// Whether a task of `job` was handed out, or found running, in this term.
+    /// Returns whether a task of `job` was assigned, or found running, in this term.
     pub fn started(&self, job: JobId) -> bool {
         self.jobs.get(&job).is_some_and(|active| !active.work.is_empty())
     }
 
-    /// The row of `job_stats` for `job`. `uptime` is the value of [`Jobs::uptime`] at `now`.
+    /// Returns the `job_stats` row of `job`. `uptime` is the value of [`Jobs::uptime`] at `now`.
     ///
     /// The recent rates of all running jobs cover the same interval, which begins no earlier than
     /// the last admission of a job. Otherwise the time in which an older job had the cluster to
@@ -249,7 +257,7 @@ impl Scheduler {
         stats
     }
 
-    /// Live nodes that got a task of `job` in the last 10 s.
+    /// Returns the live nodes that were assigned a task of `job` in the last 10 s.
     fn assigned_recently(&self, job: JobId, now: Time) -> Vec<NodeId> {
         let work = self.jobs.get(&job).into_iter().flat_map(|it| &it.work);
         let recent = work.filter(|(_, work)| now.since(work.assigned) < ASSIGNED_WINDOW);
@@ -257,14 +265,15 @@ impl Scheduler {
         nodes.filter(|node| self.nodes.contains_key(*node)).cloned().collect()
     }
 
-    /// The nodes that do not get on with a job, and why.
+    /// Returns the nodes that are stalled or slow on a job, each with the reason.
     pub fn late_nodes(&self, now: Time) -> Vec<LateNode> {
         let late = |(name, node): (&NodeId, &WorkerRecord)| {
             let task = node.task.as_ref();
             let seconds = task.map_or(0, |task| now.since(task.dispatched).as_secs());
             let why = if task.is_some_and(|task| task.late) {
                 format!(
-                    "has computed nothing for {seconds} s: others do its work. Restart it if this lasts"
+                    "has made no progress for {seconds} s, so its task was reassigned. \
+                     Restart it if this persists"
                 )
             } else {
                 let mut jobs = self.jobs.values().filter(|active| !active.paused);
@@ -280,13 +289,13 @@ impl Scheduler {
         nodes.filter_map(|(name, node)| Some((name, node.task.as_ref()?)))
     }
 
-    /// The last statuses of the live nodes in this term.
+    /// Iterates over the last status of each live node that has reported in this term.
     fn statuses(&self) -> impl Iterator<Item = (&NodeId, &WorkerStatus)> {
         let nodes = self.nodes.iter();
         nodes.filter_map(|(name, node)| Some((name, node.status.as_ref()?)))
     }
 
-    /// The nodes that could not load this network, and why.
+    /// Returns the nodes that failed to load `model`, each with the reason.
     pub fn load_failures(&self, model: &Model) -> Vec<(&NodeId, &LoadFailure)> {
         let (model, statuses) = (model.key(), self.statuses());
         let failures =
@@ -294,13 +303,16 @@ impl Scheduler {
         failures.collect()
     }
 
-    /// How many nodes there are, and the largest number of images that one of them computes at once.
+    /// Returns the number of nodes, and the most images that any of them processes in parallel.
     pub fn capacity(&self) -> (usize, u16) {
         let images = self.statuses().map(|(_, status)| status.images);
         (self.nodes.len(), images.max().unwrap_or(1))
     }
 
-    /// The members that stay have changed. One that has failed or leaves loses its task.
+    /// Handles a membership change. `staying` holds the live members that are not leaving.
+    ///
+    /// Every other node loses its task. `has_failed` distinguishes a crash, which the task's inputs
+    /// may have caused, from a graceful leave.
     pub fn handle_members(
         &mut self,
         now: Time,
@@ -322,13 +334,14 @@ impl Scheduler {
         self.wake(true);
     }
 
+    /// Releases the inputs of late tasks, and fires the retry and speculation timers.
     pub fn handle_timeout(&mut self, now: Time, jobs: &Jobs) {
         self.handle_applied(jobs);
         let is_due = |task: &Task| self.deadline(task).is_some_and(|at| at <= now);
         let late = self.tasks().filter(|(_, task)| is_due(task));
         for node in late.map(|(node, _)| node.clone()).collect::<Vec<_>>() {
             let known = self.nodes.get_mut(&node);
-            let task = known.and_then(|it| it.task.as_mut()).expect("it is late");
+            let task = known.and_then(|it| it.task.as_mut()).expect("the node has a late task");
             task.late = true;
             let (job, inputs) = (task.job, task.inputs.clone());
             self.release(now, job, &inputs);
@@ -343,7 +356,7 @@ impl Scheduler {
         }
     }
 
-    /// When `task` becomes late, unless it is.
+    /// Returns when `task` becomes late, or `None` if it already is.
     fn deadline(&self, task: &Task) -> Option<Time> {
         let time = match self.jobs.get(&task.job).map(|active| active.slowest_query) {
             Some(Some(query)) => query * task.inputs.len() as u32 * DEADLINE_FACTOR,
@@ -354,6 +367,7 @@ impl Scheduler {
         (!task.late).then(|| task.dispatched + time.max(DEADLINE_MIN))
     }
 
+    /// Returns the next proposal or assignment. After each event, call it until it returns `None`.
     pub fn poll_output(&mut self, now: Time, jobs: &Jobs, holds: Holds) -> Option<ScheduleOutput> {
         self.handle_applied(jobs);
         if let Some(tasks) = self.next_proposal(now) {
@@ -373,7 +387,7 @@ impl Scheduler {
         })
     }
 
-    /// When [`Scheduler::handle_timeout`] is due, if ever.
+    /// Returns when to call [`Scheduler::handle_timeout`] next.
     pub fn poll_timeout(&self) -> Option<Time> {
         let repeat_at = |task: &Task| task.repeat.as_ref().map(|(at, _)| *at);
         let of_tasks = self.tasks().flat_map(|(_, task)| [repeat_at(task), self.deadline(task)]);
@@ -382,13 +396,17 @@ impl Scheduler {
         of_tasks.chain(others).flatten().min()
     }
 
-    /// The end of [`REPORT_GRACE`], while some node has not reported.
+    /// Returns the end of [`REPORT_GRACE`], or `None` if every node has reported.
     fn grace_end(&self) -> Option<Time> {
         let is_silent = |node: &WorkerRecord| node.status.is_none();
         self.nodes.values().any(is_silent).then_some(self.began + REPORT_GRACE)
     }
 
-    /// Returns the first violated invariant.
+    /// Checks the invariants in the crate documentation, for tests and the simulator.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of the first violation.
     pub fn check_invariants(&self, jobs: &Jobs) -> Result<(), String> {
         for (id, active) in &self.jobs {
             let mut on_time: BTreeMap<u32, u32> = BTreeMap::new();
@@ -396,7 +414,7 @@ impl Scheduler {
                 *on_time.entry(*input).or_default() += 1;
             }
             if active.share.served != active.counted + active.backlog.served() {
-                return Err(format!("job {id} has a wrong share: {active:?}"));
+                return Err(format!("job {id}: the share disagrees with the backlog: {active:?}"));
             }
             if let Some(job) = jobs.job(*id) {
                 active.backlog.check(job, &on_time)?;
@@ -410,7 +428,7 @@ impl Scheduler {
         tasks.filter(move |task| task.job == job && !task.late)
     }
 
-    /// Checks the bound of [`fair`] for all pairs of competing jobs.
+    /// Checks the bound in [`fairness`] for all pairs of competing jobs.
     fn check_bound(&self) -> Result<(), String> {
         let competing = || self.jobs.iter().filter(|(_, active)| active.competing);
         for (ahead, high) in competing() {
@@ -426,13 +444,14 @@ impl Scheduler {
         Ok(())
     }
 
+    /// Makes the next [`Scheduler::poll_output`] look for assignments again.
     fn wake(&mut self, competition_stale: bool) {
         self.nothing_to_assign = false;
         self.speculate_at = None;
         self.competition_stale |= competition_stale;
     }
 
-    /// Takes over what the log has changed since the last call.
+    /// Catches up with the changes that were applied to `jobs` since the last call.
     pub fn handle_applied(&mut self, jobs: &Jobs) {
         if self.revision == Some(jobs.revision()) {
             return;
@@ -452,7 +471,7 @@ impl Scheduler {
                 }
                 self.jobs.insert(job.id, active);
             }
-            let active = self.jobs.get_mut(&job.id).expect("inserted");
+            let active = self.jobs.get_mut(&job.id).expect("the job was inserted above");
             active.paused = job.paused;
             if active.share.weight != job.weight {
                 // Re-admit the job, so that it does not carry over its old lead or lag.

@@ -1,7 +1,8 @@
-//! The networks of a node: those of unfinished jobs, and those that a client wants to have tried.
+//! Tracks the models on one node: those of unfinished jobs, and those that a client is validating
+//! before it publishes them.
 //!
-//! Decides: which network the node loads next, and when it tries again to load one that failed. Leaves to others:
-//! loading, and which networks make room if memory is short.
+//! This module selects the next model to load, and retries failed loads with exponential backoff.
+//! The driver does the loading, and evicts models when memory is short.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,55 +13,61 @@ use dlc_protocol::types::{Digest, Time};
 
 use crate::jobs::Jobs;
 
-/// Time until a network that could not be read is tried again. If the network was refused, the time
-/// doubles with each attempt.
+/// Delay before retrying a failed load. It is constant if the files were unreadable, and doubles
+/// with each attempt if the model was rejected.
 const RETRY: Duration = Duration::from_secs(5);
-/// Longest time between two attempts.
+/// Upper bound of the backoff.
 const RETRY_MAX: Duration = Duration::from_secs(3600);
-/// Networks that clients may try at the same time.
+/// Maximum number of concurrent trial loads.
 const TRIALS_MAX: usize = 16;
-/// A trial is given up if its client has not asked for the result for this long.
+/// A trial load is abandoned if its client has not polled for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 struct Failure {
     why: LoadFailure,
-    /// The failure is forgotten at `retry_at + wait`, if nobody has needed the network until then.
+    /// The record expires at `retry_at + backoff`, unless the load is retried before then.
     retry_at: Time,
     wait: Duration,
 }
 
+/// The load state of each model on one node.
 #[derive(Clone, Debug, Default)]
 pub struct Networks {
     loaded: BTreeSet<ModelKey>,
     failed: BTreeMap<ModelKey, Failure>,
-    /// One is loaded at a time.
+    /// The model being loaded. Only one loads at a time.
     loading: Option<ModelKey>,
-    /// Networks that clients want to publish if they work, and when the clients last asked.
+    /// Models that clients will publish if they load, and when each client last polled.
     trials: Vec<(ModelFiles, Time)>,
 }
 
 impl Networks {
+    /// Returns the models that are ready for inference.
     pub fn loaded(&self) -> &BTreeSet<ModelKey> {
         &self.loaded
     }
 
-    /// The networks that could not be loaded, with the reasons. After a while a network may be tried again, and does
-    /// not count as failed any more.
+    /// Iterates over the models that failed to load, with the reasons. A model no longer counts as
+    /// failed once its backoff has elapsed.
     pub fn failed(&self, now: Time) -> impl Iterator<Item = (&ModelKey, &LoadFailure)> {
         let failed = self.failed.iter();
         let failed = failed.filter(move |(_, failure)| now < failure.retry_at);
         failed.map(|(key, failure)| (key, &failure.why))
     }
 
-    /// Whether this network can be loaded now.
+    /// Returns whether this model is neither loaded nor in backoff.
     fn is_due(&self, now: Time, name: &str, digest: Digest) -> bool {
-        // Runs for each unfinished job in each turn of the node, so it makes no `ModelKey`.
+        // Runs for every unfinished job in every iteration of the node's event loop, so avoid
+        // allocating a `ModelKey`.
         let is_it = |key: &ModelKey| key.1 == digest && key.0 == name;
         !self.loaded.iter().any(is_it) && !self.failed(now).any(|(key, _)| is_it(key))
     }
 
-    /// Whether a network that is not published yet works. If this is not known, the node will load it.
+    /// Polls the trial load of an unpublished model, and queues it if necessary.
+    ///
+    /// Returns `Done` if the model is loaded and `Pending` until then. Returns `Refused` if the
+    /// load failed, or if too many trials are in progress.
     pub fn try_model(&mut self, now: Time, files: ModelFiles) -> Reply {
         let key = files.key();
         let is_other = |other: &ModelFiles| other.key() != key;
@@ -78,8 +85,10 @@ impl Networks {
         Reply::Pending
     }
 
-    /// The network to load now, and all networks that must stay loaded. The answer comes with
-    /// [`Networks::handle_loaded`]. `locate` finds the files of a published network.
+    /// Returns the next model to load, and all models that must not be evicted for it.
+    ///
+    /// The caller must report the result to [`LoadedModels::handle_loaded`]. `locate` finds the
+    /// files of a published model.
     pub fn next(
         &mut self,
         now: Time,
@@ -97,7 +106,7 @@ impl Networks {
             let mut needed = jobs.unfinished().map(|job| &job.model);
             let model = needed.find(|model| self.is_due(now, &model.name, model.digest))?;
             let Some(files) = locate(model) else {
-                let why = "its files are gone from SDFS: publish it again".to_string();
+                let why = "its files are no longer in SDFS: publish the model again".to_string();
                 self.handle_loaded(now, model.key(), Err(LoadFailure::Unread(why)));
                 return None;
             };
@@ -109,12 +118,12 @@ impl Networks {
         Some((files, needed.chain(trials).collect()))
     }
 
-    /// These networks had to make room for another one, or their processes have ended.
+    /// Records that these models were evicted, or that their sandbox processes have exited.
     pub fn handle_unloaded(&mut self, networks: &[ModelKey]) {
         self.loaded.retain(|key| !networks.contains(key));
     }
 
-    /// The driver has loaded a network or failed to.
+    /// Records the result of a load. A failure starts or extends the backoff.
     pub fn handle_loaded(&mut self, now: Time, key: ModelKey, result: Result<(), LoadFailure>) {
         self.loading.take_if(|loading| *loading == key);
         let is_recent = |_: &ModelKey, failure: &mut Failure| now < failure.retry_at + failure.wait;
@@ -127,7 +136,7 @@ impl Networks {
             }
             Err(why) => why,
         };
-        log::warn!("cannot load the network {}: {}", key.0, why.reason());
+        log::warn!("cannot load model `{}`: {}", key.0, why.reason());
         let wait = match (&why, before) {
             (LoadFailure::Refused(_), Some(before)) => RETRY_MAX.min(2 * before.wait),
             _ => RETRY,
@@ -160,7 +169,7 @@ mod tests {
         })
     }
 
-    /// One job for each of these networks.
+    /// Returns one job for each of these models.
     fn jobs(networks: &[&str]) -> Jobs {
         let mut jobs = Jobs::default();
         for name in networks {
@@ -169,7 +178,7 @@ mod tests {
         jobs
     }
 
-    /// The network that is loaded next, and those that stay loaded.
+    /// Returns the name of the next model to load, and those of the models that must stay loaded.
     fn next(networks: &mut Networks, now: Time, jobs: &Jobs) -> Option<(String, Vec<String>)> {
         let (files, needed) = networks.next(now, jobs, files)?;
         Some((files.name, needed.into_iter().map(|key| key.0).collect()))
@@ -223,7 +232,7 @@ mod tests {
         let fail = |networks: &mut Networks, now: Time, failure: &LoadFailure| {
             assert!(next(networks, now, &jobs).is_some(), "due");
             networks.handle_loaded(now, model("bad").key(), Err(failure.clone()));
-            assert_eq!(next(networks, now, &jobs), None, "not at once");
+            assert_eq!(next(networks, now, &jobs), None, "no immediate retry");
             assert_eq!(networks.failed(now).count(), 1);
             let at = networks.failed[&model("bad").key()].retry_at;
             assert_eq!(networks.failed(at).count(), 0);
@@ -238,7 +247,7 @@ mod tests {
         }
         assert_eq!(waits[..4], [5, 10, 20, 40]);
         assert_eq!(waits[10..], [3600, 3600]);
-        // What cannot be read now may be readable soon.
+        // Unreadable files may become readable soon, so the delay does not grow.
         let unread = LoadFailure::Unread("no holder is up".into());
         for turn in 0..9 {
             let now = now + RETRY * turn;

@@ -1,7 +1,7 @@
-//! What the scheduler does with the workers' reports.
+//! Handling of worker reports on the leader.
 //!
-//! Decides: when a task has ended, what becomes of its rows and inputs, and how long finished tasks
-//! wait so that one log entry carries several. Leaves to others: what the node gets next (`dispatch`).
+//! This module detects the end of a task, accepts its rows or requeues its inputs, and batches
+//! finished tasks into log entries.
 
 use dlc_protocol::scheduler::{
     FEATURES_MAX, FinishedTask, Outcome, RANKING_MAX, Report, TEXT_MAX, TaskResult, WorkerStatus,
@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl Scheduler {
-    /// A report from the worker of `node`, as identified by its connection.
+    /// Handles a report from the worker on `node`, which the caller identifies by its connection.
     pub fn handle_report(&mut self, now: Time, jobs: &Jobs, node: &NodeId, report: Report) {
         self.handle_applied(jobs);
         let Report { mut status, result } = report;
@@ -34,7 +34,7 @@ impl Scheduler {
         known.status = Some(status);
         match (running, &mut known.task) {
             (Some((id, ..)), Some(task)) if task.id == id => task.repeat = None,
-            // A former leader has assigned it.
+            // An earlier leader assigned this task.
             (Some((id, job, inputs)), _) => {
                 self.drop_task(now, jobs, node, false);
                 self.begin_task(jobs, node, Task::new(id, token, job, inputs, now));
@@ -44,9 +44,11 @@ impl Scheduler {
         self.wake(competition_stale);
     }
 
-    /// `node` runs nothing. If its token is newer than its task's, the task has ended and its result is
-    /// lost. A task that the node refuses because it lacks the network is dropped too, or it
-    /// would be repeated forever.
+    /// Handles a report that `node` is idle.
+    ///
+    /// If its token is newer than its task's, the task has ended and the result was lost. A task
+    /// that the node rejects because it lacks the model is dropped too, or it would be resent
+    /// forever.
     fn handle_idle(&mut self, now: Time, jobs: &Jobs, node: &NodeId, token: u64) {
         let known = &self.nodes[node];
         let Some(task) = &known.task else { return };
@@ -58,7 +60,8 @@ impl Scheduler {
         }
     }
 
-    /// Uses the result of the node's task, even if it is late. The inputs of any other task have been handed out again.
+    /// Accepts the result of the node's current task, even if it is late. Results of other tasks
+    /// are ignored, because their inputs have been requeued.
     fn handle_result(&mut self, now: Time, jobs: &Jobs, node: &NodeId, result: TaskResult) {
         let known = self.nodes.get_mut(node);
         let Some(task) = known.and_then(|it| it.task.take_if(|task| task.id == result.id)) else {
@@ -74,7 +77,7 @@ impl Scheduler {
         let rows: Vec<_> = rows.map(|(input, it)| (input, shortened(it))).collect();
         let (elapsed, queries) = (now.since(task.dispatched), task.inputs.len().max(1) as u32);
         active.slowest_query = active.slowest_query.max(Some(elapsed / queries));
-        // A task that only failed says nothing about the node's speed.
+        // A task without any accepted row says nothing about the node's speed.
         if !rows.is_empty() {
             let work = active.work.entry(node.clone()).or_default();
             work.queries += queries;
@@ -84,8 +87,10 @@ impl Scheduler {
         self.end_task(now, job, node, &task, rows);
     }
 
-    /// The task of `node` has ended without a result. If the node `died`, an input may have killed it. An input that has
-    /// lost too many nodes gets an error row, so that it does not kill one node after another.
+    /// Ends the task of `node` without a result.
+    ///
+    /// If the node `died`, an input may have been the cause. An input that was involved in too many
+    /// crashes gets an error row, so that a poison input cannot take down one node after another.
     pub(super) fn drop_task(&mut self, now: Time, jobs: &Jobs, node: &NodeId, died: bool) {
         let Some(task) = self.nodes.get_mut(node).and_then(|it| it.task.take()) else {
             return;
@@ -94,15 +99,15 @@ impl Scheduler {
             return;
         };
         let why = format!(
-            "{LOSSES_MAX} nodes failed while they classified it, the last one {node}. \
-             Check this file: it may crash the network"
+            "{LOSSES_MAX} nodes failed while classifying this file, most recently {node}. \
+             Check the file: it may crash the model"
         );
         let blamed = task.inputs.iter().filter(|it| died && active.backlog.record_loss(job, **it));
         let rows = blamed.map(|input| (*input, Outcome::Error(why.clone()))).collect();
         self.end_task(now, job, node, &task, rows);
     }
 
-    /// Queues the rows of a task for the log, and hands its other inputs out again.
+    /// Queues the rows of a task for the log, and requeues its other inputs.
     fn end_task(
         &mut self,
         now: Time,
@@ -129,7 +134,7 @@ impl Scheduler {
         });
     }
 
-    /// A task with these inputs has ended or is late.
+    /// Releases the inputs of a task that has ended or is late.
     pub(super) fn release(&mut self, now: Time, job: JobId, inputs: &[u32]) {
         let Some(active) = self.jobs.get_mut(&job) else {
             return;
@@ -145,7 +150,7 @@ impl Scheduler {
         (!self.finished.is_empty()).then_some(self.propose_at)
     }
 
-    /// The finished tasks that fit into one proposal, if one is due.
+    /// Returns the finished tasks that fit into one proposal, if one is due.
     pub(super) fn next_proposal(&mut self, now: Time) -> Option<Vec<FinishedTask>> {
         self.proposal_due().filter(|at| *at <= now)?;
         let mut size = 0;
@@ -158,8 +163,8 @@ impl Scheduler {
     }
 }
 
-/// Whether `status` is older than what is known of the node. With one token a node is first
-/// idle, then running.
+/// Returns whether `status` predates the node's last known status. For a given token, a node is
+/// first idle and then running.
 fn is_stale(known: &WorkerRecord, status: &WorkerStatus) -> bool {
     let confirmed = |task: &Task| task.repeat.is_none() && task.token == status.token;
     let superseded = status.running.is_none() && known.task.as_ref().is_some_and(confirmed);
@@ -167,6 +172,7 @@ fn is_stale(known: &WorkerRecord, status: &WorkerStatus) -> bool {
     former.is_some_and(|former| status.token < former.token || superseded)
 }
 
+/// Truncates an outcome to the protocol's size limits, and turns an unreadable input into an error.
 fn shortened(outcome: Outcome) -> Outcome {
     let cut = |mut text: String| {
         text.truncate(text.floor_char_boundary(TEXT_MAX));

@@ -1,7 +1,7 @@
-//! The rows of one job, with one slot for each input. A filled slot takes 16 bytes, and each
-//! label is stored once. A job that waits for its turn costs nothing.
+//! Compact storage for the rows of one job, with one write-once slot per input.
 //!
-//! Decides: that a slot is filled only once. Leaves to others: what a row means.
+//! A filled slot takes 16 bytes, and labels are interned. Slots are allocated lazily, so a queued
+//! job uses no memory for them.
 
 use std::collections::BTreeMap;
 
@@ -14,16 +14,17 @@ use serde_bytes::ByteBuf;
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 enum Cell {
     Empty,
-    /// Index of the label, and its confidence.
+    /// The label's index in `labels`, and its confidence.
     Label(u32, f32),
-    /// The reason is in `texts`.
+    /// The payload is the error message.
     Error,
-    /// `texts` has the labels with their confidences, as JSON.
+    /// The payload is the labels with their confidences, as JSON.
     Ranking,
-    /// `texts` has the numbers as they travel.
+    /// The payload is the embedding in its wire format.
     Features,
 }
 
+/// The rows of one job, indexed by input.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Rows {
     /// Number of slots.
@@ -38,11 +39,12 @@ pub struct Rows {
 }
 
 impl Rows {
+    /// Creates `count` empty slots.
     pub fn new(count: usize) -> Rows {
         Rows { count, ..Rows::default() }
     }
 
-    /// Fills the slot of `input`. Returns false if there is no such slot, or if it is filled.
+    /// Fills the slot of `input`. Returns `false` if it does not exist or is already filled.
     pub fn fill(&mut self, input: u32, outcome: &Outcome) -> bool {
         let slot = input as usize;
         if slot >= self.count || (self.has(input) && !failpoints::is(Bug::RowTwice)) {
@@ -61,7 +63,7 @@ impl Rows {
                 Cell::Error
             }
             Outcome::Ranking(labels) => {
-                let json = serde_json::to_vec(labels).expect("texts and numbers");
+                let json = serde_json::to_vec(labels).expect("strings and floats serialize");
                 self.texts.insert(input, json.into());
                 Cell::Ranking
             }
@@ -87,11 +89,13 @@ impl Rows {
         index
     }
 
+    /// Returns whether the slot of `input` exists and is filled.
     pub fn has(&self, input: u32) -> bool {
         let cell = self.cells.get(input as usize);
         cell.is_some_and(|cell| *cell != Cell::Empty)
     }
 
+    /// Returns the row of `input`, or `None` if it has none.
     pub fn get(&self, input: u32) -> Option<Outcome> {
         match *self.cells.get(input as usize)? {
             Cell::Empty => None,
@@ -109,15 +113,15 @@ impl Rows {
         }
     }
 
-    /// The `count` inputs whose slots were filled last, oldest first.
+    /// Iterates over the last `count` inputs whose slots were filled, oldest first.
     pub fn newest(&self, count: usize) -> impl Iterator<Item = u32> + '_ {
         let skipped = self.order.len().saturating_sub(count);
         self.order[skipped..].iter().copied()
     }
 }
 
-/// Makes room for `wanted` items. It doubles the capacity, but not beyond `most` items: a
-/// vector left to itself would end with twice the memory that it needs.
+/// Reserves room for `needed` items. Doubles the capacity, but not beyond `limit`: the default
+/// growth of `Vec` could end with twice the memory required.
 fn reserve<T>(items: &mut Vec<T>, wanted: usize, most: usize) {
     if wanted > items.capacity() {
         let room = wanted.max(2 * items.capacity()).min(most.max(wanted));

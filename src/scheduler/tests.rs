@@ -1,4 +1,4 @@
-//! Tests of the scheduling core's parts, message by message.
+//! Message-level unit tests of the scheduler, the worker and the fairness bound.
 
 mod cluster;
 mod harness;
@@ -29,7 +29,7 @@ pub fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> Finis
     FinishedTask { job: JobId(job), node: node("n0"), elapsed: elapsed.as_nanos() as u64, rows }
 }
 
-/// Takes the rows of `task`, so many milliseconds after the cluster began.
+/// Records the rows of `task` at an uptime of `millis` milliseconds.
 pub fn finish(jobs: &mut Jobs, task: &FinishedTask, millis: u64) -> u64 {
     jobs.uptime = Duration::from_millis(millis);
     jobs.finish(task)
@@ -136,7 +136,7 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
     worker.handle_leader(Term(5), Some(leader.clone()));
     let accepts =
         |worker: &mut Worker, term, token| worker.accept(now, &leader, &assignment(term, token));
-    assert!(!accepts(&mut worker, 5, 0), "the network is not loaded");
+    assert!(!accepts(&mut worker, 5, 0), "the model is not loaded");
     let (key, route) = (model("lenet").key(), Ok(()));
     worker.networks.handle_loaded(now, key, route);
     assert!(!accepts(&mut worker, 5, 3), "wrong token");
@@ -160,7 +160,7 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
 
 // The scheduler.
 
-/// A scheduler with one job. A test plays its workers.
+/// A scheduler with one job. The test acts as its workers.
 #[derive(Default)]
 struct Leader {
     jobs: Jobs,
@@ -168,18 +168,18 @@ struct Leader {
     now: Time,
     /// The assignment that each node works on.
     tasks: BTreeMap<NodeId, Assignment>,
-    /// How many assignments were sent, repetitions included.
+    /// Number of assignments sent, including retransmissions.
     sent: usize,
     proposals: Vec<Vec<FinishedTask>>,
-    /// What the workers report.
+    /// Values that the workers report.
     images: u16,
     waited: Duration,
-    /// Every node holds the inputs from this one on.
+    /// Every node has replicas of the inputs from this index on.
     held_from: u64,
 }
 
 impl Leader {
-    /// No node has reported yet.
+    /// Creates a leader to which no node has reported yet.
     fn elected(jobs: Jobs, nodes: &str) -> Leader {
         let scheduler = Scheduler::new(Term(1), Time(0));
         let mut leader = Leader { jobs, scheduler, images: 1_000, ..Leader::default() };
@@ -187,7 +187,7 @@ impl Leader {
         leader
     }
 
-    /// Each letter of `nodes` is a node that has reported.
+    /// Creates a leader to which all nodes have reported. Each letter of `nodes` names a node.
     fn new(count: u32, batch: u32, nodes: &str) -> Leader {
         let mut leader = Leader::elected(one_job(count, batch), nodes);
         for name in nodes.chars() {
@@ -220,7 +220,7 @@ impl Leader {
         self.drain();
     }
 
-    /// The node reports that it runs these inputs, for this leader or for a former one.
+    /// Reports that the node is running these inputs, for this leader or for an earlier one.
     fn runs(&mut self, name: char, inputs: &[u32]) {
         let task = self.tasks.get(&named(name)).cloned().unwrap_or(assignment(0, 0));
         let mut status = self.status(task.token);
@@ -228,7 +228,8 @@ impl Leader {
         self.report(name, status, None);
     }
 
-    /// The node ends its task with this outcome for each input. Returns the inputs of its next task.
+    /// Finishes the node's task with this outcome for every input, and returns the inputs of its
+    /// next task.
     fn ends(&mut self, name: char, outcome: Outcome) -> Vec<u32> {
         let task = self.tasks.remove(&named(name)).expect("a task");
         let rows = task.inputs.iter().map(|it| (it.index, outcome.clone())).collect();
@@ -241,7 +242,7 @@ impl Leader {
         self.ends(name, answer("0"))
     }
 
-    /// Lets time pass, from one timeout to the next.
+    /// Advances the clock, and fires each timeout on the way.
     fn wait(&mut self, millis: u64) {
         let end = self.now + Duration::from_millis(millis);
         while let Some(due) = self.scheduler.poll_timeout().filter(|due| *due <= end) {
@@ -300,7 +301,7 @@ impl Leader {
         tasks.flat_map(|task| task.rows.clone()).collect()
     }
 
-    /// What `status` says about the nodes.
+    /// Returns the warnings about nodes that `status` would print.
     fn late(&self) -> String {
         let late = self.scheduler.late_nodes(self.now).into_iter();
         late.map(|it| format!("{} {}", it.name, it.why)).collect()
@@ -339,7 +340,7 @@ fn a_task_is_short_however_large_the_batch_is() {
     assert_eq!(leader.inputs('a').len(), 4, "nothing is measured yet");
     assert_eq!(leader.hints('a').len(), 8);
     leader.wait(80);
-    assert_eq!(leader.answers('a').len(), 48, "a second, in whole rounds");
+    assert_eq!(leader.answers('a').len(), 48, "one second of work, in whole rounds");
 }
 
 #[test]
@@ -381,9 +382,9 @@ fn results_are_proposed_together_and_the_last_ones_at_once() {
 fn a_node_is_told_once_what_it_may_be_given_next_and_is_given_that() {
     let mut leader = Leader::new(20, 2, "ab");
     assert_eq!([leader.hints('a'), leader.hints('b')], [[2, 3, 4, 5], [8, 9, 10, 11]]);
-    assert_eq!(leader.inputs('b'), [6, 7], "not what the other prepares");
+    assert_eq!(leader.inputs('b'), [6, 7], "not the inputs that the other node prefetches");
     assert_eq!([leader.answers('b'), leader.hints('b')], [[8, 9], [12, 13]]);
-    // What a dead node was to prefetch, other nodes may prefetch.
+    // The hints of a dead node go to other nodes.
     leader.members("b", true);
     assert_eq!([leader.answers('b'), leader.hints('b')], [[10, 11], [2, 3]]);
 }
@@ -401,7 +402,7 @@ fn inputs_that_the_node_holds_are_preferred_and_none_starves() {
     let mut leader = Leader::elected(one_job(1_500, 1), "a");
     leader.held_from = 1;
     leader.report('a', leader.status(0), None);
-    assert_eq!(leader.inputs('a'), [1], "input 0 is not there");
+    assert_eq!(leader.inputs('a'), [1], "input 0 is not local");
     assert!((0..1_024).any(|_| leader.answers('a') == [0]));
 }
 
@@ -450,7 +451,7 @@ fn inputs_without_a_result_run_again_at_once_unless_their_node_died() {
         assert_eq!(leader.answers('a'), NOTHING, "it is not a member");
         assert_eq!(leader.answers('b'), next);
     }
-    // The result was lost on the way, or the node has restarted.
+    // The result was lost in transit, or the node has restarted.
     for (token, next) in [(1, [0, 1]), (1 << 32, [2, 3])] {
         let mut leader = Leader::new(4, 2, "a");
         leader.report('a', leader.status(token), None);
@@ -464,7 +465,7 @@ fn an_input_whose_nodes_die_runs_alone_and_gets_an_error_row_in_the_end() {
     let mut leader = Leader::new(12, 2, names);
     for (dead, name) in names.chars().enumerate().skip(1) {
         leader.members(&names[dead..], true);
-        // Both inputs of `a` are suspects, but only the first one kills further nodes.
+        // Both inputs of `a` are quarantined, but only the first one crashes further nodes.
         assert_eq!(leader.answers(name), [u32::from(dead == usize::from(LOSSES_MAX))]);
     }
     leader.wait(10);
@@ -507,15 +508,15 @@ fn a_task_that_fails_on_two_nodes_at_once_blames_none_of_its_inputs() {
 #[test]
 fn an_input_without_a_readable_copy_is_tried_again_for_a_minute() {
     let mut leader = Leader::new(2, 1, "a");
-    let unread = Outcome::Unread("no copy".into());
-    assert_eq!(leader.ends('a', unread.clone()), [1], "the others go on");
+    let unread = Outcome::Unread("no replica".into());
+    assert_eq!(leader.ends('a', unread.clone()), [1], "the other inputs proceed");
     assert_eq!(leader.answers('a'), NOTHING);
     for _ in 0..30 {
         leader.wait(2_000);
         assert_eq!(leader.rows().len(), 1);
         assert_eq!(leader.ends('a', unread.clone()), NOTHING);
     }
-    assert_eq!(leader.rows()[1], (0, Outcome::Error("no copy".into())));
+    assert_eq!(leader.rows()[1], (0, Outcome::Error("no replica".into())));
 }
 
 #[test]
@@ -527,7 +528,7 @@ fn a_late_task_is_given_to_another_node_but_keeps_its_own_busy() {
     leader.wait(8_999);
     assert_eq!(leader.late(), "");
     leader.wait(1);
-    assert!(leader.late().starts_with("a has computed nothing for 10 s"));
+    assert!(leader.late().starts_with("a has made no progress for 10 s"));
     assert_eq!([leader.answers('b'), leader.inputs('a')], [[0, 1], [0, 1]]);
 }
 
@@ -544,7 +545,7 @@ fn status_names_a_node_that_waits_for_files_or_lacks_the_network() {
     let failure = LoadFailure::Refused("no memory".into());
     (status.models, status.failed_models) = ([].into(), [(model("lenet").key(), failure)].into());
     leader.report('a', status, None);
-    assert_eq!(leader.late(), "a cannot load the network lenet: no memory");
+    assert_eq!(leader.late(), "a cannot load model `lenet`: no memory");
 }
 
 #[test]
@@ -553,7 +554,7 @@ fn one_free_node_repeats_a_task_that_takes_twice_its_own_time() {
     leader.wait(100);
     assert_eq!([leader.answers('b'), leader.answers('c')], [NOTHING; 2]);
     leader.wait(99);
-    assert_eq!(leader.inputs('b'), NOTHING, "it may end any moment");
+    assert_eq!(leader.inputs('b'), NOTHING, "too early to speculate");
     leader.wait(1);
     assert_eq!(leader.inputs('b'), [0]);
     leader.wait(5_000);

@@ -1,20 +1,20 @@
-//! Query times of a job, in bounded memory.
+//! Query latency statistics of a job in bounded memory, for the columns of `job_stats`.
 //!
-//! Decides: what the columns of `job_stats` mean. The time of a query is the time of its whole
-//! task, from dispatch until the result reaches the coordinator: a task of `n` queries that took `t`
-//! seconds gives `n` samples of `t`, not of `t / n`. Leaves to others: who measures the times.
+//! The latency of a query is that of its whole task, from dispatch until the result reaches the
+//! coordinator: a task of `n` queries that took `t` seconds yields `n` samples of `t`, not of
+//! `t / n`.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Longer times count as this one, about 19 hours, so that the sums of squares fit.
+/// Latencies are clamped to this value, about 19 hours, so that the sum of squares cannot overflow.
 const MICROS_MAX: u64 = 1 << 36;
-/// A histogram bin keeps the seven highest bits of a time, so it is exact to 0.8 %.
+/// Mantissa bits of a histogram bin, which give a relative precision of 0.8 %.
 const BITS: u32 = 7;
 
-/// Times of a job's queries: exact sums, and a histogram of at most some thousand bins, each as wide as a fixed share
-/// of its time (as in HdrHistogram).
+/// Exact sums of the latencies in microseconds, and a log-linear histogram as in HdrHistogram. It
+/// has at most a few thousand bins, each with a fixed relative width.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Timing {
     /// Number of queries in each bin.
@@ -40,20 +40,20 @@ impl Timing {
         *self.bins.entry(bin(micros)).or_default() += queries;
     }
 
-    /// In seconds; 0 without samples.
+    /// Returns the mean in seconds, or 0 without samples.
     pub(super) fn mean(&self) -> f64 {
         self.sum as f64 / self.queries.max(1) as f64 / 1e6
     }
 
-    /// Standard deviation of the population, in seconds.
+    /// Returns the population standard deviation in seconds.
     pub(super) fn std(&self) -> f64 {
         let count = u128::from(self.queries.max(1));
-        // n * sum(x^2) - sum(x)^2 is exact and not negative: no cancellation in floats.
+        // In integers, n * sum(x^2) - sum(x)^2 is exact, which avoids catastrophic cancellation.
         let variance = (count * self.squares).saturating_sub(self.sum * self.sum);
         (variance as f64).sqrt() / count as f64 / 1e6
     }
 
-    /// In seconds, interpolated linearly between neighbouring queries.
+    /// Returns the percentile in seconds, interpolated linearly between adjacent samples.
     pub(super) fn percentile(&self, percent: u64) -> f64 {
         if self.queries == 0 {
             return 0.0;
@@ -65,8 +65,8 @@ impl Timing {
         (low + (high - low) * fraction as f64 / 100.0) / 1e6
     }
 
-    /// Microseconds of query number `rank` in the order of the times, from 0: the middle of its bin, within the range
-    /// of times seen.
+    /// Returns the sample with this zero-based rank in microseconds: the midpoint of its bin,
+    /// clamped to the observed range.
     fn at_rank(&self, rank: u64) -> f64 {
         let mut seen = 0;
         let found = self.bins.iter().find(|(_, queries)| {
@@ -78,14 +78,14 @@ impl Timing {
     }
 }
 
-/// The bin of a time: its highest bits, and how far they are shifted.
+/// Returns the bin of a latency, which encodes its exponent and its highest bits.
 fn bin(micros: u64) -> u16 {
     let length = u64::BITS - micros.leading_zeros();
     let shift = length.saturating_sub(BITS + 1);
     ((shift << BITS) + (micros >> shift) as u32) as u16
 }
 
-/// The middle of a bin, in microseconds.
+/// Returns the midpoint of a bin in microseconds.
 fn middle(bin: u16) -> f64 {
     let bin = u64::from(bin);
     let shift = (bin >> BITS).saturating_sub(1);

@@ -1,12 +1,11 @@
-//! The node's side of scheduling: when it accepts a task, and how its result reaches the
-//! leader.
+//! The worker side of scheduling: accepts assignments and reports results to the leader.
 //!
-//! Decides: one task at a time (P8). A worker accepts an assignment only from the newest leader
-//! that it knows (fencing, P10), only while idle, only with the current token, and only for a
-//! network that it has loaded. Leaves to others: fetching, decoding and classifying.
+//! A worker runs one task at a time (guarantee P8). It accepts an assignment only if it comes from
+//! the newest known leader (fencing, guarantee P10), carries the current token, and names a loaded
+//! model, and only while it is idle. The driver fetches, decodes and runs the inputs.
 //!
-//! The worker reports its status at each change, to each new leader, and every half second. The token
-//! rises with each result:
+//! The worker reports its status on every change, to every new leader, and every half second. The
+//! token is incremented with each result:
 //!
 //! ```text
 //! leader ── Assign, token 7 ──────────▶ worker    It runs the task.
@@ -14,8 +13,8 @@
 //!        ── Assign, token 8 ──────────▶
 //! ```
 //!
-//! If a leader waits for token 7 and gets token 8 without a result, the result went to another leader, or was lost on the
-//! way or with the process. The leader then hands the inputs out again.
+//! If a leader expects token 7 and receives token 8 without a result, the result went to another
+//! leader, or was lost in transit or in a crash. The leader then reassigns the inputs.
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Bug;
@@ -25,42 +24,44 @@ use dlc_protocol::types::{Incarnation, JobId, NodeId, Term, Time};
 use crate::REPEAT_INTERVAL;
 use crate::loaded_models::Networks;
 
-/// Maximum number of loaded networks in one status, and most failed ones. The leader does not use the
-/// others.
+/// Maximum number of loaded models in one status, and of failed ones. The leader does not use
+/// models beyond this limit.
 pub const STATUS_MODELS_MAX: usize = 1_024;
 
-/// The node's incarnation takes the bits of a token from here on.
+/// The bits of a token from this position upward hold the node's incarnation.
 pub(super) const INCARNATION_SHIFT: u32 = 32;
 
+/// One node's scheduling state: its leader, its token and its running task.
 #[derive(Clone, Debug, Default)]
 pub struct Worker {
     term: Term,
     leader: Option<NodeId>,
     token: u64,
     running: Option<(AssignmentId, JobId, Vec<u32>)>,
-    /// Goes with the next report.
+    /// Sent with the next report.
     result: Option<TaskResult>,
-    /// A change must be followed by [`Worker::report_at_once`].
+    /// The node's models. Call [`Worker::report_now`] after changing them.
     pub networks: Networks,
-    /// Images that this machine computes at once.
+    /// Number of images that this node processes in parallel.
     images: u16,
     report_at: Time,
 }
 
 impl Worker {
-    /// `images` as in [`WorkerStatus`].
+    /// Creates an idle worker that processes `parallelism` images at a time.
     pub fn new(images: u16) -> Worker {
         Worker { images, ..Worker::default() }
     }
 
-    /// Sets the node's incarnation. It must be called before the first leader is known: the
-    /// tokens of this process are then higher than those of earlier ones, and a leader that
-    /// missed the restart sees that the old task is over. Further calls are harmless.
+    /// Sets the node's incarnation. Idempotent.
+    ///
+    /// Call it before the first leader is known. The tokens of this process then exceed those of
+    /// earlier ones, so a leader that missed the restart sees that the old task has ended.
     pub fn handle_incarnation(&mut self, incarnation: Incarnation) {
         self.token = self.token.max(incarnation.0 << INCARNATION_SHIFT);
     }
 
-    /// Consensus is in this term, and has this leader if one is known.
+    /// Handles Raft's current term, and its leader if one is known.
     pub fn handle_leader(&mut self, term: Term, leader: Option<NodeId>) {
         if term > self.term || (term == self.term && leader.is_some() && leader != self.leader) {
             (self.term, self.leader) = (term, leader);
@@ -68,11 +69,13 @@ impl Worker {
         }
     }
 
+    /// Makes the next report due immediately.
     pub fn report_at_once(&mut self) {
         self.report_at = Time(0);
     }
 
-    /// Returns whether the node must run this task. Its end is [`Worker::handle_result`].
+    /// Returns whether the assignment is accepted. If so, the caller must run the task and then
+    /// call [`Worker::handle_result`].
     pub fn accept(&mut self, now: Time, from: &NodeId, assignment: &Assignment) -> bool {
         if assignment.id.term < self.term {
             return false;
@@ -83,17 +86,18 @@ impl Worker {
             || assignment.inputs.is_empty()
             || !self.networks.loaded().contains(&assignment.model)
         {
-            // Show the leader the actual state.
+            // Correct the leader's view of this worker.
             self.report_at_once();
             return false;
         }
-        // The next regular report shows the task, unless its result comes first.
+        // The next periodic report confirms the task, unless its result comes first.
         self.report_at = now + REPEAT_INTERVAL;
         let inputs = assignment.inputs.iter().map(|input| input.index).collect();
         self.running = Some((assignment.id, assignment.job, inputs));
         true
     }
 
+    /// Ends the running task and reports its result. Results of other tasks are ignored.
     pub fn handle_result(&mut self, result: TaskResult) {
         if self.running.take_if(|running| running.0 == result.id).is_some() {
             self.token += 1;
@@ -102,7 +106,7 @@ impl Worker {
         }
     }
 
-    /// The report that is due, and the leader that gets it. That may be this node.
+    /// Returns the leader, which may be this node, and the report for it if one is due.
     pub fn poll_output(&mut self, now: Time) -> Option<(NodeId, Report)> {
         let leader = self.leader.clone().filter(|_| self.report_at <= now)?;
         self.report_at = now + REPEAT_INTERVAL;
@@ -110,7 +114,7 @@ impl Worker {
         Some((leader, Report { status, result }))
     }
 
-    /// When [`Worker::poll_output`] has the next report, if ever.
+    /// Returns when the next report is due, or `None` while no leader is known.
     pub fn poll_timeout(&self) -> Option<Time> {
         self.leader.as_ref().map(|_| self.report_at)
     }

@@ -1,10 +1,11 @@
-//! The catalog: which versions of which files exist, and who holds their bytes.
+//! The SDFS catalog: files, their versions, and the servers that hold each version.
 //!
-//! It is a deterministic state machine on the replicated log, and every member has all of it.
-//! Decides: version numbers (assigned when a put is applied), what remains after a delete, and
-//! what stays known because a job has pinned it. Leaves to others: whether an upload may be
-//! committed (`pending_uploads`), which replicas to add or remove (`planner`), and when to pin (the
-//! jobs).
+//! The catalog is a deterministic state machine driven by the Raft log, and every member has all of
+//! it. It assigns version numbers when a put is applied, keeps tombstones for deleted files, and
+//! retains the versions that jobs have pinned.
+//!
+//! `pending_uploads` validates uploads before they are proposed, and `planner` decides which
+//! replicas to add or remove.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -16,23 +17,26 @@ use dlc_protocol::sdfs::{CatalogCommand, ReplicaChange, UploadedFile};
 use dlc_protocol::types::{Blob, BlobId, FileName, Server, Version};
 use serde::{Deserialize, Serialize};
 
-/// How many changed blobs [`Catalog::changed_since`] remembers. A reader that is further behind
-/// checks all blobs.
+/// Length of the history behind [`Catalog::changed_since`]. A reader that lags further must scan
+/// all blobs.
 const RECENT_CHANGES_MAX: usize = 8192;
 
+/// The catalog's entry for one version of a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionRecord {
+    /// Id, file name, size and digest of the contents.
     pub blob: Blob,
+    /// The version number within the file, starting at 0.
     pub version: Version,
-    /// Servers that hold a copy, including dead members. Sorted, without duplicates.
+    /// Servers that hold a replica, including dead members. Sorted, without duplicates.
     pub replicas: Vec<Server>,
-    /// The version was deleted. The record stays while a job pins it.
+    /// Whether the version was deleted. The record remains while a job pins it.
     pub deleted: bool,
-    /// How many jobs keep the bytes.
+    /// Reference count of the jobs that need the blob.
     pub pins: u32,
 }
 
-/// What is known of a name that was ever put. After a delete the record stays as a tombstone.
+/// The version history of one name. After a delete, the record remains as a tombstone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct FileRecord {
     /// The next version's number. A delete does not reset it.
@@ -41,28 +45,28 @@ struct FileRecord {
     versions: Vec<BlobId>,
 }
 
-/// Equal logs give equal catalogs.
+/// The replicated SDFS metadata. Applying the same log always yields the same catalog.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Catalog {
     files: BTreeMap<FileName, FileRecord>,
     blobs: BTreeMap<BlobId, VersionRecord>,
-    /// Sum of their lengths.
+    /// Total size of all blobs.
     bytes: u64,
-    /// The newest blob that was ever put, even if it was deleted since.
+    /// The highest blob id ever put, even if that blob has been deleted.
     newest: Option<BlobId>,
-    /// How many of the newest versions of each file are kept; `None` keeps all.
+    /// Number of versions retained per file. `None` retains all.
     keep: Option<u64>,
     /// Interned servers: one allocation for each, however many records list it.
     servers: BTreeSet<Server>,
-    /// Number of changes of blobs so far.
+    /// Number of blob changes so far.
     revision: u64,
-    /// The blobs that changed last, newest last. A snapshot has none of them.
+    /// The most recently changed blobs, oldest first. Not part of snapshots.
     #[serde(skip)]
     recent_changes: VecDeque<BlobId>,
 }
 
 impl Catalog {
-    /// Shares the names and the servers again that a snapshot repeats.
+    /// Deduplicates the allocations of file names and server ids after decoding a snapshot.
     pub fn intern_all(&mut self) {
         for record in self.blobs.values_mut() {
             if let Some((name, _)) = self.files.get_key_value(&record.blob.name) {
@@ -76,8 +80,8 @@ impl Catalog {
         }
     }
 
-    /// Applies one command of the log. Returns the version of each upload in order, or the versions
-    /// that were deleted.
+    /// Applies a committed command. Returns the version assigned to each upload, in order, or the
+    /// deleted versions.
     pub fn apply(&mut self, command: &CatalogCommand) -> Vec<Version> {
         match command {
             CatalogCommand::Put(uploads) | CatalogCommand::Adopt(uploads) => {
@@ -99,26 +103,27 @@ impl Catalog {
         Vec::new()
     }
 
-    /// How many versions there are, and their bytes. Those that only a job keeps count too.
+    /// Returns the number of versions and their total bytes, including deleted but pinned ones.
     pub fn size(&self) -> (u64, u64) {
         (self.blobs.len() as u64, self.bytes)
     }
 
-    /// How many of the newest versions of each file are kept; `None` keeps all.
+    /// Returns the number of versions retained per file, or `None` if all are retained.
     pub fn kept(&self) -> Option<u64> {
         self.keep
     }
 
-    /// Whether `name` was ever put, even if it was deleted since.
+    /// Returns whether `name` was ever put, even if it has been deleted since.
     pub fn has_been_put(&self, name: &FileName) -> bool {
         self.files.contains_key(name)
     }
 
+    /// Returns the newest version of `name`, or `None` if there is no such file.
     pub fn newest(&self, name: &FileName) -> Option<&VersionRecord> {
         self.record(self.files.get(name)?.versions.last()?)
     }
 
-    /// Up to `newest` versions of `name`, newest first; empty if there is no such file.
+    /// Returns up to `limit` versions of `name`, newest first, or none if there is no such file.
     pub fn versions(&self, name: &FileName, newest: u64) -> Vec<&VersionRecord> {
         let count = usize::try_from(newest).unwrap_or(usize::MAX);
         let versions = self.files.get(name).map_or(&[][..], |file| &file.versions);
@@ -126,8 +131,9 @@ impl Catalog {
         records.filter_map(|blob| self.record(blob)).collect()
     }
 
-    /// The newest version of each file that matches the data set `pattern`, in natural order of
-    /// the names. Job results and deleted files never match.
+    /// Returns the newest blob of each file that matches the dataset `pattern`.
+    ///
+    /// The blobs are in natural order of their names. Job results and deleted files never match.
     pub fn matching(&self, pattern: &str) -> Vec<BlobId> {
         let numbers = Pattern::new(pattern);
         let files = || {
@@ -145,8 +151,8 @@ impl Catalog {
         found.into_iter().map(|(_, blob)| *blob).collect()
     }
 
-    /// Like [`Catalog::matching`], but with job results, sorted by the bytes of the names, and
-    /// starting after the name `after`.
+    /// Like [`Catalog::matching`], but includes job results, sorts names bytewise, and starts after
+    /// the name `after`.
     pub fn matching_after<'a>(
         &'a self,
         pattern: &str,
@@ -156,8 +162,7 @@ impl Catalog {
         files.filter_map(|(_, blob)| self.record(blob))
     }
 
-    /// The names that match `pattern`, starting after `after`, and the blobs of their newest
-    /// versions.
+    /// Iterates over the names after `after` that match `pattern`, each with its newest blob.
     fn files_after<'a>(
         &'a self,
         pattern: &str,
@@ -182,8 +187,9 @@ impl Catalog {
             .filter_map(|(name, file)| Some((name, file.versions.last()?)))
     }
 
-    /// Keeps these blobs, even if their files are deleted, until they are
-    /// [unpinned](Catalog::unpin) as often. Returns them. Unknown blobs are skipped.
+    /// Pins `blobs` so that they outlive the deletion of their files, and returns them.
+    ///
+    /// Pins are counted: each needs a matching [`Catalog::unpin`]. Unknown blobs are skipped.
     pub fn pin(&mut self, blobs: &[BlobId]) -> Vec<Blob> {
         let mut pinned = Vec::with_capacity(blobs.len());
         self.for_each_record(blobs, |record| {
@@ -193,7 +199,7 @@ impl Catalog {
         pinned
     }
 
-    /// Undoes one [`Catalog::pin`] of each of these blobs.
+    /// Releases one pin on each blob. A deleted version is removed with its last pin.
     pub fn unpin(&mut self, blobs: &[BlobId]) {
         let mut forgotten = Vec::new();
         self.for_each_record(blobs, |record| {
@@ -205,9 +211,10 @@ impl Catalog {
         self.remove_versions(&forgotten);
     }
 
-    /// Visits the records of `blobs`. The blobs of a data set were mostly put one after
-    /// another, so they are adjacent in the tree. Walking such a run takes a third of the time
-    /// of single lookups.
+    /// Visits the records of `blobs`.
+    ///
+    /// The blobs of a dataset were usually put consecutively, so they are adjacent in the B-tree. A
+    /// range scan over such a run takes a third of the time of individual lookups.
     fn for_each_record(&mut self, blobs: &[BlobId], mut visit: impl FnMut(&mut VersionRecord)) {
         let mut rest = blobs;
         while let Some(first) = rest.first() {
@@ -224,37 +231,40 @@ impl Catalog {
         }
     }
 
-    /// A version of a file, or a pinned version of a deleted file.
+    /// Returns the record of `blob`, which may be a pinned version of a deleted file.
     pub fn record(&self, blob: &BlobId) -> Option<&VersionRecord> {
         self.blobs.get(blob)
     }
 
-    /// All records, sorted by blob.
+    /// Iterates over all records in order of blob id.
     pub fn records(&self) -> impl Iterator<Item = &VersionRecord> {
         self.blobs.values()
     }
 
+    /// Iterates over the records in order of blob id, starting at `first`.
     pub fn records_from(&self, first: BlobId) -> impl Iterator<Item = &VersionRecord> {
         self.blobs.range(first..).map(|(_, record)| record)
     }
 
-    /// The versions that name `server` as a holder, including pinned ones of deleted files.
+    /// Iterates over the versions that list `server` as a holder, including deleted but pinned
+    /// ones.
     pub fn held_by<'a>(&'a self, server: &'a Server) -> impl Iterator<Item = &'a VersionRecord> {
         let held = |record: &&VersionRecord| record.replicas.contains(server);
         self.blobs.values().filter(held)
     }
 
-    /// Whether `server` is listed as a holder of `blob`.
+    /// Returns whether `server` is listed as a holder of `blob`.
     pub fn lists(&self, blob: &BlobId, server: &Server) -> bool {
         self.record(blob).is_some_and(|record| record.replicas.contains(server))
     }
 
-    /// The newest blob that was ever put, even if it was deleted since.
+    /// Returns the highest blob id ever put, even if that blob has been deleted.
     pub fn newest_blob(&self) -> Option<BlobId> {
         self.newest
     }
 
-    /// Whether this catalog has ever had `blob`, which is this `version` in a catalog with another history.
+    /// Returns whether this catalog ever contained `blob`, which a diverged catalog lists as
+    /// `version`.
     pub fn has_had(&self, version: Version, blob: &Blob) -> bool {
         let Some(file) = self.files.get(&blob.name) else {
             return false;
@@ -266,18 +276,22 @@ impl Catalog {
         was_deleted || self.blobs.contains_key(&blob.id)
     }
 
+    /// Returns the number of files that have at least one version.
     pub fn file_count(&self) -> usize {
         let live = |file: &&FileRecord| !file.versions.is_empty();
         self.files.values().filter(live).count()
     }
 
-    /// Grows whenever a blob is put, deleted or forgotten, or its replicas change.
+    /// Returns a counter that increases whenever a blob is added or removed, or its replicas
+    /// change.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// The blobs that changed since [`Catalog::revision`] was `revision`. `None` if that is too
-    /// long ago: check all blobs then.
+    /// Returns the blobs that changed after [`Catalog::revision`] returned `revision`.
+    ///
+    /// Returns `None` if the history does not cover that revision. The caller must then scan all
+    /// blobs.
     pub fn changed_since(&self, revision: u64) -> Option<impl Iterator<Item = BlobId> + '_> {
         let behind = self.revision.checked_sub(revision)?;
         let behind = usize::try_from(behind).ok()?;
@@ -285,7 +299,11 @@ impl Catalog {
         Some(self.recent_changes.range(start..).copied())
     }
 
-    /// Panics if the indexes disagree. For tests and the simulator.
+    /// Checks internal consistency, for tests and the simulator.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the file index and the blob index disagree.
     pub fn check_invariants(&self) {
         let mut named = 0;
         for (name, file) in &self.files {
@@ -299,21 +317,21 @@ impl Catalog {
             assert!(name.job().is_none() || file.next.0 <= 1, "{name} put twice");
         }
         for record in self.blobs.values() {
-            assert!(!record.deleted || record.pins > 0, "{} kept", record.blob.id);
+            assert!(!record.deleted || record.pins > 0, "{} outlived its last pin", record.blob.id);
             assert!(record.replicas.is_sorted_by(|a, b| a < b));
             named -= usize::from(!record.deleted);
         }
-        assert_eq!(named, 0, "a blob is named that no file has");
+        assert_eq!(named, 0, "a live blob belongs to no file");
         assert!(self.recent_changes.len() <= RECENT_CHANGES_MAX);
     }
 
     fn put(&mut self, upload: &UploadedFile) -> Version {
-        // A leader may propose the same upload twice. The repetition changes nothing.
+        // A leader may propose the same upload twice, so puts are idempotent.
         if let Some(record) = self.blobs.get(&upload.blob.id) {
             return record.version;
         }
         let next = self.files.get(&upload.blob.name).map_or(0, |file| file.next.0);
-        // Two successive leaders may each have made the result file. The first one counts.
+        // Two successive leaders may each write a job's result file. The first one wins.
         if upload.blob.name.job().is_some() && next > 0 {
             return Version(0);
         }
@@ -327,8 +345,9 @@ impl Catalog {
         version
     }
 
-    /// Adds the inputs that only one job has, and returns them. No name leads to them, so they are gone as soon as the job
-    /// unpins them.
+    /// Adds the private inputs of an ephemeral job, pinned once, and returns them.
+    ///
+    /// They are not reachable by name, so they are removed as soon as the job unpins them.
     pub fn put_inputs(&mut self, uploads: &[UploadedFile]) -> Vec<Blob> {
         let add = |upload| {
             let record = self.add_record(upload, Version(0));
@@ -352,7 +371,7 @@ impl Catalog {
         self.blobs.entry(record.blob.id).or_insert(record)
     }
 
-    /// Drops the versions of `name` beyond the number to keep.
+    /// Drops the versions of `name` that exceed the retention limit.
     fn drop_old_versions(&mut self, name: &FileName) {
         let (Some(keep), Some(file)) = (self.keep, self.files.get_mut(name)) else {
             return;
@@ -369,7 +388,7 @@ impl Catalog {
         self.bytes -= removed.map_or(0, |record| record.blob.bytes);
     }
 
-    /// Removes these versions from their file. Pinned ones stay known.
+    /// Marks these versions as deleted, and removes the records that are not pinned.
     fn remove_versions(&mut self, versions: &[BlobId]) {
         for blob in versions {
             if let Some(record) = self.blobs.get_mut(blob) {
@@ -383,7 +402,7 @@ impl Catalog {
     }
 
     fn delete(&mut self, name: &FileName) -> Vec<Version> {
-        // The file's record stays as a tombstone, so that version numbers go on.
+        // Keep the file's record as a tombstone, so that version numbers are never reused.
         let Some(file) = self.files.get_mut(name) else {
             return Vec::new();
         };
@@ -410,7 +429,8 @@ impl Catalog {
         replicas.extend(add);
         replicas.sort_unstable();
         replicas.dedup();
-        // A server that was removed and added again counts as a change: the planner looks at it again.
+        // Removing and re-adding a server counts as a change, so that the planner rechecks the
+        // blob.
         if kept < before || kept < replicas.len() {
             self.record_change(change.blob);
         }

@@ -1,24 +1,37 @@
-//! The storage core: where the files of SDFS are, and how their bytes get there.
+//! State machines of SDFS, the replicated and versioned file system.
 //!
-//! A file has versions. The bytes of one version are a *blob*. A *replica* is a copy of a blob that the
-//! catalog lists.
+//! A file has numbered versions. The contents of one version are an immutable *blob*, and a
+//! *replica* is a blob stored on one server. The catalog is the source of truth for replica
+//! locations; the consistent-hashing ring only selects targets for new replicas.
 //!
-//! Decides: which versions exist and who holds them (`catalog`, a state machine on the
-//! replicated log), where new replicas go (`placement`), which uploads go on (`pending_uploads`),
-//! who should have a copy of a new or a listed file (`planner`, with its table `asked`), what a node keeps on its own disk
-//! (`local_copies`), and the client's side of a put (`upload`). Leaves to others: the log (`consensus`), who is live (`membership`), the
-//! bytes themselves (`disk` and the drivers), and connecting the parts (`node`).
+//! - [`Catalog`] runs on every member. It is the replicated state machine that records files,
+//!   versions and replicas.
+//! - [`LocalReplicas`] runs on every member. It tracks the replicas on the local disk.
+//! - [`PendingUploads`] runs on the leader. It assigns blob ids and targets to new uploads.
+//! - [`Planner`] runs on the leader. It replicates new files and repairs under-replicated ones, on
+//!   targets selected by [`Ring`].
+//! - [`Upload`] is the client side of a put.
 //!
-//! The catalog is the truth about replicas; the ring only chooses targets for new ones. `Catalog` and `LocalCopies` live on every
-//! member. `PendingUploads` and `Planner` belong to the leader, and each term starts with new ones. `Planner` learns its state from the
-//! catalog, the view and the nodes' reports. Clients start unfinished uploads over.
+//! The leader's state is volatile and starts empty in each term. The planner rebuilds its state
+//! from the catalog, the membership view and the nodes' reports, and clients restart unfinished
+//! uploads.
 //!
-//! # Why nodes do not decide for themselves
+//! This crate does no I/O. `dlc_node` connects it to Raft and to the failure detector, and the
+//! drivers move the bytes.
 //!
-//! Every node has the catalog and sees who is alive, so each one could make and delete its own copies. But an order is also the proof
-//! that a report is fresh. Without it, a late "I have it" lists a copy that is gone, and a good one is then deleted as surplus. And a
-//! machine that was off when its copy was taken from the list cannot know whether that copy is the last one by now. So the coordinator
-//! decides, and a node asks it at the moment of deletion.
+//! # Why replication is coordinated centrally
+//!
+//! Every node has the catalog and the membership view, so each could create and delete its own
+//! replicas. That would be unsafe for two reasons:
+//!
+//! - An outstanding pull command proves that a `Stored` report is fresh. Without it, a delayed
+//!   report could list a replica that no longer exists, and a good replica would then be deleted as
+//!   surplus.
+//! - A node that was offline when its replica was removed from the catalog cannot know whether that
+//!   replica has since become the last one.
+//!
+//! The coordinator therefore decides, and a node requests its permission immediately before it
+//! deletes an orphaned replica.
 
 pub mod catalog;
 pub mod local_replicas;

@@ -1,16 +1,16 @@
-//! A node's own copies: which it holds, which it fetches, and which it may delete.
+//! Tracks the replicas on a node's own disk: which it holds, fetches, and may delete.
 //!
-//! Decides: when a copy on this disk may be deleted, which ordered copies are fetched, and what
-//! is reported to the leader. Leaves to others: moving the bytes (the driver), what should be
-//! copied (`planner`), and repeating reports (`node`).
+//! The planner decides what to replicate, the driver moves the bytes, and `dlc_node` retransmits
+//! the reports.
 //!
-//! A copy is deleted only in these cases:
+//! An intact replica is deleted in only two cases:
 //!
-//! - **The file was deleted.** The catalog listed the copy, and does not know the blob any more.
-//!   Blob ids are never reused.
-//! - **The leader permits it.** The catalog does not list the copy, but the leader may be about to
-//!   list it. Only the leader knows that, so the node asks it about every unlisted copy. A new order
-//!   for the blob cancels the permission, even if the permission arrives after the order.
+//! - **Its file was deleted.** The catalog listed the replica and no longer contains the blob. This
+//!   is safe because blob ids are never reused.
+//! - **The leader releases it.** A replica that the catalog does not list is *orphaned*. Only the
+//!   leader knows whether it is about to be listed, so the node sends a release request for every
+//!   orphan. A new pull command for the blob revokes the release, even if the release arrives
+//!   later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,46 +21,47 @@ use dlc_protocol::types::{BlobId, Server};
 
 use crate::catalog::Catalog;
 
-/// Maximum number of fetches at a time. Further orders are ignored, and the leader repeats them. A commit may need
-/// copies of a thousand files.
+/// Maximum number of concurrent fetches. Excess pull commands are ignored, and the leader retries
+/// them. A single commit may need replicas of a thousand files.
 pub const FETCHES_MAX: usize = 4_096;
-/// Maximum number of blobs in one report of missing copies, and in one question about unlisted ones.
+/// Maximum number of blobs in one report of missing replicas, and in one release request.
 pub const MISSING_MAX: usize = 1_000;
 
-/// What to report after fetches have ended.
+/// The outcome of a batch of fetches.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FetchReport {
-    /// On disk and fsynced, with the right digest.
+    /// Blobs that are fsynced to disk and match their digests.
     pub stored: Vec<BlobId>,
-    /// No source could provide them, or they are corrupt.
+    /// Blobs that no source could provide, or that are corrupt.
     pub missing: Vec<BlobId>,
-    /// Those that the driver must delete: they are corrupt, or were to be deleted meanwhile.
+    /// Blobs that the driver must delete, because they are corrupt or were removed during the
+    /// fetch.
     pub unwanted: Vec<BlobId>,
 }
 
+/// The replicas on one node's disk, reconciled with the catalog.
 #[derive(Clone, Debug)]
 pub struct LocalCopies {
     me: Server,
     held: BTreeSet<BlobId>,
-    /// The held copies that the catalog does not list.
+    /// The subset of `held` that the catalog does not list.
     unlisted: BTreeSet<BlobId>,
-    /// The number of the last question about unlisted copies, and the copies in it that were not
-    /// ordered since.
+    /// The id of the latest release request, and its blobs that have not been pulled since.
     last_question: (u64, BTreeSet<BlobId>),
-    /// The copies on their way, and whether each must be deleted when it has arrived.
+    /// Fetches in progress, and whether each blob must be deleted on arrival.
     in_flight: BTreeMap<BlobId, bool>,
-    /// Copies that the driver is deleting. A new copy must not arrive before that is done.
+    /// Replicas that the driver is deleting. They must not be fetched again until it has finished.
     removing: BTreeSet<BlobId>,
-    /// Listed copies that are not on this disk.
+    /// Replicas that the catalog lists but that are not on this disk.
     lost: BTreeSet<BlobId>,
-    /// The catalog's revision at the last check.
+    /// The catalog revision at the last reconciliation.
     revision: u64,
     /// The last blob that was reported missing. The next report continues after it.
     cursor: Option<BlobId>,
 }
 
 impl LocalCopies {
-    /// The copies of `me`, which has found whole copies of `held` on its disk.
+    /// Creates the state for server `me`, which found complete replicas of `held` on its disk.
     pub fn new(me: Server, held: Vec<BlobId>) -> LocalCopies {
         let held: BTreeSet<BlobId> = held.into_iter().collect();
         LocalCopies {
@@ -76,21 +77,22 @@ impl LocalCopies {
         }
     }
 
-    /// Whether a whole copy of `blob` is on this disk.
+    /// Returns whether a complete replica of `blob` is on this disk.
     pub fn holds(&self, blob: &BlobId) -> bool {
         self.held.contains(blob)
     }
 
+    /// Iterates over the blobs on this disk, including orphaned ones.
     pub fn held(&self) -> impl Iterator<Item = BlobId> + '_ {
         self.held.iter().copied()
     }
 
-    /// Number of listed copies that are not on this disk.
+    /// Returns the number of listed replicas that are not on this disk.
     pub fn lost(&self) -> usize {
         self.lost.len()
     }
 
-    /// A whole copy of `blob` is fsynced on this disk.
+    /// Records that a complete replica of `blob` has been fsynced to this disk.
     pub fn handle_stored(&mut self, blob: BlobId) {
         self.last_question.1.remove(&blob);
         if self.held.insert(blob) && !self.lost.remove(&blob) {
@@ -98,8 +100,10 @@ impl LocalCopies {
         }
     }
 
-    /// Compares the copies with `catalog`. Call this whenever the catalog has changed. Returns the
-    /// copies of deleted files: they no longer count as held, and the driver deletes them.
+    /// Reconciles the local replicas with `catalog`. Call it after every catalog change.
+    ///
+    /// Returns the replicas of deleted files. They no longer count as held, and the driver must
+    /// delete them.
     #[must_use]
     pub fn sweep(&mut self, catalog: &Catalog) -> Vec<BlobId> {
         let changed = catalog.changed_since(self.revision);
@@ -117,8 +121,10 @@ impl LocalCopies {
         deleted.collect()
     }
 
-    /// Another catalog takes the place of the last one. It may have lost files (`rebuild`), so the
-    /// leader decides about all copies that it does not list.
+    /// Resets the reconciliation after the catalog was replaced.
+    ///
+    /// After `rebuild` the new catalog may lack files, so every replica that it does not list is
+    /// treated as an orphan and left to the leader.
     pub fn handle_restored(&mut self) {
         self.unlisted = self.held.clone();
         self.last_question.1.clear();
@@ -126,15 +132,16 @@ impl LocalCopies {
         self.revision = 0;
     }
 
-    /// The leader orders copies of `blobs`. Returns those to fetch. The driver finds copies on this disk, and
-    /// checks that they have the right digest.
+    /// Handles a pull command from the leader, and returns the blobs to fetch.
+    ///
+    /// If a blob is already on this disk, the driver only verifies its digest.
     #[must_use]
     pub fn handle_pull(&mut self, mut blobs: Vec<Located>) -> Vec<Located> {
         blobs.retain(|located| {
             let blob = located.blob.id;
             self.last_question.1.remove(&blob);
-            // If only this node's catalog lists the copy, one of the two catalogs is behind: promise nothing until
-            // they agree.
+            // If the local catalog lists the replica but the leader's does not, one of them lags.
+            // Do not acknowledge the replica until they agree.
             let is_listed = self.holds(&blob) && !self.unlisted.contains(&blob);
             let is_busy = self.in_flight.contains_key(&blob) || self.removing.contains(&blob);
             let is_taken = !is_listed && !is_busy && self.in_flight.len() < FETCHES_MAX;
@@ -146,7 +153,7 @@ impl LocalCopies {
         blobs
     }
 
-    /// Each ordered copy is on disk (`true`), or no source could provide it.
+    /// Records finished fetches: `true` if the blob is on disk, `false` if no source provided it.
     #[must_use]
     pub fn handle_fetched(&mut self, results: Vec<(BlobId, bool)>) -> FetchReport {
         let mut report = FetchReport::default();
@@ -168,8 +175,9 @@ impl LocalCopies {
         report
     }
 
-    /// The copy of `blob` failed its check. It no longer counts as held, and
-    /// [`LocalCopies::missing`] reports it if it is listed. Returns whether it was held.
+    /// Records that the replica of `blob` failed verification, and returns whether it was held.
+    ///
+    /// If the catalog lists the replica, [`LocalReplicas::next_missing`] will report it.
     pub fn handle_corrupt(&mut self, blob: BlobId) -> bool {
         self.in_flight.entry(blob).and_modify(|is_unwanted| *is_unwanted = true);
         let was_held = self.held.remove(&blob);
@@ -179,8 +187,8 @@ impl LocalCopies {
         was_held
     }
 
-    /// Up to [`MISSING_MAX`] listed copies that are neither on disk nor on their way. The next
-    /// call continues after them.
+    /// Returns up to [`MISSING_MAX`] listed replicas that are neither on disk nor being fetched.
+    /// Successive calls cycle through all of them.
     #[must_use]
     pub fn missing(&mut self) -> Vec<BlobId> {
         let absent = round(&self.lost, self.cursor).filter(|it| !self.in_flight.contains_key(it));
@@ -189,14 +197,14 @@ impl LocalCopies {
         missing
     }
 
-    /// Whether this disk has unlisted copies: surplus ones, and those of uploads that go on or
-    /// were abandoned.
+    /// Returns whether this disk has orphaned replicas, either surplus or from uncommitted uploads.
     pub fn has_unlisted(&self) -> bool {
         !self.unlisted.is_empty()
     }
 
-    /// Up to [`MISSING_MAX`] unlisted copies, to ask the leader whether they may be deleted.
-    /// `question` is a number that was not used before. The next call continues after them.
+    /// Starts a release request, and returns up to [`MISSING_MAX`] orphaned replicas to include.
+    ///
+    /// `request_id` must not have been used before. Successive calls cycle through all orphans.
     #[must_use]
     pub fn ask_of_unlisted(&mut self, question: u64) -> Vec<BlobId> {
         let last = self.last_question.1.last().copied();
@@ -205,8 +213,8 @@ impl LocalCopies {
         blobs
     }
 
-    /// The leader answers `question`: these copies may be deleted. Returns those that
-    /// the driver must delete.
+    /// Handles the leader's reply to a release request, and returns the replicas that the driver
+    /// must delete. Replies to earlier requests are ignored.
     #[must_use]
     pub fn handle_release(&mut self, question: u64, blobs: &[BlobId]) -> Vec<BlobId> {
         if question != self.last_question.0 {
@@ -219,7 +227,11 @@ impl LocalCopies {
         released
     }
 
-    /// Panics if the sets disagree with each other or with `catalog`. For tests and the simulator.
+    /// Checks internal consistency, for tests and the simulator.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the sets disagree with each other or with `catalog`.
     pub fn check_invariants(&self, catalog: &Catalog) {
         assert!(self.in_flight.len() <= FETCHES_MAX);
         assert!(self.unlisted.is_subset(&self.held));
@@ -239,15 +251,15 @@ impl LocalCopies {
         self.in_flight.entry(*blob).and_modify(|is_unwanted| *is_unwanted = true);
     }
 
-    /// The driver has deleted these copies.
+    /// Records that the driver has deleted these replicas.
     pub fn handle_removed(&mut self, blobs: &[BlobId]) {
         for blob in blobs {
             self.removing.remove(blob);
         }
     }
 
-    /// Compares the copy of `blob` with the catalog. Returns whether its file was deleted: then the
-    /// copy no longer counts as held.
+    /// Reconciles one blob with the catalog. Returns `true` if its file was deleted, in which case
+    /// the replica no longer counts as held.
     fn check_copy(&mut self, blob: BlobId, catalog: &Catalog) -> bool {
         let is_listed = catalog.lists(&blob, &self.me);
         let was_listed = !self.unlisted.contains(&blob) || failpoints::is(Bug::SweptInHaste);
@@ -265,7 +277,7 @@ impl LocalCopies {
     }
 }
 
-/// All of `blobs`, beginning after `last`.
+/// Iterates once over all of `blobs`, starting after `last` and wrapping around.
 fn round(blobs: &BTreeSet<BlobId>, last: Option<BlobId>) -> impl Iterator<Item = BlobId> {
     let before = blobs.iter().take_while(move |blob| Some(**blob) <= last);
     blobs.iter().skip(before.clone().count()).chain(before).copied()

@@ -1,9 +1,10 @@
-//! The leader's table of uploads that have begun and are not committed yet.
+//! The leader's table of uploads that have begun but are not yet committed.
 //!
-//! It is volatile: each term starts with an empty table. Uploads of a former leader are unknown
-//! here, and their clients start over. Decides: blob ids, targets, and when an upload is abandoned.
-//! Leaves to others: whether enough copies are on disk (`planner`), the version (the catalog assigns it),
-//! and repeated commands (`coordinator::commands` answers them from the applied state).
+//! It assigns blob ids and targets, and expires abandoned uploads. The table is volatile: each term
+//! starts with an empty one, and clients restart the uploads that began under an earlier leader.
+//!
+//! The planner decides when a file has enough replicas, the catalog assigns its version, and
+//! `dlc_node::coordinator::commands` deduplicates retried commits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,84 +18,92 @@ use crate::upload::too_many_files;
 
 /// Maximum number of pending uploads. Further ones are refused as `Busy`.
 pub const PENDING_MAX: usize = 200_000;
-/// An upload is abandoned after this time. Usually the node of a client that is gone reports that earlier.
+/// Time after which an upload is abandoned. Usually the client's node reports a disconnect sooner.
 pub const UPLOAD_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// A member that did not store what a client sent is chosen last for this long. Clients may be unable to reach it, or
-/// its disk is slow.
+/// How long a member that failed to store an upload is selected last. It may be unreachable for
+/// clients, or have a slow disk.
 const MISSED_TIME: Duration = Duration::from_secs(10);
 
-/// Further targets, in case that one fails.
+/// Number of extra targets, used if another target fails.
 const SPARES: usize = 1;
 
-/// Identifies a `PutBegin`: the node that forwards it, and that node's token for it.
+/// Identifies a `PutBegin` request by the forwarding node and that node's token.
 pub type BeginId = (Server, u64);
 
 #[derive(Clone, Debug)]
 struct PendingUpload {
     name: FileName,
-    /// The request that began it.
+    /// The request that started the upload.
     begun_by: BeginId,
-    /// When the node that forwards for the client joined. If that node has restarted since, the
-    /// client is gone.
+    /// Join time of the forwarding node. If it changes, the node has restarted and the client is
+    /// gone.
     joined: WallTime,
-    /// The first `copies` of them are to have a copy.
+    /// The first `replica_count` targets should store the file. The others are spares.
     targets: Vec<Server>,
     copies: usize,
     expires: Time,
-    /// The client has sent everything, and wants it to be committed.
+    /// Whether the client has sent all data and requested the commit.
     committing: bool,
 }
 
+/// The uploads in progress in one leader's term.
 #[derive(Clone, Debug, Default)]
 pub struct PendingUploads {
     term: Term,
     counter: u64,
     pending: BTreeMap<BlobId, PendingUpload>,
-    /// The targets that did not store an upload, until [`MISSED_TIME`] is over.
+    /// Targets that failed to store an upload, and when their [`FAILED_TARGET_PENALTY`] ends.
     missed: BTreeMap<Server, Time>,
-    /// The replies to each `PutBegin`. A reply is forgotten when one of its uploads ends: by
-    /// then its client has it, or is gone.
+    /// Cached replies that make `PutBegin` idempotent. A reply is evicted when one of its uploads
+    /// ends, because by then the client has received it or is gone.
     begun: BTreeMap<BeginId, Vec<Placement>>,
     /// No upload expires before this.
     next_expiry: Option<Time>,
 }
 
 impl PendingUploads {
+    /// Creates an empty table for the leader of `term`.
     pub fn new(term: Term) -> PendingUploads {
         PendingUploads { term, ..PendingUploads::default() }
     }
 
-    /// Whether this leader has issued the id `blob`.
+    /// Returns whether this leader issued the id `blob`.
     pub fn has_issued(&self, blob: &BlobId) -> bool {
         blob.term == self.term && blob.counter < self.counter
     }
 
+    /// Returns the number of pending uploads.
     #[cfg(test)]
     pub fn count(&self) -> usize {
         self.pending.len()
     }
 
-    /// Whether this upload is pending.
+    /// Returns whether the upload of `blob` is pending.
     pub fn has(&self, blob: &BlobId) -> bool {
         self.pending.contains_key(blob)
     }
 
-    /// Members that have just failed to store an upload, as far as clients could tell. They should be chosen last.
+    /// Iterates over the members that recently failed to store an upload, according to clients.
+    /// They should be selected last.
     pub fn missed(&self) -> impl Iterator<Item = &Server> {
         self.missed.keys()
     }
 
-    /// Begins uploads of `names`: a blob id and up to [`FileName::replicas`] targets for each, with a spare one. The targets
-    /// that have `failed` in an earlier attempt come last.
+    /// Begins an upload for each of `names`, and returns its blob id and targets.
     ///
-    /// A repeated request gets the same reply and begins nothing new. If the repetition arrives
-    /// after one of the uploads has ended, it begins new ones, which nobody uses and which
-    /// expire.
+    /// Each file gets up to [`FileName::replicas`] targets plus a spare. Targets that `failed` in
+    /// an earlier attempt are selected last.
     ///
-    /// Errors: `Failed` if fewer than half of the members have a disk that takes copies,
-    /// `BadArgument` for too many names, `Busy`
-    /// if too many uploads are pending or the forwarding node is not a live member.
+    /// A retried request gets the cached reply. If the retry arrives after one of its uploads has
+    /// ended, it begins new uploads, which stay unused and expire.
+    ///
+    /// # Errors
+    ///
+    /// - [`Refusal::BadArgument`] if there are too many names.
+    /// - [`Refusal::Busy`] if too many uploads are pending, or the forwarding node is not a live
+    ///   member.
+    /// - [`Refusal::Failed`] if fewer than half of the members can store replicas.
     pub fn begin(
         &mut self,
         now: Time,
@@ -118,15 +127,15 @@ impl PendingUploads {
             let closed = all.filter(|it| !members.is_open(&it.server()));
             let closed: Vec<&str> = closed.map(|it| it.node.as_str()).collect();
             return Err(Refusal::Failed(format!(
-                "fewer than half of the nodes can store files: {} are full, hang, or cannot be reached. \
-                 `list_mem` shows why. Mend that, or add a node",
+                "fewer than half of the nodes can store files (full, stalled or unreachable: {}). \
+                 Run `list_mem` for details, then fix these nodes or add one",
                 closed.join(", ")
             )));
         }
         self.miss(now, failed.into_iter().filter(|it| members.view.server(it).is_some()));
         let last = self.missed.keys().cloned().collect();
         let ring = Ring::new(members.view, &last);
-        // No slow link lies between a client and its own node.
+        // A client reaches its own node without crossing that node's slow link.
         let is_near = |server: &Server| *server == begin_id.0 && member.condition.is_slow;
         let is_target =
             |it: &Server| members.is_open(it) && (!members.is_avoided(it) || is_near(it));
@@ -138,7 +147,7 @@ impl PendingUploads {
             let targets = ring.targets(name.as_str(), [], is_open, name.replicas() + SPARES);
             let mut targets: Vec<Member> = targets.into_iter().cloned().collect();
             let copies = name.replicas().min(targets.len());
-            // The client sends the file to the first one, and its own node is the nearest.
+            // The client sends to the first target of the chain, so put its own node first.
             targets[..copies].sort_by_key(|target| target.server() != begin_id.0);
             let pending = PendingUpload {
                 name,
@@ -160,11 +169,15 @@ impl PendingUploads {
         Ok(placements)
     }
 
-    /// The client has sent `files`. They cannot be abandoned until [`PendingUploads::finished`] is called. If the
-    /// leadership is lost, the whole table is dropped.
+    /// Marks `files` as committing, which exempts them from expiry until
+    /// [`PendingUploads::finish`].
     ///
-    /// Errors: `UnknownUpload` if one of them is not pending under its name, or names a replica that is none of its
-    /// targets. Nothing changes then.
+    /// If leadership is lost in between, the whole table is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::UnknownUpload`], and changes nothing, if a file is not pending under its
+    /// name or lists a replica that is not one of its targets.
     pub fn commit(&mut self, now: Time, files: &[UploadedFile]) -> Result<(), Refusal> {
         let is_known = |file: &UploadedFile| {
             let upload = self.pending.get(&file.blob.id);
@@ -186,32 +199,31 @@ impl PendingUploads {
         Ok(())
     }
 
-    /// These targets did not store an upload.
+    /// Records that `servers` failed to store an upload.
     fn miss(&mut self, now: Time, servers: impl IntoIterator<Item = Server>) {
         self.missed.retain(|_, until| *until > now);
         self.missed.extend(servers.into_iter().map(|it| (it, now + MISSED_TIME)));
     }
 
-    /// The members changed. Abandons the uploads whose clients were connected to a node that is
-    /// gone or has restarted.
+    /// Abandons the uploads whose forwarding node is no longer in `view` or has restarted.
     pub fn handle_view(&mut self, view: &View) {
         self.abandon(|it| view.server(&it.begun_by.0).is_none_or(|node| node.joined != it.joined));
     }
 
-    /// These uploads are committed, or were refused.
+    /// Removes uploads that were committed or refused.
     pub fn finished(&mut self, blobs: &[BlobId]) {
         for upload in blobs.iter().filter_map(|blob| self.pending.remove(blob)) {
             self.begun.remove(&upload.begun_by);
         }
     }
 
-    /// The client abandons these uploads. Those that are being committed stay.
+    /// Aborts uploads at the client's request, except those that are being committed.
     pub fn abort(&mut self, blobs: &[BlobId]) {
         let is_idle = |blob: &BlobId| self.pending.get(blob).is_some_and(|it| !it.committing);
         self.finished(&blobs.iter().copied().filter(is_idle).collect::<Vec<_>>());
     }
 
-    /// Abandons the uploads that have taken longer than [`UPLOAD_MAX`].
+    /// Abandons the uploads that have taken longer than [`UPLOAD_TIMEOUT`].
     pub fn handle_timeout(&mut self, now: Time) {
         if self.next_expiry.is_some_and(|due| due <= now) {
             self.abandon(|upload| upload.expires <= now);
@@ -220,6 +232,7 @@ impl PendingUploads {
         }
     }
 
+    /// Returns when to call [`PendingUploads::handle_timeout`] next.
     pub fn poll_timeout(&self) -> Option<Time> {
         self.next_expiry
     }

@@ -1,63 +1,68 @@
-//! Which members should hold a file, by the position of its name on the ring.
+//! Replica placement by consistent hashing, as in Cassandra.
 //!
-//! Decides: the order in which members are considered for a name. It starts with the member at
-//! or after the name's position, as in Cassandra. Copies go to different machines while there are
-//! enough: members with the same IP address run on the same machine. Leaves to others: when copies
-//! are made, and who holds what, which only the catalog knows.
+//! Members are considered in ring order, starting at the hash of the file name. Replicas are spread
+//! over distinct machines as long as there are enough; members with the same IP address count as
+//! one machine.
+//!
+//! The ring only selects targets for new replicas. The catalog records where replicas actually are.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use dlc_protocol::types::{DiskState, Member, MemberState, Server, View, ring_position};
 
-/// The members, as the placement of new files needs them.
+/// The members that are candidates for new replicas.
 pub struct Candidates<'a> {
+    /// The live members.
     pub view: &'a View,
-    /// Members that the coordinator does not reach.
+    /// Members that the coordinator cannot reach.
     pub unreachable: &'a BTreeSet<Server>,
 }
 
 impl<'a> Candidates<'a> {
+    /// Combines a membership view with the coordinator's set of unreachable members.
     pub fn new(view: &'a View, unreachable: &'a BTreeSet<Server>) -> Candidates<'a> {
         Candidates { view, unreachable }
     }
 
-    /// The fewest copies of a file. It must not depend on the last good disk.
+    /// Returns half of the members, rounded up. Writes require that many, so that a file never
+    /// depends on the last healthy disk.
     pub fn half(&self) -> usize {
         self.view.members.len().div_ceil(2)
     }
 
-    /// Whether this member takes copies.
+    /// Returns whether `server` is live, is reachable, and has a disk that accepts replicas.
     pub fn is_open(&self, server: &Server) -> bool {
         let disk = self.view.server(server).map(|it| it.condition.disk);
         matches!(disk, Some(DiskState::Ok | DiskState::Failing))
             && !self.unreachable.contains(server)
     }
 
-    /// See [`View::avoids`].
+    /// Returns whether placement should avoid `server`. See [`View::avoids`].
     pub fn is_avoided(&self, server: &Server) -> bool {
         self.view.server(server).is_some_and(|it| self.view.avoids(it))
     }
 
+    /// Iterates over the members that accept replicas.
     pub fn open(&self) -> impl Iterator<Item = Server> {
         let members = self.view.members.values().map(Member::server);
         members.filter(|server| self.is_open(server))
     }
 }
 
-/// The members of a view in ring order. Build it once for many names.
+/// The members of a view in ring order. Build it once and reuse it for many names.
 #[derive(Clone, Debug)]
 pub struct Ring<'a> {
     view: &'a View,
     members: Vec<(u64, &'a Member)>,
-    /// These come last, like suspects and members that do not keep their copies.
+    /// Members that are selected last, like suspects and members that do not keep their replicas.
     last: &'a BTreeSet<Server>,
-    /// The machines of all other members.
+    /// The machines of the members that are not deprioritized.
     pub machines: BTreeSet<IpAddr>,
 }
 
 impl<'a> Ring<'a> {
-    /// The ring of all members of `view`. Those in `last` are chosen last.
+    /// Builds the ring of all members of `view`. Those in `deprioritized` are selected last.
     pub fn new(view: &'a View, last: &'a BTreeSet<Server>) -> Ring<'a> {
         let place = |member: &'a Member| (ring_position(member.node.as_str()), member);
         let mut members: Vec<_> = view.members.values().map(place).collect();
@@ -68,8 +73,7 @@ impl<'a> Ring<'a> {
         ring
     }
 
-    /// All members in the order in which they are considered for `name`: once round the ring,
-    /// from its position on.
+    /// Walks once around the ring, starting at the position of `name`.
     pub fn after<'b>(&'b self, name: &str) -> impl Iterator<Item = &'a Member> + use<'a, 'b> {
         let position = ring_position(name);
         let start = self.members.partition_point(|entry| entry.0 < position);
@@ -77,9 +81,12 @@ impl<'a> Ring<'a> {
         after.iter().chain(before).map(|entry| entry.1)
     }
 
-    /// Up to `count` members for copies of `name`, among those for which `is_last` has an answer. Each copy goes to a machine with as
-    /// few copies as possible; `holders` have one already. Suspects, avoided members and those that do not keep their copies come last,
-    /// so they are chosen only if nobody else is left.
+    /// Selects up to `count` members for new replicas of `name`.
+    ///
+    /// `is_last` returns `None` to exclude a server, and `Some(true)` to use it only as a last
+    /// resort. Suspects, avoided members and members that do not keep their replicas are also
+    /// selected only if no other is left. Among equals, the machine with the fewest replicas wins,
+    /// counting those on `holders`, and then ring order.
     pub fn targets<'b>(
         &self,
         name: &str,
@@ -100,7 +107,7 @@ impl<'a> Ring<'a> {
         std::iter::from_fn(next).take(count).collect()
     }
 
-    /// The machine of each of these servers that is a member.
+    /// Returns the machine of each of `servers` that is a live member.
     pub fn machines_of<'b>(&self, servers: impl IntoIterator<Item = &'b Server>) -> Vec<IpAddr> {
         let members = servers.into_iter().filter_map(|it| self.view.server(it));
         members.map(Member::machine).collect()

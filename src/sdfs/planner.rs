@@ -1,14 +1,16 @@
-//! The leader's planner: who should have a copy of which file.
+//! The leader's replication planner: decides which servers pull which blobs.
 //!
-//! A new file gets its copies before the catalog lists it (P3). What one node cannot reach, another one can: a client names the
-//! nodes that have the file, and other members copy it from these. A listed file returns to min(4, live) copies (P5), those with
-//! the fewest first. A join only fills missing copies. Copies move only if a machine has two while another one has none.
+//! - A **new file** is replicated before the catalog lists it (guarantee P3). The client names the
+//!   servers that stored it, and other members pull from those, so the client need not reach every
+//!   target.
+//! - A **committed file** is repaired to min(4, live members) replicas (guarantee P5), starting
+//!   with the files that have the fewest. A join only fills in missing replicas. A replica is moved
+//!   only if one machine has two and another has none.
 //!
-//! Reports only change the table [`Asked`]. [`Planner::plan`] makes orders and changes of the catalog from it. A leader's log loses
-//! no proposal while it leads. So the planner waits until its last change is applied, and then the catalog is the whole truth. A new
-//! leader begins with an empty planner.
-//!
-//! Leaves to others: writing the changes to the log, sending the orders, and the bytes.
+//! Reports from members only update the transfer table. [`Planner::plan`] derives pull commands
+//! and catalog changes from it, which the caller sends and proposes. A leader's log loses no
+//! proposal during its term, so the planner waits until its last change is applied and then treats
+//! the catalog as authoritative. A new leader starts with an empty planner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,88 +27,100 @@ use crate::catalog::{Catalog, VersionRecord};
 use crate::placement::{Candidates, Ring};
 use crate::transfers::{Asked, State};
 
-/// A member gets no order for a listed file beyond so many blobs and bytes. A larger blob is copied alone.
+/// Maximum number of blobs in flight to one member for repair.
 pub const TARGET_BLOBS_MAX: usize = 64;
+/// Maximum number of bytes in flight to one member for repair. A larger blob is pulled alone.
 pub const TARGET_BYTES_MAX: u64 = 64 << 20;
-/// How many blobs are checked in one turn, and how many queued ones. The bounds keep a turn short.
+/// Maximum numbers of blobs checked and dequeued per call to `plan`, which bound its latency.
 const CHECKED_MAX: usize = 1_000;
 const QUEUED_MAX: usize = 512;
-/// An order times out after this time, in addition to the time that the member's bytes take at this rate. By then the leader knows
-/// of a member that has died, cannot be reached, or has a disk that hangs.
+/// Base timeout of a pull, extended by the time that the member's in-flight bytes take at
+/// [`BYTES_PER_SECOND_MIN`]. By then the leader has detected a dead or unreachable member, or a
+/// stalled disk.
 const ORDER_TIME: Duration = Duration::from_secs(7);
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
-/// No order of a member times out for this long after it has said that bytes arrive. On a slow link, that is rare.
+/// A progress report keeps a member's pulls from timing out for this long. Reports are infrequent
+/// on a slow link.
 const PROGRESS_TIME: Duration = Duration::from_secs(15);
-/// Orders for new files are repeated after this time, because they or their answers may be lost.
+/// Retransmission interval of pull commands for new files. A command or its reply may be lost.
 const REPEAT: Duration = Duration::from_secs(1);
-/// A member whose order has timed out is chosen last for this long. For as long, the last copy of a file is not used if its holder
-/// says that it is missing. It stays listed, because the report may be outdated.
+/// How long a member whose pull timed out is selected last, and how long a last replica that was
+/// reported missing is not used. That replica stays listed, because the report may be stale.
 const DOUBT_TIME: Duration = Duration::from_secs(30);
-/// A member that has failed pauses for a second. The pause doubles so many times at most.
+/// Maximum exponent of the exponential backoff after a failed pull, which starts at one second.
 const DOUBLINGS_MAX: u32 = 6;
 
-/// The blobs that each member must copy.
+/// The blobs that each member must pull.
 pub type Orders = BTreeMap<Server, Vec<Located>>;
 
-/// The files of one commit.
+/// The files of one commit while they are being replicated.
 #[derive(Clone, Debug)]
 pub struct NewFiles {
     blobs: Vec<Blob>,
     repeat_at: Time,
-    /// The number of the view and [`Planner::news`] at the last check.
+    /// The view number and [`Planner::new_blob_revision`] at the last check.
     checked: Option<(u64, u64)>,
 }
 
 impl NewFiles {
+    /// Returns when to call [`Planner::advance`] next.
     pub fn poll_timeout(&self) -> Time {
         self.checked.map_or(Time(0), |_| self.repeat_at)
     }
 }
 
+/// Plans the replication of new files and the repair of committed ones.
 #[derive(Clone, Debug, Default)]
 pub struct Planner {
     asked: Asked,
-    /// The blobs of [`NewFiles`], and how often the table has changed for one of them.
+    /// The blobs of all [`NewFiles`].
     new: BTreeSet<BlobId>,
+    /// Incremented whenever the transfer state of one of them changes.
     news: u64,
-    /// The number of the view at the last plan, its members, and the revision of the catalog.
+    /// The view number at the last plan.
     view: u64,
+    /// The health and reachability of each member at the last plan.
     members: BTreeMap<Server, (Condition, bool)>,
+    /// The catalog revision at the last plan. `None` forces a full scan.
     revision: Option<u64>,
-    /// Listed blobs to check again: these, and all from `sweep` on.
+    /// Committed blobs to recheck, in addition to all blobs from `scan_cursor` on.
     unchecked: BTreeSet<BlobId>,
     sweep: Option<BlobId>,
-    /// Listed blobs that lacked copies when they were checked, after the number that they had.
+    /// Under-replicated blobs, ordered by their replica count when they were checked.
     queue: BTreeSet<(usize, BlobId)>,
-    /// Whether an order for one of them may be possible.
+    /// Whether it may be possible to issue a pull for a queued blob.
     may_order: bool,
-    /// Until when each member counts as copying.
+    /// Until when each member counts as making progress.
     copying: BTreeMap<Server, Time>,
-    /// Until when each member is chosen last.
+    /// Until when each member is selected last because a pull timed out.
     late: BTreeMap<Server, Time>,
-    /// The members whose disks fail, with the newest blob at the time when they began to. They get no newer one.
+    /// Members with a failing disk, and the newest blob when the failure began. They receive no
+    /// newer blobs.
     failing: BTreeMap<Server, Option<BlobId>>,
-    /// Bytes of finished copies.
+    /// Throughput of completed repairs, in bytes.
     copied: RecentRate,
 }
 
 impl Planner {
-    /// Bytes per second that were copied recently.
+    /// Returns the recent repair throughput in bytes per second.
     pub fn rate(&self, now: Time) -> u64 {
         self.copied.rate(self.copied.began(), now.millis()) as u64
     }
 
-    /// When to call [`Planner::handle_timeout`], and to plan. The latter is possible if the catalog `is_settled`.
+    /// Returns when to call [`Planner::handle_timeout`] and [`Planner::plan`] next.
+    ///
+    /// `is_settled` means that all proposed changes have been applied, which planning requires.
     pub fn poll_timeout(&self, is_settled: bool) -> Option<Time> {
         let has_work = self.may_order || self.sweep.is_some() || !self.unchecked.is_empty();
         (is_settled && has_work).then_some(Time(0)).or(self.asked.next().map(|it| it.0))
     }
 
-    /// Bytes of copies arrive at `from`.
+    /// Handles a progress report: `from` is still receiving replica data.
     pub fn handle_copying(&mut self, now: Time, from: Server) {
         self.copying.insert(from, now + PROGRESS_TIME);
     }
 
+    /// Expires pulls, backoffs and reports of lost replicas whose deadlines have passed.
     pub fn handle_timeout(&mut self, now: Time) {
         self.copying.retain(|_, until| *until > now);
         while let Some((_, blob, server)) = self.asked.next().filter(|it| it.0 <= now).cloned() {
@@ -128,7 +142,7 @@ impl Planner {
         self.late.retain(|_, until| *until > now);
     }
 
-    /// Changes the table, and has the blob checked.
+    /// Updates the transfer table, and schedules the blob for a check.
     fn set(&mut self, blob: BlobId, server: &Server, state: Option<State>, until: Time) {
         self.asked.set(blob, server, state, until);
         if self.new.contains(&blob) {
@@ -139,8 +153,10 @@ impl Planner {
         }
     }
 
-    /// `from` has these blobs on disk. For a listed file that counts only with an order, which proves that the report is fresh, or
-    /// if no other copy can be read.
+    /// Handles a report that `from` has stored `blobs`.
+    ///
+    /// For a committed file, the report counts only if a pull is outstanding, which proves that it
+    /// is fresh, or if no other replica is readable.
     pub fn handle_stored(
         &mut self,
         from: &Server,
@@ -152,7 +168,7 @@ impl Planner {
             let is_ordered = matches!(self.asked.state(blob, from), Some(State::Ordered(_)));
             let is_last = |record| self.readable(record, view).next().is_none();
             if self.new.contains(&blob) {
-                // The members that reached no other holder may reach this one.
+                // Members that could not reach any other holder may reach this one.
                 self.asked.forget(blob, |_, state| state == State::Failed);
             } else if !is_ordered && !catalog.record(&blob).is_some_and(is_last) {
                 continue;
@@ -161,7 +177,7 @@ impl Planner {
         }
     }
 
-    /// `from` could not copy these blobs, or has lost them.
+    /// Handles a report that `from` failed to pull `blobs`, or has lost them.
     pub fn handle_missing(
         &mut self,
         now: Time,
@@ -181,7 +197,8 @@ impl Planner {
         }
     }
 
-    /// Up to `count` of the `allowed` members for copies of a blob, beside its `holders`. Those that have failed before come last.
+    /// Selects up to `count` `allowed` members in addition to `holders`. Members that failed before
+    /// are selected last.
     fn choose(
         &self,
         blob: &Blob,
@@ -199,7 +216,7 @@ impl Planner {
         chosen.into_iter().map(Member::server).collect()
     }
 
-    /// The answer is due after the time for all the bytes that the member copies.
+    /// Issues a pull command. Its deadline allows for all bytes in flight to `server`.
     fn order(&mut self, now: Time, server: Server, located: &Located, orders: &mut Orders) {
         let Blob { id, bytes, .. } = located.blob;
         let all = self.asked.load(&server).1 + bytes;
@@ -209,9 +226,9 @@ impl Planner {
     }
 }
 
-/// New files.
+/// Replication of new files.
 impl Planner {
-    /// These files are on the disks that they name.
+    /// Starts tracking the files of a commit, which are already stored on the replicas they list.
     pub fn add_new(&mut self, files: &[UploadedFile]) -> NewFiles {
         for UploadedFile { blob, replicas } in files {
             self.new.insert(blob.id);
@@ -223,8 +240,10 @@ impl Planner {
         NewFiles { blobs, repeat_at: Time(0), checked: None }
     }
 
-    /// Orders the missing copies. In the end, returns the files with their holders, or why one of them cannot get enough copies.
-    /// Cheap if nothing has changed.
+    /// Issues pull commands for the replicas that `files` still lack. Cheap if nothing has changed.
+    ///
+    /// Returns `None` while replication is in progress, and then the files with their holders, or
+    /// the reason why one of them cannot get enough replicas.
     pub fn advance(
         &mut self,
         now: Time,
@@ -250,8 +269,11 @@ impl Planner {
         Some(ended)
     }
 
-    /// Returns the file if it has enough copies: one on each member that has one or is able to, up to the usual number, and at least
-    /// on half of all members. Avoided members are needed only for that half, and for a second copy.
+    /// Returns the file once it has enough replicas.
+    ///
+    /// That is one on every member that has it or can store it, and on at least half of all
+    /// members, both capped at the replication factor. Avoided members are needed only to reach
+    /// that half, or for a second replica.
     fn advance_file(
         &mut self,
         now: Time,
@@ -274,7 +296,7 @@ impl Planner {
         if copies >= wanted {
             return Ok(Some(UploadedFile { blob: blob.clone(), replicas }));
         } else if copies == 0 {
-            // The client must send it again.
+            // No holder is alive, so the client must upload the file again.
             return Err(Refusal::UnknownUpload);
         } else if able == 0 {
             return Err(Refusal::TooFewCopies {
@@ -297,9 +319,11 @@ impl Planner {
     }
 }
 
-/// Listed files. What decides about them is right only while no change of the planner waits in the log.
+/// Repair of committed files. These decisions are valid only while none of the planner's changes is
+/// pending in the log.
 impl Planner {
-    /// Orders copies, and returns the changes to propose. Cheap if nothing has changed.
+    /// Issues pull commands, and returns the catalog changes to propose. Cheap if nothing has
+    /// changed.
     #[must_use]
     pub fn plan(
         &mut self,
@@ -325,20 +349,22 @@ impl Planner {
             .filter_map(|blob| self.check(now, blob, catalog, members.view, &ring));
         let changes: Vec<ReplicaChange> = changes.collect();
         if std::mem::take(&mut self.may_order) {
-            // The table has forgotten the copies in these changes, and the catalog does not show them yet.
+            // Skip the changed blobs: their new replicas have left the transfer table but are not
+            // in the catalog yet.
             let changed = changes.iter().map(|change| change.blob).collect();
             self.order_queued(now, catalog, (members, &ring), &changed, orders);
         }
         changes
     }
 
-    /// Marks the blobs that have changed in the catalog, or all if the members have.
+    /// Marks the blobs that changed in the catalog for a check, or all blobs if the members
+    /// changed.
     fn notice_changes(&mut self, catalog: &Catalog, members: &Candidates) {
         let is_reached = |server: &Server| !members.unreachable.contains(server);
         if self.view != members.view.number
             || self.members.iter().any(|(server, it)| it.1 != is_reached(server))
         {
-            // A suspicion changes the view, but no count of copies.
+            // A suspicion changes the view but no replica count, so it triggers no scan.
             let describe = |it: &Member| (it.server(), (it.condition, is_reached(&it.server())));
             let now = members.view.members.values().map(describe).collect();
             self.revision.take_if(|_| now != self.members);
@@ -360,7 +386,8 @@ impl Planner {
         }
     }
 
-    /// Returns how the holders of a blob must change, or queues it if it lacks copies.
+    /// Returns the change that the replica set of `blob` needs, or queues it if it is
+    /// under-replicated.
     fn check(
         &mut self,
         now: Time,
@@ -373,7 +400,7 @@ impl Planner {
             self.asked.forget(blob, |_, _| !self.new.contains(&blob));
             return None;
         };
-        // Only a listed copy can be lost, and only another one can be made.
+        // Drop stale entries: only a listed replica can be lost, and only an unlisted one pulled.
         self.asked.forget(blob, |server, state| {
             view.server(server).is_none()
                 || record.replicas.contains(server) != (state == State::Lost)
@@ -387,7 +414,7 @@ impl Planner {
         let remove: Vec<Server> = if !add.is_empty() {
             self.copied.add(now.millis(), record.blob.bytes * add.len() as u64);
             self.asked.forget(blob, |_, state| state == State::Stored);
-            // New copies replace those of dead members.
+            // New replicas replace those of dead members.
             let dead = record.replicas.iter().filter(|it| view.server(it).is_none());
             dead.take((record.replicas.len() + add.len()).saturating_sub(most).min(add.len()))
                 .cloned()
@@ -395,7 +422,7 @@ impl Planner {
         } else if !lost.is_empty() && self.readable(record, view).next().is_some() {
             lost
         } else if counted.len() > most {
-            // Those stay that a new file would get.
+            // Keep the replicas that placement would select for a new file.
             let stay = ring.targets(
                 record.blob.name.as_str(),
                 [],
@@ -419,7 +446,7 @@ impl Planner {
         Some(ReplicaChange { blob, add, remove })
     }
 
-    /// Orders copies of queued blobs, as far as members have room for orders.
+    /// Issues pull commands for queued blobs, up to each member's in-flight limits.
     fn order_queued(
         &mut self,
         now: Time,
@@ -428,7 +455,8 @@ impl Planner {
         changed: &BTreeSet<BlobId>,
         orders: &mut Orders,
     ) {
-        // Orders of a few blobs each would cost a pass over the queue for every few copies.
+        // Refill a member only when half of its window is free. Smaller refills would cost a pass
+        // over the queue for every few replicas.
         let is_idle =
             |(blobs, bytes)| blobs <= TARGET_BLOBS_MAX / 2 && bytes <= TARGET_BYTES_MAX / 2;
         let idle: BTreeSet<Server> =
@@ -453,7 +481,8 @@ impl Planner {
                     must_wait = true;
                 }
             }
-            // A blob that no member can take would keep others out. It is checked again when that may have changed.
+            // Dequeue blobs that no member can take, to avoid head-of-line blocking. They are
+            // rechecked when that may have changed.
             if !must_wait {
                 self.queue.remove(&place);
                 self.may_order = !self.queue.is_empty();
@@ -461,11 +490,11 @@ impl Planner {
         }
     }
 
-    /// Members for the copies that a blob lacks.
+    /// Selects the members for the replicas that `record` lacks.
     fn targets(&self, record: &VersionRecord, members: &Candidates, ring: &Ring) -> Vec<Server> {
         let holders: Vec<&Server> =
             self.counted(record, members.view).chain(self.asked.coming(record.blob.id)).collect();
-        // If there are enough copies, one is to move, which makes sense only to a machine that has none.
+        // With enough replicas this is a move, which only helps if the target machine has none.
         let used = ring.machines_of(holders.iter().copied());
         let is_move = used.len() >= wanted(record, members.view);
         let is_apart =
@@ -480,8 +509,8 @@ impl Planner {
         self.choose(&record.blob, &holders, ring, allowed, self.missing(record, members.view, ring))
     }
 
-    /// How many more copies to order; none if no copy can be read. If there are enough, these are the copies to move to
-    /// machines that have none.
+    /// Returns how many more pulls to issue, or 0 if no replica is readable. With enough replicas,
+    /// this is the number to move to machines that have none.
     fn missing(&self, record: &VersionRecord, view: &View, ring: &Ring) -> usize {
         let mut used =
             ring.machines_of(self.counted(record, view).chain(self.asked.coming(record.blob.id)));
@@ -492,23 +521,24 @@ impl Planner {
         used.sort();
         used.dedup();
         let unused = ring.machines.iter().filter(|it| !used.contains(it)).count();
-        // A late order may add a copy that is not needed. It is no reason to move others.
+        // A late pull may add a surplus replica, which must not cause others to move.
         unused.min(wanted.saturating_sub(used.len()))
     }
 
-    /// Whether `from` may delete its copy of a blob: it is not listed, nor about to be, and there are enough others.
+    /// Returns whether `from` may delete its replica: it is neither listed nor about to be, and the
+    /// version is fully replicated without it.
     pub fn may_release(&self, from: &Server, record: &VersionRecord, view: &View) -> bool {
         let is_named =
             record.replicas.iter().chain(self.asked.coming(record.blob.id)).any(|it| it == from);
         !is_named && self.shortage(record, view).is_none()
     }
 
-    /// How many copies of a version count and how many it should have, if it is under-replicated.
+    /// Returns the actual and the desired replica count if the version is under-replicated.
     pub fn shortage(&self, record: &VersionRecord, view: &View) -> Option<(usize, usize)> {
         Some((self.counted(record, view).count(), wanted(record, view))).filter(|it| it.0 < it.1)
     }
 
-    /// The listed holders that are live, and have not lost their copies.
+    /// Iterates over the listed holders that are live and have not reported their replica lost.
     pub fn readable<'a>(
         &self,
         record: &'a VersionRecord,
@@ -518,7 +548,7 @@ impl Planner {
         live.filter(|server| self.asked.state(record.blob.id, server) != Some(State::Lost))
     }
 
-    /// The readable holders that keep their copies.
+    /// Iterates over the readable holders that count toward the replication factor.
     fn counted<'a>(
         &self,
         record: &'a VersionRecord,
@@ -528,7 +558,7 @@ impl Planner {
     }
 }
 
-/// How many copies a version should have: min([`dlc_protocol::types::FileName::replicas`], members that stay).
+/// Returns the replication factor of the file, capped at the number of members that keep replicas.
 fn wanted(record: &VersionRecord, view: &View) -> usize {
     view.members.values().filter(|it| it.keeps_copies()).take(record.blob.name.replicas()).count()
 }

@@ -1,4 +1,4 @@
-//! Tests of the store's parts, each alone. The tests of `node` and the simulation combine them.
+//! Unit tests of the SDFS state machines. The tests of `dlc_node` and the simulator combine them.
 
 mod catalog;
 mod local_replicas;
@@ -14,15 +14,15 @@ use dlc_protocol::types::{Member, Server, View};
 
 use super::{Candidates, Ring};
 
-/// No member at all.
+/// The empty set of servers.
 pub static NOBODY: BTreeSet<Server> = BTreeSet::new();
 
-/// All members of `view` may get new files.
+/// Returns the candidates of `view`, with every member reachable.
 pub fn candidates(view: &View) -> Candidates<'_> {
     Candidates::new(view, &NOBODY)
 }
 
-/// Where the first copies of a new file go.
+/// Returns the targets for the first replicas of a new file.
 pub fn first_targets(name: &str, view: &View, count: usize) -> Vec<Member> {
     let ring = Ring::new(view, &NOBODY);
     let targets = ring.targets(name, [], |_| Some(false), count);

@@ -1,20 +1,21 @@
-//! The planner's table: who was asked for a copy of which blob, until when, and what has become of it.
+//! The planner's table of replica transfers: a state and a deadline for each blob and server.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::types::{BlobId, Server, Time};
 
+/// The state of one blob on one server, as far as the planner knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It copies so many bytes, until the order times out.
+    /// A pull command for this many bytes is outstanding. It times out at the deadline.
     Ordered(u64),
-    /// It has the copy, and the catalog does not list that yet.
+    /// The server has stored the replica, but the catalog does not list it yet.
     Stored,
-    /// It could not make the copy, and is not asked for a while.
+    /// The pull failed. The server is not selected again before the deadline.
     Failed,
-    /// Its order has timed out, or its pause is over. It is asked last.
+    /// The pull timed out, or the backoff after a failure has ended. The server is selected last.
     Tried,
-    /// It says that it lacks a copy which the catalog lists. That is believed for a while.
+    /// The server reports that a listed replica is missing. The report is valid until the deadline.
     Lost,
 }
 
@@ -25,16 +26,18 @@ struct Ask {
     failures: u32,
 }
 
+/// Transfer states, indexed by blob, by deadline and by server load.
 #[derive(Clone, Debug, Default)]
 pub struct Asked {
     table: BTreeMap<BlobId, BTreeMap<Server, Ask>>,
-    /// Two indexes of the table, which only [`Asked::set`] changes: its times, and the blobs and bytes that each member copies.
+    /// Index of the finite deadlines. Only [`TransferTable::set`] updates this and `loads`.
     due: BTreeSet<(Time, BlobId, Server)>,
+    /// Number of blobs and bytes in flight to each server.
     loads: BTreeMap<Server, (usize, u64)>,
 }
 
 impl Asked {
-    /// `Time::MAX` means for ever. Without a `state`, the member is forgotten.
+    /// Sets an entry, or removes it if `state` is `None`. A deadline of `Time::MAX` never expires.
     pub fn set(&mut self, blob: BlobId, server: &Server, state: Option<State>, until: Time) {
         let row = self.table.entry(blob).or_default();
         let (old, load) = (row.remove(server), self.loads.entry(server.clone()).or_default());
@@ -56,7 +59,7 @@ impl Asked {
         }
     }
 
-    /// Forgets those members of a blob for which the condition holds.
+    /// Removes the entries of `blob` that match `predicate`.
     pub fn forget(&mut self, blob: BlobId, condition: impl Fn(&Server, State) -> bool) {
         let gone = self.of(blob).filter(|(server, state)| condition(server, *state));
         for server in gone.map(|(server, _)| server.clone()).collect::<Vec<_>>() {
@@ -64,34 +67,38 @@ impl Asked {
         }
     }
 
+    /// Iterates over the servers that have an entry for `blob`, with their states.
     pub fn of(&self, blob: BlobId) -> impl Iterator<Item = (&Server, State)> {
         self.table.get(&blob).into_iter().flatten().map(|(server, ask)| (server, ask.state))
     }
 
-    /// The members that have a copy which is not listed, or are making one.
+    /// Returns the servers that are pulling `blob`, or have stored it but are not listed yet.
     pub fn coming(&self, blob: BlobId) -> impl Iterator<Item = &Server> {
         let coming = self.of(blob).filter(|it| matches!(it.1, State::Ordered(_) | State::Stored));
         coming.map(|(server, _)| server)
     }
 
+    /// Returns the state of `blob` on `server`, if there is an entry.
     pub fn state(&self, blob: BlobId, server: &Server) -> Option<State> {
         Some(self.table.get(&blob)?.get(server)?.state)
     }
 
+    /// Returns how often `server` has failed to pull `blob`.
     pub fn failures(&self, blob: BlobId, server: &Server) -> u32 {
         self.table.get(&blob).and_then(|row| row.get(server)).map_or(0, |ask| ask.failures)
     }
 
+    /// Iterates over the blobs that have at least one entry.
     pub fn blobs(&self) -> impl Iterator<Item = BlobId> {
         self.table.keys().copied()
     }
 
-    /// How many blobs and bytes a member is copying.
+    /// Returns the number of blobs and bytes in flight to `server`.
     pub fn load(&self, server: &Server) -> (usize, u64) {
         self.loads.get(server).copied().unwrap_or_default()
     }
 
-    /// The entry whose time is up first.
+    /// Returns the entry with the earliest deadline.
     pub fn next(&self) -> Option<&(Time, BlobId, Server)> {
         self.due.first()
     }

@@ -1,12 +1,15 @@
-//! The client's side of a put. It asks for targets, and has them store the files (`wire::push`). Then it asks the coordinator to
-//! commit the files, and names the targets that have them. The coordinator has the missing copies made.
+//! The client side of a put, as a state machine that runs in `dlc`, in a node's console and in the
+//! simulator.
 //!
-//! The same state machine runs in `dlc`, on a node's console and in the simulation. Decides: which files travel together, when a busy
-//! node is asked again, and when to start over. Leaves to others: reading the local files (the driver), who has stored them
-//! (`wire::push`), and when there are enough copies (`planner`).
+//! 1. Request blob ids and targets from the coordinator.
+//! 2. Push the files along a chain of targets (`dlc_transport::push`). Files with the same targets
+//!    share a transfer.
+//! 3. Request the commit, naming the targets that stored each file. The coordinator creates the
+//!    missing replicas.
 //!
-//! Contract: after each `handle_*` call the driver drains [`Upload::poll_output`], then waits
-//! for [`Upload::poll_timeout`]. Late and unknown events are ignored.
+//! The driver reads the local files. After each `handle_*` call it must drain
+//! [`Upload::poll_output`] and then wait until [`Upload::poll_timeout`]. Late and unknown events
+//! are ignored.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -16,36 +19,38 @@ use dlc_protocol::peer::Change;
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Member, RequestId, Server, Time};
 
-/// Maximum number of attempts of one upload. Each uses one request id. An upload starts over whenever
-/// the coordinator changes, or no target has stored one of the files.
+/// Maximum number of attempts per upload, each with its own request id. An upload restarts when the
+/// coordinator changes, or when no target stored one of the files.
 pub const ATTEMPTS_MAX: u64 = 5;
-/// Wait for the nodes to delete the copies of an earlier attempt.
+/// Delay that lets the nodes delete the replicas of a failed attempt.
 const CLEANUP_TIME: Duration = Duration::from_secs(2);
 
-/// Wait before a busy node is asked again.
+/// Delay before retrying a request that was refused as `Busy`.
 const BUSY_WAIT: Duration = Duration::from_millis(200);
-/// How often a busy node is asked again.
+/// Maximum number of such retries per request.
 const BUSY_RETRIES_MAX: u32 = 50;
 
-/// Some files on their way to a chain of targets.
+/// A batch of files to push along one chain of targets.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Transfer {
+    /// The chain in order, followed by the spares.
     pub targets: Vec<Member>,
-    /// How many of them are to store the files.
+    /// Number of targets that should store the files.
     pub copies: usize,
     /// Blob ids, and the index of each file in the upload.
     pub files: Vec<(BlobId, usize)>,
 }
 
+/// An action for the driver of an [`Upload`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum UploadOutput {
-    /// Send this to the node, then call `handle_reply`. At most one request is open.
+    /// Send this request to the node, then call `handle_reply`. At most one is outstanding.
     Request(Request),
-    /// Send `PutAbort` to the node. Best effort: nobody waits for the reply.
+    /// Send `PutAbort` to the node, best effort, without waiting for the reply.
     Abort(Vec<BlobId>),
-    /// Have the targets store the files: each passes them on to the next. Then call `handle_transfer`.
+    /// Push the files along the chain of targets, then call `handle_transfer`.
     Transfer(Transfer),
-    /// The upload has ended: with the reply to its commit, or the reason why there is none.
+    /// The upload has ended, with the reply to its commit or with an error.
     Done(Result<Reply, Refusal>),
 }
 
@@ -56,34 +61,36 @@ enum Step {
     Commit,
 }
 
+/// One upload of a batch of files, which are committed together.
 #[derive(Clone, Debug)]
 pub struct Upload {
     request: RequestId,
-    /// What the files are for. They are added to it once they are stored.
+    /// The change to commit. The files are attached to it once they are stored.
     commit: Change,
     attempt: u64,
-    /// Their names, and their lengths before they were read.
+    /// The name of each file, and its size in bytes before it was read.
     files: Vec<(FileName, u64)>,
-    /// The ids that the coordinator gave to them in this attempt.
+    /// The blob ids that the coordinator assigned in this attempt.
     blobs: Vec<BlobId>,
-    /// How many transfers have not ended.
+    /// Number of transfers in progress.
     open: usize,
-    /// The files that targets have, by their index.
+    /// The files that at least one target has stored, by index.
     stored: BTreeMap<usize, UploadedFile>,
-    /// The request that waits for its reply, or for [`Upload::send_at`].
+    /// The request that is awaiting its reply, or is due at `send_at`.
     current_step: Option<Step>,
-    /// When the request is sent, or sent again to a busy node.
+    /// When to send or resend the request.
     send_at: Option<Time>,
     busy_replies: u32,
-    /// The targets that have failed.
+    /// Targets that failed to store a transfer.
     failed: BTreeSet<Server>,
     outputs: VecDeque<UploadOutput>,
     done: bool,
 }
 
 impl Upload {
-    /// Starts to upload `files`, at most [`PUT_FILES_MAX`], given with their lengths. The upload may use `request` and the
-    /// [`ATTEMPTS_MAX`] - 1 numbers after it.
+    /// Starts uploading at most [`PUT_FILES_MAX`] files, given by name and size in bytes.
+    ///
+    /// The upload may use [`ATTEMPTS_MAX`] consecutive request ids, starting at `request`.
     pub fn new(files: Vec<(FileName, u64)>, commit: Change, request: RequestId) -> Upload {
         let mut upload = Upload {
             request,
@@ -110,8 +117,10 @@ impl Upload {
         upload
     }
 
-    /// The node's reply. After a broken connection, drop the upload or report a `Refused`: the node aborts the
-    /// uploads of a client that is gone.
+    /// Handles the node's reply to the outstanding request.
+    ///
+    /// If the connection breaks, drop the upload or pass a `Refused` reply: the node aborts the
+    /// uploads of a disconnected client.
     pub fn handle_reply(&mut self, now: Time, reply: Reply) {
         let Some(step) = self.current_step else {
             return;
@@ -134,15 +143,17 @@ impl Upload {
             }
             (step, Reply::Refused(refusal)) => self.handle_refusal(now, step, refusal),
             _ => {
-                let why = "the node's reply does not fit the request: run the same version on client and node";
+                let why = "unexpected reply from the node: run the same version on the client and the node";
                 self.give_up(Refusal::Failed(why.into()));
             }
         }
         self.advance(now);
     }
 
-    /// A transfer has ended. `answers` has the places of the targets that answered, and whether they have the files on disk.
-    /// `digests` are those of the bytes that were sent, if any target has them.
+    /// Handles the end of a transfer.
+    ///
+    /// `acks` holds the index of each target that replied, and whether it stored the files.
+    /// `digests` holds the digest of each file as sent, if any target stored them.
     pub fn handle_transfer(
         &mut self,
         now: Time,
@@ -150,7 +161,7 @@ impl Upload {
         answers: &[(usize, bool)],
         digests: &[Digest],
     ) {
-        // It may belong to an earlier attempt.
+        // The transfer may belong to an earlier attempt.
         let first = transfer.files.first();
         if self.done || !first.is_some_and(|it| self.blobs.contains(&it.0)) {
             return;
@@ -172,28 +183,33 @@ impl Upload {
         self.advance(now);
     }
 
-    /// The driver cannot go on: a local file is unreadable, or the user stopped it.
+    /// Aborts the upload, for example because a local file is unreadable or the user interrupted
+    /// it.
     pub fn abort(&mut self, why: Refusal) {
         if !self.done {
             self.give_up(why);
         }
     }
 
+    /// Sends the delayed request if it is due.
     pub fn handle_timeout(&mut self, now: Time) {
         if self.send_at.is_some_and(|at| at <= now) {
             self.send();
         }
     }
 
+    /// Returns the next action for the driver.
     pub fn poll_output(&mut self) -> Option<UploadOutput> {
         self.outputs.pop_front()
     }
 
+    /// Returns when to call [`Upload::handle_timeout`] next.
     pub fn poll_timeout(&self) -> Option<Time> {
         self.send_at
     }
 
-    /// Once every transfer has ended, commits the files, or starts over if one of them is nowhere.
+    /// Once all transfers have ended, commits the files, or restarts if one was not stored
+    /// anywhere.
     fn advance(&mut self, now: Time) {
         if self.done || self.current_step.is_some() || self.open > 0 {
             return;
@@ -235,7 +251,7 @@ impl Upload {
         self.outputs.push_back(UploadOutput::Request(request));
     }
 
-    /// Starts a transfer for each chain of targets. Files that have the same targets travel together.
+    /// Starts one transfer for each distinct chain of targets.
     fn start_transfers(&mut self, placements: Vec<Placement>) {
         self.blobs = placements.iter().map(|placement| placement.blob).collect();
         let mut chains: BTreeMap<Vec<Server>, Transfer> = BTreeMap::new();
@@ -258,21 +274,21 @@ impl Upload {
         if refusal == Refusal::UnknownUpload || (is_certain && self.attempt > 0) {
             self.start_over(now, refusal);
         } else if step == Step::Commit && !is_certain {
-            // The commit may have happened, so nothing is taken back.
+            // The commit may have succeeded, so do not abort the blobs.
             self.finish(Err(refusal));
         } else {
             self.give_up(refusal);
         }
     }
 
-    /// Sends everything again, unless this was the last attempt. Then `why` is the result.
+    /// Starts the next attempt, or fails with `reason` if this was the last one.
     fn start_over(&mut self, now: Time, why: Refusal) {
         if self.attempt + 1 == ATTEMPTS_MAX {
             return self.give_up(why);
         }
         self.attempt += 1;
         self.cancel_all();
-        // The copies of an earlier attempt take up room until the nodes have deleted them.
+        // The replicas of the failed attempt use disk space until the nodes have deleted them.
         let wait = match why {
             Refusal::UnknownUpload => Duration::ZERO,
             _ => CLEANUP_TIME,
@@ -282,7 +298,7 @@ impl Upload {
         self.send_at = Some(now + wait);
     }
 
-    /// Ignores the transfers from now on, and has the coordinator drop what was stored.
+    /// Ignores the current transfers from now on, and tells the coordinator to drop their blobs.
     fn cancel_all(&mut self) {
         self.stored.clear();
         let blobs = std::mem::take(&mut self.blobs);
@@ -304,6 +320,6 @@ impl Upload {
 }
 
 pub(super) fn too_many_files() -> Refusal {
-    let why = format!("one put takes at most {PUT_FILES_MAX} files: split it into several");
+    let why = format!("a put accepts at most {PUT_FILES_MAX} files: split it into several puts");
     Refusal::BadArgument(why)
 }

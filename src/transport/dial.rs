@@ -1,4 +1,4 @@
-//! Opens TCP connections and sets their options.
+//! Outgoing TCP connections: socket options, the handshake, and relaying through a client's node.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,25 +13,34 @@ use socket2::{Domain, Socket, TcpKeepalive, Type};
 
 use crate::secure::{Channel, Keyring};
 
-// An idle connection to a host that is gone ends after 10 s and three probes, 3 s apart.
+// An idle connection to a dead host is closed after 10 s plus three probes, 3 s apart.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const KEEPALIVE_PROBES: u32 = 3;
-/// So does one whose bytes are not acknowledged for this long. The kernel would try for 15 minutes.
+/// `TCP_USER_TIMEOUT`: a connection is closed if sent data stays unacknowledged for this long. By
+/// default, the kernel retransmits for 15 minutes.
 const ACK_TIMEOUT: Duration = Duration::from_secs(19);
 
-/// Some tunnels drop large packets, and tell nobody. A segment of this size fits into 1,280 bytes, which every IPv6 link must carry.
+/// TCP maximum segment size, in bytes. Some tunnels drop large packets silently (a path MTU black
+/// hole). A segment of this size fits into 1,280 bytes, the minimum MTU of IPv6.
 const SEGMENT_MAX: u32 = 1220;
 
-/// For a connection to another node. The kernel repeats a lost first packet after 1 s.
+/// Timeout for connecting to another node. It allows for one lost SYN, which the kernel retransmits
+/// after 1 s.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// A client tries the direct way for this long before it asks its own node. A firewall may drop everything silently.
+/// How long a client tries to connect directly before it falls back to relaying through its node.
+/// Short, because a firewall may drop packets silently.
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(300);
-/// After this time, it tries the direct way again.
+/// How long a client keeps relaying to a node before it tries a direct connection again.
 const DETOUR_TIME: Duration = Duration::from_secs(60);
 
-/// Connects to `addr`, makes the handshake and sends the [`Hello`]. `connect_timeout` is for all that, and
-/// `timeout` for each later read and write.
+/// Connects to `addr`, performs the handshake and sends the [`Hello`].
+///
+/// `connect_timeout` covers all of these steps. `timeout` applies to each later read and write.
+///
+/// # Errors
+///
+/// Fails if the connection fails or times out, or if the peer rejects the cluster key.
 pub fn dial(
     addr: SocketAddr,
     purpose: Purpose,
@@ -47,7 +56,13 @@ pub fn dial(
     greet(stream, to, purpose, keyring, left, timeout)
 }
 
-/// Opens a connection, and sets its options. The size of the segments holds for both directions.
+/// Opens a TCP connection and sets its socket options.
+///
+/// For a remote host, the maximum segment size is clamped, which affects both directions.
+///
+/// # Errors
+///
+/// Fails if the connection cannot be established within `timeout`.
 pub fn connect(addr: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)?;
     if source_towards(addr) != Some(canonical(addr).ip()) && !addr.ip().is_unspecified() {
@@ -58,7 +73,7 @@ pub fn connect(addr: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
     set_options(&stream).map(|()| stream)
 }
 
-/// Makes the handshake with the node at `to`, and sends the [`Hello`].
+/// Performs the handshake with the node at `to`, and sends the [`Hello`].
 fn greet(
     stream: TcpStream,
     to: SocketAddr,
@@ -75,26 +90,35 @@ fn greet(
     Ok(channel)
 }
 
-/// How a process reaches the nodes that hold files. A client reaches some only through its own node: behind a tunnel, a
-/// forwarded port or a firewall.
+/// Opens blob transfer connections to nodes, directly or through a relay.
 ///
-/// The direct way comes first, because the buffers of a relay hide a slow link. The client of an upload then takes a healthy
-/// target for a silent one, and sends the file again. A download on the direct way also outlives the client's node.
+/// A client behind a tunnel, a forwarded port or a firewall reaches some nodes only through the
+/// node that it is attached to, which then acts as a relay.
+///
+/// Direct connections are preferred, because a relay's buffers hide a slow link: an uploading
+/// client then mistakes a healthy target for a stalled one, and sends the file again. A direct
+/// download also survives the failure of the client's node.
 #[derive(Clone, Debug)]
 pub struct Dialer {
+    /// The cluster keys for the handshake.
     pub keyring: Keyring,
-    /// The node of a client.
+    /// The node that a client is attached to.
     own: Option<SocketAddr>,
-    /// When nodes could only be reached through it.
+    /// The nodes that were reachable only through the relay, and when that was detected.
     detours: Arc<Mutex<BTreeMap<SocketAddr, Instant>>>,
 }
 
 impl Dialer {
+    /// Creates a dialer that falls back to the node at `relay_addr`, if one is given.
     pub fn new(keyring: Keyring, own: Option<SocketAddr>) -> Dialer {
         Dialer { keyring, own, detours: Arc::default() }
     }
 
-    /// Connects to a node that holds blobs. `timeout` is for each later read and write.
+    /// Opens a blob transfer connection to `addr`. `timeout` applies to each later read and write.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node is reachable neither directly nor through the relay.
     pub fn connect(&self, addr: SocketAddr, timeout: Duration) -> Result<Channel, WireError> {
         let known = self.detours.lock().get(&addr).copied();
         if known.is_some_and(|at| at.elapsed() < DETOUR_TIME) {
@@ -119,7 +143,7 @@ impl Dialer {
         timeout: Duration,
     ) -> Result<Channel, WireError> {
         let own = self.own.ok_or(WireError::Stranger)?;
-        // Its node connects to the other one meanwhile.
+        // Allow time for the relay's own connection to the target.
         let (keyring, wait) = (&self.keyring, 2 * CONNECT_TIMEOUT);
         let mut relay = dial(own, Purpose::Relay(addr), keyring, wait, wait)?;
         let () = read_message(&mut relay)?;
@@ -128,14 +152,20 @@ impl Dialer {
     }
 }
 
-/// The same address in its short form. An IPv6 socket reports `10.0.0.1` as `::ffff:10.0.0.1`, but members are known by
-/// the short form. Linux accepts that on an IPv6 socket too.
+/// Converts an IPv4-mapped IPv6 address to plain IPv4.
+///
+/// A dual-stack socket reports `10.0.0.1` as `::ffff:10.0.0.1`, but members are identified by the
+/// plain form. Linux accepts that form on an IPv6 socket too.
 pub fn canonical(mut addr: SocketAddr) -> SocketAddr {
     addr.set_ip(addr.ip().to_canonical());
     addr
 }
 
-/// A socket on a new port that sends datagrams only to `to`. Fails without a way there.
+/// Returns a UDP socket on an ephemeral port that is connected to `to`.
+///
+/// # Errors
+///
+/// Fails if there is no route to `to`.
 pub fn datagrams_to(to: SocketAddr) -> io::Result<UdpSocket> {
     let any: IpAddr = match to {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -146,14 +176,19 @@ pub fn datagrams_to(to: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// The IP address from which this machine sends to `to`. `None` without a way there.
+/// Returns the source IP address of packets to `to`, or `None` if there is no route.
 pub fn source_towards(to: SocketAddr) -> Option<IpAddr> {
-    // This sends nothing.
+    // Connecting a UDP socket only looks up the route. It sends no packets.
     let source = datagrams_to(to).and_then(|socket| socket.local_addr());
     source.ok().map(|source| canonical(source).ip())
 }
 
-/// Sets the options that both ends of every connection have.
+/// Sets the options for both ends of every connection: `TCP_NODELAY`, keepalive and
+/// `TCP_USER_TIMEOUT`.
+///
+/// # Errors
+///
+/// Fails if the kernel rejects an option.
 pub fn set_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new()

@@ -1,4 +1,5 @@
-//! Sockets between processes: dialing, encryption, and streaming blobs to and from nodes.
+//! Network transport between cluster processes: binding and dialing sockets, encryption
+//! ([`secure`]), and streaming blobs to ([`push`]) and from ([`pull`]) nodes.
 
 mod dial;
 pub mod pull;

@@ -1,7 +1,8 @@
-//! Reads blobs from the nodes that hold them: for `get` and `download_data`, for repairs, networks and the images of tasks.
+//! Downloads blobs from their replicas, for `get`, `download_data`, repairs, models and task
+//! inputs.
 //!
-//! Each blob comes from one node. If that node fails or sends wrong bytes, the blob begins again at the next one. A node
-//! whose bytes had a wrong digest is asked to check its copy.
+//! Each blob is read from one node. If that node fails or sends corrupt data, the download restarts
+//! at the next replica. After a digest mismatch, the node is asked to verify its replica.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,16 +16,18 @@ use dlc_protocol::{Frame, WireError, read_frame, read_message, send_message};
 use crate::Dialer;
 use crate::secure::Channel;
 
-/// How many holders of a blob are tried.
+/// Maximum number of replicas tried per blob.
 pub const ATTEMPTS: usize = 4;
 /// Maximum number of blobs to ask for in one request.
 const BLOBS_IN_REQUEST: usize = 64;
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// Connections that a [`Puller`] keeps open.
+/// Maximum number of idle connections that a [`Puller`] caches.
 const CONNECTIONS_MAX: usize = 8;
 
-/// Groups the blobs with these numbers in `wants` by the node to ask in this attempt, from 0. It is never `me`. Blobs for
-/// which no node is left are in no group. The first node differs between blobs, to spread the load, and suspects and slow ones come last.
+/// Groups the blobs at `indexes` in `blobs` by the node to read from in `attempt`, counted from 0.
+///
+/// `me` is never chosen, and blobs with no replica left to try are omitted. The first choice
+/// rotates by blob id to spread the load. Suspect and slow nodes come last.
 pub fn by_source(
     wants: &[Located],
     numbers: impl Iterator<Item = usize>,
@@ -47,17 +50,20 @@ pub fn by_source(
     groups
 }
 
-/// Where the bytes of blobs go. After an error, nothing more is read.
+/// The destination of downloaded blobs, which are identified by their index in the request.
+///
+/// An error from any method aborts the whole download.
 pub trait PullSink {
-    /// Makes an empty place for the blob with this number, which has so many bytes. Is called again if the blob begins again
-    /// at another node.
+    /// Starts an empty blob of `bytes` bytes. Called again if its download restarts at another
+    /// replica.
     fn begin(&mut self, number: usize, bytes: u64) -> Result<(), String>;
+    /// Appends data to a blob.
     fn add(&mut self, number: usize, bytes: &[u8]) -> Result<(), String>;
-    /// All bytes are there, and have the right digest.
+    /// Completes a blob, after all its data has arrived and its digest was verified.
     fn end(&mut self, number: usize) -> Result<(), String>;
 }
 
-/// Keeps the contents in memory.
+/// Collects the blobs in memory. The vector must have one element per blob.
 impl PullSink for Vec<Vec<u8>> {
     fn begin(&mut self, number: usize, _: u64) -> Result<(), String> {
         self[number].clear();
@@ -77,30 +83,37 @@ impl PullSink for Vec<Vec<u8>> {
 /// Why a blob could not be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PullError {
-    #[error("no live node holds a copy: start the nodes that hold one")]
+    /// There was no replica to read from.
+    #[error("no live node holds a replica: start the nodes that hold one")]
     NoSource,
+    /// The last node tried failed or refused the request.
     #[error("{0}")]
     Source(String),
-    #[error("the copy is corrupt and is being replaced: try again later")]
+    /// The data from the last node tried did not match the digest.
+    #[error("the replica is corrupt and is being replaced: try again later")]
     Corrupt,
+    /// The [`PullSink`] failed.
     #[error("{0}")]
     Sink(String),
 }
 
+/// Downloads blobs with failover between replicas, and caches connections for reuse.
 pub struct Puller {
     dialer: Dialer,
-    /// This node, which is never asked.
+    /// This node, which is never used as a source.
     me: Option<Server>,
-    /// The connection that was used last is last.
+    /// Idle connections, least recently used first.
     open: Vec<(SocketAddr, Channel)>,
 }
 
 impl Puller {
+    /// Creates a puller for the node `me`, or for a client if that is `None`.
     pub fn new(dialer: Dialer, me: Option<Server>) -> Puller {
         Puller { dialer, me, open: Vec::new() }
     }
 
-    /// Reads `wants`, each from one holder after another. Returns for each whether `sink` has it.
+    /// Downloads `blobs` into `sink`, trying one replica after another, and returns the result for
+    /// each blob.
     pub fn read(
         &mut self,
         wants: &[Located],
@@ -149,7 +162,7 @@ impl Puller {
                 results[*number] = receive(&mut channel, &wants[*number], *number, sink)?;
                 match results[*number] {
                     Err(PullError::Sink(_)) => return Ok(()),
-                    // The node reads the whole copy before it answers again.
+                    // The node will not reply again until it has verified the whole replica.
                     Err(PullError::Corrupt) => is_usable = false,
                     _ => {}
                 }
@@ -176,14 +189,14 @@ impl Puller {
     }
 }
 
-/// Reads the next blob of a request. The outer error means that the connection cannot be used any more.
+/// Reads the next blob of a request. After an outer error, the connection is unusable.
 fn receive(
     channel: &mut Channel,
     want: &Located,
     number: usize,
     sink: &mut impl PullSink,
 ) -> Result<Result<(), PullError>, WireError> {
-    let different = || WireError::Malformed("other bytes than the file has".into());
+    let different = || WireError::Malformed("the data does not match the blob's size".into());
     match read_message(channel)? {
         BlobReply::Sending(bytes) if bytes == want.blob.bytes => {}
         BlobReply::Refused(reason) => return Ok(Err(PullError::Source(reason))),

@@ -1,8 +1,10 @@
-//! Has nodes store blobs: for the client of an upload, and for each node that passes them on.
+//! Pipelined chain replication of blobs, used by an uploading client and by each forwarding node.
 //!
-//! The first target gets the blobs from here, and passes them on to the next one while they arrive. A target that fails is
-//! left out, and a spare one takes its place. Those behind it that have not answered get everything again, from here. So the sender
-//! needs nothing but the blobs. [`Push`] decides all that, also in the simulator.
+//! The sender streams the blobs to the first target, which forwards them to the next one as they
+//! arrive, as in the HDFS write pipeline. A failed target is skipped and replaced by a spare.
+//! Targets downstream of it that have not replied are sent everything again, so the sender needs no
+//! state besides the blobs. The sans-I/O state machine [`Push`] makes these decisions, and is
+//! shared with the simulator.
 
 use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
@@ -17,31 +19,35 @@ use socket2::SockRef;
 use crate::Dialer;
 use crate::secure::Channel;
 
-/// A target that takes no bytes for this long has failed. So has one that acknowledges none: the kernel watches that.
+/// A target is considered failed if it accepts no data for this long, or acknowledges none. The
+/// kernel enforces the latter (`TCP_USER_TIMEOUT`).
 const STALL_TIME: Duration = Duration::from_secs(3);
-/// How often a sender looks whether its last bytes have arrived, and whether anybody still waits for the answers.
+/// Interval at which a sender checks whether its last bytes were acknowledged, and whether the push
+/// was cancelled.
 const WATCH_PERIOD: Duration = Duration::from_millis(250);
-/// A target is silent for this long at most while its disk syncs, and for the time that the bytes take at this rate.
+/// Base time that a target may be silent while it syncs its disk.
 const SYNC_TIME: Duration = Duration::from_secs(3);
+/// Slowest sync rate that is tolerated, in bytes per second.
 const SYNC_RATE_MIN: u64 = 32 << 20;
 const SYNC_TIME_PER_FILE: Duration = Duration::from_millis(5);
-/// For the reason of a target that has stopped reading.
+/// How long to wait for the error message of a target that has stopped reading.
 const REASON_TIME: Duration = Duration::from_millis(300);
 
-/// The targets of some blobs. They are known by their places in the request.
+/// The replication state of one push. Targets are identified by their index in the request.
 #[derive(Clone, Debug)]
 pub struct Push {
-    /// Those that have not answered. The last ones are spares.
+    /// The targets that have not replied yet. The last ones are spares.
     left: Vec<(usize, SocketAddr)>,
-    /// How many of them are to store the blobs.
+    /// Number of replicas that are still needed.
     copies: usize,
-    /// Those that the open connection leads to, in their order there.
+    /// The targets of the current connection, in chain order.
     open: Vec<usize>,
-    /// The places of the targets that have answered, and whether each of them has stored the blobs.
+    /// See [`Push::results`].
     answers: Vec<(usize, bool)>,
 }
 
 impl Push {
+    /// Starts a push that needs `replicas` of `targets`, preferring earlier ones.
     pub fn new(targets: &[SocketAddr], copies: usize) -> Push {
         Push {
             left: targets.iter().copied().enumerate().collect(),
@@ -51,17 +57,20 @@ impl Push {
         }
     }
 
-    /// The places of the targets that have answered, and whether each of them has stored the blobs.
+    /// Returns the index of each target that has replied, and whether it stored the blobs.
     pub fn answers(&self) -> &[(usize, bool)] {
         &self.answers
     }
 
-    /// Whether enough targets have the blobs, or none is left.
+    /// Returns whether there are enough replicas, or no targets are left.
     pub fn is_done(&self) -> bool {
         self.copies == 0 || self.left.is_empty()
     }
 
-    /// The target to connect to now, those behind it, and how many of these are to store the blobs. `None` at the end.
+    /// Starts a new chain, or returns `None` if the push is done.
+    ///
+    /// Returns the target to connect to, the targets downstream of it, and how many of the latter
+    /// must store the blobs.
     pub fn begin(&mut self) -> Option<(SocketAddr, Vec<SocketAddr>, usize)> {
         if self.is_done() {
             return None;
@@ -71,7 +80,8 @@ impl Push {
         Some((targets.next()?, targets.collect(), self.copies - 1))
     }
 
-    /// The target with this number on the open connection has answered. Returns its place, if it has not answered before.
+    /// Records the reply of the target at position `hop` in the current chain. Returns its index,
+    /// or `None` if it is unknown or has already replied.
     pub fn handle_answer(&mut self, number: usize, has_stored: bool) -> Option<usize> {
         let place = if failpoints::is(Bug::AnswersInOrder) {
             self.left.first()?.0
@@ -85,7 +95,8 @@ impl Push {
         Some(place)
     }
 
-    /// The open connection has failed. Returns the place of its first target if that has not answered: then it counts as failed.
+    /// Records that the current connection failed. If its first target has not replied, that target
+    /// counts as failed and its index is returned.
     pub fn handle_failure(&mut self) -> Option<usize> {
         if failpoints::is(Bug::ChainForgotten) {
             self.left.truncate(1);
@@ -94,33 +105,40 @@ impl Push {
     }
 }
 
-/// Blobs that can be read several times, also while they arrive.
+/// A source of blobs that can be read repeatedly, even while they are still arriving.
 pub trait Source {
-    /// Why they cannot be read.
+    /// The error of a failed read.
     type Error;
 
-    /// Gives all bytes to `sink`, from the first one on, and returns the digest of each blob. The inner error is that of `sink`.
+    /// Streams all bytes to `sink` from the beginning, and returns the digest of each blob.
+    ///
+    /// # Errors
+    ///
+    /// The outer error is a failure to read the source. The inner one is returned by `sink`.
     fn read(&self, sink: &mut PushSink) -> Result<Result<Vec<Digest>, WireError>, Self::Error>;
 }
 
+/// Receives the bytes of a [`BlobSource`].
 pub type PushSink<'a> = dyn FnMut(&[u8]) -> Result<(), WireError> + 'a;
 
-/// What happens meanwhile.
+/// A progress event of [`push`].
 pub enum News {
-    /// The first target that is left has taken so many bytes.
+    /// The first target of the current chain has accepted this many bytes.
     Taken(u64),
-    /// Not all targets have the blobs on disk yet.
+    /// The sender is waiting for targets to persist the blobs.
     Waiting,
-    /// The target at this place has the blobs on disk, or says why not.
+    /// The target with this index has persisted the blobs, or failed with this error.
     Answer(usize, Result<(), String>),
 }
 
-/// Is called with all [`News`]. It returns `false` when nobody waits for the result any more. Then [`push`] stops.
+/// Receives every [`PushEvent`]. Returning `false` cancels the [`push`].
 pub type Listener<'a> = dyn FnMut(News) -> bool + 'a;
 
-/// Has `copies` of the `targets` store the blobs. Returns what [`Push::answers`] says in the end.
+/// Replicates `blobs` to `replicas` of `targets`, and returns the final [`Push::results`].
 ///
-/// *Errors*: the blobs cannot be read.
+/// # Errors
+///
+/// Fails only if `source` cannot be read. Failed targets are reported in the result.
 pub fn push<S: Source>(
     dialer: &Dialer,
     blobs: &[BlobHeader],
@@ -143,7 +161,7 @@ pub fn push<S: Source>(
             Err(error) => Err(error),
         };
         if let Err(error) = ended {
-            log::info!("{first} takes no blobs any more: {error}");
+            log::info!("blob transfer to {first} failed: {error}");
             if let Some(place) = push.handle_failure() {
                 tell(News::Answer(place, Err(error.to_string())));
             }
@@ -156,29 +174,29 @@ fn open(dialer: &Dialer, target: SocketAddr, request: &BlobRequest) -> Result<Ch
     let mut channel = dialer.connect(target, 2 * STALL_TIME)?;
     let socket = SockRef::from(&**channel.stream());
     socket.set_tcp_user_timeout(Some(STALL_TIME))?;
-    // Otherwise a single lost probe on an idle connection would end it too.
+    // With so short a user timeout, one lost keepalive probe would close an idle connection.
     socket.set_keepalive(false)?;
     send_message(&mut channel, request)?;
     Ok(channel)
 }
 
-/// How long a disk may take for the last bytes.
+/// Returns how long a target may take to sync `blobs` after it has received them.
 fn sync_time(blobs: &[BlobHeader]) -> Duration {
     let bytes: u64 = blobs.iter().map(|blob| blob.bytes).sum();
     let sync = Duration::from_millis(bytes / (SYNC_RATE_MIN / 1000));
     SYNC_TIME + sync + SYNC_TIME_PER_FILE * blobs.len() as u32
 }
 
-/// Sends the bytes, and then their digests, with which every target checks them.
+/// Sends the data followed by the digests, which every target verifies.
 fn send<S: Source>(
     channel: &mut Channel,
     source: &S,
     tell: &mut Listener,
 ) -> Result<Result<(), WireError>, S::Error> {
-    // Small files share chunks, because a frame for each would cost more than its bytes.
+    // Small files share chunks, because a frame per file would cost more than its data.
     let (mut chunk, mut taken): (Vec<u8>, u64) = (Vec::with_capacity(CHUNK_MAX), 0);
     let mut flush = |channel: &mut Channel, chunk: &mut Vec<u8>| -> Result<(), WireError> {
-        // A target that refuses the blobs has said why.
+        // A target that rejects the blobs sends its error before it closes the connection.
         if channel.is_closed() || !tell(News::Taken(taken)) {
             return Err(ended());
         }
@@ -211,7 +229,8 @@ fn ended() -> WireError {
     std::io::Error::from(ErrorKind::ConnectionAborted).into()
 }
 
-/// Reads the answers of the targets on this connection. Once all bytes have arrived, it may not be silent for longer than `wait`.
+/// Reads the replies of the targets in this chain. Fails if the connection is silent for `timeout`
+/// after all data was acknowledged.
 fn receive(
     channel: &mut Channel,
     wait: Duration,
@@ -256,14 +275,14 @@ mod tests {
         let all: Vec<SocketAddr> = (0..5).map(addr).collect();
         let mut push = Push::new(&all, 4);
         assert_eq!(push.begin(), Some((addr(0), all[1..].to_vec(), 3)));
-        assert_eq!(push.handle_answer(2, true), Some(2), "the third is quick");
-        assert_eq!(push.handle_answer(2, true), None, "only once");
+        assert_eq!(push.handle_answer(2, true), Some(2), "the third target replies first");
+        assert_eq!(push.handle_answer(2, true), None, "a duplicate reply is ignored");
         assert_eq!(push.handle_answer(9, true), None);
-        assert_eq!(push.handle_failure(), Some(0), "nobody else is blamed");
+        assert_eq!(push.handle_failure(), Some(0), "only the first target counts as failed");
         let rest = vec![addr(3), addr(4)];
         assert_eq!(push.begin(), Some((addr(1), rest, 2)));
         assert_eq!(push.handle_answer(0, true), Some(1));
-        assert_eq!(push.handle_failure(), None, "the first one has the blobs");
+        assert_eq!(push.handle_failure(), None, "the first target has already replied");
         assert_eq!(push.begin(), Some((addr(3), vec![addr(4)], 1)));
         assert_eq!(push.handle_answer(0, true), Some(3));
         assert!(!push.is_done());

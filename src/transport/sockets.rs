@@ -1,4 +1,4 @@
-//! Binds the TCP and the UDP socket of a process, on one port number.
+//! Binds a process's TCP listener and UDP socket to the same port number.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -7,39 +7,61 @@ use dlc_protocol::types::NodeId;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
-/// Connections that wait for `accept`.
+/// Maximum length of the accept queue.
 const BACKLOG: i32 = 1024;
 /// Attempts to find a port that is free for both TCP and UDP.
 const PORT_ATTEMPTS: u32 = 64;
-/// Receive buffer for datagrams, in bytes. It keeps them while the process is paused.
+/// Size of the UDP receive buffer, in bytes. It holds datagrams while the process is paused.
 const DATAGRAM_BUFFER_BYTES: usize = 1 << 20;
 
-/// The sockets of a process before its threads use them.
+/// A process's bound TCP listener and UDP socket, before they are handed to its threads.
 #[derive(Debug)]
 pub struct Bound {
+    /// The TCP listener.
     pub listener: TcpListener,
+    /// The non-blocking UDP socket.
     pub socket: UdpSocket,
-    /// Where programs on this machine reach the process.
+    /// The address at which programs on this machine reach the process.
     pub addr: SocketAddr,
-    /// What the user asked for, with the actual port.
+    /// The requested listen address, with the port that was actually bound.
     pub listen: SocketAddr,
 }
 
-/// Why the process cannot listen.
+/// An error from [`bind`].
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
+    /// Another socket is bound to the port.
     #[error(
-        "{protocol} port {} is in use on {}: stop the process that uses it, or give another \
-         --listen address (port 0 takes a free port)",
+        "{protocol} port {} is in use on {}: stop the process that uses it, or specify another \
+         --listen address (port 0 picks a free port)",
         .addr.port(), .addr.ip()
     )]
-    InUse { protocol: &'static str, addr: SocketAddr },
-    #[error("cannot listen on {protocol} {addr}: {cause}: give another --listen address")]
-    Refused { protocol: &'static str, addr: SocketAddr, cause: io::Error },
+    InUse {
+        /// `"TCP"` or `"UDP"`.
+        protocol: &'static str,
+        /// The address that could not be bound.
+        addr: SocketAddr,
+    },
+    /// Binding failed for another reason, such as missing permission.
+    #[error("cannot listen on {protocol} {addr}: {cause}: specify another --listen address")]
+    Refused {
+        /// `"TCP"` or `"UDP"`.
+        protocol: &'static str,
+        /// The address that could not be bound.
+        addr: SocketAddr,
+        /// The error from the operating system.
+        cause: io::Error,
+    },
 }
 
-/// Binds TCP and UDP to the port of `listen`. Port 0 takes any port that is free for both. The sockets get the packets for
-/// all addresses of this machine, which may change, unless `listen` is for this machine only.
+/// Binds TCP and UDP to the port of `listen`. Port 0 picks a port that is free for both.
+///
+/// Unless `listen` is a loopback address, the sockets are bound to the wildcard address, because
+/// the machine's addresses may change. Also raises the limit on open files.
+///
+/// # Errors
+///
+/// Fails if either socket cannot be bound.
 pub fn bind(listen: SocketAddr) -> Result<Bound, BindError> {
     raise_descriptor_limit();
     let failed = |protocol, port| {
@@ -78,24 +100,29 @@ pub fn bind(listen: SocketAddr) -> Result<Bound, BindError> {
     }
 }
 
-/// Takes connections to all addresses of this machine.
+/// Listens for TCP connections on the wildcard address.
+///
+/// # Errors
+///
+/// Fails if the port cannot be bound.
 pub fn listen_everywhere(port: u16) -> io::Result<TcpListener> {
-    // Takes IPv4 too. It fails on a machine without IPv6.
+    // A dual-stack socket accepts IPv4 too, but cannot be created on a machine without IPv6.
     bind_tcp((Ipv6Addr::UNSPECIFIED, port).into()).or_else(|error| match error.kind() {
         io::ErrorKind::AddrInUse => Err(error),
         _ => bind_tcp((Ipv4Addr::UNSPECIFIED, port).into()),
     })
 }
 
-/// Strangers alone may take a thousand descriptors. The usual limit is 1,024, for the sake of programs that call `select`.
+/// Raises the soft limit on open files to the hard limit. Unauthenticated connections alone may use
+/// a thousand descriptors, and the default is only 1,024, for the sake of programs using `select`.
 fn raise_descriptor_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    // Fails for no limit below the maximum.
+    // Raising the soft limit up to the hard limit is always permitted.
     let _ = setrlimit(Resource::Nofile, limit);
 }
 
-/// A new socket for `addr`. One for all addresses takes both IPv4 and IPv6.
+/// Creates a socket for `addr`, which is dual-stack if that is the IPv6 wildcard address.
 fn new_socket(addr: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(addr), kind, Some(protocol))?;
     if addr.is_ipv6() && addr.ip().is_unspecified() {
@@ -106,7 +133,7 @@ fn new_socket(addr: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<So
 
 fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
     let socket = new_socket(addr, Type::STREAM, Protocol::TCP)?;
-    // Otherwise a restarted node could not bind its port while old connections time out.
+    // Otherwise a restarted node could not bind its port while old connections are in TIME_WAIT.
     socket.set_reuse_address(true)?;
     socket.bind(&SockAddr::from(addr))?;
     socket.listen(BACKLOG)?;
@@ -116,20 +143,20 @@ fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
 fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
     let socket = new_socket(addr, Type::DGRAM, Protocol::UDP)?;
     socket.bind(&SockAddr::from(addr))?;
-    // The kernel may give less, which is not an error.
+    // The kernel may grant a smaller buffer, which is not an error.
     let _ = socket.set_recv_buffer_size(DATAGRAM_BUFFER_BYTES);
     socket.set_nonblocking(true)?;
     Ok(socket.into())
 }
 
-/// The machine's host name, with `-` for characters that a node name cannot have.
+/// Returns the host name as a node name, with invalid characters replaced by `-`.
 pub fn host_name() -> NodeId {
     let system = rustix::system::uname();
     let valid = |c: char| {
         if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' }
     };
     let name = system.nodename().to_string_lossy();
-    // A number may follow.
+    // Leave room for a numeric suffix.
     let name: String = name.chars().take(60).map(valid).collect();
     NodeId::new(&name).unwrap_or_else(|_| NodeId::new("node").expect("a valid name"))
 }

@@ -1,8 +1,8 @@
-//! Writes local files that appear complete or not at all.
+//! Atomic file writes: a file appears either complete or not at all.
 //!
-//! A file is written under a temporary name in the same folder and then renamed. It gets the
-//! permissions, the owner and the tags of the file that it replaces. What root writes into somebody's folder belongs to
-//! that person. Folders, devices and pipes are refused.
+//! The file is written under a temporary name in the same directory and then renamed. It inherits
+//! the permissions, owner and extended attributes of the file that it replaces. A new file written
+//! by root belongs to the owner of its directory. Directories, devices and pipes are rejected.
 
 use std::collections::BTreeSet;
 use std::fs::{File, Metadata, Permissions};
@@ -14,37 +14,37 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use rustix::fs::{XattrFlags, fsetxattr, getxattr, listxattr};
 
-/// Linux allows no more for all names of tags, nor for one value.
+/// Linux's limit on the list of extended attribute names, and on each value.
 const TAGS_BYTES_MAX: usize = 64 << 10;
 
-/// Temporary files of this process.
+/// The temporary files that this process has not yet renamed or removed.
 static UNFINISHED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// Why a local file could not be written.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// The path names a directory.
-    #[error("{0:?} is a directory: name a file in it")]
+    #[error("{0:?} is a directory: specify a file in it")]
     IsDirectory(PathBuf),
     /// The path has no final component.
     #[error("{0:?} is not a file name")]
     NoFileName(PathBuf),
     /// The path is a symbolic link whose target does not exist.
-    #[error("{0:?} is a dangling symbolic link: remove the link, or name another file")]
+    #[error("{0:?} is a dangling symbolic link: remove the link, or specify another file")]
     DanglingLink(PathBuf),
     /// The path names a device, a pipe or a socket.
-    #[error("{0:?} is not a regular file: name another")]
+    #[error("{0:?} is not a regular file: specify another file")]
     NotRegular(PathBuf),
     /// The file system of this path is full.
-    #[error("{0}: {1}: free some space, or name a file on another disk")]
+    #[error("{0}: {1}: free some space, or specify a file on another disk")]
     DiskFull(String, io::Error),
     /// Any other I/O error on this path.
     #[error("{0}: {1}")]
     Io(String, io::Error),
 }
 
-/// Removes the temporary files. To be called before the process ends, because that runs no
-/// destructors of other threads.
+/// Removes all temporary files. Call this before exiting, because that does not run the destructors
+/// of other threads.
 pub fn remove_unfinished() {
     for path in std::mem::take(&mut *UNFINISHED.lock()) {
         let _ = std::fs::remove_file(path);
@@ -58,21 +58,26 @@ pub fn write(local: impl AsRef<Path>, bytes: &[u8]) -> Result<(), WriteError> {
     target.commit()
 }
 
-/// Dropping it without a `commit` removes the temporary file.
+/// A pending atomic write. Dropping it without [`AtomicFile::commit`] removes the temporary file.
 pub struct AtomicFile {
-    /// The path as the user typed it, for errors.
+    /// The path as the user typed it, for messages.
     pub local: String,
-    /// The path behind a symbolic link.
+    /// The destination, with a symbolic link resolved.
     path: PathBuf,
     temporary: PathBuf,
-    /// The file that has its owner: the one that it replaces, or another one.
+    /// The file whose owner to inherit: the one being replaced, or the one given to `inherit_from`.
     model: Option<Metadata>,
-    /// Its permissions, if they are not the usual ones.
+    /// The permissions, if they are not the default.
     mode: Option<u32>,
 }
 
 impl AtomicFile {
-    /// Does not check the folder: `create` does.
+    /// Prepares a write to `target_path`. Its directory is not checked until
+    /// [`AtomicFile::create`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the path has no file name, or is a directory, a special file or a dangling link.
     pub fn new(local: impl AsRef<Path>) -> Result<AtomicFile, WriteError> {
         let path = local.as_ref();
         if path.is_dir() || path.as_os_str().as_bytes().ends_with(b"/") {
@@ -104,7 +109,8 @@ impl AtomicFile {
         })
     }
 
-    /// Unless it replaces another file, the owner of the file `model` can write it, and those who can read that can read it.
+    /// Gives a new file the owner and the read and write permissions of `template`, and makes it
+    /// readable and writable for that owner. Has no effect if an existing file is replaced.
     pub fn like(mut self, model: Metadata) -> AtomicFile {
         if self.model.is_none() {
             self.mode = Some(model.mode() & 0o666 | 0o600);
@@ -113,6 +119,7 @@ impl AtomicFile {
         self
     }
 
+    /// Converts an I/O error into one that names the file, with advice if the disk is full.
     pub fn error(&self, error: io::Error) -> WriteError {
         match error.kind() {
             ErrorKind::StorageFull => WriteError::DiskFull(self.local.clone(), error),
@@ -120,7 +127,11 @@ impl AtomicFile {
         }
     }
 
-    /// Creates the temporary file.
+    /// Creates the temporary file, discarding any earlier one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it cannot be created, or cannot be given the owner of the file that it replaces.
     pub fn create(&self) -> Result<File, WriteError> {
         let create = || {
             UNFINISHED.lock().insert(self.temporary.clone());
@@ -132,14 +143,14 @@ impl AtomicFile {
             let file = file.open(&self.temporary)?;
             if let Some(model) = &self.model {
                 let given = give(&file, model);
-                // A new file may belong to who writes it.
+                // Only a replaced file must keep its owner. A new one may belong to this user.
                 if self.path.exists() && file.metadata()?.uid() != model.uid() {
                     given?;
                 }
                 file.set_permissions(Permissions::from_mode(mode))?;
                 copy_tags(&self.path, &file);
             } else if rustix::process::geteuid().is_root() {
-                // Some file systems do not let root decide.
+                // Some file systems do not allow even root to change the owner.
                 let folder = std::path::absolute(&self.temporary)?.with_file_name("");
                 let _ = give(&file, &folder.metadata()?);
             }
@@ -148,7 +159,12 @@ impl AtomicFile {
         create().map_err(|error| self.error(error))
     }
 
-    /// Gives the complete file its name. Does not sync it, because SDFS still has the bytes.
+    /// Renames the temporary file to its final name. Does not sync it, because SDFS still has the
+    /// data.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the rename fails.
     pub fn commit(&self) -> Result<(), WriteError> {
         std::fs::rename(&self.temporary, &self.path).map_err(|error| self.error(error))
     }
@@ -163,7 +179,7 @@ fn temporary_name() -> String {
     format!(".dlc.{:032x}.part", u128::from_le_bytes(random))
 }
 
-/// Gives the file to the owner and the group of another one.
+/// Changes the owner and group of `file` to those of `template`.
 fn give(file: &File, model: &Metadata) -> io::Result<()> {
     let own = file.metadata()?;
     if (own.uid(), own.gid()) == (model.uid(), model.gid()) {
@@ -172,7 +188,8 @@ fn give(file: &File, model: &Metadata) -> io::Result<()> {
     fchown(file, Some(model.uid()), Some(model.gid()))
 }
 
-/// File managers keep tags and stars beside a file's content. Other disks may not take them.
+/// Copies the extended attributes, in which file managers store tags and ratings. Errors are
+/// ignored, because the destination file system may not support them.
 pub fn copy_tags(from: &Path, to: &File) {
     let (mut names, mut value) = (vec![0; TAGS_BYTES_MAX], vec![0; TAGS_BYTES_MAX]);
     let length = listxattr(from, &mut names[..]).unwrap_or_default();
@@ -185,7 +202,7 @@ pub fn copy_tags(from: &Path, to: &File) {
 
 impl Drop for AtomicFile {
     fn drop(&mut self) {
-        // Fails after a `commit`, which has renamed it.
+        // Fails harmlessly after `commit`, which has renamed the file.
         let _ = std::fs::remove_file(&self.temporary);
         UNFINISHED.lock().remove(&self.temporary);
     }

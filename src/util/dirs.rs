@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-/// The folder that `variable` names, or `default` in the user's home directory.
+/// Returns the directory named by the environment variable `variable`, or else `default` under the
+/// home directory. Returns `None` if that requires `HOME` and it is not set.
 pub fn user_folder(variable: &str, default: &str) -> Option<PathBuf> {
     let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     match set(variable).map(PathBuf::from) {

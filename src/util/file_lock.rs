@@ -1,12 +1,17 @@
-//! A locked file.
+//! A guard for advisory file locks (`flock`).
 
 use std::fs::File;
 use std::ops::Deref;
 
-/// The lock ends with this value. A process that is being started has all files of this one for a moment, so it is not enough to
-/// close the file.
+/// A file that is unlocked when dropped.
+///
+/// Closing the file is not enough: between `fork` and `exec`, a child process holds duplicates of
+/// all descriptors, which would keep the lock alive.
 #[derive(Debug)]
-pub struct Locked(pub File);
+pub struct Locked(
+    /// The file. The caller acquires the lock.
+    pub File,
+);
 
 impl Deref for Locked {
     type Target = File;

@@ -1,32 +1,38 @@
-//! How much memory new work can use. A container or a service may have less than its machine.
+//! Memory accounting from `/proc` and cgroups (v1 and v2).
+//!
+//! A container or a systemd service may be limited to less memory than its machine has, so the
+//! available memory is the minimum over `MemAvailable` and the headroom of every enclosing cgroup.
 
 use std::path::Path;
 
-/// For each version of control groups: its name in `/proc/self/cgroup`, its folder, the file with the limit, and the line of
-/// `memory.stat` with the memory that the kernel cannot take back.
+/// The layouts of cgroup v2 and v1: the controller name in `/proc/self/cgroup`, the mount point,
+/// the file with the limit, and the `memory.stat` key for memory that the kernel cannot reclaim.
 const GROUPS: [[&str; 4]; 2] = [
     ["", "sys/fs/cgroup", "memory.max", "anon "],
     ["memory", "sys/fs/cgroup/memory", "memory.limit_in_bytes", "total_rss "],
 ];
 
-/// In bytes. `None` if the system does not tell.
+/// Returns the bytes available for new work, or `None` if `/proc/meminfo` does not report them.
 pub fn free_memory() -> Option<u64> {
     free_below(Path::new("/"))
 }
 
-/// Whether a network whose file has so many `bytes` surely fits. It takes up to three times its file, once more for each lane, and
-/// 256 MiB for its process and its images.
+/// Returns whether a model with a weights file of `bytes` bytes is certain to fit in memory.
+///
+/// The estimate is three times the file size, plus the file size per compute thread, plus 256 MiB
+/// for the process and its images. Returns `true` if the available memory is unknown.
 pub fn has_room_for_network(bytes: u64) -> bool {
     let wanted = (256 << 20) + (3 + rayon::current_num_threads() as u64) * bytes;
     free_memory().is_none_or(|free| free >= wanted)
 }
 
-/// Whether this process may have a limit that it cannot see. Sandboxes hide the control groups.
+/// Returns whether this process may have a memory limit that it cannot read, because a container
+/// sandbox hides the cgroup file system.
 pub fn is_limit_hidden() -> bool {
     !std::fs::read_dir("/sys/fs/cgroup").is_ok_and(|mut groups| groups.next().is_some())
 }
 
-/// The bytes in a line of `/proc/self/status`. 0 if the system does not tell.
+/// Returns a field of `/proc/self/status`, such as `"VmRSS:"`, in bytes, or 0 if it is unavailable.
 pub fn own_memory(line: &str) -> u64 {
     number(Path::new("/proc/self/status"), line).unwrap_or(0) << 10
 }
@@ -46,7 +52,7 @@ fn free_below(root: &Path) -> Option<u64> {
     Some(free)
 }
 
-/// The number on the line of `file` that begins with `start`.
+/// Parses the number that follows `prefix` on the first matching line of `file`.
 fn number(file: &Path, start: &str) -> Option<u64> {
     let text = std::fs::read_to_string(file).ok()?;
     let rest = text.lines().find_map(|line| line.strip_prefix(start))?;

@@ -1,11 +1,17 @@
-//! A separate process for risky work: the networks of strangers, texts, and HEIC and AVIF images from browsers.
+//! Runs untrusted models and native decoders in a subprocess with CPU time and memory limits.
 //!
-//! An ONNX file is a program: 500 bytes can run without end, or ask for all memory. Native code can crash on any file. So the
-//! process limits its own time and memory for each piece of work, and its end costs the node only that piece. It has the
-//! rights of the node: it is no defence against a file that makes a library run other code.
+//! An ONNX file is a program: 500 bytes are enough to loop forever or to allocate all memory.
+//! Native code, such as the decoder for HEIC and AVIF uploads, can crash on any input. The
+//! subprocess limits its own CPU time and memory per request, and if it dies, the node loses only
+//! that request. It runs with the node's privileges, so it is no defense against a file that
+//! achieves code execution.
 //!
-//! The process is the node's own executable with the argument [`FLAG`]. `networks::risky` has the kinds of work. Questions and
-//! answers are bytes, which travel over a socket that is the standard input of the process.
+//! The subprocess is the node's own executable, started with [`SANDBOX_FLAG`]. The workloads are in
+//! `dlc_inference::sandboxed`.
+//!
+//! Requests and responses are length-prefixed byte strings on a Unix socket, which is the
+//! subprocess's standard input. The last byte of a response is 1 for success or 0 for an error
+//! message.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -20,12 +26,13 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::memory::own_memory;
 
-/// The first argument of the process. The kind of its work follows.
+/// The first argument of a sandbox process. The name of the workload follows.
 pub const FLAG: &str = "--isolated";
-/// The process limits the time in which it computes. This limit ends one that waits for ever.
+/// The subprocess limits its own CPU time. This wall-clock timeout catches one that blocks forever.
 const SILENCE_MAX: Duration = Duration::from_secs(300);
 
-/// The node's side. The first question starts the process, and so does the next one after its end.
+/// The parent's handle to a sandbox process, which is spawned on the first request and respawned on
+/// the first request after it has died.
 pub struct Isolated {
     arguments: Vec<String>,
     process: Mutex<Option<Process>>,
@@ -34,22 +41,28 @@ pub struct Isolated {
 struct Process(Child, UnixStream);
 
 impl Isolated {
+    /// Creates a sandbox whose process will receive `arguments` after [`SANDBOX_FLAG`].
     pub fn new(arguments: &[&str]) -> Isolated {
         let arguments = arguments.iter().map(|it| it.to_string()).collect();
         Isolated { arguments, process: Mutex::default() }
     }
 
+    /// Returns whether the process has been spawned and no request has found it dead since.
     pub fn is_running(&self) -> bool {
         self.process.lock().is_some()
     }
 
-    /// Asks one question, which consists of these parts. Other threads wait for their turns.
+    /// Sends the concatenation of the given parts as one request and waits for the response.
+    /// Concurrent calls are serialized.
     ///
-    /// *Errors*: that of the work, or why the process has ended.
+    /// # Errors
+    ///
+    /// Returns the workload's error message, or the reason why the process died or could not start.
     pub fn ask(&self, question: &[&[u8]]) -> Result<Vec<u8>, String> {
         let mut running = self.process.lock();
         let process = running.take().map_or_else(|| self.start(), Ok);
-        let mut process = process.map_err(|error| format!("cannot start a process: {error}"))?;
+        let mut process =
+            process.map_err(|error| format!("cannot start a sandbox process: {error}"))?;
         let answer = send(&process.1, question).and_then(|()| receive(&process.1));
         let mut answer = answer.map_err(|error| process.end(&error))?;
         *running = Some(process);
@@ -63,10 +76,10 @@ impl Isolated {
         let (own, other) = UnixStream::pair()?;
         own.set_read_timeout(Some(SILENCE_MAX))?;
         own.set_write_timeout(Some(SILENCE_MAX))?;
-        // This link leads to the running executable, even if the file has been replaced since.
+        // This link resolves to the running executable even if the file has since been replaced.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("node").arg(FLAG).args(&self.arguments);
-        // Ctrl-C at the node's prompt is not meant for it.
+        // A separate process group keeps Ctrl-C at the node's prompt from reaching the sandbox.
         command.process_group(0);
         command.stdin(OwnedFd::from(other)).stdout(Stdio::null()).stderr(Stdio::null());
         Ok(Process(command.spawn()?, own))
@@ -74,15 +87,15 @@ impl Isolated {
 }
 
 impl Process {
-    /// Says why the process has not answered.
+    /// Kills and reaps the process, and describes why it did not respond.
     fn end(&mut self, error: &io::Error) -> String {
-        // This does not change the status of a process that is already ending.
+        // This does not change the exit status of a process that is already exiting.
         let _ = self.0.kill();
         let status = self.0.wait().unwrap_or_default();
         if status.signal() == Some(libc::SIGXCPU) || error.kind() == ErrorKind::WouldBlock {
-            return "it took too long, and was stopped".into();
+            return "it took too long and was killed".into();
         }
-        format!("it crashed, or needed too much memory ({status})")
+        format!("it crashed or needed too much memory ({status})")
     }
 }
 
@@ -107,10 +120,14 @@ fn receive(mut socket: &UnixStream) -> io::Result<Vec<u8>> {
     if bytes.len() == length { Ok(bytes) } else { Err(ErrorKind::UnexpectedEof.into()) }
 }
 
-/// The side of the process: answers questions until the node has gone.
+/// Runs the request loop of the sandbox process.
+///
+/// # Errors
+///
+/// Returns only with an error, normally because the parent has closed the socket.
 pub fn serve(mut work: impl FnMut(Vec<u8>) -> anyhow::Result<Vec<u8>>) -> io::Result<()> {
     let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
-    // If the machine runs out of memory, the kernel ends this process first.
+    // Make this process the OOM killer's first choice.
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     loop {
@@ -121,30 +138,42 @@ pub fn serve(mut work: impl FnMut(Vec<u8>) -> anyhow::Result<Vec<u8>>) -> io::Re
     }
 }
 
-/// From now on, this process gets so many bytes more than it has. `None` ends the limit.
+/// Limits this process's data segment (`RLIMIT_DATA`) to its current size plus `headroom` bytes.
+/// `None` resets it to the hard limit.
 pub fn limit_memory(more: Option<u64>) {
     let maximum = getrlimit(Resource::Data).maximum;
     let wanted = more.map(|more| more.saturating_add(own_memory("VmData:")));
     let current = [wanted, maximum].into_iter().flatten().min();
-    setrlimit(Resource::Data, Rlimit { current, maximum }).expect("it is within the maximum");
+    setrlimit(Resource::Data, Rlimit { current, maximum })
+        .expect("the soft limit does not exceed the hard limit");
 }
 
-/// Ends this process unless it is dropped in time. Only the time on a processor counts, so that a busy machine ends nothing.
+/// A guard that terminates this process with `SIGXCPU` unless it is dropped in time.
+///
+/// It measures CPU time rather than wall-clock time, so load on the machine cannot trigger it.
 pub struct TimeLimit(libc::timer_t);
 
 impl TimeLimit {
-    /// For the time of the calling thread.
+    /// Limits the CPU time of the calling thread.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel cannot create the timer.
     pub fn of_thread(time: Duration) -> io::Result<TimeLimit> {
         TimeLimit::start(libc::CLOCK_THREAD_CPUTIME_ID, time)
     }
 
-    /// For the time of all threads together.
+    /// Limits the combined CPU time of all threads.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel cannot create the timer.
     pub fn of_process(time: Duration) -> io::Result<TimeLimit> {
         TimeLimit::start(libc::CLOCK_PROCESS_CPUTIME_ID, time)
     }
 
     fn start(clock: libc::clockid_t, time: Duration) -> io::Result<TimeLimit> {
-        // SAFETY: zeros are valid in both structures, and the calls keep no pointer.
+        // SAFETY: all-zero bytes are valid for both structs, and the calls retain no pointers.
         unsafe {
             let (mut event, mut due): (libc::sigevent, libc::itimerspec) = std::mem::zeroed();
             (event.sigev_notify, event.sigev_signo) = (libc::SIGEV_SIGNAL, libc::SIGXCPU);
@@ -163,7 +192,7 @@ impl TimeLimit {
 
 impl Drop for TimeLimit {
     fn drop(&mut self) {
-        // SAFETY: the timer exists.
+        // SAFETY: `start` created the timer, and nothing else deletes it.
         unsafe { libc::timer_delete(self.0) };
     }
 }

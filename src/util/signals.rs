@@ -1,5 +1,7 @@
-//! Ctrl-C during a long command ends the command, not the process. `kill` does the same: the second signal ends the
-//! process.
+//! Signal handling and cooperative cancellation of commands.
+//!
+//! During a long-running command, the first Ctrl-C or `SIGTERM` cancels the command rather than the
+//! process. A second signal ends the process.
 
 use std::io;
 use std::sync::Arc;
@@ -12,8 +14,12 @@ use signal_hook::low_level::signal_name;
 static IS_RUNNING: AtomicBool = AtomicBool::new(false);
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// Calls `handle` with the name of each signal that asks this process to end. Under `nohup`, the process ignores the end of
-/// its terminal.
+/// Calls `handle` with the signal's name for every `SIGINT`, `SIGTERM` and `SIGHUP`. `SIGHUP` stays
+/// ignored under `nohup`.
+///
+/// # Errors
+///
+/// Fails if a handler cannot be installed or its thread cannot be spawned.
 pub fn on_signals(handle: impl Fn(&'static str) + Send + Sync + 'static) -> io::Result<()> {
     let handle = Arc::new(handle);
     let on_interrupt = handle.clone();
@@ -26,7 +32,7 @@ pub fn on_signals(handle: impl Fn(&'static str) + Send + Sync + 'static) -> io::
     std::thread::Builder::new().name("signals".into()).spawn(run).map(drop)
 }
 
-/// Whether this process was started with `signal` ignored. Without `/proc`, nobody knows.
+/// Returns whether this process inherited `signal` as ignored. Returns `false` without `/proc`.
 fn ignores(signal: i32) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -34,25 +40,33 @@ fn ignores(signal: i32) -> bool {
     mask.unwrap_or(0) >> (signal - 1) & 1 == 1
 }
 
-/// To be called when the user types Ctrl-C. Returns whether a command ends because of that. Otherwise the process
-/// should end: it runs no such command, or has been asked a second time.
+/// Requests cancellation of the running command. Call it on Ctrl-C.
+///
+/// Returns `false` if the process should exit instead, because no interruptible command is running
+/// or cancellation was already requested.
 pub fn interrupt() -> bool {
     IS_RUNNING.load(Ordering::SeqCst) && !IS_INTERRUPTED.swap(true, Ordering::SeqCst)
 }
 
-/// The user has typed Ctrl-C.
+/// The error of a command that the user canceled with Ctrl-C.
 pub struct Interrupted;
 
-/// Exists while a command runs that [`interrupt`] can end.
+/// A guard that marks the running command as cancelable by [`interrupt`].
 pub struct Interruptible(());
 
 impl Interruptible {
+    /// Starts an interruptible section and clears any earlier interrupt.
     pub fn begin() -> Interruptible {
         IS_INTERRUPTED.store(false, Ordering::SeqCst);
         IS_RUNNING.store(true, Ordering::SeqCst);
         Interruptible(())
     }
 
+    /// Polls for cancellation.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Interrupted`] if [`interrupt`] was called since the section began.
     pub fn check(&self) -> Result<(), Interrupted> {
         if IS_INTERRUPTED.load(Ordering::SeqCst) { Err(Interrupted) } else { Ok(()) }
     }

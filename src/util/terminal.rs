@@ -1,5 +1,8 @@
-//! Text for terminals and logs. Much of it comes from other machines, so it must not contain codes that
-//! control a terminal.
+//! Terminal output and logging: sanitizing, word wrapping, log deduplication, and buffering of log
+//! lines while the user is typing.
+//!
+//! Much of the text comes from other machines, so control characters are replaced to prevent escape
+//! sequence injection.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,37 +15,38 @@ use parking_lot::Mutex;
 use rustix::stdio::{stdin, stdout};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
-/// Longest text of waiting log lines. More than that goes to stderr although it damages the line being typed: the
-/// editor does not draw while it shows a list of completions.
+/// Maximum bytes of buffered log lines. The editor does not redraw while it lists completions, so
+/// beyond this limit the buffer goes to stderr even though that garbles the input line.
 const WAITING_MAX: usize = 1 << 20;
 
-/// A message of the log is not repeated within this time. So many different ones are remembered.
+/// A log message is suppressed if it repeats within this interval.
 const REPEAT_TIME: Duration = Duration::from_secs(60);
+/// Maximum number of distinct messages remembered for deduplication.
 const RECENT_MAX: usize = 1000;
 
-/// Set while a person types a line.
+/// Set while the line editor is active.
 static TYPING: Mutex<Option<Typing>> = Mutex::new(None);
 
 struct Typing {
     /// The terminal's settings before the line editor changed them.
     settings: Option<Termios>,
-    /// Makes the editor draw its line again. `None` if the log is not on this terminal.
+    /// Asks the editor to redraw. `None` if the log does not go to this terminal.
     redraw: Option<Sender<()>>,
-    /// The log lines that the editor has to draw above its line.
+    /// Buffered log lines, which the editor prints above the input line.
     log: String,
 }
 
-/// The text with a mark in place of every control character except line breaks and tabs.
+/// Replaces every control character except newline and tab with U+FFFD.
 pub fn plain(text: &str) -> Cow<'_, str> {
     let controls = |c: char| c.is_control() && c != '\n' && c != '\t';
     if text.contains(controls) { text.replace(controls, "\u{fffd}").into() } else { text.into() }
 }
 
-/// Breaks the text into lines of at most `width` bytes.
+/// Wraps `text` at spaces into lines of at most `width` bytes. Longer words are not split.
 pub fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in text.split(' ') {
-        let last = lines.last_mut().expect("there is one");
+        let last = lines.last_mut().expect("`lines` is never empty");
         if last.is_empty() {
             *last = word.into();
         } else if last.len() + 1 + word.len() <= width {
@@ -54,31 +58,38 @@ pub fn wrap(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// Columns and rows of the terminal that shows stdout, if it is one.
+/// Returns the columns and rows of the terminal, or `None` if stdout is not a terminal.
 fn size() -> Option<(usize, usize)> {
     let size = tcgetwinsize(stdout()).ok()?;
     (size.ws_col > 0).then_some((size.ws_col.into(), size.ws_row.into()))
 }
 
+/// Returns the terminal's width in columns, or `None` if stdout is not a terminal.
 pub fn width() -> Option<usize> {
     size().map(|(columns, _)| columns)
 }
 
-/// Whether somebody can still type. False once the window is closed.
+/// Returns whether stdin is a live terminal. It is not once the window has been closed.
 pub fn is_open() -> bool {
     tcgetattr(stdin()).is_ok()
 }
 
-/// A screen of its own for text that changes. What was there before comes back in the end.
+/// The terminal's alternate screen, for output that refreshes in place. Dropping it restores the
+/// previous contents.
 pub struct Screen(());
 
 impl Screen {
+    /// Switches to the alternate screen and hides the cursor.
     pub fn open() -> Screen {
         let _ = std::io::stdout().write_all(b"\x1b[?1049h\x1b[?25l");
         Screen(())
     }
 
-    /// Shows as much of the text as fits.
+    /// Replaces the screen's contents with as many lines of `text` as fit.
+    ///
+    /// # Errors
+    ///
+    /// Fails if stdout cannot be written.
     pub fn show(&self, text: &str) -> std::io::Result<()> {
         let (_, rows) = size().unwrap_or((0, 24));
         let text = readable(text);
@@ -97,7 +108,7 @@ impl Drop for Screen {
     }
 }
 
-/// Breaks long lines between words, with their indentation. Tables stay as they are.
+/// Word-wraps long lines, preserving their indentation. Table rows are left intact.
 fn fit(text: &str, width: usize) -> String {
     let broken = |line: &str| {
         let rest = line.trim_start();
@@ -112,62 +123,68 @@ fn fit(text: &str, width: usize) -> String {
     lines.join("\n")
 }
 
-/// Text from any machine, as a person at this terminal should see it.
+/// Sanitizes untrusted text and wraps it to the terminal's width.
 fn readable(text: &str) -> String {
     let text = plain(text);
     width().map_or_else(|| text.to_string(), |width| fit(&text, width))
 }
 
-/// Prints an answer.
+/// Prints command output to stdout, sanitized and wrapped.
+///
+/// # Errors
+///
+/// Fails if stdout cannot be written.
 pub fn print(text: &str) -> std::io::Result<()> {
     let mut stdout = std::io::stdout().lock();
     writeln!(stdout, "{}", readable(text))?;
     stdout.flush()
 }
 
-/// Tells a person something on stderr. Ignores errors: it may be closed.
+/// Prints a message for the user to stderr. Write errors are ignored, since stderr may be closed.
 pub fn notice(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", readable(text));
 }
 
-/// To be called before a line editor starts. Log lines then wait for [`take_log`], and each sends a message to
-/// `redraw` if there is room.
+/// Saves the terminal settings before the line editor starts. If `redraw` is given, log lines are
+/// then buffered for [`take_log`], and each one notifies `redraw` without blocking.
 pub fn begin_line(redraw: Option<Sender<()>>) {
     let settings = tcgetattr(stdin()).ok();
     *TYPING.lock() = Some(Typing { settings, redraw, log: String::new() });
 }
 
-/// Returns the log lines that wait.
+/// Drains the buffered log lines.
 pub fn take_log() -> String {
     let mut typing = TYPING.lock();
     let log = typing.as_mut().map(|typing| &mut typing.log);
     log.map(std::mem::take).unwrap_or_default()
 }
 
-/// To be called after the line editor, and before the process ends: that may happen while a line is being typed.
+/// Restores the terminal settings and flushes the buffered log lines.
+///
+/// Call it after the line editor returns, and before the process exits, which can happen mid-line.
 pub fn end_line() {
     let mut typing = TYPING.lock();
     let Some(ended) = typing.take() else {
         return;
     };
     if let Some(settings) = ended.settings {
-        // Fails if the terminal is gone.
+        // Fails if the terminal has been closed.
         let _ = tcsetattr(stdin(), OptionalActions::Now, &settings);
     }
     if ended.redraw.is_some() {
-        // In place of a line that was not finished.
+        // Overwrite the unfinished input line.
         let _ = write!(std::io::stderr(), "\r\u{1b}[K{}", ended.log);
     }
 }
 
-/// Prints a log line, or lets it wait.
+/// Prints a log line, or buffers it while the line editor is active.
 fn write_log(line: &str) -> std::io::Result<()> {
     let mut typing = TYPING.lock();
     let Some(Typing { redraw: Some(redraw), log, .. }) = &mut *typing else {
         return std::io::stderr().write_all(line.as_bytes());
     };
     log.push_str(line);
-    // A full channel means that the editor has not drawn since the last message.
+    // If the channel is full, a redraw is already pending.
     let _ = redraw.try_send(());
     if log.len() > WAITING_MAX {
         std::io::stderr().write_all(std::mem::take(log).as_bytes())
@@ -176,12 +193,13 @@ fn write_log(line: &str) -> std::io::Result<()> {
     }
 }
 
-/// When each message was logged last.
+/// Deduplicates log messages by remembering when each was last logged.
 #[derive(Default)]
 struct Recent(BTreeMap<String, Instant>);
 
 impl Recent {
-    /// Warnings and errors are the same if they differ only in numbers, addresses, paths and the names of files.
+    /// Returns whether to log the message. Warnings and errors count as duplicates if they differ
+    /// only in numbers, addresses, paths and file names.
     fn is_new(&mut self, now: Instant, level: log::Level, text: &str) -> bool {
         let is_name = |word: &&str| word.starts_with(char::is_alphabetic);
         let words = text.split(' ').filter(is_name).filter_map(|word| word.split('/').next());
@@ -200,20 +218,24 @@ impl Recent {
     }
 }
 
-/// Starts the log on stderr. `RUST_LOG` can set another level.
+/// Initializes logging to stderr at `level`, unless `RUST_LOG` overrides it.
+///
+/// # Panics
+///
+/// Panics if a logger is already installed.
 pub fn start_log(level: &str) {
     let settings = env_logger::Env::default().default_filter_or(level);
     let mut builder = env_logger::Builder::from_env(settings);
     let (has_journal, is_terminal) = (is_journal(), std::io::stderr().is_terminal());
     let recent = Mutex::new(Recent::default());
     builder.format(move |out, record| {
-        // A further line that looks like a new entry could be a lie from another machine.
+        // Indent continuation lines, so that text from another machine cannot forge a log entry.
         let text = plain(&record.args().to_string()).replace('\n', "\n    ");
         if !recent.lock().is_new(Instant::now(), record.level(), &text) {
             return Ok(());
         }
         let (level, style) = (record.level(), out.default_level_style(record.level()));
-        // A person at a terminal knows the date and the time zone.
+        // On a terminal, the local time of day is enough.
         let time = if is_terminal {
             jiff::Zoned::now().strftime("%T").to_string()
         } else {
@@ -227,13 +249,14 @@ pub fn start_log(level: &str) {
             true => format!("<{}>{}\n", severity(level), text.replace('\n', " ")),
             false => format!("[{time} {style}{level}{style:#}{origin}] {text}\n"),
         };
-        // Not to `out`, because a line may have to wait.
+        // Bypass `out`, because the line may have to be buffered.
         write_log(&line)
     });
     builder.init();
 }
 
-/// The number from which systemd's journal takes the severity. It knows the time.
+/// Returns the syslog priority that journald reads from a line's prefix. journald adds the
+/// timestamp itself.
 fn severity(level: log::Level) -> u8 {
     match level {
         log::Level::Error => 3,
@@ -243,7 +266,8 @@ fn severity(level: log::Level) -> u8 {
     }
 }
 
-/// Whether stderr goes to systemd's journal. Programs inherit the variable, also in a terminal.
+/// Returns whether stderr is connected to journald. `JOURNAL_STREAM` is inherited, even by programs
+/// in a terminal, so it must be compared with the actual stream.
 fn is_journal() -> bool {
     let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
     let stderr = std::fs::metadata("/proc/self/fd/2");

@@ -1,7 +1,8 @@
-//! `make bench-membership`: time until all other members know of a failure (P1), on real processes.
+//! `make bench-membership`: failure detection time (guarantee P1) on real processes, measured until
+//! all other members know of the failure.
 //!
-//! One node or three neighbours on the ring are killed or stopped, or their links are cut between network
-//! namespaces. `ROUNDS` (20) is the number of failures of each kind.
+//! One node, or three neighbours on the ring, are killed or stopped, or their links are cut between
+//! network namespaces. `ROUNDS` (default 20) is the number of failures of each kind.
 
 use std::net::SocketAddr;
 use std::sync::Barrier;
@@ -14,18 +15,18 @@ use test_support::measurements::{median, number, verdict};
 use test_support::namespaces::run_in_hub;
 use test_support::{Cluster, Failure, namespaces};
 
-/// The argument that tells this program that it runs inside the hub.
+/// The argument that marks the re-execution of this program inside the hub's network namespace.
 const INSIDE: &str = "membership-inside-the-hub";
 const NODES: usize = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn main() {
-    let dir = tempfile::tempdir().expect("a folder for the cluster");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     if std::env::args().nth(1).as_deref() == Some(INSIDE) {
         return measure(&mut namespaces::cluster(dir.path(), NODES), Failure::Cut, 5.0);
     }
-    println!("Failures known to all other members of {NODES} (seconds)      p50    max   bar");
+    println!("Failure detection time with {NODES} members (seconds)        p50    max   target");
     let mut cluster = Cluster::without_models(dir.path());
     cluster.start_nodes(NODES);
     measure(&mut cluster, Failure::Killed, 1.0);
@@ -41,7 +42,7 @@ fn measure(cluster: &mut Cluster, failure: Failure, bar: f64) {
     for count in [1, 3] {
         let mut round = |_| {
             ring.rotate_left(rng.below(NODES as u64) as usize);
-            // Nodes ping once a second: the failure comes at a random moment between two pings.
+            // Nodes ping once per second, so fail at a random phase of that period.
             std::thread::sleep(rng.span(Duration::ZERO, Duration::from_secs(1)));
             let (victims, others) = ring.split_at(count);
             let seconds = time_until_known(cluster, failure, victims, others);
@@ -60,7 +61,7 @@ fn measure(cluster: &mut Cluster, failure: Failure, bar: f64) {
     }
 }
 
-/// Seconds from the failure of `victims` until none of `others` has any of them in its view.
+/// Returns the seconds from the failure of `victims` until none of them is in the view of `others`.
 fn time_until_known(
     cluster: &mut Cluster,
     failure: Failure,
@@ -90,8 +91,8 @@ fn time_until_known(
         ready.wait();
         let failed = Instant::now();
         victims.iter().for_each(|it| cluster.fail(it, failure));
-        let known = watchers.into_iter().map(|it| it.join().expect("it answers"));
-        let last = known.max().expect("others");
+        let known = watchers.into_iter().map(|it| it.join().expect("the watcher did not panic"));
+        let last = known.max().expect("another node");
         last.duration_since(failed).as_secs_f64()
     })
 }

@@ -1,8 +1,8 @@
-//! `make bench-models`: milliseconds for an image in our engines. ONNX files also run in ONNX Runtime and OpenVINO as a
-//! script would use them: in Python processes with one thread, one for each core.
+//! `make bench-models`: inference time per image on our backends. ONNX models also run on ONNX
+//! Runtime and OpenVINO as a script would use them: in one single-threaded Python process per core.
 //!
-//! All run the same weights. They take turns, so that a noisy machine slows all of them down, and
-//! the median round counts. `MODEL` can also be an ONNX file.
+//! All runners use the same weights. Their runs are interleaved, so that noise affects them
+//! equally, and the median round is reported. `MODEL` may also be an ONNX file.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,24 +16,24 @@ use dlc_model::onnx;
 use test_support::measurements::{median, number, numbers};
 use test_support::{Process, models, root};
 
-/// Pause before each turn, because the other runners' thread pools spin for a while after their
-/// last work.
+/// Pause before each run, because the other runners' thread pools spin for a while after their last
+/// task.
 const PAUSE: Duration = Duration::from_millis(30);
-/// Time for a Python process to start or to finish a turn.
+/// Time allowed for a Python process to start or to finish a run.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Classifies batches of a number of images for some seconds. Returns the median milliseconds for an image.
+/// Runs batches of the given size for the given seconds. Returns the median milliseconds per image.
 type Run = Box<dyn FnMut(usize, f64) -> Result<f64>>;
 
-/// A batch whose number i is sin(i).
+/// Returns an input batch whose element `i` is `sin(i)`.
 fn batch(count: usize, manifest: &Manifest) -> Vec<f32> {
     let length = count * manifest.input.len();
     (0..length).map(|i| (i as f64).sin() as f32).collect()
 }
 
-/// Calls `run` for `seconds`. Returns the median milliseconds for one of its `count` images.
+/// Calls `run` for `seconds`, and returns the median milliseconds per image of its `count`.
 fn time(count: usize, seconds: f64, mut run: impl FnMut() -> Result<()>) -> Result<f64> {
-    // The first call may be slower.
+    // Warm-up.
     run()?;
     let mut times = Vec::new();
     let start = Instant::now();
@@ -45,7 +45,7 @@ fn time(count: usize, seconds: f64, mut run: impl FnMut() -> Result<()>) -> Resu
     Ok(1e3 * median(times) / count as f64)
 }
 
-/// Our engine, as the inference thread calls it.
+/// Returns a runner for our backend, called as the inference thread calls it.
 fn ours(network: Box<dyn Network>, manifest: &Manifest) -> Run {
     let manifest = manifest.clone();
     Box::new(move |count, seconds| {
@@ -55,7 +55,7 @@ fn ours(network: Box<dyn Network>, manifest: &Manifest) -> Run {
     })
 }
 
-/// The Python library `name`, in a process for each thread.
+/// Returns a runner for the Python library `name`, with one process per thread.
 fn peer(python: &Path, name: &'static str, network: &Path, threads: usize) -> Result<Run> {
     let start = |_| {
         let mut command = Command::new(python);
@@ -67,7 +67,7 @@ fn peer(python: &Path, name: &'static str, network: &Path, threads: usize) -> Re
         Ok(process)
     };
     let mut processes = (0..threads).map(start).collect::<Result<Vec<Process>>>()?;
-    // The processes share the images. If there are fewer images than processes, some of these do nothing.
+    // The batch is split across the processes. With fewer images than processes, some stay idle.
     Ok(Box::new(move |count, seconds| {
         let working = processes.len().min(count);
         for (number, process) in processes[..working].iter_mut().enumerate() {
@@ -84,7 +84,7 @@ fn peer(python: &Path, name: &'static str, network: &Path, threads: usize) -> Re
     }))
 }
 
-/// All runners for one model, ours first.
+/// Returns all runners for one model, ours first.
 fn runners(
     manifest: &Manifest,
     weights: &Path,
@@ -96,7 +96,7 @@ fn runners(
     let mut runners = vec![("ours", ours(network, manifest))];
     if manifest.architecture == Architecture::Onnx {
         for name in ["onnxruntime", "openvino"] {
-            let python = python.context("PEERS_PYTHON names no Python");
+            let python = python.context("PEERS_PYTHON is not set");
             match python.and_then(|python| peer(python, name, weights, threads)) {
                 Ok(peer) => runners.push((name, peer)),
                 Err(error) => println!("{name}: SKIPPED, {error:#}"),
@@ -107,7 +107,7 @@ fn runners(
 }
 
 fn main() -> Result<()> {
-    // As `node` does.
+    // Start up as `node` does.
     dlc_inference::sandboxed::run_if_isolated();
     torch::restart_with_settings().ok();
     let only = std::env::args().nth(1);
@@ -137,7 +137,7 @@ fn measure_onnx(file: &Path) -> Result<()> {
     measure(&describe(file)?, file, &[1, 2, 4, 8, 16], 0.3)
 }
 
-/// A manifest for an ONNX file without labels.
+/// Builds a manifest without labels for an ONNX file.
 fn describe(file: &Path) -> Result<Manifest> {
     let bytes = std::fs::read(file)?;
     let found = onnx::describe(&bytes).map_err(anyhow::Error::msg)?;
@@ -160,7 +160,7 @@ fn measure(manifest: &Manifest, weights: &Path, counts: &[usize], seconds: f64) 
             let mut runners = runners(manifest, weights, python.as_deref(), threads)?;
             let (model, side) = (&manifest.name, manifest.input.height);
             println!("\n{model}, {side} x {side}, threads: {threads}");
-            println!("milliseconds an image, and how many times as long as ours");
+            println!("milliseconds per image (and the ratio to ours)");
             let names = runners.iter().map(|(name, _)| format!("{name:>18}"));
             println!("batch{}", names.collect::<String>());
             for count in numbers("BATCHES", counts) {
@@ -172,7 +172,7 @@ fn measure(manifest: &Manifest, weights: &Path, counts: &[usize], seconds: f64) 
     Ok(())
 }
 
-/// The times of all runners for batches of `count` images.
+/// Returns the table row with each runner's time at a batch size of `count`.
 fn row(runners: &mut [(&str, Run)], count: usize, seconds: f64) -> Result<String> {
     let mut times = vec![Vec::new(); runners.len()];
     for _ in 0..number("ROUNDS", 7) {

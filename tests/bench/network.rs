@@ -1,8 +1,9 @@
-//! `make bench-network`: SDFS between hosts whose links have 1 Gbit, in both directions. Each figure is compared with
-//! the time in which plain TCP sends the same bytes once, in the same run.
+//! `make bench-network`: SDFS between hosts with full-duplex 1 Gbit/s links. The baseline is the
+//! time that plain TCP takes to send the same bytes once, measured in the same run.
 //!
-//! `PARTS` selects from `put`, `many` (5,000 photographs), `classify`, `killed` (a holder dies during a put) and
-//! `frozen` (its disk hangs). `ROUNDS` (3) is the number of repetitions, of which the median counts.
+//! `PARTS` selects from `put`, `many` (5,000 images), `classify`, `killed` (a replica holder dies
+//! during a put) and `frozen` (its disk hangs). `ROUNDS` (default 3) is the number of repetitions,
+//! of which the median is reported.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -14,7 +15,7 @@ use test_support::measurements::{median, number, verdict};
 use test_support::namespaces::{addr, cluster, inside, limit, run_in_hub};
 use test_support::{Cluster, Disk, Process, dlc_command, enlarged, photographs};
 
-/// The arguments that tell this program what it is to do.
+/// The arguments that select this program's role when it re-executes itself.
 const INSIDE: &str = "network-inside-the-hub";
 const RECEIVE: &str = "receive";
 const SEND: &str = "send";
@@ -24,7 +25,7 @@ const NODES: usize = 6;
 const OUTSIDER: usize = NODES + 1;
 const MEGABYTE: usize = 1_000_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Where the receiver listens.
+/// The port of the TCP baseline's receiver.
 const PORT: u16 = 9000;
 
 fn main() {
@@ -33,14 +34,14 @@ fn main() {
         Some(INSIDE) => run(),
         Some(RECEIVE) => receive(),
         Some(SEND) => send(arguments[1].parse().expect("a number")),
-        _ => run_in_hub("Links of 1 Gbit", INSIDE, OUTSIDER),
+        _ => run_in_hub("1 Gbit/s links", INSIDE, OUTSIDER),
     }
 }
 
 fn run() {
     (0..=OUTSIDER).for_each(limit);
     let wanted = std::env::var("PARTS").unwrap_or_default();
-    println!("over links of 1 Gbit                        ours      once     ratio  bar");
+    println!("over 1 Gbit/s links                         ours  baseline     ratio  target");
     type Measure = fn(&Path);
     let parts: [(&str, Measure); 5] = [
         ("put", put),
@@ -51,9 +52,9 @@ fn run() {
     ];
     for (name, measure) in parts {
         if wanted.is_empty() || wanted.split(' ').any(|part| part == name) {
-            // Six machines have six disks, and here they would share one.
+            // Use tmpfs: six real machines have six disks, but these would contend for one.
             let memory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
-            measure(memory.expect("a folder for the cluster").path());
+            measure(memory.expect("create a temporary directory").path());
         }
     }
 }
@@ -63,32 +64,32 @@ fn receive() {
     println!("ready");
     let (mut stream, _) = listener.accept().expect("a connection");
     let mut buffer = vec![0; 1 << 20];
-    while stream.read(&mut buffer).expect("bytes") > 0 {}
-    stream.write_all(b"!").expect("sent");
+    while stream.read(&mut buffer).expect("read from the socket") > 0 {}
+    stream.write_all(b"!").expect("write to the socket");
 }
 
-/// Prints the seconds that it takes to send this many bytes.
+/// Sends this many bytes, and prints the elapsed seconds.
 fn send(bytes: usize) {
     let start = Instant::now();
     let mut stream = TcpStream::connect((addr(1).ip(), PORT)).expect("a connection");
     let (part, mut left) = (vec![7; 1 << 20], bytes);
     while left > 0 {
         let count = left.min(part.len());
-        stream.write_all(&part[..count]).expect("sent");
+        stream.write_all(&part[..count]).expect("write to the socket");
         left -= count;
     }
-    stream.shutdown(std::net::Shutdown::Write).expect("ended");
-    stream.read_exact(&mut [0]).expect("an answer");
+    stream.shutdown(std::net::Shutdown::Write).expect("shut down the socket");
+    stream.read_exact(&mut [0]).expect("a reply");
     println!("{}", start.elapsed().as_secs_f64());
 }
 
-/// Seconds to send this many bytes once from the outsider to a node's host.
+/// Returns the seconds that plain TCP takes to send this many bytes from the client to a node.
 fn once(bytes: usize) -> f64 {
-    let own = std::env::current_exe().expect("own path");
+    let own = std::env::current_exe().expect("the path of this executable");
     let start = |host, arguments: &[&str]| {
         let mut command = inside(host, &own);
         command.args(arguments);
-        let process = Process::spawn(command).expect("started");
+        let process = Process::spawn(command).expect("start the process");
         let line = process.read_line(TIMEOUT).expect("a line");
         (process, line)
     };
@@ -97,13 +98,14 @@ fn once(bytes: usize) -> f64 {
     seconds.parse().expect("a number")
 }
 
-/// Seconds that a command takes at `host`, on the node there or on the first one.
+/// Runs a command on `host` and returns the elapsed seconds. It connects to that host's node, or to
+/// the first node if the host has none.
 fn time(host: usize, dir: &Path, words: &[&str]) -> f64 {
     let node = if host == OUTSIDER { 1 } else { host };
     let plain = dlc_command(addr(node), dir, words);
     let mut command = inside(host, plain.get_program());
     command.args(plain.get_args()).current_dir(dir);
-    // What `classify` has computed before, it does not compute again.
+    // Use a fresh result cache, or `classify` would skip the images of earlier runs.
     command.env("XDG_CACHE_HOME", dir);
     let start = Instant::now();
     let output = command.output().expect("dlc runs");
@@ -119,11 +121,11 @@ fn report(what: &str, ours: f64, once: f64, bar: f64) {
     );
 }
 
-/// Bytes that no program can shorten.
+/// Writes a file of incompressible bytes.
 fn random_file(path: &Path, bytes: usize) {
     let source = std::fs::File::open("/dev/urandom").expect("random bytes");
-    let mut file = std::fs::File::create(path).expect("made");
-    std::io::copy(&mut source.take(bytes as u64), &mut file).expect("written");
+    let mut file = std::fs::File::create(path).expect("create the file");
+    std::io::copy(&mut source.take(bytes as u64), &mut file).expect("write the file");
 }
 
 fn put(dir: &Path) {
@@ -136,7 +138,7 @@ fn put(dir: &Path) {
         let put = |round| {
             let name = format!("large{round}");
             let seconds = time(host, dir, &["put", "large", &name]);
-            // Memory that this machine has not used yet is slow.
+            // Free the memory for reuse: first-touch page faults are slow on this machine.
             time(1, dir, &["delete", &name]);
             seconds
         };
@@ -152,11 +154,11 @@ fn many(dir: &Path) {
     }
     let once = once(1000 * MEGABYTE);
     let ours = time(OUTSIDER, dir, &["upload_data", "photo.jpg", "5000"]);
-    report("5,000 photographs of 200 KB", ours, once, 1.3);
+    report("5,000 images of 200 KB", ours, once, 1.3);
 }
 
-/// This may take as long as the longer of two things: sending the photographs once, and inference on photographs that
-/// the cluster has.
+/// Checks that `classify` overlaps transfer and inference. Its baseline is the longer of sending
+/// the images once and running inference on images that are already in SDFS.
 fn classify(dir: &Path) {
     let Some(photograph) = photographs(1).pop().map(|path| enlarged(&path)) else {
         return println!("classify: SKIPPED, data/flowers is missing; `make data` fetches it");
@@ -165,23 +167,21 @@ fn classify(dir: &Path) {
         return;
     };
     let _cluster = cluster(dir, NODES);
-    std::fs::create_dir(dir.join("photos")).expect("a folder");
+    std::fs::create_dir(dir.join("photos")).expect("create the directory");
     for number in 0..500 {
-        // Bytes after the image make a different file of it.
+        // Trailing bytes give each file a distinct digest.
         let bytes = [&photograph[..], number.to_string().as_bytes()].concat();
         let path = dir.join(format!("photos/photo{number}.jpg"));
-        std::fs::write(path, bytes).expect("written");
+        std::fs::write(path, bytes).expect("write the file");
     }
     let sending = once(500 * photograph.len());
-    // Publishes the model. The image is not among those that are measured.
-    std::fs::write(dir.join("first.jpg"), &photograph).expect("written");
+    // Publish the model, using an image that is not part of the measurement.
+    std::fs::write(dir.join("first.jpg"), &photograph).expect("write the file");
     time(1, dir, &["classify", "--model", &model.to_string_lossy(), "first.jpg"]);
     time(1, dir, &["upload_data", "photos/photo.jpg", "500"]);
     let inference = time(1, dir, &["infer", "resnet18", "photo.jpg", "16"]);
     let inference = inference + time(1, dir, &["wait", "1"]);
-    println!(
-        "sending 500 photographs of 12 megapixels: {sending:.2} s, inference: {inference:.2} s"
-    );
+    println!("sending 500 images of 12 megapixels: {sending:.2} s, inference: {inference:.2} s");
     let ours = time(OUTSIDER, dir, &["classify", "--model", "resnet18", "photos"]);
     report("`classify` on them", ours, sending.max(inference), 1.2);
 }
@@ -205,7 +205,8 @@ fn frozen(dir: &Path) {
     });
 }
 
-/// Compares a put with one in which `interrupt` gets a holder halfway. What it returns lasts until the put has ended.
+/// Compares a normal put with one during which `interrupt` hits a replica holder halfway. The guard
+/// that it returns is held until the put has ended.
 fn put_interrupted<T>(
     cluster: &mut Cluster,
     what: &str,
@@ -216,13 +217,15 @@ fn put_interrupted<T>(
     random_file(&dir.join("large"), 200 * MEGABYTE);
     let put = || time(OUTSIDER, &dir, &["put", "large", "file"]);
     let usual = put();
-    // A new file of this name goes to the same nodes. Without the old one there is nothing to repair.
+    // A new file with this name goes to the same nodes. Delete the old one, so that no repair runs.
     let holders = cluster.holders("n1", "file");
     cluster.ok("n1", &["delete", "file"]);
-    // The client talks to n1. After a change of coordinator it has to send everything again.
+    // Spare n1, which the client uses, and the coordinator, whose failover restarts the upload.
     let leader = cluster.coordinator("n1").expect("a coordinator");
     let mut others = holders.iter().filter(|name| *name != "n1");
-    let victim = others.find(|name| **name != leader).expect("another one");
+    let victim = others
+        .find(|name| **name != leader)
+        .expect("a holder that is neither n1 nor the coordinator");
     let ours = std::thread::scope(|scope| {
         let put = scope.spawn(put);
         std::thread::sleep(Duration::from_secs_f64(usual / 2.0));

@@ -1,13 +1,15 @@
-//! `make bench-takeover`: how soon ten jobs on seven real nodes continue after the coordinator or a
-//! worker has failed.
+//! `make bench-takeover`: failover time of ten jobs on seven real nodes after the coordinator or a
+//! worker fails.
 //!
-//! `ROUNDS` (20) is the number of failures of each kind. `KINDS` selects from `killed`, `stopped`,
-//! `worker-killed`, `worker-stopped` and `cut`. Links are cut between network namespaces.
+//! `ROUNDS` (default 20) is the number of failures of each kind. `KINDS` selects from `killed`,
+//! `stopped`, `worker-killed`, `worker-stopped` and `cut`. Links are cut between network
+//! namespaces.
 //!
-//! Each failure gives two figures, in seconds since the failure:
+//! Each failure yields two measurements, in seconds since the failure:
+//!
 //! - when a client sees the count of finished queries rise again;
-//! - when the rate has recovered: the start of the first second in which the survivors reach 95 %
-//!   of their rate. That rate is measured from four to eight seconds after the failure.
+//! - when throughput has recovered: the start of the first second in which the survivors reach 95 %
+//!   of their steady-state rate, which is measured from four to eight seconds after the failure.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,12 +22,12 @@ use test_support::measurements::{median, number, verdict};
 use test_support::namespaces::run_in_hub;
 use test_support::{Cluster, Failure, namespaces, wait_until};
 
-/// The argument that tells this program that it runs inside the hub.
+/// The argument that marks the re-execution of this program inside the hub's network namespace.
 const INSIDE: &str = "takeover-inside-the-hub";
 const NODES: usize = 7;
 /// The whole training set.
 const INPUTS: usize = 60_000;
-/// Jobs that run at the same time. Each lasts longer than a round.
+/// Number of concurrent jobs. Each outlasts a round.
 const JOBS: usize = 10;
 const BATCH: &str = "2";
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
@@ -34,12 +36,12 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A kind of failure.
 struct Kind {
-    /// The word in `KINDS`.
+    /// Its name in the `KINDS` environment variable.
     name: &'static str,
     failure: Failure,
-    /// Whether another node than the coordinator fails.
+    /// Whether a worker fails instead of the coordinator.
     is_of_worker: bool,
-    /// The limit for both figures in seconds.
+    /// The upper limit for both measurements, in seconds.
     bar: f64,
 }
 
@@ -59,7 +61,7 @@ const CUT: Kind = kind("cut", Failure::Cut, false, 4.0);
 type Sample = (Instant, u64);
 
 fn main() {
-    let dir = tempfile::tempdir().expect("a folder for the cluster");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir = dir.path();
     if write_digits(dir, Split::Training, INPUTS).is_none() {
         return;
@@ -72,7 +74,7 @@ fn main() {
     println!(
         "One of {NODES} real nodes fails while ten jobs run: the coordinator or a worker (seconds)"
     );
-    println!("                                    p50    max   bar");
+    println!("                                    p50    max   target");
     let kinds: Vec<&Kind> = KINDS.iter().filter(is_wanted).collect();
     if !kinds.is_empty() {
         run(Cluster::with_nodes(dir, NODES), &kinds);
@@ -108,7 +110,7 @@ fn run(mut cluster: Cluster, kinds: &[&Kind]) {
     check_results(&cluster, jobs);
 }
 
-/// One failure and its repair. Returns when the count rose and when the rate recovered.
+/// Injects one failure and repairs it. Returns when the count rose and when the rate recovered.
 fn round(cluster: &mut Cluster, kind: &Kind, jobs: &mut u64) -> [f64; 2] {
     let names: Vec<String> = cluster.nodes.keys().cloned().collect();
     keep_jobs_running(cluster, &names[0], jobs);
@@ -129,18 +131,18 @@ fn round(cluster: &mut Cluster, kind: &Kind, jobs: &mut u64) -> [f64; 2] {
     });
     cluster.repair(&victim, kind.failure);
     cluster.wait_for_members(NODES);
-    // Time for the returned node to load the model and to become a standby.
+    // Let the restored node load the model and become a standby.
     std::thread::sleep(Duration::from_secs(2));
-    recovery(&samples.into_inner().expect("no panic"), failed)
+    recovery(&samples.into_inner().expect("the sampler did not panic"), failed)
 }
 
-/// The last count that was sampled up to `moment`.
+/// Returns the last count sampled at or before `moment`.
 fn count_at(samples: &[Sample], moment: Instant) -> u64 {
     let before = samples.iter().rev().find(|(when, _)| *when <= moment);
     before.map_or(0, |(_, count)| *count)
 }
 
-/// Starts the next jobs where one of the running ones has less than 60 % of its inputs left.
+/// Starts a new set of jobs if a running one has at most 60 % of its inputs left.
 fn keep_jobs_running(cluster: &Cluster, node: &str, jobs: &mut u64) {
     if *jobs > 0 {
         let counts = counts(&mut Client::new(cluster.nodes[node].addr, test_support::keyring()))
@@ -157,16 +159,16 @@ fn keep_jobs_running(cluster: &Cluster, node: &str, jobs: &mut u64) {
     }
 }
 
-/// Waits as long as the jobs go on. That takes minutes on a slow machine.
+/// Waits for all jobs as long as they make progress, which takes minutes on a slow machine.
 fn finish_jobs(cluster: &Cluster, node: &str) {
     let mut client = Client::new(cluster.nodes[node].addr, test_support::keyring());
     let mut left = || {
-        let counts = counts(&mut client).expect("an answer");
+        let counts = counts(&mut client).expect("a reply");
         counts.iter().map(|count| INPUTS as u64 - count).sum::<u64>()
     };
     let (began, all) = (Instant::now(), left());
     while let before @ 1.. = left() {
-        wait_until("the jobs go on", TIMEOUT, || {
+        wait_until("the jobs make progress", TIMEOUT, || {
             std::thread::sleep(Duration::from_millis(200));
             left() < before
         });
@@ -175,7 +177,7 @@ fn finish_jobs(cluster: &Cluster, node: &str) {
     cluster.wait_for_jobs(node, TIMEOUT);
 }
 
-/// Finished queries of each job.
+/// Returns the number of finished queries of each job.
 fn counts(client: &mut Client) -> Option<Vec<u64>> {
     match client.request(ReadRequest::Jobs) {
         Ok(Reply::Jobs(jobs)) => Some(jobs.iter().map(|(_, job)| job.count).collect()),
@@ -187,17 +189,17 @@ fn sample(mut client: Client, samples: &Mutex<Vec<Sample>>, stop: &AtomicBool) {
     while !stop.load(Ordering::Relaxed) {
         if let Some(counts) = counts(&mut client) {
             let total = counts.iter().sum();
-            samples.lock().expect("no panic").push((Instant::now(), total));
+            samples.lock().expect("the sampler did not panic").push((Instant::now(), total));
         }
         std::thread::sleep(SAMPLE_INTERVAL);
     }
 }
 
-/// Seconds from the failure until the count rose and until the rate recovered.
+/// Returns the seconds from the failure until the count rose, and until the rate recovered.
 fn recovery(samples: &[Sample], failed: Instant) -> [f64; 2] {
     let at = |moment: Instant| count_at(samples, moment);
     let since = |moment: Instant| moment.saturating_duration_since(failed).as_secs_f64();
-    // Results that were on their way when the node failed can still arrive.
+    // Results that were in flight when the node failed can still arrive.
     let grace = failed + Duration::from_millis(50);
     let known = at(grace);
     let risen = samples.iter().find(|(when, count)| *when > grace && *count > known);
@@ -214,12 +216,12 @@ fn recovery(samples: &[Sample], failed: Instant) -> [f64; 2] {
 
 /// Checks that every job has one row for each input, without errors.
 fn check_results(cluster: &Cluster, jobs: u64) {
-    let node = cluster.nodes.keys().next().expect("some run");
+    let node = cluster.nodes.keys().next().expect("a running node");
     finish_jobs(cluster, node);
     for job in 0..jobs {
         let rows = cluster.result(node, job);
         assert_eq!(rows.len(), INPUTS, "job {job}");
         assert!(rows.values().all(Result::is_ok), "job {job} has errors");
     }
-    println!("{jobs} jobs of {INPUTS} inputs: one row each, no input lost or doubled");
+    println!("{jobs} jobs of {INPUTS} inputs: one row per input, none lost or duplicated");
 }

@@ -1,4 +1,4 @@
-//! Machines that get their address late or another one, and copies of a machine.
+//! Machines whose IP address changes or is assigned late, and cloned machines.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -24,7 +24,7 @@ fn machines_that_move_wake_late_or_are_copied() {
     a_power_cut(&mut cluster, dir.path());
 }
 
-/// Waits until all nodes are members and reach each other. Then each of `nodes` must store a file.
+/// Waits until all nodes are members and reach each other, then checks a `put` on each of `nodes`.
 fn assert_works(cluster: &Cluster, nodes: &[&str], prefix: &str) {
     cluster.wait_for_voters();
     let addrs: BTreeSet<String> = cluster.nodes.values().map(|it| it.addr.to_string()).collect();
@@ -42,7 +42,7 @@ fn assert_works(cluster: &Cluster, nodes: &[&str], prefix: &str) {
     }
 }
 
-/// The machine of node 3 gets the address of a machine that is not there.
+/// Machine 3 gets a new, unused address while its node is running.
 fn another_address(cluster: &mut Cluster) {
     let page_opens = |cluster: &Cluster| {
         let page = cluster.json("n3", &["page"])["elsewhere"].take();
@@ -57,7 +57,7 @@ fn another_address(cluster: &mut Cluster) {
     page_opens(cluster);
 }
 
-/// Machine 5 is a copy of machine 4.
+/// Machine 5 is a clone of machine 4, including its data directory.
 fn a_copied_data_directory(cluster: &mut Cluster, dir: &Path) {
     cluster.kill("n4");
     let copied = std::process::Command::new("cp");
@@ -75,7 +75,7 @@ fn a_copied_data_directory(cluster: &mut Cluster, dir: &Path) {
     assert_eq!(names, ["n1", "n2", "n3", "n4", "n4-2"]);
 }
 
-/// All machines are faster than the router, which gives them their addresses.
+/// After a power cut, all machines boot before the DHCP server, and start without addresses.
 fn a_power_cut(cluster: &mut Cluster, dir: &Path) {
     cluster.introducer.kill();
     cluster.kill_all(&["n1", "n2", "n3", "n4", "n4-copy"]);

@@ -1,4 +1,4 @@
-//! The archive of `make dist`, as a new user runs it.
+//! The release archive from `make dist`: running and installing it on a clean machine.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,7 +13,7 @@ fn archive() -> Option<std::path::PathBuf> {
     files.filter(|path| is_archive(path)).max()
 }
 
-/// Seconds after which a script counts as hanging. Each one unpacks or copies libtorch several times.
+/// The timeout for a script, in seconds. Each script unpacks or copies libtorch several times.
 const SCRIPT_TIMEOUT: &str = "900";
 
 #[test]
@@ -31,7 +31,7 @@ fn two_machines_start_from_the_archive_without_anything_else() {
         let link = at(machine).join(archive.file_name().unwrap());
         std::os::unix::fs::symlink(&archive, link).unwrap();
     }
-    // All processes end with the script.
+    // The PID namespace ensures that all processes exit with the script.
     let own_network = |command: &str| {
         let mut unshare = Command::new("timeout");
         own_session(&mut unshare).args([
@@ -48,7 +48,7 @@ fn two_machines_start_from_the_archive_without_anything_else() {
         unshare.output()
     };
     if !own_network("ip link add eth0 type veth").is_ok_and(|output| output.status.success()) {
-        return test_support::skipped("this machine has no `ip`, or forbids network namespaces");
+        return test_support::skipped("`ip` is missing, or network namespaces are not permitted");
     }
     let script = root().join("tests/cluster/archive.sh");
     let output = own_network(&format!("exec sh {} \"$0\"", script.display())).unwrap();

@@ -1,4 +1,4 @@
-//! Mistakes of users. Each gets an error that says what to do, and the cluster keeps working.
+//! User errors. Each gets an actionable message, and the cluster keeps working.
 
 use rustix::process::Signal;
 use test_support::{Cluster, TIMEOUT, dlc, dlc_command, wait_until};
@@ -46,7 +46,7 @@ fn each_mistake_gets_an_error_of_its_own() {
     assert_eq!(output.status.code(), Some(1), "{error}");
     assert!(error.contains("cannot be written"), "{error}");
     assert!(cluster.refused("n1", &["get", "f", "no/such/folder/out"]).contains("no/such/folder"));
-    // The system gives this port to nobody who asks for a free one.
+    // Port 1 is outside the ephemeral range, so no other test can be listening on it.
     let nobody = ([127, 0, 0, 1], 1).into();
     for words in [
         &["list_mem"][..],
@@ -80,7 +80,7 @@ fn a_node_waits_for_an_introducer_that_does_not_answer() {
     let error = cluster.refused("n1", &["list_mem"]);
     assert!(error.contains("not joined") && error.contains(&waiting), "{error}");
     assert!(cluster.ok("n1", &["why", "n9"]).contains("n9 is not a member"));
-    wait_until("the log says so too", TIMEOUT, || {
+    wait_until("the node logs that it is waiting", TIMEOUT, || {
         std::fs::read_to_string(dir.join("n1.log")).unwrap().contains(&waiting)
     });
     cluster.introducer.signal(Signal::CONT);

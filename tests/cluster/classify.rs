@@ -1,4 +1,5 @@
-//! `classify` on real processes: LeNet on digits in odd folders.
+//! `classify` and `train NAME FOLDER` on real processes: unusual directory trees, the result cache,
+//! and crashes of the client and of a node.
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::symlink;
@@ -33,11 +34,11 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
     symlink(at("my digits"), at("my digits/loop")).unwrap();
     // One node, because a second one may repeat tasks speculatively.
     let cluster = Cluster::with_nodes(dir.path(), 1);
-    // Nothing was published: `classify` does that.
+    // The model is not published yet; `classify` publishes it.
     let classify = ["classify", "--model", "lenet", "my digits"];
     let first = cluster.dlc("n1", &classify);
     assert_eq!(first.status, 3, "{first:?}");
-    for skipped in ["notes.txt: not an image", "left out 1 hidden", "loop"] {
+    for skipped in ["notes.txt: not an image", "skipped 1 hidden", "loop"] {
         assert!(first.stderr.contains(skipped), "{skipped}: {first:?}");
     }
     let rows: Vec<&str> = first.stdout.lines().collect();
@@ -55,7 +56,7 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
         let row = row.strip_prefix(&format!("my digits/{name},"));
         right += usize::from(row.expect(&name).starts_with(&label.to_string()));
     }
-    assert!(right >= 135, "{right} of 140 right");
+    assert!(right >= 135, "{right} of 140 correct");
     assert_eq!(inferences(&cluster), 60);
 
     let fresh = dir.path().join("fresh");
@@ -64,25 +65,25 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
     let second = cluster.dlc("n1", &classify);
     assert_eq!(second.stdout.lines().count(), rows.len() + 1);
     assert_eq!(inferences(&cluster), 61);
-    // The folder may be among those that are classified, also when it has images.
+    // The output folder may be inside an input directory, even once it contains images.
     let sort = ["--sort-into", "my digits/sorted"];
     for _ in 0..2 {
         let sorted = cluster.dlc("n1", &[&classify[..], &sort[..]].concat());
         assert_eq!(sorted.stdout, second.stdout);
         let links = find(&[at("my digits/sorted")]);
-        // One is the record.
+        // The extra file is the index.
         assert_eq!(links.len(), 141 + 1, "{links:?}");
         let row = good[0].split(',').nth(1).unwrap();
         assert!(links.contains(&at(&format!("my digits/sorted/{row}/digit0.png"))));
     }
     assert_eq!(inferences(&cluster), 61);
     let refused = cluster.refused("n1", &["classify", "--sort-into", ".", "my digits"]);
-    assert!(refused.contains("name another folder"), "{refused}");
+    assert!(refused.contains("choose another folder"), "{refused}");
     let jobs = cluster.json("n1", &["job_info"]);
-    assert_eq!(jobs["jobs"], serde_json::json!([]), "nothing is left");
+    assert_eq!(jobs["jobs"], serde_json::json!([]), "no job is left behind");
 }
 
-/// The files in these folders and below.
+/// Lists the files in these directories, recursively.
 fn find(folders: &[PathBuf]) -> Vec<PathBuf> {
     let entries = folders.iter().flat_map(|folder| std::fs::read_dir(folder).unwrap());
     let paths = entries.map(|entry| entry.unwrap().path());
@@ -113,14 +114,14 @@ fn a_killed_client_and_a_killed_node_cost_almost_nothing() {
     client.kill().unwrap();
     assert_eq!(client.wait().unwrap().code(), None, "it was killed");
     let (client, other_rows) = start();
-    // The client knows the other nodes by now. It talks to this one, which may be the coordinator.
+    // The client has learned the other nodes by now. Kill its own, which may be the coordinator.
     cluster.kill("n1");
     let rows = 1 + other_rows.count();
     let output = client.wait_with_output().unwrap();
     assert!(output.status.success(), "{output:?}");
     assert_eq!(rows, 3000);
     cluster.wait_for_members(2);
-    // The job of the killed client is given up, and its inputs with it.
+    // The killed client's lease expires, and its job is removed along with its inputs.
     wait_until("its job is gone", TIMEOUT, || {
         cluster.json("n2", &["job_info"])["jobs"] == serde_json::json!([])
     });
@@ -140,7 +141,7 @@ fn a_folder_of_examples_becomes_a_network() {
     write_examples("roses", 10, &at("my flowers/red"));
     std::fs::write(at("my flowers/red/notes.txt"), "smell good").unwrap();
     let taken = cluster.refused("n1", &["train", "imagenet", "my flowers"]);
-    assert!(taken.contains("another one"), "{taken}");
+    assert!(taken.contains("choose another name"), "{taken}");
     let trained = cluster.json("n1", &["train", "mine", "my flowers"]);
     assert_eq!(trained["labels"], serde_json::json!(["big yellow", "red"]));
     assert_eq!(trained["images"], 20);
@@ -151,7 +152,8 @@ fn a_folder_of_examples_becomes_a_network() {
     assert!(right >= 19, "{rows}");
 }
 
-/// `classify` prints a few thousand rows at a time. It once failed if the cluster was done before the last of them.
+/// Regression test: `classify` prints a few thousand rows at a time, and used to fail if the job
+/// finished before the last of them was printed.
 #[test]
 fn many_rows_may_wait_for_one_image() {
     const LINKS: usize = 20_000;
@@ -174,7 +176,7 @@ fn many_rows_may_wait_for_one_image() {
         let known = std::fs::metadata(dir.path().join("cache/dlc/answers/files"));
         known.unwrap().len() > 64 * LINKS as u64
     };
-    wait_until("the files are old enough to be known without reading them", TIMEOUT, is_known);
+    wait_until("the files are old enough for their digests to be cached", TIMEOUT, is_known);
     cluster.ok("n1", &[&classify[..], &["digit1.png", "digits"]].concat());
     let rows = std::fs::read_to_string(dir.path().join("rows.csv")).unwrap();
     assert_eq!(rows.lines().count(), LINKS + 3);

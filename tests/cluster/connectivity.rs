@@ -1,4 +1,4 @@
-//! Nodes that do not reach each other, in network namespaces.
+//! Partial connectivity and degraded links between nodes, in network namespaces.
 
 use test_support::namespaces::{addr, filter, inside, run_in_hub};
 use test_support::{TIMEOUT, executable, namespaces, wait_until};
@@ -13,7 +13,7 @@ fn a_put_passes_around_a_cut_link() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = namespaces::cluster(dir.path(), NODES);
     std::fs::write(dir.path().join("local"), vec![7; 2_000_000]).unwrap();
-    // The client runs where the node is: the hub reaches all nodes.
+    // Run the client in the node's namespace, because from the hub it would reach all nodes.
     let put_at = |node: usize, name: &str, least: usize| {
         let mut dlc = inside(node, executable("dlc"));
         dlc.current_dir(dir.path())
@@ -35,7 +35,7 @@ fn a_put_passes_around_a_cut_link() {
     }
     (1..=NODES).for_each(|node| put(node, &format!("cut-{node}")));
     let wait_for_report = |node: usize, other: usize| {
-        wait_until("the node says whom it does not reach", TIMEOUT, || {
+        wait_until("the node reports the unreachable peer", TIMEOUT, || {
             let members = cluster.members(&format!("n{node}"));
             let mut others = members.iter().filter(|it| it["reachable"] == false);
             others.any(|it| it["name"] == format!("n{other}"))
@@ -48,7 +48,7 @@ fn a_put_passes_around_a_cut_link() {
     filter(first, "tcp flags & (syn | ack) == syn drop").unwrap();
     (1..=NODES).for_each(|node| put(node, &format!("firewall-{node}")));
 
-    // A node that does not reach the coordinator passes commands to one that does.
+    // A node that cannot reach the coordinator forwards commands through one that can.
     filter(first, "").unwrap();
     // The faults above may have caused an election.
     let leader: usize = cluster.wait_for_coordinator("n1")[1..].parse().unwrap();
@@ -61,14 +61,14 @@ fn a_put_passes_around_a_cut_link() {
     put_at(follower, "detour-later", NODES - 1);
 }
 
-/// As behind a VPN, which first drops large packets and then is slow.
+/// Simulates a VPN that first drops large packets (an MTU black hole), and then is slow.
 #[test]
 fn a_bad_link_holds_up_no_put() {
     if !namespaces::is_in_hub() {
         return run_in_hub("a bad link", "a_bad_link_holds_up_no_put", 3);
     }
     for node in 1..=3 {
-        // Otherwise the kernel passes many segments on as one packet.
+        // Disable segmentation offload, which would merge many segments into one packet.
         let single = inside(node, "ip").args(["link", "set", "eth0", "gso_max_segs", "1"]).status();
         assert!(single.unwrap().success());
     }
@@ -82,7 +82,7 @@ fn a_bad_link_holds_up_no_put() {
     assert_eq!([put("n1", "a"), put("n3", "b")], [3, 3]);
 
     namespaces::limit_to(3, "tbf rate 1mbit burst 8kb latency 200ms");
-    // Measurements are 10 s apart, and this file would take a minute to pass the link.
+    // Bandwidth is measured every 10 s, and this file would take a minute to cross the link.
     std::fs::write(dir.path().join("local"), vec![7; 8_000_000]).unwrap();
     assert_eq!(put("n1", "c"), 2);
     wait_until("`under` names the file and the slow node", TIMEOUT, || {
@@ -90,10 +90,10 @@ fn a_bad_link_holds_up_no_put() {
         said.contains("c_v0") && said.contains("\nn3 gets less than 1 MB")
     });
     namespaces::limit(3);
-    wait_until("it gets its copy", TIMEOUT, || cluster.holders("n1", "c").len() == 3);
+    wait_until("the node gets its replica", TIMEOUT, || cluster.holders("n1", "c").len() == 3);
 }
 
-/// As behind a tunnel, a forwarded port or a firewall.
+/// Simulates a client behind a tunnel, a forwarded port or a firewall.
 #[test]
 fn a_client_that_reaches_one_node_uses_all_of_them() {
     if !namespaces::is_in_hub() {
@@ -117,7 +117,7 @@ fn a_client_that_reaches_one_node_uses_all_of_them() {
     };
     let receipt: serde_json::Value = serde_json::from_str(&dlc(&["put", "local", "file"])).unwrap();
     assert_eq!(receipt["replicas"].as_array().unwrap().len(), NODES - 1);
-    // Only nodes that the client does not reach have a copy now.
+    // Leave replicas only on the nodes that the client cannot reach.
     let copies = std::fs::read_dir(dir.path().join("n1/blobs")).unwrap();
     copies.flatten().for_each(|folder| std::fs::remove_dir_all(folder.path()).unwrap());
     dlc(&["get", "file", "back"]);

@@ -2,13 +2,13 @@
 
 use test_support::{Cluster, TIMEOUT};
 
-/// Types `command` into the console of `node`, which must answer with at least `count` lines.
+/// Writes `command` to the console of `node`, and returns the next `count` lines of output.
 fn type_command(cluster: &mut Cluster, node: &str, command: &str, count: usize) -> Vec<String> {
     let process = cluster.nodes.get_mut(node).unwrap();
     process.write_line(command);
     let next = |_| process.read_line(TIMEOUT);
     let lines: Option<Vec<String>> = (0..count).map(next).collect();
-    lines.unwrap_or_else(|| panic!("{node} does not answer {command:?}"))
+    lines.unwrap_or_else(|| panic!("{node} did not respond to {command:?}"))
 }
 
 #[test]

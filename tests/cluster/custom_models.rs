@@ -1,4 +1,5 @@
-//! Users' own networks, as ONNX files.
+//! User-supplied ONNX models: importing, publishing and removing them, and fetching them from
+//! Hugging Face.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
@@ -8,7 +9,7 @@ use image::{Rgb, RgbImage};
 use test_support::onnx::columns;
 use test_support::{Cluster, TIMEOUT, dlc_command};
 
-/// Four pictures with one bright column each. The fifth one is no picture.
+/// Writes four 4x4 images, each with a different bright column.
 pub fn draw_bars(dir: &Path) {
     std::fs::create_dir_all(dir).unwrap();
     for column in 0..4 {
@@ -18,7 +19,7 @@ pub fn draw_bars(dir: &Path) {
     }
 }
 
-/// Writes the network that names the brightest column, and its labels.
+/// Writes a model that predicts the brightest column, and a `config.json` with its labels.
 fn write_network(dir: &Path, labels: &str) {
     std::fs::create_dir_all(dir).unwrap();
     std::fs::write(dir.join("model.onnx"), columns(3, 4)).unwrap();
@@ -40,7 +41,7 @@ fn an_onnx_file_is_published_on_its_first_use() {
         labels.collect()
     };
     assert_eq!(labels("n1", "first/model.onnx", &cluster), "abcd");
-    // A name that another network has is never taken over.
+    // A second model with the same file name gets another name, and does not replace the first.
     assert_eq!(labels("n2", "second/model.onnx", &cluster), "wxyz");
     assert_eq!(labels("n3", "first/model.onnx", &cluster), "abcd");
     assert_eq!(labels("n3", "second", &cluster), "wxyz");
@@ -52,7 +53,7 @@ fn an_onnx_file_is_published_on_its_first_use() {
     };
     assert_eq!(names(&cluster), ["model", "second"]);
 
-    // Labels that somebody writes later belong to the same network.
+    // A labels file that is added or changed later applies to the same model.
     std::fs::write(dir.join("late.onnx"), columns(3, 4)).unwrap();
     assert_eq!(labels("n1", "late.onnx", &cluster), "0123");
     std::fs::write(dir.join("labels.txt"), "e\nf\ng\nh\n").unwrap();
@@ -72,7 +73,7 @@ fn an_onnx_file_is_published_on_its_first_use() {
         assert_eq!(rows[&format!("bar{number}.png")], Ok(label.to_string()));
     }
 
-    // A published network survives the deletion of its files and a restart of all nodes.
+    // A published model survives the deletion of its SDFS files and a restart of all nodes.
     cluster.ok("n1", &["delete", "--dataset", "models/"]);
     cluster.kill_all(&["n1", "n2", "n3"]);
     cluster.start_nodes(3);
@@ -113,11 +114,11 @@ fn importing_and_removing_a_model_leave_the_users_sdfs_files_alone() {
     }
     let files = || cluster.json("n1", &["ls"])["files"].as_array().unwrap().clone();
     let before = files();
-    // It passes the client's checks, and fails on the node: it has four outputs.
+    // This passes the client's checks, and fails on the node: the model has four outputs.
     std::fs::write(dir.join("mine.onnx"), columns(3, 4)).unwrap();
     std::fs::write(dir.join("labels.txt"), "a\nb\nc\n").unwrap();
     let error = cluster.refused("n1", &["classify", "--model", "mine.onnx", "bars"]);
-    assert!(error.contains("3 labels do not fit its 4 outputs"), "{error}");
+    assert!(error.contains("expects 3 outputs, but the model has 4"), "{error}");
     assert_eq!(files(), before, "a failed import leaves nothing, and deletes nothing else");
 
     std::fs::write(dir.join("labels.txt"), "a\nb\nc\nd\n").unwrap();
@@ -169,7 +170,8 @@ fn any_model_can_be_the_backbone_of_a_probe() {
     }
 }
 
-/// Serves the repositories in `folder` as huggingface.co does. Files of the owner `cut` end too early, and those of `huge` have 3 GB.
+/// Serves the repositories in `directory` like huggingface.co, and returns the URL. Downloads from
+/// the owner `cut` are truncated, and those from `huge` claim to be 3 GB.
 fn serve_hub(folder: PathBuf) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap();
@@ -218,9 +220,9 @@ fn a_network_is_fetched_by_its_name_on_hugging_face() {
     let nowhere = "http://127.0.0.1:9";
     for (endpoint, model, expected) in [
         (&hub[..], "some/other", "has no file onnx/model.onnx"),
-        (&hub[..], "cut/bars", "cut off"),
-        (&hub[..], "huge/bars", "at most 2 GB"),
-        (nowhere, "some/bars", "does not answer"),
+        (&hub[..], "cut/bars", "the download was interrupted"),
+        (&hub[..], "huge/bars", "the limit is 2 GB"),
+        (nowhere, "some/bars", "is unreachable"),
     ] {
         let (rows, error) = classify(endpoint, model);
         assert!(rows.is_empty() && error.contains(expected), "{model}: {rows}{error}");
@@ -232,6 +234,6 @@ fn a_network_is_fetched_by_its_name_on_hugging_face() {
         "{rows}{notice}"
     );
     assert!(rows.contains(",bars,") && rows.lines().count() == 5, "{rows}");
-    // The cluster has it now.
+    // The model is now published, so the hub is no longer needed.
     assert_eq!(classify(nowhere, "some/bars").0, rows);
 }

@@ -1,4 +1,5 @@
-//! The web server of a node: `/metrics`, `/healthz`, `/api`, and the dashboard in a real browser.
+//! A node's read-only HTTP endpoints (`/metrics`, `/healthz`, `/api`), and the dashboard in a real
+//! browser.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -10,7 +11,7 @@ use serde_json::Value;
 use test_support::digits::{Split, write_digits};
 use test_support::{Browser, Cluster, TIMEOUT, wait_until};
 
-/// Starts the node `name` with its server at `http`. Returns the address that it prints, and the token of scripts.
+/// Starts the node `name` with `--http`. Returns the address that it prints, and the API token.
 fn start(cluster: &mut Cluster, dir: &Path, name: &str, http: &str) -> (SocketAddr, String) {
     cluster.start_with(name, &["--join", "--http", http]).unwrap();
     let read = |file| std::fs::read_to_string(dir.join(file)).unwrap_or_default();
@@ -41,7 +42,7 @@ fn get(addr: SocketAddr, path: &str) -> (u16, String) {
     send(addr, &format!("GET {path} HTTP/1.1\r\nHost: localhost:1\r\n\r\n"))
 }
 
-/// The values of a page in the text format, by name and labels. Every name needs a type before it.
+/// Parses the Prometheus text format into values by series. Each metric must be declared first.
 fn parse_metrics(page: &str) -> BTreeMap<String, f64> {
     let (mut types, mut values) = (BTreeMap::new(), BTreeMap::new());
     for line in page.lines() {
@@ -74,7 +75,7 @@ fn the_server_tells_what_commands_tell_and_changes_nothing() {
     cluster.ok("n1", &["put", "digits/digit0.png", "a b/1.png"]);
 
     let values = || parse_metrics(&get(addr, "/metrics").1);
-    // The server caches its figures.
+    // Poll, because the server caches its responses.
     for (metric, counter) in [
         ("dlc_queries_total", "images_classified"),
         ("dlc_task_duration_seconds_count", "tasks"),
@@ -108,7 +109,7 @@ fn the_server_tells_what_commands_tell_and_changes_nothing() {
     ] {
         assert_eq!(get(addr, path).0, expected, "{path}");
     }
-    // Other accounts of this machine see figures, and no names.
+    // Without a token, local users see statistics, but no file names or labels.
     cluster.ok("n1", &["upload_data", "digits/digit.png", "3"]);
     let job = cluster.json("n1", &["infer", "lenet", "digit.png", "1"])["job"].take();
     cluster.wait_for_jobs("n1", TIMEOUT);
@@ -130,7 +131,7 @@ fn the_server_tells_what_commands_tell_and_changes_nothing() {
         assert_eq!(send(addr, &request).0, status);
     }
 
-    // Clients that say nothing keep nobody out.
+    // Idle connections do not block other clients.
     let silent: Vec<TcpStream> = (0..200).map(|_| TcpStream::connect(addr).unwrap()).collect();
     assert_eq!(get(addr, "/healthz").0, 200);
     drop(silent);
@@ -152,7 +153,8 @@ fn other_machines_need_the_token() {
     assert_eq!(send(addr, &bearer).0, 200);
 }
 
-/// Two open pages, on a phone and on a wall, follow the cluster through jobs, a failure and the repair.
+/// Two dashboards, at phone and desktop widths, follow the cluster through jobs, a node failure and
+/// the repair.
 #[test]
 fn an_open_page_shows_moving_jobs_a_failure_and_the_repair() {
     let dir = tempfile::tempdir().unwrap();
@@ -168,7 +170,7 @@ fn an_open_page_shows_moving_jobs_a_failure_and_the_repair() {
         return test_support::skipped("chromium is not installed");
     };
     let mut pages = [phone, wall];
-    // Five, so that a failure leaves files with too few copies.
+    // Five nodes, so that a failure leaves files under-replicated.
     for name in ["n2", "n3", "n4", "n5"] {
         cluster.start(name);
     }

@@ -1,4 +1,4 @@
-//! A full or hanging disk costs at most the service of its own node (P13).
+//! Guarantee P13: a full or hanging disk affects only its own node.
 //!
 //! The disks are small file systems in image files. Mounting them needs root; without root these
 //! tests are skipped.
@@ -10,7 +10,7 @@ use std::os::unix::fs::symlink;
 pub use test_support::Disk;
 use test_support::{Cluster, TIMEOUT, wait_until};
 
-/// The state of the disk of node `name`, as `asked` sees it.
+/// Returns the state of the disk of node `name`, as node `observer` sees it.
 fn disk_state(cluster: &Cluster, asked: &str, name: &str) -> String {
     let members = cluster.members(asked);
     let member = members.iter().find(|member| member["name"] == name);
@@ -40,7 +40,7 @@ fn a_full_file_system_stops_no_node() {
             cluster.nodes.keys().all(|asked| disk_state(&cluster, asked, name) == "full")
         });
     }
-    // A changed membership makes the others write their identity files to the full disk.
+    // A membership change makes the other nodes write their identity files to the full disk.
     cluster.ok("n5", &["leave"]);
     cluster.nodes.remove("n5");
     cluster.wait_for_members(4);
@@ -59,7 +59,7 @@ fn a_full_file_system_stops_no_node() {
         !under["files"].as_array().unwrap().is_empty() && under["disks"][0]["disk"] == "full"
     });
     disk.clear();
-    wait_until("every file has its copies", TIMEOUT, || {
+    wait_until("every file is fully replicated", TIMEOUT, || {
         let under = cluster.json("n1", &["under"]);
         ["files", "disks"].iter().all(|list| under[list].as_array().unwrap().is_empty())
     });
@@ -83,11 +83,11 @@ fn a_disk_without_inodes_is_full_and_one_without_its_folder_fails() {
     cluster.ok("n2", &["put", "in", "a"]);
     assert_eq!(cluster.holders("n1", "a").len(), 2);
     fs::remove_dir_all(filler).unwrap();
-    wait_until("it gets its copy", TIMEOUT, || cluster.holders("n1", "a").len() == 3);
+    wait_until("the node gets its replica", TIMEOUT, || cluster.holders("n1", "a").len() == 3);
     fs::remove_dir_all(disk.path().join("blobs")).unwrap();
     becomes("failing");
     wait_until("`status` names the disk", TIMEOUT, || {
-        cluster.ok("n1", &["status"]).contains("the disk of n2 damages or loses files")
+        cluster.ok("n1", &["status"]).contains("the disk of n2 is corrupting or losing files")
     });
 }
 
@@ -125,7 +125,7 @@ fn a_put_works_while_the_coordinators_disk_hangs() {
     for words in [["put", "in", "file"], ["put", "in", "other"], ["get", "file", "out"]] {
         cluster.ok(healthy, &words);
     }
-    wait_until("the disk is named", TIMEOUT, || {
+    wait_until("the disk is reported as hanging", TIMEOUT, || {
         disk_state(&cluster, healthy, &leader) == "hanging"
     });
     drop(frozen);

@@ -1,4 +1,5 @@
-//! Networks as people export them. Each one here gives the mean of each colour, so its answers show what it has got.
+//! ONNX models as common exporters write them. Each test model outputs the mean of each colour
+//! channel, so its predictions reveal which preprocessing was applied.
 
 use std::path::Path;
 
@@ -6,12 +7,13 @@ use image::{Rgb, RgbImage};
 use test_support::Cluster;
 use test_support::onnx::{file, floats, graph, integer, integers, message, node, value, weights};
 
-/// Red, green and blue of the image, whose left and right quarters are black.
+/// The RGB colour of the test image, whose left and right quarters are black.
 const COLOUR: [f32; 3] = [204.0, 102.0, 51.0];
 const FIRST: [i64; 4] = [-1, 3, 8, 8];
 const LAST: [i64; 4] = [-1, 8, 8, 3];
 
-/// Makes the mean colours `m` of `x`. The operator `first` with its constant comes before, and `more` makes `y` of them.
+/// Builds a model that applies the operator and constant `first` to `x`, and reduces the result to
+/// the channel means `m`. The nodes in `tail` compute further outputs from `m`.
 fn network(
     input: Vec<u8>,
     axes: &[i64],
@@ -30,7 +32,7 @@ fn network(
     file(graph(&[&nodes, more].concat(), &constants, &[input], outputs))
 }
 
-/// The mean colours are its scores.
+/// A model whose logits are the channel means. `element_type` is an ONNX `TensorProto.DataType`.
 fn plain(sides: [i64; 4], kind: i64, first: (&str, f32)) -> Vec<u8> {
     let axes: &[i64] = if sides == FIRST { &[2, 3] } else { &[1, 2] };
     network(value("x", kind, &sides), axes, first, &[], &[value("m", 1, &[-1, 3])])
@@ -47,7 +49,7 @@ fn by_keras(file: Vec<u8>) -> Vec<u8> {
     [file, message([(2, "tf2onnx".into())])].concat()
 }
 
-/// Its output is a list of maps.
+/// A model as Azure Custom Vision exports it: its output is a sequence of maps.
 fn custom_vision() -> Vec<u8> {
     let keys = message([
         (1, "classlabels_strings".into()),
@@ -70,7 +72,7 @@ fn custom_vision() -> Vec<u8> {
     [file, message([(8, message([(1, "ai.onnx.ml".into()), (2, 1.into())]).into())])].concat()
 }
 
-/// Its only output is the red.
+/// A binary classifier: its only output is the operator `last` applied to the red mean.
 fn single(last: &str) -> Vec<u8> {
     let more = [
         node("Gather", &["m", "zero"], &["r"], &[integer("axis", 1)]),
@@ -87,12 +89,12 @@ fn sigmoid(score: f32) -> f32 {
     1.0 / (1.0 + (-score).exp())
 }
 
-/// Its file, the files beside it, and its labels with their confidences.
+/// A model file, the files next to it, its labels, and the expected probability of each label.
 type Case = (Vec<u8>, Vec<(&'static str, &'static str)>, &'static str, Vec<f32>);
 
 fn cases() -> Vec<Case> {
     let (unit, same) = (COLOUR.map(|it| it / 255.0), ("Mul", 1.0));
-    // Half of a squeezed image is black.
+    // Resizing without a crop keeps the black half of the image.
     let (squeezed, rgb) = (unit.map(|it| it / 2.0), vec![("labels.txt", "r\ng\nb\n")]);
     let imagenet =
         [(unit[0] - 0.485) / 0.229, (unit[1] - 0.456) / 0.224, (unit[2] - 0.406) / 0.225];
@@ -115,7 +117,7 @@ fn cases() -> Vec<Case> {
         ),
         (plain(FIRST, 1, ("Sub", 0.5)), rgb.clone(), "r,g,b", softmax(unit)),
         (with_metadata(plain(FIRST, 1, same), &ultralytics), vec![], "r,g,b", softmax(unit)),
-        // Keras: with the channels first, as it exports itself, with bytes, with 16-bit floats, and from its hub.
+        // Keras: channels first, its default channels last, uint8 and float16 input, and Keras Hub.
         (by_keras(plain(FIRST, 1, ("Mul", 1.0 / 255.0))), vec![], "0,1,2", softmax(squeezed)),
         (
             by_keras(plain(LAST, 1, ("Div", 255.0))),
@@ -161,7 +163,7 @@ fn each_network_gets_the_images_and_the_labels_that_its_exporter_means() {
             let found = found.next().and_then(|it| it["confidence"].as_f64()).unwrap_or(-1.0);
             assert!(
                 (found as f32 - share).abs() < 0.005,
-                "case {number}: {label} should have {share}: {row}"
+                "case {number}: {label} should have probability {share}: {row}"
             );
         }
     }
@@ -177,7 +179,7 @@ fn a_network_that_gives_all_photographs_the_same_answer_is_noticed() {
             .unwrap();
     }
     let cluster = Cluster::with_nodes(dir.path(), 1);
-    // It needs colours from 0 to 255, which nothing shows.
+    // This model needs pixel values from 0 to 255, but nothing in its file says so.
     let more = [node("Mul", &["m", "small"], &["y"], &[])];
     let file =
         network(value("x", 1, &FIRST), &[2, 3], ("Mul", 1.0), &more, &[value("y", 1, &[-1, 3])]);

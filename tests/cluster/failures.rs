@@ -1,5 +1,5 @@
-//! Killed, restarted and leaving processes: no answered put is lost, jobs finish, and each input
-//! has one row.
+//! Killed, restarted and leaving processes: no acknowledged put is lost, jobs finish, and each
+//! input has exactly one row.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,7 +41,7 @@ fn a_job_survives_a_worker_and_the_coordinator() {
     assert_eq!(rows.len(), INPUTS);
     assert!(rows.values().all(Result::is_ok));
     assert_eq!(cluster.finished_queries(&client), [INPUTS as u64]);
-    wait_until("three copies on three nodes", TIMEOUT, || {
+    wait_until("three replicas on three nodes", TIMEOUT, || {
         cluster.holders(&client, "0.csv").len() == 3
     });
 
@@ -49,10 +49,10 @@ fn a_job_survives_a_worker_and_the_coordinator() {
     cluster.start(&worker);
     cluster.start(&leader);
     cluster.wait_for_voters();
-    wait_until("four copies again", TIMEOUT, || cluster.holders(&worker, "0.csv").len() == 4);
+    wait_until("four replicas again", TIMEOUT, || cluster.holders(&worker, "0.csv").len() == 4);
     assert_eq!(cluster.result(&worker, 0).len(), INPUTS);
 
-    // A node that restarts remembers what it has seen.
+    // The membership history survives a restart.
     let events = cluster.ok(&client, &["why", &worker]);
     let removal = events.lines().find(|line| line.contains("was removed")).expect(&events);
     wait_until("the event is on disk", TIMEOUT, || {
@@ -137,7 +137,7 @@ fn under_nohup_the_end_of_the_terminal_does_not_stop_a_node_and_a_stop_during_a_
         cluster.ok("n1", &["train", "resnet50"]);
         cluster.ok("n1", &["upload_data", "digit.png", "1000"]);
         cluster.ok("n1", &["infer", "resnet50", "digit.png", "500"]);
-        wait_until("n2 computes", TIMEOUT, || {
+        wait_until("n2 is assigned to the job", TIMEOUT, || {
             let stats = cluster.json("n1", &["job_stats"]);
             stats["jobs"][0]["assigned_nodes"].to_string().contains("n2")
         });

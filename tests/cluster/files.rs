@@ -1,4 +1,4 @@
-//! SDFS commands on real disks: put, get, versions, delete and lists, with odd names and sizes.
+//! SDFS commands on real disks: put, get, versions, delete and ls, with unusual names and sizes.
 
 use std::path::Path;
 
@@ -60,7 +60,7 @@ fn files_are_versioned_replicated_and_deleted() {
     assert_eq!(
         cluster.json("n1", &["put", "local.bin", "data.bin"])["version"],
         3,
-        "a deleted file's version numbers are not used again"
+        "a deleted file's version numbers are not reused"
     );
 }
 

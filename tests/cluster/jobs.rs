@@ -1,11 +1,11 @@
-//! Jobs on real processes: LeNet on digits, bad inputs among them.
+//! Inference jobs on real processes: LeNet on digits, with some invalid inputs.
 
 use std::path::Path;
 
 use test_support::digits::{Split, write_digits};
 use test_support::{Cluster, TIMEOUT, wait_until};
 
-/// Uploads `labels` for the digits, and two files that are no images.
+/// Uploads the digits with their `labels`, and two files that are not valid images.
 fn upload_labels_and_bad_files(cluster: &Cluster, dir: &Path, labels: &[u8]) {
     let lines = (0..).zip(labels);
     let lines = lines.map(|(number, label)| format!("digit{number}.png,{label}\n"));
@@ -46,7 +46,7 @@ fn a_job_classifies_digits_and_names_bad_inputs() {
         rows[&format!("digit{number}.png")] == Ok(label.to_string())
     };
     let right = labels.iter().enumerate().filter(right).count();
-    assert!(right >= 194, "{right} of 200 right");
+    assert!(right >= 194, "{right} of 200 correct");
     assert!(rows["digit900.png"].is_err() && rows["digit901.png"].is_err());
 
     let stats = cluster.json("n1", &["job_stats"])["jobs"][0].clone();
@@ -73,7 +73,7 @@ fn a_job_classifies_digits_and_names_bad_inputs() {
     assert_eq!(files, ["digit199.png", "digit900.png", "digit901.png"]);
     assert!(tail[0]["error"].is_null() && tail[2]["label"].is_null(), "{tail}");
 
-    // What is stored can be removed.
+    // Datasets and results can be deleted.
     let files = cluster.json("n2", &["ls", "--dataset", "digit.png"]);
     assert_eq!(files["files"].as_array().unwrap().len(), 202);
     let deleted = cluster.json("n3", &["delete", "--dataset", "digit.png"]);
@@ -85,7 +85,7 @@ fn a_job_classifies_digits_and_names_bad_inputs() {
     assert!(gone.contains("matches no file"), "{gone}");
 }
 
-/// Only the commands. The simulator and the tests of `schedule` show what they do to a job.
+/// Tests only the commands. The simulator and the scheduler's tests cover their effect on a job.
 #[test]
 fn jobs_can_be_paused_resumed_and_cancelled_from_any_node() {
     let dir = tempfile::tempdir().unwrap();
@@ -107,7 +107,7 @@ fn jobs_can_be_paused_resumed_and_cancelled_from_any_node() {
         let error = cluster.refused("n1", &[command, "0"]);
         assert!(error.contains(&format!("job 0 {reason}")), "{error}");
     }
-    // The rows that a cancelled job has are its result.
+    // A cancelled job's result file has the rows that were finished.
     wait_until("the result file exists", TIMEOUT, || cluster.ok("n2", &["ls"]).contains("0.csv"));
     let stats = cluster.json("n1", &["job_stats"]);
     assert_eq!(stats["jobs"][0]["count"], cluster.result("n2", 0).len());

@@ -1,5 +1,5 @@
-//! `make cluster-test`: tests on real processes, which check threads, sockets and disks. How the
-//! protocols behave under faults is tested by the simulator (`tests/sim`).
+//! `make cluster-test`: integration tests on real processes, with real threads, sockets and disks.
+//! The behaviour of the protocols under faults is tested in the simulator (`tests/sim`).
 
 mod addresses;
 mod archive;

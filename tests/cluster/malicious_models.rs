@@ -1,4 +1,4 @@
-//! Networks as an enemy writes them.
+//! Malicious and malformed ONNX models: infinite loops, memory bombs and path traversal.
 
 use std::os::unix::fs::symlink;
 
@@ -10,7 +10,8 @@ use test_support::onnx::{
 
 use crate::custom_models::draw_bars;
 
-/// A network whose output is a number for each column, after `nodes` have made `y` of `x`.
+/// Builds a model in which `nodes` compute `y` from the input `x`. Its logits are the column means
+/// of `y`.
 fn network(nodes: &[Vec<u8>], tensors: &[Vec<u8>]) -> Vec<u8> {
     let sums = [integers("axes", &[1, 2]), integer("keepdims", 0)];
     let last = node("ReduceMean", &["y"], &["z"], &sums);
@@ -19,7 +20,8 @@ fn network(nodes: &[Vec<u8>], tensors: &[Vec<u8>]) -> Vec<u8> {
     file(graph(&nodes, tensors, &[input], &[output]))
 }
 
-/// Operators that make `evil` true if one of the images is white. Those of a trial are not. And their weights.
+/// Returns the operators and the weight that set `evil` if any image of the batch is white. Warm-up
+/// inputs are not, so the model passes its warm-up.
 fn trigger() -> ([Vec<u8>; 3], Vec<u8>) {
     let nodes = [
         node(
@@ -34,7 +36,7 @@ fn trigger() -> ([Vec<u8>; 3], Vec<u8>) {
     (nodes, floats("limit", &[], &[1.0]))
 }
 
-/// Repeats a step for ages: always, or if the condition `evil` holds.
+/// A model that loops almost forever if `condition` holds. An empty `condition` always holds.
 fn endless(condition: &str) -> Vec<u8> {
     let step = [node("Identity", &["c"], &["c2"], &[]), node("Neg", &["v"], &["v2"], &[])];
     let inputs = [value("i", 7, &[]), value("c", 9, &[]), value("v", 1, &[-1, 3, 4, 4])];
@@ -46,7 +48,7 @@ fn endless(condition: &str) -> Vec<u8> {
     network(&[&nodes[..], &[repeat]].concat(), &[turns, limit])
 }
 
-/// Asks for 4 TB.
+/// A model that allocates 4 TB.
 fn greedy() -> Vec<u8> {
     let sides: Vec<u8> =
         [10_000i64, 10_000, 10_000, 1].iter().flat_map(|it| it.to_le_bytes()).collect();
@@ -60,7 +62,7 @@ fn greedy() -> Vec<u8> {
     network(&nodes, &[sides])
 }
 
-/// Takes 2 GB for a white image.
+/// A model that allocates 2 GB, but only for a white image.
 fn greedy_later() -> Vec<u8> {
     let integers = |name, number: i64| weights(name, 7, &[1], number.to_le_bytes().into());
     let (nodes, limit) = trigger();
@@ -89,7 +91,7 @@ fn a_network_that_passes_its_trial_and_fails_later_costs_only_those_images() {
             ("greedy.onnx", greedy_later(), "too much memory"),
         ] {
             std::fs::write(dir.join(name), file).unwrap();
-            // In one task, so that the others fail with the white one at first.
+            // All in one task, so that the first attempt fails for the whole batch.
             let bars =
                 ["bars/bar0.png", "bars/bar1.png", "white.png", "bars/bar2.png", "bars/bar3.png"];
             let words = [&["classify", "--model", name][..], &bars].concat();
@@ -99,7 +101,7 @@ fn a_network_that_passes_its_trial_and_fails_later_costs_only_those_images() {
             assert_eq!(labels, ["0", "1", "", "2", "3"], "{output:?}");
             assert!(output.status == 3 && rows[2].contains(reason), "{output:?}");
         }
-        // This job would take many minutes. It does not keep another one waiting.
+        // This job would take many minutes, but must not starve other jobs.
         cluster.ok("n1", &["upload_data", "white.png", "500"]);
         cluster.ok("n1", &["infer", "endless", "white.png", "100"]);
         std::fs::write(dir.join("good.onnx"), columns(3, 4)).unwrap();
@@ -125,8 +127,8 @@ fn bad_networks_are_refused_in_one_sentence_and_harm_no_node() {
         let output = test_support::dlc(addr, dir, &["classify", "--model", name, "bars"]);
         assert_eq!(output.status, 1, "{output:?}");
         let error = output.stderr;
-        // A long trial is announced.
-        let is_answer = |line: &&str| !line.starts_with("a node tries ");
+        // Ignore the notice about a slow warm-up.
+        let is_answer = |line: &&str| !line.starts_with("a node is warming up ");
         let lines: Vec<&str> = error.lines().filter(is_answer).collect();
         assert!(lines.len() == 1 && lines[0].contains(reason), "{reason}: {error}");
     };
@@ -136,7 +138,7 @@ fn bad_networks_are_refused_in_one_sentence_and_harm_no_node() {
         refuse("cut.onnx", &whole[..whole.len() / 2], "not an ONNX file");
         refuse("odd.onnx", &same("Frobnicate"), "Frobnicate");
         refuse("greedy.onnx", &greedy(), "memory");
-        refuse("foreign.onnx", &foreign("/etc/passwd"), "outside of its folder");
+        refuse("foreign.onnx", &foreign("/etc/passwd"), "outside its directory");
         let odd = file(graph(
             &[node("Neg", &["x"], &["y"], &[])],
             &[],
@@ -145,21 +147,21 @@ fn bad_networks_are_refused_in_one_sentence_and_harm_no_node() {
         ));
         refuse("last.onnx", &odd, "1 or 3 channels");
         refuse("lost.onnx", &foreign("lost.data"), "lost.data");
-        // Each of these files is small enough.
+        // Each external tensor is within the size limit, but their sum is not.
         std::fs::File::create(dir.join("part.data")).unwrap().set_len(1 << 30).unwrap();
         let parts = ["a", "b", "c"].map(|name| external(name, &[1], "part.data", 0));
-        refuse("many.onnx", &network(&[], &parts), "at most 2");
+        refuse("many.onnx", &network(&[], &parts), "the limit for a model is 2 GB");
         let private = tempfile::NamedTempFile::new().unwrap();
         symlink(private.path(), dir.join("link.data")).unwrap();
-        refuse("link.onnx", &foreign("link.data"), "is a link that leads outside");
+        refuse("link.onnx", &foreign("link.data"), "is a link that points outside");
         std::fs::create_dir(dir.join("spy")).unwrap();
         symlink(private.path(), dir.join("spy/labels.txt")).unwrap();
-        refuse("spy/spy.onnx", &whole, "is a link that leads outside");
+        refuse("spy/spy.onnx", &whole, "is a link that points outside");
         let huge = std::fs::File::create(dir.join("huge.onnx")).unwrap();
         huge.set_len(3 << 30).unwrap();
         let error = cluster.refused("n1", &["classify", "--model", "huge.onnx", "bars"]);
         assert!(error.contains("3.2 GB"), "{error}");
-        // Tasks do not wait for the trial.
+        // Other models keep working while the endless one is warming up.
         std::fs::write(dir.join("good.onnx"), &whole).unwrap();
         cluster.ok("n2", &["classify", "--model", "good.onnx", "bars"]);
     });

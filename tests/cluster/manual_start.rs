@@ -1,4 +1,4 @@
-//! A cluster that is started by hand: `make run-introducer`, and `make run-node` without options.
+//! Starting a cluster by hand with `make run-introducer` and `make run-node`, as in the README.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -12,7 +12,7 @@ const SECTION: &str = "## Run a cluster by hand";
 const README_HOST: &str = "lab";
 /// The README says to run the block with `make run-node` in this many terminals.
 const NODES: usize = 3;
-/// Wide enough that no answer is wrapped.
+/// Wide enough that no output is wrapped.
 const COLUMNS: u16 = 250;
 
 /// A command in the README, with its prompt, and the output that is shown for it.
@@ -21,7 +21,7 @@ struct Step {
     shown: Vec<String>,
 }
 
-/// The `console` blocks of the README's section.
+/// Parses the `console` blocks in the README's section.
 fn read_transcript() -> Vec<Vec<Step>> {
     let readme = std::fs::read_to_string(root().join("README.md")).unwrap();
     let (_, section) = readme.split_once(SECTION).expect("the README has the section");
@@ -96,7 +96,7 @@ fn address(terminal: &Terminal) -> Option<String> {
     rows.iter().rev().find_map(|row| Some(row.strip_prefix("listening ")?.to_string()))
 }
 
-/// Without a key in the test's home directory, the programs would use that of an installed cluster.
+/// With no key in the test's home directory, the programs would use an installed cluster's key.
 fn has_installed_key() -> bool {
     let is_installed = Path::new("/etc/dlc/cluster.key").exists();
     if is_installed {
@@ -142,7 +142,7 @@ fn the_transcript_in_the_readme_works_as_typed() {
     check_leave_and_join(node);
 }
 
-/// The labels of the samples belong to their images.
+/// Checks that the sample labels match their images, by the accuracy that `job_info` reports.
 fn check_accuracy(job_info: &str) {
     let row = job_info.lines().find(|row| row.contains("lenet.png")).expect(job_info);
     let cell = row.rsplit('|').nth(1).expect(row);

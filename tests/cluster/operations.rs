@@ -1,4 +1,5 @@
-//! What happens on any day, on real processes. `tests/sim/ordinary_days.rs` has the parts about votes, slow links and `leave`.
+//! Routine operations on real processes: shutdowns, repeated uploads, a full job queue and low
+//! memory. The simulator (`tests/sim`) covers elections, slow links and `leave`.
 
 use std::fs;
 use std::process::Command;
@@ -41,7 +42,7 @@ fn a_second_upload_sends_only_what_is_new() {
     (0..6).for_each(|number| fs::write(dir.join(format!("p{number}.bin")), [number; 999]).unwrap());
     cluster.ok("n1", &["upload_data", "p.bin", "4"]);
     fs::write(dir.join("p1.bin"), [9; 999]).unwrap();
-    // Its only copy is gone.
+    // Lose the only replica of one file.
     let last = cluster.blobs("n1").into_iter().max().unwrap();
     fs::remove_file(last).unwrap();
     cluster.ok("n1", &["fsck"]);
@@ -63,7 +64,7 @@ fn a_photograph_finds_room_beside_a_thousand_jobs() {
     }
     let mut cluster = Cluster::with_nodes(dir, 1);
     cluster.ok("n1", &["train", "resnet50"]);
-    // No job ends before the test does.
+    // Large enough that no job finishes before the test does.
     cluster.ok("n1", &["upload_data", "digit.png", "2000"]);
     let node = cluster.nodes.get_mut("n1").unwrap();
     (0..1000).for_each(|_| node.write_line("infer resnet50 digit.png 1"));
@@ -76,7 +77,7 @@ fn a_photograph_finds_room_beside_a_thousand_jobs() {
     assert_eq!(jobs.as_array().unwrap().iter().filter(is_cancelled).count(), 1000);
 }
 
-/// The node reads a file of this test in place of `/proc/meminfo`.
+/// The test bind-mounts its own file over the node's `/proc/meminfo`.
 #[test]
 fn a_node_works_without_a_network_that_is_too_large() {
     let dir = tempfile::tempdir().unwrap();
@@ -84,7 +85,7 @@ fn a_node_works_without_a_network_that_is_too_large() {
     if write_digits(dir, Split::Test, 1).is_none() {
         return;
     } else if !rustix::process::geteuid().is_root() {
-        return test_support::skipped("only root can show a node less memory");
+        return test_support::skipped("only root can mount over /proc/meminfo");
     }
     let set_free = |megabytes: u64| {
         fs::write(dir.join("meminfo"), format!("MemAvailable: {megabytes}000 kB\n")).unwrap()
@@ -98,8 +99,8 @@ fn a_node_works_without_a_network_that_is_too_large() {
     cluster.nodes.insert("n1".into(), Process::start(small, &dir.join("n1.log")).unwrap());
     cluster.wait_for_members(1);
     let why = cluster.refused("n1", &["train", "resnet50"]);
-    assert!(why.contains("resnet50: it needs more memory than is free"), "{why}");
-    // Little enough for a trial.
+    assert!(why.contains("resnet50: not enough free memory"), "{why}");
+    // Still little, but enough to warm up a small model.
     set_free(200);
     cluster.ok("n1", &CLASSIFY);
 }

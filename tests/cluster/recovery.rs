@@ -1,9 +1,10 @@
-//! Clusters that have permanently lost most voters: new nodes wait, and `rebuild` continues with the
-//! files that are left.
+//! Disaster recovery after a majority of the voters is permanently lost: new nodes wait, and
+//! `rebuild` continues with the surviving files.
 
 use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};
 
-/// Runs `rebuild` as a script does, with `typed` as its input. Returns the number of files, or `None` if it is refused.
+/// Runs `rebuild` with `confirmation` on stdin, as a script would. Returns the number of files, or
+/// `None` if the command is refused.
 fn rebuild(cluster: &Cluster, node: &str, typed: &str) -> Option<u64> {
     let input = cluster.dir.join("typed");
     std::fs::write(&input, format!("{typed}\n")).unwrap();
@@ -31,7 +32,7 @@ fn a_catalog_is_rebuilt_when_the_majority_is_gone_for_good() {
         members.len() == 1 && members[0]["role"] != "coordinator"
     });
     let error = cluster.refused("n1", &["put", "in", "c"]);
-    assert!(error.contains("majority"), "{error}");
+    assert!(error.contains("quorum"), "{error}");
     cluster.ok("n1", &["get", "--stale", "a", "out"]);
     assert_eq!(std::fs::read(dir.join("out")).unwrap(), b"1");
 
@@ -39,7 +40,7 @@ fn a_catalog_is_rebuilt_when_the_majority_is_gone_for_good() {
     assert!(plan.starts_with("`classify`, `find` and `page` work without"), "{plan}");
     assert!(plan.contains("files in its catalog: 2"), "{plan}");
     assert!(plan.contains("nothing was changed"), "{plan}");
-    // If n1 was the coordinator, its log may end with the removal of the voter that it missed first.
+    // If n1 was the coordinator, its log may end with the removal of the first voter that it lost.
     let (_, gone) = plan.split_once("Voters that are gone: ").expect(&plan);
     let (gone, _) = gone.split_once('.').unwrap();
     assert!(["n2", "n3", "n2, n3"].contains(&gone), "{plan}");
@@ -53,7 +54,7 @@ fn a_catalog_is_rebuilt_when_the_majority_is_gone_for_good() {
     cluster.ok("n1", &["get-versions", "b", "9", "out"]);
     assert_eq!(std::fs::read(dir.join("out_v0")).unwrap(), b"2");
     assert_eq!(std::fs::read(dir.join("out_v1")).unwrap(), b"3");
-    // A node that was given up follows the new log when it returns.
+    // A node that was declared lost follows the new log when it returns.
     cluster.start("n2");
     cluster.wait_for_members(2);
     cluster.ok("n2", &["get", "c", "out"]);
@@ -79,7 +80,7 @@ fn files_outlive_the_logs_of_all_nodes() {
         }
         cluster.start(name);
     }
-    wait_until("all have joined", TIMEOUT, || {
+    wait_until("all nodes have joined", TIMEOUT, || {
         names.iter().all(|name| cluster.members(name).len() == 3)
     });
     let error = cluster.refused("n1", &["get", "a", "out"]);
@@ -99,16 +100,16 @@ fn files_outlive_the_logs_of_all_nodes() {
 #[test]
 fn new_nodes_wait_for_the_members_or_begin_another_cluster_on_a_persons_word() {
     let dir = tempfile::tempdir().unwrap();
-    // The introducer has led n2 to n1, so it knows them.
+    // The introducer referred n2 to n1, so it remembers both as members.
     let mut cluster = Cluster::with_nodes(dir.path(), 2);
     let members = ["n1", "n2"].map(|name| cluster.nodes[name].addr.to_string());
     cluster.kill_all(&["n1", "n2"]);
     for name in ["n3", "n4"] {
         cluster.start(name);
     }
-    wait_until("n4 says that it waits", TIMEOUT, || {
+    wait_until("n4 reports that it is waiting", TIMEOUT, || {
         let error = cluster.refused("n4", &["list_mem"]);
-        members.iter().any(|it| error.contains(it)) && error.contains("silent")
+        members.iter().any(|it| error.contains(it)) && error.contains("is responding")
     });
     cluster.ok("n3", &["join", "--new"]);
     cluster.wait_for_members(2);

@@ -1,5 +1,5 @@
-//! Repair on real disks: leaving nodes hand their copies over, corrupt copies are found and
-//! replaced, old versions are removed.
+//! Repair on real disks: a leaving node hands off its replicas, corrupt replicas are detected and
+//! replaced, and old versions are garbage-collected.
 
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::path::Path;
 use rustix::process::Signal;
 use test_support::{Cluster, TIMEOUT, wait_until};
 
-/// A cluster of `count` nodes that are started with these further arguments.
+/// Starts a cluster of `count` nodes, each with these extra arguments.
 fn cluster(dir: &Path, count: usize, arguments: &[&str]) -> Cluster {
     let mut cluster = Cluster::without_models(dir);
     for number in 1..=count {
@@ -41,7 +41,7 @@ fn a_leaving_node_hands_its_copies_over_first() {
     let rest = cluster.nodes.keys().find(|name| **name != leaver);
     let rest = rest.unwrap().clone();
     let left = cluster.json(&leaver, &["leave"]);
-    // `leave` returns only when every file has four copies on other nodes.
+    // `leave` returns only when every file has four replicas on other nodes.
     assert_eq!(left["short"], 0);
     for number in 0..6 {
         let holders = cluster.holders(&rest, &format!("file{number}"));
@@ -51,13 +51,13 @@ fn a_leaving_node_hands_its_copies_over_first() {
     let status = cluster.nodes.get_mut(&leaver).unwrap().wait(TIMEOUT);
     assert!(status.unwrap().success());
     let said = format!("asked {leaver} to leave");
-    wait_until("the others know who asked it", TIMEOUT, || {
+    wait_until("the others know who requested the leave", TIMEOUT, || {
         let events = &cluster.json(&rest, &["why", &leaver])["events"];
         events.to_string().contains(&said)
     });
 }
 
-/// Somebody may delete its data directory after a successful `leave`.
+/// Success would tell the operator that the node's data directory is safe to delete.
 #[test]
 fn a_leave_fails_if_no_other_node_has_the_copies() {
     let dir = tempfile::tempdir().unwrap();
@@ -69,7 +69,7 @@ fn a_leave_fails_if_no_other_node_has_the_copies() {
     cluster.nodes["n1"].signal(Signal::STOP);
     wait_until("n2 is alone", TIMEOUT, || cluster.members("n2").len() == 1);
     let error = cluster.refused("n2", &["leave"]);
-    assert!(error.contains("no other live node has copies of 1"), "{error}");
+    assert!(error.contains("no other live node has replicas of 1"), "{error}");
     let status = cluster.nodes.get_mut("n2").unwrap().wait(TIMEOUT);
     assert!(status.unwrap().success());
 }
@@ -91,7 +91,7 @@ fn fsck_finds_a_corrupt_copy_which_is_then_replaced() {
     let found = cluster.json("n2", &["fsck"]);
     assert_eq!(found["corrupt"], 1, "{found}");
     cluster.wait_for_replicas(4);
-    wait_until("the copy is replaced", TIMEOUT, || {
+    wait_until("the replica is replaced", TIMEOUT, || {
         cluster.json("n1", &["under"])["files"] == serde_json::json!([])
             && cluster.holders("n1", "a").len() == 4
     });
@@ -102,17 +102,17 @@ fn fsck_finds_a_corrupt_copy_which_is_then_replaced() {
 fn the_scrub_finds_a_corrupt_copy_without_a_command() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    // 0.001 hours: the scrub reads every copy once in 3.6 s.
+    // 0.001 hours: the scrubber reads every replica once in 3.6 s.
     let cluster = cluster(dir, 2, &["--scrub", "0.001"]);
     std::fs::write(dir.join("local.bin"), vec![9; 300_000]).unwrap();
     cluster.ok("n1", &["put", "local.bin", "a"]);
     cluster.wait_for_replicas(2);
     let file = cluster.blobs("n2").remove(0);
     flip_a_bit(&file);
-    wait_until("the scrub finds it", TIMEOUT, || {
+    wait_until("the scrubber detects the corruption", TIMEOUT, || {
         cluster.json("n2", &["stats"])["blobs_corrupt"] != 0
     });
-    wait_until("the copy is replaced", TIMEOUT, || {
+    wait_until("the replica is replaced", TIMEOUT, || {
         file.exists() && cluster.json("n1", &["under"])["total"] == 0
     });
     assert!(dir.join("n2/corrupt").join(file.file_name().unwrap()).exists());

@@ -1,4 +1,5 @@
-//! P12 on real processes: without the cluster key nothing is answered, and nothing can be read on the way.
+//! Guarantee P12 on real processes: a peer without the cluster key gets no response, and all
+//! traffic is encrypted. Also covers key rotation and flooding.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -29,7 +30,7 @@ fn write_keys(path: &Path, keys: &[[u8; 32]]) {
     fs::rename(new, path).unwrap();
 }
 
-/// A busy machine may cause a suspicion, which raises an incarnation, but no removal.
+/// A busy machine may cause a suspicion, which raises an incarnation number, but never a removal.
 fn assert_no_running_node_was_removed(cluster: &Cluster) {
     cluster.wait_for_members(cluster.nodes.len());
     for observer in cluster.nodes.keys() {
@@ -40,7 +41,7 @@ fn assert_no_running_node_was_removed(cluster: &Cluster) {
     }
 }
 
-/// Runs `dlc list_mem` with another key file; its status and error.
+/// Runs `dlc list_mem` with another key file, and returns its exit status and stderr.
 fn list_members_with(cluster: &Cluster, key: &Path) -> (i32, String) {
     let output = Command::new(executable("dlc"))
         .args(["--node", &cluster.nodes["n1"].addr.to_string()])
@@ -73,7 +74,7 @@ fn without_the_right_key_the_error_names_the_file() {
     stranger.arg(dir.path().join("n2")).arg("--cluster-key").arg(&key);
     let log = dir.path().join("n2.log");
     let _stranger = Process::start(stranger, &log).unwrap();
-    wait_until("the node says that its key is refused", TIMEOUT, || {
+    wait_until("the node logs that its key is rejected", TIMEOUT, || {
         let said = fs::read_to_string(&log).unwrap();
         said.contains("refuses the cluster key in") && said.contains("another.key")
     });
@@ -81,7 +82,7 @@ fn without_the_right_key_the_error_names_the_file() {
     refused("chmod 600");
 }
 
-/// Repeats a job while `goes_on`. Each one must classify all digits.
+/// Runs jobs one after another while `keep_running` is true, and returns how many completed.
 fn classify(dlc: impl Fn(&[&str]) -> Output, goes_on: impl Fn() -> bool) -> u64 {
     let mut jobs = 0;
     while goes_on() {
@@ -97,19 +98,19 @@ fn classify(dlc: impl Fn(&[&str]) -> Output, goes_on: impl Fn() -> bool) -> u64 
     jobs
 }
 
-/// Waits until all processes that run have read this change of their key file.
+/// Waits until every running process has reloaded its key file `change` times.
 fn wait_for_keys(cluster: &Cluster, change: usize) {
     let running = cluster.nodes.keys().map(String::as_str);
     for name in running.chain(["introducer"]) {
         let log = cluster.dir.join(format!("{name}.log"));
-        wait_until("the process reads its keys", TIMEOUT, || {
+        wait_until("the process reloads its keys", TIMEOUT, || {
             let said = fs::read_to_string(&log).unwrap();
             said.matches("the cluster keys in").count() == change
         });
     }
 }
 
-/// The three steps of a change, while files are stored, a job runs and one node is down.
+/// Rotates the key in three steps (add, promote, remove) during uploads and jobs, with a node down.
 #[test]
 fn the_key_can_be_changed_while_the_cluster_works() {
     let dir = tempfile::tempdir().unwrap();
@@ -126,14 +127,14 @@ fn the_key_can_be_changed_while_the_cluster_works() {
     write_keys(&old, &[KEY]);
     fs::write(dir.path().join("file"), "content").unwrap();
     let addr = cluster.nodes["n1"].addr;
-    // How many commands of each client have ended.
+    // The number of completed commands of each client.
     let ended = [0, 0].map(AtomicUsize::new);
     let run = |client: usize, words: &[&str]| {
         let output = dlc(addr, dir.path(), words);
         ended[client].fetch_add(1, Ordering::Relaxed);
         output
     };
-    // Closes at the end of the changes, or if one fails.
+    // Disconnects when the rotation finishes or panics, which stops the clients.
     let (changes, closed) = bounded::<()>(0);
     let goes_on = || closed.try_recv() == Err(TryRecvError::Empty);
     let jobs = std::thread::scope(|scope| {
@@ -174,7 +175,7 @@ fn the_key_can_be_changed_while_the_cluster_works() {
     assert!(jobs > 0 && whole as u64 == jobs, "{shown}");
 }
 
-/// A thousand slow connections, and a million datagrams.
+/// The attack consists of 1,000 slow connections and a million datagrams.
 #[test]
 fn strangers_who_flood_the_cluster_change_nothing() {
     let dir = tempfile::tempdir().unwrap();
@@ -196,7 +197,7 @@ fn strangers_who_flood_the_cluster_change_nothing() {
         cluster.ok("n1", &["put", "file", &format!("f{puts}")]);
         puts += 1;
     }
-    // A newcomer gets in meanwhile.
+    // A new node can join during the attack.
     cluster.start("n4");
     cluster.wait_for_members(4);
     let after: Vec<u64> = processes.iter().map(memory).collect();
@@ -213,7 +214,7 @@ fn strangers_who_flood_the_cluster_change_nothing() {
     }
 }
 
-/// The IPv4 packets in this thread's network namespace while `work` runs.
+/// Captures the IPv4 packets in this thread's network namespace while `work` runs.
 fn capture(work: impl FnOnce()) -> Vec<Packet> {
     const IPV4: u16 = 0x0800;
     const BUFFER_BYTES: libc::c_int = 64 << 20;
@@ -240,7 +241,7 @@ fn capture(work: impl FnOnce()) -> Vec<Packet> {
             loop {
                 match socket.read(&mut buffer) {
                     Ok(count) => packets.extend(Packet::new(&buffer[..count])),
-                    // `work` has ended or panicked.
+                    // `work` has returned or panicked.
                     Err(_) if reader_is_done.try_recv() == Err(TryRecvError::Disconnected) => {
                         return packets;
                     }
@@ -256,15 +257,15 @@ fn capture(work: impl FnOnce()) -> Vec<Packet> {
 }
 
 struct Packet {
-    /// Sender and receiver.
+    /// The source and destination ports.
     ports: [u16; 2],
-    /// Of a TCP packet: the number of its first byte in the connection.
+    /// The TCP sequence number, or `None` for UDP.
     sequence: Option<u32>,
     content: Vec<u8>,
 }
 
 impl Packet {
-    /// `None` if it is neither TCP nor UDP.
+    /// Parses an Ethernet frame. Returns `None` if it is neither TCP nor UDP.
     fn new(bytes: &[u8]) -> Option<Packet> {
         const ETHERNET: usize = 14;
         let ip = bytes.get(ETHERNET..)?;
@@ -286,9 +287,10 @@ impl Packet {
         })
     }
 
-    /// The content without what TCP sends a second time. `sent` has the end of each connection.
+    /// Returns the payload without retransmitted bytes. `sent` tracks the next sequence number of
+    /// each connection.
     fn new_content(&self, sent: &mut BTreeMap<[u16; 2], u32>) -> &[u8] {
-        // The first byte of a datagram is its kind. Only encrypted ones are never repeated.
+        // A datagram's first byte is its type. Handshakes may repeat; encrypted datagrams may not.
         let is_handshake = self.sequence.is_none() && self.content.first() != Some(&0);
         let Some(sequence) = self.sequence.filter(|_| !self.content.is_empty()) else {
             return if is_handshake { &[] } else { &self.content };
@@ -304,7 +306,7 @@ impl Packet {
     }
 }
 
-/// Everything during two uploads, a download, a job and some rounds of pings.
+/// Captures all traffic during uploads, a download, a job and a few rounds of pings.
 #[test]
 fn nothing_can_be_read_on_the_way() {
     let dir = tempfile::tempdir().unwrap();
@@ -332,7 +334,7 @@ fn nothing_can_be_read_on_the_way() {
         Ok(packets) => packets,
         Err(why) => return test_support::skipped(&format!("cannot capture packets: {why}")),
     };
-    // Three copies of the file: two to the nodes, one back.
+    // The file crosses the network three times: to both nodes, and back to the client.
     let bytes: usize = packets.iter().map(|packet| packet.content.len()).sum();
     assert!(bytes > 3 * 320_000, "only {bytes} bytes were captured");
     let (mut sent, mut parts) = (BTreeMap::new(), HashSet::new());
@@ -340,7 +342,7 @@ fn nothing_can_be_read_on_the_way() {
         for secret in ["secret", "cluster", "letter", "digit"] {
             let mut windows = packet.content.windows(secret.len());
             let has_it = windows.any(|part| part == secret.as_bytes());
-            assert!(!has_it, "{secret:?} can be read on the way");
+            assert!(!has_it, "{secret:?} was sent in plaintext");
         }
         for part in packet.new_content(&mut sent).chunks_exact(32) {
             assert!(parts.insert(part), "a ciphertext was repeated: {part:?}");

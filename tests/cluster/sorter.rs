@@ -1,4 +1,4 @@
-//! The page that sorts photographs, in a browser as wide as a phone.
+//! The photo sorter page, in headless Chromium at the width of a phone.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
@@ -13,14 +13,14 @@ use test_support::{Browser, Cluster, TIMEOUT, skipped, wait_until, write_example
 const ALL: &str = "[...photographs.values()]";
 const IS_DONE: &str = "typeof photographs === 'object' && photographs.size > 0 && !$('table').disabled && !kept.saving";
 
-/// Starts a node, and opens its page. `None` if the test is skipped.
+/// Starts a node and opens its sorter page. Returns `None` if the test is skipped.
 fn open(dir: &Path) -> Option<(Cluster, Browser)> {
     if !test_support::root().join("models/siglip.onnx").exists() {
         skipped("models/siglip.onnx is missing; `make models` fetches it");
         return None;
     }
     let mut cluster = Cluster::new(dir);
-    // With one thread, a page is at work for some seconds also on a machine with many cores.
+    // One compute thread keeps the page busy for a few seconds, even on a machine with many cores.
     cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0", "--threads", "1"]).unwrap();
     cluster.wait_for_members(1);
     let here = cluster.json("n1", &["page", "off"])["here"].take();
@@ -32,7 +32,8 @@ fn open(dir: &Path) -> Option<(Cluster, Browser)> {
     Some((cluster, page))
 }
 
-/// Checks what each state of the page must be: usable for all, within the window, and in plain words.
+/// Checks the invariants of every page state: it is accessible, nothing overflows, and the text has
+/// no jargon.
 fn check(page: &mut Browser, state: &str) {
     page.check_access(state);
     assert_eq!(
@@ -47,7 +48,7 @@ fn check(page: &mut Browser, state: &str) {
     assert_eq!(page.evaluate(jargon), json!(null), "{state}");
 }
 
-/// The paths in a ZIP file, with the lengths of their contents. Python checks the checksums.
+/// Lists the paths and sizes in a ZIP file. Python's `zipfile` verifies the checksums.
 fn unzip(path: &Path) -> Vec<String> {
     let script = "import sys, zipfile; file = zipfile.ZipFile(sys.argv[1]); [print(it, len(file.read(it))) for it in sorted(file.namelist())]";
     let output =
@@ -102,7 +103,7 @@ fn words_sort_photographs_and_a_person_finds_corrects_and_saves_them() {
     page.click("[title='cat.png']", 1);
     check(&mut page, "a long name");
 
-    // Whenever the table can be saved after a reload, it has the labels that it had before.
+    // After a reload, the CSV button must not be enabled before the labels are restored.
     let watch = "new MutationObserver(() => { if (window.early === undefined && document.querySelector('.tile') && !$('table').disabled)
                      window.early = [...photographs.values()].map(labelled).sort().join('|'); }).observe(document, { subtree: true, attributes: true })";
     page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": watch }));
@@ -147,7 +148,7 @@ fn words_sort_photographs_and_a_person_finds_corrects_and_saves_them() {
     page.wait_for("$('state').textContent.includes('It is kept')");
 }
 
-/// Opens the first photograph in each way, and goes on to the next one in each way.
+/// Tests the enlarged view: opening it and moving to the next photo by mouse, keyboard and touch.
 fn look_closely(page: &mut Browser) {
     let shows = |place| {
         format!(
@@ -158,7 +159,7 @@ fn look_closely(page: &mut Browser) {
     page.wait_for(&format!("{} && $('choices').innerText.includes('rocket')", shows(1)));
     check(page, "large");
     page.press("ArrowRight");
-    // The file itself is larger than its copy.
+    // The view shows the original, which is larger than its thumbnail.
     page.wait_for(&format!("{} && $('picture').naturalWidth === 600", shows(2)));
     page.press("Escape");
     page.wait_for("document.activeElement.title === '=1+1.png'");
@@ -172,7 +173,7 @@ fn look_closely(page: &mut Browser) {
     page.wait_for("!$('large').open && !selected.size");
 }
 
-/// Nothing that fits a word is needed here. One of the photographs comes from an iPhone.
+/// Few-shot classification without any zero-shot labels. One of the photos is a HEIC file.
 #[test]
 fn a_page_sorts_photographs_after_a_few_have_names() {
     let dir = tempfile::tempdir().unwrap();
@@ -180,7 +181,7 @@ fn a_page_sorts_photographs_after_a_few_have_names() {
     let kinds = ["daisy", "dandelion", "roses", "sunflowers", "tulips"];
     let mut photographs = kinds.map(|kind| write_examples(kind, 10, dir.path())).concat();
     photographs.push(test_support::root().join("data/fixtures/half-red.heic"));
-    // The page itself watches for its progress, which a late poll would miss.
+    // Observe the progress text from inside the page, because polling could miss it.
     page.evaluate(
         r"new MutationObserver(() => {
             const isShown = /^\d+ of 51, \d+ (seconds|minutes?) left$/.test($('state').textContent);
@@ -188,8 +189,8 @@ fn a_page_sorts_photographs_after_a_few_have_names() {
         }).observe($('state'), { childList: true, characterData: true, subtree: true })",
     );
     page.choose("#files", &photographs);
-    // Its requests are one job.
-    wait_until("the page is at work, or done already", TIMEOUT, || {
+    // `status` shows all requests of the page as one job.
+    wait_until("the page is busy, or already done", TIMEOUT, || {
         let jobs = cluster.json("n1", &["status"])["jobs"].take();
         assert!(jobs[1].is_null() && (jobs[0].is_null() || jobs[0]["total"] == 51), "{jobs}");
         jobs[0]["count"].as_u64() >= Some(10) || page.evaluate(IS_DONE) == true
@@ -215,7 +216,7 @@ fn a_page_sorts_photographs_after_a_few_have_names() {
     assert!(page.console.is_empty(), "{:?}", page.console);
 }
 
-/// Answers every request with an empty page. Returns all that it has got.
+/// Impersonates a node by answering every request with `{}`. Returns the request heads received.
 fn squat(listener: TcpListener) -> Arc<Mutex<String>> {
     let got = Arc::new(Mutex::new(String::new()));
     let own = got.clone();
@@ -244,7 +245,7 @@ fn another_account_that_takes_the_port_gets_nothing() {
     page.wait_for(IS_DONE);
     let [host, token] =
         ["location.host", "token"].map(|it| page.evaluate(it).as_str().unwrap().to_string());
-    // Nor does it help to pass on what the node answers on its own port.
+    // Relaying the challenge to a node on another port must not work either.
     let passed_on = "(async () => { const real = crypto.subtle.sign; crypto.subtle.sign = (how, key, text) =>
         real.call(crypto.subtle, how, key, utf8(new TextDecoder().decode(text).replace(/^\\d+/, '1')));
         return prove().then(() => 'accepted', () => 'refused').finally(() => delete crypto.subtle.sign); })()";
@@ -276,7 +277,8 @@ fn another_account_that_takes_the_port_gets_nothing() {
     assert!(got.contains("GET /teach") && !got.contains("POST") && !got.contains(&token), "{got}");
 }
 
-/// For photographs on a node's disk. Two days have the same file names. Somebody corrects a name, and runs the sorting script again.
+/// Tests `sort.sh`, which sorts photos on the node's disk. Two days use the same file names, and
+/// the user corrects labels and reruns the script.
 #[test]
 fn the_sorting_script_puts_each_photograph_into_one_folder() {
     let dir = tempfile::tempdir().unwrap();
@@ -329,7 +331,7 @@ fn the_sorting_script_puts_each_photograph_into_one_folder() {
         "sun_flower/IMG_1.jpg: day2/IMG_1.jpg",
     ];
     assert_eq!(sorted, expected);
-    // Somebody has cropped a copy.
+    // The user has edited a copy.
     std::fs::write(dir.path().join("sorted/rose/it's.JPG"), "cropped").unwrap();
     let sorted = sort(&[("day2/IMG_1.jpg", "rose"), ("day2/it's.JPG", "tulip")]);
     let expected = [

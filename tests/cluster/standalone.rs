@@ -1,4 +1,4 @@
-//! `dlc` where no node runs: it starts one for itself.
+//! `dlc` without a running cluster: it starts a temporary node, and cleans up after it.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
@@ -53,7 +53,7 @@ impl PageCommand {
         let addr = url.split('/').nth(2).unwrap().into();
         let Some(node) = nodes(home).into_iter().find(|node| !others.contains(node)) else {
             let _ = command.kill().and_then(|()| command.wait());
-            panic!("the command has no node of its own");
+            panic!("the command did not start a temporary node");
         };
         PageCommand { command, node, addr }
     }
@@ -102,7 +102,7 @@ fn one_command_is_enough_and_nothing_is_left_running() {
     kill_process(Pid::from_child(&command), Signal::INT).unwrap();
     let output = command.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(130), "{output:?}");
-    wait_until("the node has ended", TIMEOUT, || nodes(home).is_empty() && directories(home) == 0);
+    wait_until("the node has exited", TIMEOUT, || nodes(home).is_empty() && directories(home) == 0);
 }
 
 #[test]
@@ -114,14 +114,14 @@ fn a_killed_command_leaves_nothing_behind_and_does_not_affect_others() {
 
     // A node outlives its command only to remove its directory.
     first.end(Signal::KILL);
-    wait_until("its node has ended", TIMEOUT, || !nodes(home).contains(&first.node));
+    wait_until("its node has exited", TIMEOUT, || !nodes(home).contains(&first.node));
     assert_eq!(directories(home), 2);
 
-    // As a batch system ends a job: neither process can clean up, so the next command does.
+    // Kill both, as a batch scheduler would. Neither can clean up, so the next command does.
     kill_process(Pid::from_child(&second.command), Signal::STOP).unwrap();
     kill_process(second.node, Signal::KILL).unwrap();
     second.end(Signal::KILL);
-    wait_until("its node has ended", TIMEOUT, || !nodes(home).contains(&second.node));
+    wait_until("its node has exited", TIMEOUT, || !nodes(home).contains(&second.node));
     assert_eq!(directories(home), 2);
     let output = dlc(home, &["models"]).output().unwrap();
     assert!(output.status.success(), "{output:?}");

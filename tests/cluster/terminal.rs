@@ -1,4 +1,4 @@
-//! A person at a terminal with 80 columns, who takes the whole tour while the node logs.
+//! An interactive session on an 80-column pseudo-terminal, while the node writes log lines.
 
 use test_support::digits::{Split, write_digits};
 use test_support::{Cluster, TIMEOUT, Terminal, wait_until};
@@ -65,7 +65,7 @@ fn check_pasted_lines(terminal: &mut Terminal) {
     }
 }
 
-/// A person who wants to drop a line, or to leave a shell, does not stop the node.
+/// A single Ctrl-C or Ctrl-D does not stop the node.
 fn check_keys(terminal: &mut Terminal) {
     for key in ["\x03", "\x04"] {
         terminal.wait_for_prompt();
@@ -76,7 +76,7 @@ fn check_keys(terminal: &mut Terminal) {
     }
 }
 
-/// Types each command, whose answer must contain the text beside it.
+/// Types each command, and checks that its output contains the expected text.
 fn check_answers(terminal: &mut Terminal, steps: &[(&str, &str)]) {
     for (command, expected) in steps {
         let answer = terminal.run(command);
@@ -86,7 +86,7 @@ fn check_answers(terminal: &mut Terminal, steps: &[(&str, &str)]) {
 
 fn check_files(terminal: &mut Terminal) {
     let steps = [
-        ("help", "Networks and jobs"),
+        ("help", "Models and jobs"),
         ("stauts", "'status'"),
         ("put digit0.png pets/cat.png", "File uploaded successfully"),
         ("ls pets/cat.png", "| Process IDs"),
@@ -97,8 +97,8 @@ fn check_files(terminal: &mut Terminal) {
         ("delete pets/cat.png", "File deleted successfully"),
         ("list_mem", "n4 at 127.0.0.1:"),
         ("stats", "pings"),
-        ("under", "copies"),
-        ("fsck", "copies"),
+        ("under", "replica"),
+        ("fsck", "replicas"),
     ];
     check_answers(terminal, &steps);
 }

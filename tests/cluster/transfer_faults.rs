@@ -1,5 +1,5 @@
-//! Transfers that go wrong: local files that are pipes, that change during a `put` or that do not
-//! fit on the disk; clients that are killed; holders that hang or have corrupt copies.
+//! Faults during transfers: local files that are FIFOs, change during a `put` or do not fit on the
+//! disk; clients that are killed; nodes that hang or have corrupt replicas.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, FileTypeExt, PermissionsExt};
@@ -30,15 +30,15 @@ fn a_put_of_a_pipe_is_refused() {
     let dir = dir.path();
     let cluster = Cluster::with_nodes(dir, 1);
     make_pipe(&dir.join("pipe"));
-    // Opening the pipe would wait for a writer for ever.
+    // Opening the FIFO would block forever, waiting for a writer.
     let error = cluster.refused("n1", &["put", "pipe", "f"]);
     assert!(error.contains("pipe") && error.contains("not a regular file"), "{error}");
 }
 
 /// Uploads the local file `name`, and calls `change` after it was read and before it is committed.
 ///
-/// Two pipes follow it in the same upload. Opening the first one shows that the file has been
-/// read, and the upload cannot go on until the second one is opened.
+/// Two FIFOs follow it in the same upload, and act as barriers. Opening the first one shows that
+/// the file has been read, and the upload cannot continue until the second one is opened.
 fn put_with_change(
     cluster: &Cluster,
     name: &str,
@@ -69,17 +69,17 @@ fn a_put_notices_that_its_file_changes() {
     }
     let cluster = Cluster::with_nodes(dir, 1);
 
-    // The bytes that it had at the start are stored.
+    // A file that grows is stored at its initial length.
     put_with_change(&cluster, "grows", |file| file.set_len(100).unwrap()).unwrap();
     cluster.ok("n1", &["get", "grows", "out"]);
     assert_eq!(std::fs::read(dir.join("out")).unwrap(), b"content");
 
     let overwrite = |file: &File| file.write_all_at(b"C", 0).unwrap();
     let error = put_with_change(&cluster, "changes", overwrite).unwrap_err().to_string();
-    assert!(error.contains("changes: changed while it was read"), "{error}");
+    assert!(error.contains("changes: was modified during the upload"), "{error}");
     let shrink = |file: &File| file.set_len(1).unwrap();
     let error = put_with_change(&cluster, "shrinks", shrink).unwrap_err().to_string();
-    assert!(error.contains("shrinks: became shorter"), "{error}");
+    assert!(error.contains("shrinks: was truncated"), "{error}");
     // Only the first upload is left, with its two pipes.
     cluster.wait_for_replicas(3);
 }
@@ -116,15 +116,15 @@ fn a_get_only_replaces_regular_files() {
     std::os::unix::fs::symlink("absent", dir.join("dangling")).unwrap();
     for (target, expected) in [
         ("pipe", "not a regular file"),
-        ("dangling", "not there"),
-        ("folder/", "folder"),
+        ("dangling", "dangling symbolic link"),
+        ("folder/", "is a directory"),
         ("", "not a file name"),
     ] {
         let error = cluster.refused("n1", &["get", "f", target]);
         assert!(error.contains(expected), "{target}: {error}");
     }
     assert!(std::fs::metadata(&pipe).unwrap().file_type().is_fifo());
-    // A `get` to a link writes the file behind it, and keeps the link and the permissions.
+    // A `get` to a symlink writes its target, and preserves the link and the permissions.
     let private = dir.join("private");
     std::fs::write(&private, "old").unwrap();
     std::fs::set_permissions(&private, std::fs::Permissions::from_mode(0o600)).unwrap();
@@ -201,7 +201,7 @@ fn lost_copies_are_counted_and_repaired_while_one_is_left() {
     assert_eq!(report["corrupt"], 9, "{report}");
     cluster.wait_for_replicas(3 * 4);
 
-    // A node starts although a file that is not a blob lies among its blobs.
+    // A stray file in the blob directory does not prevent a node from starting.
     let stray = dir.join("n1/blobs/stray");
     std::fs::write(&stray, "x").unwrap();
     cluster.kill("n1");
@@ -210,7 +210,7 @@ fn lost_copies_are_counted_and_repaired_while_one_is_left() {
     std::fs::remove_file(stray).unwrap();
     cluster.wait_for_replicas(3 * 4);
 
-    // With all copies gone, the error says that the file must be put again.
+    // With all replicas gone, the error says that the file must be uploaded again.
     remove_copies(&cluster, &["n1", "n2", "n3", "n4"]);
     let error = cluster.refused("n1", &["get", "a", "out"]);
     assert!(error.contains("\"a\"") || error.contains("lost"), "{error}");
@@ -218,7 +218,7 @@ fn lost_copies_are_counted_and_repaired_while_one_is_left() {
     let error = cluster.refused("n1", &["get", "a", "out"]);
     assert!(error.contains("put the file again"), "{error}");
     wait_until("the coordinator knows", TIMEOUT, || {
-        cluster.ok("n1", &["under"]).contains("no copy on a live node")
+        cluster.ok("n1", &["under"]).contains("no replica on a live node")
     });
 }
 
@@ -242,7 +242,7 @@ fn an_error_names_the_disk_that_is_full() {
     assert!(error.contains(&path) && error.contains("100000000 bytes"), "{error}");
     cluster.ok("n1", &["put", "fits", "fits"]);
 
-    // The client's disk: no partial file stays.
+    // The client's disk: no partial file is left behind.
     let error = cluster.refused("n1", &["get", "fits", "small/out"]);
     assert!(error.contains("small/out") && error.contains("space"), "{error}");
     assert_eq!(std::fs::read_dir(dir.join("small")).unwrap().count(), 0);
@@ -257,7 +257,7 @@ fn a_data_set_is_downloaded_despite_a_dead_node_and_corrupt_copies() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut cluster = Cluster::with_nodes(dir, 3);
-    // More than one reply of the coordinator lists.
+    // More files than fit in one reply from the coordinator.
     let count = LOCATED_MAX + 100;
     std::fs::create_dir(dir.join("set")).unwrap();
     for number in 0..count {

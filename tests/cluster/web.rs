@@ -1,4 +1,4 @@
-//! The interface for browsers and scripts.
+//! The HTTP API: authentication, limits, remote access over HTTPS, and the image endpoints.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,7 +10,7 @@ use test_support::digits::{Split, write_digits};
 use test_support::namespaces::{inside, run_in_hub};
 use test_support::{Cluster, Process, TIMEOUT, executable, namespaces, wait_until, write_examples};
 
-/// A request that sends `body`.
+/// A raw `POST` request.
 struct Post<'a> {
     addr: &'a str,
     /// Path and query.
@@ -20,7 +20,7 @@ struct Post<'a> {
 }
 
 impl Post<'_> {
-    /// Sends the head and the body.
+    /// Sends the head and the body, without reading the response.
     fn begin(&self) -> TcpStream {
         let mut stream = TcpStream::connect(self.addr).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -41,6 +41,7 @@ impl Post<'_> {
     }
 }
 
+/// Posts `body` to `target`, and returns the status code and the JSON body (or `Null`).
 pub fn send(addr: &str, target: String, headers: &str, body: &[u8]) -> (u16, Value) {
     let headers = format!("Content-Length: {}\r\n{headers}", body.len());
     let post = Post { addr, target, headers, body };
@@ -69,7 +70,7 @@ fn scripts_classify_images_and_strangers_do_not() {
     };
     let with_token = format!("token={token}");
 
-    // At once, so that they share tasks.
+    // Concurrently, so that the requests are batched.
     let classify = |number: &usize| post(&with_token, "", &image(*number));
     let numbers: Vec<usize> = (0..labels.len()).collect();
     let rows = std::thread::scope(|scope| {
@@ -105,7 +106,7 @@ fn scripts_classify_images_and_strangers_do_not() {
         body: &[],
     };
     assert_eq!(large.send().0, 413);
-    // Clients whose images never end keep nobody out.
+    // Stalled uploads do not block other clients.
     let slow = Post { headers: "Content-Length: 1000000\r\n".into(), ..large };
     let slow: Vec<TcpStream> = (0..400).map(|_| slow.begin()).collect();
     let (status, answer) = post(&with_token, "", &image(1));
@@ -113,7 +114,7 @@ fn scripts_classify_images_and_strangers_do_not() {
     drop(slow);
 
     let Some(elsewhere) = page["elsewhere"].as_str() else {
-        return test_support::skipped("this machine has no network for the page");
+        return test_support::skipped("this machine has no external address for the page");
     };
     let curl = |url: &str| {
         let words = ["--silent", "--insecure", "--output", "/dev/null", "--write-out"];
@@ -131,7 +132,7 @@ fn scripts_classify_images_and_strangers_do_not() {
     assert_eq!(closed["elsewhere"], Value::Null);
     // Another node on this machine may have taken the port by now.
     assert_ne!(curl(elsewhere).unwrap(), "200");
-    // An earlier guest stays outside.
+    // `page off` has revoked the old token.
     assert_eq!(post(&with_token, "", &image(0)).0, 401);
     let again = cluster.json("n1", &["page"]);
     let new = again["elsewhere"].as_str().unwrap();
@@ -140,7 +141,7 @@ fn scripts_classify_images_and_strangers_do_not() {
     assert_eq!(again["fingerprint"].as_str().map(str::len), Some(95));
 }
 
-/// How a node on machine 1 starts, and the address that machine 2 must get.
+/// An option for the node on machine 1, and the host that it must then print for machine 2.
 const PRINTED: [(&str, &str); 4] = [
     ("--introducer=10.77.0.2:6000", "10.77.0.2"),
     // The cluster is on this machine only.
@@ -192,7 +193,7 @@ fn other_machines_open_the_printed_addresses() {
     assert_eq!(page(dir.path(), &[])["elsewhere"], Value::Null);
 }
 
-/// The answer of `page` to somebody on machine 1.
+/// Runs `dlc --json page` on machine 1.
 fn page(dir: &Path, arguments: &[&str]) -> Value {
     let mut dlc = inside(1, executable("dlc"));
     dlc.current_dir(dir).args(["--cluster-key", "cluster.key", "--json"]).args([
@@ -205,7 +206,7 @@ fn page(dir: &Path, arguments: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// Starts a node on machine 1 that listens everywhere. Also returns the address of its dashboard.
+/// Starts a node on machine 1 that listens on all interfaces. Also returns its dashboard URL.
 fn start_open(dir: &Path, option: &str) -> (Process, String) {
     let mut command = inside(1, executable("node"));
     command.args(["--listen", "0.0.0.0:7000", "--http", "0.0.0.0:0", option]);
@@ -220,7 +221,7 @@ fn start_open(dir: &Path, option: &str) -> (Process, String) {
     (node, dashboard.unwrap())
 }
 
-/// The page can use photographs that only the node can read, and no other files of its machine.
+/// The page can use photos that only the node can read, but no other files on its machine.
 #[test]
 fn a_node_shows_photographs_of_the_allowed_folders() {
     let dir = tempfile::tempdir().unwrap();
@@ -265,7 +266,7 @@ fn a_node_shows_photographs_of_the_allowed_folders() {
     assert_eq!(send(addr, "/api/photos".into(), "", b"").0, 401);
 }
 
-/// What a page does with which somebody teaches the cluster two kinds of flowers.
+/// Replays the requests of a sorter page on which a user labels two kinds of flowers.
 #[test]
 fn a_few_named_images_give_proposals_for_the_others() {
     if !test_support::root().join("models/siglip.onnx").exists() {
@@ -317,7 +318,8 @@ fn a_few_named_images_give_proposals_for_the_others() {
     let again = serde_json::json!({ "labels": { "a": daisies, "b": tulips }, "name": "flowers", "replace": true });
     assert_eq!(post("train", again.to_string().as_bytes()).0, 200);
 
-    // Another user removes it. The node and this user have a copy, which does not bring it back.
+    // Another user removes the model. The copies cached by the node and by this user must not
+    // resurrect it.
     let daisy =
         std::fs::read(dir.path().join("daisy").read_dir().unwrap().next().unwrap().unwrap().path())
             .unwrap();
@@ -336,7 +338,7 @@ fn a_few_named_images_give_proposals_for_the_others() {
     cluster.refused("n1", &["classify", "--model", "flowers", "daisy"]);
     assert!(!cluster.ok("n1", &["models"]).contains("flowers"));
 
-    // A process of its own decodes what iPhones write. A bad file costs nothing.
+    // HEIC is decoded in a subprocess, so a truncated file cannot harm the node.
     let heic = include_bytes!("../../data/fixtures/half-red.heic");
     assert_eq!(post("examples", &heic[..heic.len() / 2]).0, 400);
     match post("examples", heic) {

@@ -1,9 +1,10 @@
-//! Labels in people's own words, and search. One look at each photograph is enough for all of that.
+//! Zero-shot classification and text search. Each photo is embedded once, and every later command
+//! reuses the cached embedding.
 
 use serde_json::{Value, json};
 use test_support::Cluster;
 
-/// The rows of a command: name of the file, and label.
+/// Runs a command, and returns the file name and label of each CSV row.
 fn rows(cluster: &Cluster, words: &[&str]) -> Vec<(String, String)> {
     let rows = cluster.ok("n1", words);
     let rows = rows.lines().skip(1).map(|row| {
@@ -37,8 +38,8 @@ fn photographs_have_everyday_words_or_ones_own() {
     let threads = format!("/proc/{}/task", cluster.nodes["n1"].child.id());
     let threads = std::fs::read_dir(threads).unwrap().flatten();
     let names = threads.filter_map(|it| std::fs::read_to_string(it.path().join("comm")).ok());
-    let lanes: Vec<String> = names.filter(|name| name.starts_with("lane")).collect();
-    assert_eq!(lanes, ["lane-0\n"]);
+    let lanes: Vec<String> = names.filter(|name| name.starts_with("compute")).collect();
+    assert_eq!(lanes, ["compute-0\n"]);
     let looks = cluster.json("n1", &["stats"])["images_classified"].take();
 
     let own = labels(&["classify", "--labels", "Katze, rocket, castle"]);
@@ -49,14 +50,14 @@ fn photographs_have_everyday_words_or_ones_own() {
     assert_eq!(translated[1..], ["Tier", "Getränk", "not sure"]);
     let found = rows(&cluster, &["find", "a rocket at night", &photographs]);
     assert_eq!(found[0].0, "rocket.jpg");
-    // The cat is a little like a dog, but more like a sentence that names nothing.
+    // The cat is somewhat similar to "dog", but more similar to the neutral prompt.
     assert_eq!(rows(&cluster, &["find", "dog", &photographs]), []);
     let cat = format!("{photographs}/chelsea.png");
     let alike = rows(&cluster, &["find", "--like", &cat, &photographs]);
     assert!(alike.is_empty(), "{alike:?}");
     assert_eq!(cluster.json("n1", &["stats"])["images_classified"], looks);
 
-    // Browsers and scripts get the same.
+    // The HTTP API gives the same results.
     let here = cluster.json("n1", &["page", "off"])["here"].take();
     let here = here.as_str().unwrap().strip_prefix("http://").unwrap();
     let (addr, token) = here.split_once("/teach?token=").unwrap();

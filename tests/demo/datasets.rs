@@ -1,4 +1,4 @@
-//! The images that the demo classifies, and their labels.
+//! The demo's datasets and their ground-truth labels.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,23 +7,23 @@ use anyhow::{Context, Result};
 use test_support::digits::{Split, write_digits};
 use test_support::models::has_pretrained_resnet;
 
-/// Number of generated drawings where no photographs are installed.
+/// Number of synthetic images to generate if the flowers dataset is not installed.
 const DRAWINGS: usize = 400;
 
-/// A folder of numbered images on this machine.
+/// A local directory of numbered images.
 pub struct DataSet {
     pub model: &'static str,
-    /// The pattern that names its files, locally and in SDFS.
+    /// The dataset pattern, which matches its files both locally and in SDFS.
     pub name: &'static str,
-    /// The label of each image, by the number in its file name.
+    /// The label of each image, indexed by the number in its file name.
     pub labels: Vec<String>,
-    /// In percent. `None` for drawings and for random weights, where accuracy means nothing.
+    /// In percent. `None` for synthetic images and random weights, where accuracy is meaningless.
     pub least_accuracy: Option<f64>,
 }
 
 impl DataSet {
-    /// Checks the rows of a job: each input has one without an error, and enough labels are right.
-    /// Prints the accuracy.
+    /// Asserts that a job has exactly one successful row per input and reaches the minimum
+    /// accuracy, and prints the accuracy.
     pub fn check(&self, rows: &BTreeMap<String, Result<String, String>>) {
         let (name, wanted) = (self.name, self.labels.len());
         let found = rows.len();
@@ -33,7 +33,7 @@ impl DataSet {
             let input = name.replace('.', &format!("{number}."));
             match rows.get(&input) {
                 Some(Ok(found)) => right += usize::from(found == label),
-                other => panic!("{input} has no label, but {other:?}"),
+                other => panic!("{input}: expected a label, got {other:?}"),
             }
         }
         let Some(least) = self.least_accuracy else {
@@ -46,7 +46,7 @@ impl DataSet {
     }
 }
 
-/// Writes MNIST's test digits as PNG files into `dir`.
+/// Writes the MNIST test set to `dir` as PNG files.
 pub fn digits(dir: &Path) -> Result<DataSet> {
     let labels = write_digits(dir, Split::Test, 10_000).context("run `make data` first")?;
     Ok(DataSet {
@@ -57,8 +57,8 @@ pub fn digits(dir: &Path) -> Result<DataSet> {
     })
 }
 
-/// Writes the test part of the flowers as JPEG files into `dir`, or drawings where there are no
-/// photographs.
+/// Writes the test split of the flowers dataset to `dir` as JPEG files, or synthetic drawings if it
+/// is not installed.
 pub fn flowers(root: &Path, dir: &Path) -> Result<DataSet> {
     std::fs::create_dir_all(dir)?;
     let source = root.join("data/flowers");
@@ -75,7 +75,8 @@ pub fn flowers(root: &Path, dir: &Path) -> Result<DataSet> {
         }
     } else {
         println!(
-            "data/flowers has no photographs (`make data-flowers` fetches them, FLOWERS=DIR names\nyour own): the demo uses generated drawings, and checks no accuracy on them\n"
+            "data/flowers is missing (run `make data-flowers`, or set FLOWERS=DIR):\n\
+             using synthetic drawings, without an accuracy check\n"
         );
         for number in 0..DRAWINGS {
             let (label, bytes) = test_support::synthetic_flowers::draw_flower(number);

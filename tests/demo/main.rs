@@ -1,6 +1,6 @@
-//! `make demo`: five nodes on this machine classify the 10,000 MNIST test digits and the test part
-//! of the flowers at the same time. Meanwhile a worker and the coordinator are killed. The results
-//! are checked against the labels; the exit status is 0 only if every check passes.
+//! `make demo`: five local nodes classify the 10,000 MNIST test digits and the test split of the
+//! flowers dataset concurrently, while a worker and the coordinator are killed. The results are
+//! checked against the labels, and the exit status is 0 only if every check passes.
 
 mod datasets;
 
@@ -14,8 +14,7 @@ use self::datasets::DataSet;
 
 const NODES: usize = 5;
 const BATCH: &str = "4";
-/// A worker and then the coordinator are killed when this percentage of the flowers is done. The
-/// flowers are nearly all of the work.
+/// Which node is killed at what percentage of the flowers job, which is nearly all of the work.
 const KILLS: [(&str, u64); 2] = [("worker", 20), ("coordinator", 60)];
 const TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -29,7 +28,7 @@ fn main() {
     }
 }
 
-/// Runs a command on a node, and prints it with its answer.
+/// Runs a command on a node, and prints the command and its output.
 fn show(cluster: &Cluster, node: &str, line: &str) {
     println!("$ {line}");
     let words: Vec<&str> = line.split(' ').collect();
@@ -54,7 +53,10 @@ fn demo() -> Result<()> {
         let (before, count) = (Instant::now(), set.labels.len());
         let upload = format!("upload_data {folder}/{} {count}", set.name);
         show(&cluster, "n1", &upload);
-        println!("({:.0} files/s, 4 copies each)\n", count as f64 / before.elapsed().as_secs_f64());
+        println!(
+            "({:.0} files/s, 4 replicas each)\n",
+            count as f64 / before.elapsed().as_secs_f64()
+        );
     }
     show(&cluster, "n1", "ls digit0.png");
 
@@ -62,7 +64,7 @@ fn demo() -> Result<()> {
     for set in &sets {
         let line = format!("infer {} {} {BATCH}", set.model, set.name);
         show(&cluster, "n1", &line);
-        // The digits would be done before slow machines have loaded the larger network.
+        // On a slow machine, the digits would otherwise finish before ResNet-50 is loaded.
         wait_until("all nodes work on the job", TIMEOUT, || {
             let jobs = cluster.json("n1", &["job_stats"])["jobs"].take();
             let newest = jobs.as_array().and_then(|jobs| jobs.last());
@@ -88,11 +90,11 @@ fn demo() -> Result<()> {
     Ok(())
 }
 
-/// Shows `classify` on a few photographs of anything.
+/// Demonstrates `classify` on a few sample photographs.
 fn classify_photographs(cluster: &Cluster, node: &str, dir: &Path) -> Result<()> {
     let photographs = root().join("data/photographs");
     if !photographs.exists() || !root().join("models/siglip.onnx").exists() {
-        println!("`classify` is not shown: its photographs or SigLIP could not be downloaded");
+        println!("skipping `classify`: the sample photographs or SigLIP could not be downloaded");
         return Ok(());
     }
     let folder = dir.join("photographs");
@@ -121,13 +123,13 @@ fn kill_nodes(cluster: &mut Cluster, sets: &[DataSet]) {
         let progress: Vec<String> = progress
             .map(|(set, count)| format!("{count} of {} {}", set.labels.len(), set.name))
             .collect();
-        println!("kill -9 of the {what} {victim} at {}", progress.join(" and "));
+        println!("killed the {what} {victim} (SIGKILL) at {}", progress.join(" and "));
         let after = cluster.finished_queries(survivor);
         for (job, set) in sets.iter().enumerate() {
             let (name, before, after) = (set.name, before[job], after[job]);
             assert!(
                 after < totals[job],
-                "{name} ended before {victim} was killed, so that the demo shows no recovery"
+                "{name} finished before {victim} was killed, so the demo does not show recovery"
             );
             assert!(
                 after >= before,

@@ -1,4 +1,4 @@
-//! The decoders of `dlc` that get bytes from elsewhere, with some valid input for each.
+//! The fuzz targets: every decoder of untrusted input, with its seed corpus.
 
 use std::io::{Cursor, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -31,7 +31,7 @@ pub struct Decoder {
     pub name: &'static str,
     pub decode: fn(&[u8]),
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// The largest allocation that it may need.
+    /// Maximum size of a single allocation.
     pub bytes_max: usize,
 }
 
@@ -86,7 +86,7 @@ fn keyring() -> Keyring {
     Keyring::new(Path::new("key"), vec![Key::new([1; 32])])
 }
 
-/// As it arrives, and as it is after the decryption.
+/// Treats the input both as an encrypted datagram and as a decrypted payload.
 fn datagram(bytes: &[u8]) {
     static SESSIONS: LazyLock<Mutex<Sessions>> =
         LazyLock::new(|| Mutex::new(Sessions::new(keyring(), [1; 8])));
@@ -97,7 +97,8 @@ fn datagram(bytes: &[u8]) {
     let _ = decode_datagram(bytes);
 }
 
-/// A stranger connects, a process with the key connects and then sends nonsense, and a stranger is connected to.
+/// Feeds the input to the handshake in three ways: from an unauthenticated client, after a valid
+/// first message, and from an unauthenticated server.
 fn handshake(bytes: &[u8]) {
     let pair = || {
         let (one, other) = UnixStream::pair().expect("sockets");
@@ -118,7 +119,7 @@ fn handshake(bytes: &[u8]) {
         let (stranger, own) = pair();
         say(&stranger, &[prefix, bytes].concat());
         let accepted = Channel::accept(&Arc::new(own), &keyring(), SECOND);
-        assert!(accepted.is_err(), "nonsense was accepted");
+        assert!(accepted.is_err(), "an invalid handshake was accepted");
     }
     let (stranger, own) = pair();
     say(&stranger, bytes);
@@ -153,10 +154,11 @@ fn frames() -> Vec<Vec<u8>> {
     vec![both, encode(&hello)]
 }
 
-/// The records of one frame of the log. Its checksum is right, because random bytes never have the right one.
+/// Treats the input as the records of one journal frame. The checksum is computed here, because the
+/// fuzzer would never guess it.
 fn log(bytes: &[u8]) {
     static FOLDER: LazyLock<tempfile::TempDir> =
-        LazyLock::new(|| tempfile::tempdir().expect("a folder"));
+        LazyLock::new(|| tempfile::tempdir().expect("temporary directory"));
     const HEADER: &[u8] = b"DLCLOG01";
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&(HEADER.len() as u64).to_le_bytes());
@@ -176,7 +178,7 @@ fn command_line(bytes: &[u8]) {
 
 fn picture(bytes: &[u8]) {
     static MANIFESTS: LazyLock<[Manifest; 2]> = LazyLock::new(|| {
-        [LENET, RESNET50].map(|text| Manifest::parse(text, "net.toml").expect("ours"))
+        [LENET, RESNET50].map(|text| Manifest::parse(text, "net.toml").expect("valid"))
     });
     for manifest in MANIFESTS.iter() {
         let _ = prepare(bytes, manifest);

@@ -1,6 +1,6 @@
-//! Feeds a decoder with bytes that nobody would send. `make fuzz DECODER=image` starts it.
+//! The libFuzzer entry point. Run it with `make fuzz DECODER=image`.
 //!
-//! A panic, a hang or an allocation beyond the limit of the decoder ends the run, and the bytes are kept.
+//! A panic, a hang or an allocation above the decoder's limit ends the run, and the input is saved.
 
 #![no_main]
 
@@ -19,43 +19,44 @@ static DECODER: LazyLock<&Decoder> = LazyLock::new(|| {
     let found = DECODERS.iter().find(|decoder| decoder.name == name);
     found.unwrap_or_else(|| {
         let names: Vec<&str> = DECODERS.iter().map(|decoder| decoder.name).collect();
-        panic!("no decoder {name:?}: choose one of {}", names.join(", "))
+        panic!("unknown decoder {name:?}: choose one of {}", names.join(", "))
     })
 });
 
-/// Allocates nothing larger than this many bytes.
+/// Aborts the process on any single allocation larger than this many bytes.
 struct Limited(AtomicUsize);
 
 #[global_allocator]
 static ALLOCATOR: Limited = Limited(AtomicUsize::new(usize::MAX));
 
-// SAFETY: everything is left to the allocator of the system.
+// SAFETY: all allocation is delegated to the system allocator.
 unsafe impl GlobalAlloc for Limited {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if layout.size() > self.0.load(Ordering::Relaxed) {
             self.0.store(usize::MAX, Ordering::Relaxed);
-            eprintln!("ERROR: an allocation of {} bytes", layout.size());
-            // A panic could be caught.
+            eprintln!("ERROR: an allocation of {} bytes exceeds the limit", layout.size());
+            // Abort, because the decoder could catch a panic.
             std::process::abort();
         }
-        // SAFETY: as above.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: as above.
+        // SAFETY: `pointer` was allocated by `System` with this layout.
         unsafe { System.dealloc(pointer, layout) }
     }
 }
 
 fuzz_target!(
     init: {
-        // libFuzzer would stop at each panic, also at those that the decoder catches.
+        // libFuzzer's panic hook would abort even on panics that the decoder catches.
         let _ = std::panic::take_hook();
         ALLOCATOR.0.store(DECODER.bytes_max, Ordering::Relaxed);
-        let folder = std::env::var("SEEDS").expect("`make fuzz` names a folder");
-        for (number, seed) in (DECODER.seeds)().into_iter().enumerate() {
-            std::fs::write(Path::new(&folder).join(format!("seed-{number}")), seed).expect("written");
+        let directory = std::env::var("SEEDS").expect("`make fuzz` sets SEEDS");
+        for (index, seed) in (DECODER.seeds)().into_iter().enumerate() {
+            let path = Path::new(&directory).join(format!("seed-{index}"));
+            std::fs::write(path, seed).expect("written");
         }
     },
     |bytes: &[u8]| (DECODER.decode)(bytes)

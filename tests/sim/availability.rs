@@ -1,8 +1,9 @@
-//! Watches that the cluster keeps working during faults (P10, P13): as long as a majority of the voters
-//! is healthy, every command is answered in time. `history` checks the answers themselves.
+//! Availability check (P10, P13): as long as a majority of the voters is healthy, every request is
+//! answered in time. `history` checks the content of the responses.
 //!
-//! A healthy node runs, writes to its disk, and reaches the leader, or all other healthy nodes while there is none. A voter that has left is
-//! no excuse where another healthy node can take its vote.
+//! A node is healthy if it is running, can write to its disk, and can reach the leader (or all
+//! other healthy nodes while there is no leader). A departed voter does not justify an outage if
+//! another healthy node can take over its vote.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -13,30 +14,29 @@ use crate::cluster::Sim;
 use crate::network::HostId;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// Older samples are dropped. 50 s is longer than any client waits.
+/// Older samples are dropped. They cover 50 s, which is longer than any client waits.
 const SAMPLES_MAX: usize = 200;
-/// A node may need this time to recover after a fault.
+/// Time that a node may take to recover from a fault.
 const RECOVERY: Duration = Duration::from_secs(5);
-/// The longest time for a command under one leader. A put may meet several hanging disks, one after the
-/// other.
+/// Maximum request latency under one leader. A put may hit several hung disks in sequence.
 const ANSWER_MAX: Duration = Duration::from_secs(12);
 
-/// The state of the cluster at one time.
+/// The cluster's health at one instant.
 struct Sample {
     at: Time,
     healthy: BTreeSet<HostId>,
-    /// The nodes that have left and are not back.
+    /// The nodes that have left and not rejoined.
     left: BTreeSet<HostId>,
-    /// The sets of voters that the healthy nodes know: several during a change.
+    /// The voter configurations known to healthy nodes. There are several during a reconfiguration.
     voters: BTreeSet<BTreeSet<HostId>>,
 }
 
-/// The samples, with the newest one last.
+/// Health samples, oldest first.
 #[derive(Default)]
 pub struct Service(VecDeque<Sample>);
 
 impl Service {
-    /// The nodes that have been healthy since `from`. `None` where they had no majority all the time.
+    /// The nodes that have been healthy since `from`, or `None` if they ever lacked a majority.
     fn healthy_since(&self, from: Time) -> Option<BTreeSet<HostId>> {
         let first = self.0.partition_point(|sample| sample.at < from);
         let samples = || self.0.range(first..);
@@ -60,7 +60,7 @@ impl Service {
 }
 
 impl Sim {
-    /// Takes a sample now and after each interval.
+    /// Takes a sample now, and then every [`SAMPLE_INTERVAL`].
     pub fn watch_health(&mut self) {
         self.sample_health();
         self.after(SAMPLE_INTERVAL, Sim::watch_health);
@@ -72,7 +72,7 @@ impl Sim {
             let process = self.hosts[*id].process()?;
             let voters = process.node.consensus().voters().iter();
             let host = |storage| self.hosts.iter().position(|it| it.disk.storage == storage);
-            // A voter whose disk was wiped still counts. It gets a number that no host has.
+            // A voter whose disk was wiped still counts. It gets an id that no host has.
             let hosts = voters.enumerate();
             let hosts = hosts.map(|(at, it)| host(it.storage).unwrap_or(self.hosts.len() + at));
             Some(hosts.collect::<BTreeSet<HostId>>())
@@ -99,12 +99,13 @@ impl Sim {
         let talk =
             |a: HostId, b: HostId| self.network.connects(a, b) && self.network.connects(b, a);
         let reaches_leader = |id: HostId| leader.is_none_or(|leader| talk(id, leader));
-        // What two nodes cannot send each other, they get through a leader that both reach. A file needs its disk for that.
+        // Two nodes that cannot connect can relay through a leader that both reach. Relaying a file
+        // requires the leader's disk.
         let passes_on = leader.is_some_and(|leader| self.is_disk_healthy(leader, self.now));
         let has_way = |a: HostId, b: HostId| {
             talk(a, b) || (passes_on && reaches_leader(a) && reaches_leader(b))
         };
-        // Drop the nodes with the most blocked links, until all others reach each other.
+        // Drop the nodes with the most blocked links until the rest are fully connected.
         loop {
             let blocked = |id: &HostId| {
                 let others = healthy.iter();
@@ -122,7 +123,7 @@ impl Sim {
         healthy
     }
 
-    /// A command that was sent to `host` at `began` has ended, with an answer or without.
+    /// Checks a finished request that was sent to `host` at `started`, whether answered or not.
     pub fn watch_service(
         &mut self,
         command: &'static str,
@@ -130,7 +131,7 @@ impl Sim {
         began: Time,
         is_answered: bool,
     ) {
-        // Each new leader may need the whole time again.
+        // Each new leader may need the full time again.
         let leaders = 1 + self.watchers.reigns_since(began);
         if is_answered && self.now <= began + ANSWER_MAX * leaders {
             return;
@@ -139,20 +140,20 @@ impl Sim {
         let from = began - RECOVERY;
         let mut healthy = self.service.healthy_since(from);
         if let Some(healthy) = &mut healthy {
-            // A short failure fits between two samples.
+            // A brief failure can fall between two samples.
             healthy.retain(|id| !self.watchers.is_troubled(*id, from));
         }
-        // A put also needs healthy disks for its copies.
+        // A put also needs healthy disks for its replicas.
         let must_answer = |healthy: &BTreeSet<HostId>| {
             healthy.contains(&host) && (command != "put" || 2 * healthy.len() >= self.nodes)
         };
         let Some(healthy) = healthy.filter(must_answer) else {
-            return self.count("commands without a healthy majority");
+            return self.count("requests without a healthy majority");
         };
         let how = if is_answered { "answered late" } else { "not answered" };
         let what = format!(
-            "a {command} that was sent to node-{host} at {began} was {how}, although the nodes \
-             {healthy:?} were healthy"
+            "a {command} sent to node-{host} at {began} was {how}, although nodes {healthy:?} \
+             were healthy"
         );
         self.violate("P13", what);
     }

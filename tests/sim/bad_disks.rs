@@ -1,7 +1,7 @@
-//! Disks that hang, are slow or full, corrupt copies, or lose writes that they reported as synced.
+//! Disk faults: hangs, high latency, full disks, silent corruption, and lost synced writes.
 //!
-//! This module decides how long a write takes, whether it fails, and which copies become corrupt. It
-//! never takes the last good copies of a file. Readers and the scrub find corrupt copies.
+//! This module decides how long a write takes, whether it fails, and which replicas are corrupted.
+//! It never destroys a file's last intact replicas. Readers and the scrubber detect corruption.
 
 use std::time::Duration;
 
@@ -17,30 +17,30 @@ use crate::invariants::Violation;
 use crate::network::HostId;
 use crate::workload::HEAL_AT;
 
-/// The shortest and the longest time in which the scrub checks all copies.
+/// Minimum and maximum duration of a full scrub pass.
 const SCRUB: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(8));
-/// A copy is only lost while a file has this many good copies on other disks.
+/// A replica is only destroyed while this many intact ones exist on other disks.
 const OTHERS_MIN: usize = 2;
-/// How often a node checks whether its disk is full, and repeats a failed write of its identity.
+/// How often a node checks for free space, and retries a failed write of its identity.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The scenario with two hanging disks catches these.
+/// The failpoints that the scenario with two hung disks catches.
 pub const BUGS_WITH_BAD_DISKS: [Bug; 2] = [Bug::BadDisksAwaited, Bug::VoteLeftBehind];
 
-/// The faults of a disk. Each ends at a time.
+/// The faults of one disk, each with its end time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Health {
-    /// No write finishes.
+    /// No write completes.
     hangs: Time,
     /// Each write takes this much longer.
     slow: (Duration, Time),
-    /// This percentage of the writes of copies fail. With 100 the disk is full: then the identity
-    /// cannot be written either. The log has reserved its space and still works.
+    /// This percentage of replica writes fail. At 100 the disk is full, and the identity cannot be
+    /// written either. The log keeps working, because it has reserved its space.
     full: (u64, Time),
 }
 
-/// P13. Runs the scenario of `steps` without its faults: six nodes, and a job over 20 files. The disks
-/// of the leader and of two other nodes are full.
+/// Guarantee P13. Runs the `steps` scenario (six nodes, a job over 20 files) without its faults,
+/// while the disks of the leader and two other nodes are full.
 #[test]
 fn a_job_ends_while_three_disks_are_full() {
     fn has_ended(sim: &Sim) -> bool {
@@ -51,7 +51,7 @@ fn a_job_ends_while_three_disks_are_full() {
     sim.plan.faults.clear();
     sim.schedule_plan();
     sim.after(Duration::from_millis(11_150), |sim| {
-        assert!(!has_ended(sim), "the disks must be full before the result file is made");
+        assert!(!has_ended(sim), "the disks must be full before the result file is written");
         let first = sim.leader().unwrap_or_default();
         for id in first..first + 3 {
             sim.fill_disk(id % sim.nodes, 100, Duration::from_secs(60));
@@ -61,8 +61,7 @@ fn a_job_ends_while_three_disks_are_full() {
         let (ended, refused) = (has_ended(sim), sim.counted("writes refused"));
         if !ended || refused > 20 {
             let what = format!(
-                "three disks are full; the job has ended: {ended}; refused writes, at most 20: \
-                 {refused}"
+                "with three full disks: job finished: {ended}, refused writes: {refused} (limit 20)"
             );
             sim.violate("P13", what);
         }
@@ -74,9 +73,10 @@ fn a_job_ends_while_three_disks_are_full() {
     }
 }
 
-/// P13. Six nodes, five of them vote. The disks of two voters hang, and for a while also that of the sixth
-/// node. Then a third voter leaves: the sixth node must take its vote, or no majority is left. Returns how
-/// many of six puts worked, three before the voter leaves and three after that.
+/// Guarantee P13. Five of six nodes are voters. The disks of two voters hang, and so does the sixth
+/// node's for a while. Then a third voter leaves, and the sixth node must take over its vote to
+/// preserve the quorum. Returns how many of six puts succeeded (three before the departure, three
+/// after), and any violation.
 fn put_while_disks_hang_and_a_voter_leaves(bug: Option<Bug>) -> (u64, Option<Violation>) {
     failpoints::plant(bug);
     let mut sim = Sim::new(0, Some(0), std::env::var_os("SHOW").is_some());
@@ -84,7 +84,7 @@ fn put_while_disks_hang_and_a_voter_leaves(bug: Option<Bug>) -> (u64, Option<Vio
     sim.plan.disk_slowness = 1;
     sim.schedule_plan();
     sim.after(Duration::from_secs(11), |sim| {
-        let leader = sim.leader().expect("a leader");
+        let leader = sim.leader().expect("a leader is elected");
         let voters: Vec<HostId> = (0..5).filter(|id| *id != leader).collect();
         let long = Duration::from_secs(60);
         sim.hang_disk(voters[0], long);
@@ -95,8 +95,8 @@ fn put_while_disks_hang_and_a_voter_leaves(bug: Option<Bug>) -> (u64, Option<Vio
     });
     for second in [12, 13, 14, 30, 31, 32] {
         sim.after(Duration::from_secs(second), |sim| {
-            let leader = sim.leader().expect("a leader");
-            let content = sim.content(FileName::new("file").expect("a name"), 100);
+            let leader = sim.leader().expect("a leader is elected");
+            let content = sim.content(FileName::new("file").expect("valid name"), 100);
             let done = |sim: &mut Sim, receipts: Option<_>| {
                 if receipts.is_some() {
                     sim.count("puts");
@@ -106,7 +106,7 @@ fn put_while_disks_hang_and_a_voter_leaves(bug: Option<Bug>) -> (u64, Option<Vio
         });
     }
     sim.run();
-    assert_eq!(sim.watchers.lost_disks, 1, "no node has left");
+    assert_eq!(sim.watchers.lost_disks, 1, "exactly one node must have left");
     failpoints::plant(None);
     (sim.counted("puts"), sim.violation)
 }
@@ -114,11 +114,11 @@ fn put_while_disks_hang_and_a_voter_leaves(bug: Option<Bug>) -> (u64, Option<Vio
 #[test]
 fn puts_work_while_disks_hang_and_a_voter_leaves() {
     let (puts, violation) = put_while_disks_hang_and_a_voter_leaves(None);
-    assert!(violation.is_none(), "{}", violation.expect("one"));
+    assert!(violation.is_none(), "{}", violation.expect("a violation"));
     assert_eq!(puts, 6);
 }
 
-/// Hundreds of random seeds are needed for the first of these bugs, and thousands for the second.
+/// Random testing needs hundreds of seeds for the first failpoint, and thousands for the second.
 #[test]
 fn planted_bugs_with_bad_disks_are_caught() {
     for bug in BUGS_WITH_BAD_DISKS {
@@ -129,7 +129,7 @@ fn planted_bugs_with_bad_disks_are_caught() {
 }
 
 impl Sim {
-    /// Corrupts up to `count` copies on the disk of `id`.
+    /// Corrupts up to `count` replicas on the disk of `id`.
     pub fn decay(&mut self, id: HostId, count: u64) {
         for _ in 0..count {
             let held = self.hosts[id].disk.held();
@@ -138,25 +138,24 @@ impl Sim {
             }
             let place = self.streams.faults.below(held.len() as u64) as usize;
             if self.may_lose_copy(id, held[place], "decay") {
-                self.count("copies corrupted");
+                self.count("replicas corrupted");
                 self.hosts[id].disk.decay(held[place]);
             }
         }
     }
 
-    /// Removes up to `count` of the newest copies of a crashed node, which its disk had reported as
-    /// synced.
+    /// Drops up to `count` of a crashed node's newest replicas, although they were synced.
     pub fn lose_syncs(&mut self, id: HostId, count: u64) {
         let held = self.hosts[id].disk.held();
         for blob in held.into_iter().rev().take(count as usize) {
             if self.may_lose_copy(id, blob, "lost sync") {
-                self.count("copies lost after their sync");
+                self.count("replicas lost after sync");
                 self.hosts[id].disk.remove_blob(blob);
             }
         }
     }
 
-    /// Whether the file survives the loss of its copy on `id`. If so, the loss is recorded.
+    /// Records the loss of the replica on `id` and returns true, if the file can survive it.
     fn may_lose_copy(&mut self, id: HostId, blob: BlobId, how: &'static str) -> bool {
         let Some(digest) = self.hosts[id].disk.blob(blob).map(|held| held.digest) else {
             return false;
@@ -175,7 +174,7 @@ impl Sim {
         true
     }
 
-    /// For `span`, this percentage of the writes of copies fail.
+    /// Fails this percentage of replica writes for `duration`.
     pub fn fill_disk(&mut self, id: HostId, percent: u64, span: Duration) {
         let until = self.until(span);
         self.hosts[id].health.full = (percent, until);
@@ -184,29 +183,29 @@ impl Sim {
         }
     }
 
-    /// For `span`, no write finishes.
+    /// Blocks all writes for `duration`.
     pub fn hang_disk(&mut self, id: HostId, span: Duration) {
         self.hosts[id].health.hangs = self.until(span);
     }
 
-    /// For `span`, each write takes longer by `delay`.
+    /// Adds `delay` to every write for `duration`.
     pub fn slow_disk(&mut self, id: HostId, delay: Duration, span: Duration) {
         let end = self.until(span);
         self.hosts[id].health.slow = (delay, end);
         self.watchers.disk_slow(id, self.now, end);
     }
 
-    /// The end of a fault that begins now: after `span`, or when everything is healed.
+    /// The end of a fault that starts now: after `duration`, but no later than [`HEAL_AT`].
     fn until(&self, span: Duration) -> Time {
         (self.now + span).min(Time(0) + HEAL_AT)
     }
 
-    /// Until when the disk of `id` hangs. This time is in the past for a disk that works.
+    /// Until when the disk of `id` hangs. In the past for a working disk.
     pub fn hangs_until(&self, id: HostId) -> Time {
         self.hosts[id].health.hangs
     }
 
-    /// Whether the disk of `id` has accepted every write since `from` and was not slow.
+    /// Whether the disk of `id` has been free of faults since `from`.
     pub fn is_disk_healthy(&self, id: HostId, from: Time) -> bool {
         let health = &self.hosts[id].health;
         let repaired = health.hangs.max(health.slow.1).max(health.full.1);
@@ -219,7 +218,7 @@ impl Sim {
         percent == 100 && self.now < until
     }
 
-    /// The time for a write on a disk that does not hang: mostly about a millisecond, rarely much more.
+    /// Samples the write latency of a disk that is not hung: usually about 1 ms, with a long tail.
     pub fn write_time(&mut self, id: HostId) -> Duration {
         let (delay, until) = self.hosts[id].health.slow;
         let delay = if self.now < until { delay } else { Duration::ZERO };
@@ -232,7 +231,7 @@ impl Sim {
         delay + random.span(Duration::from_micros(150), longest) * self.plan.disk_slowness
     }
 
-    /// Calls `done` at `at`, or after that as soon as the disk does not hang.
+    /// Calls `done` at `at`, or later once the disk no longer hangs.
     pub fn once_written(&mut self, at: Time, life: Life, done: impl FnOnce(&mut Sim) + 'static) {
         self.after_in(at.since(self.now), life, move |sim| match sim.hangs_until(life.0) {
             until if sim.now < until => sim.once_written(until, life, done),
@@ -240,13 +239,14 @@ impl Sim {
         });
     }
 
-    /// Begins a write, and calls `done` when it is on the disk.
+    /// Starts a write, and calls `done` when it is durable.
     pub fn write(&mut self, life: Life, done: impl FnOnce(&mut Sim) + 'static) {
         let at = self.now + self.write_time(life.0);
         self.once_written(at, life, done);
     }
 
-    /// The disk thread tells the node thread when the disk becomes full and when it has space again.
+    /// Models the disk thread, which tells the node thread when the disk fills up or has space
+    /// again.
     pub fn check_disk_space(&mut self, life: Life, was_full: bool) {
         let is_full = self.is_disk_full(life.0);
         if is_full != was_full {
@@ -256,7 +256,7 @@ impl Sim {
         self.after_in(RETRY, life, move |sim| sim.check_disk_space(life, is_full));
     }
 
-    /// The disk thread saves the node's identity, and repeats that while it changes.
+    /// Models the disk thread, which persists the node's identity until the stored one is current.
     pub fn save_identity(&mut self, life: Life) {
         let host = &mut self.hosts[life.0];
         let known = host.disk.identity.clone();
@@ -271,7 +271,7 @@ impl Sim {
         self.write(life, move |sim| {
             let is_full = sim.is_disk_full(life.0);
             let host = &mut sim.hosts[life.0];
-            host.process_mut().expect("of this life").is_saving = false;
+            host.process_mut().expect("node is running").is_saving = false;
             if is_full {
                 return sim.after_in(RETRY, life, move |sim| sim.save_identity(life));
             }
@@ -283,7 +283,7 @@ impl Sim {
         });
     }
 
-    /// Whether a write of a copy that begins now fails.
+    /// Samples whether a replica write that starts now fails.
     pub fn write_fails(&mut self, id: HostId) -> bool {
         let (percent, until) = self.hosts[id].health.full;
         let fails = self.now < until && self.streams.devices.chance(percent);
@@ -293,9 +293,9 @@ impl Sim {
         fails
     }
 
-    /// The corrupt copy of `blob` on `id` was found: the node removes it and tells its core.
+    /// Removes a replica that was found to be corrupt, and notifies the node's state machine.
     pub fn remove_corrupt_copy(&mut self, id: HostId, blob: BlobId) {
-        self.trace.note(self.now, id, "decayed", || blob.to_string());
+        self.trace.note(self.now, id, "corrupt", || blob.to_string());
         self.hosts[id].disk.remove_blob(blob);
         if self.hosts[id].process().is_some() {
             let (delay, life) = (self.hop_delay(), self.life(id));
@@ -305,18 +305,18 @@ impl Sim {
         }
     }
 
-    /// The scrub of a node checks all copies again and again.
+    /// Models the scrubber, which periodically verifies all of a node's replicas.
     pub fn scrub(&mut self, life: Life) {
         let wait = self.streams.devices.span(SCRUB.0, SCRUB.1);
         self.after_in(wait, life, move |sim| {
             for blob in sim.hosts[life.0].disk.decayed() {
-                // The scrub only checks copies that the catalog lists.
-                let process = sim.hosts[life.0].process().expect("of this life");
+                // The scrubber only checks replicas that the catalog lists.
+                let process = sim.hosts[life.0].process().expect("node is running");
                 let catalog = &process.node.state().catalog;
                 if !catalog.lists(&blob, &process.server) {
                     continue;
                 }
-                sim.count("corrupt copies found by the scrub");
+                sim.count("corrupt replicas found by the scrubber");
                 sim.remove_corrupt_copy(life.0, blob);
             }
             sim.scrub(life);

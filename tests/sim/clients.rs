@@ -1,7 +1,7 @@
-//! The clients' commands. Each records its answer for the watchers.
+//! Simulated client commands. Each records its response for the invariant checks.
 //!
-//! `transfers` has `put` and `get`. `workload` decides which commands run, and `history` checks the
-//! answers about files.
+//! `put` and `get` are in `transfers`. `workload` chooses the commands, and `history` checks the
+//! responses to file operations.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,21 +21,21 @@ use crate::host::ReplyHandler;
 use crate::linearizability::Response;
 use crate::network::HostId;
 
-/// A client gives up waiting for a reply after this time.
+/// How long a client waits for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What all clients together have done and learned.
+/// The combined observations of all clients.
 #[derive(Default)]
 pub struct Clients {
     pub histories: Histories,
-    /// Submissions and `job_info`, recorded as puts and reads of one file: its versions are the jobs.
+    /// Submissions and `job_info`, modelled as puts and reads of one file whose versions are jobs.
     pub submissions: History,
-    /// Jobs whose submission was answered, with their data sets.
+    /// Acknowledged jobs, with their datasets.
     pub jobs: Vec<(JobId, String)>,
     pub controls: Controls,
-    /// The highest count of finished queries that any client has seen, for each job.
+    /// For each job, the highest count of finished queries that any client has seen.
     pub counts: BTreeMap<JobId, u64>,
-    /// How many attended jobs were begun.
+    /// Number of ephemeral jobs started.
     pub attended: u64,
     requests: u64,
 }
@@ -56,15 +56,15 @@ impl Content {
 }
 
 impl Sim {
-    /// Sends `request` to the node on `host`. Calls `then` with the reply, or with `None` after a
-    /// broken connection or a timeout.
+    /// Sends `request` to the node on `host`. Calls `on_reply` with the reply, or with `None` after
+    /// a broken connection or a timeout.
     pub fn ask(
         &mut self,
         host: HostId,
         request: impl Into<Request>,
         then: impl FnOnce(&mut Sim, Option<Reply>) + 'static,
     ) {
-        // Both the reply and the timeout come: only the first one calls `then`.
+        // Both the reply and the timeout fire; only the first one calls `on_reply`.
         let pending: Rc<RefCell<Option<ReplyHandler>>> =
             Rc::new(RefCell::new(Some(Box::new(then))));
         let began = self.now;
@@ -89,23 +89,21 @@ impl Sim {
         self.submit(host, request, Box::new(finish));
     }
 
-    /// A request id. Each request comes from a client of its own.
+    /// Allocates a request id. Every request uses a fresh client id.
     pub fn request_id(&mut self) -> RequestId {
         self.clients.requests += 1;
         RequestId { client: u128::from(self.clients.requests), sequence: 1 }
     }
 
-    /// Counts a command that begins.
     pub fn begin(&mut self, command: &'static str) {
-        self.count_in("begun", command);
+        self.count_in("started", command);
     }
 
-    /// Counts a command that was carried out.
     pub fn succeed(&mut self, command: &'static str) {
-        self.count_in("done", command);
+        self.count_in("succeeded", command);
     }
 
-    /// A random node that is a member.
+    /// Picks a random active member.
     pub fn some_member(&mut self) -> Option<HostId> {
         let nodes = self.active_nodes();
         let joined: Vec<HostId> = nodes
@@ -145,7 +143,7 @@ impl Sim {
         });
     }
 
-    /// `ls`
+    /// Runs `ls`.
     pub fn list(&mut self, host: HostId, name: FileName) {
         self.begin("ls");
         let read = self.clients.histories.begin_read(self.now, &name);
@@ -163,14 +161,14 @@ impl Sim {
         });
     }
 
-    /// `train`: puts the two files of a model and publishes them. Retries until that works.
+    /// Runs `train`: puts a model's manifest and weights, and publishes them. Retries on failure.
     pub fn publish_model(&mut self, name: &'static str) {
         let Some(host) = self.some_member() else {
             return self.after(Duration::from_millis(300), move |sim| sim.publish_model(name));
         };
         self.begin("train");
         let file = |suffix: &str| {
-            let file = FileName::new(&format!("models/{name}.{suffix}")).expect("a name");
+            let file = FileName::new(&format!("models/{name}.{suffix}")).expect("valid name");
             Content::new(file, format!("{name} {suffix}").into_bytes())
         };
         let files = vec![file("toml"), file("safetensors")];
@@ -229,14 +227,14 @@ impl Sim {
                 sim.trace.story(sim.now, "infer", || format!("job {job} on {dataset}"));
                 sim.succeed("infer");
                 if sim.clients.jobs.iter().any(|(known, _)| *known == job) {
-                    return sim.violate("P7", format!("two submissions became job {job}"));
+                    return sim.violate("P7", format!("two submissions got job id {job}"));
                 }
                 sim.clients.jobs.push((job, dataset));
             }
         });
     }
 
-    /// `job_info` must list every job whose submission was answered.
+    /// Runs `job_info`, which must list every acknowledged job.
     pub fn job_info(&mut self, host: HostId) {
         self.begin("job_info");
         let known: Vec<JobId> = self.clients.jobs.iter().map(|(job, _)| *job).collect();
@@ -265,7 +263,7 @@ impl Sim {
         });
     }
 
-    /// `job_stats`: the count of finished queries never falls, and never exceeds the inputs.
+    /// Runs `job_stats`. The count of finished queries never decreases or exceeds the input count.
     pub fn job_stats(&mut self, host: HostId) {
         self.begin("job_stats");
         let counts = self.clients.counts.clone();
@@ -285,7 +283,7 @@ impl Sim {
                     return sim.violate(
                         "P7",
                         format!(
-                            "job {} has {count} of {total} queries finished, after {least} before",
+                            "job {} reports {count} of {total} queries, but {least} earlier",
                             stats.job
                         ),
                     );
@@ -296,7 +294,7 @@ impl Sim {
         });
     }
 
-    /// Turns an error into a violation.
+    /// Reports an `Err` as a violation.
     pub fn expect(&mut self, watcher: &'static str, result: Result<(), String>) {
         if let Err(what) = result {
             self.violate(watcher, what);

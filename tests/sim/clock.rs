@@ -1,14 +1,14 @@
-//! The clocks of the simulated processes. Each runs up to 1 % too fast or too slow, and continues
-//! while its process is paused.
+//! Per-process clocks. Each drifts by up to 1 % in either direction, and keeps running while its
+//! process is paused.
 
 use dlc_protocol::types::{Rng, Time, WallTime};
 
 const DRIFT_PPM_MAX: u64 = 10_000;
 const MILLION: i128 = 1_000_000;
-/// The wall time at which every simulation starts, in milliseconds: an arbitrary day.
+/// Wall-clock time at the start of every simulation, in Unix milliseconds. The date is arbitrary.
 const WALL_START: u64 = 1_700_000_000_000;
 
-/// A clock that is 0 when its process starts.
+/// A monotonic clock that reads 0 when its process starts.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     started: Time,
@@ -21,13 +21,13 @@ impl Clock {
         Clock { started: now, drift_ppm: drift }
     }
 
-    /// The time that the process reads at the simulation's time `global`.
+    /// Converts simulation time to the time that the process observes.
     pub fn local(&self, global: Time) -> Time {
         let span = i128::from(global.0.saturating_sub(self.started.0));
         Time((span * (MILLION + i128::from(self.drift_ppm)) / MILLION) as u64)
     }
 
-    /// The first moment at which the process reads `local` or later.
+    /// Returns the earliest simulation time at which the process observes `local` or later.
     pub fn global(&self, local: Time) -> Time {
         let rate = MILLION + i128::from(self.drift_ppm);
         let span = (i128::from(local.0) * MILLION + rate - 1) / rate;
@@ -35,7 +35,8 @@ impl Clock {
         Time(self.started.0.saturating_add(span))
     }
 
-    /// The wall clock of all machines. It has no drift, because the cores only pass it on to users.
+    /// The wall clock shared by all machines. It does not drift, because the state machines only
+    /// pass it through to users.
     pub fn wall(global: Time) -> WallTime {
         WallTime(WALL_START + global.0 / 1_000_000)
     }

@@ -1,12 +1,12 @@
-//! The event loop of the simulation: virtual time and the queue of events.
+//! The discrete-event loop: virtual time and the event queue.
 //!
-//! Events run by time, then in the order in which they were scheduled. The delays are random, so that
-//! each seed has another order. What an event does is in `host`, `connections`, `devices`, `clients`
-//! and `faults`.
+//! Events are ordered by time, then by scheduling order. Delays are random, so each seed explores a
+//! different interleaving. The handlers are in `host`, `connections`, `devices`, `clients` and
+//! `faults`.
 //!
-//! An event may belong to one life of a process, the time between a start and the next crash. Such an
-//! event is dropped after the end of that life, and deferred while the process is paused. Events of
-//! the network, the clients and the kernels belong to no process.
+//! An event may be bound to one boot of a process (from a start to the next crash). It is then
+//! dropped once that process has exited, and deferred while the process is paused. Network, client
+//! and kernel events are not bound to a process.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -27,26 +27,26 @@ use crate::network::{HostId, Network};
 use crate::trace::Trace;
 use crate::workload::{EVENTS_MAX, Plan};
 
-/// What an event does. Frequent actions have a variant of their own, which is faster than a `Call`.
+/// The payload of an event. Frequent actions have their own variant, which is cheaper than `Call`.
 pub enum Action {
-    /// The timer of the ping thread.
+    /// The ping thread's timer fires.
     WakePing,
-    /// The timer of the node thread.
+    /// The node thread's timer fires.
     WakeNode,
-    /// An input of the ping thread.
+    /// An input for the ping thread.
     Ping(Box<PingInput>),
-    /// An input of the node thread.
+    /// An input for the node thread.
     Node(Box<NodeEvent>),
-    /// The node thread takes the newest view.
+    /// The node thread picks up the latest membership view.
     ViewReady,
-    /// A datagram from a host.
+    /// A datagram arrives from the given host.
     Datagram(HostId, Arc<[u8]>),
-    /// The first message of a control connection may arrive.
+    /// The first buffered message of this control connection may be due.
     Deliver(u64),
     Call(Box<dyn FnOnce(&mut Sim)>),
 }
 
-/// One life of a process: its host and the number of the start.
+/// Identifies one run of a process: its host and that host's boot count.
 pub type Life = (HostId, u32);
 
 struct Event {
@@ -73,13 +73,13 @@ impl Ord for Event {
     }
 }
 
-/// Random streams. They are separate, so that another draw in one part does not change the others.
+/// Independent random streams, so that an extra draw in one component does not perturb the others.
 pub struct Streams {
-    /// Delays between threads, and the order of sources.
+    /// Inter-thread delays and the order of sources.
     pub hops: Rng,
-    /// The seeds of cores and the drift of clocks.
+    /// State machine seeds and clock drift.
     pub processes: Rng,
-    /// Durations on disks and in inference, and what survives a crash.
+    /// Disk and inference latencies, and which writes survive a crash.
     pub devices: Rng,
     pub workload: Rng,
     pub faults: Rng,
@@ -99,16 +99,15 @@ impl Streams {
     }
 }
 
-/// A simulated cluster with its network, clients and watchers.
+/// A simulated cluster with its network, clients and invariant checker.
 pub struct Sim {
     pub now: Time,
     queue: BinaryHeap<Reverse<Event>>,
-    /// Events that were scheduled and handled so far.
+    /// Numbers of events scheduled and handled so far.
     scheduled: u64,
     pub handled: u64,
-    /// First the nodes, then the introducers.
+    /// The nodes, followed by the introducers.
     pub hosts: Vec<Host>,
-    /// The number of nodes.
     pub nodes: usize,
     by_addr: BTreeMap<SocketAddr, HostId>,
     pub network: Network,
@@ -120,17 +119,17 @@ pub struct Sim {
     pub trace: Trace,
     pub watchers: Watchers,
     pub service: Service,
-    /// The steps of the scenario so far; see `steps`.
+    /// Scenario steps counted so far; see `steps`.
     pub steps: u64,
     /// The first violation.
     pub violation: Option<Violation>,
-    /// The cluster has converged, and the run is over.
+    /// Ends the run. Set on convergence, or by a scripted scenario.
     pub finished: bool,
 }
 
 impl Sim {
-    /// The cluster of `seed`. With a `step` it runs the scenario of `steps` instead, in which three
-    /// nodes die at that step.
+    /// Creates the cluster for `seed`. With a `step`, the random plan is replaced by the scenario
+    /// in `steps`, and three nodes crash at that step.
     pub fn new(seed: u64, step: Option<u64>, is_shown: bool) -> Sim {
         let mut streams = Streams::new(seed);
         let mut plan = Plan::draw(&mut streams.workload, &mut streams.faults);
@@ -142,11 +141,12 @@ impl Sim {
         let mut hosts = Vec::new();
         let mut by_addr = BTreeMap::new();
         for id in 0..count {
-            // Introducers run on the machines of the first nodes. In every third run, two nodes share a machine.
+            // Introducers are colocated with the first nodes. For every third seed, pairs of nodes
+            // share a machine.
             let place = id.checked_sub(plan.nodes).unwrap_or(id);
             let machine = if seed.is_multiple_of(3) { place / 2 } else { place } as u8 + 1;
             let addr = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, machine), 7000 + id as u16).into();
-            let name = NodeId::new(&format!("node-{id}")).expect("a name");
+            let name = NodeId::new(&format!("node-{id}")).expect("valid name");
             hosts.push(Host::new(name, addr, &mut streams.devices));
             by_addr.insert(addr, id);
         }
@@ -178,12 +178,11 @@ impl Sim {
         self.by_addr.get(&addr).copied()
     }
 
-    /// The addresses of the introducers.
     pub fn introducers(&self) -> Vec<SocketAddr> {
         self.hosts[self.nodes..].iter().map(|host| host.addr).collect()
     }
 
-    /// Schedules an event, of one life of a process or of none.
+    /// Schedules an event, optionally bound to one boot of a process.
     pub fn schedule(&mut self, at: Time, life: Option<Life>, action: Action) {
         self.scheduled += 1;
         self.queue.push(Reverse(Event {
@@ -194,17 +193,17 @@ impl Sim {
         }));
     }
 
-    /// Schedules a call that belongs to no process.
+    /// Schedules a callback that is not bound to a process.
     pub fn after(&mut self, delay: Duration, call: impl FnOnce(&mut Sim) + 'static) {
         self.schedule(self.now + delay, None, Action::Call(Box::new(call)));
     }
 
-    /// Schedules a call that belongs to one life of a process.
+    /// Schedules a callback that is bound to one boot of a process.
     pub fn after_in(&mut self, delay: Duration, life: Life, call: impl FnOnce(&mut Sim) + 'static) {
         self.schedule(self.now + delay, Some(life), Action::Call(Box::new(call)));
     }
 
-    /// The delay of a message between two threads: mostly short, rarely up to 20 ms.
+    /// Samples the latency of a message between two threads: usually short, rarely up to 20 ms.
     pub fn hop_delay(&mut self) -> Duration {
         let random = &mut self.streams.hops;
         let longest = match random.below(200) {
@@ -215,7 +214,7 @@ impl Sim {
         random.span(Duration::from_micros(5), longest)
     }
 
-    /// Records a violation. Only the first one counts.
+    /// Records a violation. Only the first one is kept.
     pub fn violate(&mut self, watcher: &'static str, what: String) {
         if self.violation.is_none() {
             self.trace.story(self.now, "VIOLATION", || format!("{watcher}: {what}"));
@@ -228,13 +227,13 @@ impl Sim {
         let events_max = EVENTS_MAX.0 + EVENTS_MAX.1 * self.nodes as u64;
         while !self.finished && self.violation.is_none() {
             let Some(Reverse(event)) = self.queue.pop() else {
-                self.violate("simulator", "no event is left".into());
+                self.violate("simulator", "the event queue is empty".into());
                 return;
             };
             self.now = event.at;
             self.handled += 1;
             if self.handled > events_max {
-                let what = format!("more than {events_max} events: a core loops or floods others");
+                let what = format!("more than {events_max} events: livelock or message storm");
                 self.violate("bounds", what);
                 return;
             }
@@ -246,7 +245,8 @@ impl Sim {
         }
     }
 
-    /// Carries out an action of one life of a process, or defers it while the process is paused.
+    /// Dispatches an action to its process. Drops it if the process has exited, and defers it while
+    /// the process is paused.
     fn act_in(&mut self, life: Life, action: Action) {
         let host = &mut self.hosts[life.0];
         if host.life != life.1 || !host.is_running() {
@@ -273,7 +273,7 @@ impl Sim {
         }
     }
 
-    /// Handles the deferred events of a process that was paused, then its timers.
+    /// Handles the events that were deferred during a pause, then fires the process's timers.
     pub fn catch_up(&mut self, life: Life) {
         loop {
             let host = &mut self.hosts[life.0];

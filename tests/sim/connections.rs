@@ -1,8 +1,8 @@
-//! TCP: the control connections between nodes, and the request-reply exchanges of membership.
+//! The TCP model: control connections between nodes, and membership request-response exchanges.
 //!
-//! A control connection delivers messages in order until it breaks. Messages are lost while it is
-//! down, and where its queue is full. A connection attempt is refused at once where no process
-//! listens, and times out where the network is blocked.
+//! A control connection delivers messages in order until it breaks. Messages are dropped while it
+//! is down or its queue is full. A connection attempt is refused immediately if no process is
+//! listening, and times out if the link is blocked.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -19,24 +19,24 @@ use crate::cluster::{Action, Life, Sim};
 use crate::host::{PingInput, Running};
 use crate::network::HostId;
 
-/// Messages that wait until a connection is established.
+/// Maximum number of messages queued while connecting.
 const QUEUE_MAX: usize = 64;
-/// Messages in the socket buffers of a connection.
+/// Maximum number of messages in a connection's socket buffers.
 const BUFFER_MAX: usize = 512;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection closes when the network blocks it for longer than this.
 const STALL_MAX: Duration = Duration::from_secs(4);
-/// A member to which no connection can be opened for this long cannot be reached.
+/// A member is reported unreachable after connection attempts have failed for this long.
 const UNREACHABLE: Duration = Duration::from_secs(4);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// An outbound control connection, as its `peer-N` thread sees it.
+/// The state of an outbound control connection, as seen by its `peer-N` thread.
 #[derive(Debug)]
 pub enum Peer {
     Down,
-    /// With the messages that wait.
+    /// Holds the queued messages.
     Connecting(VecDeque<PeerMessage>),
-    /// With its number in [`Connections`].
+    /// Holds the connection's id in [`Connections`].
     Up(u64),
 }
 
@@ -46,12 +46,12 @@ struct Connection {
     from_server: Server,
     to: Life,
     to_server: Server,
-    /// Messages with their arrival times.
+    /// In-flight messages with their arrival times.
     buffer: VecDeque<(Time, PeerMessage)>,
     stalled_since: Option<Time>,
-    /// The arrival time of the newest message.
+    /// Arrival time of the most recently sent message.
     last: Time,
-    /// Whether an event will deliver the first message.
+    /// Whether a `Deliver` event is pending.
     is_scheduled: bool,
 }
 
@@ -59,9 +59,9 @@ struct Connection {
 pub struct Connections {
     up: BTreeMap<u64, Connection>,
     next: u64,
-    /// Messages sent on all connections.
+    /// Total number of messages sent on all connections.
     sent: u64,
-    /// Since when a process has failed to connect to a member.
+    /// Since when each process has been failing to connect to each member.
     failing: BTreeMap<(Life, Server), Time>,
 }
 
@@ -87,7 +87,7 @@ impl Sim {
                 sim.hosts[id].process().is_some_and(|process| process.peers.contains_key(&server))
             };
             if server != own && !known(self) {
-                let process = self.hosts[id].process_mut().expect("runs");
+                let process = self.hosts[id].process_mut().expect("node is running");
                 process.peers.insert(server.clone(), Peer::Down);
                 self.connect(self.life(id), server, member.addr);
             }
@@ -112,7 +112,7 @@ impl Sim {
         self.after_in(delay, from, move |sim| sim.end_connect(from, server, addr, to, is_open));
     }
 
-    /// A connection attempt ends. `is_open`: whether the network let it through.
+    /// Completes a connection attempt. `is_open` is whether the network let it through.
     fn end_connect(
         &mut self,
         from: Life,
@@ -148,7 +148,7 @@ impl Sim {
             let pause =
                 self.streams.hops.span(Duration::from_millis(50), Duration::from_millis(400));
             if is_open {
-                // The process may have crashed, or another one may use its address.
+                // The peer may have crashed, or another process may have taken its address.
                 self.tell_ping(from, PingInput::Closed(server.node.clone()));
             }
             return self.after_in(pause, from, move |sim| sim.connect(from, server, addr));
@@ -176,7 +176,7 @@ impl Sim {
         waiting.into_iter().for_each(|message| self.push(connection, message));
     }
 
-    /// The node thread sends a message to another member.
+    /// Sends a message from the node thread to another member.
     pub fn send(&mut self, id: HostId, to: Server, message: PeerMessage) {
         self.trace.note(self.now, id, "send", || format!("to {to:?} {message:?}"));
         self.watch_send(id, &message);
@@ -198,7 +198,7 @@ impl Sim {
 
     fn push(&mut self, id: u64, message: PeerMessage) {
         self.connections.sent += 1;
-        // Encoding every message would slow the simulation down.
+        // Round-trip only a sample through the codec: encoding every message would be too slow.
         let message = if self.connections.sent.is_multiple_of(64) {
             let bytes = encode(&message);
             self.trace.bytes(&bytes);
@@ -244,7 +244,7 @@ impl Sim {
             return self.close(id);
         }
         let is_blocked = !is_open || self.hosts[to.0].is_paused();
-        let connection = self.connections.up.get_mut(&id).expect("is up");
+        let connection = self.connections.up.get_mut(&id).expect("connection is established");
         if is_blocked {
             let since = *connection.stalled_since.get_or_insert(now);
             if !is_open && now.since(since) > STALL_MAX {
@@ -269,7 +269,7 @@ impl Sim {
         }
     }
 
-    /// Closes a connection. Its buffered messages are lost, and the side that opened it is told.
+    /// Closes a connection, drops its buffered messages and notifies the initiator.
     fn close(&mut self, id: u64) {
         let Some(connection) = self.connections.up.remove(&id) else {
             return;
@@ -303,8 +303,8 @@ impl Sim {
         }
     }
 
-    /// The kernel closes the connections of a dead process. The other side learns that as soon as the
-    /// network lets it through.
+    /// Closes a dead process's connections, as its kernel would. Each peer notices once the network
+    /// allows it.
     pub fn close_connections_of(&mut self, id: HostId) {
         let life = self.life(id);
         let connections: Vec<u64> = self
@@ -315,7 +315,7 @@ impl Sim {
             .map(|(id, _)| *id)
             .collect();
         for id in connections {
-            let connection = self.connections.up.get_mut(&id).expect("listed");
+            let connection = self.connections.up.get_mut(&id).expect("connection is established");
             if connection.from == life {
                 // The kernel may still send some of the buffered messages.
                 let sent = self.streams.hops.below(connection.buffer.len() as u64 + 1);
@@ -345,7 +345,7 @@ impl Sim {
         }
     }
 
-    /// Sends a request of membership over a new connection, and reports the reply.
+    /// Sends a membership request over a new connection, and reports the result to the ping thread.
     pub fn exchange(
         &mut self,
         id: HostId,
@@ -361,7 +361,7 @@ impl Sim {
         let Some(to) = self.host_at(to) else {
             return done(self, Err(ExchangeError::Unreachable));
         };
-        // The core ignores the timeout if the reply came before, and the other way round.
+        // Both the timeout and the reply may be delivered. `Membership` ignores the second one.
         self.after_in(EXCHANGE_TIMEOUT, from, move |sim| done(sim, Err(ExchangeError::TimedOut)));
         if !self.network.connects(id, to) {
             return;

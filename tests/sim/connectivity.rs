@@ -1,5 +1,5 @@
-//! Puts while a node does not reach another one over TCP, although all of them are live: what one node cannot reach,
-//! another one can.
+//! Puts under partial connectivity: all nodes are alive, but one cannot open TCP connections to
+//! another, so data has to be relayed through a third.
 
 use std::time::Duration;
 
@@ -9,17 +9,17 @@ use crate::cluster::Sim;
 use crate::faults::Fault;
 use crate::network::HostId;
 
-/// The longest time for a put: the client waits a second for a target that it does not reach.
+/// Maximum put latency. The client waits one second for an unreachable target.
 const PUT_MAX: Duration = Duration::from_secs(3);
 const LONG: Duration = Duration::from_secs(60);
 
-/// Runs four nodes without other faults. Four seconds after `fault` begins, each node gets two puts, which must be
-/// answered soon and be on all four nodes. `fault` gets a follower and another one.
+/// Runs four nodes with `fault`, which is given two followers, as the only fault. Starting four
+/// seconds later, each node receives two puts, which must complete promptly with four replicas.
 fn put_during(fault: fn(HostId, HostId) -> Fault) {
     let mut sim = Sim::without_events(REPLICAS);
     sim.schedule_plan();
     sim.after(Duration::from_secs(12), move |sim| {
-        let leader = sim.leader().expect("a leader");
+        let leader = sim.leader().expect("a leader is elected");
         let [first, second] = [1, 2].map(|place| (leader + place) % REPLICAS);
         sim.inject(fault(first, second));
     });
@@ -27,12 +27,12 @@ fn put_during(fault: fn(HostId, HostId) -> Fault) {
         let at = Duration::from_secs(16 + 2 * place as u64);
         sim.after(at, move |sim| {
             let began = sim.now;
-            let content = sim.content(FileName::new("file").expect("a name"), 100);
+            let content = sim.content(FileName::new("file").expect("valid name"), 100);
             let done = move |sim: &mut Sim, receipts: crate::transfers::PutResult| {
                 let copies = receipts.map_or(0, |receipts| receipts[0].sources.len());
                 if copies != REPLICAS || sim.now.since(began) > PUT_MAX {
                     let after = sim.now.since(began);
-                    sim.violate("P3", format!("a put got {copies} copies after {after:?}"));
+                    sim.violate("P3", format!("a put stored {copies} replicas in {after:?}"));
                 }
                 sim.count("puts");
             };

@@ -1,8 +1,8 @@
-//! `pause`, `resume`, `cancel` and `weight`, and what clients must see after them.
+//! The job control commands `pause`, `resume`, `cancel` and `weight`, and their visibility.
 //!
-//! After an answered command, `job_info` and `job_stats` must agree with it until a client begins the
-//! next such command for the job. A cancelled job stays cancelled and gets no further rows.
-//! `convergence` checks that jobs end and that their rows are right.
+//! After an acknowledged command, `job_info` and `job_stats` must reflect it until a client starts
+//! another one for that job. A cancelled job stays cancelled and gains no rows. `convergence`
+//! checks that jobs finish and that their rows are correct.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,22 +14,21 @@ use dlc_protocol::types::{JobId, Rng};
 use crate::cluster::Sim;
 use crate::network::HostId;
 
-/// The commands for one job.
+/// The control commands issued for one job.
 #[derive(Clone, Copy, Default)]
 struct JobControls {
     begun: u64,
     /// Commands that may still take effect. An unanswered command may do so at any time.
     open: u64,
-    /// Whether no other command was open when the last one began.
+    /// Whether no other command was in flight when the last one started.
     is_alone: bool,
-    /// The last command, where its effect is certain: it was answered, and no other command was open
-    /// at the same time.
+    /// The last command, if its effect is certain: it was acknowledged and overlapped no other.
     settled: Option<JobControl>,
-    /// The rows of the job when it was cancelled.
+    /// The job's row count when it was cancelled.
     rows: Option<u64>,
 }
 
-/// The commands for all jobs.
+/// The control commands issued for all jobs.
 #[derive(Clone, Default)]
 pub struct Controls(BTreeMap<JobId, JobControls>);
 
@@ -55,20 +54,19 @@ impl Controls {
         }
     }
 
-    /// A command was refused and will not take effect.
+    /// Records that a command was refused and will not take effect.
     fn refuse(&mut self, job: JobId) {
         self.0.entry(job).or_default().open -= 1;
     }
 
-    /// The command that the answer to a query must agree with. `before` are the commands when the
-    /// query was sent.
+    /// The command that a response must reflect. `before` is the state when the request was sent.
     fn settled(&self, before: &Controls, job: JobId) -> Option<JobControl> {
         let (before, now) = (before.0.get(&job)?, self.0.get(&job)?);
         let is_unchanged = before.begun == now.begun || before.settled == Some(JobControl::Cancel);
         before.settled.filter(|_| is_unchanged)
     }
 
-    /// The error in an answer of `job_info`.
+    /// Returns an error message if a `job_info` response contradicts the last command.
     pub fn wrong_info(&self, before: &Controls, info: &JobInfo) -> Option<String> {
         let settled = self.settled(before, info.job)?;
         let is_right = match settled {
@@ -84,7 +82,7 @@ impl Controls {
         (!is_right).then(|| format!("job {job} is {status:?} after {settled:?}"))
     }
 
-    /// The error in an answer of `job_stats`.
+    /// Returns an error message if `job_stats` shows that a cancelled job's row count has changed.
     pub fn wrong_stats(&mut self, before: &Controls, stats: &JobStats) -> Option<String> {
         if self.settled(before, stats.job)? != JobControl::Cancel {
             return None;
@@ -120,7 +118,7 @@ impl Sim {
         jobs.into_iter().for_each(|job| self.resume_job(job));
     }
 
-    /// Resumes a job. Retries until that is answered.
+    /// Resumes a job, retrying until the request is answered.
     fn resume_job(&mut self, job: JobId) {
         let again = move |sim: &mut Sim| {
             sim.after(Duration::from_millis(500), move |sim| sim.resume_job(job));

@@ -1,8 +1,8 @@
-//! The checks at the end of a run. When all faults are repaired, the cluster must converge: equal
-//! views, equal logs, min(4, n) copies of every file and no open job.
+//! End-of-run checks. Once all faults are healed, the cluster must converge: identical views,
+//! identical logs, min(4, n) replicas of every file, and no unfinished job.
 //!
-//! Then every answered put must be there (P3), versions must have no gaps (P4), and each result file
-//! must have one right row for each input (P7). `watchers` has the checks during a run.
+//! After that, every acknowledged put must be present (P3), versions must have no gaps (P4), and
+//! each result file must have one correct row per input (P7). `invariants` has the online checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,30 +23,31 @@ use crate::workload::{DEADLINE, END};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A check that fails: the promise, and what is wrong.
+/// A failed check: the guarantee and a description.
 type Failure = (&'static str, String);
 
 impl Sim {
-    /// Polls until the cluster has converged, and starts the last checks.
+    /// Polls until the cluster has converged, then starts the final audit.
     pub fn wait_for_convergence(&mut self) {
         let replaced = self.replace_failing_disk();
         match replaced.or_else(|| self.missing_for_convergence()) {
             None => self.audit(),
             Some((watcher, what)) if self.now > Time(0) + DEADLINE => self.violate(watcher, what),
             Some((watcher, what)) => {
-                self.trace.story(self.now, "restless", || format!("{watcher}: {what}"));
+                self.trace.story(self.now, "converging", || format!("{watcher}: {what}"));
                 self.after(POLL_INTERVAL, Sim::wait_for_convergence);
             }
         }
     }
 
-    /// A person does what `list_mem` says about a failing disk. The copies are moved to the new one.
+    /// Plays the operator who follows the advice of `list_mem` for a failing disk. The replicas are
+    /// moved to the new disk.
     fn replace_failing_disk(&mut self) -> Option<Failure> {
         let id = (0..self.nodes).find(|id| self.condition(*id).disk == DiskState::Failing)?;
         self.count("failing disks replaced");
         self.exit(id);
         self.start(id);
-        Some(("P6", format!("the disk of node-{id} fails")))
+        Some(("P6", format!("the disk of node-{id} is failing")))
     }
 
     fn missing_for_convergence(&self) -> Option<Failure> {
@@ -69,7 +70,7 @@ impl Sim {
                 let process = self.hosts[host].process()?;
                 let own = process.membership.me();
                 if own.server() != member.server() || own.incarnation != member.incarnation {
-                    let what = format!("node-{id} sees node-{host} as it was before a restart");
+                    let what = format!("node-{id} has a stale incarnation of node-{host}");
                     return Some(("P1", what));
                 }
                 if member.state != MemberState::Alive {
@@ -82,7 +83,7 @@ impl Sim {
         };
         let waiting = |id: &HostId| self.hosts[*id].process().map_or(0, |it| it.node.waiting()) > 0;
         if let Some(id) = (0..self.nodes).find(waiting) {
-            return Some(("bounds", format!("commands still wait at node-{id}")));
+            return Some(("bounds", format!("requests are still pending on node-{id}")));
         }
         self.different_logs(leader)
             .or_else(|| self.wrong_number_of_copies(leader))
@@ -106,7 +107,8 @@ impl Sim {
             }
             if node.state().encode() != state.encode() {
                 let what = format!(
-                    "node-{id} and the coordinator applied the same entries to other states"
+                    "node-{id} and the coordinator applied the same entries, but their states \
+                     differ"
                 );
                 return Some(("P10", what));
             }
@@ -124,7 +126,7 @@ impl Sim {
                 !catalog.lists(blob, &process.server) && (is_known || !leading.may_list(blob))
             };
             if let Some(blob) = self.hosts[id].disk.held().into_iter().find(is_surplus) {
-                let what = format!("node-{id} has a copy of {blob} that the catalog does not list");
+                let what = format!("node-{id} stores {blob}, but the catalog does not list it");
                 return Some(("P5", what));
             }
         }
@@ -142,7 +144,7 @@ impl Sim {
                 })
             });
             let copies = safe.count();
-            // The catalog may still name a disk that was wiped, if there are enough others.
+            // The catalog may still list a wiped disk if there are enough other replicas.
             let exists = |server: &&Server| {
                 let mut hosts = self.hosts.iter();
                 hosts.any(|host| host.disk.storage == server.storage)
@@ -151,8 +153,8 @@ impl Sim {
             if copies != wanted || listed != wanted {
                 let (name, version) = (&record.blob.name, record.version.0);
                 let what = format!(
-                    "{name} version {version} has {copies} good copies, the catalog lists {listed}, and \
-                     both should be {wanted}"
+                    "{name} version {version} has {copies} intact replicas and the catalog lists \
+                     {listed}, expected {wanted} for both"
                 );
                 return Some(("P5", what));
             }
@@ -160,7 +162,7 @@ impl Sim {
         None
     }
 
-    /// A file with two copies on one machine while another machine has none.
+    /// Finds a file with two replicas on one machine while another machine has none.
     fn crowded_copies(&self, leader: HostId) -> Option<Failure> {
         let nodes = &self.hosts[..self.nodes];
         let all: BTreeSet<IpAddr> = nodes.iter().map(|host| host.addr.ip()).collect();
@@ -173,17 +175,17 @@ impl Sim {
             let holders: Vec<IpAddr> = nodes.iter().filter(holds).map(|it| it.addr.ip()).collect();
             let used: BTreeSet<IpAddr> = holders.iter().copied().collect();
             if used.len() < holders.len() && used.len() < all.len() {
-                let what = format!("{} has copies only on {used:?} of {all:?}", record.blob.name);
+                let what = format!("{} has replicas only on {used:?} of {all:?}", record.blob.name);
                 return Some(("P5", what));
             }
         }
         None
     }
 
-    /// The last checks: compares the catalog with the answers to clients, then reads every file and
-    /// every result.
+    /// The final audit: compares the catalog with the clients' histories, then reads every file and
+    /// every job result.
     fn audit(&mut self) {
-        self.trace.story(self.now, "at rest", String::new);
+        self.trace.story(self.now, "converged", String::new);
         let Some(leader) = self.leader() else { return };
         if let Some((watcher, what)) = self.wrong_in_catalog(leader) {
             return self.violate(watcher, what);
@@ -205,7 +207,7 @@ impl Sim {
             let host = self.some_member().expect("every node is a member");
             self.get(host, name.clone(), 1, move |sim, is_answered| {
                 if !is_answered {
-                    let what = format!("{name} cannot be read although all nodes run");
+                    let what = format!("{name} cannot be read although all nodes are running");
                     sim.violate("P3", what);
                 }
                 sim.audited();
@@ -224,11 +226,11 @@ impl Sim {
         }
     }
 
-    /// P4: the responses for each file, and for the list of jobs, must be linearizable.
+    /// P4: the history of each file, and that of the job list, must be linearizable.
     fn check_histories(&mut self) {
         let files = self.clients.histories.iter();
         let named = files.map(|(name, history)| (name.to_string(), history));
-        // Attended jobs take numbers too, and are forgotten.
+        // Ephemeral jobs consume job ids too, but are not listed afterwards.
         let jobs = (self.clients.attended == 0).then_some(&self.clients.submissions);
         let all = named.chain(jobs.map(|jobs| ("the jobs".into(), jobs)));
         let verdicts: Vec<(String, Verdict)> =
@@ -245,8 +247,8 @@ impl Sim {
         }
     }
 
-    /// Checks that the catalog lists every answered put that was not deleted, and that unanswered puts
-    /// explain all gaps between versions.
+    /// Checks that the catalog lists every acknowledged put that was not deleted, and that
+    /// unanswered puts account for all gaps between versions.
     fn wrong_in_catalog(&self, leader: HostId) -> Option<Failure> {
         let catalog = &self.hosts[leader].process()?.node.state().catalog;
         let mut numbers: BTreeMap<&FileName, BTreeSet<Version>> = BTreeMap::new();
@@ -278,8 +280,8 @@ impl Sim {
             let unanswered = named.difference(&answered).count() as u64;
             if missing + unanswered > unknown {
                 let what = format!(
-                    "{name} has the versions {named:?}, but clients got {answered:?} and {unknown} puts \
-                     were not answered"
+                    "{name} has versions {named:?}, but clients saw {answered:?} and only \
+                     {unknown} puts were unanswered"
                 );
                 return Some(("P4", what));
             }
@@ -315,7 +317,7 @@ impl Sim {
         let record = self.hosts[leader].process()?.node.state().jobs.job(job)?;
         let Some(body) = text.strip_prefix(Row::CSV_HEADER) else {
             let header = text.lines().next();
-            return Some(format!("{job}.csv has the header {header:?}"));
+            return Some(format!("{job}.csv has the unexpected header {header:?}"));
         };
         let lines: Vec<&str> = body.lines().collect();
         let (rows, total) = (record.counted, record.total);
@@ -328,26 +330,23 @@ impl Sim {
         let known = self.watchers.inputs.get(&(job, record.submitted));
         let mut inputs = known.into_iter().flat_map(|list| list.iter());
         for line in lines {
-            // The rows have the order of the inputs. A cancelled job has only some of them.
+            // Rows are in input order. A cancelled job has only a subset of them.
             let begins = |input: &&Blob| line.starts_with(&format!("{},", input.name));
             let Some(input) = inputs.by_ref().find(begins) else {
                 return Some(format!(
-                    "{job}.csv has the row {line:?} in the wrong place, or for no input"
+                    "row {line:?} of {job}.csv is out of order or matches no input"
                 ));
             };
             let right = Row { file: input.name.clone(), outcome: classify(input.digest) };
             if right.to_csv().trim_end() == line {
                 continue;
             }
-            // An input is given up when five nodes have failed while they classified it.
+            // The scheduler gives up on an input after five nodes have failed while classifying it.
             let runs = self.watchers.times_assigned(job, input);
-            if runs >= 5 && line.contains("nodes failed while they classified it") {
+            if runs >= 5 && line.contains("nodes failed while classifying") {
                 continue;
             }
-            return Some(format!(
-                "{job}.csv has the row {line:?}, but {:?} is right",
-                right.to_csv()
-            ));
+            return Some(format!("{job}.csv has the row {line:?}, expected {:?}", right.to_csv()));
         }
         None
     }

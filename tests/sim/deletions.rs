@@ -1,7 +1,9 @@
-//! Watches that no copy is deleted too early (P3). The simulator skips a fault that would lose a file, so nothing else shows that.
+//! Checks that no replica is deleted prematurely (P3). No other check would notice, because the
+//! simulator skips faults that would lose a file.
 //!
-//! When a node deletes a good copy of a file that exists, min(4, live) good copies must be on other disks. A copy that a fault has
-//! destroyed counts if the leader's log still listed it at the permission, or if the fault came later.
+//! When a node deletes an intact replica of an existing file, min(4, live nodes) intact replicas
+//! must remain on other disks. A replica destroyed by a fault still counts if the leader's log
+//! listed it when the deletion was permitted, or if the fault happened later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +17,11 @@ use crate::network::HostId;
 
 #[derive(Default)]
 pub struct Deletions {
-    /// For each blob and each disk that may delete it: how many good copies the others must have.
+    /// For each blob and each disk that may delete it: how many intact replicas must remain.
     permits: BTreeMap<BlobId, BTreeMap<StorageId, usize>>,
-    /// Copies that faults have destroyed.
+    /// Replicas destroyed by faults.
     lost: BTreeSet<(BlobId, StorageId)>,
-    /// Copies that a process is about to delete.
+    /// Replicas that a process is about to delete.
     going: BTreeSet<(BlobId, Life)>,
 }
 
@@ -30,7 +32,7 @@ impl Deletions {
 }
 
 impl Sim {
-    /// A fault destroys these copies.
+    /// Records that a fault has destroyed these replicas.
     pub fn watch_loss(&mut self, id: HostId, blobs: &[BlobId]) {
         let Deletions { permits, lost, .. } = &mut self.watchers.deletions;
         for blob in blobs {
@@ -46,9 +48,10 @@ impl Sim {
         }
     }
 
-    /// The leader on `id` lets `to` delete these copies. Its whole log counts, also what it has not applied.
+    /// Records that the leader on `id` permits `to` to delete these replicas. The leader's entire
+    /// log counts, including entries that it has not applied yet.
     fn permit(&mut self, id: HostId, to: &Server, blobs: &[BlobId]) {
-        let process = self.hosts[id].process().expect("it runs");
+        let process = self.hosts[id].process().expect("node is running");
         let (log, mut state) = (process.node.consensus(), process.node.state());
         if self.watchers.has_two_logs
             || log.role() != Role::Leader
@@ -67,7 +70,7 @@ impl Sim {
             if record.replicas.contains(to) {
                 return self.violate(
                     "P3",
-                    format!("{} may delete its copy of {}, which the log lists", to.node, blob.id),
+                    format!("{} may delete {}, but the log lists its replica", to.node, blob.id),
                 );
             }
             let is_gone = |holder: &&Server| {
@@ -80,21 +83,21 @@ impl Sim {
                 .min(blob.name.replicas())
                 .saturating_sub(record.replicas.iter().filter(is_gone).count());
             let permits = deletions.permits.entry(blob.id).or_default();
-            // With fewer members, this permission may overtake an earlier one.
+            // If the cluster has shrunk, this permit may overtake an earlier one.
             permits.values_mut().for_each(|earlier| *earlier = needed.min(*earlier));
             permits.insert(to.storage, needed);
         }
     }
 
-    /// The node on `id` begins to delete these copies.
+    /// Checks that enough replicas remain when node `id` starts deleting these.
     pub fn watch_deletion(&mut self, id: HostId, blobs: &[BlobId]) {
-        let me = self.hosts[id].process().expect("it runs").server.clone();
-        // A leader's permission for itself is no message.
+        let me = self.hosts[id].process().expect("node is running").server.clone();
+        // The leader permits its own deletions without sending a message.
         self.permit(id, &me, blobs);
         let life = self.life(id);
         self.watchers.deletions.going.extend(blobs.iter().map(|blob| (*blob, life)));
         let states = self.hosts.iter().filter_map(|host| Some(host.process()?.node.state()));
-        let newest = states.max_by_key(|state| state.applied).expect("one runs");
+        let newest = states.max_by_key(|state| state.applied).expect("a node is running");
         let existing: Vec<_> =
             blobs.iter().filter_map(|it| Some(newest.catalog.record(it)?.blob.clone())).collect();
         for blob in existing.into_iter().filter(|_| !self.watchers.has_two_logs).collect::<Vec<_>>()
@@ -112,12 +115,12 @@ impl Sim {
             let copies = (0..self.nodes)
                 .filter(|it| keeps(*it) && !going.contains(&(blob.id, self.life(*it))))
                 .count();
-            self.count("surplus copies deleted");
+            self.count("surplus replicas deleted");
             if copies < needed {
                 return self.violate(
                     "P3",
                     format!(
-                        "node-{id} deletes its copy of {}, and {copies} are left, not {needed}",
+                        "node-{id} deleted {}, leaving {copies} replicas instead of {needed}",
                         blob.id
                     ),
                 );

@@ -1,8 +1,8 @@
-//! The slow operations around a node's core: log writes, copies of blobs and inference.
+//! A node's slow operations: log writes, blob transfers, model loading and inference.
 //!
-//! This module decides how long they take and whether they succeed. `bad_disks` does that for the
-//! disks, and `disk` knows what survives a crash. The simulated networks compute a label from the
-//! digest of the input, so that `convergence` can check every row.
+//! This module models their latency and failures. `bad_disks` does the same for disks, and `disk`
+//! decides what survives a crash. The simulated models derive a label from the input's digest, so
+//! that `convergence` can verify every result row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -25,21 +25,21 @@ use crate::host::Channel;
 use crate::network::HostId;
 use crate::pushes::Heard;
 
-/// A reader gives up a holder that makes no progress for this long.
+/// A reader abandons a source that makes no progress for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a node hears that the bytes of a fetch arrive.
+/// Interval between progress events during a fetch.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
-/// Fetch requests that may wait on a node. Further ones fail at once.
+/// Maximum number of pending fetches per node. Further ones fail immediately.
 const FETCHES_MAX: usize = 64;
 
-/// Records for the watchers.
+/// Observations for the invariant checker.
 #[derive(Default)]
 pub struct Devices {
-    /// The nodes that could not read an input, for each input.
+    /// For each input, the nodes that failed to read it.
     pub failed_inputs: BTreeMap<BlobId, BTreeSet<NodeId>>,
 }
 
-/// The right answer for an input.
+/// The correct prediction for an input.
 pub fn classify(digest: Digest) -> Outcome {
     Outcome::Label {
         label: (digest.0[0] % 10).to_string(),
@@ -47,16 +47,16 @@ pub fn classify(digest: Digest) -> Outcome {
     }
 }
 
-/// A blob that is sent to a holder.
+/// A blob in transit: id, content and digest.
 pub type Parcel = (BlobId, Arc<[u8]>, Digest);
 
 impl Sim {
-    /// The log thread writes and syncs one request after the other. A full disk has no room for a new log that
-    /// begins with a snapshot, so the old one grows.
+    /// Queues a write for the log thread, which writes and syncs sequentially. A full disk has no
+    /// room for a new log that starts with a snapshot, so the old log keeps growing.
     pub fn write_log(&mut self, id: HostId, mut write: LogWrite) {
         if self.is_disk_full(id) && write.truncate_from.is_some() && write.snapshot.take().is_some()
         {
-            self.count("snapshots left out");
+            self.count("snapshots skipped");
         }
         self.trace.note(self.now, id, "persist", || format!("{write:?}"));
         if write.snapshot.is_some() {
@@ -66,7 +66,7 @@ impl Sim {
         self.hosts[id].disk.write_log(write);
         self.watchers.disk_writes(id, self.now);
         let (delay, life, now) = (self.write_time(id), self.life(id), self.now);
-        let process = self.hosts[id].process_mut().expect("runs");
+        let process = self.hosts[id].process_mut().expect("node is running");
         process.log_free = process.log_free.max(now) + delay;
         let until = process.log_free;
         self.once_written(until, life, move |sim| {
@@ -78,8 +78,8 @@ impl Sim {
         });
     }
 
-    /// Reads blobs for the node on `id`: from its own disk, or else from other nodes in the order that
-    /// real nodes use. Returns the time that this takes, and the bytes of each blob that a node has.
+    /// Reads blobs for node `id` from its own disk, falling back to other nodes in the order that
+    /// production uses. Returns the elapsed time and the content of each blob that was found.
     pub fn read_blobs(
         &mut self,
         id: HostId,
@@ -115,7 +115,7 @@ impl Sim {
         (spent, found)
     }
 
-    /// The bytes on the disk of `host`. A corrupt copy is removed.
+    /// Reads the replica on `host`, and removes it if it is corrupt.
     fn read_copy(&mut self, host: HostId, want: &Located) -> Option<Arc<[u8]>> {
         let held = self.hosts[host].disk.blob(want.blob.id)?;
         if held.decayed {
@@ -125,11 +125,11 @@ impl Sim {
         (held.digest == want.blob.digest).then(|| held.bytes.clone())
     }
 
-    /// A fetch thread copies blobs from other nodes to this disk, with one sync at the end.
+    /// Models a fetch thread: replicates blobs from other nodes, with a single sync at the end.
     pub fn fetch(&mut self, id: HostId, blobs: Vec<Located>) {
         self.trace.note(self.now, id, "fetch", || format!("{blobs:?}"));
         let life = self.life(id);
-        let process = self.hosts[id].process_mut().expect("runs");
+        let process = self.hosts[id].process_mut().expect("node is running");
         if process.fetching >= FETCHES_MAX {
             let failed = blobs.iter().map(|located| (located.blob.id, false)).collect();
             let delay = self.hop_delay();
@@ -170,14 +170,14 @@ impl Sim {
                 synced.into_iter().for_each(|blob| sim.hosts[id].disk.blob_synced(blob));
                 let hop = sim.hop_delay();
                 sim.after_in(hop, life, move |sim| {
-                    sim.hosts[id].process_mut().expect("runs").fetching -= 1;
+                    sim.hosts[id].process_mut().expect("node is running").fetching -= 1;
                     sim.handle_node(id, NodeEvent::Fetched(results));
                 });
             });
         });
     }
 
-    /// The thread `results` sends a result file to its holders.
+    /// Models the `results` thread: pushes a job's result file to its replicas.
     pub fn push_result(&mut self, id: HostId, job: &Job, placement: Placement) {
         let (content, name, life) = (job.csv(), FileName::of_job(job.id), self.life(id));
         self.trace.note(self.now, id, "push", || format!("{name} {placement:?}"));
@@ -186,7 +186,7 @@ impl Sim {
         let parcels = vec![(blob.id, content.into(), digest)];
         let Placement { targets, copies, .. } = placement;
         let addresses: Vec<_> = targets.iter().map(|target| target.addr).collect();
-        let heard = move |sim: &mut Sim, heard: Heard| {
+        let listener = move |sim: &mut Sim, heard: Heard| {
             if let Heard::End(answers) = heard {
                 let replicas = answers.iter().filter(|it| it.1).map(|it| targets[it.0].server());
                 let file = UploadedFile { blob: blob.clone(), replicas: replicas.collect() };
@@ -194,16 +194,16 @@ impl Sim {
                 sim.after_in(hop, life, move |sim| sim.handle_node(id, NodeEvent::Pushed(file)));
             }
         };
-        self.send_blobs(id, Some(life), (&addresses, copies.into()), parcels, Rc::new(heard));
+        self.send_blobs(id, Some(life), (&addresses, copies.into()), parcels, Rc::new(listener));
     }
 
-    /// The infer thread runs a task: it reads the inputs and classifies them.
+    /// Models the infer thread: reads a task's inputs and classifies them.
     pub fn run_task(&mut self, id: HostId, assignment: Assignment) {
         self.trace.note(self.now, id, "run", || format!("{assignment:?}"));
-        let process = self.hosts[id].process_mut().expect("runs");
+        let process = self.hosts[id].process_mut().expect("node is running");
         if let Some(running) = process.running {
             let what =
-                format!("node-{id} got the task {:?} while it runs {running:?}", assignment.id);
+                format!("node-{id} was assigned {:?} while running {running:?}", assignment.id);
             return self.violate("P8", what);
         }
         process.running = Some(assignment.id);
@@ -220,12 +220,12 @@ impl Sim {
         let mut rows = Vec::new();
         for (input, bytes) in assignment.inputs.iter().zip(found) {
             let outcome = match bytes {
-                Some(_) if !is_loaded => Outcome::Unread("the network is not loaded".into()),
+                Some(_) if !is_loaded => Outcome::Unread("the model is not loaded".into()),
                 Some(bytes) => classify(Digest::of(&bytes)),
                 None => {
                     let node = self.hosts[id].name.clone();
                     self.devices.failed_inputs.entry(input.blob.id).or_default().insert(node);
-                    Outcome::Unread("no copy could be read".into())
+                    Outcome::Unread("no replica could be read".into())
                 }
             };
             rows.push((input.index, outcome));
@@ -233,10 +233,10 @@ impl Sim {
             spent += self.streams.devices.span(service, service * 2);
         }
         let (life, task) = (self.life(id), assignment.id);
-        // Sometimes the process of the network ends.
+        // Occasionally the model's sandbox process exits.
         let ended = (self.streams.devices.below(50) == 0).then(|| assignment.model.clone());
         self.after_in(spent, life, move |sim| {
-            let process = sim.hosts[id].process_mut().expect("runs");
+            let process = sim.hosts[id].process_mut().expect("node is running");
             process.running = None;
             if let Some(ended) = ended.filter(|it| process.networks.remove(it)) {
                 sim.handle_node(id, NodeEvent::Unloaded(vec![ended]));
@@ -246,7 +246,8 @@ impl Sim {
         });
     }
 
-    /// Reads and loads a published model. Often memory is short: then all models that are not in `needed` make room.
+    /// Reads and loads a published model. Half of the time memory is low, and all models outside
+    /// `needed` are evicted.
     pub fn load_model(&mut self, id: HostId, files: ModelFiles, needed: BTreeSet<ModelKey>) {
         self.trace.note(self.now, id, "load", || format!("{files:?}"));
         let loading =
@@ -257,17 +258,17 @@ impl Sim {
         let result = if is_read {
             Ok(())
         } else {
-            Err(LoadFailure::Unread("no copy could be read".to_string()))
+            Err(LoadFailure::Unread("no replica could be read".to_string()))
         };
         let is_short = self.streams.devices.below(2) == 0;
         let life = self.life(id);
-        let networks = &mut self.hosts[id].process_mut().expect("runs").networks;
+        let networks = &mut self.hosts[id].process_mut().expect("node is running").networks;
         let makes_room = |network: &ModelKey| is_short && !needed.contains(network);
         let unloaded = networks.extract_if(.., makes_room).collect();
         self.handle_node(id, NodeEvent::Unloaded(unloaded));
         self.after_in(loading + reading, life, move |sim| {
             let network = files.key();
-            let process = sim.hosts[id].process_mut().expect("runs");
+            let process = sim.hosts[id].process_mut().expect("node is running");
             if is_read {
                 process.networks.insert(network.clone());
             }

@@ -1,11 +1,11 @@
-//! The contents of a node's disk, and which writes survive a crash.
+//! The contents of a node's disk, and its crash semantics.
 //!
-//! - **Log.** A crash keeps some of the unsynced writes, the oldest ones. Each is kept as a whole or not at
-//!   all (see [`LogWrite`]).
-//! - **Blobs.** An unsynced blob is lost or complete, because it is renamed into place after it was
-//!   written.
+//! - **Log.** A crash keeps a prefix of the unsynced writes. Each write is atomic (see
+//!   [`LogWrite`]).
+//! - **Blobs.** An unsynced blob is either lost or complete, because it is renamed into place after
+//!   being written.
 //!
-//! `bad_disks` decides how long a write takes.
+//! `bad_disks` models write latency.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -17,21 +17,21 @@ use dlc_protocol::types::{
 };
 use dlc_raft::{LogWrite, Recovered};
 
-/// One copy of a blob.
+/// A replica of a blob on this disk.
 #[derive(Clone, Debug)]
 pub struct Held {
     pub bytes: Arc<[u8]>,
     pub digest: Digest,
     /// Survives a crash.
     pub synced: bool,
-    /// Corrupt. Only a reader notices that: `bytes` and `digest` keep their values.
+    /// Only detected on read: `bytes` and `digest` keep their original values.
     pub decayed: bool,
 }
 
 /// The contents of `identity.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// The highest incarnation that was used.
+    /// The highest incarnation used so far.
     pub incarnation: Incarnation,
     pub cluster: Option<ClusterId>,
     /// The last known addresses of the members.
@@ -40,7 +40,7 @@ pub struct Identity {
 
 #[derive(Debug)]
 pub struct Disk {
-    /// A new one for each new disk.
+    /// Regenerated when the disk is wiped.
     pub storage: StorageId,
     pub identity: Identity,
     /// The synced log.
@@ -61,25 +61,24 @@ impl Disk {
         }
     }
 
-    /// Accepts a log write; it is safe after [`Disk::log_synced`].
+    /// Buffers a log write. It is durable after [`Disk::sync_log`].
     pub fn write_log(&mut self, write: LogWrite) {
         self.unsynced.push_back(write);
     }
 
-    /// Whether a log write is not synced yet.
     pub fn writes_log(&self) -> bool {
         !self.unsynced.is_empty()
     }
 
-    /// The log writes up to `ticket` are synced.
+    /// Makes the log writes up to `ticket` durable.
     pub fn log_synced(&mut self, ticket: u64) {
         let is_synced = |write: &mut LogWrite| write.ticket <= ticket;
         while let Some(write) = self.unsynced.pop_front_if(is_synced) {
-            self.log.apply(write).expect("no gap");
+            self.log.apply(write).expect("log writes are contiguous");
         }
     }
 
-    /// The log as a restarted node reads it. A node without a cluster discards its log.
+    /// Returns the log that a restarting node recovers. A node without a cluster discards its log.
     pub fn recovered(&mut self) -> Recovered {
         if self.identity.cluster.is_none() {
             self.log = Recovered::default();
@@ -87,12 +86,12 @@ impl Disk {
         self.log.clone()
     }
 
-    /// The log entries that are synced.
+    /// The synced log entries.
     pub fn entries(&self) -> &[Entry] {
         &self.log.entries
     }
 
-    /// The newest voters in the synced log, if any.
+    /// The latest voter configuration in the synced log, if any.
     pub fn voters(&self) -> Option<&[Server]> {
         let newest = self.log.entries.iter().rev().find_map(|entry| match &entry.payload {
             Payload::Voters(voters) => Some(voters),
@@ -102,18 +101,17 @@ impl Disk {
         newest.or_else(in_snapshot).map(Vec::as_slice)
     }
 
-    /// The index of the last synced log entry.
     pub fn last_safe(&self) -> Index {
         self.log.last_index()
     }
 
-    /// Whether an entry is synced, by itself or as a part of the snapshot.
+    /// Whether an entry is synced, either in the log or as part of the snapshot.
     pub fn has_entry(&self, index: Index, term: Term) -> bool {
         let is_it = |entry: &Entry| entry.index == index && entry.term == term;
         index <= self.log.snapshot_index() || self.log.entries.iter().any(is_it)
     }
 
-    /// Writes a blob, unless it is here; it is safe after [`Disk::blob_synced`].
+    /// Writes a blob unless it is already stored. It is durable after [`Disk::sync_blob`].
     pub fn write_blob(&mut self, blob: BlobId, bytes: Arc<[u8]>, digest: Digest) {
         if self.keeps(blob, digest) {
             return;
@@ -122,7 +120,6 @@ impl Disk {
         self.blobs.insert(blob, held);
     }
 
-    /// Corrupts the copy of `blob`.
     pub fn decay(&mut self, blob: BlobId) {
         if let Some(held) = self.blobs.get_mut(&blob) {
             held.decayed = true;
@@ -148,23 +145,22 @@ impl Disk {
         self.blobs.get(&blob)
     }
 
-    /// Whether this disk has a synced, intact copy.
+    /// Whether this disk has a synced, intact replica.
     pub fn keeps(&self, blob: BlobId, digest: Digest) -> bool {
         self.blobs
             .get(&blob)
             .is_some_and(|held| held.synced && !held.decayed && held.digest == digest)
     }
 
-    /// All blobs on this disk.
     pub fn held(&self) -> Vec<BlobId> {
         self.blobs.keys().copied().collect()
     }
 
-    /// The process or the machine crashes.
+    /// Discards a random part of the unsynced data.
     pub fn crash(&mut self, random: &mut Rng) {
         let survivors = random.below(self.unsynced.len() as u64 + 1) as usize;
         for write in self.unsynced.drain(..).take(survivors) {
-            self.log.apply(write).expect("no gap");
+            self.log.apply(write).expect("log writes are contiguous");
         }
         self.blobs.retain(|_, held| held.synced || random.chance(30));
         for held in self.blobs.values_mut() {
@@ -172,7 +168,7 @@ impl Disk {
         }
     }
 
-    /// The disk is replaced by an empty one.
+    /// Replaces the disk with an empty one.
     pub fn wipe(&mut self, random: &mut Rng) {
         *self = Disk::new(random);
     }

@@ -1,6 +1,7 @@
-//! `classify`: uploads images as the inputs of an attended job, reads the rows, and ends the job.
+//! The client side of `classify`: uploads images as the inputs of an ephemeral job, polls for the
+//! rows, and releases the job.
 //!
-//! Some clients die on the way. `convergence` checks that nothing is left of their jobs.
+//! Some clients crash midway. `convergence` checks that their jobs are cleaned up.
 
 use std::time::Duration;
 
@@ -13,22 +14,22 @@ use crate::cluster::Sim;
 use crate::devices::classify;
 use crate::network::HostId;
 
-/// How often a client asks for rows.
+/// How often a client polls for rows.
 const POLL_PERIOD: Duration = Duration::from_millis(400);
 
 struct Client {
     job: JobId,
     files: Vec<Content>,
-    /// How many more times it asks before it dies.
+    /// Number of polls until the client crashes.
     life: u64,
 }
 
 impl Sim {
-    /// Classifies this many images. The client dies after it has asked `life` times.
+    /// Classifies `count` images. The client crashes after `polls_left` polls.
     pub fn classify(&mut self, host: HostId, count: u64, life: u64) {
         self.begin("classify");
         self.clients.attended += 1;
-        let name = |number| FileName::of_input(&format!("{number}.png")).expect("a name");
+        let name = |number| FileName::of_input(&format!("{number}.png")).expect("valid name");
         let files: Vec<Content> = (0..count).map(|n| self.content(name(n), 100)).collect();
         let attend = JobCommand::Attend {
             inputs: Vec::new(),
@@ -50,7 +51,7 @@ impl Sim {
 
     fn ask_for_rows(&mut self, mut client: Client) {
         if client.life == 0 {
-            return self.count("clients that died before the end of their job");
+            return self.count("clients crashed before their job ended");
         }
         client.life -= 1;
         let Some(host) = self.some_member() else {
@@ -70,13 +71,13 @@ impl Sim {
                 }
                 sim.end_attended(job);
             }
-            // The client was away for too long.
+            // The job's lease has expired.
             Some(Reply::Refused(Refusal::UnknownJob(_))) => {}
             _ => sim.after(POLL_PERIOD, |sim| sim.ask_for_rows(client)),
         });
     }
 
-    /// The client has all rows.
+    /// Releases the job once the client has all rows. Retries until that is answered.
     fn end_attended(&mut self, job: JobId) {
         let again = move |sim: &mut Sim| sim.after(POLL_PERIOD, move |sim| sim.end_attended(job));
         let Some(host) = self.some_member() else {

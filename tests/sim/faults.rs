@@ -1,8 +1,8 @@
-//! The faults, and their repair.
+//! Fault injection and recovery.
 //!
-//! Some faults are skipped where the promises do not cover them: a disk is wiped, or a node leaves,
-//! only while every file has a copy elsewhere and a majority of the voters keeps its disks. Other faults
-//! may last meanwhile.
+//! Faults that the guarantees do not cover are skipped: a disk is wiped, or a node leaves, only
+//! while every file has a replica elsewhere and a majority of the voters keep their disks. Other
+//! faults may be active at the same time.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use crate::invariants::{CRASH_DETECTION_MAX, DETECTION_MAX};
 use crate::network::{HostId, Network};
 use crate::workload::{HEAL_AT, OPERATIONS_FROM};
 
-/// A node leaves only after so long without another fault.
+/// A node only leaves after this long without another fault.
 const SETTLED: Duration = Duration::from_secs(5);
-/// A put that began while disks were bad has ended after this time.
+/// A put that started during disk faults has finished after this long.
 const PUT_ENDS: Duration = Duration::from_secs(15);
-/// How often a leaving node is checked.
+/// Polling interval while waiting for a node to leave.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A fault. The last duration is the time until its repair, which is the restart of a crashed process.
+/// An injectable fault. The last `Duration` is the time until recovery (for a crash, the restart).
 #[derive(Clone, Debug)]
 pub enum Fault {
     Crash(HostId, Duration),
@@ -34,43 +34,43 @@ pub enum Fault {
     Introducer(HostId, Duration),
     Pause(HostId, Duration),
     PauseLeader(Duration),
-    /// A pause that ends with a crash and a restart.
+    /// A pause that ends in a crash and a restart.
     Freeze(HostId, Duration),
     /// These nodes can only reach each other.
     Partition(Vec<HostId>, Duration),
     IsolateLeader(Duration),
-    /// No packet gets from the first node to the second.
+    /// Drops all packets from the first node to the second.
     OneWay(HostId, HostId, Duration),
-    /// The node receives nothing, but can send.
+    /// The node can send, but receives nothing.
     Deaf(HostId, Duration),
-    /// The firewall of the node drops new TCP connections. Open ones go on.
+    /// The node's firewall drops new TCP connections. Established ones survive.
     Firewall(HostId, Duration),
-    /// No TCP connection works between these nodes. Datagrams pass.
+    /// TCP fails between these nodes, while datagrams still pass.
     Link(HostId, HostId, Duration),
     /// Packet loss in percent.
     Loss(u64, Duration),
-    /// The largest delay of datagrams.
+    /// Delays some datagrams by up to the first duration.
     Delay(Duration, Duration),
     /// A crash, after which the node restarts on an empty disk.
     Wipe(HostId, Duration),
-    /// A normal shutdown, and a restart later.
+    /// A graceful shutdown, followed by a restart.
     Shutdown(HostId, Duration),
-    /// The machine is behind 1 Mbit/s.
+    /// The host is behind a 1 Mbit/s link.
     SlowLink(HostId, Duration),
-    /// `leave`, and a restart later.
+    /// `leave`, followed by a restart.
     Leave(HostId, Duration),
-    /// This many copies become corrupt.
+    /// Corrupts this many replicas.
     Decay(HostId, u64),
-    /// A crash that loses this many copies which the disk had reported as synced.
+    /// A crash that loses this many replicas which the disk had reported as synced.
     LostSync(HostId, u64, Duration),
-    /// This percentage of the writes of copies fail. With 100 the disk is full.
+    /// This percentage of replica writes fail. 100 means that the disk is full.
     Full(HostId, u64, Duration),
-    /// No write to the disk finishes.
+    /// Disk writes never complete.
     Hang(HostId, Duration),
     HangLeader(Duration),
-    /// Each write to the disk takes this much longer.
+    /// Each disk write takes this much longer.
     Slow(HostId, Duration, Duration),
-    /// The disks of a majority of the voters are wiped, and a person runs `rebuild`.
+    /// Wipes the disks of a majority of the voters, after which an operator runs `rebuild`.
     LoseMajority,
 }
 
@@ -87,7 +87,8 @@ fn choose(random: &mut Rng, nodes: usize, count: u64) -> Vec<HostId> {
 }
 
 impl Fault {
-    /// Draws the faults of a seed with their times. Each seed has only some of the kinds.
+    /// Generates a seed's fault schedule. Each seed uses a random subset of the fault kinds (swarm
+    /// testing).
     pub fn draw(random: &mut Rng, nodes: usize, introducers: usize) -> Vec<(Duration, Fault)> {
         let mut kinds: Vec<u64> = (0..26).filter(|_| random.chance(50)).collect();
         if kinds.is_empty() {
@@ -161,7 +162,7 @@ impl Fault {
 }
 
 impl Sim {
-    /// Injects a fault, unless the promises do not cover it now.
+    /// Injects a fault, unless the guarantees do not cover it in the current state.
     pub fn inject(&mut self, fault: Fault) {
         if self.now >= Time(0) + HEAL_AT {
             return;
@@ -250,8 +251,8 @@ impl Sim {
     }
 
     fn crash_introducer_for(&mut self, id: HostId, span: Duration) {
-        // A node without a cluster can only learn of the cluster from an introducer or a member. It
-        // would found another one if all of them were down.
+        // A new node discovers the cluster only through an introducer or a member. It would
+        // bootstrap a second cluster if all of them were down.
         let mut nodes = self.hosts[..self.nodes].iter();
         if nodes.all(|host| host.disk.identity.cluster.is_some()) {
             self.crash_for(id, span);
@@ -265,7 +266,7 @@ impl Sim {
         let life = self.life(id);
         self.after(span, move |sim| {
             if sim.life(id) == life && sim.hosts[id].is_paused() {
-                sim.crash(id, "frozen dead");
+                sim.crash(id, "frozen crash");
                 sim.start(id);
             }
         });
@@ -314,7 +315,7 @@ impl Sim {
         self.close_for(links, span, Network::set_blocked);
     }
 
-    /// Calls `set` for each of these ways, and again after `span`.
+    /// Applies `set` to each link, and reverts it after `duration`.
     fn close_for(
         &mut self,
         links: Vec<(HostId, HostId)>,
@@ -335,13 +336,15 @@ impl Sim {
         });
     }
 
-    /// Whether the disk of `id` may be lost: no file and no log entry is lost with it.
+    /// Whether the disk of `id` can be lost without losing a file or a log entry.
     ///
-    /// - Not while all other disks are bad or were so a moment ago, because this disk may have the only copy
-    ///   of a running put.
-    /// - Not the disk of a node that the only voter may be making the second one: the change needs both.
-    /// - Not the disk of one of the last two voters that the leader can reach. It replaces the others, and is
-    ///   left with an even number in between, which survives one loss less.
+    /// It cannot if:
+    /// - all other disks are or recently were faulty, because it may hold the only replica of an
+    ///   in-flight put;
+    /// - a sole voter may be promoting this node to second voter, because that change needs both;
+    /// - the node is one of the last two voters that the leader can reach. While the leader
+    ///   replaces the others, it passes through an even-sized configuration, which tolerates one
+    ///   failure fewer.
     fn may_lose_disk(&self, id: HostId) -> bool {
         let since = self.now - PUT_ENDS;
         let mut others = (0..self.nodes).filter(|other| *other != id);
@@ -371,7 +374,7 @@ impl Sim {
                 && !is_next
                 && (!is_voter || voters.iter().filter(is_reached).count() >= 2)
         };
-        // Nodes that are down count too: they may have the newest voters.
+        // Stopped nodes count too: their logs may hold the latest voter configuration.
         (0..self.nodes).all(|id| {
             let host = &self.hosts[id];
             let written = host.disk.voters();
@@ -380,7 +383,7 @@ impl Sim {
         }) && self.files_survive(&[id])
     }
 
-    /// Whether all voters run, and no node and no way has failed recently. Disks may be bad.
+    /// Whether all voters are running and no node or link has failed recently. Ignores disk faults.
     pub fn is_settled(&self) -> bool {
         let active = self.active_nodes();
         let runs = |voter: &Server| {
@@ -392,7 +395,7 @@ impl Sim {
         !active.is_empty() && voters.all(runs) && self.watchers.is_calm(self.now - SETTLED)
     }
 
-    /// Whether every file that must exist has a good copy on a node outside of `lost`.
+    /// Whether every file that must exist has an intact replica on a node outside `lost`.
     pub fn files_survive(&self, lost: &[HostId]) -> bool {
         let elsewhere = |blob, digest| {
             let mut others = (0..self.nodes).filter(|id| !lost.contains(id));
@@ -418,13 +421,13 @@ impl Sim {
         self.wipe_disk(id, span);
     }
 
-    /// Notes that the promises do not cover a fault at this time.
+    /// Records in the trace that a fault was skipped.
     pub fn skip_fault(&mut self) {
-        let text = || "skipped: not covered by the promises".into();
+        let text = || "skipped: not covered by the guarantees".into();
         self.trace.story(self.now, "fault", text);
     }
 
-    /// A crash after which the node restarts on an empty disk.
+    /// Crashes the node, and restarts it later on an empty disk.
     pub fn wipe_disk(&mut self, id: HostId, span: Duration) {
         self.watchers.copies_lost_at.push(self.now);
         self.watch_loss(id, &self.hosts[id].disk.held());
@@ -435,7 +438,7 @@ impl Sim {
         self.trace.note(self.now, id, "wipe", String::new);
     }
 
-    /// Starts a node with an empty disk as soon as another node runs. Alone it would found a new
+    /// Starts a wiped node once another node is running. On its own it would bootstrap a new
     /// cluster.
     fn start_empty(&mut self, id: HostId) {
         let others = self.active_nodes();
@@ -446,7 +449,7 @@ impl Sim {
         }
     }
 
-    /// How many wipes and departures a seed may have: a minority of the voters.
+    /// Maximum number of wipes and departures per seed: a minority of the voters.
     fn lost_disks_max(&self) -> u64 {
         if self.nodes >= 7 { 2 } else { 1 }
     }
@@ -466,7 +469,7 @@ impl Sim {
         self.after(span, move |sim| sim.start_after_leave(id, life));
     }
 
-    /// Restarts a node that leaves. Waits as long as it still hands its copies over.
+    /// Restarts a leaving node once it has handed off its replicas and exited.
     fn start_after_leave(&mut self, id: HostId, life: Life) {
         if !self.hosts[id].is_running() {
             self.start(id);
@@ -475,7 +478,7 @@ impl Sim {
         }
     }
 
-    /// Repairs everything: opens the network, continues paused processes and starts the others.
+    /// Heals the network, resumes paused processes and restarts stopped ones.
     pub fn heal(&mut self) {
         self.trace.story(self.now, "heal", String::new);
         self.network.heal();

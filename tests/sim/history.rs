@@ -1,11 +1,11 @@
-//! The responses that clients got for each file, and checks of each new one (P4).
+//! Per-file operation histories, with an incremental check of each response (P4).
 //!
-//! The checks: versions are unique; no read returns an older version than an earlier response;
-//! deleted files stay deleted; each version has the bytes of a put. An unanswered put may take effect
-//! at any later moment.
+//! Versions must be unique, no read may return an older version than an earlier response, deleted
+//! files must stay deleted, and each version must have the content of some put. An unanswered put
+//! may take effect at any later time.
 //!
-//! These simple rules find most errors at the moment when they happen. At the end of a run
-//! `linearizability` checks all responses together, and `convergence` looks for missing versions.
+//! These cheap rules catch most errors when they occur. At the end of a run, `linearizability`
+//! checks the complete history and `convergence` looks for missing versions.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +37,7 @@ pub struct DeleteId {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PutEnd {
-    /// Not answered yet, or never: the put may take effect.
+    /// Pending or indeterminate: the put may still take effect.
     Unknown,
     /// The put did not take effect and never will.
     Failed,
@@ -55,7 +55,7 @@ pub struct Put {
 struct Delete {
     began: Time,
     answered: Option<Time>,
-    /// There was no file, so that nothing was deleted.
+    /// The file did not exist, so nothing was deleted.
     found_nothing: bool,
 }
 
@@ -64,14 +64,14 @@ struct Delete {
 pub struct History {
     pub puts: Vec<Put>,
     deletes: Vec<Delete>,
-    /// The versions with known bytes, and when a response first named each.
+    /// Versions whose content is known, with the time each first appeared in a response.
     seen: BTreeMap<Version, (Time, Digest)>,
-    /// The same for versions whose bytes were not read.
+    /// Likewise for versions whose content was not read.
     listed: BTreeMap<Version, Time>,
-    /// The smallest number of versions that any client has asked to keep. `None`: all are kept.
+    /// The smallest `keep-versions` limit that any client has requested. `None` keeps all.
     kept: Option<u64>,
-    /// All operations in the order of their begin. `None` for operations without an effect:
-    /// unanswered reads and failed puts.
+    /// All operations in invocation order. `None` for those without an effect: unanswered reads and
+    /// failed puts.
     operations: Vec<Option<Operation>>,
 }
 
@@ -83,7 +83,7 @@ pub struct Histories {
 }
 
 impl History {
-    /// An operation begins. `response` is its effect in case it is never answered.
+    /// Records an invocation. `response` is its effect in case it is never answered.
     pub fn begin(&mut self, now: Time, response: Option<Response>) -> usize {
         self.operations.push(response.map(|response| Operation {
             began: now,
@@ -97,7 +97,7 @@ impl History {
         self.operations[operation] = Some(Operation { began, ended: Some(now), response });
     }
 
-    /// The operation had no effect and will have none.
+    /// Discards an operation that had no effect and never will.
     pub fn cancel(&mut self, operation: usize) {
         self.operations[operation] = None;
     }
@@ -132,7 +132,7 @@ impl History {
         }
     }
 
-    /// Checks the newest version, as a read that began at `began` got it.
+    /// Checks the version that a read starting at `started` returned as the newest.
     fn check_newest(&self, began: Time, version: Version) -> Result<(), String> {
         match self.newest_known(began) {
             Some(known) if version < known => {
@@ -143,7 +143,7 @@ impl History {
         }
     }
 
-    /// Whether a delete can explain that a read between `began` and `now` found no file.
+    /// Whether a delete can explain that a read between `started` and `now` found no file.
     fn may_be_deleted(&self, began: Time, now: Time) -> bool {
         let answered = self.puts.iter().filter_map(|put| match put.end {
             PutEnd::Answered(at, ..) if at < began => Some(put.began),
@@ -159,13 +159,13 @@ impl History {
         })
     }
 
-    /// A response names a version with its bytes.
+    /// Records and checks a version whose content appeared in a response.
     fn add_version(&mut self, at: Time, version: Version, digest: Digest) -> Result<(), String> {
         match self.seen.get(&version) {
             Some((_, known)) if *known != digest => {
                 let version = version.0;
                 return Err(format!(
-                    "version {version} with the digest {digest}, but it had {known} before"
+                    "version {version} with digest {digest}, which previously had digest {known}"
                 ));
             }
             Some(_) => {}
@@ -173,15 +173,13 @@ impl History {
         }
         if self.puts.iter().all(|put| put.digest != digest || put.began > at) {
             let version = version.0;
-            return Err(format!(
-                "version {version} with the digest {digest}, which no client has put"
-            ));
+            return Err(format!("version {version} with digest {digest}, which no client has put"));
         }
         Ok(())
     }
 
-    /// Whether the file of `put` must exist: the put was answered, and neither a delete nor
-    /// `keep-versions` can have removed its version.
+    /// Whether the version written by `put` must exist: the put was acknowledged, and neither a
+    /// delete nor `keep-versions` can have removed it.
     pub fn must_exist(&self, put: &Put) -> bool {
         let PutEnd::Answered(_, version, _) = put.end else {
             return false;
@@ -215,14 +213,14 @@ impl Histories {
         self.files.iter()
     }
 
-    /// A client asks to keep only the `newest` versions of each file.
+    /// Records a request to keep only the `newest` versions of each file.
     pub fn begin_keep(&mut self, newest: u64) {
         let kept = Some(self.kept.map_or(newest, |kept| kept.min(newest)));
         self.kept = kept;
         self.files.iter_mut().for_each(|(_, history)| history.kept = kept);
     }
 
-    /// The name under which these bytes were put. `None` where that is not exactly one put.
+    /// The name under which this content was put, or `None` unless exactly one put matches.
     pub fn name_of(&self, digest: Digest) -> Option<&FileName> {
         let puts = self.files.iter().flat_map(|(name, history)| {
             let same = history.puts.iter().filter(move |put| put.digest == digest);
@@ -232,8 +230,8 @@ impl Histories {
         names.first().copied().filter(|_| names.len() == 1)
     }
 
-    /// `rebuild` adds a file with these bytes to the catalog. Their original put may still take
-    /// effect and add them a second time.
+    /// Records that `rebuild` adds a file with this content to the catalog. The original put may
+    /// still take effect and add it a second time.
     pub fn adopt(&mut self, digest: Digest) {
         for (_, history) in &mut self.files {
             let put = history.puts.iter().find(|put| put.digest == digest);
@@ -244,7 +242,6 @@ impl Histories {
         }
     }
 
-    /// When the put began.
     pub fn began(&self, id: PutId) -> Time {
         self.files[id.file].1.puts[id.put].began
     }
@@ -263,7 +260,7 @@ impl Histories {
         PutId { file, put: history.puts.len() - 1, operation }
     }
 
-    /// A put has failed for certain. A put that may still take effect stays unanswered.
+    /// Records a definite failure. A put that may still take effect stays unanswered instead.
     pub fn fail_put(&mut self, id: PutId) {
         let history = &mut self.files[id.file].1;
         history.puts[id.put].end = PutEnd::Failed;
@@ -285,7 +282,7 @@ impl Histories {
         let has_version = |put: &&Put| matches!(put.end, PutEnd::Answered(_, v, _) if v == version);
         let number = version.0;
         let result = if history.puts.iter().filter(has_version).count() > 1 {
-            Err(format!("version {number}, as was another put"))
+            Err(format!("version {number}, which another put also returned"))
         } else {
             match history.newest_known(began) {
                 Some(known) if version <= known => {
@@ -294,7 +291,7 @@ impl Histories {
                 _ => history.add_version(now, version, digest),
             }
         };
-        result.map_err(|why| format!("{name}: a put was answered with {why}"))
+        result.map_err(|why| format!("{name}: a put returned {why}"))
     }
 
     pub fn begin_read(&mut self, now: Time, name: &FileName) -> ReadId {
@@ -302,7 +299,7 @@ impl Histories {
         ReadId { file, began: now, operation: self.files[file].1.begin(now, None) }
     }
 
-    /// A `get` has read the newest version or an older one.
+    /// Records and checks one of the versions that a `get` returned.
     pub fn add_read(
         &mut self,
         id: ReadId,
@@ -321,27 +318,27 @@ impl Histories {
         };
         result
             .and_then(|()| history.add_version(now, version, digest))
-            .map_err(|why| format!("{name}: a get was answered with {why}"))
+            .map_err(|why| format!("{name}: a get returned {why}"))
     }
 
-    /// `ls` has named the newest version.
+    /// Records and checks the newest version that `ls` returned.
     pub fn end_list(&mut self, id: ReadId, now: Time, version: Version) -> Result<(), String> {
         let (name, history) = &mut self.files[id.file];
         let response = Response::Found(version, None);
         history.end(id.operation, id.began, now, response);
         let result = history.check_newest(id.began, version);
         history.listed.entry(version).or_insert(now);
-        result.map_err(|why| format!("{name}: ls was answered with {why}"))
+        result.map_err(|why| format!("{name}: ls returned {why}"))
     }
 
-    /// A `get` or `ls` has found no file.
+    /// Records and checks a `get` or `ls` that found no file.
     pub fn end_read_without_file(&mut self, id: ReadId, now: Time) -> Result<(), String> {
         let (name, history) = &mut self.files[id.file];
         history.end(id.operation, id.began, now, Response::NotFound);
         if history.may_be_deleted(id.began, now) {
             return Ok(());
         }
-        Err(format!("{name}: a get or ls found no file, which was put and not deleted"))
+        Err(format!("{name}: a get or ls found no file, although it was put and not deleted"))
     }
 
     pub fn begin_delete(&mut self, now: Time, name: &FileName) -> DeleteId {
@@ -370,6 +367,6 @@ impl Histories {
         if history.may_be_deleted(began, now) {
             return Ok(());
         }
-        Err(format!("{name}: a delete found no file, which was put and not deleted"))
+        Err(format!("{name}: a delete found no file, although it was put and not deleted"))
     }
 }

@@ -1,9 +1,9 @@
-//! A simulated machine, its process, and the driver of the node thread.
+//! Simulated hosts, the lifecycle of their processes, and the driver of the node thread.
 //!
-//! The driver does what `threads` does in real processes. The ping thread owns `Membership`, the node
-//! thread owns `Node`, and channels between them deliver in order after a short delay. Of several
-//! views only the newest one is delivered. `network`, `connections` and `devices` carry out what the
-//! cores ask for.
+//! The driver mirrors the threads of a real node. The ping thread owns `Membership`, the node
+//! thread owns `Node`, and FIFO channels with a short delay connect them. Pending membership views
+//! are coalesced, so only the latest is delivered. `network`, `connections` and `devices` perform
+//! the I/O that the state machines request.
 
 mod ping;
 
@@ -31,31 +31,31 @@ use crate::disk;
 use crate::disk::Disk;
 use crate::network::HostId;
 
-/// Events that the kernel buffers for a paused process. Further datagrams are lost.
+/// Number of events that the kernel buffers for a paused process. Further datagrams are dropped.
 const DEFERRED_MAX: usize = 2000;
 
-/// Gets the reply of a node, or `None` where the connection broke.
+/// Receives a node's reply, or `None` if the connection broke.
 pub type ReplyHandler = Box<dyn FnOnce(&mut Sim, Option<Reply>)>;
 pub type MembershipHandler = Box<dyn FnOnce(&mut Sim, MembershipReply)>;
 
-/// Inputs of the ping thread from other threads.
+/// Messages from other threads to the ping thread.
 pub enum PingInput {
     Join {
         is_new: bool,
     },
-    /// The node has saved the cluster that it joined first.
+    /// The node has persisted the id of the first cluster that it joined.
     Entered(ClusterId),
     Leave,
     Condition(Condition),
-    /// A request over TCP.
+    /// An inbound request over TCP.
     Request(MembershipRequest, MembershipHandler),
-    /// The result of a request to another process.
+    /// The result of an outbound request.
     Exchanged(ExchangeId, Result<MembershipReply, ExchangeError>),
     /// The control connection to a member closed.
     Closed(NodeId),
 }
 
-/// The channels of a node that must keep their order.
+/// The FIFO channels within a node.
 #[derive(Clone, Copy)]
 pub enum Channel {
     PingToNode,
@@ -63,39 +63,38 @@ pub enum Channel {
     LogToNode,
 }
 
-/// The process of a node. It has many fields, because it holds the state of all threads.
+/// A node process. Holds the state of all its threads.
 pub struct Process {
     pub membership: Membership,
     pub node: Node,
     pub server: Server,
-    /// A view on its way from the ping thread to the node thread.
+    /// A view in flight from the ping thread to the node thread.
     view_slot: Option<View>,
-    /// The view that the node thread has.
+    /// The node thread's current view.
     pub view: View,
     /// The outbound control connections.
     pub peers: BTreeMap<Server, Peer>,
-    /// Requests of clients that wait for their reply.
+    /// Client requests awaiting a reply.
     pub requests: BTreeMap<RequestToken, ReplyHandler>,
     next_token: u64,
-    /// The task that the infer thread runs.
+    /// The task that the infer thread is running.
     pub running: Option<AssignmentId>,
-    /// The models that are loaded.
     pub networks: BTreeSet<(String, Digest)>,
-    /// Fetch requests that are being carried out.
+    /// Number of fetches in progress.
     pub fetching: usize,
     ping_timer: Option<Time>,
     node_timer: Option<Time>,
-    /// When the last message on each [`Channel`] arrives.
+    /// Arrival time of the last message on each [`Channel`].
     channels: [Time; 3],
-    /// When the log thread has finished all its writes.
+    /// When the log thread will have finished its queued writes.
     pub log_free: Time,
-    /// The identity that the node wants to save. `Disk::identity` is the saved one.
+    /// The identity to persist. `Disk::identity` is the durable one.
     pub identity: disk::Identity,
-    /// Whether the identity is being written.
+    /// Whether a write of the identity is in progress.
     pub is_saving: bool,
-    /// The last log entry that the watchers have checked.
+    /// Index of the last applied log entry that the invariant checker has seen.
     pub applied_seen: u64,
-    /// How many inputs the node thread has handled.
+    /// Number of inputs that the node thread has handled.
     pub turns: u64,
 }
 
@@ -111,32 +110,31 @@ fn new_sessions(random: &mut Rng) -> Sessions {
     Sessions::new(keyring, random.next_u64().to_le_bytes())
 }
 
-/// The process on a machine.
+/// The process that runs on a host, if any.
 pub enum Running {
     Nothing,
     Node(Box<Process>),
     Introducer(Box<Introducer>),
 }
 
-/// A machine.
+/// A simulated machine with one disk and at most one process.
 pub struct Host {
     pub name: NodeId,
     pub addr: SocketAddr,
     pub disk: Disk,
-    /// The number of starts.
+    /// How many times a process has started on this host.
     pub life: u32,
     pub running: Running,
-    /// The current process's sessions for datagrams.
+    /// The current process's encrypted datagram sessions.
     sessions: Sessions,
     /// The clock of the current process.
     pub clock: Clock,
-    /// Since when the process is paused, and until when.
+    /// Start and end of the current pause.
     paused: Option<(Time, Time)>,
-    /// Events for the time after the pause.
+    /// Events deferred until the pause ends.
     deferred: VecDeque<Action>,
-    /// How well the disk works.
     pub health: Health,
-    /// The time that inference needs, in percent of the fastest machine's time.
+    /// Inference latency, as a percentage of the fastest machine's.
     pub slowness: u64,
 }
 
@@ -157,7 +155,7 @@ impl Host {
         }
     }
 
-    /// Whether a process runs, paused or not.
+    /// Whether a process exists, paused or not.
     pub fn is_running(&self) -> bool {
         !matches!(self.running, Running::Nothing)
     }
@@ -166,18 +164,18 @@ impl Host {
         self.paused.is_some()
     }
 
-    /// How long a process that is asked at `now` gives no answer because it is paused.
+    /// How much longer the process stays paused after `now`.
     pub fn silence(&self, now: Time) -> Duration {
         self.paused.map_or(Duration::ZERO, |(_, until)| until.since(now))
     }
 
-    /// Whether a process runs and is not paused.
+    /// Whether a process exists and is not paused.
     pub fn is_active(&self) -> bool {
         self.is_running() && self.paused.is_none()
     }
 
-    /// Keeps an event of a paused process. Timers are not kept, because [`Sim::catch_up`] sets them
-    /// again.
+    /// Buffers an event for a paused process. Timers are dropped, because [`Sim::replay_deferred`]
+    /// rearms them.
     pub fn defer(&mut self, action: Action) {
         let is_timer = matches!(action, Action::WakePing | Action::WakeNode);
         let is_datagram = matches!(action, Action::Datagram(..));
@@ -191,7 +189,7 @@ impl Host {
         self.deferred.pop_front()
     }
 
-    /// The process, if it is a node's.
+    /// The running process, if it is a node.
     pub fn process(&self) -> Option<&Process> {
         match &self.running {
             Running::Node(process) => Some(process),
@@ -208,17 +206,17 @@ impl Host {
 }
 
 impl Sim {
-    /// The current life of the process on `host`.
+    /// Identifies the current boot of `host`.
     pub fn life(&self, host: HostId) -> Life {
         (host, self.hosts[host].life)
     }
 
-    /// The nodes whose process runs and is not paused.
+    /// The nodes that are running and not paused.
     pub fn active_nodes(&self) -> Vec<HostId> {
         (0..self.nodes).filter(|id| self.hosts[*id].is_active()).collect()
     }
 
-    /// Starts a node or an introducer, unless it runs. A node joins the cluster.
+    /// Starts a node or introducer unless it is already running. A node then joins the cluster.
     pub fn start(&mut self, id: HostId) {
         let introducers = self.introducers();
         let (now, wall) = (self.now, Clock::wall(self.now));
@@ -226,7 +224,7 @@ impl Sim {
         if host.is_running() {
             return;
         }
-        // A starting node writes its new incarnation. Only a new node needs free disk space for that.
+        // A node persists its new incarnation at startup. Only a new node needs free space for it.
         let is_new = host.disk.identity.cluster.is_none();
         let must_wait = now < self.hangs_until(id) || is_new && self.is_disk_full(id);
         if must_wait || self.would_found_second_cluster(id) {
@@ -240,7 +238,7 @@ impl Sim {
         host.clock = Clock::start(now, random);
         host.sessions = new_sessions(random);
         let seed = random.next_u64();
-        self.trace.note(now, id, "start", || format!("life {}", self.hosts[id].life));
+        self.trace.note(now, id, "start", || format!("boot {}", self.hosts[id].life));
         let host = &mut self.hosts[id];
         if id >= self.nodes {
             let core = Introducer::new(seed, Time(0));
@@ -250,8 +248,8 @@ impl Sim {
         self.start_node(id, seed, introducers, wall);
     }
 
-    /// Whether a start would found a second cluster: the node is new, and all old nodes are down.
-    /// Users are told to start an old node first.
+    /// Whether starting `id` would bootstrap a second cluster, because it is new and all existing
+    /// nodes are down. Operators are told to start an existing node first.
     fn would_found_second_cluster(&self, id: HostId) -> bool {
         let is_old = |host: &&Host| host.disk.identity.cluster.is_some();
         let is_member = |host: &Host| {
@@ -319,7 +317,7 @@ impl Sim {
         self.submit(id, NodeRequest::Join { is_new: false }.into(), Box::new(|_, _| ()));
     }
 
-    /// Ends the process at once. Unsynced writes may be lost, and the connections close.
+    /// Kills the process. Unsynced writes may be lost, and its connections close.
     pub fn crash(&mut self, id: HostId, kind: &'static str) {
         if !self.hosts[id].is_running() {
             return;
@@ -339,7 +337,7 @@ impl Sim {
         }
     }
 
-    /// Stops the process as SIGSTOP does: its kernel still accepts connections and buffers packets.
+    /// Pauses the process like SIGSTOP: its kernel still accepts connections and buffers packets.
     pub fn pause(&mut self, id: HostId, until: Time) {
         if self.hosts[id].is_active() {
             self.trace.note(self.now, id, "pause", String::new);
@@ -347,8 +345,8 @@ impl Sim {
         }
     }
 
-    /// Continues a paused process. In half of the cases its node thread notices the pause, as a real
-    /// one does if it was stopped while it handled an input, and not while it waited.
+    /// Resumes a paused process. The node thread notices the stall half of the time: a real one
+    /// does if it was stopped while handling an input, but not if it was idle.
     pub fn resume(&mut self, id: HostId) {
         if let Some((since, _)) = self.hosts[id].paused.take() {
             self.trace.note(self.now, id, "resume", String::new);
@@ -360,7 +358,7 @@ impl Sim {
         }
     }
 
-    /// When a message that is sent now arrives: after all earlier ones on its channel.
+    /// Returns the arrival time of a message sent now, preserving FIFO order on `channel`.
     fn arrival(&mut self, id: HostId, channel: Channel) -> Time {
         let at = self.now + self.hop_delay();
         let Some(process) = self.hosts[id].process_mut() else {
@@ -377,7 +375,7 @@ impl Sim {
         self.schedule(at, Some(life), Action::Node(Box::new(input)));
     }
 
-    /// Sends `input` to the ping thread from a thread whose messages need no order.
+    /// Sends `input` to the ping thread without any ordering guarantee.
     pub fn tell_ping(&mut self, life: Life, input: PingInput) {
         let at = self.now + self.hop_delay();
         self.schedule(at, Some(life), Action::Ping(Box::new(input)));
@@ -396,15 +394,15 @@ impl Sim {
         });
     }
 
-    /// The time for a new timer, given a deadline by the process's clock. `None` where the current
-    /// timer comes first.
+    /// Converts a deadline on the process's clock to the time of a new timer. Returns `None` if the
+    /// pending timer fires first.
     fn next_timer(&self, id: HostId, due: Option<Time>, timer: Option<Time>) -> Option<Time> {
         let due = due.filter(|due| *due < Time::MAX)?;
         let at = self.hosts[id].clock.global(due).max(self.now + Duration::from_micros(50));
         timer.is_none_or(|timer| at < timer).then_some(at)
     }
 
-    /// Changes the node's identity and starts to save it.
+    /// Updates the node's identity and starts persisting it.
     fn change_identity(&mut self, id: HostId, change: impl FnOnce(&mut disk::Identity)) {
         if let Some(process) = self.hosts[id].process_mut() {
             change(&mut process.identity);
@@ -427,7 +425,7 @@ impl Sim {
         self.drain_node(id);
     }
 
-    /// The node thread takes the newest view.
+    /// Hands the latest view to the node thread.
     pub fn handle_view(&mut self, id: HostId) {
         let Some(process) = self.hosts[id].process_mut() else {
             return;
@@ -460,7 +458,7 @@ impl Sim {
         };
         let due = process.node.poll_timeout();
         if let Some(at) = self.next_timer(id, due, process.node_timer) {
-            self.hosts[id].process_mut().expect("runs").node_timer = Some(at);
+            self.hosts[id].process_mut().expect("node is running").node_timer = Some(at);
             let life = self.life(id);
             self.schedule(at, Some(life), Action::WakeNode);
         }
@@ -526,7 +524,7 @@ impl Sim {
         self.schedule(at, Some(life), Action::Ping(Box::new(input)));
     }
 
-    /// An ordered end of the process, with all log writes synced.
+    /// Exits the process cleanly, after syncing all log writes.
     pub fn exit(&mut self, id: HostId) {
         self.hosts[id].disk.log_synced(u64::MAX);
         self.crash(id, "exit");

@@ -1,7 +1,8 @@
-//! Watches P1, P2, P3, P8 and P10 during a run, and knows under which faults each promise holds.
+//! Online checks of guarantees P1, P2, P3, P8 and P10, and the fault conditions under which each
+//! one applies.
 //!
-//! The other promises: `history` has P4, `devices` has P8 on a single node, `service` has P13, and
-//! `convergence` checks P3, P4, P5 and P7 at the end of a run.
+//! The other guarantees are checked elsewhere: P4 in `history`, P8 on a single node in `devices`,
+//! P13 in `availability`, and P3, P4, P5 and P7 at the end of a run in `convergence`.
 
 mod exemptions;
 
@@ -29,41 +30,42 @@ use crate::host::Process;
 use crate::network::HostId;
 use crate::workload::HEAL_AT;
 
-/// P1: every live member knows of a silent failure within this time. The promise says 5 s; clocks
-/// drift, and messages between threads take a while.
+/// P1: every live member detects a silent failure within this time. The guarantee is 5 s; the rest
+/// is slack for clock drift and inter-thread latency.
 pub const DETECTION_MAX: Duration = Duration::from_millis(5_300);
-/// P1: the same for the crash of a process, whose connections close. The promise says 1 s.
+/// P1: the same bound for a process crash, which closes its connections. The guarantee is 1 s.
 pub const CRASH_DETECTION_MAX: Duration = Duration::from_millis(1_300);
-/// P2: a partition or a long pause excuses removals for this long after its end.
+/// P2: a partition or long pause justifies removals for this long after it ends.
 const EXCUSED: Duration = Duration::from_secs(8);
-/// Removals that P2 does not cover for this reason are counted under this name.
-pub const EXCUSED_BY_CUT: &str = "removed: a cut or a long pause";
-/// P3: a disk that finishes no write for this long counts as hanging. The cores allow 4 s by their own
-/// clocks.
+/// Name of the counter for removals that P2 exempts because of a partition or long pause.
+pub const EXCUSED_BY_CUT: &str = "removed: partition or long pause";
+/// P3: a disk that completes no write for this long counts as hung. Nodes allow 4 s on their own
+/// drifting clocks.
 const DISK_HANGS: Duration = Duration::from_millis(3_950);
-/// P3: the leader stops waiting for a member that it alone cannot reach. The cores allow 6 s since its last
-/// answer. A lost packet may have held back the answers just before the cut.
+/// P3: the leader stops waiting for a member that only it cannot reach. It allows 6 s since the
+/// last response, and packet loss may have delayed the responses just before the partition.
 const UNREACHABLE: Duration = Duration::from_millis(5_200);
-/// After a cut, a leader hears from all members within this time: an attempt to connect times out, and the next one follows a pause.
+/// After a partition heals, the leader hears from all members within this time: one connect timeout
+/// plus the backoff before the next attempt.
 const HEARD_AGAIN: Duration = Duration::from_millis(1_500);
-/// A good disk finishes every write within this time.
+/// A healthy disk completes every write within this time.
 const DISK_USUAL: Duration = Duration::from_millis(500);
-/// P3: all nodes know within this time that a disk works again.
+/// P3: all nodes learn within this time that a disk has recovered.
 const DISK_RECOVERS: Duration = Duration::from_secs(4);
-/// P2 covers a node from this time after its own join on.
+/// P2 covers a node once this much time has passed since it joined.
 const SETTLED: Duration = Duration::from_millis(500);
-/// P2 covers pauses up to this.
+/// The longest pause that P2 covers.
 const PAUSE_COVERED: Duration = Duration::from_secs(1);
-/// The cores of a node check their invariants each time after this many inputs of the node thread.
+/// A node's internal invariants are checked once per this many inputs to the node thread.
 const CHECK_INTERVAL: u64 = 32;
 /// P1 covers this many simultaneous failures.
 const FAILURES_MAX: usize = 3;
 
-/// A broken promise.
+/// A violated guarantee or invariant.
 #[derive(Clone, Debug)]
 pub struct Violation {
     pub at: Time,
-    /// The promise, or another name of the check.
+    /// The guarantee (such as `P3`), or the name of another check.
     pub watcher: &'static str,
     pub what: String,
 }
@@ -75,37 +77,37 @@ impl fmt::Display for Violation {
     }
 }
 
-/// The record of one node.
+/// What the checker has observed about one node.
 #[derive(Clone, Debug, Default)]
 struct Record {
     /// When the current process became a member.
     joined: Option<Time>,
     is_leaving: bool,
-    /// It has left, because nothing depended on it any more, and has not joined again.
+    /// The node has completed `leave`, so nothing depends on it, and it has not rejoined.
     has_left: bool,
-    /// When the process last started, failed, paused or continued.
+    /// When the process last started, crashed, paused or resumed.
     troubled: Option<Time>,
-    /// The newest view of membership.
+    /// The latest membership view.
     view: View,
-    /// The sizes of the views of the node thread.
+    /// History of the size of the node thread's view.
     sizes: Vec<(Time, usize)>,
-    /// When the node was the leader.
+    /// Intervals in which the node was the leader.
     led: Vec<(Time, Option<Time>)>,
-    /// Since when the log disk has finished no write, while there is one.
+    /// Since when a pending log write has been waiting without any write completing.
     writes_since: Option<Time>,
-    /// When the log disk was hanging.
+    /// Intervals in which the log disk hung.
     hung: Vec<(Time, Time)>,
-    /// When each write took longer.
+    /// Intervals in which the disk was slow.
     slow: Vec<(Time, Time)>,
-    /// When the disk was full.
+    /// Intervals in which the disk was full.
     full: Vec<(Time, Time)>,
-    /// When it said that its link is slow or its disk fails.
+    /// Intervals in which placement avoided the node, which advertised a slow link or failing disk.
     avoided: Vec<(Time, Time)>,
-    /// Uploads that the disk refused, or that the node could copy from no holder.
+    /// Blobs that the disk rejected, or that the node could not fetch from any source.
     refused: BTreeSet<BlobId>,
 }
 
-/// Ways between nodes that were blocked, by the network or by a long pause.
+/// A set of links that were blocked for some time, by the network or by a long pause.
 struct Cut {
     begin: Time,
     end: Option<Time>,
@@ -113,7 +115,7 @@ struct Cut {
 }
 
 impl Record {
-    /// When the node was the leader, up to `to`.
+    /// The node's leadership intervals. An open one ends at `to`.
     fn reigns(&self, to: Time) -> Vec<(Time, Time)> {
         let reigns = self.led.iter();
         reigns.map(|(begin, end)| (*begin, end.unwrap_or(to))).collect()
@@ -125,7 +127,7 @@ impl Cut {
         self.links.contains(&(a, b)) || self.links.contains(&(b, a))
     }
 
-    /// Whether `id` could not reach another node, or was not reached.
+    /// Whether a link to or from `id` was blocked.
     fn touches(&self, id: HostId) -> bool {
         let mut links = self.links.iter();
         links.any(|(from, to)| *from == id || *to == id)
@@ -136,37 +138,37 @@ impl Cut {
     }
 }
 
-/// The records of all watchers.
+/// The state of all invariant checks.
 #[derive(Default)]
 pub struct Watchers {
     nodes: Vec<Record>,
-    /// Since when all links are open. `None` while one is blocked.
+    /// Since when all links have been open. `None` while any is blocked.
     whole_since: Option<Time>,
-    /// Since when the conditions is the usual one.
+    /// Since when packet loss and delay have been at their baseline.
     fair_since: Option<Time>,
     cuts: Vec<Cut>,
-    /// Pairs of nodes. The core of the first one knows that this node cannot connect to the second one.
+    /// Pairs of nodes in which the first has been told that it cannot connect to the second.
     unconnected: Vec<Cut>,
     leaders: BTreeMap<Term, Server>,
-    /// The log entries that were applied.
+    /// The first entry that any node applied at each index.
     applied: BTreeMap<Index, Entry>,
     /// The node that ran each task.
     runs: BTreeMap<AssignmentId, HostId>,
-    /// How many tasks had each input.
+    /// How many tasks included each input.
     assigned: BTreeMap<(JobId, u32), u32>,
-    /// The inputs of each job, by its number and the time of its submission.
+    /// The inputs of each job, keyed by job id and submission time.
     pub inputs: BTreeMap<(JobId, WallTime), Arc<[Blob]>>,
     pub had_faults: bool,
-    /// How many disks were wiped and nodes have left.
+    /// Number of wiped disks plus departed nodes.
     pub lost_disks: u64,
-    /// `rebuild` ran on one side of a cut network, so there are two logs, and P10 does not hold.
+    /// `rebuild` ran on one side of a partition, so there are two logs and P10 does not hold.
     pub has_two_logs: bool,
-    /// When good copies were lost or became corrupt.
+    /// When intact replicas were lost or corrupted.
     pub copies_lost_at: Vec<Time>,
     pub deletions: crate::deletions::Deletions,
-    /// How many of the last checks are still running.
+    /// Number of final checks still in progress.
     pub auditing: usize,
-    /// A hunt in which something never happens does not test it.
+    /// Coverage counters. A situation that never occurs in a sweep has not been tested.
     pub happened: Counts,
 }
 
@@ -189,7 +191,7 @@ impl Watchers {
     }
 
     pub fn stopped(&mut self, now: Time, id: HostId) {
-        // The other nodes remember for a while that its disk was hanging.
+        // The other nodes remember for a while that its disk hung.
         self.disk_wrote(id, now, false);
         self.says(now, id, Condition::default());
         let node = &mut self.nodes[id];
@@ -199,23 +201,22 @@ impl Watchers {
         }
     }
 
-    /// Whether `id` started, failed, paused or resumed since `from`.
+    /// Whether `id` has started, crashed, paused or resumed since `from`.
     pub fn is_troubled(&self, id: HostId, from: Time) -> bool {
         self.nodes[id].troubled.is_some_and(|at| at >= from)
     }
 
-    /// How many times a node became the leader since `from`.
+    /// How many times any node has become the leader since `from`.
     pub fn reigns_since(&self, from: Time) -> u32 {
         let reigns = self.nodes.iter().flat_map(|node| &node.led);
         reigns.filter(|(begin, _)| *begin >= from).count() as u32
     }
 
-    /// A write to the log disk of `id` begins.
     pub fn disk_writes(&mut self, id: HostId, now: Time) {
         self.nodes[id].writes_since.get_or_insert(now);
     }
 
-    /// The log disk of `id` has finished a write. `has_more`: another one has begun before.
+    /// Records a completed log write on `id`. `has_more` is whether another one is pending.
     pub fn disk_wrote(&mut self, id: HostId, now: Time, has_more: bool) {
         let node = &mut self.nodes[id];
         let since = std::mem::replace(&mut node.writes_since, has_more.then_some(now));
@@ -229,23 +230,23 @@ impl Watchers {
         self.nodes[id].hung.iter().any(|(_, end)| *end >= from)
     }
 
-    /// Whether a write to the log disk of `id` takes longer than usual.
+    /// Whether a pending log write on `id` is taking longer than on a healthy disk.
     pub fn is_disk_late(&self, id: HostId, now: Time) -> bool {
         let since = self.nodes[id].writes_since;
         since.is_some_and(|since| since + DISK_USUAL < now)
     }
 
-    /// The disk of `id` is slow from `now` until `end`.
+    /// Records that the disk of `id` is slow from `now` until `end`.
     pub fn disk_slow(&mut self, id: HostId, now: Time, end: Time) {
         self.nodes[id].slow.push((now, end));
     }
 
-    /// The disk of `id` is full from `now` until `end`.
+    /// Records that the disk of `id` is full from `now` until `end`.
     pub fn disk_full(&mut self, id: HostId, now: Time, end: Time) {
         self.nodes[id].full.push((now, end + DISK_RECOVERS));
     }
 
-    /// The disk of `id` refused an upload, or the node can connect to no holder.
+    /// Records that the disk of `id` rejected these blobs, or that no source was reachable.
     pub fn refused(&mut self, id: HostId, blobs: &[BlobId]) {
         for blob in blobs {
             self.nodes[id].refused.insert(*blob);
@@ -257,24 +258,24 @@ impl Watchers {
         self.nodes[id].has_left = false;
     }
 
-    /// A node begins to leave.
+    /// Records that a node has started to leave.
     pub fn leaves(&mut self, now: Time, id: HostId) {
         self.nodes[id].is_leaving = true;
         self.nodes[id].troubled = Some(now);
     }
 
-    /// A node tells the members that it leaves.
+    /// Records that a node has announced its departure to the members.
     pub fn left(&mut self, now: Time, id: HostId) {
         self.leaves(now, id);
         self.nodes[id].has_left = true;
     }
 
-    /// The nodes that have left and are not back.
+    /// The nodes that have left and not rejoined.
     pub fn left_now(&self) -> BTreeSet<HostId> {
         (0..self.nodes.len()).filter(|id| self.nodes[*id].has_left).collect()
     }
 
-    /// A pause of `span` begins.
+    /// Records the start of a pause. One that P2 does not cover counts as a partition.
     pub fn paused(&mut self, now: Time, id: HostId, span: Duration) {
         let node = &mut self.nodes[id];
         node.troubled = Some(now);
@@ -288,13 +289,13 @@ impl Watchers {
         self.nodes[id].troubled = Some(now);
     }
 
-    /// Ways were blocked or opened. `is_whole`: now all are open.
+    /// Records that links were blocked or unblocked.
     pub fn network_changed(&mut self, now: Time, is_whole: bool) {
         let since = self.whole_since.or(Some(now));
         self.whole_since = since.filter(|_| is_whole);
     }
 
-    /// Blocks `links` until [`Watchers::cut_ended`] is called with the returned number.
+    /// Records that `links` are blocked. Pass the result to [`InvariantChecker::on_partition_end`].
     pub fn cut_began(&mut self, now: Time, links: &[(HostId, HostId)]) -> usize {
         self.cuts.push(Cut { begin: now, end: None, links: links.iter().copied().collect() });
         self.cuts.len() - 1
@@ -304,20 +305,20 @@ impl Watchers {
         self.cuts[cut].end.get_or_insert(now);
     }
 
-    /// All links are open, and no process is paused.
+    /// Records that all links are open and no process is paused.
     pub fn all_healed(&mut self, now: Time) {
         for cut in &mut self.cuts {
             cut.end = Some(cut.end.map_or(now, |end| end.min(now)));
         }
     }
 
-    /// Whether a way to or from `id` was blocked since `from`.
+    /// Whether a link to or from `id` has been blocked since `from`.
     pub fn is_cut(&self, id: HostId, from: Time, now: Time) -> bool {
         let mut cuts = self.cuts.iter();
         cuts.any(|cut| cut.is_recent(from, now) && cut.touches(id))
     }
 
-    /// How many tasks had an input of `job`.
+    /// How many tasks included this input of `job`.
     pub fn times_assigned(&self, job: JobId, input: &Blob) -> u32 {
         let lists = self.inputs.iter().filter(|((id, _), _)| *id == job);
         let places = lists.filter_map(|(_, list)| list.iter().position(|it| it == input));
@@ -325,15 +326,16 @@ impl Watchers {
         assigned.copied().max().unwrap_or(0)
     }
 
-    /// Whether cuts since `from` can be the reason why `by` removed `removed`. Long pauses count as
-    /// cuts.
+    /// Whether partitions since `from` can explain why `by` removed `removed`. Long pauses count as
+    /// partitions.
     ///
-    /// The end of a cut explains the removal of every node that had one, because the partitioned nodes bring
-    /// their beliefs back. So does any cut during unusual loss or delay. Other cuts explain a removal
-    /// - where one separates the two nodes;
-    /// - where several of them keep two members from `removed`: two accusations are enough;
-    /// - where `by` is new and one member cannot reach `removed`: `by` adopts decisions from before its
-    ///   join, and one accusation is enough in a cluster of two.
+    /// A healed partition explains the removal of any node that was partitioned, because the nodes
+    /// bring their suspicions back with them. Any partition during abnormal loss or delay explains
+    /// a removal too. Otherwise a removal is explained if:
+    /// - a partition separates the two nodes;
+    /// - several partitions separate two members from `removed`, since two accusations suffice;
+    /// - `by` is new and one member cannot reach `removed`: `by` adopts decisions made before it
+    ///   joined, and one accusation suffices in a cluster of two.
     fn a_cut_explains(&self, from: Time, now: Time, by: HostId, removed: HostId) -> bool {
         let recent = self.cuts.iter().filter(|cut| cut.is_recent(from, now));
         let recent: Vec<&Cut> = recent.collect();
@@ -347,24 +349,25 @@ impl Watchers {
         !recent.is_empty() && (!is_fair || brought || is_cut(&by) || several)
     }
 
-    /// Loss or delay changed. `is_fair`: now they are as usual.
+    /// Records a change in packet loss or delay.
     pub fn weather_changed(&mut self, now: Time, is_fair: bool) {
         let since = self.fair_since.or(Some(now));
         self.fair_since = since.filter(|_| is_fair);
     }
 
-    /// Whether the loss and the delay of packets are as usual.
+    /// Whether packet loss and delay are at their baseline.
     pub fn is_fair(&self) -> bool {
         self.fair_since.is_some()
     }
 
-    /// Whether all links were open since `from`, and no process has started, failed or paused.
+    /// Whether, since `from`, all links have been open and no process started, crashed or paused.
     pub fn is_calm(&self, from: Time) -> bool {
         self.whole_since.is_some_and(|since| since <= from)
             && self.nodes.iter().all(|node| node.troubled.is_none_or(|at| at <= from))
     }
 
-    /// The smallest view that a leader had between `from` and `to`. `None` where there was no leader.
+    /// The size of the smallest view that a leader had between `from` and `to`, or `None` if there
+    /// was no leader.
     fn smallest_membership(&self, from: Time, to: Time) -> Option<usize> {
         let led = |node: &&Record| {
             node.led.iter().any(|(begin, end)| *begin <= to && end.is_none_or(|end| end >= from))
@@ -377,13 +380,13 @@ impl Watchers {
         sizes.min()
     }
 
-    /// The newest view of `id`.
+    /// The latest view of `id`.
     pub fn view(&self, id: HostId) -> &View {
         &self.nodes[id].view
     }
 }
 
-/// The entries that were applied since the last call. Those in a snapshot are left out.
+/// The entries applied since the last check, except those covered by a snapshot.
 fn newly_applied(process: &Process) -> Vec<Entry> {
     let indices = process.applied_seen + 1..=process.node.state().applied.0;
     let entries = indices.filter_map(|index| process.node.consensus().entry(Index(index)));
@@ -391,8 +394,8 @@ fn newly_applied(process: &Process) -> Vec<Entry> {
 }
 
 impl Sim {
-    /// P1: call this right before a crash, or before a pause that ends with a crash. All live members
-    /// must detect it within `limit`.
+    /// P1: schedules a check that all live members detect the failure of `id` within `limit`. Call
+    /// it immediately before a crash, or before a pause that ends in one.
     pub fn watch_detection(&mut self, id: HostId, limit: Duration) {
         let Some(process) = self.hosts[id].process() else {
             return;
@@ -420,7 +423,7 @@ impl Sim {
         incarnation: Incarnation,
         observers: &[Life],
     ) {
-        // By then the failed node was restarted.
+        // The failed node may already have been restarted.
         if self.now > Time(0) + HEAL_AT {
             return;
         }
@@ -437,7 +440,7 @@ impl Sim {
         {
             return;
         }
-        self.count("failures with a timed detection");
+        self.count("failures with a checked detection time");
         for life in observers {
             let node = &self.watchers.nodes[life.0];
             let is_same = self.life(life.0) == *life && self.hosts[life.0].is_active();
@@ -455,7 +458,7 @@ impl Sim {
         }
     }
 
-    /// P2: checks all members that the new view of `id` does not have any more.
+    /// P2: checks that every removal from the view of `id` is justified.
     pub fn watch_view(&mut self, id: HostId, view: &View) {
         let old = std::mem::replace(&mut self.watchers.nodes[id].view, view.clone());
         let gone = old.members.values().filter(|member| view.server(&member.server()).is_none());
@@ -476,7 +479,7 @@ impl Sim {
         }
     }
 
-    /// Why `by` was allowed to remove `removed`.
+    /// Returns why `by` was allowed to remove `removed`, or `None` if it was not.
     fn excuse_for_removal(
         &self,
         by: HostId,
@@ -489,7 +492,7 @@ impl Sim {
         };
         let is_alive = host.is_active() && host.process().is_some_and(is_same);
         let from = self.now - EXCUSED;
-        // A new member answers no pings until it knows that it was admitted. Others may know before.
+        // A new member ignores pings until it learns of its admission, which others may see first.
         let joined = self.watchers.nodes[removed].joined;
         let is_settled = joined.is_some_and(|at| at + SETTLED <= self.now);
         let excuses = [
@@ -502,7 +505,7 @@ impl Sim {
         excuse.map(|(_, what)| what)
     }
 
-    /// P3: a put was answered, so that enough copies and its log entry must be on disks now.
+    /// P3: when a put is acknowledged, its replicas and log entry must be durable on enough disks.
     pub fn watch_put(&mut self, content: &FileContent, blob: BlobId, put: PutId) {
         let (began, now) = (self.clients.histories.began(put), self.now);
         if self.watchers.copies_lost_at.iter().any(|at| *at >= began) {
@@ -512,7 +515,7 @@ impl Sim {
             return;
         }
         let Some(members) = self.watchers.smallest_membership(began, now) else {
-            return self.violate("P10", "a put was answered without a leader".into());
+            return self.violate("P10", "a put was acknowledged without a leader".into());
         };
         let disks = self.counting_disks(began);
         let disks = disks.filter(|id| self.hosts[*id].disk.keeps(blob, content.digest));
@@ -526,7 +529,8 @@ impl Sim {
         let (copies, wanted) = (disks.count(), needed_copies.max(half));
         if copies < wanted {
             let what = format!(
-                "the put of {} ({blob}) was answered with {copies} synced copies, not {wanted}",
+                "the put of {} ({blob}) was acknowledged with {copies} synced replicas, expected \
+                 {wanted}",
                 content.name
             );
             return self.violate("P3", what);
@@ -537,8 +541,8 @@ impl Sim {
         }
     }
 
-    /// The nodes whose disks count for a put that began at `began`: all but those that were known to be
-    /// dead by then.
+    /// The nodes whose disks count toward a put's durability: all except those already known to be
+    /// dead when it started.
     fn counting_disks(&self, began: Time) -> impl Iterator<Item = HostId> {
         let counts = move |id: &HostId| {
             let troubled = self.watchers.nodes[*id].troubled;
@@ -547,7 +551,7 @@ impl Sim {
         (0..self.nodes).filter(counts)
     }
 
-    /// The error where the log entry that names `blob` is on fewer than `wanted` disks.
+    /// Returns an error message if the log entry for `blob` is on fewer than `required` disks.
     fn unsafe_entry(&self, blob: BlobId, began: Time, wanted: usize) -> Option<String> {
         let names_it = |bytes: &[u8]| {
             matches!(
@@ -571,13 +575,13 @@ impl Sim {
         let disks = self.counting_disks(began).filter(has_it).count();
         (disks < wanted).then(|| {
             format!(
-                "a put was answered with its log entry {} on {disks} disks, not {wanted}",
+                "a put was acknowledged with log entry {} on {disks} disks, expected {wanted}",
                 index.0
             )
         })
     }
 
-    /// P10: checks a node after each input of its node thread.
+    /// P10: checks a node after each input to its node thread.
     pub fn watch_node(&mut self, id: HostId) {
         let Some(process) = self.hosts[id].process_mut() else {
             return;
@@ -595,7 +599,7 @@ impl Sim {
             for job in process.node.state().jobs.unfinished() {
                 let inputs = 0..job.total as u32;
                 let rows = inputs.filter(|input| job.has_row(*input)).count() as u64;
-                assert_eq!(rows, job.counted, "rows and count of job {}", job.id);
+                assert_eq!(rows, job.counted, "rows and counter of job {} disagree", job.id);
             }
         }
         for job in process.node.state().jobs.unfinished() {
@@ -607,14 +611,14 @@ impl Sim {
             return;
         }
         if went_back {
-            let what = format!("node-{id} went back to an earlier state");
+            let what = format!("the applied index of node-{id} moved backwards");
             return self.violate("P10", what);
         }
         self.watch_applied(id, new);
         self.watch_leader(id, server, size, leads.then_some(term));
     }
 
-    /// P10: all nodes apply the same entries.
+    /// P10: all nodes apply the same entry at each index (Raft's State Machine Safety).
     fn watch_applied(&mut self, id: HostId, new: Vec<Entry>) {
         for entry in new {
             let applied = &mut self.watchers.applied;
@@ -622,13 +626,14 @@ impl Sim {
             if *known != entry {
                 let index = entry.index.0;
                 let what =
-                    format!("node-{id} applied entry {index} with another content than others");
+                    format!("node-{id} applied a different entry at index {index} than others");
                 return self.violate("P10", what);
             }
         }
     }
 
-    /// P10: each term has one leader. `led`: the term in which the node is the leader now.
+    /// P10: each term has at most one leader (Raft's Election Safety). `leader_term` is the node's
+    /// term if it is currently the leader.
     fn watch_leader(&mut self, id: HostId, server: Server, size: usize, led: Option<Term>) {
         let now = self.now;
         let node = &mut self.watchers.nodes[id];
@@ -638,7 +643,7 @@ impl Sim {
         let was_leader = node.led.last().is_some_and(|(_, end)| end.is_none());
         let Some(term) = led else {
             if was_leader {
-                node.led.last_mut().expect("it led").1 = Some(now);
+                node.led.last_mut().expect("node was the leader").1 = Some(now);
             }
             return;
         };
@@ -650,23 +655,23 @@ impl Sim {
         let leaders = &mut self.watchers.leaders;
         let first = leaders.entry(term).or_insert_with(|| server.clone());
         if *first != server {
-            let what = format!("{first:?} and {server:?} both lead in term {}", term.0);
+            let what = format!("{first:?} and {server:?} are both leaders in term {}", term.0);
             self.violate("P10", what);
         }
     }
 
-    /// Counts something that happened.
+    /// Increments a coverage counter.
     pub fn count(&mut self, what: &'static str) {
-        self.count_in("happened", what);
+        self.count_in("coverage", what);
     }
 
     pub fn count_in(&mut self, group: &'static str, what: &'static str) {
         *self.watchers.happened.entry((group, what)).or_default() += 1;
     }
 
-    /// How often [`Sim::count`] has counted `what`.
+    /// Reads a counter that [`Sim::count`] increments.
     pub fn counted(&self, what: &'static str) -> u64 {
-        let count = self.watchers.happened.get(&("happened", what));
+        let count = self.watchers.happened.get(&("coverage", what));
         count.copied().unwrap_or(0)
     }
 
@@ -676,7 +681,7 @@ impl Sim {
             return;
         };
         match &message.content {
-            Content::Snapshot { part, .. } if !part.is_empty() => self.count("snapshot parts"),
+            Content::Snapshot { part, .. } if !part.is_empty() => self.count("snapshot chunks"),
             Content::Vote(_) => self.count("votes requested"),
             _ => {}
         }
@@ -685,14 +690,14 @@ impl Sim {
             && matched > safe
         {
             let what = format!(
-                "node-{id} acknowledges entry {}, but its disk has only {}",
+                "node-{id} acknowledged entry {}, but has only synced up to {}",
                 matched.0, safe.0
             );
             self.violate("P3", what);
         }
     }
 
-    /// P8: no task runs on two nodes. Without faults, no input is in more than two tasks.
+    /// P8: no task runs on two nodes. Without faults, no input is part of more than two tasks.
     pub fn watch_run(&mut self, id: HostId, assignment: &Assignment) {
         for input in &assignment.inputs {
             let input_of_job = (assignment.job, input.index);
@@ -701,24 +706,24 @@ impl Sim {
             // Two are allowed because of speculative execution.
             let is_surplus = *runs > 2;
             if *runs == 2 {
-                self.count("inputs repeated");
+                self.count("inputs re-executed");
             }
             let has_failed = self.devices.failed_inputs.contains_key(&input.blob.id);
             if is_surplus && !has_failed && !self.watchers.had_faults {
                 let what = format!(
-                    "input {} of job {} runs a third time, on node-{id}, without any fault",
+                    "input {} of job {} ran a third time, on node-{id}, without any fault",
                     input.index, assignment.job
                 );
                 return self.violate("P8", what);
             }
         }
         if let Some(other) = self.watchers.runs.insert(assignment.id, id) {
-            let what = format!("{:?} runs on node-{id} and ran on node-{other}", assignment.id);
+            let what = format!("{:?} ran on both node-{other} and node-{id}", assignment.id);
             self.violate("P8", what);
         }
     }
 
-    /// The nodes that know themselves as members.
+    /// The nodes that consider themselves members.
     pub fn members_now(&self) -> BTreeSet<HostId> {
         (0..self.nodes)
             .filter(|id| self.hosts[*id].process().is_some_and(|p| p.membership.is_member()))

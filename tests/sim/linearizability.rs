@@ -1,13 +1,13 @@
-//! Checks that the responses of all operations on a file are linearizable.
+//! A linearizability checker for the operations on one file.
 //!
-//! A file is a sequence of versions: a put appends the next one, a read returns the newest, and a
-//! delete removes all of them. Version numbers are never used twice. An operation takes effect at
-//! one moment between its begin and its end. An unanswered operation takes effect at any later
-//! moment, or never.
+//! The sequential specification is a list of versions: a put appends the next one, a read returns
+//! the newest, and a delete removes them all. Version numbers are never reused. An operation takes
+//! effect atomically between its invocation and its response. An unanswered operation takes effect
+//! at any later time, or never.
 //!
-//! The search is the one of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993). With
-//! the cache of Lowe ("Testing for Linearizability", 2017) it examines no combination of finished
-//! operations and state twice.
+//! The search is that of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993), with
+//! Lowe's memoization ("Testing for Linearizability", 2017): no combination of linearized
+//! operations and state is explored twice.
 
 use std::collections::HashSet;
 
@@ -16,23 +16,23 @@ use dlc_protocol::types::{Digest, Time, Version};
 /// The search gives up after this many steps.
 const STEPS_MAX: usize = 200_000;
 
-/// The response to an operation. Unanswered puts and deletes have `None` where the answer would be.
+/// The response to an operation. For unanswered puts and deletes, the result field is `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Response {
-    /// The bytes and the version of a put.
+    /// The digest and the assigned version.
     Put(Digest, Option<Version>),
     /// The number of versions that a delete removed.
     Deleted(Option<u64>),
-    /// The newest version; its bytes only where the operation read them.
+    /// The newest version, and its digest if the operation read the content.
     Found(Version, Option<Digest>),
-    /// There is no such file: the response to a read or a delete.
+    /// A read or delete found no such file.
     NotFound,
 }
 
 #[derive(Clone, Debug)]
 pub struct Operation {
     pub began: Time,
-    /// `None` where the operation was not answered.
+    /// `None` if the operation was not answered.
     pub ended: Option<Time>,
     pub response: Response,
 }
@@ -41,21 +41,21 @@ pub struct Operation {
 pub enum Verdict {
     Linearizable,
     Broken,
-    /// The search gave up.
+    /// The search exceeded [`STEPS_MAX`].
     Undecided,
 }
 
-/// A file after some of the operations.
+/// The state of the sequential specification.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
     /// Versions below this one are deleted.
     first: u64,
-    /// The bytes of all versions, deleted ones included.
+    /// The digests of all versions, including deleted ones.
     bytes: Vec<Digest>,
 }
 
 impl State {
-    /// The state after an operation. `None` where this response is impossible in this state.
+    /// Returns the next state, or `None` if `response` is impossible in this one.
     fn after(&self, response: &Response) -> Option<State> {
         let next = self.bytes.len() as u64;
         let exists = self.first < next;
@@ -101,20 +101,20 @@ pub fn check(operations: &[Operation]) -> Verdict {
 
 struct Search<'a> {
     operations: &'a [Operation],
-    /// The operations that have taken effect on the current path.
+    /// The operations linearized on the current search path.
     done: Vec<bool>,
-    /// Combinations that lead nowhere.
+    /// Memoized dead ends.
     seen: HashSet<(Vec<bool>, State)>,
     steps: usize,
 }
 
 impl Search<'_> {
-    /// Whether the remaining operations can take effect in some order after `state`.
+    /// Whether the remaining operations can be linearized starting from `state`.
     fn can_follow(&mut self, state: &State) -> bool {
         let open = |(at, _): &(usize, &Operation)| !self.done[*at];
         let open: Vec<(usize, &Operation)> =
             self.operations.iter().enumerate().filter(open).collect();
-        // The next operation must begin before any of the open ones ends.
+        // The next operation must start before any of the pending ones ends.
         let Some(first_end) = open.iter().filter_map(|(_, operation)| operation.ended).min() else {
             return true;
         };
@@ -166,7 +166,7 @@ fn deleted(began: u64, ended: Option<u64>, count: u64) -> Operation {
     operation(began, ended, Response::Deleted(ended.map(|_| count)))
 }
 
-/// Histories with a known verdict, because a wrong checker would accept everything.
+/// Tests the checker itself on histories with known verdicts: a broken one might accept anything.
 #[test]
 fn known_histories_are_judged_correctly() {
     let first = || put(0, Some(1), 6, 0);
@@ -187,7 +187,7 @@ fn known_histories_are_judged_correctly() {
     let broken = [
         ("a lost put", vec![first(), not_found(2, 3)]),
         ("a put that is undone", vec![put(0, Some(9), 7, 0), found(1, 2, 0, 7), not_found(3, 4)]),
-        ("other bytes", vec![first(), found(2, 3, 0, 8)]),
+        ("wrong content", vec![first(), found(2, 3, 0, 8)]),
         ("a missing version", vec![put(0, Some(1), 7, 1)]),
         ("two puts with one version", vec![put(0, Some(5), 6, 0), put(1, Some(4), 7, 0)]),
         ("a stale read", vec![first(), put(2, Some(3), 7, 1), found(4, 5, 0, 6)]),

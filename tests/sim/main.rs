@@ -1,17 +1,18 @@
-//! The simulator: each seed is a cluster of up to nine nodes for 60 virtual seconds, with clients,
-//! faults and watchers. The nodes run the same cores as real processes do.
+//! Deterministic simulation of a whole cluster.
 //!
-//! It is a part of the unit tests, because only they contain the bugs that can be planted.
+//! Each seed runs up to nine nodes for at least 60 virtual seconds, with a random client workload,
+//! fault injection and invariant checks. The nodes run the production state machines; only time and
+//! I/O are simulated. Failpoints require the cargo feature `failpoints`.
 //!
-//! [`random_seeds`] runs at least 200 seeds, each one twice, and both runs must be equal. `make sim`
-//! gives it settings from the environment:
-//! - `SEED=7` replays one seed and prints its trace; `QUIET=1` leaves out the trace.
+//! [`random_seeds`] runs at least 200 seeds, each twice, and requires identical traces. `make sim`
+//! configures it through the environment:
+//! - `SEED=7` replays one seed and prints its trace; `QUIET=1` suppresses the trace.
 //!   `SEED=0 STEP=n` replays one step of [`three_nodes_die_at_any_step`].
-//! - `SEEDS=n` runs n seeds from `FROM` (0) on. `ONCE=1` runs each only once, for long hunts.
-//!   `ALL=1` continues after a violation.
-//! - `PLANT=name` plants a bug that a watcher must find.
+//! - `SEEDS=n` runs n seeds, starting at `FROM` (default 0). `ONCE=1` runs each only once, for long
+//!   sweeps. `ALL=1` continues after a violation.
+//! - `FAILPOINT=name` activates a failpoint, which an invariant check must catch.
 //!
-//! `SHOW=1` prints the trace of the scenario in `bad_disks`.
+//! `SHOW=1` prints the traces of the scripted scenarios, such as those in `bad_disks`.
 
 mod availability;
 mod bad_disks;
@@ -54,18 +55,18 @@ use dlc_protocol::types::Time;
 use self::cluster::Sim;
 use self::invariants::Violation;
 
-/// Without `SEEDS`, new seeds start until this time is over and [`TEST_SEEDS_MIN`] have run.
+/// Without `SEEDS`, seeds are started until this time has elapsed and [`TEST_SEEDS_MIN`] have run.
 const TEST_TIME: Duration = Duration::from_secs(100);
 const TEST_SEEDS_MIN: u64 = 200;
 const STEPS: u64 = 300;
 
-/// How often things happened in one or many runs, by group and name.
+/// Coverage counters of one or more runs, keyed by group and name.
 type Counts = BTreeMap<(&'static str, &'static str), u64>;
 
 /// The result of one run.
 struct Report {
     hash: u64,
-    /// Events of the scenario of `steps`.
+    /// Number of events inside the crash window of the `steps` scenario.
     steps: u64,
     violation: Option<Violation>,
     counts: Counts,
@@ -73,7 +74,7 @@ struct Report {
 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic").to_string()
+    text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("unknown panic").to_string()
 }
 
 fn run(seed: u64, step: Option<u64>, is_shown: bool, bug: Option<Bug>) -> Report {
@@ -85,7 +86,7 @@ fn run(seed: u64, step: Option<u64>, is_shown: bool, bug: Option<Bug>) -> Report
         sim.violate("panic", panic_text(&*panic));
     }
     if sim.counted(invariants::EXCUSED_BY_CUT) > 0 {
-        sim.count("seeds with such removals");
+        sim.count("seeds with removals after a partition or long pause");
     }
     let mut counts = std::mem::take(&mut sim.watchers.happened);
     counts.insert(("simulator", "events"), sim.handled);
@@ -98,7 +99,7 @@ fn print(counts: &Counts) {
     }
 }
 
-/// Runs a seed twice. Different traces are a violation.
+/// Runs a seed twice, and reports a determinism violation if the traces differ.
 fn run_twice(seed: u64, bug: Option<Bug>) -> Report {
     let mut first = run(seed, None, false, bug);
     let second = run(seed, None, false, bug);
@@ -106,13 +107,13 @@ fn run_twice(seed: u64, bug: Option<Bug>) -> Report {
         first.violation = Some(Violation {
             at: Time(0),
             watcher: "determinism",
-            what: "two runs of this seed differ".into(),
+            what: "two runs of this seed produced different traces".into(),
         });
     }
     first
 }
 
-/// An environment variable that is set and not empty.
+/// Reads an environment variable. An empty value counts as unset.
 fn setting(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|text| !text.is_empty())
 }
@@ -124,12 +125,12 @@ fn number(name: &str) -> Option<u64> {
 }
 
 fn bug_to_plant() -> Option<Bug> {
-    let name = setting("PLANT")?;
+    let name = setting("FAILPOINT")?;
     let bug = Bug::from_str(&name, true);
-    Some(bug.unwrap_or_else(|_| panic!("PLANT={name}: `planted` has no bug of this name")))
+    Some(bug.unwrap_or_else(|_| panic!("FAILPOINT={name}: no such failpoint")))
 }
 
-/// Runs `work` on all processors at once.
+/// Runs `work` concurrently on one thread per core.
 fn on_all_processors(work: impl Fn() + Sync) {
     let threads = std::thread::available_parallelism().map_or(1, |count| count.get());
     std::thread::scope(|scope| {
@@ -139,7 +140,7 @@ fn on_all_processors(work: impl Fn() + Sync) {
     });
 }
 
-/// The results of many seeds.
+/// Aggregated results of a range of seeds.
 #[derive(Default)]
 struct Hunt {
     seeds: u64,
@@ -147,8 +148,8 @@ struct Hunt {
     violations: BTreeMap<u64, Violation>,
 }
 
-/// Runs `seeds` seeds from `from` on, or as many as fit into a test run. Ends at the first
-/// violation, unless `ALL` is set.
+/// Runs `seeds` seeds starting at `from`, or as many as fit into [`TEST_TIME`]. Stops at the first
+/// violation unless `ALL` is set.
 fn hunt(from: u64, seeds: Option<u64>, bug: Option<Bug>) -> Hunt {
     let started = Instant::now();
     let next = AtomicU64::new(0);
@@ -168,7 +169,7 @@ fn hunt(from: u64, seeds: Option<u64>, bug: Option<Bug>) -> Hunt {
             }
             let seed = from + number;
             let report = if runs_once { run(seed, None, false, bug) } else { run_twice(seed, bug) };
-            let mut hunt = hunt.lock().expect("no thread panics with it");
+            let mut hunt = hunt.lock().expect("mutex is not poisoned");
             hunt.seeds += 1;
             for (what, count) in report.counts {
                 *hunt.counts.entry(what).or_default() += count;
@@ -183,7 +184,7 @@ fn hunt(from: u64, seeds: Option<u64>, bug: Option<Bug>) -> Hunt {
             }
         }
     });
-    hunt.into_inner().expect("no thread panics with it")
+    hunt.into_inner().expect("mutex is not poisoned")
 }
 
 fn replay(seed: u64, bug: Option<Bug>) {
@@ -208,10 +209,10 @@ fn random_seeds() {
     let seconds = started.elapsed().as_secs_f64();
     println!("{} seeds in {seconds:.1} s", hunt.seeds);
     let failed = hunt.violations.len();
-    assert_eq!(failed, 0, "promises were broken with {failed} seeds");
+    assert_eq!(failed, 0, "{failed} seeds violated an invariant");
 }
 
-/// Kills three nodes at each of [`STEPS`] steps of the scenario in [`steps`], evenly spread.
+/// Crashes three nodes at each of [`STEPS`] evenly spaced steps of the scenario in [`steps`].
 #[test]
 fn three_nodes_die_at_any_step() {
     let last = run(0, Some(0), false, None).steps;
@@ -231,9 +232,10 @@ fn three_nodes_die_at_any_step() {
     });
 }
 
-/// Proves that the watchers notice these bugs. Some bugs of the replicated log are left out, because
-/// they need more elections than a whole cluster has: `consensus::random_tests` plants them. `bad_disks`
-/// plants those that need bad disks.
+/// Mutation test of the invariant checks: each failpoint must cause a violation.
+///
+/// Some Raft failpoints need more elections than a simulated cluster goes through, and are covered
+/// by the randomized tests of `dlc-raft`. `bad_disks` covers those that need disk faults.
 #[test]
 fn planted_bugs_are_caught() {
     const LEFT_OUT: [Bug; 4] =

@@ -1,42 +1,44 @@
-//! The network: partitions, loss, duplication and delay, from a random stream of its own.
+//! The network model: partitions, loss, duplication and delay, drawn from a dedicated random
+//! stream.
 //!
-//! `connections` simulates TCP on it, where loss only causes delay. `host` sends the datagrams.
+//! `connections` builds TCP on top of it, where loss only adds delay. `host` sends the datagrams.
 
 use std::time::Duration;
 
 use dlc_protocol::types::{Rng, Time};
 
-/// The time of a byte on a slow link.
+/// Microseconds per byte on a slow link.
 pub const SLOW_MICROS: u64 = 8;
 
 /// Index of a machine in `Sim::hosts`.
 pub type HostId = usize;
 
-/// What happens to packets on open links. Chances are in percent.
+/// Packet behaviour on unblocked links. Probabilities are in percent.
 #[derive(Clone, Copy, Debug)]
 pub struct Conditions {
     pub loss: u64,
     pub duplication: u64,
-    /// The chance that a datagram is late by up to `late`.
+    /// Probability that a datagram is delayed further, by up to `extra_delay_max`.
     pub lateness: u64,
     pub late: Duration,
-    /// The shortest and the longest usual delay.
+    /// Minimum and maximum base delay.
     pub delay: (Duration, Duration),
 }
 
 pub struct Network {
     random: Rng,
     hosts: usize,
-    /// `blocked[from * hosts + to]`: no packet arrives.
+    /// `blocked[from * host_count + to]`: all packets are dropped.
     blocked: Vec<bool>,
-    /// The same index: a firewall drops new TCP connections. Open ones go on, and so do datagrams.
+    /// Indexed like `blocked`: a firewall drops new TCP connections. Established connections and
+    /// datagrams are unaffected.
     filtered: Vec<bool>,
-    /// The machines that are behind 1 Mbit/s, 100 ms away.
+    /// Per host: whether it is behind a 1 Mbit/s link with 100 ms latency.
     pub slow: Vec<bool>,
-    /// When the last of them becomes fast again.
+    /// When the last slow link recovers.
     pub slow_until: Time,
     pub conditions: Conditions,
-    /// The conditions while no fault changes it.
+    /// The conditions in the absence of faults.
     pub usual: Conditions,
 }
 
@@ -77,21 +79,21 @@ impl Network {
         self.is_open_both_ways(from, to) && !self.filtered[from * self.hosts + to]
     }
 
-    /// Drops new TCP connections in one direction, or lets them pass.
+    /// Sets whether new TCP connections are dropped in one direction.
     pub fn set_filtered(&mut self, from: HostId, to: HostId, filtered: bool) {
         if from != to {
             self.filtered[from * self.hosts + to] = filtered;
         }
     }
 
-    /// Blocks or opens the way in one direction.
+    /// Blocks or unblocks a link in one direction.
     pub fn set_blocked(&mut self, from: HostId, to: HostId, blocked: bool) {
         if from != to {
             self.blocked[from * self.hosts + to] = blocked;
         }
     }
 
-    /// Opens all links and restores the usual conditions.
+    /// Opens all links and restores the baseline conditions.
     pub fn heal(&mut self) {
         self.blocked.fill(false);
         self.filtered.fill(false);
@@ -108,7 +110,7 @@ impl Network {
         self.random.span(low, high)
     }
 
-    /// The one-way delay of a TCP segment, with the retransmissions of lost ones.
+    /// Samples the one-way delay of a TCP segment, including retransmissions.
     pub fn segment_delay(&mut self) -> Duration {
         let mut delay = self.delay();
         let mut wait = Duration::from_millis(200);
@@ -119,7 +121,7 @@ impl Network {
         delay
     }
 
-    /// The delays of the copies of a datagram that arrive: none, one or two.
+    /// Samples the delays of a datagram's deliveries: none if it is lost, two if it is duplicated.
     pub fn datagram_delays(&mut self) -> [Option<Duration>; 2] {
         if self.random.chance(self.conditions.loss) {
             return [None, None];
@@ -137,13 +139,13 @@ impl Network {
         delay
     }
 
-    /// What a slow link between two machines adds to the time for `bytes`.
+    /// Extra time to transfer `bytes` if either host is behind a slow link.
     pub fn slow_time(&self, a: HostId, b: HostId, bytes: u64) -> Duration {
         let is_slow = a != b && (self.slow[a] || self.slow[b]);
         Duration::from_micros(100_000 + SLOW_MICROS * bytes) * is_slow.into()
     }
 
-    /// The time to transfer `bytes` at 100 MB/s.
+    /// Samples the time to transfer `bytes` at 100 MB/s.
     pub fn transfer(&mut self, bytes: u64) -> Duration {
         self.segment_delay() + Duration::from_nanos(bytes * 10)
     }

@@ -1,5 +1,5 @@
-//! Blobs on their way along a chain of nodes, as `wire::push` sends them. Its core decides here too who has failed, and who
-//! gets the blobs again. Now and then a node passes on wrong bytes.
+//! Chain replication of blobs. The production [`Push`] state machine decides which targets have
+//! failed and which ones get the blobs again. Occasionally a node forwards corrupted data.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -15,33 +15,34 @@ use crate::cluster::{Life, Sim};
 use crate::devices::Parcel;
 use crate::network::HostId;
 
-/// How often a sender looks at its connection.
+/// How often a sender checks its connection.
 const WATCH_PERIOD: Duration = Duration::from_millis(250);
-/// A target that takes nothing for this long has failed, and so has one whose disk takes this long to sync.
+/// A target has failed if it accepts no data for this long, or if its disk takes this long to sync.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// One of so many nodes that pass on blobs changes them.
+/// One in this many transfers from a node is corrupted.
 const CHANGES: u64 = 50;
 
-/// What a sender hears.
+/// Progress of a push, as reported to its sender.
 pub enum Heard<'a> {
-    /// The target at this place has stored the blobs, or has failed.
+    /// Whether the target at this index has stored the blobs.
     Answer(usize, bool),
-    /// All answers, in the end.
+    /// The push has finished, with these results per target.
     End(&'a [(usize, bool)]),
 }
 
 pub type Listener = Rc<dyn Fn(&mut Sim, Heard)>;
 
-/// A client or a node that sends blobs to others.
+/// A client or node that is pushing blobs.
 struct Sender {
     push: Push,
     host: HostId,
-    /// The process that sends. `None` for a client.
+    /// The sending process, or `None` for a client.
     life: Option<Life>,
     parcels: Vec<Parcel>,
-    /// How many connections it has made. Nobody hears the answers on earlier ones.
+    /// Id of the current connection. Acks on earlier connections are ignored.
     connections: u64,
-    /// Whether the first target has the blobs. Then it says from time to time that it waits for the others.
+    /// Whether the first target has stored the blobs. It then sends keepalives while it waits for
+    /// the rest of the chain.
     is_waiting: bool,
     listener: Listener,
 }
@@ -49,7 +50,7 @@ struct Sender {
 type Shared = Rc<RefCell<Sender>>;
 
 impl Sim {
-    /// Has `copies` of the targets store the parcels.
+    /// Pushes the payloads until `replica_count` of the targets have stored them.
     pub fn send_blobs(
         &mut self,
         host: HostId,
@@ -70,7 +71,7 @@ impl Sim {
         self.open(&Rc::new(RefCell::new(sender)));
     }
 
-    /// Connects to the next target, if one is left.
+    /// Connects to the next target, or finishes the push if none is left.
     fn open(&mut self, sender: &Shared) {
         let (from, number, begun) = {
             let mut sender = sender.borrow_mut();
@@ -93,7 +94,7 @@ impl Sim {
             return self.after(CONNECT_TIMEOUT, move |sim| sim.fail(&sender, number));
         }
         let bytes = sender.borrow().parcels.iter().map(|it| it.1.len() as u64).sum();
-        // Bytes that move are no silence.
+        // The idle timeout does not run while data is flowing.
         let (slow, watched) = (self.network.slow_time(from, life.0, bytes), sender.clone());
         self.after(slow, move |sim| sim.watch(watched, number, life, Duration::ZERO));
         let delay = self.network.segment_delay() + self.network.transfer(bytes) + slow;
@@ -111,13 +112,13 @@ impl Sim {
         self.life(life.0) == life && self.hosts[life.0].is_running()
     }
 
-    /// Whether the sender runs, and still uses this connection.
+    /// Whether the sender is running and still uses this connection.
     fn is_open(&self, sender: &Shared, number: u64) -> bool {
         let sender = sender.borrow();
         sender.connections == number && sender.life.is_none_or(|life| self.lives(life))
     }
 
-    /// Ends a connection whose target has died or says nothing.
+    /// Polls a connection, and fails it if the target has died or timed out.
     fn watch(&mut self, sender: Shared, number: u64, to: Life, silent: Duration) {
         if !self.is_open(&sender, number) {
             return;
@@ -132,12 +133,12 @@ impl Sim {
         self.after(WATCH_PERIOD, move |sim| sim.watch(sender, number, to, silent + WATCH_PERIOD));
     }
 
-    /// This connection of the sender has failed.
+    /// Handles a failed connection by moving on to the next target.
     fn fail(&mut self, sender: &Shared, number: u64) {
         if !self.is_open(sender, number) {
             return;
         }
-        self.count("targets in a chain that failed");
+        self.count("chain targets failed");
         let failed = sender.borrow_mut().push.handle_failure();
         if let Some(place) = failed {
             let listener = sender.borrow().listener.clone();
@@ -146,7 +147,7 @@ impl Sim {
         self.open(sender);
     }
 
-    /// Sends an answer, again and again until it arrives or the connection ends.
+    /// Sends an ack upstream, retransmitting until it arrives or the connection closes.
     fn reply(&mut self, sender: Shared, connection: u64, life: Life, answer: (usize, bool)) {
         if !self.is_open(&sender, connection) || !self.lives(life) {
             return;
@@ -159,7 +160,7 @@ impl Sim {
         self.after(delay, move |sim| sim.answer_sender(&sender, connection, answer.0, answer.1));
     }
 
-    /// The target with this number on a connection answers its sender.
+    /// Delivers the ack of the target at `position` in this connection's chain to the sender.
     fn answer_sender(&mut self, sender: &Shared, connection: u64, number: usize, has_stored: bool) {
         if !self.is_open(sender, connection) {
             return;
@@ -169,14 +170,14 @@ impl Sim {
             let listener = sender.borrow().listener.clone();
             listener(self, Heard::Answer(place, has_stored));
             sender.borrow_mut().is_waiting |= number == 0;
-            // A target that refuses the blobs ends the connection.
+            // A target that rejects the blobs closes the connection.
             if sender.borrow().push.is_done() || (number == 0 && !has_stored) {
                 self.open(sender);
             }
         }
     }
 
-    /// The node of `life` stores the parcels, and passes them on.
+    /// Stores the payloads on the node of `boot`, and forwards them down the chain.
     fn receive(
         &mut self,
         sender: Shared,
@@ -188,19 +189,19 @@ impl Sim {
         let parcels = sender.borrow().parcels.clone();
         let blobs: Vec<BlobId> = parcels.iter().map(|parcel| parcel.0).collect();
         self.trace.note(self.now, to, "receive", || format!("{blobs:?}"));
-        // The receiver notices it: the digests do not fit.
+        // The receiver detects the corruption through a digest mismatch.
         let has_changed =
             sender.borrow().life.is_some() && self.streams.devices.below(CHANGES) == 0;
         let reply = Rc::new(move |sim: &mut Sim, number: usize, has_stored: bool| {
             sim.reply(sender.clone(), connection, life, (number, has_stored))
         });
         if has_changed || self.write_fails(to) {
-            self.count("blobs that a node in a chain has refused");
+            self.count("blobs rejected in a chain");
             self.watchers.refused(to, &blobs);
             return reply(self, 0, false);
         }
         if copies > 0 {
-            self.count("blobs that a node has passed on");
+            self.count("blobs forwarded in a chain");
             let reply = reply.clone();
             let listener = move |sim: &mut Sim, heard: Heard| {
                 if let Heard::Answer(place, has_stored) = heard {
@@ -217,7 +218,7 @@ impl Sim {
             blobs.iter().for_each(|blob| disk.blob_synced(*blob));
             let hop = sim.hop_delay();
             sim.after_in(hop, life, move |sim| {
-                let process = sim.hosts[to].process_mut().expect("runs");
+                let process = sim.hosts[to].process_mut().expect("node is running");
                 let token = process.token();
                 let noted = move |sim: &mut Sim, known: Option<_>| {
                     if known.is_some() {

@@ -1,8 +1,8 @@
-//! A majority of the voters is permanently lost, and a person runs `rebuild`.
+//! Disaster recovery: a majority of the voters is permanently lost, and an operator runs `rebuild`.
 //!
-//! At most three nodes are lost, and only while the others have copies of all files and the whole log.
-//! So every answered put must be there afterwards (P3), which `convergence` checks. The steps of the
-//! person are those of `console/rebuild.rs`. Each run of `rebuild` is interrupted after some files.
+//! At most three nodes are lost, and only while the survivors hold every file and the entire log.
+//! Every acknowledged put must therefore survive (P3), which `convergence` checks. The operator
+//! follows the steps of the `rebuild` command, each run of which is interrupted after a few files.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,22 +17,23 @@ use crate::network::HostId;
 
 /// P3 covers the loss of three disks.
 const LOST_MAX: usize = 3;
-/// Pause before each attempt of the person.
+/// Delay before each of the operator's attempts.
 const RETRY: Duration = Duration::from_secs(1);
-/// A run of `rebuild` is interrupted when it has adopted this many files. The next one begins at once.
+/// `rebuild` is interrupted after adopting this many files, and is restarted immediately.
 const ADOPTED_MAX: usize = 2;
 /// The lost machines return with empty disks after this time.
 const REPLACED: Duration = Duration::from_secs(12);
 
-/// Six nodes. One is cut off, and a person runs `rebuild` there, while the others store a file.
+/// One of six nodes is partitioned and an operator runs `rebuild` on it, while the others store a
+/// file.
 #[test]
 fn a_rebuild_on_a_node_that_is_cut_off_loses_no_file_of_the_others() {
     let mut sim = Sim::new(0, Some(0), std::env::var_os("SHOW").is_some());
     sim.plan.faults.clear();
     sim.schedule_plan();
-    let name = || FileName::new("file").expect("a name");
+    let name = || FileName::new("file").expect("valid name");
     sim.after(Duration::from_secs(14), move |sim| {
-        let leader = sim.leader().expect("a leader");
+        let leader = sim.leader().expect("a leader is elected");
         let cut_off = (leader + 1) % sim.nodes;
         sim.inject(Fault::Partition(vec![cut_off], Duration::from_secs(12)));
         sim.watchers.has_two_logs = true;
@@ -52,7 +53,7 @@ fn a_rebuild_on_a_node_that_is_cut_off_loses_no_file_of_the_others() {
     });
     sim.after(Duration::from_secs(35), move |sim| {
         for id in 0..sim.nodes {
-            let node = &sim.hosts[id].process().expect("runs").node;
+            let node = &sim.hosts[id].process().expect("node is running").node;
             let found = node.state().catalog.newest(&name());
             assert_eq!(found.map_or(0, |record| record.replicas.len()), 4, "{id}");
         }
@@ -66,7 +67,7 @@ fn a_rebuild_on_a_node_that_is_cut_off_loses_no_file_of_the_others() {
 }
 
 impl Sim {
-    /// Wipes the disks of a majority of the voters, if the other nodes have all files and the log.
+    /// Wipes the disks of a majority of the voters, if the survivors hold all files and the log.
     pub fn lose_majority(&mut self) {
         let lost = self.leader().map(|leader| self.choose_majority(leader));
         let lost = lost.unwrap_or_default();
@@ -84,9 +85,9 @@ impl Sim {
         self.after(RETRY, |sim| sim.rebuild(false));
     }
 
-    /// A random smallest set of voters without which there is no majority.
+    /// Picks a random minimal set of voters whose loss breaks the quorum.
     fn choose_majority(&mut self, leader: HostId) -> Vec<HostId> {
-        let process = self.hosts[leader].process().expect("leads");
+        let process = self.hosts[leader].process().expect("the leader is running");
         let voters = process.node.consensus().voters().to_vec();
         let is_voter = |id: &HostId| {
             let storage = self.hosts[*id].disk.storage;
@@ -109,12 +110,12 @@ impl Sim {
             && (1..self.nodes).all(|id| last(id) == first)
     }
 
-    /// Waits until no member has a quorum, and makes the one with the longest log the only voter. If that
-    /// `has_happened`, continues until the catalog is complete.
+    /// Waits until no member has a quorum, then makes the one with the most up-to-date log the sole
+    /// voter. Once that is done (`is_forced`), continues until the catalog is complete.
     fn rebuild(&mut self, has_happened: bool) {
         let again = move |sim: &mut Sim| sim.after(RETRY, move |sim| sim.rebuild(has_happened));
         if let Some(leader) = self.leader() {
-            let node = &self.hosts[leader].process().expect("leads").node;
+            let node = &self.hosts[leader].process().expect("the leader is running").node;
             if node.state().is_rebuilding {
                 return self.adopt(leader);
             } else if has_happened && node.state().term == node.consensus().term() {
@@ -143,7 +144,7 @@ impl Sim {
         });
     }
 
-    /// Adds uploads to the catalog that are on the disks but newer than the chosen log.
+    /// Adds to the catalog the uploads that are on disk but newer than the chosen node's log.
     fn adopt(&mut self, chosen: HostId) {
         let Some(process) = self.hosts[chosen].process() else {
             return;
@@ -153,8 +154,8 @@ impl Sim {
         for id in self.members_now() {
             let (host, process) = (&self.hosts[id], self.hosts[id].process().expect("a member"));
             for blob in host.disk.held().into_iter().filter(|blob| Some(*blob) > newest) {
-                let held = host.disk.blob(blob).expect("listed");
-                // No client has put a result file: the coordinator writes it again.
+                let held = host.disk.blob(blob).expect("blob is on the disk");
+                // Result files come from no client's put. The coordinator regenerates them.
                 let Some(name) = self.clients.histories.name_of(held.digest) else {
                     continue;
                 };

@@ -1,4 +1,5 @@
-//! What happens on any day: a machine is shut down, is behind a slow link, leaves over such a link, or has a disk that lies.
+//! Scripted operational scenarios: graceful shutdown, slow links, leaving over a slow link, and a
+//! disk that silently corrupts data.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -13,15 +14,15 @@ use crate::faults::Fault;
 use crate::host::Channel;
 use crate::network::HostId;
 
-/// How long a node takes to find out that its link has changed.
+/// How long a node takes to detect a change in its link speed.
 const MEASURE_TIME: Duration = Duration::from_secs(2);
 const LONG: Duration = Duration::from_secs(60);
 
 impl Sim {
-    /// So many nodes with fast disks, which start at once. Its plan has no faults and no clients.
+    /// Creates `nodes` nodes that start immediately, with fast disks and no faults or workload.
     pub fn without_events(nodes: usize) -> Sim {
         let mut seeds = (0..).map(|seed| Sim::new(seed, None, std::env::var_os("SHOW").is_some()));
-        let mut sim = seeds.find(|sim| sim.nodes == nodes).expect("one");
+        let mut sim = seeds.find(|sim| sim.nodes == nodes).expect("a seed has this cluster size");
         sim.plan.starts.fill(Duration::ZERO);
         sim.plan.faults.clear();
         sim.plan.operations.clear();
@@ -29,22 +30,22 @@ impl Sim {
         sim
     }
 
-    /// The thread `link` tells the node thread when the link becomes slow, and when it is fast again.
+    /// Models the `bandwidth` thread, which tells the node thread when the link slows down or recovers.
     pub fn check_link(&mut self, life: Life, was_slow: bool) {
         let is_slow = self.network.slow[life.0];
         if is_slow != was_slow {
-            self.count("links that became slow or fast");
+            self.count("link speed changes");
             self.hop_to_node(life.0, Channel::LogToNode, NodeEvent::SlowLink(is_slow));
         }
         self.after_in(MEASURE_TIME, life, move |sim| sim.check_link(life, is_slow));
     }
 
-    /// SIGTERM, and a start after `span`.
+    /// Sends SIGTERM, and restarts the node after `downtime`.
     pub fn shut_down(&mut self, id: HostId, span: Duration) {
         let life = self.life(id);
         let stop = move |sim: &mut Sim, reply: Option<Reply>| {
             if reply.is_some() && sim.life(id) == life && sim.hosts[id].is_running() {
-                sim.count("normal shutdowns");
+                sim.count("graceful shutdowns");
                 sim.exit(id);
                 sim.after(span, move |sim| sim.start(id));
             }
@@ -54,13 +55,13 @@ impl Sim {
         }
     }
 
-    /// What the node on `id` says about itself.
+    /// The health that node `id` advertises.
     pub fn condition(&self, id: HostId) -> Condition {
         self.hosts[id].process().map(|it| it.membership.me().condition).unwrap_or_default()
     }
 }
 
-/// A cluster without faults and clients of its own, which a test drives step by step.
+/// A cluster without random faults or workload, which a test drives step by step.
 struct Day(Sim);
 
 impl Day {
@@ -86,7 +87,7 @@ impl Day {
         self.run();
     }
 
-    /// Runs until `begin`'s handler is called, and returns what that got.
+    /// Runs until the callback passed to `start` is invoked, and returns its argument.
     fn finish<T: 'static>(
         &mut self,
         begin: impl FnOnce(&mut Sim, Box<dyn FnOnce(&mut Sim, Option<T>)>),
@@ -98,23 +99,23 @@ impl Day {
             Box::new(move |sim, value| (*shared.borrow_mut(), sim.finished) = (value, true)),
         );
         self.run();
-        result.take().expect("it is answered")
+        result.take().expect("the request is answered")
     }
 
     fn ask(&mut self, id: HostId, request: impl Into<Request>) -> Reply {
         self.finish(|sim, done| sim.ask(id, request, done))
     }
 
-    /// Puts a file of so many bytes. Returns the time, and the holders.
+    /// Puts a file of the given size. Returns the latency and the hosts that store it.
     fn put(&mut self, id: HostId, name: &str, bytes: u64) -> (Duration, Vec<HostId>) {
         let (began, content) =
-            (self.0.now, self.0.content(FileName::new(name).expect("a name"), bytes));
+            (self.0.now, self.0.content(FileName::new(name).expect("valid name"), bytes));
         let files = self.finish(|sim, done| sim.put(id, vec![content], done));
         let holders = files[0].sources.iter().filter_map(|it| self.0.host_at(it.addr));
         (self.0.now.since(began), holders.collect())
     }
 
-    /// The median time of some puts of 1 MB.
+    /// The median latency of nine 1 MB puts.
     fn median_put(&mut self, id: HostId) -> Duration {
         let mut times =
             Vec::from_iter((0..9).map(|number| self.put(id, &format!("f{number}"), 1_000_000).0));
@@ -124,7 +125,7 @@ impl Day {
 
     /// The coordinator, and the node after it.
     fn leader_and_next(&self) -> (HostId, HostId) {
-        let leader = self.0.leader().expect("a leader");
+        let leader = self.0.leader().expect("a leader is elected");
         (leader, (leader + 1) % self.0.nodes)
     }
 
@@ -135,7 +136,7 @@ impl Day {
         }
     }
 
-    /// Returns the last reply, and the last progress before it.
+    /// Runs `leave`. Returns the final reply and the last progress reported before it.
     fn leave(&mut self, id: HostId) -> (Reply, u64) {
         self.0.watchers.leaves(self.0.now, id);
         let mut progress = 0;
@@ -175,7 +176,7 @@ fn a_shutdown_waits_three_seconds_at_most() {
     assert!(!day.0.hosts[voter].is_running());
 }
 
-/// P17
+/// Guarantee P17.
 #[test]
 fn one_slow_machine_of_five_does_not_slow_the_others() {
     for is_leader in [false, true] {
@@ -188,7 +189,7 @@ fn one_slow_machine_of_five_does_not_slow_the_others() {
         let after = day.median_put(own);
         assert!(
             after <= 2 * before,
-            "{before:?}, then {after:?}; the coordinator was slow: {is_leader}"
+            "put latency rose from {before:?} to {after:?} (slow coordinator: {is_leader})"
         );
         let under = day.under(own);
         assert_eq!((under.total, under.slow), (0, vec![day.0.hosts[slow].name.clone()]));
@@ -208,7 +209,8 @@ fn one_slow_machine_of_three_gets_its_copy_later() {
     assert_eq!(day.under(own).total, 0);
 }
 
-/// P3: nobody is slower than the others then, and one copy is never enough, however long the second one takes.
+/// Guarantee P3. With half of the nodes slow, none is an outlier. And a single replica is never
+/// enough, however long the second one takes.
 #[test]
 fn puts_wait_for_slow_machines_that_are_needed() {
     let mut day = Day::with_nodes(4);
@@ -234,7 +236,7 @@ fn a_node_stays_while_its_files_move() {
     (0..5).for_each(|id| day.0.inject(Fault::SlowLink(id, LONG)));
     let (reply, progress) = day.leave(holder);
     assert_eq!(reply, Reply::Left { short: 0, only_here: 0 });
-    assert!(day.0.now > Time(0) + Duration::from_secs(28), "it was too easy");
+    assert!(day.0.now > Time(0) + Duration::from_secs(28), "the handoff was too fast to test this");
     assert!((BYTES / 2..=BYTES).contains(&progress), "{progress}");
 }
 
@@ -244,7 +246,7 @@ fn a_leaving_node_counts_no_copy_on_a_disk_that_hangs() {
     let (own, other) = day.leader_and_next();
     day.put(own, "file", 100);
     day.0.hang_disk(other, LONG);
-    // The node gives its vote away, and that write shows the disk.
+    // The vote transfer causes a write, which exposes the hung disk.
     assert!(matches!(day.leave(own).0, Reply::Left { only_here: 1.., .. }));
 }
 
@@ -256,11 +258,11 @@ fn a_disk_that_lies_often_is_named_and_gets_no_new_files() {
     let old = day.0.hosts[bad].disk.held();
     day.0.inject(Fault::Decay(bad, 1));
     day.wait(9);
-    assert_eq!(day.under(own).disks, [], "once is not often");
+    assert_eq!(day.under(own).disks, [], "one corrupt replica must not mark the disk as failing");
     day.0.inject(Fault::Decay(bad, 20));
     day.wait(11);
     assert_eq!(day.under(own).disks, [(day.0.hosts[bad].name.clone(), DiskState::Failing)]);
     assert!(!day.put(bad, "new", 100).1.contains(&bad));
     day.wait(5);
-    assert_eq!(day.0.hosts[bad].disk.held(), old, "a third copy there is better than none");
+    assert_eq!(day.0.hosts[bad].disk.held(), old, "a replica on a failing disk beats none");
 }

@@ -1,8 +1,9 @@
-//! A fixed scenario with a put, a get, a delete, a repair and a change of voters, in which three
-//! nodes die at a chosen step.
+//! Crash-point testing: a scripted scenario with puts, gets, deletes, a repair and a voter change,
+//! in which three nodes crash at a chosen step.
 //!
-//! A step is one event of the simulation between [`FROM`] and [`UNTIL`]. [`three_nodes_die_at_any_step`](crate::three_nodes_die_at_any_step) runs the scenario once
-//! for each step. `watchers` and `convergence` check it.
+//! A step is one simulation event between [`WINDOW_START`] and [`WINDOW_END`].
+//! [`three_nodes_die_at_any_step`](crate::three_nodes_die_at_any_step) runs the scenario once per
+//! sampled step, and `invariants` and `convergence` check each run.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ const FROM: Duration = Duration::from_secs(10);
 const UNTIL: Duration = Duration::from_millis(12_500);
 const DEATHS: usize = 3;
 
-/// Replaces the random plan by the scenario: five nodes work, a sixth joins, and one crashes.
+/// Replaces the random plan with the scenario: five nodes run, a sixth joins, and one crashes.
 pub fn make_scenario(plan: &mut Plan) {
     let at = |milliseconds| FROM + Duration::from_millis(milliseconds);
     plan.faults = vec![(at(900), Fault::Crash(4, Duration::from_secs(9)))];
@@ -41,7 +42,7 @@ pub fn make_scenario(plan: &mut Plan) {
 }
 
 impl Sim {
-    /// Counts the steps, and kills three nodes at the chosen one.
+    /// Counts the current event as a step, and crashes three nodes at the chosen one.
     pub fn count_step(&mut self) {
         if self.now < Time(0) + FROM || self.now >= Time(0) + UNTIL {
             return;

@@ -1,8 +1,7 @@
-//! The trace of a run: a hash that must be equal in all runs of a seed, and readable lines where a
-//! seed is replayed.
+//! The trace of a run: a hash for the determinism check, and a readable log for replays.
 //!
-//! The hash covers the time, the host and the kind of each event, but not its text. So text is
-//! formatted only where it is printed. Renaming a kind changes the hashes of all seeds.
+//! The hash covers each event's time, host and kind, but not its text, so text is only formatted
+//! when it is printed. Renaming a kind changes the hashes of all seeds.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -18,12 +17,11 @@ impl Trace {
         Trace { hash: DefaultHasher::new(), is_shown }
     }
 
-    /// Adds `bytes` to the hash.
     pub fn bytes(&mut self, bytes: &[u8]) {
         bytes.hash(&mut self.hash);
     }
 
-    /// An event at one host.
+    /// Records an event on one host.
     pub fn note(&mut self, at: Time, host: usize, kind: &str, text: impl FnOnce() -> String) {
         (at, host, kind).hash(&mut self.hash);
         if self.is_shown {
@@ -32,7 +30,7 @@ impl Trace {
         }
     }
 
-    /// An event that concerns no single host.
+    /// Records a cluster-wide event.
     pub fn story(&mut self, at: Time, kind: &str, text: impl FnOnce() -> String) {
         (at, kind).hash(&mut self.hash);
         if self.is_shown {

@@ -1,7 +1,8 @@
-//! `put` and `get`, as `dlc` does them. A `put` runs the state machine `Upload`.
+//! The client side of `put` and `get`, as in `dlc`. A `put` drives the production [`Upload`] state
+//! machine.
 //!
-//! A broken connection counts as a refusal after which the put may still take effect. `history`
-//! checks the results.
+//! A broken connection is an indeterminate failure: the put may still take effect. `history` checks
+//! the results.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -21,17 +22,17 @@ use crate::history::{PutId, ReadId};
 use crate::network::{HostId, SLOW_MICROS};
 use crate::pushes::Heard;
 
-/// How often a `get` locates its file, and the pause in between.
+/// Maximum number of locate attempts per `get`, and the delay between them.
 const LOCATES_MAX: u32 = 3;
 const LOCATE_WAIT: Duration = Duration::from_millis(500);
 
-/// The files. `None` where the put was refused.
+/// The stored files, or `None` if the put was refused.
 pub type PutResult = Option<Vec<Located>>;
 pub type PutHandler = Box<dyn FnOnce(&mut Sim, PutResult)>;
-/// Learns whether a get was answered.
+/// Receives whether the get was answered.
 type GetHandler = Box<dyn FnOnce(&mut Sim, bool)>;
 
-/// Gets the blobs of the last commit request.
+/// Receives the blobs of the last commit request, and the upload's result.
 type UploadHandler = Box<dyn FnOnce(&mut Sim, &[BlobId], Result<Reply, Refusal>)>;
 
 struct RunningUpload {
@@ -40,12 +41,12 @@ struct RunningUpload {
     files: Vec<Content>,
     /// The blobs of the last commit request.
     blobs: Vec<BlobId>,
-    /// When the next timer event comes.
+    /// When the pending timer fires.
     timer: Option<Time>,
     done: Option<UploadHandler>,
 }
 
-/// A put that is to be checked.
+/// An in-flight put whose result will be checked.
 struct Put {
     host: HostId,
     files: Vec<Content>,
@@ -57,7 +58,7 @@ struct Get {
     name: FileName,
     newest: u64,
     read: ReadId,
-    /// How often the file was located.
+    /// Number of locate attempts so far.
     locates: u32,
     done: GetHandler,
 }
@@ -67,7 +68,7 @@ fn broken_connection() -> Reply {
 }
 
 impl Sim {
-    /// Puts one or many files. `done` gets the result.
+    /// Puts one or more files, and passes the result to `done`.
     pub fn put(&mut self, host: HostId, files: Vec<Content>, done: PutHandler) {
         let now = self.now;
         let history = files
@@ -141,16 +142,16 @@ impl Sim {
                 let (targets, copies): (Vec<SocketAddr>, usize) =
                     (targets.collect(), transfer.copies);
                 let put = put.clone();
-                let heard = move |sim: &mut Sim, heard: Heard| {
+                let listener = move |sim: &mut Sim, heard: Heard| {
                     if let Heard::End(answers) = heard {
                         let upload = &mut put.borrow_mut().upload;
                         upload.handle_transfer(sim.now, &transfer, answers, &digests);
-                        // Not at once: the upload may be the caller.
+                        // Deferred, because this may be called from within `drain_upload`.
                         let put = put.clone();
                         sim.after(Duration::ZERO, move |sim| sim.drain_upload(&put));
                     }
                 };
-                self.send_blobs(host, None, (&targets, copies), parcels, Rc::new(heard));
+                self.send_blobs(host, None, (&targets, copies), parcels, Rc::new(listener));
             }
             UploadOutput::Done(result) => {
                 let (done, blobs) = {
@@ -174,7 +175,8 @@ impl Sim {
         let now = self.now;
         let Put { host, files, history } = put;
         let began = self.clients.histories.began(history[0]);
-        // Its bytes may have to cross slow links, once for each copy. `ordinary_days` shows when they need not.
+        // Allow for the data crossing a slow link once per replica. `scenarios` tests the cases in
+        // which it must not.
         let bytes: u64 = files.iter().map(|file| file.bytes.len() as u64).sum();
         let is_slow = result.is_ok() && began < self.network.slow_until;
         let crossing =
@@ -182,11 +184,13 @@ impl Sim {
         self.watch_service("put", host, began + crossing, result.is_ok());
         let versions = match result {
             Ok(Reply::Located(versions)) => versions,
-            Ok(other) => return self.violate("P7", format!("a put was answered with {other:?}")),
+            Ok(other) => {
+                return self.violate("P7", format!("unexpected reply to a put: {other:?}"));
+            }
             Err(refusal) => {
                 let is_certain =
                     matches!(refusal, Refusal::UnknownUpload | Refusal::TooFewCopies { .. });
-                // A put that has sent no commit cannot take effect either.
+                // A put that never sent its commit cannot take effect either.
                 if is_certain || blobs.is_empty() {
                     let histories = &mut self.clients.histories;
                     history.iter().for_each(|id| histories.fail_put(*id));
@@ -206,7 +210,7 @@ impl Sim {
         done(self, Some(files.collect()));
     }
 
-    /// Gets the newest `newest` versions. `done` learns whether that was answered.
+    /// Gets the `newest` most recent versions, and tells `done` whether the get was answered.
     pub fn get(
         &mut self,
         host: HostId,
@@ -219,7 +223,7 @@ impl Sim {
         self.locate(get);
     }
 
-    /// Asks where the versions are and reads them. Asks again if no holder could send one of them.
+    /// Locates the versions and reads them. Retries if one of them cannot be read from any replica.
     fn locate(&mut self, mut get: Get) {
         get.locates += 1;
         let (host, name, newest) = (get.host, get.name.clone(), get.newest);

@@ -1,5 +1,5 @@
-//! The plan of a seed: 60 virtual seconds with 1 to 9 nodes, at least 100 client commands and at least
-//! 5 faults. `clients` and `transfers` carry out the commands, `faults` the faults.
+//! Generates a seed's plan: 60 virtual seconds with 1 to 9 nodes, at least 100 client commands and
+//! at least 5 faults. `clients` and `transfers` execute the commands, and `faults` the faults.
 
 use std::time::Duration;
 
@@ -12,63 +12,63 @@ use crate::controls;
 use crate::faults::Fault;
 use crate::network::HostId;
 
-/// The first commands of clients. By then the cluster has formed.
+/// When clients start. The cluster has formed by then.
 pub const OPERATIONS_FROM: Duration = Duration::from_secs(8);
-/// All faults end here.
+/// When all faults are healed.
 pub const HEAL_AT: Duration = Duration::from_secs(42);
-/// The shortest duration of a run.
+/// Minimum duration of a run.
 pub const END: Duration = Duration::from_secs(60);
 /// The cluster must have converged by then.
 pub const DEADLINE: Duration = Duration::from_secs(110);
-/// Maximum number of events of a run: a constant, and a number for each node. Few seeds have half as many; more mean
-/// that a core loops or floods the others.
+/// Event budget of a run: a constant part, and a part per node. Few seeds use even half of it, so
+/// exceeding it indicates a livelock or a message storm.
 pub const EVENTS_MAX: (u64, u64) = (20_000, 7_000);
 /// The number of files that clients put, get and delete.
 const FILES: u64 = 8;
 
-/// A client's command. The first number of the SDFS commands names the file.
+/// A client command. The first field of `Put`, `Get`, `Delete` and `List` selects the file.
 #[derive(Clone, Debug)]
 pub enum Operation {
-    /// With the length of the file.
+    /// The second field is the file size in bytes.
     Put(u64, u64),
-    /// With the number of versions.
+    /// The second field is the number of versions.
     Get(u64, u64),
     Delete(u64),
     /// `keep-versions`
     Keep(u64),
     /// `ls`
     List(u64),
-    /// Uploads this many files of a data set at once.
+    /// Uploads this many files of a dataset at once.
     Upload(String, u64),
-    /// Starts a job on a data set, with a batch size and a weight.
+    /// Submits a job on a dataset, with a batch size and a weight.
     Infer(String, u32, u32),
     /// `pause`, `resume`, `cancel` or `weight` for one of the submitted jobs.
     Control(u64, JobControl),
     JobInfo,
     JobStats,
-    /// Classifies this many images, as a client that dies after it has asked for rows this many times.
+    /// Classifies this many images. The client crashes after polling for rows this many times.
     Classify(u64, u64),
 }
 
-/// Everything that is drawn before a run.
+/// Everything that is generated from the seed before a run.
 pub struct Plan {
-    /// The number of nodes, with the one that may join late.
+    /// Includes the node that may join late.
     pub nodes: usize,
     pub introducers: usize,
     /// When each node starts.
     pub starts: Vec<Duration>,
     pub operations: Vec<(Duration, Operation)>,
     pub faults: Vec<(Duration, Fault)>,
-    /// The least time that the fastest machine needs for an image.
+    /// Minimum inference time per image on the fastest machine.
     pub service: Duration,
-    /// All disks need this many times the usual time for a sync.
+    /// Multiplier for the sync latency of all disks.
     pub disk_slowness: u32,
-    /// The step at which three nodes die; see `steps`.
+    /// The step at which three nodes crash; see `steps`.
     pub deaths_at: Option<u64>,
 }
 
 fn file_name(number: u64) -> FileName {
-    FileName::new(&format!("dir/file {number}.bin")).expect("a name")
+    FileName::new(&format!("dir/file {number}.bin")).expect("valid name")
 }
 
 fn operation(random: &mut Rng) -> Operation {
@@ -77,7 +77,7 @@ fn operation(random: &mut Rng) -> Operation {
         0..30 => {
             let bytes = match random.below(10) {
                 0 => random.below(2),
-                // Some of these are large enough for a chain.
+                // Some of these are large enough for chain replication.
                 1 => 100_000 + random.below(2_000_000),
                 _ => random.below(8_000),
             };
@@ -157,7 +157,8 @@ impl Plan {
         }
     }
 
-    /// Many puts and gets of one file, while a deposed leader may still believe that it leads.
+    /// Generates bursts of puts and gets on one file while a deposed leader may still believe that
+    /// it is the leader, to provoke stale reads.
     fn leader_bursts(random: &mut Rng, faults: &[(Duration, Fault)]) -> Vec<(Duration, Operation)> {
         let mut operations = Vec::new();
         for (at, fault) in faults {
@@ -179,7 +180,7 @@ impl Plan {
 }
 
 impl Sim {
-    /// Schedules everything that was drawn.
+    /// Schedules the plan's starts, operations and faults, and the final checks.
     pub fn schedule_plan(&mut self) {
         for id in self.nodes..self.hosts.len() {
             self.after(Duration::from_millis(10), move |sim| sim.start(id));
@@ -198,14 +199,14 @@ impl Sim {
         }
         self.after(OPERATIONS_FROM - Duration::from_secs(6), Sim::watch_health);
         self.after(HEAL_AT, Sim::heal);
-        // Several times, because an older `pause` may take effect late.
+        // Repeated, because an earlier `pause` may take effect late.
         for seconds in [1, 5, 15, 40] {
             self.after(HEAL_AT + Duration::from_secs(seconds), Sim::resume_all);
         }
         self.after(END.saturating_sub(Duration::from_secs(8)), Sim::wait_for_convergence);
     }
 
-    /// Sends a client's command to a random member.
+    /// Sends a client command to a random member.
     pub fn operate(&mut self, operation: Operation) {
         let Some(host) = self.some_member() else {
             return;
@@ -253,7 +254,7 @@ impl Sim {
         let stem = dataset.trim_end_matches(".png").to_string();
         let files = (0..count)
             .map(|number| {
-                let name = FileName::new(&format!("{stem}-{number}.png")).expect("a name");
+                let name = FileName::new(&format!("{stem}-{number}.png")).expect("valid name");
                 self.content(name, 200)
             })
             .collect();
@@ -277,7 +278,7 @@ impl Sim {
         );
     }
 
-    /// A file whose bytes differ from those of all other puts.
+    /// Generates file content that differs from that of every other put.
     pub fn content(&mut self, name: FileName, bytes: u64) -> Content {
         let mut content = Vec::with_capacity(bytes as usize);
         while (content.len() as u64) < bytes {
@@ -285,7 +286,7 @@ impl Sim {
             let room = (bytes - content.len() as u64).min(8) as usize;
             content.extend_from_slice(&word[..room]);
             if content.len() >= 64 {
-                // That is unique. Zeros are cheaper for the rest.
+                // 64 random bytes make it unique, and zeros are cheaper for the rest.
                 content.resize(bytes as usize, 0);
             }
         }

@@ -1,4 +1,5 @@
-//! Strangers without the cluster key, who attack processes with slow connections and many datagrams.
+//! Denial-of-service attacks by unauthenticated peers: slow connections (Slowloris) and a UDP
+//! flood.
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -9,10 +10,10 @@ use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-/// Each open connection sends one byte in each round, and a closed one is opened again.
+/// Interval at which each open connection sends one byte, and closed ones are reopened.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// An attack that goes on until this is dropped.
+/// A running attack, which stops when dropped.
 pub struct Strangers {
     is_over: Arc<AtomicBool>,
     sent: Arc<AtomicU64>,
@@ -20,7 +21,7 @@ pub struct Strangers {
 }
 
 impl Strangers {
-    /// Attacks `targets` with this many connections, and with datagrams as fast as they can be sent.
+    /// Attacks `targets` with `connections` slow connections and datagrams at full speed.
     pub fn attack(targets: &[SocketAddr], connections: usize) -> Strangers {
         allow_many_files();
         let (is_over, sent) = (Arc::new(AtomicBool::new(false)), Arc::default());
@@ -34,7 +35,7 @@ impl Strangers {
         Strangers { is_over, sent, threads: vec![slow, flood] }
     }
 
-    /// The number of datagrams so far.
+    /// Returns the number of datagrams sent so far.
     pub fn datagrams(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
     }
@@ -68,7 +69,7 @@ fn keep_connections(targets: &[SocketAddr], count: usize, is_over: &AtomicBool) 
     }
 }
 
-/// Sends nonsense, and what the targets answer to it.
+/// Floods the targets with garbage, and reflects their replies back at them.
 fn send_datagrams(targets: &[SocketAddr], is_over: &AtomicBool, sent: &AtomicU64) {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
     socket.set_nonblocking(true).expect("a socket");
@@ -79,7 +80,7 @@ fn send_datagrams(targets: &[SocketAddr], is_over: &AtomicBool, sent: &AtomicU64
             return;
         }
         let target = targets[number as usize % targets.len()];
-        // The first byte is the kind of the datagram.
+        // The first byte is the datagram type.
         nonsense[0] = (number / 64 % 4) as u8;
         nonsense[1..9].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
         let length = 20 + (number % 80) as usize;
@@ -87,7 +88,7 @@ fn send_datagrams(targets: &[SocketAddr], is_over: &AtomicBool, sent: &AtomicU64
             Ok(length) => &answer[..length],
             Err(_) => &nonsense[..length],
         };
-        // An error means that the buffer is full, or that a target has ended, which the test will notice.
+        // An error means a full buffer or a dead target. The test itself detects the latter.
         if socket.send_to(bytes, target).is_ok() {
             sent.fetch_add(1, Ordering::Relaxed);
         }

@@ -1,4 +1,4 @@
-//! An open page in a headless Chromium, which is controlled over a pipe (Chrome DevTools Protocol).
+//! Drives a page in headless Chromium, using the Chrome DevTools Protocol over a pipe.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -8,22 +8,24 @@ use serde_json::{Value, json};
 
 use crate::{TIMEOUT, own_session, wait_until};
 
+/// A headless Chromium with one open page. Dropping it kills the browser.
 pub struct Browser {
     child: Child,
     requests: ChildStdin,
     replies: BufReader<ChildStdout>,
     count: u64,
-    /// The page, once there is one.
+    /// The DevTools session of the page, once attached.
     session: Option<Value>,
-    /// What the page has written to the browser's console.
+    /// The console messages, exceptions and log entries of the page.
     pub console: Vec<Value>,
 }
 
 impl Browser {
-    /// Opens `url` in a window of this width. `None` if there is no Chromium.
+    /// Opens `url` in a viewport `width` pixels wide. Returns `None` if Chromium is not installed.
     pub fn open(url: &str, width: u32) -> Option<Browser> {
         Command::new("chromium").arg("--version").output().ok()?;
-        // The browser reads requests from descriptor 3 and writes replies to 4. The shell turns our pipes into those.
+        // Chromium reads requests from fd 3 and writes replies to fd 4. The shell maps our pipes to
+        // them.
         let script = "exec chromium --headless=new --no-sandbox --disable-gpu --remote-debugging-pipe \
                       about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
         let mut shell = Command::new("sh");
@@ -54,7 +56,7 @@ impl Browser {
         Some(browser)
     }
 
-    /// Sends a request and returns the result.
+    /// Calls a DevTools method and returns its result.
     pub fn call(&mut self, method: &str, params: Value) -> Value {
         self.count += 1;
         let mut request = json!({ "id": self.count, "method": method, "params": params });
@@ -71,13 +73,13 @@ impl Browser {
         }
     }
 
-    /// The next reply or event.
+    /// Reads the next reply or event.
     fn read(&mut self) -> Value {
         const CONSOLE: [&str; 3] =
             ["Runtime.consoleAPICalled", "Runtime.exceptionThrown", "Log.entryAdded"];
         let mut message = Vec::new();
         let read = self.replies.read_until(0, &mut message);
-        assert!(read.expect("a message") > 0, "the browser has ended");
+        assert!(read.expect("failed to read from the browser") > 0, "the browser has exited");
         message.pop();
         let message: Value = serde_json::from_slice(&message).expect("JSON");
         if CONSOLE.iter().any(|event| message["method"] == *event) {
@@ -86,21 +88,21 @@ impl Browser {
         message
     }
 
-    /// Loads the page again. Until that is done, there is no page that could answer.
+    /// Reloads the page and waits for it to load, because it cannot handle requests before that.
     pub fn reload(&mut self) {
         self.call("Page.enable", json!({}));
         self.call("Page.reload", json!({}));
         while self.read()["method"] != "Page.loadEventFired" {}
     }
 
-    /// The value of a JavaScript expression on the page.
+    /// Evaluates a JavaScript expression on the page, awaiting it if it is a promise.
     pub fn evaluate(&mut self, expression: &str) -> Value {
         let params =
             json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
         self.call("Runtime.evaluate", params)["result"]["value"].take()
     }
 
-    /// Chooses files as a person does in the dialogue of the input element `selector`.
+    /// Selects `files` in the file input `selector`, as a user would in the file dialog.
     pub fn choose(&mut self, selector: &str, files: &[PathBuf]) {
         let expression = format!("document.querySelector('{selector}')");
         let found = self.call("Runtime.evaluate", json!({ "expression": expression }));
@@ -108,7 +110,7 @@ impl Browser {
         self.call("DOM.setFileInputFiles", json!({ "files": files, "objectId": input }));
     }
 
-    /// The middle of the first element that fits `selector`, after it has come into view.
+    /// Scrolls the first element that matches `selector` into view and returns its centre.
     fn point(&mut self, selector: &str) -> (f64, f64) {
         let found = self.evaluate(&format!(
             "{{ const it = document.querySelector({selector:?}); it.scrollIntoView({{ block: 'center' }});
@@ -117,7 +119,7 @@ impl Browser {
         (found[0].as_f64().expect(selector), found[1].as_f64().expect(selector))
     }
 
-    /// Clicks so many times with the mouse.
+    /// Clicks an element `times` times in a row.
     pub fn click(&mut self, selector: &str, times: u8) {
         let (x, y) = self.point(selector);
         for count in 1..=times {
@@ -130,7 +132,8 @@ impl Browser {
         }
     }
 
-    /// Puts a finger on an element, moves it so many pixels to the right, and lifts it when the expression `until` is true.
+    /// Touches an element, drags `right` pixels to the right, and releases once the expression
+    /// `until` is true.
     pub fn touch(&mut self, selector: &str, right: f64, until: &str) {
         let (x, y) = self.point(selector);
         for (kind, x) in [("touchStart", x), ("touchMove", x + right)] {
@@ -158,14 +161,14 @@ impl Browser {
         }
     }
 
-    /// Types a text into a field, and presses Enter.
+    /// Replaces the content of a field with `text` and presses Enter.
     pub fn enter(&mut self, selector: &str, text: &str) {
         self.click(selector, 3);
         self.call("Input.insertText", json!({ "text": text }));
         self.press("Enter");
     }
 
-    /// Returns the content of the file `path`, which the browser saves after `cause`.
+    /// Runs `trigger`, waits for the browser to download a file to `path`, and returns its content.
     pub fn download(&mut self, path: &Path, cause: impl FnOnce(&mut Browser)) -> Vec<u8> {
         let _ = std::fs::remove_file(path);
         self.call(
@@ -174,10 +177,10 @@ impl Browser {
         );
         cause(self);
         wait_until("the download", TIMEOUT, || path.metadata().is_ok_and(|it| it.len() > 0));
-        std::fs::read(path).expect("it is there")
+        std::fs::read(path).expect("failed to read the download")
     }
 
-    /// Checks the page as it is now with axe-core against WCAG 2.2 AA, in both colour schemes.
+    /// Checks the current page against WCAG 2.2 AA with axe-core, in both colour schemes.
     pub fn check_access(&mut self, state: &str) {
         let Ok(axe) = std::fs::read_to_string(crate::root().join("data/axe/axe.min.js")) else {
             return crate::skipped("axe-core is missing; `make data` fetches it");
@@ -196,7 +199,7 @@ impl Browser {
         }
     }
 
-    /// Waits until the expression is true.
+    /// Waits until a JavaScript expression is true.
     pub fn wait_for(&mut self, expression: &str) {
         wait_until(expression, TIMEOUT, || self.evaluate(expression) == true);
     }

@@ -1,4 +1,4 @@
-//! A cluster of real processes on 127.0.0.1, in a folder of its own.
+//! A test cluster of real processes on 127.0.0.1, with its own directory.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,40 +13,44 @@ use crate::key_file;
 use crate::namespaces::set_link;
 use crate::process::{Process, TIMEOUT, executable, own_session, wait_until};
 
-/// What `dlc` printed, without the last line break, and its exit status.
+/// The exit status and output of a `dlc` run, with trailing whitespace trimmed.
 #[derive(Debug)]
 pub struct Output {
+    /// The exit code, or -1 if a signal ended the process.
     pub status: i32,
+    /// Standard output.
     pub stdout: String,
+    /// Standard error.
     pub stderr: String,
 }
 
-/// How a node fails.
+/// A node failure to inject.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Failure {
-    /// `kill -9`, and a restart later.
+    /// `SIGKILL`, followed by a restart on recovery.
     Killed,
-    /// The process is stopped for a while.
+    /// `SIGSTOP`, followed by `SIGCONT` on recovery.
     Stopped,
-    /// The link to its network namespace is down for a while.
+    /// The link to the node's network namespace is down until recovery.
     Cut,
 }
 
-/// An introducer and nodes.
+/// An introducer and its nodes. Dropping the cluster kills them all.
 pub struct Cluster {
-    /// Holds the cluster key, the logs and the nodes' data directories; `dlc` runs in it.
+    /// Holds the cluster key, logs and data directories. Also the working directory of `dlc`.
     pub dir: PathBuf,
+    /// The introducer process.
     pub introducer: Process,
     /// The running nodes by name.
     pub nodes: BTreeMap<String, Process>,
-    /// The model directory of nodes that are started from now on.
+    /// The model directory for nodes started from now on.
     pub models: PathBuf,
 }
 
 impl Cluster {
-    /// An introducer without nodes.
+    /// Starts an introducer without any nodes.
     pub fn new(dir: &Path) -> Cluster {
-        std::fs::create_dir_all(dir).expect("directory for the cluster");
+        std::fs::create_dir_all(dir).expect("failed to create the cluster directory");
         let command = introducer_command(dir, "127.0.0.1:0");
         let introducer = Process::start(command, &dir.join("introducer.log"));
         Cluster {
@@ -57,15 +61,15 @@ impl Cluster {
         }
     }
 
-    /// An introducer whose nodes will have an empty model directory, so that they start faster.
+    /// Like [`Cluster::new`], but nodes get an empty model directory so that they start faster.
     pub fn without_models(dir: &Path) -> Cluster {
         let mut cluster = Cluster::new(dir);
         cluster.models = dir.join("no-models");
-        std::fs::create_dir_all(&cluster.models).expect("an empty folder");
+        std::fs::create_dir_all(&cluster.models).expect("failed to create the model directory");
         cluster
     }
 
-    /// A cluster of `count` members.
+    /// Starts a cluster of `count` members.
     pub fn with_nodes(dir: &Path, count: usize) -> Cluster {
         let mut cluster = Cluster::new(dir);
         cluster.start_nodes(count);
@@ -80,7 +84,7 @@ impl Cluster {
         self.wait_for_voters();
     }
 
-    /// The command line of a node.
+    /// Builds the command line of a node.
     pub fn node_command(&self, name: &str, arguments: &[&str]) -> Command {
         let introducer = self.introducer.addr.to_string();
         let mut command = Command::new(executable("node"));
@@ -97,12 +101,16 @@ impl Cluster {
         command
     }
 
-    /// Starts a node that joins. Returns before it is a member.
+    /// Starts a node with `--join`, without waiting for it to become a member.
     pub fn start(&mut self, name: &str) {
         self.start_with(name, &["--join"]).unwrap_or_else(|why| panic!("node {name}: {why}"));
     }
 
-    /// Starts a node with these further arguments.
+    /// Starts a node with additional arguments.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process cannot be spawned or does not report its address.
     pub fn start_with(&mut self, name: &str, arguments: &[&str]) -> Result<(), String> {
         let command = self.node_command(name, arguments);
         let process = Process::start(command, &self.dir.join(format!("{name}.log")))?;
@@ -110,18 +118,19 @@ impl Cluster {
         Ok(())
     }
 
-    /// `kill -9` of a node.
+    /// Kills a node with `SIGKILL`.
     pub fn kill(&mut self, name: &str) {
-        self.nodes.remove(name).unwrap_or_else(|| panic!("node {name} does not run")).kill();
+        self.nodes.remove(name).unwrap_or_else(|| panic!("node {name} is not running")).kill();
     }
 
-    /// `kill -9` of several nodes at once. If they died one by one, the survivors could commit a
-    /// change of the voters in between.
+    /// Kills several nodes simultaneously. If they died one by one, the survivors could commit a
+    /// configuration change in between.
     pub fn kill_all(&mut self, names: &[&str]) {
         names.iter().for_each(|name| self.nodes[*name].signal(Signal::STOP));
         names.iter().for_each(|name| self.kill(name));
     }
 
+    /// Injects `failure` into a node.
     pub fn fail(&mut self, name: &str, failure: Failure) {
         match failure {
             Failure::Killed => self.kill(name),
@@ -130,7 +139,7 @@ impl Cluster {
         }
     }
 
-    /// Ends the failure.
+    /// Undoes [`Cluster::fail`].
     pub fn repair(&mut self, name: &str, failure: Failure) {
         match failure {
             Failure::Killed => self.start(name),
@@ -139,12 +148,12 @@ impl Cluster {
         }
     }
 
-    /// Runs `dlc` against the node `node`.
+    /// Runs `dlc` against `node`.
     pub fn dlc(&self, node: &str, words: &[&str]) -> Output {
         dlc(self.nodes[node].addr, &self.dir, words)
     }
 
-    /// Runs `dlc`, which must succeed; its stdout.
+    /// Runs `dlc`, asserts that it succeeds, and returns its stdout.
     #[track_caller]
     pub fn ok(&self, node: &str, words: &[&str]) -> String {
         let output = self.dlc(node, words);
@@ -152,7 +161,7 @@ impl Cluster {
         output.stdout
     }
 
-    /// Runs `dlc --json`, which must succeed.
+    /// Runs `dlc --json`, asserts that it succeeds, and returns the parsed output.
     #[track_caller]
     pub fn json(&self, node: &str, words: &[&str]) -> Value {
         let words = [&["--json"], words].concat();
@@ -160,7 +169,7 @@ impl Cluster {
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{words:?}: {error}: {text}"))
     }
 
-    /// Runs `dlc`, which must fail with status 1; its stderr.
+    /// Runs `dlc`, asserts that it exits with status 1, and returns its stderr.
     #[track_caller]
     pub fn refused(&self, node: &str, words: &[&str]) -> String {
         let output = self.dlc(node, words);
@@ -168,14 +177,14 @@ impl Cluster {
         output.stderr
     }
 
-    /// The members as `node` sees them; none before it has joined.
+    /// Returns the members in the view of `node`, which is empty until it has joined.
     pub fn members(&self, node: &str) -> Vec<Value> {
         let output = self.dlc(node, &["--json", "list_mem"]);
         let shown: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
         shown["members"].as_array().cloned().unwrap_or_default()
     }
 
-    /// The name of the coordinator as `node` sees it.
+    /// Returns the name of the coordinator according to `node`.
     pub fn coordinator(&self, node: &str) -> Option<String> {
         let members = self.members(node);
         let leader = members.iter().find(|it| it["role"] == "coordinator")?;
@@ -205,8 +214,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until every running node sees all of them as members, a coordinator, and the final
-    /// number of voters. Before that, the failure of a single node can cost the quorum.
+    /// Waits until every running node sees all the others, a coordinator, and the final number of
+    /// voters. Before that, a single node failure can cost the quorum.
     #[track_caller]
     pub fn wait_for_voters(&self) {
         const VOTERS_MAX: usize = 7;
@@ -224,7 +233,7 @@ impl Cluster {
         }
     }
 
-    /// The blob files in the data directory of `node`.
+    /// Returns the blob files in the data directory of `node`.
     pub fn blobs(&self, node: &str) -> Vec<PathBuf> {
         let entries = |path: PathBuf| {
             let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
@@ -235,8 +244,8 @@ impl Cluster {
 
     /// Waits until the running nodes hold `count` replicas in total, and no other blobs.
     ///
-    /// When a `put` is answered, followers may not have applied it yet, and a target that was slow
-    /// may hold a surplus copy that it deletes later.
+    /// When a `put` returns, followers may not have applied it yet, and a slow target may still
+    /// hold a surplus replica that it deletes later.
     #[track_caller]
     pub fn wait_for_replicas(&self, count: usize) {
         let listed = |node: &String| {
@@ -250,33 +259,37 @@ impl Cluster {
         });
     }
 
-    /// Stores a file under `name`, and deletes all its replicas from the disks.
+    /// Stores a file as `name`, and then deletes all its replicas from disk.
     ///
-    /// A job retries such an input for a minute, so it stays in progress on any fast machine.
+    /// A job retries such an input for a minute, so it stays in progress however fast the machine
+    /// is.
     pub fn put_unreadable(&self, node: &str, name: &str) {
         const CONTENT: &[u8] = b"no replica of this file is left";
-        std::fs::write(self.dir.join("unreadable"), CONTENT).expect("written");
+        std::fs::write(self.dir.join("unreadable"), CONTENT).expect("failed to write the file");
         self.ok(node, &["put", "unreadable", name]);
         // Some nodes may not be in `self.nodes`.
-        for entry in std::fs::read_dir(&self.dir).expect("listed").flatten() {
+        for entry in std::fs::read_dir(&self.dir).expect("failed to list the directory").flatten() {
             for blob in self.blobs(&entry.file_name().to_string_lossy()) {
                 if std::fs::read(&blob).is_ok_and(|bytes| bytes.starts_with(CONTENT)) {
-                    std::fs::remove_file(blob).expect("removed");
+                    std::fs::remove_file(blob).expect("failed to remove the replica");
                 }
             }
         }
     }
 
-    /// Names of the nodes that hold the newest version of `file`.
+    /// Returns the names of the nodes that hold the latest version of `file`.
     pub fn holders(&self, node: &str, file: &str) -> Vec<String> {
         node_names(&self.json(node, &["ls", file])["replicas"])
     }
 
-    /// The rows of a job's result file: the label or the error of each input. Panics where an
-    /// input has two rows.
+    /// Downloads a job's result file and returns the label or error of each input.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an input has more than one row.
     pub fn result(&self, node: &str, job: u64) -> BTreeMap<String, Result<String, String>> {
         self.ok(node, &["get", &format!("{job}.csv"), "result.csv"]);
-        let text = std::fs::read_to_string(self.dir.join("result.csv")).expect("it was downloaded");
+        let text = std::fs::read_to_string(self.dir.join("result.csv")).expect("no result file");
         let mut lines = text.lines();
         assert_eq!(lines.next(), Some("file,label,confidence,error"));
         let mut rows = BTreeMap::new();
@@ -287,12 +300,12 @@ impl Cluster {
                 error => Err(error.into()),
             };
             let earlier = rows.insert(fields[0].to_string(), outcome);
-            assert!(earlier.is_none(), "job {job} has two rows of {}", fields[0]);
+            assert!(earlier.is_none(), "job {job} has two rows for {}", fields[0]);
         }
         rows
     }
 
-    /// Waits until every job is COMPLETED or CANCELLED. Returns how many jobs there are.
+    /// Waits until every job is `COMPLETED` or `CANCELLED`, and returns the number of jobs.
     pub fn wait_for_jobs(&self, node: &str, timeout: Duration) -> usize {
         let mut count = 0;
         wait_until("every job has ended", timeout, || {
@@ -304,7 +317,7 @@ impl Cluster {
         count
     }
 
-    /// How many queries of each job are finished.
+    /// Returns the number of finished queries of each job.
     pub fn finished_queries(&self, node: &str) -> Vec<u64> {
         let shown = self.json(node, &["job_stats"]);
         let jobs = shown["jobs"].as_array().expect("a list").iter();
@@ -313,7 +326,8 @@ impl Cluster {
 }
 
 impl Drop for Cluster {
-    /// Prints the end of each log if the test has failed, because its directory is about to go.
+    /// Prints the tail of each log if the test failed, because the directory is about to be
+    /// deleted.
     fn drop(&mut self) {
         const LINES: usize = 25;
         if !std::thread::panicking() {
@@ -330,21 +344,21 @@ impl Drop for Cluster {
     }
 }
 
-/// Names of the nodes in a list of process ids (`NAME:TIME`), as `put` and `ls` print it.
+/// Extracts the node names from a list of process ids (`NAME:TIME`), as printed by `put` and `ls`.
 pub fn node_names(ids: &Value) -> Vec<String> {
     let ids = ids.as_array().expect("a list of process ids").iter();
     let name = |id: &Value| id.as_str()?.split(':').next().map(str::to_string);
     ids.filter_map(name).collect()
 }
 
-/// The command line of an introducer that uses the folder `dir`.
+/// Builds the command line of an introducer that uses the cluster key in `dir`.
 pub fn introducer_command(dir: &Path, listen: &str) -> Command {
     let mut command = Command::new(executable("introducer"));
     command.args(["--listen", listen]).arg("--cluster-key").arg(key_file(dir));
     command
 }
 
-/// The command line of `dlc` in `dir` against the node at `addr`.
+/// Builds a `dlc` command line that runs in `dir` against the node at `addr`.
 pub fn dlc_command(addr: SocketAddr, dir: &Path, words: &[&str]) -> Command {
     let mut command = Command::new(executable("dlc"));
     own_session(&mut command)
@@ -358,7 +372,7 @@ pub fn dlc_command(addr: SocketAddr, dir: &Path, words: &[&str]) -> Command {
     command
 }
 
-/// What the programs keep for a user stays in `dir`.
+/// Redirects the per-user cache and data directories into `dir`.
 fn use_folder(command: &mut Command, dir: &Path) {
     command.env("XDG_CACHE_HOME", dir.join("cache"));
     command.env("XDG_DATA_HOME", dir.join("kept"));
@@ -366,7 +380,7 @@ fn use_folder(command: &mut Command, dir: &Path) {
 
 /// Runs `dlc` in `dir` against the node at `addr`.
 pub fn dlc(addr: SocketAddr, dir: &Path, words: &[&str]) -> Output {
-    let output = dlc_command(addr, dir, words).output().expect("dlc runs");
+    let output = dlc_command(addr, dir, words).output().expect("failed to run dlc");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_string();
     Output {
         status: output.status.code().unwrap_or(-1),

@@ -1,7 +1,7 @@
-//! MNIST digits as PNG files.
+//! Converts MNIST digits to PNG files.
 //!
-//! *Source*: LeCun, Cortes, Burges, "The MNIST database of handwritten digits". A file has a header, and then one byte
-//! for each pixel or label. `make data` has checked its digest.
+//! The IDX format is described in "The MNIST database of handwritten digits" (LeCun, Cortes and
+//! Burges): a header, followed by one byte per pixel or label. `make data` verifies the digests.
 
 use std::path::{Path, PathBuf};
 
@@ -12,14 +12,16 @@ const SIDE: u32 = 28;
 const IMAGES_HEADER: usize = 16;
 const LABELS_HEADER: usize = 8;
 
-/// The two parts of MNIST: 60,000 and 10,000 digits.
+/// A split of the MNIST dataset.
 #[derive(Clone, Copy)]
 pub enum Split {
+    /// The 60,000 training digits.
     Training,
+    /// The 10,000 test digits.
     Test,
 }
 
-/// The folder of the MNIST files. `None` where it is missing: then it says that the test is skipped.
+/// Returns the MNIST directory. If it is missing, reports the test as skipped and returns `None`.
 pub fn mnist() -> Option<PathBuf> {
     let folder = crate::root().join("data/mnist");
     if !folder.is_dir() {
@@ -29,7 +31,7 @@ pub fn mnist() -> Option<PathBuf> {
     Some(folder)
 }
 
-/// The label and the PNG file of the first `count` digits. `None` as for [`mnist`].
+/// Returns the label and PNG bytes of the first `count` digits, or `None` like [`mnist_dir`].
 pub fn read_digits(split: Split, count: usize) -> Option<Vec<(u8, Vec<u8>)>> {
     let folder = mnist()?;
     let stem = match split {
@@ -42,18 +44,18 @@ pub fn read_digits(split: Split, count: usize) -> Option<Vec<(u8, Vec<u8>)>> {
         let mut file = Vec::new();
         let written =
             PngEncoder::new(&mut file).write_image(pixels, SIDE, SIDE, ExtendedColorType::L8);
-        written.expect("a whole digit");
+        written.expect("failed to encode the digit");
         file
     });
     let labels = labels.into_iter().skip(LABELS_HEADER);
     Some(labels.zip(files).take(count).collect())
 }
 
-/// Writes the first `count` digits as `digit0.png`, `digit1.png` … with `labels.csv`, and returns their labels.
-/// `None` as for [`mnist`].
+/// Writes the first `count` digits as `digit0.png`, `digit1.png` and so on, plus `labels.csv`.
+/// Returns their labels, or `None` like [`mnist_dir`].
 pub fn write_digits(dir: &Path, split: Split, count: usize) -> Option<Vec<u8>> {
     let digits = read_digits(split, count)?;
-    std::fs::create_dir_all(dir).expect("a folder");
+    std::fs::create_dir_all(dir).expect("failed to create the directory");
     let mut table = String::from("file,label\n");
     for (number, (label, file)) in digits.iter().enumerate() {
         std::fs::write(dir.join(format!("digit{number}.png")), file).expect("written");

@@ -1,4 +1,4 @@
-//! Small disks, which tests can fill and freeze.
+//! Small file systems that tests can fill up and freeze.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -9,7 +9,8 @@ use std::process::Command;
 pub struct Disk(PathBuf);
 
 impl Disk {
-    /// An ext4 file system in an image file, which can be frozen. `None` where this user may not mount.
+    /// Mounts a loopback ext4 image, which supports freezing. Returns `None` if that is not
+    /// possible.
     pub fn ext4(at: &Path, mebibytes: u64) -> Option<Disk> {
         let image = at.with_extension("image");
         let file = File::create(&image).unwrap();
@@ -22,7 +23,7 @@ impl Disk {
         Disk::mount(at, &["-oloop", image])
     }
 
-    /// An empty file system in memory. `None` where this user may not mount.
+    /// Mounts an empty tmpfs. Returns `None` if this user may not mount.
     pub fn tmpfs(at: &Path, mebibytes: u64) -> Option<Disk> {
         let size = format!("size={mebibytes}m");
         Disk::mount(at, &["-t", "tmpfs", "-o", &size, "tmpfs"])
@@ -38,6 +39,7 @@ impl Disk {
         Some(Disk(at.into()))
     }
 
+    /// Returns the mount point.
     pub fn path(&self) -> PathBuf {
         self.0.clone()
     }
@@ -52,7 +54,7 @@ impl Disk {
         }
     }
 
-    /// Frees that space again.
+    /// Frees the space taken by [`Disk::fill`].
     pub fn clear(&self) {
         fs::remove_file(self.0.join("filler")).unwrap();
         File::open(&self.0).unwrap().sync_all().unwrap();
@@ -72,6 +74,7 @@ impl Drop for Disk {
     }
 }
 
+/// Keeps a file system frozen until dropped.
 pub struct Frozen(String);
 
 impl Drop for Frozen {

@@ -1,5 +1,6 @@
 //! Builds PNG and JPEG files byte by byte, including ones that no encoder would write.
 
+/// Encodes a PNG chunk with its length and CRC.
 pub fn chunk(kind: &[u8; 4], body: &[u8]) -> Vec<u8> {
     let mut bytes = (body.len() as u32).to_be_bytes().to_vec();
     bytes.extend(kind);
@@ -9,8 +10,8 @@ pub fn chunk(kind: &[u8; 4], body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A PNG header. `depth` is the number of bits a channel. `colour` is the colour type: 0
-/// grey, 2 colour, 3 palette, 4 grey and alpha, 6 colour and alpha.
+/// Encodes an `IHDR` chunk. `depth` is in bits per channel. `colour` is the PNG colour type: 0
+/// greyscale, 2 RGB, 3 palette, 4 greyscale with alpha, 6 RGBA.
 pub fn png_header(width: u32, height: u32, depth: u8, colour: u8, interlaced: bool) -> Vec<u8> {
     let mut header = Vec::new();
     header.extend(width.to_be_bytes());
@@ -19,6 +20,7 @@ pub fn png_header(width: u32, height: u32, depth: u8, colour: u8, interlaced: bo
     chunk(b"IHDR", &header)
 }
 
+/// Builds a PNG file from `chunks`, adding the signature and `IEND`.
 pub fn png(chunks: &[Vec<u8>]) -> Vec<u8> {
     let mut bytes = b"\x89PNG\r\n\x1a\n".to_vec();
     bytes.extend(chunks.concat());
@@ -33,13 +35,14 @@ pub fn deflated(bytes: &[u8]) -> Vec<u8> {
     encoder.write_all(bytes).and_then(|()| encoder.finish()).expect("written to memory")
 }
 
-/// An EXIF block with nothing but an orientation, 1 to 8.
+/// Encodes an EXIF block that contains only an orientation, 1 to 8.
 pub fn exif(orientation: u8) -> Vec<u8> {
     let mut tiff = b"MM\0*\0\0\0\x08\0\x01\x01\x12\0\x03\0\0\0\x01\0".to_vec();
     tiff.extend([orientation, 0, 0, 0, 0, 0, 0]);
     tiff
 }
 
+/// Encodes a JPEG marker segment.
 pub fn segment(marker: u8, body: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0xff, marker];
     bytes.extend((body.len() as u16 + 2).to_be_bytes());
@@ -47,26 +50,29 @@ pub fn segment(marker: u8, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A JPEG image of one colour.
+/// Parameters of a single-colour JPEG image.
 #[derive(Clone, Debug)]
 pub struct FlatJpeg {
+    /// Width in pixels.
     pub width: u16,
+    /// Height in pixels.
     pub height: u16,
-    /// For each component: horizontal and vertical sampling factor, and its value minus
-    /// 128. The value must be 0, or 32 to 63 in either direction.
+    /// For each component: the horizontal and vertical sampling factors, and its sample value minus
+    /// 128. That value must be 0 or have a magnitude of 32 to 63.
     pub components: Vec<(u8, u8, i8)>,
+    /// Whether the image is progressive rather than baseline.
     pub progressive: bool,
-    /// Each component has a separate scan.
+    /// Whether each component has its own scan, instead of being interleaved.
     pub separate_scans: bool,
-    /// Additional scans of a progressive image, which change nothing.
+    /// Number of refinement scans in a progressive image. They do not change the pixels.
     pub refinements: usize,
-    /// The transform in Adobe's segment: 0 RGB or CMYK, 1 YCbCr, 2 YCCK. `None` omits the
-    /// segment.
+    /// The colour transform in the Adobe (APP14) segment: 0 RGB or CMYK, 1 YCbCr, 2 YCCK. `None`
+    /// omits the segment.
     pub adobe: Option<u8>,
 }
 
 impl FlatJpeg {
-    /// A baseline image with components of equal size.
+    /// Creates a baseline image without chroma subsampling.
     pub fn new(width: u16, height: u16, values: &[i8]) -> FlatJpeg {
         FlatJpeg {
             width,
@@ -79,6 +85,7 @@ impl FlatJpeg {
         }
     }
 
+    /// Encodes the image as a JPEG file.
     pub fn encode(&self) -> Vec<u8> {
         let count = self.components.len();
         let mut bytes = vec![0xff, 0xd8];
@@ -87,8 +94,8 @@ impl FlatJpeg {
             body.push(transform);
             bytes.extend(segment(0xee, &body));
         }
-        // All coefficients are quantised by 8. So a step of 1 in the first coefficient
-        // changes the pixel value by 1.
+        // The quantization step is 8 throughout, so one step of the DC coefficient changes the
+        // pixel value by 1.
         bytes.extend(segment(0xdb, &[&[0][..], &[8; 64][..]].concat()));
         let mut frame = vec![8];
         frame.extend(self.height.to_be_bytes());
@@ -99,8 +106,8 @@ impl FlatJpeg {
         }
         let marker = if self.progressive { 0xc2 } else { 0xc0 };
         bytes.extend(segment(marker, &frame));
-        // First coefficients: code 0 means no change, code 10 a change of 6 bits. Others:
-        // code 0 ends the block, code 10 ends a run of 16,384 or more blocks.
+        // DC table: code 0 is a zero difference, code 10 a 6-bit difference. AC table: code 0 is
+        // end of block (EOB), code 10 an EOB run of 16,384 or more blocks.
         bytes.extend(huffman(0x00, &[0, 6]));
         bytes.extend(huffman(0x10, &[0x00, 0xe0]));
         let all: Vec<usize> = (0..count).collect();
@@ -119,7 +126,7 @@ impl FlatJpeg {
         bytes
     }
 
-    /// A scan of the components with these numbers.
+    /// Encodes a scan of the components with these indexes.
     fn scan(&self, scan: &[usize]) -> Vec<u8> {
         let mut header = vec![scan.len() as u8];
         header.extend(scan.iter().flat_map(|number| [*number as u8 + 1, 0]));
@@ -157,8 +164,7 @@ impl FlatJpeg {
         bytes
     }
 
-    /// Scans with the other coefficients of the first component, which are all 0, and
-    /// with refinements.
+    /// Encodes the AC scan of the first component, which is all zeros, and its refinement scans.
     fn refine(&self) -> Vec<u8> {
         let blocks = u64::from(self.width).div_ceil(8) * u64::from(self.height).div_ceil(8);
         let mut bytes = Vec::new();
@@ -176,7 +182,7 @@ impl FlatJpeg {
     }
 }
 
-/// A Huffman table with the two codes 0 and 10.
+/// Encodes a Huffman table with the two codes 0 and 10.
 fn huffman(kind: u8, symbols: &[u8; 2]) -> Vec<u8> {
     let mut body = vec![kind, 1, 1];
     body.extend([0; 14]);
@@ -213,7 +219,7 @@ impl BitWriter {
         }
     }
 
-    /// Fills the last byte with ones, and inserts a 0 after each 0xFF.
+    /// Pads the last byte with ones, and applies byte stuffing: a 0 after each 0xFF.
     fn finish(mut self) -> Vec<u8> {
         self.push(0x7f, 7);
         let stuffed = self.bytes.iter().flat_map(|byte| {

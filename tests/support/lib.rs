@@ -1,5 +1,5 @@
-//! What the programs under `tests` share: clusters of real processes, network namespaces, and
-//! the figures of the benchmarks.
+//! Shared support for the integration tests, benchmarks and demo: clusters of real processes,
+//! network namespaces, test data, and drivers for a browser and a terminal.
 
 mod attackers;
 mod browser;
@@ -26,16 +26,16 @@ use std::sync::Arc;
 use dlc_protocol::WireError;
 use dlc_transport::secure::{Channel, Key, Keyring};
 
-/// The key of all clusters that the tests start.
+/// The cluster key of every test cluster.
 pub const KEY: [u8; 32] = *b"a key that is not secret at all!";
 
-/// The key file in `dir`, which is written unless it is there.
+/// Returns the path of the key file in `dir`, creating the file if necessary.
 pub(crate) fn key_file(dir: &Path) -> PathBuf {
     let path = dir.join("cluster.key");
-    create_dir_all(dir).expect("made");
+    create_dir_all(dir).expect("failed to create the directory");
     let mut options = OpenOptions::new();
     if let Ok(mut file) = options.write(true).create_new(true).mode(0o600).open(&path) {
-        file.write_all(&KEY).expect("written");
+        file.write_all(&KEY).expect("failed to write the key file");
     }
     path
 }
@@ -50,19 +50,20 @@ pub use self::photographs::{enlarged, flowers, photographs, test_photographs, wr
 pub use self::process::{Process, TIMEOUT, executable, own_session, root, wait_until};
 pub use self::terminal::Terminal;
 
-/// `ALL_TESTS=1` allows a skip whose reason names one of these: nobody can install IPv6, a network or another
-/// file system, and the comparisons with Python need gigabytes of packages.
+/// Skip reasons that are allowed even with `ALL_TESTS=1`. IPv6, a network and another file system
+/// cannot simply be installed, and the Python comparisons need gigabytes of packages.
 const OPTIONAL: [&str; 4] = ["IPv6", "REFERENCE_PYTHON", "no network", "copies take no room"];
 
-/// Says that a test is skipped. Cargo hides what tests print, unless they fail; it does not hide this.
+/// Reports that a test is skipped, bypassing the test harness's output capture.
 ///
 /// # Panics
-/// With `ALL_TESTS=1`, unless `why` names something in [`OPTIONAL`].
+///
+/// Panics if `ALL_TESTS=1` is set, unless `reason` contains one of `OPTIONAL_SKIP_REASONS`.
 pub fn skipped(why: &str) {
     let is_required = std::env::var_os("ALL_TESTS").is_some_and(|value| value == "1");
     let is_optional = OPTIONAL.iter().any(|word| why.contains(word));
-    assert!(is_optional || !is_required, "ALL_TESTS=1 forbids to skip this test: {why}");
-    writeln!(std::io::stderr(), "SKIPPED: {why}").expect("there is an error output");
+    assert!(is_optional || !is_required, "ALL_TESTS=1 forbids skipping this test: {why}");
+    writeln!(std::io::stderr(), "SKIPPED: {why}").expect("failed to write to stderr");
 }
 
 /// Returns the keyring of every cluster that the tests start.

@@ -1,14 +1,14 @@
-//! Settings from the environment, and how benchmarks judge their figures.
+//! Benchmark helpers: parameters from the environment, statistics and memory usage.
 
 use std::str::FromStr;
 
-/// The environment variable `name`, or `default` where it is unset or empty.
+/// Parses the environment variable `name`, or returns `default` if it is unset or empty.
 pub fn number<T: FromStr>(name: &str, default: T) -> T {
     let text = std::env::var(name).ok().filter(|text| !text.is_empty());
     text.map_or(default, |text| parse(name, &text))
 }
 
-/// The same for numbers that are separated by commas.
+/// Like [`env_number`], for a comma-separated list.
 pub fn numbers(name: &str, default: &[usize]) -> Vec<usize> {
     let text = std::env::var(name).ok().filter(|text| !text.is_empty());
     text.map_or(default.to_vec(), |text| text.split(',').map(|word| parse(name, word)).collect())
@@ -18,16 +18,18 @@ fn parse<T: FromStr>(name: &str, text: &str) -> T {
     text.parse().unwrap_or_else(|_| panic!("{name}: {text:?} is not a number"))
 }
 
+/// Returns the word that reports whether a benchmark met its target.
 pub fn verdict(is_met: bool) -> &'static str {
     if is_met { "met" } else { "MISSED" }
 }
 
+/// Returns the median of a non-empty list: the upper middle value if its length is even.
 pub fn median(mut figures: Vec<f64>) -> f64 {
     figures.sort_by(f64::total_cmp);
     figures[figures.len() / 2]
 }
 
-/// A line such as `VmRSS` in `/proc/PROCESS/status`, in KiB.
+/// Returns a field such as `VmRSS` from `/proc/PROCESS/status`, in KiB.
 pub fn memory(process: &str, line: &str) -> u64 {
     let path = format!("/proc/{process}/status");
     let status = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));

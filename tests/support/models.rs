@@ -1,4 +1,4 @@
-//! The model directory for the nodes of tests and of the demo.
+//! Provides the model directory for the nodes of the tests and the demo.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -12,7 +12,7 @@ use crate::root;
 
 const RESNET_WEIGHTS: &str = "imagenet.safetensors";
 
-/// The manifest of `imagenet` for random weights, without its labels.
+/// Manifest of the `imagenet` model with random weights, without its labels.
 const RANDOM_IMAGENET: &str = r#"name = "imagenet"
 architecture = "resnet50"
 weights = "imagenet.safetensors"
@@ -21,16 +21,18 @@ mean = [0.485, 0.456, 0.406]
 std = [0.229, 0.224, 0.225]
 "#;
 
-/// Whether `make models` could fetch the pretrained ResNet-50. If not, [`directory`] has random
-/// weights in its place, and labels of `resnet50` and `imagenet` mean nothing.
+/// Returns whether `make models` has fetched the pretrained ResNet-50.
+///
+/// If not, [`directory`] substitutes random weights, and the predictions of `resnet50` and
+/// `imagenet` are meaningless.
 pub fn has_pretrained_resnet() -> bool {
     root().join("models").join(RESNET_WEIGHTS).exists()
 }
 
-/// A model directory in which `lenet`, `resnet50` and `imagenet` always work.
+/// Returns a model directory in which `lenet`, `resnet50` and `imagenet` can always be loaded.
 ///
-/// This is `models/` if that has the pretrained ResNet-50. Otherwise it is a directory below
-/// `target/` with seeded random weights, where no command of a user finds them.
+/// This is `models/` if it has the pretrained ResNet-50. Otherwise it is a directory with seeded
+/// random weights under `target/`, where no user command picks them up.
 pub fn directory() -> PathBuf {
     static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
         if has_pretrained_resnet() {
@@ -40,7 +42,7 @@ pub fn directory() -> PathBuf {
                       reach the Hugging Face hub: it runs with seeded random weights, and its \
                       accuracy is not checked";
         // Unlike `eprintln!`, this is not captured by the test harness.
-        writeln!(io::stderr(), "{notice}").expect("there is an error output");
+        writeln!(io::stderr(), "{notice}").expect("failed to write to stderr");
         let directory = root().join("target/random-resnet");
         write_random_models(&directory).expect("target/ is writable");
         directory
@@ -48,7 +50,7 @@ pub fn directory() -> PathBuf {
     DIRECTORY.clone()
 }
 
-/// The ONNX classifier that `tests/bench/resnet18.sh` exports. Says so if it is missing.
+/// Returns the ONNX classifier exported by `tests/bench/resnet18.sh`, or prints a skip notice.
 pub fn resnet18_onnx() -> Option<PathBuf> {
     let file = root().join("target/resnet18/resnet18.onnx");
     if !file.exists() {
@@ -58,7 +60,7 @@ pub fn resnet18_onnx() -> Option<PathBuf> {
     Some(file)
 }
 
-/// Fills `directory` with random weights for ResNet-50, and with links to the other models.
+/// Fills `directory` with random ResNet-50 weights and symlinks to the other models.
 fn write_random_models(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let lock = fs::File::create(directory.join("lock"))?;
@@ -87,7 +89,7 @@ fn write_random_models(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A safetensors file with the tensors of timm's ResNet-50, always the same.
+/// Returns a safetensors file with deterministic random weights in the layout of timm's ResNet-50.
 fn random_resnet50() -> Vec<u8> {
     let mut file = Safetensors::default();
     file.add_convolution("conv1", "bn1", [64, 3, 7, 7]);
@@ -129,7 +131,8 @@ impl Safetensors {
         self.header.insert(name.into(), tensor);
     }
 
-    /// Uniform values with variance 1 / fan-in, so that activations stay finite. The name is the seed.
+    /// Adds uniform values with variance 1 / fan-in, so that activations stay finite. Seeded by
+    /// `name`.
     fn add_random(&mut self, name: &str, shape: &[usize]) {
         let fan_in: usize = shape[1..].iter().product();
         let limit = (3.0 / fan_in as f32).sqrt();
@@ -142,7 +145,7 @@ impl Safetensors {
         );
     }
 
-    /// A convolution, and a batch norm that changes nothing.
+    /// Adds a random convolution followed by an identity batch norm.
     fn add_convolution(&mut self, name: &str, norm: &str, shape: [usize; 4]) {
         self.add_random(&format!("{name}.weight"), &shape);
         let parts = [("weight", 1.0), ("bias", 0.0), ("running_mean", 0.0), ("running_var", 1.0)];

@@ -1,9 +1,9 @@
-//! Real nodes in network namespaces, whose links can be cut and whose incoming packets can be
-//! filtered.
+//! Runs real nodes in Linux network namespaces, to cut or throttle links and to filter packets.
 //!
-//! Each node has a namespace of its own, connected to the bridge of a hub. The introducer runs beside the first one.
-//! The benchmark or test starts itself again inside the hub. From there it reaches every node, even if the
-//! links between the nodes are cut.
+//! Each node has its own namespace, connected by a veth pair to a bridge in the *hub* namespace.
+//! The introducer shares the first node's namespace. The test or benchmark re-executes itself
+//! inside the hub, from where it can reach every node even while the nodes are partitioned from
+//! each other.
 
 use std::ffi::OsStr;
 use std::io::Write;
@@ -17,15 +17,16 @@ use crate::process::{Process, executable};
 
 const HUB: &str = "dlc-bench-hub";
 const HUB_ADDR: &str = "10.77.0.254";
-/// Set for the program inside the hub.
+/// Environment variable that is set for the process inside the hub.
 const IN_HUB: &str = "DLC_IN_HUB";
 
+/// Returns whether this process was started by [`run_in_hub`].
 pub fn is_in_hub() -> bool {
     std::env::var_os(IN_HUB).is_some()
 }
 
-/// Creates the namespaces and runs this program with `argument` in the hub. Where that is not
-/// possible it prints why `what` is skipped.
+/// Creates the namespaces and re-executes this program with `argument` in the hub. If that is not
+/// possible, reports `test_name` as skipped.
 pub fn run_in_hub(what: &str, argument: &str, nodes: usize) {
     let is_root = rustix::process::geteuid().is_root();
     let has_tools = ["ip", "nft"].iter().all(|tool| {
@@ -43,15 +44,16 @@ pub fn run_in_hub(what: &str, argument: &str, nodes: usize) {
         Ok(hub.status().expect("ip runs"))
     });
     match status {
-        Ok(status) => assert!(status.success(), "the part inside the hub failed"),
+        Ok(status) => assert!(status.success(), "the process inside the hub failed"),
         Err(why) => crate::skipped(&format!("{what}: network namespaces cannot be created: {why}")),
     }
 }
 
-/// Runs `work`, and the processes that it starts, with a loopback interface that nobody else uses.
+/// Runs `work`, and any processes that it spawns, with a private loopback interface.
 ///
 /// # Errors
-/// If this user may not create a network namespace, or `ip` is missing.
+///
+/// Fails if this user may not create a network namespace, or if `ip` is missing.
 pub fn in_own_network<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, String> {
     unshared(libc::CLONE_NEWNET, || {
         ip("link set lo up")?;
@@ -59,7 +61,7 @@ pub fn in_own_network<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, Str
     })
 }
 
-/// Runs `work` on a thread that has a new namespace of this `kind`, see `unshare(2)`.
+/// Runs `work` on a thread in a new namespace of the given `kind`. See `unshare(2)`.
 fn unshared<T: Send>(
     kind: libc::c_int,
     work: impl FnOnce() -> Result<T, String> + Send,
@@ -75,8 +77,9 @@ fn unshared<T: Send>(
     result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Creates the hub and the machines. The calling thread must have a mount namespace of its own:
-/// their names are private to it, so tests can run in parallel, and they disappear with it.
+/// Creates the hub and the nodes' namespaces. The calling thread must have its own mount namespace,
+/// which keeps their names private, so that tests can run in parallel, and removes them when it
+/// ends.
 fn create_namespaces(nodes: usize) -> Result<(), String> {
     std::fs::create_dir_all("/run/netns").map_err(|error| format!("/run/netns: {error}"))?;
     run("mount", "--make-rprivate /")?;
@@ -99,12 +102,12 @@ fn create_namespaces(nodes: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// The namespace of node `index`; 0 is a machine without a node.
+/// Returns the namespace of node `index`. Index 0 is a machine without a node.
 fn namespace(index: usize) -> String {
     format!("dlc-bench-{index}")
 }
 
-/// Where node `index` listens.
+/// Returns the listening address of node `index`.
 pub fn addr(index: usize) -> SocketAddr {
     SocketAddr::from(([10, 77, 0, index as u8 + 1], 7000))
 }
@@ -123,15 +126,18 @@ fn run(program: &str, arguments: &str) -> Result<(), String> {
     }
 }
 
-/// Gives the machine of node `index` the address of node `of`, or takes it away.
+/// Adds the IP address of node `owner` to the machine of node `index`, or removes it.
 pub fn set_address(index: usize, of: usize, is_there: bool) {
     let change = if is_there { "add" } else { "del" };
     let (own, address) = (namespace(index), addr(of).ip());
     ip(&format!("-n {own} addr {change} {address}/24 dev eth0")).expect("the device is there");
 }
 
-/// Replaces the nftables rule for packets that arrive at node `index`. Packets of the hub always
-/// pass.
+/// Replaces the nftables rule for packets arriving at node `index`. The hub's packets always pass.
+///
+/// # Errors
+///
+/// Fails if `nft` cannot be run or rejects the rule.
 pub fn filter(index: usize, rule: &str) -> Result<(), String> {
     let rules = format!(
         "flush ruleset\ntable inet bench {{\n chain arriving {{\n type filter hook input priority 0\n \
@@ -151,19 +157,19 @@ pub fn filter(index: usize, rule: &str) -> Result<(), String> {
     }
 }
 
-/// Takes the hub's end of the link to `node` up or down. The node's own end loses its carrier.
+/// Sets the hub's end of the link to `node` up or down. The node's end then loses its carrier.
 pub(crate) fn set_link(node: &str, is_up: bool) {
     let index = node.strip_prefix('n').expect("nodes are n1, n2, ...");
     let state = if is_up { "up" } else { "down" };
     ip(&format!("-n {HUB} link set p{index} {state}")).expect("the link is there");
 }
 
-/// Gives the link of node `index` 1 Gbit in each direction.
+/// Limits the link of node `index` to 1 Gbit/s in each direction.
 pub fn limit(index: usize) {
     limit_to(index, "tbf rate 1gbit burst 512kb latency 20ms");
 }
 
-/// The same with another queueing discipline of `tc`.
+/// Applies a `tc` queueing discipline to both directions of the link of node `index`.
 pub fn limit_to(index: usize, rate: &str) {
     let own = namespace(index);
     for (at, device) in [(own.as_str(), "eth0"), (HUB, &format!("p{index}"))] {
@@ -172,14 +178,14 @@ pub fn limit_to(index: usize, rate: &str) {
     }
 }
 
-/// A program that runs in the namespace of node `index`.
+/// Builds a command that runs `program` in the namespace of node `index`.
 pub fn inside(index: usize, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", &namespace(index)]).arg(program);
     command
 }
 
-/// Where the introducer listens.
+/// Returns the listening address of the introducer.
 fn introducer() -> SocketAddr {
     SocketAddr::new(addr(1).ip(), 6000)
 }
@@ -191,7 +197,7 @@ pub fn start_introducer(dir: &Path) -> Process {
     spawn(command, dir, "n0")
 }
 
-/// A cluster of `count` members, each in its namespace.
+/// Starts a cluster of `count` members, each in its own namespace.
 pub fn cluster(dir: &Path, count: usize) -> Cluster {
     let introducer = start_introducer(dir);
     let start = |index| {
@@ -209,7 +215,8 @@ pub fn cluster(dir: &Path, count: usize) -> Cluster {
     cluster
 }
 
-/// Starts a node that joins, in the namespace of node `index`, on the data directory `folder` in `dir`.
+/// Starts a joining node in namespace `index`, with the subdirectory `data_dir` of `dir` as its
+/// data directory.
 pub fn start_node(dir: &Path, name: &str, folder: &str, index: usize) -> Process {
     let mut command = inside(index, executable("node"));
     command.args(["--join", "--name", name]);
@@ -219,8 +226,8 @@ pub fn start_node(dir: &Path, name: &str, folder: &str, index: usize) -> Process
     start(command, dir, folder)
 }
 
-/// How the server at `url` answers a browser on the machine of node `index`: an HTTP status, or `000` if it does not answer or
-/// has a certificate for another address.
+/// Requests `url` from the machine of node `index` and returns the HTTP status, or `000` if the
+/// server does not respond or its certificate is for another address.
 pub fn open(index: usize, url: &str) -> String {
     let ask = "curl -gsk -o /dev/null -w '%{certs}' \"$0\" |
                curl -gs --cacert /dev/stdin -o /dev/null -w '%{http_code}' \"$0\"";
@@ -228,7 +235,7 @@ pub fn open(index: usize, url: &str) -> String {
     String::from_utf8(output.expect("there is a shell").stdout).expect("a number")
 }
 
-/// Starts `command`, which is `node`, on the data directory `name` in `dir`.
+/// Starts the `node` command `command` with the subdirectory `name` of `dir` as its data directory.
 pub fn start(mut command: Command, dir: &Path, name: &str) -> Process {
     command.arg("--data-dir").arg(dir.join(name));
     spawn(command, dir, name)

@@ -1,8 +1,11 @@
-//! Writes small ONNX files. The numbers of the fields are those of `onnx.proto`.
+//! Builds small ONNX models for tests by encoding protobuf directly. Field numbers are from
+//! `onnx.proto`.
 
-/// The content of a field.
+/// The value of a protobuf field.
 pub enum Value {
+    /// A varint.
     Number(i64),
+    /// A length-delimited value: a string, bytes or a nested message.
     Bytes(Vec<u8>),
 }
 
@@ -32,7 +35,7 @@ fn put_varint(bytes: &mut Vec<u8>, mut number: u64) {
     bytes.push(number as u8);
 }
 
-/// A message of Protocol Buffers.
+/// Encodes a protobuf message from pairs of field number and value.
 pub fn message(fields: impl IntoIterator<Item = (u64, Value)>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (field, value) in fields {
@@ -51,23 +54,24 @@ pub fn message(fields: impl IntoIterator<Item = (u64, Value)>) -> Vec<u8> {
     bytes
 }
 
-/// An attribute with integers.
+/// Encodes an `AttributeProto` of type `INTS`.
 pub fn integers(name: &str, numbers: &[i64]) -> Vec<u8> {
     let numbers = numbers.iter().map(|number| (8, (*number).into()));
     let fields = [(1, name.into()), (20, 7.into())];
     message(fields.into_iter().chain(numbers))
 }
 
-/// An attribute with an integer.
+/// Encodes an `AttributeProto` of type `INT`.
 pub fn integer(name: &str, number: i64) -> Vec<u8> {
     message([(1, name.into()), (20, 2.into()), (3, number.into())])
 }
 
-/// An attribute with a graph.
+/// Encodes an `AttributeProto` of type `GRAPH`.
 pub fn subgraph(name: &str, graph: Vec<u8>) -> Vec<u8> {
     message([(1, name.into()), (20, 5.into()), (6, graph.into())])
 }
 
+/// Encodes a `NodeProto`.
 pub fn node(kind: &str, inputs: &[&str], outputs: &[&str], attributes: &[Vec<u8>]) -> Vec<u8> {
     let inputs = inputs.iter().map(|name| (1, (*name).into()));
     let outputs = outputs.iter().map(|name| (2, (*name).into()));
@@ -76,8 +80,9 @@ pub fn node(kind: &str, inputs: &[&str], outputs: &[&str], attributes: &[Vec<u8>
     message(inputs.chain(outputs).chain(kind).chain(attributes))
 }
 
-/// An input or an output with elements of `kind`: 1 for floats, 7 for integers, 9 for truth values. The side -1 can have any
-/// length.
+/// Encodes the `ValueInfoProto` of a graph input or output.
+///
+/// `data_type` is 1 for float, 7 for int64 or 9 for bool. A dimension of -1 is dynamic.
 pub fn value(name: &str, kind: i64, sides: &[i64]) -> Vec<u8> {
     let side = |side: &i64| match side {
         -1 => message([(2, "n".into())]),
@@ -88,18 +93,19 @@ pub fn value(name: &str, kind: i64, sides: &[i64]) -> Vec<u8> {
     message([(1, name.into()), (2, message([(1, tensor.into())]).into())])
 }
 
-/// Weights of `kind`, which are these bytes.
+/// Encodes a `TensorProto` with raw data.
 pub fn weights(name: &str, kind: i64, sides: &[i64], content: Vec<u8>) -> Vec<u8> {
     let sides = sides.iter().map(|side| (1, (*side).into()));
     let fields = [(2, kind.into()), (8, name.into()), (9, content.into())];
     message(sides.chain(fields))
 }
 
+/// Encodes a `TensorProto` of 32-bit floats.
 pub fn floats(name: &str, sides: &[i64], numbers: &[f32]) -> Vec<u8> {
     weights(name, 1, sides, numbers.iter().flat_map(|it| it.to_le_bytes()).collect())
 }
 
-/// Weights in another file.
+/// Encodes a float `TensorProto` whose data is stored in an external file.
 pub fn external(name: &str, sides: &[i64], file: &str, offset: u64) -> Vec<u8> {
     let entry = |key: &str, value: &str| message([(1, key.into()), (2, value.into())]);
     let sides = sides.iter().map(|side| (1, (*side).into()));
@@ -113,6 +119,7 @@ pub fn external(name: &str, sides: &[i64], file: &str, offset: u64) -> Vec<u8> {
     message(sides.chain(fields))
 }
 
+/// Encodes a `GraphProto`.
 pub fn graph(
     nodes: &[Vec<u8>],
     weights: &[Vec<u8>],
@@ -127,13 +134,13 @@ pub fn graph(
     message(fields.chain([(2, "graph".into())]))
 }
 
-/// A whole file.
+/// Encodes a `ModelProto` (IR version 8, opset 17), which is the content of an ONNX file.
 pub fn file(graph: Vec<u8>) -> Vec<u8> {
     let opset = message([(1, "".into()), (2, 17.into())]);
     message([(1, 8.into()), (7, graph.into()), (8, opset.into())])
 }
 
-/// A network that names the brightest column of an image with `side` x `side` pixels.
+/// Builds a model that predicts the brightest column of a `size` x `size` image.
 pub fn columns(channels: i64, side: i64) -> Vec<u8> {
     let sums = [integers("axes", &[1, 2]), integer("keepdims", 0)];
     file(graph(

@@ -1,4 +1,4 @@
-//! The photographs of flowers that the developers have.
+//! Test images from the flowers dataset, if it is available on this machine.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,8 @@ use jpeg_encoder::{ColorType, Encoder};
 use crate::root;
 use crate::synthetic_flowers::draw_flower;
 
-/// The folder with photographs, one subfolder for each class: `$FLOWERS`, `data/flowers` or the developers' own.
+/// Returns the dataset directory, which has one subdirectory per class: the first that exists of
+/// `$FLOWERS`, `data/flowers` and `../shared/data/flowers`.
 pub fn flowers() -> Option<PathBuf> {
     let named = std::env::var_os("FLOWERS").map(PathBuf::from);
     let usual = ["data/flowers", "../shared/data/flowers"].map(|folder| root().join(folder));
@@ -17,15 +18,15 @@ pub fn flowers() -> Option<PathBuf> {
     folders.find(|folder| folder.is_dir())
 }
 
-/// Writes `count` pictures of one kind of flower into `dir`, as `0-KIND.jpg`, `1-KIND.jpg` …, and returns their paths.
-/// They are photographs if this machine has some, and drawings otherwise.
+/// Writes `count` images of one class into `dir` as `0-CLASS.jpg`, `1-CLASS.jpg` and so on, and
+/// returns their paths. The images are synthetic if the dataset is missing.
 pub fn write_examples(kind: &str, count: usize, dir: &Path) -> Vec<PathBuf> {
     let pictures: Vec<Vec<u8>> = match flowers() {
         Some(folder) => {
-            let files = std::fs::read_dir(folder.join(kind)).expect("a kind of flower");
+            let files = std::fs::read_dir(folder.join(kind)).expect("unknown flower class");
             let mut paths: Vec<PathBuf> = files.flatten().map(|file| file.path()).collect();
             paths.sort();
-            let read = |path| std::fs::read(path).expect("a photograph");
+            let read = |path| std::fs::read(path).expect("failed to read the image");
             paths[..count].iter().map(read).collect()
         }
         None => {
@@ -33,7 +34,7 @@ pub fn write_examples(kind: &str, count: usize, dir: &Path) -> Vec<PathBuf> {
             drawings.take(count).map(|(_, bytes)| bytes).collect()
         }
     };
-    std::fs::create_dir_all(dir).expect("a folder");
+    std::fs::create_dir_all(dir).expect("failed to create the directory");
     let write = |(number, bytes)| {
         let path = dir.join(format!("{number}-{kind}.jpg"));
         std::fs::write(&path, bytes).expect("written");
@@ -42,7 +43,7 @@ pub fn write_examples(kind: &str, count: usize, dir: &Path) -> Vec<PathBuf> {
     pictures.iter().enumerate().map(write).collect()
 }
 
-/// The JPEG and PNG files in the subfolders of `folder`, sorted.
+/// Returns the JPEG and PNG files in the subdirectories of `dir`, sorted.
 fn files(folder: &Path) -> Vec<PathBuf> {
     let entries = |folder: &Path| std::fs::read_dir(folder).into_iter().flatten().flatten();
     let files = entries(folder).flat_map(|class| entries(&class.path()));
@@ -54,18 +55,20 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// The class and the bytes of each photograph in the test split of `folder`: those whose Flickr id,
-/// the number before the first `_` of the file name, is divisible by 5. See `models/resnet50.md`.
+/// Returns the class and bytes of each image in the test split of `dir`.
+///
+/// An image is in the test split if its Flickr id, the number before the first `_` in its file
+/// name, is divisible by 5. See `models/resnet50.md`.
 pub fn test_photographs(folder: &Path) -> Vec<(String, Vec<u8>)> {
     let read = |path: PathBuf| {
         let id = path.file_name()?.to_str()?.split('_').next()?;
         let class = path.parent()?.file_name()?.to_string_lossy().into();
-        id.ends_with(['0', '5']).then(|| (class, std::fs::read(&path).expect("a photograph")))
+        id.ends_with(['0', '5']).then(|| (class, std::fs::read(&path).expect("unreadable image")))
     };
     files(folder).into_iter().filter_map(read).collect()
 }
 
-/// About `count` photographs, spread over all classes. Empty if there is no folder with some.
+/// Returns about `count` images, spread over all classes. Empty if the dataset is missing.
 pub fn photographs(count: usize) -> Vec<PathBuf> {
     let mut paths = flowers().map_or(Vec::new(), |folder| files(&folder));
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "jpg"));
@@ -73,10 +76,10 @@ pub fn photographs(count: usize) -> Vec<PathBuf> {
     paths.into_iter().step_by(step).collect()
 }
 
-/// The photograph at `path` as a camera of 12 megapixels would write it: its sensor has grain, with a standard deviation
-/// of 4 of 255.
+/// Upscales the image at `path` to a 12-megapixel JPEG that resembles a camera's output, by adding
+/// sensor noise with a standard deviation of 4/255.
 pub fn enlarged(path: &Path) -> Vec<u8> {
-    let small = image::open(path).expect("a photograph").into_rgb8();
+    let small = image::open(path).expect("failed to open the image").into_rgb8();
     let sides = [small.width(), small.height()].map(f64::from);
     let scale = (12e6 / (sides[0] * sides[1])).sqrt();
     let size = (sides[0] * scale, sides[1] * scale);

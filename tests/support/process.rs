@@ -1,4 +1,4 @@
-//! A child process that reads and prints lines.
+//! Child processes with line-based I/O, and helpers for locating executables and polling.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -8,16 +8,20 @@ use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
-/// Ends a test that hangs. Also on a busy machine, nothing that works takes as long.
+/// Timeout for detecting a hung test. Nothing that works takes this long, even on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The repository's top folder.
+/// Returns the root directory of the repository.
 pub fn root() -> &'static Path {
     let own = Path::new(env!("CARGO_MANIFEST_DIR"));
     own.ancestors().nth(2).expect("this is tests/support")
 }
 
-/// The path of `node`, `introducer` or `dlc`: in `DLC_BIN`, or else in `target/release`.
+/// Returns the path of `node`, `introducer` or `dlc`, in `DLC_BIN` or else in `target/release`.
+///
+/// # Panics
+///
+/// Panics if the executable has not been built.
 pub fn executable(name: &str) -> PathBuf {
     let folder = std::env::var_os("DLC_BIN").map(PathBuf::from).unwrap_or_else(|| {
         let mut folder = std::env::current_exe().expect("own path");
@@ -31,11 +35,11 @@ pub fn executable(name: &str) -> PathBuf {
     path
 }
 
-/// Starts `command` in a session of its own, and kills it when the calling thread ends.
+/// Makes `command` run in a new session and be killed when the spawning thread exits.
 ///
-/// Linux shares the CPU equally between sessions (autogroups, see `sched(7)`), so the process
-/// behaves as if it had a slow machine to itself. Nodes run inference at niceness 19: in a session
-/// with other busy processes, that gets about 1 % of a core.
+/// Linux shares the CPU equally among sessions (autogroups, see `sched(7)`), so the process behaves
+/// as if it had a slow machine to itself. Nodes run inference at niceness 19, which gets about 1%
+/// of a core in a session with other busy processes.
 pub fn own_session(command: &mut Command) -> &mut Command {
     // SAFETY: the closure makes two system calls and allocates nothing.
     unsafe {
@@ -49,16 +53,21 @@ pub fn own_session(command: &mut Command) -> &mut Command {
 
 /// A running process. Dropping it kills the process.
 pub struct Process {
+    /// The underlying child process.
     pub child: Child,
     stdin: Option<ChildStdin>,
     stdout: Receiver<String>,
-    /// Where it listens, if [`Process::start`] has started it.
+    /// The listening address. Only set by [`Process::start`].
     pub addr: SocketAddr,
 }
 
 impl Process {
-    /// Starts `command`, with stderr in the file `log`, and waits for its first line, which must
-    /// be `listening HOST:PORT`.
+    /// Starts `command` with stderr appended to `log`, and waits for it to report its address.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be opened, the process cannot be spawned, or its first line is not
+    /// `listening HOST:PORT`.
     pub fn start(mut command: Command, log: &Path) -> Result<Process, String> {
         let log = std::fs::OpenOptions::new()
             .create(true)
@@ -78,7 +87,11 @@ impl Process {
         Ok(process)
     }
 
-    /// Starts `command`, with pipes for stdin and stdout.
+    /// Starts `command` with piped stdin and stdout.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process cannot be spawned.
     pub fn spawn(mut command: Command) -> Result<Process, String> {
         own_session(&mut command).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(|error| format!("{command:?}: {error}"))?;
@@ -91,7 +104,7 @@ impl Process {
         Ok(Process { child, stdin, stdout: lines, addr: SocketAddr::from(([0, 0, 0, 0], 0)) })
     }
 
-    /// The next line on stdout.
+    /// Returns the next line of stdout, or `None` on timeout or end of output.
     pub fn read_line(&self, timeout: Duration) -> Option<String> {
         self.stdout.recv_timeout(timeout).ok()
     }
@@ -99,25 +112,27 @@ impl Process {
     /// Writes a line to stdin.
     pub fn write_line(&mut self, line: &str) {
         let stdin = self.stdin.as_mut().expect("stdin is open");
-        writeln!(stdin, "{line}").and_then(|()| stdin.flush()).expect("the process reads");
+        writeln!(stdin, "{line}").and_then(|()| stdin.flush()).expect("failed to write to stdin");
     }
 
+    /// Closes stdin, so that the process sees the end of its input.
     pub fn close_stdin(&mut self) {
         self.stdin = None;
     }
 
+    /// Sends a signal to the process, ignoring errors.
     pub fn signal(&self, signal: rustix::process::Signal) {
         let pid = rustix::process::Pid::from_child(&self.child);
         let _ = rustix::process::kill_process(pid, signal);
     }
 
-    /// `kill -9`; returns once the process has ended.
+    /// Sends `SIGKILL` and waits for the process to exit.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Waits until the process ends by itself; `None` after `timeout`.
+    /// Waits for the process to exit on its own. Returns `None` after `timeout`.
     pub fn wait(&mut self, timeout: Duration) -> Option<ExitStatus> {
         let deadline = Instant::now() + timeout;
         while Instant::now() < deadline {
@@ -136,17 +151,21 @@ impl Drop for Process {
     }
 }
 
-/// Polls `is_done` and panics with `what` after `timeout`.
+/// Polls `is_done` until it returns `true`.
 ///
-/// Most polls start a process, so they become rarer during a long wait. The delay stays small
-/// enough for benchmarks: 20 ms, or 2 % of the wait.
+/// Most polls spawn a process, so the interval grows during a long wait. It stays small enough for
+/// benchmarks: 2% of the elapsed time, between 20 and 200 ms.
+///
+/// # Panics
+///
+/// Panics with `description` after `timeout`.
 #[track_caller]
 pub fn wait_until(what: &str, timeout: Duration, mut is_done: impl FnMut() -> bool) {
     const PAUSE_MIN: Duration = Duration::from_millis(20);
     const PAUSE_MAX: Duration = Duration::from_millis(200);
     let started = Instant::now();
     while !is_done() {
-        assert!(started.elapsed() < timeout, "not within {timeout:?}: {what}");
+        assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting for: {what}");
         std::thread::sleep((started.elapsed() / 50).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }

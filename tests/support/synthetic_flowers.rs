@@ -1,8 +1,7 @@
-//! Draws simple flowers, so that the demo and the tests run without the flowers data set.
+//! Synthetic flower images, so that the demo and the tests can run without the flowers dataset.
 //!
-//! There are five kinds with the same names as in the data set. The drawings are always
-//! the same. Accuracy on them says nothing about a network, and the committed networks
-//! were not trained on them.
+//! The five classes have the same names as in the dataset, and the images are deterministic.
+//! Accuracy on them is meaningless: the committed models were not trained on them.
 
 use std::f32::consts::TAU;
 
@@ -14,8 +13,8 @@ const QUALITY: u8 = 90;
 
 type Colour = [u8; 3];
 
-/// Name, number of petals, depth of the gaps between them, radius of the centre, and the colours
-/// of petals and centre. Depth and radius are shares of the flower's radius.
+/// Name, number of petals, depth of the gaps between them, radius of the centre, petal colour and
+/// centre colour. Depth and radius are fractions of the flower's radius.
 const KINDS: [(&str, f32, f32, f32, Colour, Colour); 5] = [
     ("daisy", 14.0, 0.25, 0.3, [245, 245, 240], [240, 200, 40]),
     ("dandelion", 40.0, 0.1, 0.6, [250, 215, 30], [240, 190, 20]),
@@ -24,7 +23,7 @@ const KINDS: [(&str, f32, f32, f32, Colour, Colour); 5] = [
     ("tulips", 3.0, 0.35, 0.2, [230, 80, 150], [250, 160, 60]),
 ];
 
-/// Draws flower `number`. Returns the name of its kind and a JPEG file.
+/// Draws flower `index`, and returns its class name and JPEG bytes.
 pub fn draw_flower(number: usize) -> (&'static str, Vec<u8>) {
     let (name, petals, depth, centre_radius, petal, centre) = KINDS[number % KINDS.len()];
     let mut seed = number as f32;

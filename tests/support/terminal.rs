@@ -1,4 +1,4 @@
-//! A program on a terminal, and what a person would see there.
+//! Runs a program on a pseudoterminal, and emulates the screen that a user would see.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -10,20 +10,21 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::{TIMEOUT, own_session, wait_until};
 
-/// So many that nothing scrolls away.
+/// Height of the emulated screen, large enough that nothing scrolls off.
 const ROWS: NonZero<u16> = NonZero::new(5_000).expect("above 0");
 const PROMPT: &str = "dlc> ";
 
+/// A program running on a pseudoterminal. Dropping it kills the program.
 pub struct Terminal {
     person: File,
-    /// The side of the program.
+    /// The program's end of the pseudoterminal.
     program: File,
     parser: Arc<Mutex<vt100::Parser>>,
     child: Child,
 }
 
 impl Terminal {
-    /// Starts `command` on a terminal with this many columns.
+    /// Starts `command` on a terminal that is `columns` wide.
     pub fn start(mut command: Command, columns: u16) -> Terminal {
         let size = libc::winsize { ws_row: 50, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         let (mut person, mut program) = (0, 0);
@@ -48,6 +49,7 @@ impl Terminal {
         Terminal { person, program, parser, child }
     }
 
+    /// Sends keystrokes to the program.
     pub fn type_keys(&mut self, keys: &str) {
         self.person.write_all(keys.as_bytes()).expect("typed");
     }
@@ -56,7 +58,7 @@ impl Terminal {
         self.parser.lock().expect("no panic")
     }
 
-    /// The row of the cursor, and its text.
+    /// Returns the index and text of the row with the cursor.
     pub fn line(&self) -> (usize, String) {
         let parser = self.parser();
         let screen = parser.screen();
@@ -65,7 +67,7 @@ impl Terminal {
         (row, text.trim_end().into())
     }
 
-    /// All rows, without blanks at their ends.
+    /// Returns all rows, with trailing whitespace trimmed.
     pub fn rows(&self) -> Vec<String> {
         let parser = self.parser();
         let (_, columns) = parser.screen().size();
@@ -73,7 +75,7 @@ impl Terminal {
         rows.map(|row| row.trim_end().into()).collect()
     }
 
-    /// The rows whose text did not fit.
+    /// Returns the rows whose text wrapped onto the next row.
     pub fn wrapped(&self) -> Vec<String> {
         let rows = self.rows();
         let parser = self.parser();
@@ -81,18 +83,18 @@ impl Terminal {
         wrapped.map(|row| rows[usize::from(row)].clone()).collect()
     }
 
-    /// Waits for the prompt of the console.
+    /// Waits for the console prompt.
     pub fn wait_for_prompt(&self) {
         wait_until("the prompt", TIMEOUT, || self.line().1 == PROMPT.trim_end());
     }
 
-    /// Types a command at the prompt. Returns the rows that follow, up to the next prompt.
+    /// Types a command at the prompt, and returns its output up to the next prompt.
     pub fn run(&mut self, command: &str) -> String {
         self.wait_for_prompt();
         self.run_rest(command)
     }
 
-    /// The same for a command whose beginning is typed already.
+    /// Like [`Terminal::run`], for the remainder of a partly typed command.
     pub fn run_rest(&mut self, command: &str) -> String {
         let (before, _) = self.line();
         self.type_keys(&format!("{command}\r"));
@@ -104,14 +106,14 @@ impl Terminal {
         rows[before + 1..self.line().0].join("\n")
     }
 
-    /// What `stty` says of the terminal.
+    /// Returns the terminal settings, as printed by `stty -a`.
     pub fn settings(&self) -> String {
         let program = self.program.try_clone().expect("a descriptor");
         let output = Command::new("stty").arg("-a").stdin(program).output();
         String::from_utf8(output.expect("stty runs").stdout).expect("text")
     }
 
-    /// Waits until the program has ended by itself.
+    /// Waits for the program to exit and returns its exit code, or `None` if a signal ended it.
     pub fn wait(&mut self) -> Option<i32> {
         self.child.wait().expect("a child").code()
     }

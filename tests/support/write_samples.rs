@@ -1,7 +1,7 @@
-//! `write-samples DIR`: writes the images of `data/samples` into DIR. `data/fetch.sh` runs it.
+//! `write-samples DIR` generates the images of `data/samples` in DIR. It is run by `data/fetch.sh`.
 //!
 //! `lenet0.png`, `lenet1.png`, … are the MNIST test digits. `resnet0.jpg`, `resnet1.jpg`, … are the
-//! test split of `data/flowers`, or drawings without it. `labels.csv` has the labels of both.
+//! test split of `data/flowers`, or synthetic images if that is missing. `labels.csv` labels both.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -56,13 +56,13 @@ fn flowers() -> Vec<Sample> {
         return interleave_classes(photographs);
     }
     eprintln!(
-        "samples: data/flowers has no test photographs, so resnet*.jpg are drawings. Accuracy on \
-         them means nothing"
+        "samples: data/flowers has no test images, so resnet*.jpg are synthetic. Accuracy on \
+         them is meaningless"
     );
     (0..DRAWINGS).map(draw_flower).map(|(label, bytes)| (label.into(), bytes)).collect()
 }
 
-/// Takes one sample of each class in turn, so that any prefix is a balanced dataset.
+/// Interleaves the classes round-robin, so that any prefix is a balanced dataset.
 fn interleave_classes(samples: Vec<Sample>) -> Vec<Sample> {
     let mut seen: HashMap<String, usize> = HashMap::new();
     let mut ranked: Vec<(usize, Sample)> = Vec::new();

@@ -1,4 +1,4 @@
-//! `classify`: one row for each image under the user's paths, in their order.
+//! `classify`: streams one result row per image, in the order of the user's paths.
 
 use clap::value_parser;
 use dlc_client::images::classifier::{Labels, Ranked};
@@ -17,15 +17,16 @@ use dlc_util::terminal;
 use super::rows::{Output, Results, Rows};
 use crate::{Answer, Caller};
 
-/// Further files that are no images are only counted.
+/// Maximum number of notices about skipped files. The rest are only counted.
 const SKIPPED_MAX: usize = 10;
-/// Images whose rows are printed together, at most.
+/// Maximum number of rows that are ranked and printed at once.
 const TOGETHER: usize = 4096;
 
-/// Answers are nearly the same if there are so many, and if the logarithms of their odds have a smaller standard deviation.
+/// Predictions count as collapsed if there are at least this many, all with the same label.
 const ALIKE_MIN: usize = 5;
+/// Their log-odds must also have a standard deviation below this.
 const ALIKE_SPREAD: f32 = 0.25;
-const ALIKE_ADVICE: &str = r#"If they show different things, it needs other colours. Write one of these lines into a file preprocessor_config.json beside its ONNX file, and use that file again:
+const ALIKE_ADVICE: &str = r#"If they show different things, the model expects another pixel range. Write one of these lines into preprocessor_config.json beside its ONNX file, and use that file again:
   from 0 to 255: {"do_rescale": false, "do_normalize": false}
   from 0 to 1:   {"do_normalize": false}
   from -1 to 1:  {"image_mean": 0.5, "image_std": 0.5}"#;
@@ -33,26 +34,34 @@ const ALIKE_ADVICE: &str = r#"If they show different things, it needs other colo
 /// The arguments of `classify`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct ClassifyArguments {
-    /// Your own words for labels, as in "rose, tulip", or a file NAME.txt with a label on each line [default: 300 everyday words]
+    /// Zero-shot labels, as in "rose, tulip", or a file NAME.txt with one label per line [default:
+    /// 300 common labels]
     #[arg(long, conflicts_with = "model")]
     pub labels: Option<String>,
-    /// The name of a model, a file NAME.onnx, or OWNER/NAME on Hugging Face. `imagenet` gives the 1,000 labels of ImageNet
+    /// The name of a model, a file NAME.onnx, or OWNER/NAME on Hugging Face. `imagenet` gives the
+    /// 1,000 labels of ImageNet
     #[arg(long)]
     pub model: Option<String>,
-    /// How many labels each row has, from 1 to 5, if so many fit
+    /// The maximum number of labels per row, from 1 to 5
     #[arg(long, value_name = "K", default_value_t = 1, value_parser = value_parser!(u8).range(1..=RANKING_MAX as i64))]
     pub top: u8,
-    /// Add columns with the network's name and digest
+    /// Add columns with the model's name and digest
     #[arg(long)]
     pub provenance: bool,
-    /// Add the labels that fit to the keywords that other programs show: beside the photograph, in IMG.jpg.xmp, or inside, if it is a
-    /// JPEG file. Or remove those of earlier runs
+    /// Write the matching labels as XMP keywords: beside the image in IMG.jpg.xmp, or inside it if
+    /// it is a JPEG file. `remove` deletes the keywords of earlier runs
     #[arg(long, value_name = "PLACE", num_args = 0..=1, require_equals = true, default_missing_value = "beside")]
     pub keywords: Option<Place>,
+    /// The input paths and the output options.
     #[command(flatten)]
     pub output: Output,
 }
 
+/// Runs `classify`.
+///
+/// # Errors
+/// [`ClientError::ErrorRows`] if all rows were written but some are errors. It also fails if a path
+/// or the model is unavailable, there are no images, or an output cannot be written.
 pub fn classify(
     client: &mut Client,
     arguments: &ClassifyArguments,
@@ -71,7 +80,7 @@ pub fn classify(
         labels = labels.replace(client, &model, words, 0.0)?;
     }
     let look = Look::start(client, &model, labels.wanted(), files, files::title(paths))?;
-    // From the first line on, other nodes can take over.
+    // The header is written only now, when the run can already fail over to other nodes.
     let options = (arguments.top, arguments.provenance, arguments.keywords.is_some());
     let rows = Rows::new(&arguments.output, options, &model.model, caller)?;
     let mut run = Run {
@@ -91,7 +100,7 @@ pub fn classify(
     run.finish(results, &model.model.name, arguments)
 }
 
-/// The model that the user wants. The default is SigLIP, and `imagenet` on a node without it.
+/// Resolves `--model`. The default is SigLIP, with `imagenet` as the fallback on a node without it.
 fn find_model(
     client: &mut Client,
     arguments: &ClassifyArguments,
@@ -110,8 +119,8 @@ fn find_model(
     }
 }
 
-/// Whether a network hardly sees a difference between the images. Most do not if they get colours on another scale than they
-/// have learned.
+/// Returns whether a model predicts nearly the same for all images, which usually means that the
+/// pixel range differs from the one it was trained on.
 fn are_alike(shown: &[Shown]) -> bool {
     let best: Vec<&(String, f32)> = shown.iter().filter_map(|it| it.best.ok()).collect();
     let odds = best.iter().map(|(_, share)| (share / (1.0 - share).max(f32::EPSILON)).ln());
@@ -122,22 +131,22 @@ fn are_alike(shown: &[Shown]) -> bool {
         && variance.sqrt() < ALIKE_SPREAD
 }
 
-/// What is printed, and what is known of the files after that.
+/// The state of a `classify` command.
 struct Run<'a, 'b, 'c> {
     look: Look<'a>,
     labels: Labels,
-    /// The labels of the files that have their rows. `None` if a file is no image.
+    /// The predictions for the files processed so far. `None` if a file is not an image.
     ranked: Vec<Option<Ranked>>,
-    /// Files that are no images.
+    /// Number of files that are not images.
     skipped: usize,
-    /// Images that could not be sorted, or have no keywords.
+    /// Number of images whose keywords could not be written.
     failed: usize,
     rows: Rows<'b, 'c>,
     keywords: Option<Keywords>,
 }
 
 impl Run<'_, '_, '_> {
-    /// Prints the rows that are next and known.
+    /// Writes the rows and keywords of the finished files that are next in order.
     fn print(&mut self) -> Result<(), ClientError> {
         let begin = self.ranked.len();
         let next = (begin..self.look.files.len()).take(TOGETHER);
@@ -160,7 +169,7 @@ impl Run<'_, '_, '_> {
         self.skipped += notices.len();
         notices.truncate(shown);
         let (mut lines, mut ranked) = (Vec::new(), self.labels.rank(outcomes).into_iter());
-        // Photographs with new keywords inside, which are no new ones in the next run.
+        // Embedding keywords changes an image's digest. Cache its result under the new digest too.
         let mut changed = Vec::new();
         for (index, image) in (begin..).zip(seen) {
             let path = &self.look.files[index].path;
@@ -203,7 +212,7 @@ impl Run<'_, '_, '_> {
     ) -> Result<Answer, ClientError> {
         self.look.bar.finish_and_clear();
         if let more @ 1.. = self.skipped.saturating_sub(SKIPPED_MAX) {
-            terminal::notice(&format!("skipped {more} more files that are no images"));
+            terminal::notice(&format!("skipped {more} more files that are not images"));
         }
         let files = self.look.files.iter().zip(&self.ranked);
         let shown = files.filter_map(|(file, row)| {
@@ -217,24 +226,24 @@ impl Run<'_, '_, '_> {
             return Err(ClientError::local(paths, "there are no images"));
         }
         let answer = self.rows.finish(shown.len())?;
-        // The sidecars have their keywords now.
+        // Sort only now, so that the sidecars already contain their keywords.
         let failed = self.failed + results.write(model, &shown, &self.look.interruptible)?;
         if self.labels.is_of_a_user() && are_alike(&shown) {
             terminal::notice(&format!(
-                "{model} gives nearly the same answer for all these photographs. {ALIKE_ADVICE}"
+                "{model} gives nearly the same prediction for all these images. {ALIKE_ADVICE}"
             ));
         }
         let unsure = shown.iter().filter(|it| it.best.is_ok_and(|best| best.0 == NOT_SURE));
         if let unsure @ 1.. = unsure.count() {
             terminal::notice(&format!(
-                "{unsure} of {} photographs are `{NOT_SURE}`: name what they show, as in --labels \"rose, tulip\", or give ten \
-                 examples of each kind to `train NAME FOLDER`",
+                "{unsure} of {} images are `{NOT_SURE}`: name what they show, as in --labels \
+                 \"rose, tulip\", or give ten examples per class to `train NAME FOLDER`",
                 shown.len()
             ));
         }
         if failed > 0 {
             return Err(ClientError::Other(format!(
-                "{failed} images could not be sorted, or have no keywords: see above"
+                "{failed} images could not be sorted or given keywords: see above"
             )));
         }
         match shown.iter().filter(|it| it.best.is_err()).count() {
@@ -247,6 +256,6 @@ impl Run<'_, '_, '_> {
 /// Runs `classify --keywords=remove`, which needs no cluster.
 pub fn remove_keywords(paths: &[std::path::PathBuf]) -> Result<Answer, ClientError> {
     let photographs = keywords::remove(paths)?;
-    let text = format!("{photographs} photographs have no keywords of `dlc` any more");
+    let text = format!("Photos that no longer have keywords from `dlc`: {photographs}");
     crate::answer(text, serde_json::json!({ "photographs": photographs }))
 }

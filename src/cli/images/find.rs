@@ -1,4 +1,4 @@
-//! `find`: the photographs that show what a text says, or look like another one, best first.
+//! `find`: ranks images by the similarity of their embeddings to a text or to an example image.
 
 use std::path::PathBuf;
 
@@ -24,16 +24,21 @@ use crate::{Answer, Caller};
     override_usage = "find [OPTIONS] <TEXT> <PATH>...\n       find [OPTIONS] --like <IMAGE> <PATH>..."
 )]
 pub struct FindArguments {
-    /// Find photographs that look like this one, in place of a text
+    /// Search for images similar to this one, instead of by text
     #[arg(long, value_name = "IMAGE")]
     pub like: Option<PathBuf>,
-    /// How many photographs are shown at most
+    /// The maximum number of results
     #[arg(long, value_name = "K", default_value_t = 20, value_parser = value_parser!(u32).range(1..))]
     pub top: u32,
+    /// The input paths and the output options.
     #[command(flatten)]
     pub output: Output,
 }
 
+/// Runs `find`, and writes a row per match, best first.
+///
+/// # Errors
+/// A path or the model is unavailable, inference fails, or an output cannot be written.
 pub fn find(
     client: &mut Client,
     arguments: &FindArguments,
@@ -45,7 +50,7 @@ pub fn find(
         None => files::readable(&output.paths.remove(0)),
     };
     if output.paths.is_empty() {
-        let why = "name the folder too, as in: find \"a dog on a beach\" ~/photos";
+        let why = "name the directory too, as in: find \"a dog on a beach\" ~/photos";
         return Err(ClientError::Other(why.into()));
     }
     let results = Results::open(&output)?;
@@ -72,7 +77,7 @@ pub fn find(
     let is_unread = |outcome: &&Outcome| !matches!(outcome, Outcome::Features(_));
     if let unread @ 1.. = outcomes.iter().filter(is_unread).count() {
         terminal::notice(&format!(
-            "{unread} photographs could not be searched: `classify` says why"
+            "{unread} images could not be searched: run `classify` to see why"
         ));
     }
     let ranked = labels.rank(outcomes).into_iter().zip(indexes);
@@ -93,20 +98,20 @@ pub fn find(
     let shown: Vec<Shown> = shown.collect();
     if shown.is_empty() {
         terminal::notice(&match arguments.like {
-            Some(_) => format!("no other photograph looks like {text}"),
-            None => format!("no photograph fits {text:?}: try other words"),
+            Some(_) => format!("no other image is similar to {text}"),
+            None => format!("no image matches {text:?}: try another query"),
         });
     }
     let answer = rows.finish(shown.len())?;
     match results.write(&model.model.name, &shown, &look.interruptible)? {
         0 => Ok(answer),
         failed => {
-            Err(ClientError::Other(format!("{failed} photographs could not be sorted: see above")))
+            Err(ClientError::Other(format!("{failed} images could not be sorted: see above")))
         }
     }
 }
 
-/// The digest and the numbers of one photograph.
+/// Returns the digest and the quantized embedding of one image.
 fn look_at(
     client: &mut Client,
     model: &PublishedModel,
@@ -114,7 +119,7 @@ fn look_at(
 ) -> Result<(Digest, Vec<u8>), ClientError> {
     let title = files::readable(image);
     if image.is_dir() {
-        let why = "is a folder: name one photograph after --like";
+        let why = "is a directory: --like takes a single image";
         return Err(ClientError::local(title, why));
     }
     let files = files::find(std::slice::from_ref(image))?;
@@ -122,7 +127,9 @@ fn look_at(
     look.finish()?;
     let why = match look.seen(0) {
         Ok((Some(digest), Outcome::Features(numbers))) => return Ok((digest, numbers)),
-        Ok((_, outcome)) => outcome.label().err().unwrap_or("it has no answer").into(),
+        Ok((_, outcome)) => {
+            outcome.label().err().unwrap_or("the model returned no embedding").into()
+        }
         Err(why) => String::from(why),
     };
     Err(ClientError::local(title, why))

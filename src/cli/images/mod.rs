@@ -1,18 +1,12 @@
-//! Commands for folders of images, and what they write. [`dlc_client::images`] has the images computed.
+//! The commands that work on local images. [`dlc_client::images`] runs the inference, and
+//! [`dlc_photos`] writes keywords, sorted directories and reports.
 //!
-//! | file | what it does |
+//! | module | purpose |
 //! |---|---|
-//! | [`classify`](mod@classify) | `classify`: one row for each image |
-//! | [`find`](mod@find) | `find`: the photographs that show what a text says |
-//! | [`rows`] | writes the rows, the report and the sorted folders |
-//! | [`learn`](mod@learn) | `train NAME FOLDER`: a network for the user's own classes |
-//! | [`examples`] | finds the classes in a folder |
-//! | [`report`] | judges such a network |
-//! | [`keywords`] | `--keywords`: writes labels where programs for photographs look for them |
-//! | [`xmp`] | changes keywords in XMP data, and nothing else |
-//! | [`embedded`] | finds and replaces the XMP data in photographs |
-//! | [`sorted`] | `--sort-into`: puts images into folders with their labels |
-//! | [`page`] | `--report`: writes a page that shows the images by label |
+//! | [`classify`](mod@classify) | `classify`: one result row per image |
+//! | [`find`](mod@find) | `find`: search by text or by example |
+//! | [`rows`] | the output options that these two share |
+//! | [`train`](mod@train) | `train NAME FOLDER`: a linear probe for the user's own classes |
 
 pub mod classify;
 pub mod find;

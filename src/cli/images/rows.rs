@@ -1,4 +1,5 @@
-//! What `classify` and `find` write: a row for each image, and if the user wants them, a report and sorted folders.
+//! The output of `classify` and `find`: result rows as CSV or JSON Lines, and optionally an HTML
+//! report and a sorted directory.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -21,39 +22,40 @@ use serde_json::json;
 
 use crate::{Answer, Caller, answer};
 
-/// Bytes that tell who has written a file.
+/// Bytes read from an existing file to recognize it as earlier output.
 const START_MAX: u64 = 100;
 
-/// Where the answers go besides the rows.
+/// The input paths and output options of `classify` and `find`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Output {
     /// Write the rows to this file
     #[arg(long, value_name = "FILE")]
     pub out: Option<String>,
-    /// Copy each photograph into a folder in DIR that is named after its label, or move its copy there from the folder of an
-    /// earlier label
+    /// Copy each image into a subdirectory of DIR named after its label. An earlier copy is moved
+    /// if its label has changed
     #[arg(long, value_name = "DIR")]
     pub sort_into: Option<PathBuf>,
-    /// Make links in place of copies. They take no room, but who changes a photograph in DIR may also change yours. On another disk,
-    /// they are symbolic links, and lead nowhere if you move your photographs
+    /// Create hard links instead of copies. They take no space, but editing an image in DIR may
+    /// change the original. Across file systems they are symbolic links, which break if the
+    /// originals move
     #[arg(long, requires = "sort_into")]
     pub link: bool,
-    /// Write a page that shows the images by label
+    /// Write an HTML report that shows the images by label
     #[arg(long, value_name = "FILE.html")]
     pub report: Option<String>,
-    /// Images, and folders with images; put `--` before a path that begins with a dash
+    /// Image files and directories; put `--` before a path that begins with a dash
     #[arg(value_name = "PATH", required = true)]
     pub paths: Vec<PathBuf>,
 }
 
-/// What is made of the photographs when all of them have their labels.
+/// The report and the sorted directory, which are written once all images have labels.
 pub struct Results {
     sorted: Option<Sorted>,
     report: Option<AtomicFile>,
 }
 
 impl Results {
-    /// Finds out what cannot be written before any work begins.
+    /// Validates the destinations, so that the command fails before any inference.
     pub fn open(output: &Output) -> Result<Results, ClientError> {
         let sorted = output.sort_into.as_ref();
         let sorted = sorted.map(|folder| Sorted::open(folder, &output.paths, output.link));
@@ -61,14 +63,14 @@ impl Results {
         if let Some(path) = report
             && output.out.as_deref() == report
         {
-            let why = "is for the rows and for the report: name two files";
+            let why = "is given for both --out and --report: name two files";
             return Err(ClientError::local(path, why));
         }
         let report = report.map(|path| writable(path, &[report::START]));
         Ok(Results { sorted: sorted.transpose()?, report: report.transpose()? })
     }
 
-    /// Returns how many photographs could not be sorted.
+    /// Writes the report and sorts the images. Returns how many could not be sorted.
     pub fn write(
         self,
         model: &str,
@@ -85,12 +87,12 @@ impl Results {
     }
 }
 
-/// Where the rows go, and how they look.
+/// Formats result rows, and writes them to standard output or to the `--out` file.
 pub struct Rows<'a, 'b> {
     top: usize,
     model: Model,
     has_provenance: bool,
-    /// Whether the labels are needed even if nobody reads the rows.
+    /// Whether another output needs the labels, so that a broken pipe must not end the command.
     has_other_use: bool,
     is_unread: bool,
     caller: &'a mut Caller<'b>,
@@ -99,7 +101,7 @@ pub struct Rows<'a, 'b> {
 }
 
 impl<'a, 'b> Rows<'a, 'b> {
-    /// Each row has up to `top` labels.
+    /// Opens the destination and writes any CSV header. Each row has up to `top` labels.
     pub fn new(
         output: &Output,
         (top, has_provenance, has_other_use): (u8, bool, bool),
@@ -131,6 +133,7 @@ impl<'a, 'b> Rows<'a, 'b> {
         Ok(rows)
     }
 
+    /// Formats one row as CSV or JSON, including the line terminator.
     pub fn line(&self, path: &Path, row: &Ranked) -> Vec<u8> {
         if self.caller.wants_json {
             let file = Some(files::readable(path));
@@ -156,6 +159,11 @@ impl<'a, 'b> Rows<'a, 'b> {
         }
     }
 
+    /// Writes formatted rows.
+    ///
+    /// # Errors
+    /// An I/O error, or [`ClientError::OutputClosed`] if the pipe is broken and no other output
+    /// needs the labels.
     pub fn write(&mut self, line: &[u8]) -> Result<(), ClientError> {
         match &mut self.file {
             Some((target, file)) => {
@@ -173,6 +181,7 @@ impl<'a, 'b> Rows<'a, 'b> {
         }
     }
 
+    /// Commits the `--out` file, if any, and returns a summary of it.
     pub fn finish(self, images: usize) -> Result<Answer, ClientError> {
         let Some((target, mut file)) = self.file else {
             return answer("", json!(null));
@@ -185,7 +194,7 @@ impl<'a, 'b> Rows<'a, 'b> {
     }
 }
 
-/// Where the digest of a file with results is kept.
+/// Returns the path of the cache file that records the digest of the output file `result`.
 fn record(result: &str) -> Option<PathBuf> {
     let path = std::path::absolute(result).ok()?;
     let name = Digest::of(path.as_os_str().as_bytes()).to_string();
@@ -197,17 +206,17 @@ fn digest(result: &str) -> Option<String> {
     Some(Digest::of(&std::fs::read(result).ok()?).to_string())
 }
 
-/// Notes what a file with results says, so that a later run does not replace what a person has changed in it.
+/// Records the digest of an output file, so that a later run does not overwrite the user's edits.
 fn remember(result: &str) {
     if let (Some(record), Some(digest)) = (record(result), digest(result)) {
-        // Without a note, the file can be replaced.
+        // Best effort: without a record, the file is not protected.
         let _ = std::fs::create_dir_all(record.with_file_name(""));
         let _ = atomic_file::write(record, digest.as_bytes());
     }
 }
 
-/// A file for results. Refuses to replace anything but unchanged older ones, which begin with one of `starts`. With `--out *.jpg`,
-/// the first photograph would be lost.
+/// Opens an output file. An existing file is replaced only if it is empty, or is unmodified earlier
+/// output that begins with one of `signatures`. Otherwise `--out *.jpg` would destroy an image.
 fn writable(path: &str, starts: &[&str]) -> Result<AtomicFile, ClientError> {
     let mut start = Vec::new();
     // `AtomicFile` reports what cannot be replaced at all.
@@ -216,14 +225,14 @@ fn writable(path: &str, starts: &[&str]) -> Result<AtomicFile, ClientError> {
     let known = record(path).and_then(|record| std::fs::read_to_string(record).ok());
     let is_changed = known.is_some() && known != digest(path);
     if start.is_empty() || is_own && !is_changed {
-        // Its folder may be missing.
+        // Create it now, to detect a missing directory early.
         let target = AtomicFile::new(path)?;
         target.create()?;
         return Ok(target);
     }
     let why = match is_own {
         true => "has changed since `classify` wrote it: name another file, or remove it",
-        false => "exists, and `classify` has not written it: name another file, or remove it",
+        false => "exists and was not written by `classify`: name another file, or remove it",
     };
     Err(ClientError::local(path, why))
 }

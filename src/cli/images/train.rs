@@ -23,6 +23,10 @@ use serde_json::json;
 
 use crate::{Answer, answer};
 
+/// Trains, evaluates and publishes the probe `name` on `backbone`, or on the default model.
+///
+/// # Errors
+/// The name is invalid or taken, there are too few examples, or inference or publishing fails.
 pub fn learn(
     client: &mut Client,
     name: &str,
@@ -43,11 +47,12 @@ pub fn learn(
     let texts = embed_class_names(client, &base, &classes, samples.columns);
     let report = Report::new(&images, &samples, &classes, &texts);
     let layer = train(&places, &samples, &texts);
-    let source = format!("{}with {folder}", TAUGHT);
+    let source = format!("{}on {folder}", TAUGHT);
     publish(client, name, source, base, classes.clone(), layer)?;
     let seconds = started.elapsed().as_secs_f64();
     let text = format!(
-        "{name} is ready. {}\nIt took {seconds:.0} s. `classify --model {name} PATH` uses it",
+        "{name} is ready. {}\nTraining took {seconds:.0} s. Use it with `classify --model {name} \
+         PATH`",
         report.text()
     );
     let mut json = report.json();
@@ -58,7 +63,7 @@ pub fn learn(
     answer(text, json)
 }
 
-/// Trains the last layer on the images that are not for judging.
+/// Fits the linear head to the training split.
 fn train(places: &[Place], samples: &Matrix, texts: &Matrix) -> Layer {
     let learned = (0..places.len()).filter(|image| !places[*image].is_test);
     let learned: Vec<usize> = learned.collect();
@@ -66,8 +71,8 @@ fn train(places: &[Place], samples: &Matrix, texts: &Matrix) -> Layer {
     Layer::train(&samples.select(&learned), &labels, texts)
 }
 
-/// The images that can be used, with their features. `places` has one for each file. An image that is in the folders of two
-/// classes belongs to the first one.
+/// Returns the usable images and their embeddings. `assignments` has one entry per file. An image
+/// that occurs in several classes counts only for the first.
 fn collect_samples(look: &Look, places: &[Place], classes: &[String]) -> (Vec<Image>, Matrix) {
     let mut class_of = HashMap::new();
     let (mut images, mut numbers) = (Vec::new(), Vec::new());
@@ -84,7 +89,9 @@ fn collect_samples(look: &Look, places: &[Place], classes: &[String]) -> (Vec<Im
                 }
                 format!("the same image is in {}", classes[class])
             }
-            Ok((_, other)) => other.label().err().unwrap_or("it has no features").into(),
+            Ok((_, other)) => {
+                other.label().err().unwrap_or("the model returned no embedding").into()
+            }
             Err(why) => why.into(),
         };
         terminal::notice(&format!("skipped {}: {why}", path.display()));

@@ -1,7 +1,7 @@
-//! Sends images to the cluster in attended jobs, and collects their rows.
+//! Submits images in ephemeral jobs, and polls for their result rows.
 //!
-//! While the cluster computes, the next images gather. So the first rows come soon, and later jobs are
-//! large.
+//! Batching is adaptive: while the cluster works on earlier jobs, images accumulate for the next
+//! one. The first rows therefore arrive with low latency, and later jobs are large.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -17,20 +17,25 @@ use super::files::{Content, Image};
 use crate::nodes::Nodes;
 use crate::{Client, ClientError, ask, transfer};
 
-/// Images that a job has at least, unless there are no more, for each number of jobs that run already. The first rows come soon,
-/// and few jobs cost little. Two jobs end at about the same time, because they share the nodes evenly. The third one is read and
-/// uploaded meanwhile.
+/// Minimum size of the next job, indexed by the number of jobs in flight. The last job may be
+/// smaller.
+///
+/// Small first jobs give low latency, and large later ones give low overhead. Two jobs finish at
+/// about the same time, because they share the nodes equally; a third is read and uploaded
+/// meanwhile.
 const IMAGES_MIN: [usize; 3] = [1, 8, 256];
-/// A job has at most about this many bytes.
+/// A job is closed once its images reach this many bytes.
 const BYTES_MAX: usize = 64 << 20;
 
-/// How often the cluster is asked for rows.
+/// Interval between polls for result rows.
 const POLL_PERIOD: Duration = Duration::from_millis(40);
 const EVENTS_MAX: usize = 1024;
-/// Time for the answers of [`compute`], also if the network has to be loaded first.
+/// Deadline for [`infer`]. It includes the time to load the model.
 const ANSWER_TIME: Duration = Duration::from_secs(120);
-/// Begins the title of a job that is a part of what a page has. Three numbers follow, with commas: the page's own one, how many of
-/// its photographs have gone into earlier jobs, and how many it has.
+/// Title prefix of the jobs that the sorter page submits.
+///
+/// Three comma-separated integers follow: the page's id, the number of its images in earlier jobs,
+/// and its total number of images.
 pub const PAGE: &str = "page ";
 
 enum Event {
@@ -40,13 +45,14 @@ enum Event {
     Failed(ClientError),
 }
 
-/// What the cluster is to do with the images.
+/// The parameters that all jobs of one run share.
 #[derive(Clone, PartialEq)]
 pub struct Order {
-    /// Name and digest of the network.
+    /// Name and digest of the model.
     pub model: (String, Digest),
-    /// What `job_info` shows as the data set.
+    /// Shown in the `Dataset` column of `job_info`.
     pub title: String,
+    /// The output to compute for each image.
     pub wanted: Wanted,
 }
 
@@ -83,7 +89,7 @@ impl Batch {
         Ok(Batch { job, names, images })
     }
 
-    /// Returns the new rows. `silence` is the time since the last question.
+    /// Returns the new rows. `since_last_poll` tells a cancelled job from an expired lease.
     fn poll(
         &mut self,
         client: &mut Client,
@@ -102,11 +108,11 @@ impl Batch {
         let rows = match nodes.run(client, read) {
             Err(ClientError::Refused(Refusal::UnknownJob(job))) if silence < SILENCE_MAX / 2 => {
                 return Err(ClientError::Other(format!(
-                    "somebody has cancelled job {job}: run the same command again to continue"
+                    "job {job} was cancelled: run the same command again to continue"
                 )));
             }
             Err(ClientError::Refused(Refusal::UnknownJob(_))) => {
-                // The cluster has not heard of this client for too long, and has given the job up.
+                // The job's lease has expired, so resubmit the remaining images.
                 let images = std::mem::take(&mut self.images);
                 *self = Batch::submit(client, nodes, order, images)?;
                 return Ok(Vec::new());
@@ -120,7 +126,7 @@ impl Batch {
         Ok(new.collect())
     }
 
-    /// Makes the cluster forget the job and its inputs.
+    /// Releases the job, so that the cluster discards it and its inputs.
     fn end(self, client: &mut Client, nodes: &mut Nodes) -> Result<(), ClientError> {
         let finish = |client: &mut Client| client.change(JobCommand::Finish(self.job));
         match nodes.run(client, finish) {
@@ -130,7 +136,12 @@ impl Batch {
     }
 }
 
-/// Waits for the answers for a few images, which are one job, or more if they are too many for that.
+/// Runs inference on a few images, and blocks until all have an outcome, keyed by image digest.
+///
+/// More than [`PUT_FILES_MAX`] images are split into consecutive jobs. There is no failover.
+///
+/// # Errors
+/// A job is refused or cancelled, the node is unreachable, or two minutes have passed.
 pub fn compute(
     client: &mut Client,
     order: &Order,
@@ -148,35 +159,36 @@ pub fn compute(
         let is_late = !batch.images.is_empty();
         batch.end(client, &mut nodes)?;
         if is_late {
-            return Err(Refusal::Failed("the cluster did not answer in time".into()).into());
+            return Err(Refusal::Failed("timed out waiting for inference results".into()).into());
         }
     }
     Ok(answers)
 }
 
-/// What has happened since the last question.
+/// The progress of an [`InferencePipeline`] since the previous poll.
 #[derive(Default)]
 pub struct News {
-    /// Files that were read, by their indexes.
+    /// Newly read files, with their indexes.
     pub read: Vec<(usize, Content<Digest>)>,
+    /// New outcomes, with the digests of their images.
     pub rows: Vec<(Digest, Outcome)>,
 }
 
-/// Reads files, and has the cluster compute the images.
+/// Uploads a stream of images on a background thread, and collects their outcomes.
 pub struct Computation<'a> {
     client: &'a mut Client,
     order: Order,
     nodes: Nodes,
     events: Receiver<Event>,
-    /// Tells the uploader of each job that has ended.
+    /// Notifies the uploader of each finished job.
     ended: Sender<()>,
     batches: Vec<Batch>,
-    /// When the cluster was asked for rows.
+    /// When the cluster was last polled for rows.
     asked: Instant,
 }
 
 impl<'a> Computation<'a> {
-    /// Takes the images as they come. Those that are `known` are not computed.
+    /// Starts consuming `contents`. Images whose digest is in `cached` are not submitted.
     pub fn start(
         client: &'a mut Client,
         order: Order,
@@ -207,7 +219,11 @@ impl<'a> Computation<'a> {
         })
     }
 
-    /// Waits a little for news.
+    /// Blocks for up to one poll interval, and returns the files read and the rows received since
+    /// the last call.
+    ///
+    /// # Errors
+    /// An upload failed, a job was cancelled, or no node is reachable.
     pub fn news(&mut self) -> Result<News, ClientError> {
         let mut news = News::default();
         let until = self.asked + POLL_PERIOD;
@@ -220,8 +236,7 @@ impl<'a> Computation<'a> {
                 Err(RecvTimeoutError::Disconnected)
                     if self.batches.is_empty() && news.read.is_empty() =>
                 {
-                    let why =
-                        "a thread that reads or uploads images has failed: report this as a bug";
+                    let why = "an image reader or uploader thread failed: report this as a bug";
                     return Err(ClientError::Other(why.into()));
                 }
                 // Everything is uploaded.
@@ -239,7 +254,7 @@ impl<'a> Computation<'a> {
         }
         for batch in self.batches.extract_if(.., |batch| batch.images.is_empty()) {
             batch.end(client, nodes)?;
-            // The uploader may have ended.
+            // The uploader may already have exited.
             let _ = self.ended.send(());
         }
         self.asked = Instant::now();
@@ -248,7 +263,7 @@ impl<'a> Computation<'a> {
 }
 
 impl Drop for Computation<'_> {
-    /// Ends the jobs of a command that ends early. If that does not work, the cluster soon does it by itself.
+    /// Releases the outstanding jobs of an aborted run. If that fails, their leases soon expire.
     fn drop(&mut self) {
         let unread = self.events.try_iter().filter_map(|event| match event {
             Event::Submitted(batch) => Some(batch),
@@ -263,21 +278,22 @@ impl Drop for Computation<'_> {
     }
 }
 
-/// Gathers images that have no answer, and starts jobs on them.
+/// Accumulates uncached images, and submits them as jobs.
 struct Uploader {
     client: Client,
     nodes: Nodes,
     order: Order,
-    /// Images that have an answer or are on their way to one.
+    /// Images that are cached, queued or in flight.
     known: HashSet<Digest>,
-    /// The images of the next job, and their size.
+    /// The images of the next job. `bytes` is their total size.
     images: BTreeMap<FileName, Image>,
     bytes: usize,
     events: Sender<Event>,
 }
 
 impl Uploader {
-    /// Takes the files as they are read, and the `ends` of jobs. `None` if the command has ended early.
+    /// Submits jobs until `contents` is exhausted. `completions` gets one message per finished job.
+    /// Returns `None` if the pipeline was dropped first.
     fn run(mut self, contents: Receiver<(usize, Content)>, ends: Receiver<()>) -> Option<()> {
         let (mut running, mut is_last) = (0, false);
         while !(is_last && self.images.is_empty()) {
@@ -310,7 +326,7 @@ impl Uploader {
         Some(())
     }
 
-    /// Keeps an image for the next job, unless it is known.
+    /// Queues an image for the next job, unless it is cached or a duplicate.
     fn gather(&mut self, content: Content) -> Content<Digest> {
         match content {
             Content::Image(image) => {

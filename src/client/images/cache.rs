@@ -1,7 +1,7 @@
-//! What earlier runs have found out, so that nothing is computed twice.
+//! The on-disk cache of inference results.
 //!
-//! Images are known by their digests, so that a copy or a renamed image costs nothing. The size and the dates of a file tell
-//! whether it still has the image that it had.
+//! Results are keyed by content digest, so copied and renamed images are cache hits. A fingerprint
+//! of a file's metadata maps it to that digest without reading it again.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -18,11 +18,12 @@ use dlc_protocol::scheduler::{Outcome, Wanted};
 use dlc_protocol::types::Digest;
 use dlc_util::terminal::notice;
 
-/// Starts each record, so that a reader finds the next one after damaged bytes.
+/// Starts each record, so that a reader can resynchronize after corrupt bytes.
 const MAGIC: [u8; 4] = *b"\xffdlc";
-/// Bytes before the content of a record.
+/// Length of a record's header in bytes: magic, checksum, key and content length.
 const HEADER: usize = 44;
-/// A file that was changed a shorter time ago may change again without another date.
+/// The coarsest file timestamp resolution. A file that changed more recently may change again
+/// without getting a new timestamp.
 const DATE_STEP: Duration = Duration::from_secs(2);
 
 /// An append-only file of keyed records, shared by all processes with the same cache directory.
@@ -33,10 +34,10 @@ const DATE_STEP: Duration = Duration::from_secs(2);
 /// those, so the result is computed again.
 #[derive(Default)]
 pub struct Records {
-    /// `None` if nothing can be kept.
+    /// `None` if the file is not writable.
     file: Option<File>,
     bytes: Vec<u8>,
-    /// Where the content of each record is.
+    /// The range in `bytes` of each record's content.
     places: HashMap<Digest, Range<usize>>,
 }
 
@@ -80,11 +81,12 @@ impl Records {
         }
     }
 
+    /// Returns the content of the newest record with this key.
     pub fn get(&self, key: &Digest) -> Option<&[u8]> {
         self.places.get(key).map(|place| &self.bytes[place.clone()])
     }
 
-    /// Adds records, and writes them to the file at once.
+    /// Appends records with a single write. If it fails, they are kept in memory only.
     pub fn add(&mut self, records: impl IntoIterator<Item = (Digest, Vec<u8>)>) {
         let begin = self.bytes.len();
         for (key, content) in records {
@@ -126,15 +128,17 @@ fn warn_uncached(cause: &str) {
     });
 }
 
-/// The answers of a network for images.
+/// The cached outputs of one model, keyed by image digest.
 pub struct Answers {
     wanted: Wanted,
     records: Records,
-    /// Perhaps another run has more luck with these, so they are not kept.
+    /// Errors may be transient, so they are not persisted.
     errors: HashMap<Digest, String>,
 }
 
 impl Answers {
+    /// Opens the cache for this model and output kind. Models with the same embedding digest share
+    /// their embeddings.
     pub fn open(network: &PublishedModel, wanted: Wanted) -> Answers {
         let (kind, digest) = match wanted {
             Wanted::Features => ("features", network.model.embedding_digest),
@@ -148,14 +152,17 @@ impl Answers {
         }
     }
 
+    /// Returns the digests of the images with a successful result.
     pub fn images(&self) -> impl Iterator<Item = Digest> {
         self.records.places.keys().copied()
     }
 
+    /// Returns whether `image` has a result or an error.
     pub fn has(&self, image: &Digest) -> bool {
         self.records.places.contains_key(image) || self.errors.contains_key(image)
     }
 
+    /// Returns the outcome for `image`, or `None` if it is missing or cannot be decoded.
     pub fn get(&self, image: &Digest) -> Option<Outcome> {
         if let Some(why) = self.errors.get(image) {
             return Some(Outcome::Error(why.clone()));
@@ -167,6 +174,7 @@ impl Answers {
         })
     }
 
+    /// Stores outcomes. Errors last only as long as this value.
     pub fn add(&mut self, answers: Vec<(Digest, Outcome)>) {
         let mut known = Vec::new();
         for (image, outcome) in answers {
@@ -175,11 +183,11 @@ impl Answers {
             match outcome {
                 Outcome::Features(numbers) => known.push((image, numbers)),
                 Outcome::Ranking(labels) => {
-                    let text = serde_json::to_vec(&labels).expect("texts and numbers");
+                    let text = serde_json::to_vec(&labels).expect("a ranking is serializable");
                     known.push((image, text));
                 }
                 other => {
-                    let why = other.label().err().unwrap_or("it has no labels");
+                    let why = other.label().err().unwrap_or("the model returned no labels");
                     self.errors.insert(image, why.into());
                 }
             }
@@ -188,7 +196,10 @@ impl Answers {
     }
 }
 
-/// Tells a file from every other one, and from itself after a change. `None` if that is not certain. `path` begins at the root.
+/// Hashes the absolute `path` with the file's size, inode number, mtime and ctime.
+///
+/// Returns `None` if the metadata cannot be read, or if the file changed so recently that another
+/// change could go unnoticed (Git's "racily clean" problem).
 pub fn identity(path: &Path, now: SystemTime) -> Option<Digest> {
     let file = std::fs::metadata(path).ok()?;
     let changed = Duration::new(file.ctime().try_into().ok()?, file.ctime_nsec() as u32);
@@ -278,11 +289,11 @@ mod tests {
         let now = SystemTime::now();
         let identity = || identity(&path, now + 2 * DATE_STEP);
         std::fs::write(&path, "one").unwrap();
-        // It may change again at the same time.
+        // Too recent: another write could get the same timestamp.
         assert_eq!(super::identity(&path, now), None);
-        let old = identity().expect("certain");
+        let old = identity().expect("the file is old enough");
         assert_eq!(identity(), Some(old));
-        // As programs do that keep the date.
+        // Some programs restore the mtime after writing.
         let file = File::options().write(true).open(&path).unwrap();
         file.set_modified(now - DATE_STEP).unwrap();
         assert_ne!(identity(), Some(old));

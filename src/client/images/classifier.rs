@@ -1,7 +1,8 @@
-//! The labels of photographs: those of a network, or any words.
+//! Zero-shot and few-shot classification on the client.
 //!
-//! A network for photographs gives each one some numbers. Each label has a row of as many numbers, in which examples or a text
-//! have resulted. What is nearest to the photograph is its label. So other labels need no second look at the photographs.
+//! Each label is a vector in the image embedding space, derived from text prompts (as in CLIP,
+//! Radford et al. 2021) or from examples. The label with the highest cosine similarity wins.
+//! Because embeddings are cached, changing the labels needs no second inference.
 
 use std::path::Path;
 
@@ -18,28 +19,34 @@ use serde_json::{Value, json};
 use super::cache::Records;
 use crate::{Client, ClientError, ask, registry};
 
+/// Maximum number of labels in a user's list.
 pub const WORDS_MAX: usize = 1_000;
-/// A search shows the best photographs first, so it may show some that hardly fit. Broad words such as "building" need that.
+/// How far a search lowers the rejection threshold, in logits.
+///
+/// Results are sorted best first, so weak matches do no harm, and broad queries such as "building"
+/// need them.
 pub const EASE: f32 = 2.0;
-/// Photographs are alike if the cosine between their numbers is larger than this.
+/// Two images are similar if the cosine similarity of their embeddings exceeds this.
 const ALIKE: f32 = 0.8;
-/// How fast the confidence rises with the cosine.
+/// Converts that cosine similarity to a logit (an inverse temperature).
 const ALIKE_SCALE: f32 = 20.0;
-/// Photographs whose labels are computed together.
+/// Images per matrix multiplication.
 const BLOCK: usize = 256;
 
-/// The labels of a photograph that fit it, best first, or why it has none.
+/// The matching labels of an image with their probabilities, best first, or an error message.
 pub type Ranked = Result<Vec<(String, f32)>, String>;
 
-/// A label, and the texts that the network gets for it.
+/// A label and the prompts that describe it to the text encoder.
 #[derive(Debug, PartialEq)]
 pub struct Word {
+    /// The name shown to the user.
     pub label: String,
+    /// Phrases for [`format_prompt`]. Their embeddings are averaged.
     pub texts: Vec<String>,
 }
 
 impl Word {
-    /// A text that is its own label.
+    /// Creates a label that is its own only prompt.
     pub fn new(text: &str) -> Word {
         Word { label: text.into(), texts: vec![text.into()] }
     }
@@ -50,8 +57,13 @@ impl Word {
     }
 }
 
-/// The words that a user means: a list, or a file with a word on each line. There, `Hund = dog, puppy` has what people see first,
-/// and then what the network gets.
+/// Parses the argument of `--labels`: an inline list, or a `.txt` file with one label per line.
+///
+/// A line such as `Hund = dog, puppy` gives the displayed label, then its prompts.
+///
+/// # Errors
+/// The file is unreadable, is not UTF-8 or has another extension, or the number of labels is not
+/// between 1 and [`LABELS_MAX`].
 pub fn parse_words(list: &str) -> Result<Vec<Word>, ClientError> {
     let (path, refuse) = (Path::new(list), |why: &str| ClientError::local(list, why));
     let is_file = path.extension().is_some_and(|it| it.eq_ignore_ascii_case("txt"));
@@ -60,8 +72,8 @@ pub fn parse_words(list: &str) -> Result<Vec<Word>, ClientError> {
     }
     let mut words: Vec<Word> = if is_file {
         let text = std::fs::read(list).map_err(|error| refuse(&error.to_string()))?;
-        let text = String::from_utf8(text)
-            .map_err(|_| refuse("has letters in an old form: save it as UTF-8"))?;
+        let text =
+            String::from_utf8(text).map_err(|_| refuse("is not valid UTF-8: save it as UTF-8"))?;
         let lines = text.trim_start_matches('\u{feff}').lines();
         let words = lines.map(|line| {
             let (label, texts) = line.split_once('=').unwrap_or((line, line));
@@ -75,30 +87,35 @@ pub fn parse_words(list: &str) -> Result<Vec<Word>, ClientError> {
     if words.is_empty() || words.len() > WORDS_MAX {
         let count = words.len();
         let why =
-            format!("has {count} labels: name 1 to {WORDS_MAX}, as in --labels \"rose, tulip\"");
+            format!("has {count} labels: give 1 to {WORDS_MAX}, as in --labels \"rose, tulip\"");
         return Err(refuse(&why));
     }
     Ok(words)
 }
 
-/// The words between the commas.
+/// Splits an inline label list at commas (including the CJK forms) and semicolons.
 pub fn list(list: &str) -> Vec<Word> {
     let words = list.split([',', ';', '，', '、']).map(str::trim).filter(|it| !it.is_empty());
     words.map(Word::new).collect()
 }
 
-/// Gives photographs the labels that this manifest has. If it has no layer, the cluster does that.
+/// Applies a manifest's linear head to embeddings. Without a head, the cluster ranks the labels.
 pub struct Labels(Manifest);
 
 impl Labels {
-    /// The labels of a network.
+    /// Loads the model's own labels and head from its manifest.
     pub fn of(client: &mut Client, model: &PublishedModel) -> Result<Labels, ClientError> {
         registry::read_manifest(client, model).map(Labels)
     }
 
-    /// These words in place of those that the network `model` has. They fit a photograph if it is as near to their texts as it
-    /// must be to those of the others, or less by `ease`. They must also fit better than a sentence that names nothing. Otherwise
-    /// a search for an animal that no photograph shows may find a person.
+    /// Builds a zero-shot classifier that has `prompts` in place of the model's own labels.
+    ///
+    /// It keeps the model's logit scale, and its rejection threshold lowered by `margin`. A label
+    /// must also beat the empty prompt; otherwise a search for an animal that no image shows may
+    /// return a person.
+    ///
+    /// # Errors
+    /// The model does not support zero-shot classification, or the text encoder fails.
     pub fn replace(
         &self,
         client: &mut Client,
@@ -109,7 +126,9 @@ impl Labels {
         let own = self.0.layer.as_ref().filter(|_| self.0.knows_none());
         let own = own.ok_or_else(|| {
             let name = &model.model.name;
-            ClientError::Other(format!("{name} cannot read words: use it without --labels"))
+            ClientError::Other(format!(
+                "model {name} does not support zero-shot labels: use it without --labels"
+            ))
         })?;
         let squares = own.weights.row(0).iter().map(|it| it * it);
         let (scale, limit) = (squares.sum::<f32>().sqrt(), own.biases.last());
@@ -124,37 +143,44 @@ impl Labels {
         Ok(self.with(rows.collect(), limit - ease))
     }
 
-    /// One label, for the photographs that look like the one with these numbers.
+    /// Builds a classifier with one label, which matches images similar to the quantized
+    /// `embedding`.
     pub fn like(&self, label: String, numbers: &[u8]) -> Labels {
         let row = unpack_features(numbers).map(|it| it * ALIKE_SCALE);
         self.with(vec![(label, row.collect())], ALIKE_SCALE * ALIKE)
     }
 
-    /// These labels with their rows, and [`NOT_SURE`] where the product with none of them is above the limit.
+    /// Builds a classifier from label vectors, plus a [`NOT_SURE`] class with the constant logit
+    /// `threshold`.
     fn with(&self, labels: Vec<(String, Vec<f32>)>, limit: f32) -> Labels {
         let (mut labels, mut rows): (Vec<_>, Vec<_>) = labels.into_iter().unzip();
         let mut biases = vec![0.0; labels.len()];
         rows.push(vec![0.0; rows[0].len()]);
         biases.push(limit);
         labels.push(NOT_SURE.into());
-        let weights = Matrix::try_from(rows).expect("texts and photographs have as many numbers");
+        let weights = Matrix::try_from(rows).expect("all embeddings have the same dimension");
         self.with_layer(labels, Layer { weights, biases })
     }
 
+    /// Returns a classifier for the same backbone with other labels and another head.
     pub fn with_layer(&self, labels: Vec<String>, layer: Layer) -> Labels {
         Labels(Manifest { labels, layer: Some(layer), ..self.0.clone() })
     }
 
-    /// What [`Labels::with_layer`] was given.
+    /// Returns the labels and the linear head.
+    ///
+    /// # Panics
+    /// If the classifier has no head.
     pub fn into_parts(self) -> (Vec<String>, Layer) {
-        (self.0.labels, self.0.layer.expect("it has a layer"))
+        (self.0.labels, self.0.layer.expect("the classifier has a linear head"))
     }
 
+    /// Returns whether the weights were imported by a user rather than built in.
     pub fn is_of_a_user(&self) -> bool {
         !self.0.has_own_weights()
     }
 
-    /// What the cluster is to find out about each photograph.
+    /// Returns the output that the cluster must compute for each image.
     pub fn wanted(&self) -> Wanted {
         match self.0.layer {
             Some(_) => Wanted::Features,
@@ -162,7 +188,7 @@ impl Labels {
         }
     }
 
-    /// What the answers of the cluster mean.
+    /// Converts the cluster's outcomes to ranked labels, in the same order.
     pub fn rank(&self, outcomes: Vec<Outcome>) -> Vec<Ranked> {
         let Some(layer) = &self.0.layer else {
             return outcomes.into_iter().map(ranking).collect();
@@ -179,8 +205,10 @@ impl Labels {
         blocks.collect()
     }
 
-    /// Those of the labels that are good keywords: all that fit, if the network knows when none does. Otherwise the
-    /// best one, and others above one half, which only labels that do not exclude each other can be.
+    /// Selects the ranked labels that are suitable as keywords.
+    ///
+    /// A model with a rejection class keeps all matching labels. Any other keeps the best one, and
+    /// those with a probability above 0.5, which only a multi-label model can have several of.
     pub fn keywords<'a>(&self, ranked: &'a [(String, f32)]) -> Vec<&'a str> {
         let most = ranked.iter().filter(|it| self.0.knows_none() || it.1 > 0.5).count();
         let labels = ranked.iter().take(most.max(1)).map(|(label, _)| &label[..]);
@@ -188,7 +216,7 @@ impl Labels {
     }
 }
 
-/// A row with so many columns for each photograph. One without features gets zeros.
+/// Dequantizes embeddings into a matrix `[outcomes, columns]`. Other outcomes get a row of zeros.
 pub fn samples(outcomes: &[Outcome], columns: usize) -> Matrix {
     let mut samples = Matrix::zeros(outcomes.len(), columns);
     for (row, outcome) in samples.numbers.chunks_mut(columns.max(1)).zip(outcomes) {
@@ -200,15 +228,15 @@ pub fn samples(outcomes: &[Outcome], columns: usize) -> Matrix {
     samples
 }
 
-/// What an answer says if the cluster has given the labels.
+/// Extracts the ranking that the cluster computed, or else the error message.
 pub fn ranking(outcome: Outcome) -> Ranked {
     match outcome {
         Outcome::Ranking(labels) => Ok(labels),
-        other => Err(other.label().err().unwrap_or("it has no labels").into()),
+        other => Err(other.label().err().unwrap_or("the model returned no labels").into()),
     }
 }
 
-/// A row for programs, with the `top` best labels.
+/// Returns the JSON object of a result row. If `top` exceeds 1, it lists up to that many labels.
 pub fn row_json(file: Option<String>, row: &Ranked, top: usize, model: &Model) -> Value {
     let (labels, error) = split(row);
     let best = labels.first();
@@ -223,7 +251,7 @@ pub fn row_json(file: Option<String>, row: &Ranked, top: usize, model: &Model) -
     row
 }
 
-/// The labels, and why there are none.
+/// Splits a prediction into its labels, which are empty after an error, and its error message.
 pub fn split(row: &Ranked) -> (&[(String, f32)], Option<&str>) {
     match row {
         Ok(labels) => (labels, None),
@@ -231,12 +259,13 @@ pub fn split(row: &Ranked) -> (&[(String, f32)], Option<&str>) {
     }
 }
 
-/// What the network for texts gets. Without the article, it takes "rose" and "daisy" for people.
+/// Applies the prompt template. Without the article, the text encoder takes "rose" and "daisy" for
+/// people's names.
 pub fn sentence(text: &str) -> String {
     format!("a photo of a {text}.")
 }
 
-/// The mean of vectors, with this length.
+/// Returns the mean of `vectors`, scaled to the L2 norm `norm`.
 pub fn direction(vectors: impl Iterator<Item = Vec<f32>>, length: f32) -> Vec<f32> {
     let sum = vectors.reduce(|a, b| a.iter().zip(b).map(|(a, b)| a + b).collect());
     let sum = sum.unwrap_or_default();
@@ -245,7 +274,9 @@ pub fn direction(vectors: impl Iterator<Item = Vec<f32>>, length: f32) -> Vec<f3
     sum.into_iter().map(|it| it * factor).collect()
 }
 
-/// The numbers of `texts`, which can be compared with those of photographs. A node computes each text once.
+/// Returns the text embeddings of `texts`, after applying [`format_prompt`].
+///
+/// They share their space with the image embeddings. Only uncached texts are sent to the node.
 pub fn encode(
     client: &mut Client,
     model: &PublishedModel,
@@ -256,8 +287,8 @@ pub fn encode(
     let key = |text: &String| Digest::of(text.as_bytes());
     let is_new = |text: &&String| known.get(&key(text)).is_none();
     let new: Vec<String> = texts.iter().filter(is_new).cloned().collect();
-    let bar = progress::steps(new.len() as u64, "read the words");
-    // Each text takes a tenth of a second, and more on a busy machine.
+    let bar = progress::steps(new.len() as u64, "embed labels");
+    // Each text takes about 0.1 s, and longer on a busy machine.
     for part in new.chunks(TEXTS_MAX) {
         let sentences = part.iter().map(|text| sentence(text)).collect();
         let request = ConnectionRequest::Encode(sentences);

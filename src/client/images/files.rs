@@ -1,4 +1,5 @@
-//! Finds the images under the paths that the user gave, and reads them on several threads.
+//! Finds the image files under the user's paths, reads them in parallel, and converts those that
+//! nodes cannot decode to JPEG.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -23,58 +24,66 @@ use walkdir::{DirEntry, WalkDir};
 
 use crate::ClientError;
 
-/// The file in a sorted folder that says where each copy comes from.
+/// The file in a `--sort-into` directory that records the origin of each copy.
 pub const RECORD: &str = ".dlc-sorted.csv";
-/// Bytes that tell what a file is.
+/// Bytes needed to detect a file's format.
 const HEADER_BYTES: u64 = 64;
-/// Larger files are refused: 64 megapixels need less in any format. Those that are too large for the nodes are converted.
+/// Size limit of a local file in bytes, enough for 64 megapixels in any format. Files between
+/// [`FILE_BYTES_MAX`] and this limit are converted to JPEG.
 pub const UNCONVERTED_BYTES_MAX: u64 = 17 * FILE_BYTES_MAX;
 const READERS_MAX: usize = 8;
-/// Files that wait to be uploaded.
+/// Capacity of the queue between the reader threads and the uploader.
 const CONTENTS_MAX: usize = 8;
 /// Held while a large file is in memory.
 static LARGE: Mutex<()> = Mutex::new(());
 
-/// An image as it travels to the nodes.
+/// An encoded image that is ready for upload.
 #[derive(Clone)]
 pub struct Image {
-    /// Tells people which one is meant.
+    /// The name of the job input. It identifies the image to the user.
     pub name: FileName,
+    /// The digest of `bytes`.
     pub digest: Digest,
+    /// The file's content, after any conversion to JPEG.
     pub bytes: Arc<Vec<u8>>,
 }
 
-/// What a file turned out to be. Once an image is on its way to the cluster, its [`Digest`] stands for it.
+/// The result of reading a file. Once an image is queued for upload, `I` is just its [`Digest`].
 #[derive(Clone)]
 pub enum Content<I = Image> {
+    /// A usable image.
     Image(I),
-    /// An image that cannot be classified, and why.
+    /// An image that cannot be classified, with the reason. It gets an error row.
     Bad(String),
-    /// No image, and why.
+    /// Not an image, with the reason. It is skipped.
     Other(String),
 }
 
 /// A file under the user's paths.
 pub struct Found {
+    /// The path as the user knows it, starting with one of the arguments.
     pub path: PathBuf,
-    /// The same from the root on.
+    /// The absolute path. Symbolic links are not resolved.
     pub whole: PathBuf,
-    /// Why there is no image, if the walk has noticed that.
+    /// Set if the directory walk already failed on this entry.
     problem: Option<Content>,
 }
 
-/// All files under `paths`, each one once. Folders are in natural order. Says what it leaves out.
+/// Lists the files under `paths` recursively, without duplicates, each directory in natural order.
 ///
-/// *Errors*: one of the paths does not exist, or is an empty folder.
+/// Skips XMP sidecars, and prints a notice if [`is_ignored`] excludes anything.
+///
+/// # Errors
+/// One of the paths does not exist, or is a directory without files.
 pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
     let (mut known, mut all, mut left_out) = (HashSet::new(), Vec::new(), 0);
     for start in paths {
         let refuse = |why: &str| ClientError::local(start, why);
         std::fs::metadata(start).map_err(|error| match error.kind() {
             ErrorKind::NotFound if paths.len() > 1 => {
-                refuse("there is no such file or folder. Words that belong together need quotes")
+                refuse("no such file or directory. Put quotes around an argument that has spaces")
             }
-            ErrorKind::NotFound => refuse("there is no such file or folder"),
+            ErrorKind::NotFound => refuse("no such file or directory"),
             _ => refuse(&error.to_string()),
         })?;
         let walk = WalkDir::new(start).follow_links(true);
@@ -82,7 +91,7 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
         let walk = walk.into_iter().filter_entry(|entry| {
             let is_sidecar = entry.path().extension() == Some(OsStr::new("xmp"));
             if entry.depth() > 0 && (is_sidecar || entry.file_name() == RECORD) {
-                // It says something about the photographs beside it.
+                // Metadata about the neighboring images.
                 return false;
             }
             let is_folder = entry.file_type().is_dir();
@@ -100,7 +109,7 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
                 }
             };
             is_empty = false;
-            // The same file may be named in several ways.
+            // Overlapping arguments can reach the same file more than once.
             let whole = match path.strip_prefix(start) {
                 Ok(rest) if rest != Path::new("") => root.join(rest),
                 _ => root.clone(),
@@ -110,25 +119,26 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
             }
         }
         if is_empty {
-            return Err(refuse("this folder has no files: is its disk mounted?"));
+            return Err(refuse("this directory has no files: is its disk mounted?"));
         }
     }
     if left_out > 0 {
         notice(&format!(
-            "left out {left_out} hidden or sorted files and folders: name them to use them"
+            "skipped {left_out} hidden or sorted files and directories: name them explicitly to \
+             include them"
         ));
     }
     Ok(all)
 }
 
-/// As [`DirEntry::file_name`], which is too slow to sort large folders.
+/// Like [`DirEntry::file_name`], which is too slow for sorting large directories.
 fn name(entry: &DirEntry) -> Cow<'_, str> {
     let mut parts = entry.path().as_os_str().as_encoded_bytes().rsplit(|byte| *byte == b'/');
     String::from_utf8_lossy(parts.next().unwrap_or_default())
 }
 
-/// Whether a program made this file or folder, and the photographs in it are not to be used: hidden ones, previews, wastebaskets
-/// and sorted folders.
+/// Returns whether a walk skips this entry: hidden files, thumbnail caches, trash and snapshot
+/// directories, and the output of `--sort-into`.
 pub fn is_of_a_program(path: &Path, is_folder: bool) -> bool {
     const NAMES: [&str; 6] =
         ["@eaDir", "#recycle", "#snapshot", "$RECYCLE.BIN", "__MACOSX", "lost+found"];
@@ -140,9 +150,11 @@ pub fn is_of_a_program(path: &Path, is_folder: bool) -> bool {
 
 fn describe(error: &walkdir::Error) -> Content {
     match (error.loop_ancestor(), error.io_error()) {
-        (Some(ancestor), _) => Content::Other(format!("it leads back to {}", ancestor.display())),
+        (Some(ancestor), _) => {
+            Content::Other(format!("symbolic link loop to {}", ancestor.display()))
+        }
         (_, Some(error)) if error.kind() == ErrorKind::NotFound => {
-            Content::Other("it leads nowhere".into())
+            Content::Other("broken symbolic link".into())
         }
         (_, Some(error)) => Content::Bad(unreadable(error)),
         _ => Content::Bad(error.to_string()),
@@ -150,10 +162,10 @@ fn describe(error: &walkdir::Error) -> Content {
 }
 
 fn unreadable(error: &std::io::Error) -> String {
-    format!("it cannot be read: {error}")
+    format!("the file cannot be read: {error}")
 }
 
-/// Reads the `files` with these indexes. Their contents come in any order.
+/// Reads the `files` with these indexes on background threads. Results arrive in any order.
 pub fn read_all(files: &Arc<[Found]>, indexes: Vec<usize>) -> Receiver<(usize, Content)> {
     let (contents, read_contents) = bounded(CONTENTS_MAX);
     let next = Arc::new((AtomicUsize::new(0), indexes));
@@ -171,31 +183,31 @@ pub fn read_all(files: &Arc<[Found]>, indexes: Vec<usize>) -> Receiver<(usize, C
     read_contents
 }
 
-/// Reads one file.
+/// Reads one file. An I/O error becomes [`FileContent::Invalid`].
 pub fn read(file: &Found) -> Content {
     let read = || read_file(&file.path).unwrap_or_else(|error| Content::Bad(unreadable(&error)));
     file.problem.clone().unwrap_or_else(read)
 }
 
-/// What people call these paths together.
+/// Joins `paths` into a title for jobs and messages.
 pub fn title(paths: &[PathBuf]) -> String {
     let paths: Vec<String> = paths.iter().map(|path| readable(path)).collect();
     paths.join(", ")
 }
 
-/// The path as text. Bytes that are not UTF-8 become `\xE9`, so that two files never look the same.
+/// Formats a path. Invalid UTF-8 is escaped, as in `\xe9`, so that such names stay distinguishable.
 pub fn readable(path: &Path) -> String {
     let chunks = path.as_os_str().as_encoded_bytes().utf8_chunks();
     let texts = chunks.map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii()));
     texts.collect()
 }
 
-/// Reads the file at `path`.
+/// Reads the file at `path`, detects its format from its content, and converts it if necessary.
 pub fn read_file(path: &Path) -> std::io::Result<Content> {
     // A pipe would block, and a device may never end.
     let metadata = std::fs::metadata(path)?;
     if !metadata.is_file() {
-        return Ok(Content::Other("it is not a regular file".into()));
+        return Ok(Content::Other("not a regular file".into()));
     }
     let mut file = File::open(path)?;
     let mut bytes = Vec::new();
@@ -203,7 +215,7 @@ pub fn read_file(path: &Path) -> std::io::Result<Content> {
     let format = match Format::of(&bytes) {
         Ok(format) => format,
         Err(ImageError::NotAnImage) if is_photograph(path) => {
-            let why = "its format is unknown: convert it to JPEG, and run this again";
+            let why = "unknown image format: convert it to JPEG and try again";
             return Ok(Content::Bad(why.into()));
         }
         Err(error @ ImageError::NotAnImage) => return Ok(Content::Other(error.to_string())),
@@ -212,7 +224,7 @@ pub fn read_file(path: &Path) -> std::io::Result<Content> {
         }
         Err(error) => return Ok(Content::Bad(error.to_string())),
     };
-    // One at a time, because of the memory.
+    // Large files are read one at a time, to bound memory use.
     let _turn = (metadata.len() > FILE_BYTES_MAX).then(|| LARGE.lock());
     if metadata.len() > UNCONVERTED_BYTES_MAX {
         return Ok(Content::Bad(too_large(metadata.len())));
@@ -227,9 +239,12 @@ fn too_large(bytes: u64) -> String {
     format!("the file is too large ({megabytes} MiB): convert it to JPEG")
 }
 
-/// Makes an image of a whole file. `name` may be anything.
+/// Prepares the content of an image file for upload.
 ///
-/// *Errors*: say why it cannot be classified.
+/// If `name` is missing or is not a valid input name, the digest is used instead.
+///
+/// # Errors
+/// The image cannot be converted, or is too large. The message is meant for its error row.
 pub fn image(format: Format, bytes: Vec<u8>, name: Option<&str>) -> Result<Image, String> {
     let bytes = convert(format, &bytes)?.unwrap_or(bytes);
     if bytes.len() as u64 > FILE_BYTES_MAX {
@@ -238,15 +253,16 @@ pub fn image(format: Format, bytes: Vec<u8>, name: Option<&str>) -> Result<Image
     let digest = Digest::of(&bytes);
     let named = |name: &str| FileName::of_input(name).ok();
     let name = name.and_then(named).or_else(|| named(&digest.to_string()));
-    Ok(Image { name: name.expect("a digest is short"), digest, bytes: bytes.into() })
+    Ok(Image { name: name.expect("a digest is a valid name"), digest, bytes: bytes.into() })
 }
 
-/// Makes a JPEG file of an image that nodes cannot decode, or that is much smaller so. `None` if it travels as it is.
+/// Converts an image to JPEG if nodes cannot decode it, or if that makes it much smaller. Returns
+/// `None` if it can be uploaded unchanged.
 fn convert(format: Format, bytes: &[u8]) -> Result<Option<Vec<u8>>, String> {
     match format {
         Format::Heif => heif::to_jpeg(bytes).map(Some),
         Format::Raw => {
-            let why = "this raw file has no preview: convert it to JPEG, and run this again";
+            let why = "this raw file has no preview: convert it to JPEG and try again";
             Ok(Some(preview(bytes).ok_or(why)?))
         }
         Format::Tiff if let Some(preview) = preview(bytes) => Ok(Some(preview)),
@@ -258,13 +274,13 @@ fn convert(format: Format, bytes: &[u8]) -> Result<Option<Vec<u8>>, String> {
     }
 }
 
-/// The middle of an image as a JPEG file with `side` pixels in each direction.
+/// Returns a center crop of `side` by `side` pixels, encoded as JPEG.
 pub fn small_copy(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageError> {
     let input = Input { channels: 3, height: side, width: side, ..Input::default() };
     Ok(to_jpeg(crop(image, &input)?, quality))
 }
 
-/// The whole image as a JPEG file whose longer side has at most `side` pixels.
+/// Returns the uncropped image as JPEG, with a longer side of at most `side` pixels.
 pub fn whole_copy(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageError> {
     let mut image = decode(image)?;
     if image.width().max(image.height()) > side {
@@ -273,17 +289,17 @@ pub fn whole_copy(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, Image
     Ok(to_jpeg(image, quality))
 }
 
-/// Whether people would call a file with this name a photograph.
+/// Returns whether `path` has the extension of an image format, supported or not.
 pub fn is_photograph(path: &Path) -> bool {
     const ENDINGS: &str =
         " jpg jpeg jpe jfif png webp gif bmp tif tiff heic heif hif avif jxl jp2 psd ";
     is_raw(path) || ends_with(path, ENDINGS)
 }
 
-/// Whether a camera gives such names to its raw files.
+/// Returns whether `path` has the extension of a camera raw format.
 pub fn is_raw(path: &Path) -> bool {
-    const ENDINGS: &str = " 3fr arw cr2 cr3 crw dcr dng erf fff iiq kdc mef mos mrw nef nrw orf pef raf raw rw2 rwl \
-        sr2 srf srw x3f ";
+    const ENDINGS: &str = " 3fr arw cr2 cr3 crw dcr dng erf fff iiq kdc mef mos mrw nef nrw orf \
+        pef raf raw rw2 rwl sr2 srf srw x3f ";
     ends_with(path, ENDINGS)
 }
 
@@ -327,13 +343,13 @@ mod tests {
         let expected = expected.map(|(name, is_good)| (name.to_string(), is_good));
         assert_eq!(names.collect::<Vec<_>>(), expected);
         assert!(find(&[at("nowhere")]).is_err());
-        // What programs keep beside the photographs is used only if it is named.
+        // Hidden directories are searched only if they are named explicitly.
         std::fs::create_dir_all(at("c/.thumbnails")).unwrap();
         assert!(find(&[at("c")]).is_err());
         std::fs::write(at("c/.thumbnails/small.png"), "x").unwrap();
         assert!(find(&[at("c")]).is_err());
         assert_eq!(find(&[at("c/.thumbnails")]).unwrap().len(), 1);
-        // So are the copies that `--sort-into` has made.
+        // The same holds for the output of `--sort-into`.
         std::fs::create_dir_all(at("d/sorted/rose")).unwrap();
         for name in ["d/a", "d/sorted/.dlc-sorted.csv", "d/sorted/rose/a"] {
             std::fs::write(at(name), "x").unwrap();
@@ -366,7 +382,7 @@ mod tests {
         let image = image::RgbImage::from_pixel(5000, 5000, image::Rgb([99; 3]));
         image.write_to(&mut large, image::ImageFormat::Bmp).unwrap();
         let Content::Image(converted) = content("large.bmp", large.get_ref()) else {
-            panic!("it is refused");
+            panic!("the large image was rejected");
         };
         assert!(matches!(Format::of(&converted.bytes), Ok(Format::Jpeg)));
     }

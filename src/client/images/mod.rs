@@ -1,13 +1,13 @@
-//! Has the cluster compute images, as attended jobs. Nothing stays there.
+//! Inference on local images. They are submitted in ephemeral jobs, so nothing stays in the
+//! cluster.
 //!
-//! | file | what it does |
+//! | module | purpose |
 //! |---|---|
-//! | [`labels`] | gives photographs the labels of a network, or any words |
-//! | [`look`] | finds out what a network says about photographs |
-//! | [`files`] | finds the images, and reads them |
-//! | [`heif`] | decodes HEIC files, which nodes cannot |
-//! | [`answers`] | keeps what was computed, so that no image is computed twice |
-//! | [`batches`] | sends images to the cluster, and collects their rows |
+//! | [`classifier`] | turns embeddings into labels, with a model's own head or zero-shot |
+//! | [`run`] | runs a model over local files, skipping cached results |
+//! | [`files`] | finds, reads and converts image files |
+//! | [`cache`] | the on-disk result cache |
+//! | [`batches`] | submits images as jobs, and polls for their rows |
 
 pub mod batches;
 pub mod cache;

@@ -1,4 +1,4 @@
-//! Finds out what a network says about photographs. The cluster computes each photograph only once, and the answer is kept.
+//! Runs a model over local files, and skips images whose content digest is in the result cache.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,25 +18,30 @@ use super::files::{Content, Found};
 use super::{batches, files};
 use crate::{Client, ClientError};
 
+/// One pass of a model over a list of local files, backed by the result cache.
 pub struct Look<'a> {
+    /// The inputs. Methods refer to them by index.
     pub files: Arc<[Found]>,
+    /// The outcomes of this run and of earlier ones.
     pub answers: Answers,
+    /// Counts the finished files.
     pub bar: ProgressBar,
-    /// What the files are, as far as that is known.
+    /// The content of each file, or `None` until it has been read.
     read: Vec<Option<Content<Digest>>>,
-    /// The image of each file that has not changed since.
+    /// Maps file fingerprints to image digests, so that unchanged files are not read again.
     known: Records,
-    /// By the indexes of the files.
+    /// The fingerprint of each file.
     identities: Vec<Option<Digest>>,
-    /// Everything is known about the files before this index.
+    /// All files before this index are finished.
     done: usize,
     /// `None` if nothing is left to compute.
     computation: Option<Computation<'a>>,
+    /// Turns Ctrl-C into an error for as long as the run exists.
     pub interruptible: Interruptible,
 }
 
 impl<'a> Look<'a> {
-    /// Begins to compute what nobody has asked of `model` before. `title` is what the cluster shows for that.
+    /// Starts inference on the files without a cached result. `title` labels the jobs.
     pub fn start(
         client: &'a mut Client,
         model: &PublishedModel,
@@ -56,7 +61,7 @@ impl<'a> Look<'a> {
             answers.has(&image).then_some(Content::Image(image))
         };
         let read: Vec<Option<Content<Digest>>> = identities.par_iter().map(image).collect();
-        let bar = progress::files(files.len() as u64, "look");
+        let bar = progress::files(files.len() as u64, "inference");
         let left = (0..files.len()).filter(|index| read[*index].is_none());
         let left: Vec<usize> = left.collect();
         progress::begin_at(&bar, (files.len() - left.len()) as u64);
@@ -82,7 +87,11 @@ impl<'a> Look<'a> {
         })
     }
 
-    /// Waits a little for news.
+    /// Blocks for up to one poll interval, and records the new results.
+    ///
+    /// # Errors
+    /// The user interrupted the run, an upload failed, a job was cancelled, or no node is
+    /// reachable.
     pub fn wait(&mut self) -> Result<(), ClientError> {
         self.interruptible.check()?;
         let Some(computation) = &mut self.computation else {
@@ -104,12 +113,12 @@ impl<'a> Look<'a> {
         while self.has(self.done) {
             self.done += 1;
         }
-        // The caller may go on asking while it prints the rest.
+        // Drop the finished pipeline, since the caller may keep polling while it prints the rest.
         self.computation.take_if(|_| self.done == self.files.len());
         Ok(())
     }
 
-    /// Waits until all photographs have their answers.
+    /// Blocks until every file is finished.
     pub fn finish(&mut self) -> Result<(), ClientError> {
         while self.computation.is_some() {
             self.wait()?;
@@ -118,7 +127,7 @@ impl<'a> Look<'a> {
         Ok(())
     }
 
-    /// Whether everything is known about the file with this index.
+    /// Returns whether the file with this index has an outcome, or is known not to be an image.
     pub fn has(&self, index: usize) -> bool {
         match self.read.get(index) {
             Some(Some(Content::Image(image))) => self.answers.has(image),
@@ -126,15 +135,21 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// The image and its answer, an error for an image that has none, or why the file is no image. To be called when
-    /// everything is known about it.
+    /// Returns the image digest and the outcome of a finished file. An invalid image has an error
+    /// outcome and no digest.
+    ///
+    /// # Errors
+    /// The reason why the file is not an image.
+    ///
+    /// # Panics
+    /// If the file has not been read yet: check [`CachedRun::is_finished`] first.
     pub fn seen(&self, index: usize) -> Result<(Option<Digest>, Outcome), &str> {
-        match self.read[index].as_ref().expect("it was read") {
+        match self.read[index].as_ref().expect("the file is finished") {
             Content::Other(why) => Err(why),
             Content::Bad(why) => Ok((None, Outcome::Error(why.clone()))),
             Content::Image(image) => {
                 let answer = self.answers.get(image);
-                let broken = || Outcome::Error("its kept answer is broken".into());
+                let broken = || Outcome::Error("the cached result is corrupt".into());
                 Ok((Some(*image), answer.unwrap_or_else(broken)))
             }
         }

@@ -1,4 +1,6 @@
-//! How good a network for classes of one's own is, judged on images that it has not learned from.
+//! Evaluates a linear probe on held-out images.
+//!
+//! Uses the dataset's test split if it has one, and stratified k-fold cross-validation otherwise.
 
 use std::path::PathBuf;
 
@@ -7,34 +9,37 @@ use serde_json::{Value, json};
 
 use super::examples::Place;
 
-/// Unless the user has set images aside, each one is held out once: it is judged by a layer that was trained without this
-/// share of the images.
+/// Number of cross-validation folds. Each image is held out exactly once.
 const FOLDS: usize = 5;
-/// An image for which another class gets more than this is probably in the wrong folder. Of 40 misfiled flowers this names
-/// 37, and 5 of 760 others.
+/// An image is reported as mislabeled if another class gets a higher probability than this. On the
+/// flowers dataset, that flags 37 of 40 mislabeled images and 5 of the 760 others.
 const DOUBT: f32 = 0.7;
-/// How many classes and doubtful images are shown.
+/// Maximum number of classes, and of suspect images, in the text report.
 const SHOWN_MAX: usize = 10;
 
+/// An image with its ground truth.
 pub struct Image {
+    /// The path to show in the report.
     pub path: PathBuf,
+    /// The image's class and split.
     pub place: Place,
 }
 
+/// Held-out accuracy, per-class recall and probably mislabeled images.
 pub struct Report {
-    /// The least recognised one first.
+    /// Sorted by ascending recall.
     classes: Vec<Class>,
-    /// Images that are probably in the wrong folder: the path, the class that they look like, and its share.
+    /// Probably mislabeled images: the path, the predicted class and its probability.
     doubtful: Vec<(String, String, f32)>,
 }
 
 struct Class {
     name: String,
-    /// Images that were judged.
+    /// Number of evaluated images.
     images: usize,
-    /// Those that were recognised.
+    /// Number of correctly classified images.
     right: usize,
-    /// The class for which the others were taken most often.
+    /// The class that this one is most often confused with.
     rival: Option<String>,
 }
 
@@ -45,7 +50,10 @@ impl Class {
 }
 
 impl Report {
-    /// `samples` has a row for each image, and `texts` one for each name.
+    /// Trains and evaluates a linear head on each split.
+    ///
+    /// `embeddings` has the shape `[images, dimensions]`. `text_embeddings`, the prior for
+    /// training, has the shape `[names, dimensions]`.
     pub fn new(images: &[Image], samples: &Matrix, names: &[String], texts: &Matrix) -> Report {
         let answers = judge(images, samples, texts);
         let mut taken = vec![vec![0; names.len()]; names.len()];
@@ -65,7 +73,7 @@ impl Report {
         let doubtful = answers.iter().filter_map(|(image, shares)| {
             let (image, best) = (&images[*image], best(shares));
             let is_doubtful = best != image.place.class && shares[best] > DOUBT;
-            // A class that is hardly recognised says nothing about its images.
+            // Predictions for a class with low recall are no evidence of mislabeling.
             let is_known = classes[image.place.class].recall() > 0.5;
             let path = image.path.display().to_string();
             (is_doubtful && is_known).then(|| (path, names[best].clone(), shares[best]))
@@ -76,35 +84,33 @@ impl Report {
         Report { classes, doubtful }
     }
 
-    /// The share of right answers, and the number of images.
+    /// Returns the accuracy and the number of evaluated images.
     fn accuracy(&self) -> (f64, usize) {
         let sum = |count: fn(&Class) -> usize| self.classes.iter().map(count).sum::<usize>();
         let (right, images) = (sum(|class| class.right), sum(|class| class.images));
         (right as f64 / images.max(1) as f64, images)
     }
 
+    /// Formats the report for the terminal, with the weakest classes first.
     pub fn text(&self) -> String {
         let (accuracy, images) = self.accuracy();
         let mut text = match images {
-            0 => "There were no images to judge it".into(),
-            _ => format!(
-                "It was right on {:.1} % of {images} images that it had not learned from",
-                100.0 * accuracy
-            ),
+            0 => "There were no held-out images to evaluate it on".into(),
+            _ => format!("Accuracy: {:.1} % on {images} held-out images", 100.0 * accuracy),
         };
         let judged = self.classes.iter().filter(|class| class.images > 0);
         for class in judged.take(SHOWN_MAX) {
             let (recall, images) = (100.0 * class.recall(), class.images);
             text += &format!("\n  {}: {recall:.0} % of {images}", class.name);
             if let Some(rival) = &class.rival {
-                text += &format!(", the others look most like {rival}");
+                text += &format!(", most often confused with {rival}");
             }
         }
         if let more @ 1.. = self.classes.len().saturating_sub(SHOWN_MAX) {
-            text += &format!("\n  {more} more classes were recognised better");
+            text += &format!("\n  {more} more classes have a higher recall");
         }
         if !self.doubtful.is_empty() {
-            text += "\nProbably in the wrong folder:";
+            text += "\nProbably mislabeled:";
         }
         for (path, class, share) in self.doubtful.iter().take(SHOWN_MAX) {
             text += &format!("\n  {path} looks like {class} ({:.0} %)", 100.0 * share);
@@ -112,6 +118,7 @@ impl Report {
         text
     }
 
+    /// Returns the report's fields of the `--json` output.
     pub fn json(&self) -> Value {
         let classes = self.classes.iter().map(
             |class| json!({ "label": class.name, "images": class.images, "right": class.right }),
@@ -131,7 +138,7 @@ fn best(shares: &[f32]) -> usize {
     best.unwrap_or_default()
 }
 
-/// The images to judge and the images to learn from before.
+/// The indexes of the test images and of the training images.
 type Split = (Vec<usize>, Vec<usize>);
 
 fn splits(images: &[Image], classes: usize) -> Vec<Split> {
@@ -140,7 +147,7 @@ fn splits(images: &[Image], classes: usize) -> Vec<Split> {
     if !judged.is_empty() {
         return vec![(judged, learned)];
     }
-    // Each part has as many images of a class.
+    // Stratify by dealing each class round-robin over the folds.
     let mut dealt: Vec<usize> = (0..classes).collect();
     let folds = images.iter().map(|image| {
         let dealt = &mut dealt[image.place.class];
@@ -152,7 +159,7 @@ fn splits(images: &[Image], classes: usize) -> Vec<Split> {
     (0..FOLDS).map(split).collect()
 }
 
-/// The shares of the classes for the images that can be judged, by the numbers of these.
+/// Returns the index and the predicted class probabilities of each held-out image.
 fn judge(images: &[Image], samples: &Matrix, texts: &Matrix) -> Vec<(usize, Vec<f32>)> {
     let mut answers = Vec::new();
     for (judged, learned) in splits(images, texts.rows) {
@@ -173,7 +180,7 @@ mod tests {
 
     const COLUMNS: usize = 40;
 
-    /// Images of classes that differ by `distance` in one feature, and have noise in all.
+    /// Evaluates synthetic classes that differ by `distance` in one dimension, with noise in all.
     fn report(counts: &[usize], distance: f32, is_test: fn(usize) -> bool) -> Report {
         let (mut random, mut images) = (Rng::new(5), Vec::new());
         let mut numbers: Vec<f32> = Vec::new();

@@ -1,6 +1,7 @@
-//! The examples for `train NAME FOLDER`: a folder for each class.
+//! Finds the labeled examples for `train NAME FOLDER`, with one subdirectory per class.
 //!
-//! Some folders are divided first: `train/daisy`, `test/daisy`. The network then learns from one part and is judged on the
+//! This is the layout of torchvision's `ImageFolder`. A dataset may also be split beforehand, as in
+//! `train/daisy` and `test/daisy`; the probe is then trained on one split and evaluated on the
 //! others.
 
 use std::collections::BTreeMap;
@@ -13,27 +14,34 @@ use crate::ClientError;
 use crate::images::files;
 use crate::images::files::{Found, is_of_a_program};
 
-/// With fewer images, a class cannot be learned.
+/// Minimum number of training images per class.
 const IMAGES_MIN: usize = 5;
 
+/// The labeled files of a dataset.
 #[derive(Default)]
 pub struct Examples {
-    /// In alphabetical order.
+    /// The class names, in alphabetical order.
     pub classes: Vec<String>,
+    /// All files, grouped by class.
     pub files: Vec<Found>,
+    /// The class and split of each entry of `files`.
     pub places: Vec<Place>,
 }
 
-/// Where a file belongs.
+/// The class and split of an example.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// Number of its class.
+    /// Index into [`Examples::classes`].
     pub class: usize,
-    /// Whether the network is judged on it, and does not learn from it.
+    /// Whether the example is held out for evaluation.
     pub is_test: bool,
 }
 
-/// Finds the classes and their files. Folders without files are left out with a notice.
+/// Finds the classes and their files. Empty class directories are skipped with a notice.
+///
+/// # Errors
+/// The directory is unreadable or has fewer than two classes, a class name contains a control
+/// character, or a class has too few training images.
 pub fn find(folder: &Path) -> Result<Examples, ClientError> {
     let mut classes: BTreeMap<String, (String, Vec<(Found, bool)>)> = BTreeMap::new();
     let folders = class_folders(folder)?.into_iter();
@@ -42,11 +50,11 @@ pub fn find(folder: &Path) -> Result<Examples, ClientError> {
         classes.map(move |(path, name)| (path, name, is_test))
     });
     for (path, name, is_test) in folders {
-        // The same name can be written with different bytes, as on a Mac and on Linux.
+        // macOS and Linux use different Unicode normalization forms for the same name.
         let name: String = name.nfc().collect();
         let key = name.to_lowercase();
         if name.contains(char::is_control) {
-            let why = "has a line break in its name: rename it";
+            let why = "has a line break or another control character in its name: rename it";
             return Err(ClientError::local(&path, why));
         }
         match files::find(&[path]) {
@@ -55,12 +63,12 @@ pub fn find(folder: &Path) -> Result<Examples, ClientError> {
                 let class = classes.entry(key).or_insert_with(|| (name, Vec::new()));
                 class.1.extend(found);
             }
-            Err(error) => notice(&format!("left out a class: {error}")),
+            Err(error) => notice(&format!("skipped a class: {error}")),
         }
     }
     if classes.len() < 2 {
         let why = format!(
-            "has {} subfolders with images, and at least 2 are needed: make one for each class",
+            "has {} subdirectories with images, but at least 2 are needed: create one per class",
             classes.len()
         );
         return Err(ClientError::local(folder, why));
@@ -79,7 +87,7 @@ pub fn find(folder: &Path) -> Result<Examples, ClientError> {
     Ok(examples)
 }
 
-/// Refuses a class with too few images to learn from.
+/// Checks that every class has enough training images.
 pub fn check_counts(
     folder: &Path,
     classes: &[String],
@@ -90,8 +98,8 @@ pub fn check_counts(
         let count = places.iter().filter(is_learned).count();
         if count < IMAGES_MIN {
             let why = format!(
-                "the class {name:?} has {count} images to learn from, and at least {IMAGES_MIN} are needed: add some, \
-                 or remove its folder"
+                "the class {name:?} has {count} images for training, but at least {IMAGES_MIN} are \
+                 needed: add some, or remove its directory"
             );
             return Err(ClientError::local(folder, why));
         }
@@ -99,15 +107,15 @@ pub fn check_counts(
     Ok(())
 }
 
-/// The folders of the classes, and whether each belongs to a part for judging.
+/// Returns the class directories, and for each whether it belongs to a test split.
 fn class_folders(folder: &Path) -> Result<Vec<(PathBuf, bool)>, ClientError> {
     let mut inside = subfolders(folder)?;
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     if let beside @ 1.. = entries.filter(|entry| entry.path().is_file()).count() {
         let folder = folder.display();
-        notice(&format!("{folder}: {beside} files beside the subfolders are not used"));
+        notice(&format!("{folder}: {beside} files outside the class subdirectories are not used"));
     }
-    // An archive often has all its files in one folder.
+    // An unpacked archive often has a single top-level directory.
     while let [only] = &inside[..]
         && let Ok(deeper) = subfolders(only)
         && deeper.len() > 1
@@ -126,13 +134,13 @@ fn class_folders(folder: &Path) -> Result<Vec<(PathBuf, bool)>, ClientError> {
     for (path, part) in inside.iter().zip(parts) {
         match part {
             Some(is_test) => folders.extend(subfolders(path)?.into_iter().map(|it| (it, is_test))),
-            None => notice(&format!("left out {}: it has no classes", path.display())),
+            None => notice(&format!("skipped {}: it has no classes", path.display())),
         }
     }
     Ok(folders)
 }
 
-/// A folder that has only folders stands for as many classes, with names such as `Rosa/canina`.
+/// Expands a directory that contains only subdirectories into classes such as `Rosa/canina`.
 fn divide(path: PathBuf, name: String) -> Vec<(PathBuf, String)> {
     let mut entries = std::fs::read_dir(&path).into_iter().flatten().flatten();
     let has_files = entries.any(|entry| entry.path().is_file());
@@ -147,7 +155,8 @@ fn divide(path: PathBuf, name: String) -> Vec<(PathBuf, String)> {
     inside.collect()
 }
 
-/// Whether a part of a divided folder with this name is for judging. `None` if people do not call a part so.
+/// Returns whether a directory is named like a test split (`true`), a training split (`false`), or
+/// neither.
 fn is_for_judging(path: &Path) -> Option<bool> {
     let name = name_of(path).to_lowercase();
     let has = |words: &[&str]| words.iter().any(|word| name.contains(word));
@@ -158,7 +167,7 @@ fn is_for_judging(path: &Path) -> Option<bool> {
     }
 }
 
-/// What people put into a folder as folders.
+/// Returns the sorted subdirectories, without hidden and system directories.
 fn subfolders(folder: &Path) -> Result<Vec<PathBuf>, ClientError> {
     let entries = std::fs::read_dir(folder).map_err(|error| ClientError::local(folder, error))?;
     let paths = entries.flatten().map(|entry| entry.path());
@@ -177,7 +186,8 @@ fn name_of(path: &Path) -> String {
 mod tests {
     use super::*;
 
-    /// Fills these folders with five files each, and counts for each class those to learn from and those to judge.
+    /// Creates these directories with five files each, and returns the name, training count and
+    /// test count of each class.
     fn classes(folders: &[&str]) -> Result<Vec<(String, usize, usize)>, String> {
         let folder = tempfile::tempdir().expect("created");
         for name in folders {
@@ -206,7 +216,7 @@ mod tests {
         assert_eq!(found, Ok(expected.into()));
         let alone = classes(&["a", "__MACOSX"]).expect_err("one class");
         assert!(alone.contains("at least 2"), "{alone}");
-        // Typed on Linux and on a Mac.
+        // The same name in NFC (Linux) and NFD (macOS).
         let found = classes(&["caf\u{e9}", "cafe\u{301}", "bar"]);
         let expected = vec![("bar".into(), 5, 0), ("caf\u{e9}".into(), 10, 0)];
         assert_eq!(found, Ok(expected));
@@ -216,12 +226,12 @@ mod tests {
     fn a_divided_folder_has_images_to_learn_from_and_to_judge() {
         let found = classes(&["train/a", "train/b", "Val/a", "test/a", "test/b"]);
         assert_eq!(found, Ok(vec![("a".into(), 5, 10), ("b".into(), 5, 5)]));
-        let few = classes(&["train/a", "train/b", "test/c"]).expect_err("nothing to learn from");
+        let few = classes(&["train/a", "train/b", "test/c"]).expect_err("no training images");
         assert!(few.contains("\"c\" has 0 images"), "{few}");
         let found =
             classes(&["pets/images_train/A", "pets/images_train/b", "pets/dev/a", "pets/unsorted"]);
         assert_eq!(found, Ok(vec![("a".into(), 5, 5), ("b".into(), 5, 0)]));
-        // Vehicles and papers.
+        // Without subdirectories, these are class names rather than splits.
         let found = classes(&["train", "test"]);
         assert_eq!(found, Ok(vec![("test".into(), 5, 0), ("train".into(), 5, 0)]));
     }

@@ -1,5 +1,7 @@
-//! Reads a network and the files beside it. They come from a stranger, and what is read is published to the whole cluster. So no
-//! name and no link may lead to another file of the user, and every size has a limit.
+//! Reads an untrusted ONNX model and its companion files.
+//!
+//! Whatever is read here gets published to the whole cluster. Neither a path nor a symbolic link
+//! may therefore escape to the user's other files, and every size is bounded.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -9,17 +11,20 @@ use dlc_model::onnx;
 use dlc_model::onnx::{External, FILE_BYTES_MAX};
 use serde_json::Value;
 
-/// Largest file with settings or labels.
+/// Size limit of a configuration or label file, in bytes.
 pub const SETTINGS_BYTES_MAX: u64 = 32 << 20;
 
+/// The location of an ONNX file. Error messages are predicates, to be prefixed with its name.
 pub struct Folder {
-    /// The file of the network, after all links.
+    /// The canonical path of the ONNX file.
     network: PathBuf,
-    /// Where its name stands, and the folder above if that is called `onnx`, as on Hugging Face.
+    /// The directory of the path as given. If it is named `onnx`, as on Hugging Face, its parent
+    /// follows.
     folders: Vec<PathBuf>,
 }
 
 impl Folder {
+    /// Resolves the path of an ONNX file.
     pub fn of(network: &Path) -> Result<Folder, String> {
         let folder =
             Path::new(".").join(network).with_file_name("").canonicalize().map_err(unreadable)?;
@@ -28,20 +33,23 @@ impl Folder {
         Ok(Folder { network, folders: [folder].into_iter().chain(outer).collect() })
     }
 
-    /// The network with the weights that it keeps in other files.
+    /// Reads the model, and inlines its external data.
     pub fn read_network(&self) -> Result<Vec<u8>, String> {
         let mut total = 0;
         let mut count = |length: u64| {
             total = length.saturating_add(total);
             let size = total as f64 / 1e9;
             (total <= FILE_BYTES_MAX).then(Vec::new).ok_or_else(|| {
-                format!("has {size:.1} GB or more, and a network has at most 2: export it with 16-bit or 8-bit weights")
+                format!(
+                    "is {size:.1} GB or more, but the limit for a model is 2 GB: export it with \
+                     16-bit or 8-bit weights"
+                )
             })
         };
         let (file, length) = open(&self.network)?;
         count(length)?;
         let file = read(file, length)?;
-        // Before any weights are read: a file can name the same ones again and again.
+        // Sum the sizes before reading anything: a model can reference the same data many times.
         onnx::pack(&file, &mut |external| count(self.open_weights(&external)?.1))?;
         let packed = onnx::pack(&file, &mut |external| {
             let (file, length) = self.open_weights(&external)?;
@@ -50,7 +58,7 @@ impl Folder {
         Ok(packed?.map(|parts| parts.concat()).unwrap_or(file))
     }
 
-    /// Returns the file where the weights begin, and their length.
+    /// Returns the external data file, positioned at the tensor, and the tensor's length in bytes.
     fn open_weights(
         &self,
         External { file: name, offset, length }: &External,
@@ -59,7 +67,8 @@ impl Folder {
             |part: Component<'_>| matches!(part, Component::Normal(_) | Component::CurDir);
         if !Path::new(name).components().all(is_inside) {
             return Err(format!(
-                "has its weights in {name:?}, outside of its folder: put both files into one folder and export it again"
+                "has its weights in {name:?}, outside its directory: export it again with both \
+                 files in one directory"
             ));
         }
         let failed = |why| format!("needs {name:?} beside it, which {why}");
@@ -68,27 +77,29 @@ impl Folder {
         Ok((file, length.unwrap_or(all.saturating_sub(*offset))))
     }
 
-    /// The cache of Hugging Face has links for all files, which lead to one other folder.
+    /// Opens a file within the model's directories. Also allows the directory of the model's link
+    /// target, because the Hugging Face cache links every file into one blob directory.
     fn open(&self, path: &Path) -> Result<(File, u64), String> {
         let real = path.canonicalize().map_err(unreadable)?;
         if !self.folders.iter().any(|it| real.starts_with(it))
             && real.parent() != self.network.parent()
         {
             return Err(
-                "is a link that leads outside of its folder: if you trust it, put a copy there"
+                "is a link that points outside the model's directory: if you trust it, replace it \
+                 with a copy"
                     .into(),
             );
         }
         open(&real)
     }
 
-    /// The file with this name beside the network, if there is one.
+    /// Reads the companion file `name` as UTF-8, if it exists.
     pub fn text(&self, name: &str) -> Result<Option<String>, String> {
         let mut paths = self.folders.iter().map(|folder| folder.join(name));
         let text = paths.find(|path| path.exists()).map(|path| match self.open(&path)? {
             (file, length @ ..=SETTINGS_BYTES_MAX) => {
                 let text =
-                    String::from_utf8(read(file, length)?).map_err(|_| "is not saved as UTF-8")?;
+                    String::from_utf8(read(file, length)?).map_err(|_| "is not valid UTF-8")?;
                 Ok(text.trim_start_matches('\u{feff}').into())
             }
             _ => Err(String::from("is too large")),
@@ -98,16 +109,16 @@ impl Folder {
         })
     }
 
-    /// `Null` if there is no such file.
+    /// Parses the companion file `name` as JSON. Returns `Null` if it does not exist.
     pub fn json(&self, name: &str) -> Result<Value, String> {
         let parsed = self.text(name)?.map_or(Ok(Value::Null), |text| serde_json::from_str(&text));
         parsed.map_err(|why| {
-            format!("has a bad {name} beside it ({why}): correct or remove that file")
+            format!("has an invalid {name} beside it ({why}): correct or remove that file")
         })
     }
 }
 
-/// Also returns the length.
+/// Opens a regular file, and returns it with its length in bytes.
 fn open(path: &Path) -> Result<(File, u64), String> {
     // A pipe would block, and a device may never end.
     let metadata = path.metadata().map_err(unreadable)?;
@@ -121,7 +132,7 @@ fn read(file: File, length: u64) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     file.take(length).read_to_end(&mut bytes).map_err(unreadable)?;
     if bytes.len() as u64 != length {
-        return Err("has fewer weights than it says: copy its files again".into());
+        return Err("has truncated weights: copy its files again".into());
     }
     Ok(bytes)
 }

@@ -1,21 +1,29 @@
-//! What exporters say about their networks, and where. For each matter, the first row counts that says something.
+//! Collects the preprocessing settings and labels that ONNX exporters write.
 //!
-//! | exporter | what it says | where |
-//! |---|---|---|
-//! | Hugging Face | size, crop, filter, colours, blue first | `preprocessor_config.json` |
-//! | | labels; whether they exclude each other | `config.json`: `id2label`, `problem_type` |
-//! | timm | size, crop, filter, colours; labels | `config.json`: `pretrained_cfg`, `label_names` |
-//! | KerasHub | size, crop, colours | `image_converter.json` |
-//! | Teachable Machine, Custom Vision, people | labels, one on each line | `labels.txt`, `classes.txt`, `class_names.txt` |
-//! | Ultralytics | size; labels; that it classifies. Its own program cuts out a square, with colours from 0 to 1 | `metadata_props`: `imgsz`, `names`, `task` |
-//! | Custom Vision | range of the colours, blue first. Its sample squeezes images (bicubic) | `metadata_props`: `Image.…` |
-//! | | labels. Without `metadata_props`, such a file takes 0 to 255, blue first | the keys of the map that it returns |
-//! | any | colours from 0 to 255, or from 0 to 1 | the graph: it takes bytes, or begins with a division or a mean |
-//! | Keras, through `tf2onnx` | nothing. Its data sets squeeze images (linear). The colours are those of the family of `keras.applications` | `producer_name`; the name of the first layer |
-//! | torchvision, and all others | nothing: the shorter side becomes 256, the centre has 224, colours as for ImageNet | |
+//! For each group of settings, the first source in this list that has it wins:
 //!
-//! The graph also shows whether the channels come last, and whether the output is a sigmoid, a softmax, raw scores, or one number for
-//! two classes: see [`dlc_model::onnx`].
+//! - **Hugging Face**: size, crop, filter, normalization and channel order in
+//!   `preprocessor_config.json`; `id2label` and `problem_type` (multi-label) in `config.json`.
+//! - **timm**: size, crop, filter and normalization in `pretrained_cfg` of `config.json`; labels in
+//!   `label_names`.
+//! - **KerasHub**: size, crop and normalization in `image_converter.json`.
+//! - **Teachable Machine, Custom Vision, users**: one label per line in `labels.txt`, `classes.txt`
+//!   or `class_names.txt`.
+//! - **Ultralytics**: `imgsz`, `names` and `task` in `metadata_props`. Its own pipeline takes a
+//!   square crop with values from 0 to 1.
+//! - **Custom Vision**: pixel range and channel order in the `Image.…` entries of `metadata_props`;
+//!   without them, BGR from 0 to 255. The labels are the keys of the output map. Its sample code
+//!   resizes without cropping (bicubic).
+//! - **The graph**: a byte input, or a leading division or mean subtraction, implies a pixel range
+//!   of 0 to 255 or 0 to 1.
+//! - **Keras through `tf2onnx`**: no metadata, but recognizable by `producer_name`. Keras datasets
+//!   resize without cropping (linear). The name of the first layer gives the `keras.applications`
+//!   family, and thus the normalization.
+//! - **torchvision and all others**: no metadata. The default is a shorter side of 256, a center
+//!   crop of 224, and ImageNet normalization.
+//!
+//! The graph also shows whether the input is channels-last, and whether the output is a sigmoid, a
+//! softmax, logits, or a single value for binary classification: see [`dlc_model::onnx`].
 
 use dlc_model::onnx::{Description, Scaling};
 use serde_json::{Value, json};
@@ -25,15 +33,18 @@ use super::preprocessor::{HUGGING_FACE, list};
 
 const LISTS: [&str; 3] = ["labels.txt", "classes.txt", "class_names.txt"];
 
+/// The metadata found in and beside an ONNX file.
 pub struct Said {
-    /// Settings as in `preprocessor_config.json`, and where they are from.
+    /// Settings in the format of `preprocessor_config.json`, each with its source, by precedence.
     pub images: Vec<(Value, &'static str)>,
-    /// In the order of the outputs, and where they are from.
+    /// The labels in output order, and their source.
     pub labels: Option<(Vec<String>, &'static str)>,
+    /// Whether the labels are independent rather than mutually exclusive.
     pub has_several_labels: bool,
 }
 
 impl Said {
+    /// Reads all sources. Fails on an invalid companion file, or a model that is not a classifier.
     pub fn collect(network: &Description, folder: &Folder) -> Result<Said, String> {
         let config = folder.json("config.json")?;
         let images = [
@@ -42,7 +53,7 @@ impl Said {
             (keras_hub(&folder.json("image_converter.json")?["config"]), "image_converter.json"),
             (ultralytics(network)?, "as in Ultralytics"),
             (custom_vision(network), "as in Custom Vision"),
-            (network.scaling.map(scaled), "it scales them itself"),
+            (network.scaling.map(scaled), "the model rescales them itself"),
             (keras(network), "a guess, as usual in Keras"),
         ];
         let mut labels = vec![(configured_labels(&config)?, "config.json")];
@@ -58,7 +69,7 @@ impl Said {
             }
             (labels, place)
         });
-        // A folder may have the labels of another network too.
+        // The directory may also hold another model's labels, so prefer a list of matching length.
         let wanted = network.outputs.map(|count| count.max(2) as usize);
         Ok(Said {
             images: images.into_iter().filter_map(|(said, place)| Some((said?, place))).collect(),
@@ -144,7 +155,7 @@ fn configured_labels(config: &Value) -> Result<Option<Vec<String>>, String> {
     if let Some(labels) = numbered.as_object() {
         let label = |number: usize| labels.get(&number.to_string()).map(text);
         let labels: Option<_> = (0..labels.len()).map(label).collect();
-        let gap = "has a gap in `id2label` of config.json: give each output a label, from \"0\" on";
+        let gap = "has a gap in `id2label` of config.json: label every output, starting at \"0\"";
         return labels.map(Some).ok_or_else(|| gap.into());
     }
     let lists = [numbered, &config["label_names"], &config["pretrained_cfg"]["label_names"]];
@@ -152,7 +163,7 @@ fn configured_labels(config: &Value) -> Result<Option<Vec<String>>, String> {
     Ok(list.map(|labels| labels.iter().map(text).collect()))
 }
 
-/// A label on each line. Teachable Machine numbers them from 0.
+/// Parses one label per line, and strips the indexes that Teachable Machine puts before them.
 fn lines(text: &str) -> Vec<String> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let numbered =
@@ -161,7 +172,7 @@ fn lines(text: &str) -> Vec<String> {
     labels.into_iter().map(String::from).collect()
 }
 
-/// The texts in a dictionary as Python prints it: `{0: 'rose', 1: "cat's ear"}`.
+/// Extracts the strings from the `repr` of a Python dictionary: `{0: 'rose', 1: "cat's ear"}`.
 fn quoted(text: &str) -> Vec<String> {
     let (mut letters, mut texts) = (text.chars(), Vec::new());
     while let Some(quote) = letters.find(|it| ['\'', '"'].contains(it)) {

@@ -1,4 +1,4 @@
-//! Downloads a network from Hugging Face, by its name there.
+//! Downloads an ONNX model from the Hugging Face Hub. Honors `HF_ENDPOINT` and `HF_TOKEN`.
 
 use std::fmt;
 use std::fs::File;
@@ -21,13 +21,14 @@ use super::directory::SETTINGS_BYTES_MAX;
 use crate::ClientError;
 
 const ENDPOINT: &str = "https://huggingface.co";
-/// A download that brings nothing for this long has failed.
+/// A download fails if it receives no data for this long.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a download looks whether the user has typed Ctrl-C.
+/// Interval between checks for Ctrl-C during a download.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 const NETWORK: &str = "onnx/model.onnx";
-/// The settings beside the network, and the weights of one that has them in a file of their own.
+/// Optional configuration files in the root of the repository.
 const SETTINGS: [&str; 2] = ["config.json", "preprocessor_config.json"];
+/// Optional ONNX external data.
 const WEIGHTS: &str = "onnx/model.onnx_data";
 const PART_BYTES: usize = 1 << 20;
 
@@ -49,7 +50,7 @@ impl fmt::Display for Repository<'_> {
 }
 
 impl<'a> Repository<'a> {
-    /// `None` if `text` names no repository.
+    /// Returns `None` if `text` is not a valid repository name.
     pub fn parse(text: &'a str) -> Option<Repository<'a>> {
         let (path, revision) = text.split_once('@').unwrap_or((text, "main"));
         let is_plain = |part: &str| {
@@ -65,20 +66,21 @@ impl<'a> Repository<'a> {
         ClientError::local(self.to_string(), why)
     }
 
-    /// Downloads the network and what stands beside it to a new folder. Returns that, and the path of the network.
+    /// Downloads the model and its companion files. Returns the temporary directory that holds them
+    /// and the path of the ONNX file.
     pub fn download(&self) -> Result<(TempDir, PathBuf), ClientError> {
         let Repository { owner, name, .. } = self;
         let interruptible = Interruptible::begin();
         let local = |error| self.error(unstored(error));
         let folder = TempDir::new().map_err(local)?;
-        // The network gets this name if another one has its own.
+        // `import` falls back to this directory's name if the model's own name is taken.
         let files = folder.path().join(format!("{owner}-{name}"));
         std::fs::create_dir_all(files.join("onnx")).map_err(local)?;
         let network = files.join("onnx").join(format!("{name}.onnx"));
         if !self.fetch(NETWORK, &network, FILE_BYTES_MAX, &interruptible)? {
             return Err(self.error(format!(
-                "has no file {NETWORK}: check the name, or make the file with `optimum-cli export onnx --model {owner}/{name} FOLDER` \
-                 and use FOLDER/model.onnx"
+                "has no file {NETWORK}: check the name, or export the model with `optimum-cli \
+                 export onnx --model {owner}/{name} DIR` and use DIR/model.onnx"
             )));
         }
         for name in SETTINGS {
@@ -89,7 +91,7 @@ impl<'a> Repository<'a> {
         Ok((folder, network))
     }
 
-    /// Returns whether there is such a file. It may have `most` bytes.
+    /// Downloads the file `name`, of at most `bytes_max`, to `path`. Returns whether it exists.
     fn fetch(
         &self,
         name: &str,
@@ -104,7 +106,7 @@ impl<'a> Repository<'a> {
         let bar = progress::bytes(0, "download");
         let (sender, ended) = bounded(1);
         let (path, shown) = (path.to_path_buf(), bar.clone());
-        // A read can take for ever, and nothing interrupts it.
+        // A read can block forever and cannot be interrupted, so it gets its own thread.
         std::thread::spawn(move || sender.send(save(&endpoint, &url, &path, most, &shown)));
         let (mut bytes, mut heard) = (0, Instant::now());
         let result = loop {
@@ -116,7 +118,7 @@ impl<'a> Repository<'a> {
             if heard.elapsed() > TIMEOUT || interruptible.check().is_err() {
                 let seconds = TIMEOUT.as_secs();
                 break Err(format!(
-                    "nothing has arrived for {seconds} s: run the same command again"
+                    "the download stalled for {seconds} s: run the same command again"
                 ));
             }
         };
@@ -130,7 +132,8 @@ fn unstored(error: std::io::Error) -> String {
     format!("cannot be stored on this machine: {error}")
 }
 
-/// Writes the file at `url` to `path`, unless somebody finishes `bar` first. Returns whether there is such a file.
+/// Writes the file at `url` to `path`, and returns whether it exists. Finishing `bar` cancels the
+/// download.
 fn save(
     endpoint: &str,
     url: &str,
@@ -143,7 +146,10 @@ fn save(
         request = request.header("Authorization", format!("Bearer {token}"));
     }
     let response = request.call().map_err(|error| {
-        format!("cannot be fetched, because {endpoint} does not answer ({error}): check the network, or set HF_ENDPOINT to a mirror")
+        format!(
+            "cannot be fetched, because {endpoint} is unreachable ({error}): check the network \
+             connection, or set HF_ENDPOINT to a mirror"
+        )
     })?;
     let reason = response.headers().get("x-error-code");
     match (response.status(), reason.map(|reason| reason.as_bytes())) {
@@ -151,22 +157,24 @@ fn save(
         (StatusCode::NOT_FOUND, None | Some(b"EntryNotFound")) => return Ok(false),
         (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND, _) => {
             return Err(format!(
-                "does not exist at {endpoint}, or is private: check the name and the revision, or set HF_TOKEN"
+                "does not exist at {endpoint}, or is private: check the name and the revision, or \
+                 set HF_TOKEN"
             ));
         }
-        (status, _) => return Err(format!("cannot be fetched: {endpoint} answers {status}")),
+        (status, _) => return Err(format!("cannot be fetched: {endpoint} returned {status}")),
     }
     let mut body = response.into_body();
     bar.set_length(body.content_length().unwrap_or(0));
     let mut file = File::create(path).map_err(unstored)?;
     let (mut reader, mut part) = (body.as_reader(), vec![0; PART_BYTES]);
-    let cut = |error| format!("was cut off: {error}. Run the same command again");
+    let cut = |error| format!("the download was interrupted: {error}. Run the same command again");
     while !bar.is_finished()
         && let count @ 1.. = reader.read(&mut part).map_err(cut)?
     {
         if bar.length().unwrap_or(0).max(bar.position() + count as u64) > most {
             return Err(format!(
-                "is too large ({url}): a network has at most 2 GB, and its settings 32 MB. Choose a smaller one"
+                "is too large ({url}): the limit is 2 GB for a model and 32 MB for a configuration \
+                 file. Choose a smaller model"
             ));
         }
         file.write_all(&part[..count]).map_err(unstored)?;

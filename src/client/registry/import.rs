@@ -18,22 +18,27 @@ use super::stored::StoredFiles;
 use super::{IMAGENET, IfTaken, is_file, local, publish, published};
 use crate::{Client, ClientError};
 
-/// Names that are tried for a network.
+/// Upper bound of the numeric suffix that makes a model's name unique.
 const NAMES_MAX: usize = 1_000;
-/// Leaves room for a number.
+/// Maximum length of a derived name, which leaves room for the suffix.
 const NAME_LENGTH: usize = 55;
 
-/// A network as the nodes get it.
+/// A model that has been adapted for the nodes, but not published yet.
 struct Network {
     file: Vec<u8>,
     /// With placeholders for the name and the weights.
     manifest: Manifest,
-    /// What a user should know of it.
+    /// Tells the user which preprocessing and labels were assumed.
     note: String,
 }
 
-/// Returns the published network that is the one in the file `path`. Publishes it if there is none. This user knows the
-/// network as `shown`, and others by its `source`.
+/// Publishes the ONNX file at `path`, or returns the identical model that is already published.
+///
+/// `display_name` appears in messages to this user; `source` is recorded in the registry.
+///
+/// # Errors
+/// The file or its metadata is invalid, or the model fails its warm-up. Files that this call
+/// created in SDFS are deleted again.
 pub fn import(
     client: &mut Client,
     path: &Path,
@@ -57,7 +62,7 @@ pub fn import(
         if known.model.digest == Model::digest_of(Digest::of(&bytes), weights) {
             return Ok(known.clone());
         }
-        // Only what stands beside the file has changed. Otherwise another network has the name.
+        // Replace the model if only its companion files changed. Otherwise try the next name.
         if known.weights.blob.digest == weights && known.model.source == source {
             if_taken = IfTaken::Replace;
             break;
@@ -69,17 +74,17 @@ pub fn import(
     let published = publish(client, &mut stored, &manifest, weights, source.into(), if_taken);
     match &published {
         Ok(_) => terminal::notice(&format!("{shown} is published as {name}: {note}")),
-        // Somebody has taken the name meanwhile.
+        // Another client took the name in the meantime.
         Err(ClientError::Refused(Refusal::ModelReplaced(_))) => {
             return import(client, path, shown, source);
         }
-        // The user needs the first error, not one of the clean-up.
+        // Report the original error rather than a cleanup failure.
         Err(_) => drop(stored.discard(client)),
     }
     published
 }
 
-/// The user of a network without labels may have written them beside its file since.
+/// Imports a model without labels again if a label file has since been added beside its source.
 pub fn add_labels(
     client: &mut Client,
     known: PublishedModel,
@@ -107,7 +112,7 @@ fn read(client: &mut Client, path: &Path) -> Result<Network, String> {
         has_several_labels: said.has_several_labels,
     };
     if wishes.is_blue_first {
-        // The settings are in the order of the network, and the manifest in that of the image.
+        // The settings are in the model's channel order, but the manifest is in RGB order.
         mean.reverse();
         std.reverse();
     }
@@ -118,7 +123,8 @@ fn read(client: &mut Client, path: &Path) -> Result<Network, String> {
             Some(labels) => (labels, "the labels of ImageNet".into()),
             None => (
                 Vec::new(),
-                "numbers as labels: write a labels.txt beside it, with a label on each line".into(),
+                "output indexes as labels: add a labels.txt beside it, with one label per line"
+                    .into(),
             ),
         },
     };
@@ -148,7 +154,8 @@ fn read(client: &mut Client, path: &Path) -> Result<Network, String> {
     Ok(Network { file, manifest, note })
 }
 
-/// Names for the network in this file, the best one first: its own, that of its folder, and its own with a number.
+/// Returns candidate names in order of preference: the file stem, the directory name, then the stem
+/// with a numeric suffix.
 fn names(path: &Path) -> impl Iterator<Item = ModelName> {
     let clean = |name: Option<&OsStr>| -> String {
         let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
@@ -158,7 +165,7 @@ fn names(path: &Path) -> impl Iterator<Item = ModelName> {
         name.take(NAME_LENGTH).collect()
     };
     let absolute = std::path::absolute(path).unwrap_or_default();
-    // Hugging Face puts `model.onnx` into a folder `onnx`.
+    // Hugging Face puts `model.onnx` in a directory named `onnx`.
     let folder = absolute.ancestors().skip(1).find(|it| !it.ends_with("onnx"));
     let own = clean(path.file_stem());
     let folder = clean(folder.and_then(Path::file_name));

@@ -1,4 +1,4 @@
-//! Publishes the networks in the model directory of a node.
+//! Publishes models from a node's model directory.
 
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{ConnectionRequest, LocalModel, PublishedModel, Reply};
@@ -12,7 +12,7 @@ fn list(client: &mut Client) -> Result<Vec<LocalModel>, ClientError> {
     ask!(client.request(ConnectionRequest::LocalModels), Reply::LocalModels)
 }
 
-/// The models that the node can publish. None if it cannot read its model directory.
+/// Lists the models that the node can publish. Empty if it cannot read its model directory.
 pub fn names(client: &mut Client) -> Vec<ModelName> {
     let models = list(client).unwrap_or_default().into_iter();
     let complete = models.filter(|model| model.problem.is_none());
@@ -41,7 +41,7 @@ pub fn publish(
     super::publish(client, &mut stored, &manifest, weights, source, IfTaken::Replace).map(Some)
 }
 
-/// The manifest of a model in the node's model directory.
+/// Reads the manifest of a model in the node's model directory.
 pub fn read_manifest(client: &mut Client, name: &ModelName) -> Result<Manifest, ClientError> {
     let file = name.file("toml");
     let manifest = Manifest::parse(&read_local(client, &file)?, &file.to_string());

@@ -23,7 +23,7 @@ fn file(name: &ModelName) -> Option<PathBuf> {
     Some(directory()?.join(name.file("toml")))
 }
 
-/// Saves the manifest of a probe, or says why that is not possible.
+/// Saves the manifest of a probe. A failure only prints a notice.
 pub fn keep(manifest: &Manifest) {
     let name = &manifest.name;
     let save = |directory: PathBuf| {
@@ -34,7 +34,7 @@ pub fn keep(manifest: &Manifest) {
     }
 }
 
-/// Checks that [`keep`] can save a probe.
+/// Checks that [`save`] can write to the user's data directory.
 pub fn check_writable() -> Result<(), ClientError> {
     writable_directory().map(drop)
 }
@@ -59,6 +59,7 @@ pub fn forget(name: &ModelName) -> Result<bool, ClientError> {
     }
 }
 
+/// Lists the names of the saved probes.
 pub fn names() -> Vec<ModelName> {
     let entries = directory().map(std::fs::read_dir).into_iter().flatten();
     let files = entries.flatten().flatten().map(|entry| entry.file_name());
@@ -84,13 +85,13 @@ pub fn publish(
     super::publish(client, stored, &manifest, weights, source, IfTaken::Replace).map(Some)
 }
 
-/// The weights that `probe` was trained on. Publishes its backbone if no model has them.
+/// Locates the weights that `probe` was trained on, and publishes its backbone if necessary.
 fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<Located>, ClientError> {
     let matches = |weights: &Located| Some(weights.blob.digest) == probe.weights_digest();
     if let Some(weights) = published(client)?.into_iter().map(|it| it.weights).find(matches) {
         return Ok(Some(weights));
     }
-    // A probe that names itself would never end.
+    // A probe that is its own backbone would recurse forever.
     let backbone = probe.backbone.as_ref().filter(|name| *name != probe.name.as_str());
     let Some(backbone) = backbone else {
         return Ok(None);

@@ -1,16 +1,16 @@
-//! The networks that are published in the cluster: finds and publishes them.
+//! The client side of the model registry: resolves model names, and publishes models on first use.
 //!
-//! | file | what it does |
+//! | module | purpose |
 //! |---|---|
 //! | [`import`] | publishes a user's ONNX file |
-//! | [`hub`] | downloads one from Hugging Face |
-//! | [`folder`] | reads it, and the files beside it, within limits |
-//! | [`exporters`] | knows what each exporter says about its networks, and where |
-//! | [`preprocessor`] | turns that into the steps that prepare an image |
-//! | [`local_manifests`] | keeps the networks that this user has trained |
-//! | [`local`] | publishes the networks in the model directory of a node |
+//! | `hub` | downloads an ONNX model from Hugging Face |
+//! | `directory` | reads an untrusted model and its companion files, within size limits |
+//! | `exporters` | collects the metadata that each exporter writes |
+//! | `preprocessor` | derives the image preprocessing from that metadata |
+//! | [`local_manifests`] | saves the linear probes that this user has trained |
+//! | [`local`] | publishes models from a node's model directory |
 //! | [`probes`] | publishes linear probes |
-//! | [`stored`] | stores a model's files in SDFS |
+//! | `stored` | stores a model's files in SDFS |
 
 mod directory;
 mod exporters;
@@ -37,34 +37,39 @@ use self::hub::Repository;
 use self::stored::StoredFiles;
 use crate::{Client, ClientError, ask, transfer};
 
-/// How often a node is asked whether a network works.
+/// Interval between polls while a node warms up a model.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
-/// After so many questions the user hears what takes so long.
+/// Number of polls after which the user is told about the wait.
 const SILENT_POLLS: usize = 250;
-/// The network that knows everyday words, and any others. Its numbers also tell classes of one's own apart.
+/// SigLIP, the default model for zero-shot classification and the default backbone for probes.
 pub const WORDS: &str = "siglip";
-/// How many numbers it has for a photograph, and for a text.
+/// Dimension of the default model's image and text embeddings.
 pub const FEATURES: usize = 768;
 /// ResNet-50 with the 1,000 labels of ImageNet.
 pub const IMAGENET: &str = "imagenet";
 
-/// How the source of the networks begins that `train NAME FOLDER` makes.
-pub const TAUGHT: &str = "taught ";
+/// Prefix of the `source` of every linear probe.
+pub const TAUGHT: &str = "trained ";
 
+/// Lists the published models.
 pub fn published(client: &mut Client) -> Result<Vec<PublishedModel>, ClientError> {
     ask!(client.request(ReadRequest::Models), Reply::Models)
 }
 
-/// Whether `name` means an ONNX file.
+/// Returns whether `name` has the extension `.onnx`, in any case.
 pub fn is_file(name: &str) -> bool {
     let extension = Path::new(name).extension();
     extension.is_some_and(|it| it.eq_ignore_ascii_case("onnx"))
 }
 
-/// Finds the model that a user means by `name`, and publishes it if this is its first use.
+/// Resolves a `--model` argument, and publishes the model if this is its first use.
 ///
 /// `name` is a file `NAME.onnx`, a repository on Hugging Face, or the name of a model: a published
 /// one, a probe that this user has trained, or one in the node's model directory.
+///
+/// # Errors
+/// [`Refusal::UnknownModel`], with the available names, if nothing matches. Downloading, importing
+/// and publishing can fail too.
 pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientError> {
     let path = Path::new(name);
     if is_file(name) {
@@ -148,14 +153,15 @@ pub fn remove(client: &mut Client, name: &ModelName) -> Result<bool, ClientError
     Ok(was_saved)
 }
 
-/// Removed models, which the use of their name must not publish again from somebody's stale copy.
-/// Built-in models always return when they are needed.
+/// Returns the names of removed models, which must not be republished implicitly from a stale local
+/// manifest. Built-in models are exempt: they are always published again on demand.
 pub fn removed(client: &mut Client) -> Result<BTreeSet<ModelName>, ClientError> {
     let names = ask!(client.request(ReadRequest::RemovedModels), Reply::RemovedModels)?;
     let names = names.iter().filter_map(|name| ModelName::new(name).ok());
     Ok(names.filter(|name| !name.is_builtin()).collect())
 }
 
+/// Downloads and parses the manifest of a published model.
 pub fn read_manifest(
     client: &mut Client,
     network: &PublishedModel,
@@ -172,8 +178,8 @@ enum IfTaken {
     Refuse,
 }
 
-/// Stores the manifest, has this client's node try the model, and publishes it if it works.
-/// `source` tells people where it comes from.
+/// Stores the manifest, warms the model up on this client's node, and publishes it if that
+/// succeeds. `source` describes its origin to users.
 fn publish(
     client: &mut Client,
     stored: &mut StoredFiles,
@@ -212,7 +218,7 @@ fn try_on_node(client: &mut Client, files: &ModelFiles) -> Result<(), ClientErro
         polls += 1;
         if polls == SILENT_POLLS {
             let name = &files.name;
-            terminal::notice(&format!("a node tries {name} first, which can take a minute"));
+            terminal::notice(&format!("a node is warming up {name}, which can take a minute"));
         }
         std::thread::sleep(POLL_PERIOD);
     }

@@ -1,19 +1,21 @@
-//! Turns what exporters say about the images of a network into the steps that prepare them. The names of the settings are
-//! those of Hugging Face and timm.
+//! Derives a model's image preprocessing (resize, crop, normalization) from exporter metadata.
+//!
+//! The setting names are those of Hugging Face `transformers` and timm.
 
 use dlc_model::manifest::{Filter, Input, Resize};
 use serde_json::Value;
 
-/// The side of the images where nothing says it.
+/// Input size in pixels if neither the graph nor the metadata gives one.
 const SIDE: u32 = 224;
-/// The usual share of the shorter side that a network sees.
+/// The usual center crop, as a fraction of the shorter side (224 / 256).
 const CROP: f64 = 0.875;
-/// Of the images in ImageNet, which most networks expect.
+/// ImageNet's channel statistics, which most models expect.
 const MEAN: [f32; 3] = [0.485, 0.456, 0.406];
 const STD: [f32; 3] = [0.229, 0.224, 0.225];
 
+/// The configuration file of a Hugging Face image processor.
 pub const HUGGING_FACE: &str = "preprocessor_config.json";
-/// The settings that belong together. One place says all of them.
+/// Groups of related settings. All settings of a group are taken from the same source.
 const SIZES: [&str; 4] = ["size", "crop_size", "input_size", "crop_pct"];
 const FILTERS: [&str; 2] = ["resample", "interpolation"];
 const COLOURS: [&str; 8] = [
@@ -28,7 +30,8 @@ const COLOURS: [&str; 8] = [
 ];
 const FLIP: &str = "do_flip_channel_order";
 
-/// The settings, and where each one is from. The first place counts that says something about a matter.
+/// Settings with the names of their sources, in order of precedence. For each group, the first
+/// source that has any of its settings wins.
 pub struct Preprocessor<'a>(pub &'a [(Value, &'static str)]);
 
 impl Preprocessor<'_> {
@@ -37,16 +40,22 @@ impl Preprocessor<'_> {
         found.map_or((&Value::Null, "a guess, as for ImageNet"), |(said, place)| (said, place))
     }
 
-    /// `graph` has the sides of the network's input, as far as they are fixed. They win over the settings.
+    /// Derives the input size, resize and crop.
+    ///
+    /// `graph` is the model's input shape in NCHW order, with `None` for dynamic dimensions. Fixed
+    /// dimensions override the settings.
     pub fn input(&self, graph: &[Option<u64>]) -> Result<Input, String> {
         let [_, channels, height, width] = graph else {
             return Err(format!(
-                "takes an input with {} sides instead of images, channels, height and width: export a network for images",
+                "takes an input with {} dimensions instead of [batch, channels, height, width]: \
+                 export an image model",
                 graph.len()
             ));
         };
         if !matches!(channels, None | Some(1 | 3)) {
-            return Err("does not take 1 or 3 channels: export it with an input of [images, 3, height, width]".into());
+            return Err("does not take 1 or 3 channels: export it with an input of shape \
+                        [batch, 3, height, width]"
+                .into());
         }
         let (images, place) = self.about(&SIZES);
         let size = sides(&images["size"]).or(sides(&images["input_size"]));
@@ -58,10 +67,10 @@ impl Preprocessor<'_> {
         let fixed = |graph: &Option<u64>, side| graph.map_or(side, |side| side as u32);
         let found = [fixed(height, wanted[0]), fixed(width, wanted[1])];
         let larger = f64::from(found[0].max(found[1]));
-        // The network may have been exported for images of another size.
+        // The model may have been exported for another input size than the settings give.
         let scale = larger / f64::from(wanted[0].max(wanted[1]));
         let scaled = |side: u32| (f64::from(side) * scale).round() as u32;
-        // timm does not write the usual share.
+        // timm omits `crop_pct` if it has the default value.
         let is_plain = images.is_null() || images.get("input_size").is_some();
         let share = images["crop_pct"].as_f64().or(is_plain.then_some(CROP));
         let is_convnext =
@@ -71,7 +80,7 @@ impl Preprocessor<'_> {
                 Resize::Exact(found.map(|side| (f64::from(side) / share) as u32))
             }
             _ if is_convnext && larger >= 384.0 => Resize::Exact(found),
-            // Whoever trains a network on rectangles usually squeezes the images into them.
+            // Models with a rectangular input are usually trained on stretched, uncropped images.
             _ if images.is_null() && found[0] != found[1] => Resize::Exact(found),
             Some(share) if crop.is_none() => Resize::Shorter((larger / share) as u32),
             _ => match (shorter, crop.and(size)) {
@@ -91,7 +100,7 @@ impl Preprocessor<'_> {
 
     fn filter(&self) -> Filter {
         let (images, _) = self.about(&FILTERS);
-        // As Pillow numbers them.
+        // The integers are Pillow's `Resampling` values.
         match (images["resample"].as_u64(), images["interpolation"].as_str()) {
             (Some(0), _) | (None, Some("nearest")) => Filter::Nearest,
             (Some(1), _) | (None, Some("lanczos")) => Filter::Lanczos,
@@ -111,7 +120,7 @@ impl Preprocessor<'_> {
             let numbers = match found.map(list) {
                 _ if images["do_normalize"] == false => vec![plain],
                 Some(numbers) => numbers.into_iter().map(|it| it as f32).collect(),
-                // MobileViT, which names this setting, has no mean.
+                // MobileViT, recognizable by this setting, does not normalize.
                 None if channels == 3
                     && images[FLIP].is_null()
                     && images["do_rescale"] != false =>
@@ -124,7 +133,7 @@ impl Preprocessor<'_> {
         };
         let mean = numbers(["image_mean", "mean"], MEAN, 0.0);
         let std = numbers(["image_std", "std"], STD, 1.0);
-        // What the network expects instead of values from 0 to 1.
+        // The upper end of the model's input range before normalization.
         let factor = if images["do_rescale"] == false {
             255.0
         } else {
@@ -133,11 +142,12 @@ impl Preprocessor<'_> {
         [mean, std].map(|numbers| numbers.iter().map(|it| it / factor as f32).collect())
     }
 
+    /// Returns whether the model expects the channel order BGR.
     pub fn is_blue_first(&self) -> bool {
         self.about(&COLOURS).0[FLIP] == true
     }
 
-    /// Tells how images are prepared.
+    /// Describes the preprocessing and its sources for the user.
     pub fn note(&self, input: &Input) -> String {
         let Input { height, width, .. } = input;
         let filter = format!("{:?}", input.filter).to_lowercase();
@@ -150,15 +160,16 @@ impl Preprocessor<'_> {
             ((value - mean.first().unwrap_or(&0.0)) / std.first().unwrap_or(&1.0) * 10.0).round()
                 / 10.0
         });
-        let order = if self.is_blue_first() { ", blue first" } else { "" };
+        let order = if self.is_blue_first() { ", BGR" } else { "" };
         let [(_, sizes), (_, colours)] = [self.about(&SIZES), self.about(&COLOURS)];
         format!(
-            "images scaled to {size} ({filter}), centre of {width}x{height} ({sizes}), colours from {black} to {white}{order} ({colours})"
+            "images resized to {size} ({filter}), center crop of {width}x{height} ({sizes}), pixel \
+             values from {black} to {white}{order} ({colours})"
         )
     }
 }
 
-/// One number, or one for each channel.
+/// Parses a scalar or an array of numbers.
 pub fn list(value: &Value) -> Vec<f64> {
     let all = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
     all.iter().flat_map(Value::as_f64).collect()
@@ -168,7 +179,7 @@ fn number(value: &Value) -> Option<u32> {
     value.as_u64().and_then(|number| number.try_into().ok())
 }
 
-/// Height and width: of a square, by their names, or after the channels.
+/// Parses `[height, width]` from a scalar, an object, or the last two entries of an array.
 fn sides(value: &Value) -> Option<[u32; 2]> {
     let [height, width] = match value {
         Value::Number(_) => [value; 2],
@@ -192,7 +203,8 @@ mod tests {
         for (images, graph, side, resize) in [
             (Value::Null, any, 224, shorter(256)),
             (Value::Null, fixed(288), 288, shorter(329)),
-            // As in google/vit-base-patch16-224, microsoft/resnet-50, CLIP, DeiT, ConvNeXt and DINOv2.
+            // As in google/vit-base-patch16-224, microsoft/resnet-50, CLIP, DeiT, ConvNeXt and
+            // DINOv2.
             (json!({"size": {"height": 224, "width": 224}}), any, 224, Resize::Exact([224; 2])),
             (json!({"size": 224}), any, 224, Resize::Exact([224; 2])),
             (json!({"size": 224, "crop_pct": 0.875}), any, 224, shorter(256)),

@@ -1,4 +1,4 @@
-//! Linear probes: the weights of a published model, the backbone, with a new linear head.
+//! Publishes linear probes: a new linear head on the frozen weights of a backbone model.
 
 use dlc_model::linear::{Layer, Matrix};
 use dlc_model::manifest::Manifest;
@@ -31,20 +31,20 @@ pub fn find_backbone(
         }
         found => found?,
     };
-    // Only now, because publishing the backbone may have taken the name.
+    // Checked last, because publishing the backbone may have taken the name.
     let is_in_the_way = |it: &PublishedModel| {
         it.model.name == name.as_str() && !it.model.source.starts_with(TAUGHT)
     };
     if super::published(client)?.iter().any(is_in_the_way) {
         return Err(unusable(
-            "a model that was not made by `train` has this name: use another one, or first \
-             `models remove` it",
+            "the name belongs to a model that `train` did not create: choose another name, or \
+             run `models remove` first",
         ));
     }
     Ok(found)
 }
 
-/// Whether a published model has this name, or a probe that this user has saved.
+/// Returns whether a published model, or a probe that this user has saved, has this name.
 pub fn is_taken(client: &mut Client, name: &ModelName) -> Result<bool, ClientError> {
     let is_saved =
         local_manifests::names().contains(name) && !super::removed(client)?.contains(name);
@@ -67,12 +67,12 @@ pub fn embed_class_names(
     let encoded = classifier::encode(client, backbone, &texts).map_err(|why| why.to_string());
     let rows = encoded.and_then(|rows| Ok(Matrix::try_from(rows)?));
     rows.unwrap_or_else(|why| {
-        terminal::notice(&format!("the names of the classes do not help: {why}"));
+        terminal::notice(&format!("training without text embeddings of the class names: {why}"));
         zeros
     })
 }
 
-/// Publishes `backbone` with the linear head `layer` as `name`, and saves the manifest for this user.
+/// Publishes `backbone` with a new linear head as `name`, and saves the manifest for this user.
 pub fn publish(
     client: &mut Client,
     name: &ModelName,
@@ -96,7 +96,7 @@ pub fn publish(
     Ok(())
 }
 
-/// What `--model` needs to find this model on a cluster where it is not published yet.
+/// Returns the `--model` argument that resolves to this model on a cluster that lacks it.
 fn reference(published: &PublishedModel) -> &str {
     let source = &published.model.source;
     let is_imported = is_file(source) || Repository::parse(source).is_some();

@@ -1,7 +1,7 @@
 //! Stores the manifests and weights of models in SDFS.
 //!
-//! These files are content-addressed, `models/DIGEST.EXTENSION`. So they never become a version of a
-//! user's file, and models with the same weights share them.
+//! These files are content-addressed, as `models/DIGEST.EXTENSION`, so they never become a version
+//! of a user's file, and models with the same weights share them.
 
 use dlc_protocol::client::Refusal;
 use dlc_protocol::sdfs::{CatalogCommand, Located};

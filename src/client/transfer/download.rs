@@ -1,4 +1,4 @@
-//! Downloads versions of files: asks the node where they are, and reads them with [`Puller`].
+//! Downloads file versions: locates their replicas, then reads them with [`Puller`].
 
 use std::fs::File;
 use std::io::Write;
@@ -15,24 +15,33 @@ use indicatif::ProgressBar;
 
 use crate::{Client, ClientError};
 
-/// How often a file is located, and the pause in between. Copies move, so the coordinator may know better holders by then.
+/// Attempts to locate and read a file. Replicas move, so a later lookup may return better sources.
 const LOCATES_MAX: u32 = 3;
+/// Delay between these attempts.
 const LOCATE_WAIT: Duration = Duration::from_millis(500);
 
+/// The result of [`get`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Downloaded {
-    /// Newest first.
+    /// The downloaded versions, newest first.
     Versions(Vec<(Version, Located)>),
-    /// The result file of a job that is not complete. Request its rows with `Rows`.
+    /// Nothing was downloaded, because the name is the result file of an unfinished job. Fetch its
+    /// rows with [`ReadRequest::Rows`].
     Job {
+        /// The unfinished job.
         job: JobId,
         /// Number of inputs.
         inputs: u32,
     },
 }
 
-/// Downloads the `newest` versions of `name`, each to the file that `path` names. The files appear together, when all are
-/// complete.
+/// Downloads up to `newest` versions of `name`, each to the local file that `path` returns for it.
+///
+/// No file appears until all are complete. With `stale`, the lookup uses the node's own catalog
+/// instead of the coordinator's, and may miss newer versions.
+///
+/// # Errors
+/// The lookup is refused, a version has no readable replica, or a local file cannot be written.
 pub fn get(
     client: &mut Client,
     name: &FileName,
@@ -76,7 +85,10 @@ pub fn get(
     }
 }
 
-/// Reads a version into memory, also if the file was deleted meanwhile.
+/// Reads a located version into memory. This works even if the file has since been deleted.
+///
+/// # Errors
+/// No reachable node has an intact replica.
 pub fn read(client: &mut Client, file: &Located) -> Result<Vec<u8>, ClientError> {
     let mut content = vec![Vec::new()];
     let mut puller = Puller::new(client.dialer().clone(), None);
@@ -84,29 +96,36 @@ pub fn read(client: &mut Client, file: &Located) -> Result<Vec<u8>, ClientError>
         return Ok(content.concat());
     }
     let name = &file.blob.name;
-    let why = format!("no live node has a good copy of {name:?}: start the others, and try again");
+    let why = format!(
+        "no live node has an intact replica of {name:?}: start the stopped nodes and try again"
+    );
     Err(ClientError::Other(why))
 }
 
 fn unreadable(version: Version, file: &Located) -> ClientError {
     let (name, version) = (&file.blob.name, version.0);
     ClientError::Other(format!(
-        "every copy of {name:?} version {version} is corrupt or out of reach. Nodes replace corrupt copies while there is a good \
-         one: try again later, start nodes that are off, or put the file again"
+        "every replica of {name:?} version {version} is corrupt or unreachable. Corrupt replicas \
+         are repaired as long as an intact one exists: try again later, start the stopped nodes, \
+         or put the file again"
     ))
 }
 
-/// Local files that are being downloaded.
+/// A [`PullSink`] that writes each blob to a local file atomically.
 pub struct LocalFiles {
     /// One for each blob.
     targets: Vec<AtomicFile>,
-    /// Counts the files that are complete. With it, each one appears at once. Otherwise the caller commits them.
+    /// If set, each file is committed as soon as it is complete, and counted here. Otherwise the
+    /// caller commits the files.
     complete: Option<ProgressBar>,
     open: Option<File>,
     bar: ProgressBar,
 }
 
 impl LocalFiles {
+    /// Creates a sink with one path per blob.
+    ///
+    /// With `completed`, each file is committed as soon as it is complete, and advances that bar.
     pub fn new(
         paths: impl IntoIterator<Item: AsRef<Path>>,
         complete: Option<ProgressBar>,
@@ -130,7 +149,7 @@ impl PullSink for LocalFiles {
     }
 
     fn add(&mut self, number: usize, bytes: &[u8]) -> Result<(), String> {
-        let file = self.open.as_mut().expect("begun");
+        let file = self.open.as_mut().expect("`begin` opened the file");
         let written = file.write_all(bytes);
         written.map_err(|error| self.targets[number].error(error).to_string())?;
         self.bar.inc(bytes.len() as u64);

@@ -1,8 +1,9 @@
-//! Moves the bytes of files between this client and the nodes.
+//! Transfers file contents between this client and the nodes.
 //!
-//! For an upload, the core [`Upload`](dlc_sdfs::upload::Upload) decides which node is used, and what happens when one
-//! fails. `upload` gives it threads, sockets and local files. `download` reads from one holder after another. The other side
-//! of the connections is `threads::node_service`.
+//! The state machine [`Upload`](dlc_sdfs::upload::Upload) chooses the targets of an upload and
+//! handles their failures; the `upload` module drives it with threads, sockets and local files.
+//! The `download` module tries one replica after another. The server side is the node service in
+//! `dlc-daemon`.
 
 mod download;
 mod upload;
@@ -15,7 +16,7 @@ pub use self::download::{Downloaded, LocalFiles, get, read};
 pub use self::upload::{Content, put, put_one, upload};
 use crate::{Client, ClientError, ask};
 
-/// Where the `newest` versions of a file are, newest first.
+/// Returns the replica locations of up to `newest` versions of a file, newest first.
 pub fn locate(
     client: &mut Client,
     name: &FileName,

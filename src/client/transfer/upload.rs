@@ -1,5 +1,7 @@
-//! The driver of an [`Upload`]: a thread for each chain of targets sends the files to the first one. It reports events to the thread
-//! that runs the core.
+//! The I/O driver of the [`Upload`] state machine.
+//!
+//! Each replication chain gets a thread that streams the files to the head of the chain, and
+//! reports events to the thread that runs the state machine.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -25,14 +27,15 @@ use indicatif::ProgressBar;
 use crate::{Client, ClientError};
 
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// Capacity of the channel to the core. A thread waits while it is full.
+/// Capacity of the event channel. Transfer threads block while it is full.
 const EVENTS_MAX: usize = 1024;
 
-/// The bytes of one upload.
+/// The content of a file to upload.
 #[derive(Clone, Debug)]
 pub enum Content {
     /// A local file, and its length when the upload began.
     File(PathBuf, u64),
+    /// Bytes in memory, and their digest.
     Bytes(Arc<Vec<u8>>, Digest),
 }
 
@@ -44,7 +47,10 @@ impl From<Vec<u8>> for Content {
 }
 
 impl Content {
-    /// Checks that `path` is a regular file that can be read.
+    /// Creates the content for a local file.
+    ///
+    /// # Errors
+    /// `path` is not a readable regular file.
     pub fn file(path: &Path) -> Result<Content, ClientError> {
         let failed = |error| ClientError::local(path, error);
         let metadata = std::fs::metadata(path).map_err(failed)?;
@@ -52,14 +58,14 @@ impl Content {
             File::open(path).map_err(failed)?;
             return Ok(Content::File(path.into(), metadata.len()));
         } else if metadata.is_dir() {
-            "is a folder: `put` uploads one file, `upload_data` many"
+            "is a directory: `put` uploads a single file; use `upload_data` for many"
         } else {
             "is not a regular file: copy its content to a file first"
         };
         Err(ClientError::local(path, why))
     }
 
-    /// Length in bytes.
+    /// Returns the length in bytes.
     pub fn bytes(&self) -> u64 {
         match self {
             Content::File(_, length) => *length,
@@ -67,12 +73,13 @@ impl Content {
         }
     }
 
-    /// `None` if it cannot be read.
+    /// Returns the digest, reading the whole file if necessary. `None` if it cannot be read.
     pub fn digest(&self) -> Option<Digest> {
         self.read(&mut |_| Ok(())).ok()?.ok()
     }
 
-    /// Passes the content on to `sink` in parts, and returns its digest. The inner error is that of `sink`.
+    /// Streams the content to `sink` in chunks, and returns its digest. The outer error is a local
+    /// read error; the inner one comes from `sink`.
     fn read(&self, sink: &mut PushSink) -> Result<Result<Digest, WireError>, ClientError> {
         let (path, length) = match self {
             Content::Bytes(bytes, digest) => return Ok(sink(bytes).map(|()| *digest)),
@@ -85,7 +92,7 @@ impl Content {
         while hasher.count() < length {
             let count = file.read(&mut buffer).map_err(failed)?;
             if count == 0 {
-                let why = "became shorter while it was read: put it again";
+                let why = "was truncated during the upload: put it again";
                 return Err(ClientError::local(path, why));
             }
             hasher.update(&buffer[..count]);
@@ -96,7 +103,7 @@ impl Content {
         Ok(Ok(Digest(*hasher.finalize().as_bytes())))
     }
 
-    /// When the file was changed last. Unlike its modification time, no program can set this.
+    /// Returns the file's inode number and ctime. Unlike mtime, programs cannot set ctime.
     fn changed_at(&self) -> Option<(u64, i64, i64)> {
         let Content::File(path, _) = self else {
             return None;
@@ -106,7 +113,7 @@ impl Content {
     }
 }
 
-/// Uploads one local file.
+/// Uploads one file as the next version of `name`, with a progress bar if it is large.
 pub fn put_one(
     client: &mut Client,
     content: Content,
@@ -114,12 +121,12 @@ pub fn put_one(
 ) -> Result<(Version, Located), ClientError> {
     let bar = progress::large_file(content.bytes(), "store");
     let versions = put(client, vec![(name.clone(), content)], &bar);
-    // A thread of the upload may still have the bar.
+    // A transfer thread may still hold a clone of the bar, so dropping it is not enough.
     bar.finish_and_clear();
     versions?.pop().ok_or_else(|| client.unexpected())
 }
 
-/// Uploads `files`, at most [`dlc_protocol::client::PUT_FILES_MAX`].
+/// Uploads up to [`dlc_protocol::client::PUT_FILES_MAX`] files, and returns their new versions.
 pub fn put(
     client: &mut Client,
     files: Vec<(FileName, Content)>,
@@ -132,7 +139,11 @@ pub fn put(
     Ok(versions)
 }
 
-/// Uploads `files`, and returns the reply to `commit`, which gets them.
+/// Uploads `files`, proposes `commit` with the uploaded blobs filled in, and returns its reply.
+///
+/// # Errors
+/// A local file cannot be read or changes during the upload, too few replicas were written, the
+/// commit is refused, or the node is unreachable.
 pub fn upload(
     client: &mut Client,
     files: Vec<(FileName, Content)>,
@@ -151,7 +162,7 @@ pub fn upload(
             match output {
                 UploadOutput::Request(request) => {
                     let reply = match client.request(request) {
-                        // The core may try again.
+                        // The state machine decides whether to retry.
                         Err(ClientError::Refused(refusal)) => Reply::Refused(refusal),
                         reply => reply?,
                     };
@@ -191,7 +202,7 @@ pub fn upload(
     }
 }
 
-/// Adds the last error of a target, if that is why the upload has failed.
+/// Appends the last error of a target if the upload failed for lack of replicas.
 fn explain(refusal: Refusal, target_error: Option<String>) -> ClientError {
     match (&refusal, target_error) {
         (Refusal::TooFewCopies { .. }, Some(error)) => {
@@ -202,27 +213,27 @@ fn explain(refusal: Refusal, target_error: Option<String>) -> ClientError {
 }
 
 enum Event {
-    /// The transfer goes on. Its thread sends this to find out whether the upload has ended.
+    /// The transfer is still running. Its thread learns from a failed send that the upload is over.
     Working,
-    /// A target has failed, and this is why.
+    /// A target failed with this error.
     Failed(String),
-    /// The answers of the targets, and the digests of what was sent.
+    /// The transfer finished, with the targets' replies and the digests of the files sent.
     Ended(Transfer, Vec<(usize, bool)>, Vec<Digest>),
-    /// A local file cannot be read. This ends the whole upload.
+    /// A local file cannot be read, which aborts the whole upload.
     Unreadable(ClientError),
 }
 
-/// The files of a transfer, and who waits for it.
+/// The state of one transfer thread.
 struct Outgoing {
     transfer: Transfer,
     files: Arc<[(FileName, Content)]>,
-    /// Of all files, once they were read to the end.
+    /// The digests of all files, from the latest complete read.
     digests: RefCell<Option<Vec<Digest>>>,
     events: Sender<Event>,
 }
 
 impl Outgoing {
-    /// Has the targets store the files, and waits until they are on their disks.
+    /// Pushes the files down the chain, and waits until the targets have stored them durably.
     fn run(self, dialer: &Dialer, bar: &ProgressBar) {
         let (targets, files) = (&self.transfer.targets, &self.transfer.files);
         let header = |(blob, index): &(BlobId, usize)| BlobHeader {
@@ -253,7 +264,8 @@ impl Outgoing {
         let chain = (&addresses[..], self.transfer.copies);
         let pushed = push(dialer, &headers, chain, &self, &mut tell);
         let ended = pushed.and_then(|answers| {
-            // Another program may add to a file, but must not change what was read: that could be a mix of two contents.
+            // Appending to a file is harmless, but an overwrite could have produced a mix of old
+            // and new content. Reading the files again compares their digests.
             if change_times() != before {
                 let _ = self.read(&mut |_| Ok(()))?;
             }
@@ -278,7 +290,7 @@ impl Source for Outgoing {
                 Err(error) => return Ok(Err(error)),
             }
         }
-        // All reads must give the same.
+        // Every read must produce the same digests.
         let known = self.digests.replace(Some(digests.clone()));
         let changed = known.and_then(|it| it.iter().zip(&digests).position(|(a, b)| a != b));
         if let Some(place) = changed {
@@ -287,7 +299,7 @@ impl Source for Outgoing {
                 Content::File(path, _) => path.as_path(),
                 Content::Bytes(..) => name.as_str().as_ref(),
             };
-            let why = "changed while it was read: put it again when no program writes to it";
+            let why = "was modified during the upload: put it again when nothing is writing to it";
             return Err(ClientError::local(path, why));
         }
         Ok(Ok(digests))

@@ -1,7 +1,7 @@
-//! Runs the `membership` core of a node on the thread `ping`, and handles its outputs.
+//! Drives a node's membership state machine on the `ping` thread.
 //!
-//! Membership events and views go to the thread `node`. The incarnation and the members' addresses
-//! go to the thread `disk`.
+//! Membership events and views go to the `node` thread. The incarnation and the members' addresses
+//! go to the `disk` thread to be persisted.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -21,51 +21,51 @@ use crate::net::address;
 use crate::storage::writers::DiskCommand;
 use crate::supervisor::Ending;
 
-/// How often the driver looks for another address of this machine.
+/// How often the driver checks whether this machine's address has changed.
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// A join that takes longer than this is logged. An introducer that has just started lets new nodes
-/// wait for 3 s, which is normal.
+/// A join that takes longer than this is logged. A freshly started introducer normally holds back
+/// new nodes for 3 s.
 const SLOW_JOIN: Duration = Duration::from_millis(3500);
-/// The members' addresses are saved at most this often.
+/// Minimum interval between saves of the members' addresses.
 const ADDRESSES_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct MembershipDriver {
     membership: Membership,
     shared: Arc<Shared>,
-    /// To `node`: how a join or a leave proceeds.
+    /// Join and leave progress, to `node`.
     events: Sender<NodeEvent>,
-    /// To `node`: the newest view.
+    /// The latest view, to `node`.
     views: Sender<View>,
-    /// The other end of `views`, to replace a view that `node` has not taken.
+    /// The receiving end of `views`, used to replace a view that `node` has not read yet.
     unread_views: Receiver<View>,
     disk: Sender<DiskCommand>,
-    /// The view has changed since `node` got the last one.
+    /// Whether the view has changed since it was last sent.
     view_changed: bool,
     joining: Option<Join>,
-    /// Events for which there was no room in the channel.
+    /// Overflow queue of `events`.
     queued_events: VecDeque<NodeEvent>,
-    /// Commands for which there was no room in the channel.
+    /// Overflow queue of `disk`.
     queued_commands: VecDeque<DiskCommand>,
-    /// When to save the members' addresses. `None` if they have not changed.
+    /// When to save the members' addresses, or `None` if they have not changed.
     addresses_due: Option<Time>,
     addresses_saved: Option<Time>,
-    /// The port of this node, and whether it listens for this machine only.
+    /// The listen address, which gives the port and whether the node is loopback-only.
     listen: SocketAddr,
     named: NamedAddresses,
-    /// When to look for another address of this machine.
+    /// When to check this machine's address next.
     address_due: Time,
-    /// The user has chosen the name.
+    /// Whether the name was set with `--name`.
     has_fixed_name: bool,
-    /// Whether datagrams arrive, as `node` knows it.
+    /// The UDP reachability last reported to `node`.
     gets_datagrams: bool,
 }
 
 /// A join in progress.
 struct Join {
     since: Time,
-    /// The status that `node` knows.
+    /// The status last sent to `node`.
     sent: String,
-    /// The status that was logged last.
+    /// The status last logged.
     logged: String,
 }
 
@@ -100,7 +100,7 @@ impl MembershipDriver {
         }
     }
 
-    /// Tells `node` what a join waits for, and logs it if the join is slow.
+    /// Tells `node` what the join is waiting for, and logs it if the join is slow.
     fn report_join(&mut self) {
         let Some(status) = self.membership.status() else {
             self.joining = None;
@@ -122,7 +122,7 @@ impl MembershipDriver {
         }
     }
 
-    /// Tells the core if this machine has another address.
+    /// Notifies the state machine if this machine's address has changed.
     fn observe_address(&mut self, now: Time) {
         if now < self.address_due {
             return;
@@ -133,41 +133,42 @@ impl MembershipDriver {
         let Some(addr) = address::observe(self.listen, &self.named, member) else {
             return;
         };
-        // Without a network, a member keeps its address.
+        // A member keeps its address while the machine is offline.
         let is_offline = addr.ip().is_loopback() && !known.ip().is_loopback();
         if addr == known || is_offline && self.membership.is_member() {
             return;
         }
-        log::info!("other nodes reach this one at {addr}");
+        log::info!("advertising address {addr}");
         *self.shared.announced.write() = addr;
         self.membership.handle_address(now, addr);
     }
 
-    /// If another live node has the name of this one, or even a copy of its data directory, ends the process, which starts
-    /// again as a new node. Returns false if it keeps the name, because the user has chosen it.
+    /// Restarts the process as a new node if another live node has the same name or runs on a copy
+    /// of this data directory. Returns whether it does. A name conflict alone never overrides
+    /// `--name`.
     fn take_new_name(&self, reason: &JoinRefusal) -> bool {
         let (free, holder) = match reason {
             JoinRefusal::NameInUse { free, holder } if !self.has_fixed_name => (free, holder),
             JoinRefusal::Copy { free, holder } => (free, holder),
             _ => return false,
         };
-        log::warn!("this node continues as {free}: {reason}");
+        log::warn!("restarting as {free}: {reason}");
         let ending = Ending::Replaced(free.clone(), *holder);
         self.shared.supervisor.end_process(ending);
         true
     }
 
-    /// Tells `node` when a firewall begins or ends to keep datagrams away.
+    /// Tells `node` when a firewall starts or stops blocking inbound datagrams.
     fn report_datagrams(&mut self) {
         let arrive = self.membership.gets_datagrams();
         if arrive != std::mem::replace(&mut self.gets_datagrams, arrive) {
             let (addr, state) = (self.listen, if arrive { "open" } else { "closed: open it" });
-            log::warn!("UDP port {} is {state} in the firewall of this machine", addr.port());
+            log::warn!("firewall on this machine: UDP port {} is {state}", addr.port());
             self.queued_events.push_back(NodeEvent::Datagrams(arrive));
         }
     }
 
-    /// Sends the view to `node`, once for all changes of a turn.
+    /// Sends the view to `node`, coalescing all changes of one loop iteration.
     fn send_view(&mut self) {
         if !std::mem::take(&mut self.view_changed) {
             return;
@@ -181,7 +182,7 @@ impl MembershipDriver {
         send_newest(&self.views, &self.unread_views, view);
     }
 
-    /// The next start asks these members to let the node in if no introducer is up.
+    /// Persists the members' addresses, so that the node can rejoin while no introducer is up.
     fn save_addresses(&mut self) {
         let now = self.shared.clock.now();
         if self.addresses_due.is_some_and(|due| due <= now) && self.membership.is_member() {
@@ -193,7 +194,7 @@ impl MembershipDriver {
     }
 }
 
-/// Names the core's counters for the command `stats`.
+/// The state machine's counters, under the names that `stats` prints.
 fn counters(stats: &Stats) -> Vec<(&'static str, u64)> {
     let probes = &stats.probes;
     vec![
@@ -234,7 +235,7 @@ impl MembershipCore for MembershipDriver {
             PingCommand::Entered(cluster) => self.membership.handle_entered(now, cluster),
             PingCommand::Leave => self.membership.handle_leave(now),
             PingCommand::Condition(own) => self.membership.handle_condition(now, own),
-            // Sending a reply fails if the client has gone.
+            // Sending a reply fails if the client has disconnected.
             PingCommand::Request { request, reply, .. } => {
                 let _ = reply.try_send(self.membership.handle_request(now, request));
             }
@@ -288,7 +289,7 @@ impl MembershipCore for MembershipDriver {
                 self.queued_commands.push_back(DiskCommand::Incarnation(incarnation));
             }
         }
-        // At once, so that `node` learns that it has joined before it gets the first view.
+        // Flush now, so that `node` learns that it has joined before it receives the first view.
         send_queued(&mut self.queued_events, &self.events);
         Ok(Some(Step::Handled))
     }

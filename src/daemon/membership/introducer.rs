@@ -1,5 +1,5 @@
-//! The introducer process: the threads `ping`, `connections` and `connection-N` around the core of
-//! `membership::introducer`.
+//! The introducer process: runs the [`Introducer`] state machine on the `ping` thread, and serves
+//! membership requests over TCP.
 
 use std::net::{IpAddr, SocketAddr};
 use std::slice::from_mut;
@@ -31,7 +31,7 @@ impl MembershipCore for Introducer {
         let PingCommand::Request { request, is_local, reply } = command else {
             return;
         };
-        // It fails if the client has gone.
+        // Fails if the client has disconnected.
         let _ = reply.try_send(self.handle_request(now, request, is_local));
     }
 
@@ -59,7 +59,7 @@ impl Service for IntroducerService {
                 answer(connection, &reply)
             }
             Purpose::Client => {
-                let reason = "an introducer takes no commands: give the address of a node";
+                let reason = "an introducer does not accept commands: use the address of a node";
                 answer(connection, &Reply::Refused(Refusal::Failed(reason.into())))
             }
             Purpose::Peer { .. } | Purpose::Blobs | Purpose::Relay(_) => {
@@ -70,7 +70,8 @@ impl Service for IntroducerService {
     }
 }
 
-/// Other machines reach a member on this one as they reach this process: at `here`.
+/// Replaces the loopback addresses in a reply to a remote client with `local_ip`, the address at
+/// which that client reached this machine.
 fn name_for_others(reply: &mut MembershipReply, here: IpAddr) {
     let named = match reply {
         MembershipReply::Members(members) => &mut members[..],
@@ -82,6 +83,10 @@ fn name_for_others(reply: &mut MembershipReply, here: IpAddr) {
 }
 
 /// Starts an introducer on bound sockets.
+///
+/// # Errors
+///
+/// Fails if the system refuses a thread, a file descriptor or random bytes.
 pub fn start_introducer(bound: Bound, keyring: Keyring) -> Result<Running, StartError> {
     let seed = u64::from_le_bytes(random()?);
     let me = Server {
@@ -92,7 +97,7 @@ pub fn start_introducer(bound: Bound, keyring: Keyring) -> Result<Running, Start
     let (ping, commands) = PingHandle::new()?;
     let waker = ping.waker.clone();
     let (stop, stopped) = bounded(0);
-    // An introducer makes no requests of its own.
+    // An introducer never initiates an exchange.
     let (exchanges, _) = bounded::<Exchange>(0);
     let thread = PingThread {
         core: Introducer::new(seed, shared.clock.now()),

@@ -1,7 +1,8 @@
-//! Thread `ping`: owns the UDP socket and a membership core, that of a node or of an introducer.
+//! The `ping` thread: owns the UDP socket and the membership state machine of a node or an
+//! introducer.
 //!
-//! It reads the whole socket before it lets a timer fire. Otherwise a process that was paused would
-//! take its neighbours for dead, although their answers wait in the socket.
+//! It drains the socket before firing timers. Otherwise a process resuming from a pause would
+//! suspect its neighbours while their acks are still in the receive buffer.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,53 +24,53 @@ use crate::config::NamedAddresses;
 use crate::counters::{add, count};
 use crate::net::wake::Waker;
 
-/// Capacity of the channel to the thread.
+/// Capacity of the command channel.
 const COMMANDS_MAX: usize = 256;
-/// Datagrams, and commands, that one turn of the loop takes at most.
+/// Maximum number of datagrams, and of commands, per loop iteration.
 const TURN_MAX: usize = 1000;
-/// After a datagram that cannot be decrypted. Under a flood of them, a turn of the loop reads many at once, which takes
-/// less time from running jobs.
+/// Delay after receiving a datagram that cannot be decrypted. During a flood it batches the reads,
+/// which takes less CPU time from running jobs.
 const STRANGERS_PAUSE: Duration = Duration::from_millis(1);
-/// Longest time between two turns, because a turn retries sends to channels that were full.
+/// Maximum time between iterations, since each one retries the sends to full channels.
 const TURN_INTERVAL: Duration = Duration::from_millis(500);
-/// How long [`PingHandle::ask`] waits for room in the channel.
+/// How long [`PingHandle::call`] blocks on a full channel.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What other threads want from the core. Each `reply` has room for one reply.
+/// A command to the membership state machine. Each `reply` channel has capacity 1.
 pub(crate) enum PingCommand {
     Join {
-        /// Begin a new cluster.
+        /// Whether to bootstrap a new cluster.
         is_new: bool,
     },
-    /// The hosts that the user named have these addresses.
+    /// The configured hosts now resolve to these addresses.
     Named(NamedAddresses),
-    /// The id of this node's first cluster is on disk.
+    /// The id of the first cluster that this node joins is durable.
     Entered(ClusterId),
     Leave,
-    /// The condition of this node has changed.
+    /// This node's health has changed.
     Condition(Condition),
-    /// A request that another process made over TCP.
+    /// A request received over TCP.
     Request {
         request: MembershipRequest,
-        /// The other process runs on this machine.
+        /// Whether the sender runs on this machine.
         is_local: bool,
         reply: Sender<MembershipReply>,
     },
-    /// An [`Exchange`] has ended.
+    /// An [`Exchange`] has completed.
     Exchanged {
         id: ExchangeId,
         result: Result<MembershipReply, ExchangeError>,
     },
-    /// The TCP connection to this member closed or was refused: its process may be dead.
+    /// The TCP connection to this member was closed or refused, so it may have crashed.
     ConnectionClosed(NodeId),
-    /// Asks for the core's counters.
+    /// Requests the state machine's counters.
     Stats {
         reply: Sender<Vec<(&'static str, u64)>>,
     },
 }
 
-/// Sends commands to the thread.
+/// Sends commands to the `ping` thread.
 #[derive(Clone)]
 pub(crate) struct PingHandle {
     commands: Sender<PingCommand>,
@@ -77,7 +78,7 @@ pub(crate) struct PingHandle {
 }
 
 impl PingHandle {
-    /// Also returns the thread's end of the channel.
+    /// Creates a handle and the receiving end of its channel.
     pub(crate) fn new() -> Result<(PingHandle, Receiver<PingCommand>), String> {
         let (commands, receiver) = bounded(COMMANDS_MAX);
         let waker = Waker::new()?;
@@ -91,14 +92,14 @@ impl PingHandle {
         }
     }
 
-    /// Waits for room in the channel. Returns whether there was any before the timeout.
+    /// Blocks for up to `timeout` if the channel is full. Returns whether the command was sent.
     pub(crate) fn send(&self, command: PingCommand, timeout: Duration) -> bool {
         let sent = self.commands.send_timeout(command, timeout).is_ok();
         self.waker.wake();
         sent
     }
 
-    /// Sends a command that has a reply. Returns `None` if the reply does not come in time.
+    /// Sends a command and blocks for its reply. Returns `None` on timeout.
     pub(crate) fn ask<T>(&self, command: impl FnOnce(Sender<T>) -> PingCommand) -> Option<T> {
         let (reply, replies) = bounded(1);
         if self.send(command(reply), SEND_TIMEOUT) {
@@ -117,22 +118,22 @@ impl PingHandle {
     }
 }
 
-/// A request over TCP with its reply, made by a thread `dial-N`.
+/// A TCP request-response exchange, performed by a `dial-N` thread.
 pub(crate) struct Exchange {
     pub(crate) id: ExchangeId,
     pub(crate) to: SocketAddr,
     pub(crate) request: MembershipRequest,
 }
 
-/// What the thread does for an output of the core.
+/// The action that the thread takes for one output of the state machine.
 pub(crate) enum Step {
     Transmit(SocketAddr, Datagram),
     Exchange(Exchange),
-    /// Nothing: [`MembershipCore::poll_step`] has handled the output itself.
+    /// None: [`MembershipHandler::poll_step`] has handled the output itself.
     Handled,
 }
 
-/// A membership core, with the code that handles its outputs.
+/// A membership state machine, together with the code that handles its outputs.
 pub(crate) trait MembershipCore: Send {
     fn handle_datagram(&mut self, now: Time, from: SocketAddr, datagram: Datagram);
     fn handle_command(&mut self, now: Time, command: PingCommand);
@@ -140,9 +141,9 @@ pub(crate) trait MembershipCore: Send {
     fn poll_timeout(&self) -> Option<Time> {
         None
     }
-    /// Returns the next output, or `None` when there is no more. An error ends the process.
+    /// Returns the next action, or `None` if there is none. An error terminates the process.
     fn poll_step(&mut self) -> Result<Option<Step>, String>;
-    /// Called at the end of each turn of the loop.
+    /// Called at the end of each loop iteration.
     fn end_turn(&mut self) {}
 }
 
@@ -153,7 +154,7 @@ pub(crate) struct PingThread<C> {
     pub(crate) waker: Waker,
     pub(crate) commands: Receiver<PingCommand>,
     pub(crate) exchanges: Sender<Exchange>,
-    /// Closes when the thread must end.
+    /// Closed on shutdown.
     pub(crate) stop: Receiver<()>,
     pub(crate) shared: Arc<Shared>,
 }
@@ -162,7 +163,7 @@ impl<C: MembershipCore> PingThread<C> {
     pub(crate) fn run(mut self) -> Result<(), String> {
         let clock = self.shared.clock;
         let failed =
-            |error: io::Error| format!("the UDP socket failed: {error}: start the process again");
+            |error: io::Error| format!("the UDP socket failed: {error}: restart the process");
         while self.stop.try_recv() != Err(TryRecvError::Disconnected) {
             let timeout = clock.until(self.core.poll_timeout(), TURN_INTERVAL);
             self.waker.wait(self.socket.as_fd(), timeout).map_err(failed)?;
@@ -189,11 +190,11 @@ impl<C: MembershipCore> PingThread<C> {
         Ok(())
     }
 
-    /// Returns whether some datagrams could not be decrypted.
+    /// Handles the pending datagrams. Returns whether any could not be decrypted.
     fn drain_socket(&mut self) -> io::Result<bool> {
         let mut has_strangers = false;
-        // One byte longer than a datagram may be: otherwise one that is too long would be cut off
-        // and look complete.
+        // One byte more than the maximum, so that an oversized datagram is not silently truncated
+        // to a valid length.
         let mut buffer = [0; DATAGRAM_MAX + 1];
         let counters = &self.shared.counters;
         for _ in 0..TURN_MAX {
@@ -202,7 +203,7 @@ impl<C: MembershipCore> PingThread<C> {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     return Ok(has_strangers);
                 }
-                // No process listens where an earlier datagram went.
+                // ICMP port unreachable, caused by an earlier datagram.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => continue,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error),
@@ -232,7 +233,7 @@ impl<C: MembershipCore> PingThread<C> {
         Ok(has_strangers)
     }
 
-    /// Carries out all outputs of the core.
+    /// Executes all pending outputs of the state machine.
     fn carry_out(&mut self) -> Result<(), String> {
         while let Some(step) = self.core.poll_step()? {
             match step {
@@ -240,7 +241,7 @@ impl<C: MembershipCore> PingThread<C> {
                 Step::Exchange(exchange) => {
                     let id = exchange.id;
                     if self.exchanges.try_send(exchange).is_err() {
-                        // The core retries after a timeout, or asks another process.
+                        // The state machine retries after a timeout, or tries another process.
                         count(&self.shared.counters.orders_refused);
                         let result = Err(ExchangeError::TimedOut);
                         let now = self.shared.clock.now();
@@ -282,8 +283,7 @@ impl<C: MembershipCore> PingThread<C> {
     }
 }
 
-/// Sends the newest value. Removes older values that the reader has not taken yet, if there is no
-/// room otherwise.
+/// Sends `value` without blocking, discarding the oldest unread values if the channel is full.
 pub(crate) fn send_newest<T>(sender: &Sender<T>, receiver: &Receiver<T>, mut value: T) {
     while let Err(TrySendError::Full(unsent)) = sender.try_send(value) {
         let _ = receiver.try_recv();

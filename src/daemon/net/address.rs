@@ -1,7 +1,7 @@
-//! At which address others reach this node.
+//! Discovers the address that this node advertises.
 //!
-//! Nobody configures it: it is the address from which this machine sends to the others. The driver of `membership` looks
-//! again and again, because a machine may get its address late, or another one.
+//! Unless `--advertise` is given, it is the source address of the route to the other nodes. The
+//! membership driver polls it, because a machine may get its address late or change it.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -9,14 +9,14 @@ use dlc_transport::source_towards;
 
 use crate::config::NamedAddresses;
 
-/// No machine has these addresses, which are for examples. The way to them is the way to everywhere.
+/// Addresses reserved for documentation (RFC 5737, RFC 3849), which select the default route.
 const ANYWHERE: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
-/// The address of a node that listens at `listen`. `member` is another member, if this node knows one. `None` without a
-/// network.
+/// The address to advertise for a node listening on `listen`, or `None` if there is no route.
+/// `member` is the address of any other known member.
 pub(crate) fn observe(
     listen: SocketAddr,
     named: &NamedAddresses,
@@ -33,8 +33,10 @@ pub(crate) fn observe(
     Some(SocketAddr::new(ip, listen.port()))
 }
 
-/// Where people on other machines reach this one. `announced` is the address that this process has given to others, who may all
-/// be on this machine. `None` without a network.
+/// The IP address at which other machines reach this one, or `None` if it is offline.
+///
+/// This is `advertised`, unless that is a loopback or unspecified address, as in a single-machine
+/// cluster. Then it is the source address of the default route.
 pub fn outside(announced: IpAddr) -> Option<IpAddr> {
     if announced.is_loopback() || announced.is_unspecified() {
         let mut ways = ANYWHERE.map(|ip| SocketAddr::new(ip, 9)).into_iter();

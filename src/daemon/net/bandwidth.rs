@@ -1,7 +1,9 @@
-//! Thread `link`: finds out whether this machine is behind a slow link (P17).
+//! The `bandwidth` thread: detects whether this machine is behind a slow link (guarantee P17).
 //!
-//! A slow transfer does not tell which end is to blame, and a node that gets no files cannot notice that its link is fast again. So a
-//! node measures: it has several other machines send bytes at once. It does that only while transfers last, or while it is slow.
+//! A slow transfer does not reveal which end is the bottleneck, and a node that receives no files
+//! would never notice that its link has recovered. The node therefore probes actively, downloading
+//! samples from several machines in parallel. It does so only during sustained transfers, or while
+//! it is marked slow.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,16 +21,16 @@ use crate::Shared;
 use crate::node_request::{CoreRequest, ask};
 use crate::node_service::NodeService;
 
-/// A link is slow if so many bytes do not arrive in this time.
+/// A link is slow if fewer bytes than this arrive within [`SAMPLE_TIME`].
 const SAMPLE_BYTES: usize = 512 << 10;
 const SAMPLE_TIME: Duration = Duration::from_millis(500);
 const SAMPLE_CHUNK: usize = 16 << 10;
 const SENDERS_MAX: usize = 3;
-/// The queue in front of a slow link delays each packet by seconds.
+/// Generous, because queueing on a saturated link delays packets by seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Transfers last if the disk waits for bytes twice in a row, this far apart.
+/// Transfers count as sustained if writes are pending at two consecutive polls this far apart.
 const WATCH_PERIOD: Duration = Duration::from_millis(250);
-/// The shortest time between two measurements.
+/// Minimum interval between measurements.
 const PAUSE: Duration = Duration::from_secs(10);
 
 pub(crate) fn run(service: &NodeService, stop: &Receiver<()>) -> Result<(), String> {
@@ -42,15 +44,16 @@ pub(crate) fn run(service: &NodeService, stop: &Receiver<()>) -> Result<(), Stri
         let (began, written) = (clock.now(), blobs.written());
         due = began + if is_slow { 3 * PAUSE } else { PAUSE };
         let Some(sampled) = measure(service) else { continue };
-        // Files share the link with the samples. A slow node does not count them, because they may come from its own machine.
+        // File transfers compete with the samples, so their bytes count too. A slow node ignores
+        // them, because they may come from its own machine.
         let share = SAMPLE_TIME.div_duration_f64(clock.now().since(began).max(SAMPLE_TIME));
         let files = if is_slow { 0.0 } else { (blobs.written() - written) as f64 * share };
         if is_slow != (sampled + (files as usize) < SAMPLE_BYTES) {
             is_slow = !is_slow;
-            // It fails if the process stops.
+            // Fails only during shutdown.
             let _ = service.messages.send(NodeEvent::SlowLink(is_slow));
             if is_slow {
-                // Their senders go on with the next nodes.
+                // The senders fail over to the next nodes in their chains.
                 service.uploads.end_all();
             }
         }
@@ -58,7 +61,7 @@ pub(crate) fn run(service: &NodeService, stop: &Receiver<()>) -> Result<(), Stri
     Ok(())
 }
 
-/// How many bytes other machines send in [`SAMPLE_TIME`], together. `None` if none of them answers.
+/// The total bytes received from other machines in [`SAMPLE_TIME`], or `None` if none responds.
 fn measure(service: &NodeService) -> Option<usize> {
     let request = NodeRequest::Members.into();
     let request = |reply| CoreRequest::Request { request, reply };
@@ -92,7 +95,7 @@ fn receive(from: SocketAddr, shared: &Shared) -> Result<usize, WireError> {
     Ok(bytes)
 }
 
-/// The answer to [`BlobRequest::Sample`].
+/// Serves a [`BlobRequest::Sample`].
 pub(crate) fn send_sample(channel: &mut Channel) -> Result<(), WireError> {
     for _ in 0..SAMPLE_BYTES / SAMPLE_CHUNK {
         write_chunk(channel, &[0; SAMPLE_CHUNK])?;

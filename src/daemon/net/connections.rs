@@ -1,8 +1,7 @@
-//! Thread `connections`, which accepts TCP connections, and a thread `connection-N` for each of them.
+//! The TCP accept loop (`connections` thread), with one `connection-N` thread per connection.
 //!
-//! This module limits the number of connections and the
-//! time that each may keep its thread waiting, and ends them when the process stops. A [`Service`] decides
-//! what is said on them.
+//! This module authenticates connections, enforces the connection limit and I/O timeouts, and
+//! closes connections on shutdown. A [`Service`] implements the application protocol.
 
 use std::collections::BTreeMap;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -20,16 +19,16 @@ use super::handshakes::{GREETING_TIMEOUT, Greetings};
 use crate::Shared;
 use crate::counters::count;
 
-/// Open connections of processes that have the cluster key. A further one is closed.
+/// Maximum number of authenticated connections. Further ones are closed.
 pub(crate) const CONNECTIONS_MAX: usize = 256;
-/// For each read within a frame, and for each write.
+/// Timeout of each read within a frame, and of each write.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause before the next `accept` after an error, for example when no file descriptors are left.
+/// Delay after a failed `accept`, for example when file descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// What a process does on the connections that others make to it.
+/// The application protocol on inbound connections.
 pub(crate) trait Service: Send + Sync + 'static {
-    /// Serves one connection until it ends. An error ends it, and is counted and logged.
+    /// Serves one connection until it closes. The caller counts and logs errors.
     fn serve(&self, connection: &mut Connection, purpose: Purpose) -> Result<(), WireError>;
 }
 
@@ -37,14 +36,14 @@ pub(crate) trait Service: Send + Sync + 'static {
 pub(crate) struct Connection {
     pub(crate) channel: Channel,
     pub(crate) from: SocketAddr,
-    /// Where it has arrived.
+    /// The local address.
     pub(crate) to: SocketAddr,
-    /// The lowest number, from 0, that was free among the open connections.
+    /// The lowest slot that was free when the connection was accepted.
     pub(crate) number: usize,
 }
 
 impl Connection {
-    /// Whether the other side is on this machine.
+    /// Whether the peer is on this machine.
     pub(crate) fn is_local(&self) -> bool {
         self.from.ip() == self.to.ip()
     }
@@ -53,16 +52,16 @@ impl Connection {
 #[derive(Debug, Default)]
 pub(crate) struct Connections {
     greetings: Greetings,
-    /// By their numbers, with the keys that their handshakes used.
+    /// Authenticated connections by slot, each with the key that it used.
     open: Mutex<BTreeMap<usize, (Arc<TcpStream>, Key)>>,
 }
 
 fn warn(from: SocketAddr, what: &str) {
-    log::warn!("connection from {from} refused: {what} (`stats` counts them)");
+    log::warn!("refused connection from {from}: {what} (counted in `stats`)");
 }
 
 impl Connections {
-    /// Returns the number of the new connection, or `None` if too many are open.
+    /// Returns the new connection's slot, or `None` at the connection limit.
     fn add(&self, stream: &Arc<TcpStream>, key: &Key) -> Option<usize> {
         let mut open = self.open.lock();
         let number = (0..CONNECTIONS_MAX).find(|number| !open.contains_key(number))?;
@@ -70,7 +69,7 @@ impl Connections {
         Some(number)
     }
 
-    /// Ends the connections whose key was removed from the key file.
+    /// Closes the connections whose key has been removed from the key file.
     pub(crate) fn end_removed_keys(&self, keyring: &Keyring) {
         for (stream, key) in self.open.lock().values() {
             if !keyring.has(key) {
@@ -79,7 +78,7 @@ impl Connections {
         }
     }
 
-    /// Ends the reading side of all connections. Replies can still be written.
+    /// Shuts down the read half of all connections. Replies can still be written.
     pub(crate) fn end_reading(&self) {
         for (stream, _) in self.open.lock().values() {
             let _ = stream.shutdown(Shutdown::Read);
@@ -93,14 +92,14 @@ impl Connections {
     }
 }
 
-/// Removes a connection from the open ones when its thread ends or panics.
+/// Unregisters a connection when its thread exits or panics.
 struct OpenConnection {
     shared: Arc<Shared>,
     number: usize,
 }
 
 impl OpenConnection {
-    /// `None` if too many are open.
+    /// Returns `None` at the connection limit.
     fn new(shared: &Arc<Shared>, stream: &Arc<TcpStream>, key: &Key) -> Option<OpenConnection> {
         let number = shared.connections.add(stream, key)?;
         count(&shared.counters.connections_accepted);
@@ -117,7 +116,7 @@ impl Drop for OpenConnection {
     }
 }
 
-/// Starts the thread `connections`.
+/// Starts the `connections` thread.
 pub(crate) fn start<S: Service>(
     listener: TcpListener,
     shared: &Arc<Shared>,
@@ -127,8 +126,7 @@ pub(crate) fn start<S: Service>(
     shared.supervisor.spawn("connections", move || run(listener, own, service))
 }
 
-/// Accepts connections until the process stops. To stop, the process connects to itself, because this thread waits until
-/// something arrives.
+/// Accepts connections until shutdown, when the process connects to itself to unblock `accept`.
 fn run<S: Service>(
     listener: TcpListener,
     shared: Arc<Shared>,
@@ -142,7 +140,7 @@ fn run<S: Service>(
         }
         let started = accepted
             .and_then(|(stream, from)| start_one(stream, canonical(from), &shared, &service));
-        // The caller has gone, or a resource is short for a moment, for example threads.
+        // The client has disconnected, or a resource such as threads is temporarily exhausted.
         if let Err(error) = started {
             log::warn!("cannot serve a connection: {error}");
             std::thread::sleep(ACCEPT_PAUSE);
@@ -160,7 +158,7 @@ fn start_one<S: Service>(
     greetings.add(from.ip(), &stream);
     let (own, shared, service) = (stream.clone(), shared.clone(), service.clone());
     let supervisor = shared.supervisor.clone();
-    // Linux allows 15 characters for the name of a thread.
+    // Linux limits thread names to 15 bytes.
     let name = format!("connection-{}", from.port() % 10_000);
     let started = supervisor.spawn_temporary(&name, move || {
         let greeted = Channel::accept(&own, &shared.keyring, GREETING_TIMEOUT);
@@ -173,13 +171,13 @@ fn start_one<S: Service>(
     started.inspect_err(|_| greetings.remove(&stream))
 }
 
-/// Counts and logs why a connection has ended.
+/// Counts and logs the error that ended a connection.
 fn report(error: &WireError, from: SocketAddr, shared: &Shared) {
     match error {
         WireError::Io(error) => log::debug!("connection from {from}: {error}"),
         WireError::Stranger => {
             count(&shared.counters.strangers_refused);
-            let what = "it does not have the cluster key of this process";
+            let what = "authentication failed: the peer does not have the cluster key";
             warn(from, what);
         }
         error => {
@@ -198,11 +196,11 @@ fn serve(
     let purpose = read_hello(&mut channel, shared)?;
     let Some(open) = OpenConnection::new(shared, channel.stream(), channel.key()) else {
         count(&shared.counters.connections_refused);
-        let what = "too many connections are open, so close some clients";
+        let what = "too many connections are open: close some clients";
         warn(from, what);
         return Ok(());
     };
-    // The thread that ended connections a moment ago may have missed this one.
+    // A concurrent shutdown or key revocation may have missed this connection.
     if shared.supervisor.is_stopping() || !shared.keyring.has(channel.key()) {
         return Ok(());
     }
@@ -224,10 +222,10 @@ fn read_hello(channel: &mut Channel, shared: &Shared) -> Result<Purpose, WireErr
         return Err(WireError::Version(hello.version));
     }
     let own = canonical(channel.stream().local_addr()?);
-    // Through a tunnel, a client connects to its own machine.
+    // A client behind a tunnel dials a loopback address on its own machine.
     let is_client = matches!(hello.purpose, Purpose::Client | Purpose::Relay(_));
     let is_tunnel = is_client && hello.to.ip().is_loopback() && !own.ip().is_loopback();
-    // The announced address may be that of a router which forwards a port.
+    // The advertised address may belong to a router that forwards a port.
     let is_forwarded = hello.to == *shared.announced.read();
     if hello.to == own || is_forwarded || is_tunnel {
         Ok(hello.purpose)

@@ -1,4 +1,4 @@
-//! Threads `dial-N`: make membership's requests over TCP, and report the replies to `ping`.
+//! The `dial-N` threads: send membership requests over TCP and pass the replies to `ping`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,17 +16,17 @@ use dlc_transport::{datagrams_to, dial};
 use crate::membership::ping::{Exchange, PingCommand, PingHandle};
 use crate::random;
 
-/// Number of threads: this many hosts may be unreachable at once before they delay other requests.
+/// Pool size. Once this many hosts are unreachable at the same time, other requests are delayed.
 pub(crate) const DIALLERS: usize = 4;
-/// Capacity of the channel to the threads.
+/// Capacity of the pool's request channel.
 pub(crate) const EXCHANGES_MAX: usize = 64;
-// The timeouts for a connection and its reply together are shorter than the core's own timeout.
+// The sum of these two timeouts is shorter than the state machine's own timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1000);
-/// How often a new node gets a datagram, and how long it has to answer each.
+/// Number of UDP reachability probes sent to a new node.
 const DATAGRAMS: u64 = 3;
 const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(200);
-/// The exchange has expired in the core by then.
+/// By this time the exchange has expired in the state machine.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(
@@ -70,8 +70,8 @@ pub(crate) fn exchange(
     }
 }
 
-/// Whether the process at `to` gets datagrams that it has not asked for. They come from a new port, because a firewall lets
-/// those pass that look like answers.
+/// Whether the process at `to` receives unsolicited datagrams. The probes come from a fresh port,
+/// because a stateful firewall lets through anything that looks like a reply.
 fn gets_datagrams(to: SocketAddr, keyring: &Keyring) -> bool {
     let (Ok(number), Ok(socket)) = (random(), datagrams_to(to)) else {
         return false;

@@ -1,5 +1,5 @@
-//! Thread `names`: looks up the hosts that the user named, again and again, because their addresses may change and the
-//! name service may come up later than the node.
+//! The `dns` thread: periodically re-resolves the configured host names, because their addresses
+//! may change and DNS may become available only after the node has started.
 
 use std::time::Duration;
 
@@ -8,12 +8,11 @@ use crossbeam_channel::{Receiver, RecvTimeoutError};
 use crate::config::{Host, NamedAddresses, NodeArguments};
 use crate::membership::ping::{PingCommand, PingHandle};
 
-/// How often the names are looked up.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
-/// The next round tells `ping` again.
+/// A send that times out is retried after the next lookup.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Tells `ping` about each change. Ends when `stop` closes.
+/// Reports address changes to the `ping` thread until `stop` is closed.
 pub(crate) fn run(
     arguments: &NodeArguments,
     stop: &Receiver<()>,

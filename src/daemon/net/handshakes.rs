@@ -1,7 +1,7 @@
-//! The connections whose handshakes have not ended.
+//! Tracks the connections that have not finished authenticating.
 //!
-//! Each has a thread, which waits for the other side to show that it has the cluster key. Their number and their time are
-//! limited, so strangers who stay silent, or send a byte now and then, keep nobody out.
+//! Each occupies a thread until the peer proves that it has the cluster key. Their number and
+//! duration are bounded, so that idle or trickling clients (Slowloris) cannot lock others out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Shutdown, TcpStream};
@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// A further handshake takes the place of another.
+/// At this limit, a new handshake evicts a pending one.
 const GREETINGS_MAX: usize = 1_024;
-/// For the whole handshake.
+/// Deadline for the whole handshake.
 pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// In the order of their arrival.
+/// Pending handshakes, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Greetings(Mutex<VecDeque<(IpAddr, Arc<TcpStream>)>>);
 
 impl Greetings {
-    /// If there are too many, this ends the oldest handshake of the machine that has most.
+    /// Registers a handshake. At the limit, evicts the oldest one of the host that has the most.
     pub(crate) fn add(&self, from: IpAddr, stream: &Arc<TcpStream>) {
         let mut all = self.0.lock();
         if all.len() >= GREETINGS_MAX {

@@ -1,4 +1,4 @@
-//! The daemon's TCP side: accepting connections, links to peers, DNS and address discovery.
+//! TCP networking: inbound connections, outbound peer connections, DNS and address discovery.
 
 pub(crate) mod address;
 pub(crate) mod bandwidth;

@@ -1,8 +1,8 @@
-//! Threads `peer-N`: each keeps a TCP connection to one other member, and sends messages on it.
+//! The `peer-N` threads: each maintains an outbound TCP connection to one member.
 //!
-//! If the member is down or slow, messages are lost instead of queued: the cores repeat what
-//! matters. When a connection breaks, membership hears of it at once, before a ping is missed. When none can be opened
-//! for some time, the node's core hears of that.
+//! Delivery is best effort. Messages to a member that is down or slow are dropped, and the state
+//! machines retransmit as needed. A broken connection is reported to membership immediately, before
+//! a ping is missed. A sustained failure to connect is reported to the node state machine.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -23,21 +23,21 @@ use crate::Shared;
 use crate::counters::{add, count};
 use crate::membership::ping::{PingCommand, PingHandle};
 
-/// Capacity of the channel to each thread.
+/// Capacity of each peer's send queue.
 pub(crate) const MESSAGES_MAX: usize = 256;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// A member to which no connection can be opened for this long cannot be reached. By then membership has removed a
-/// member that has died.
+/// A member is reported unreachable once connecting has failed for this long. By then membership
+/// has removed a member that crashed.
 const UNREACHABLE: Duration = Duration::from_secs(4);
 
-/// Sends messages to one member. Dropping it ends the thread.
+/// Sends messages to one member. Dropping it stops the thread.
 pub(crate) struct PeerHandle {
     pub(crate) addr: SocketAddr,
-    /// `None` only while this is being dropped.
+    /// `None` only during drop.
     queue: Option<Sender<PeerMessage>>,
     waker: Waker,
 }
@@ -64,7 +64,7 @@ impl PeerHandle {
             node,
             shared: shared.clone(),
         };
-        // Linux allows 15 characters for the name of a thread.
+        // Linux limits thread names to 15 bytes.
         let name = format!("peer-{}", number % 100_000);
         shared.supervisor.spawn_temporary(&name, move || thread.run())?;
         Ok(PeerHandle { addr, queue: Some(queue), waker })
@@ -100,16 +100,16 @@ struct PeerThread {
 
 /// Why a connection ended.
 enum ConnectionEnd {
-    /// This node dropped the [`PeerHandle`]: the member has gone or moved.
+    /// The [`PeerHandle`] was dropped, because the member left or changed its address.
     HandleDropped,
-    /// The connection broke, or the other side closed it.
+    /// The connection broke, or the peer closed it.
     Closed,
 }
 
 impl PeerThread {
     fn run(self) -> Result<(), String> {
         let mut backoff = BACKOFF_MIN;
-        // When the first attempt of the present ones has failed.
+        // Start of the current run of failed connection attempts.
         let mut failing = None;
         loop {
             match self.connect() {
@@ -134,7 +134,7 @@ impl PeerThread {
                     if *failing.get_or_insert(now) + UNREACHABLE <= now {
                         self.report_connection(false);
                     }
-                    // The process may have died before this node was connected to it.
+                    // The peer may have crashed before a connection was ever established.
                     if let WireError::Io(error) = error
                         && error.kind() == io::ErrorKind::ConnectionRefused
                     {
@@ -149,14 +149,14 @@ impl PeerThread {
         }
     }
 
-    /// Tells the node's core whether the member can be reached.
+    /// Tells the node state machine whether the member is reachable.
     fn report_connection(&self, is_reachable: bool) {
         let to = self.to.clone();
-        // The node ends before this thread.
+        // The `node` thread may have exited already.
         let _ = self.node.send(NodeEvent::Connection { to, is_reachable });
     }
 
-    /// Tells membership that the member's process may be dead.
+    /// Tells membership that the member may have crashed.
     fn report_closed(&self) {
         let closed = PingCommand::ConnectionClosed(self.to.node.clone());
         self.ping.send_hint(closed);
@@ -202,7 +202,7 @@ impl PeerThread {
                     return ConnectionEnd::Closed;
                 }
             }
-            // The other side never writes, so a readable connection is a closed one.
+            // The peer never writes, so a readable socket means that it was closed.
             match self.waker.wait(channel.as_fd(), WAIT_MAX) {
                 Ok(false) => {}
                 Ok(true) | Err(_) => return ConnectionEnd::Closed,
@@ -210,7 +210,7 @@ impl PeerThread {
         }
     }
 
-    /// Drops all messages for `span`. Returns whether the [`PeerHandle`] was dropped.
+    /// Discards all messages for `duration`. Returns whether the [`PeerHandle`] was dropped.
     fn drop_messages(&self, span: Duration) -> bool {
         let until = self.shared.clock.now() + span;
         loop {

@@ -1,5 +1,6 @@
-//! Lets a thread wait for a socket and for a channel at once: `poll` waits for the socket and for
-//! an eventfd, and a thread that sends on the channel also writes to the eventfd.
+//! Waits on a socket and a channel at the same time (the self-pipe trick, with an eventfd).
+//!
+//! The receiver polls both the socket and the eventfd. Senders signal the eventfd after each send.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -8,27 +9,36 @@ use std::time::Duration;
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
-/// Wakes the thread that waits on it. A wake before the wait is not lost.
+/// Wakes the thread that is waiting on it. A wakeup that precedes the wait is not lost.
 #[derive(Clone, Debug)]
 pub struct Waker(Arc<OwnedFd>);
 
 impl Waker {
+    /// Creates the eventfd.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process is out of file descriptors.
     pub fn new() -> Result<Waker, String> {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
         let fd = eventfd(0, flags).map_err(|error| {
-            format!("cannot create an eventfd: {error}: raise the limit on open files")
+            format!("cannot create an eventfd: {error}: raise the open file limit")
         })?;
         Ok(Waker(Arc::new(fd)))
     }
 
-    /// Ends the current wait, or the next one.
+    /// Interrupts the current wait, or else the next one.
     pub fn wake(&self) {
-        // This fails only if the counter is full, and then the thread wakes anyway.
+        // Fails only if the counter is saturated, in which case a wakeup is already pending.
         let _ = rustix::io::write(&*self.0, &1u64.to_ne_bytes());
     }
 
-    /// Waits until another thread calls [`Waker::wake`], until `socket` is readable or closed by
-    /// the other side, or until `timeout`. Returns whether the socket is readable or closed.
+    /// Blocks until [`Waker::wake`] is called, `socket` becomes readable or is closed by the peer,
+    /// or `timeout` elapses. Returns whether the socket is readable or closed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `poll` does, except with `EINTR`.
     pub fn wait(&self, socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<bool> {
         let mut fds = [
             PollFd::from_borrowed_fd(self.0.as_fd(), PollFlags::IN),

@@ -1,7 +1,8 @@
-//! Threads `fetch-N`: copy blobs from other nodes to this node's disk.
+//! The `fetch-N` threads: replicate blobs from other nodes to the local disk.
 //!
-//! Some threads do repairs. While this node runs inference, they work only a part of the time. The others copy
-//! new files, for which clients wait. `store` decides which blobs to copy.
+//! There are two pools. One repairs under-replicated files, and is throttled while this node runs
+//! inference. The other fetches new files, for which clients are waiting. SDFS decides which blobs
+//! to fetch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +18,11 @@ use super::throttle::Throttle;
 use crate::Shared;
 use crate::storage::disk::{BlobBatch, BlobWriter, Blobs, DiskError};
 
-/// Number of threads for repairs, and for new files.
+/// Number of threads in each pool.
 pub(crate) const FETCHERS: usize = 2;
-/// Capacity of the channel to the threads.
+/// Capacity of each pool's request channel.
 pub(crate) const ORDERS_MAX: usize = 64;
-/// How often the core hears that bytes arrive.
+/// Interval of the progress reports to the state machine.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 pub(crate) fn run(
@@ -36,7 +37,7 @@ pub(crate) fn run(
         let (here, new): (Vec<Located>, Vec<Located>) = order.into_iter().partition(is_here);
         let throttle = Throttle::new(&shared, share);
         let copied = copy(&new, &blobs, &shared, throttle, &results).unwrap_or_else(|error| {
-            log::warn!("cannot copy files to this disk: {error}");
+            log::warn!("cannot store fetched replicas: {error}");
             vec![false; new.len()]
         });
         let here = here.into_iter().map(|located| (located.blob.id, true));
@@ -49,7 +50,7 @@ pub(crate) fn run(
     Ok(())
 }
 
-/// Returns for each blob whether it is on disk now.
+/// Fetches blobs, and returns for each whether it is now durable on the local disk.
 fn copy(
     new: &[Located],
     blobs: &Blobs,
@@ -65,7 +66,7 @@ fn copy(
         Puller::new(Dialer::new(shared.keyring.clone(), None), Some(shared.me.clone()));
     for result in reader.read(new, &mut copies) {
         if let Err(PullError::Sink(why)) = &result {
-            log::warn!("cannot copy a file to this disk: {why}");
+            log::warn!("cannot store a fetched replica: {why}");
         }
         copied.push(result.is_ok());
     }
@@ -73,14 +74,14 @@ fn copy(
     Ok(copied)
 }
 
-/// Copies on their way to this disk.
+/// Writes fetched replicas to disk as they arrive.
 struct NewCopies<'a> {
     new: &'a [Located],
     blobs: &'a Blobs,
     shared: &'a Shared,
     throttle: Throttle<'a>,
     results: &'a Sender<NodeEvent>,
-    /// The bytes of which the core has not heard, and since when.
+    /// Bytes received since the last progress report, and the time of that report.
     untold: (u64, Time),
     writer: Option<BlobWriter<'a>>,
     batch: BlobBatch<'a>,
@@ -88,7 +89,7 @@ struct NewCopies<'a> {
 
 impl PullSink for NewCopies<'_> {
     fn begin(&mut self, number: usize, bytes: u64) -> Result<(), String> {
-        // An unfinished copy of it gives its space back first.
+        // Drop any partial replica first, to release its disk reservation.
         self.writer = None;
         let blob = &self.new[number].blob;
         let created = self.blobs.create(blob.id, &blob.name, bytes);
@@ -99,7 +100,7 @@ impl PullSink for NewCopies<'_> {
     fn add(&mut self, _: usize, bytes: &[u8]) -> Result<(), String> {
         let stopping = self.shared.fail_if_stopping();
         stopping.map_err(|error| error.to_string())?;
-        let writer = self.writer.as_mut().expect("begun");
+        let writer = self.writer.as_mut().expect("`begin` was called");
         writer.write(bytes).map_err(|error| error.to_string())?;
         self.untold.0 += bytes.len() as u64;
         let now = self.shared.clock.now();
@@ -113,7 +114,7 @@ impl PullSink for NewCopies<'_> {
     }
 
     fn end(&mut self, _: usize) -> Result<(), String> {
-        let writer = self.writer.take().expect("begun");
+        let writer = self.writer.take().expect("`begin` was called");
         let added = self.batch.add(writer);
         added.map(drop).map_err(|error| error.to_string())
     }

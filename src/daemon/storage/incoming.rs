@@ -1,5 +1,6 @@
-//! Writes the blobs of an upload to this disk, and compares them with the digests of the sender. Meanwhile they can be read, so that
-//! they are passed on to other nodes.
+//! Receives an upload: writes its blobs to disk and verifies them against the sender's digests.
+//!
+//! The blobs can be read while they arrive, so that forwarding to other nodes is pipelined.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,10 +19,10 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::storage::disk::{BlobBatch, BlobWriter, Blobs, DiskError};
 
-/// For the end of an earlier upload. Its disk may hang.
+/// How long to wait for a superseded upload to end. Bounded, because its disk write may hang.
 const END_TIME: Duration = Duration::from_secs(1);
 
-/// The uploads that arrive, by their first blobs.
+/// The uploads in progress, keyed by their first blob.
 #[derive(Default)]
 pub(crate) struct Uploads {
     open: Mutex<BTreeMap<BlobId, Arc<TcpStream>>>,
@@ -29,8 +30,10 @@ pub(crate) struct Uploads {
 }
 
 impl Uploads {
-    /// Ends an earlier upload of the same blobs, whose sender has failed, so that it gives its disk space back. Drop the result when
-    /// the new one is here.
+    /// Registers an upload. Drop the permit once all its bytes have been received.
+    ///
+    /// An earlier upload of the same blobs has lost its sender, and is aborted so that it releases
+    /// its disk reservation.
     pub(crate) fn begin(&self, headers: &[BlobHeader], stream: Arc<TcpStream>) -> Turn<'_> {
         let turn = Turn {
             uploads: self,
@@ -49,7 +52,7 @@ impl Uploads {
         turn
     }
 
-    /// Ends the uploads that come from other machines.
+    /// Aborts all uploads from other machines.
     pub(crate) fn end_all(&self) {
         let ip = |addr: std::io::Result<SocketAddr>| addr.map(|it| it.ip()).ok();
         for stream in
@@ -60,7 +63,7 @@ impl Uploads {
     }
 }
 
-/// The time in which an upload arrives.
+/// Keeps an upload registered until it is dropped.
 pub(crate) struct Turn<'a> {
     uploads: &'a Uploads,
     blob: Option<BlobId>,
@@ -78,7 +81,7 @@ impl Drop for Turn<'_> {
     }
 }
 
-/// The blobs of one request. Their bytes arrive as one stream.
+/// The blobs of one upload request, whose bytes arrive as a single stream.
 pub(crate) struct Incoming<'a> {
     blobs: &'a Blobs,
     headers: &'a [BlobHeader],
@@ -88,28 +91,28 @@ pub(crate) struct Incoming<'a> {
 
 #[derive(Default)]
 struct Arrived {
-    /// The temporary file of each blob that has begun.
+    /// The temporary file of each blob started so far.
     files: Vec<PathBuf>,
-    /// The bytes of all blobs that are in these files.
+    /// Total bytes written to these files.
     bytes: u64,
-    /// The digests of the blobs, once all are here.
+    /// Set once all blobs have been received and verified.
     digests: Option<Vec<Digest>>,
-    /// Nobody needs the blobs any more, or no more will come.
+    /// The upload has completed or was aborted, so readers must stop.
     has_ended: bool,
 }
 
-/// Why not all blobs are here.
+/// Why an upload could not be stored.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StoreError {
     #[error(transparent)]
     Disk(#[from] DiskError),
-    #[error("the bytes changed on their way: check the memory of the machines in between")]
+    #[error("digest mismatch: the data changed in transit; check the RAM of the machines involved")]
     Changed,
     #[error(transparent)]
     Wire(#[from] WireError),
 }
 
-/// The last bytes that have arrived, of which `taken` are written.
+/// The most recently received chunk, of which `consumed` bytes have been written.
 #[derive(Default)]
 struct Chunk {
     bytes: Vec<u8>,
@@ -121,7 +124,8 @@ impl<'a> Incoming<'a> {
         Incoming { blobs, headers, arrived: Mutex::default(), changed: Condvar::new() }
     }
 
-    /// Writes the blobs to disk. They are not durable yet.
+    /// Receives the blobs and writes them to disk. They are durable only once the returned batch is
+    /// committed.
     pub(crate) fn store(&self, from: &mut Channel) -> Result<BlobBatch<'a>, StoreError> {
         let total = self.headers.iter().map(|header| header.bytes).sum();
         let mut room = self.blobs.reserve_space(total)?;
@@ -134,7 +138,7 @@ impl<'a> Incoming<'a> {
             digests.push(batch.add(writer)?);
         }
         if chunk.taken < chunk.bytes.len() {
-            return Err(WireError::Malformed("more bytes than announced".into()).into());
+            return Err(WireError::Malformed("more bytes than declared".into()).into());
         }
         if read_message::<Vec<Digest>>(from)? != digests {
             return Err(StoreError::Changed);
@@ -156,7 +160,7 @@ impl<'a> Incoming<'a> {
                 let buffer = std::mem::take(&mut chunk.bytes);
                 chunk.bytes = match read_frame_into(from, buffer)? {
                     Frame::Chunk(bytes) if !bytes.is_empty() => bytes,
-                    _ => return Err(WireError::Malformed("not the announced bytes".into()).into()),
+                    _ => return Err(WireError::Malformed("expected a data chunk".into()).into()),
                 };
                 chunk.taken = 0;
             }
@@ -171,7 +175,7 @@ impl<'a> Incoming<'a> {
         Ok(())
     }
 
-    /// Ends the thread that reads the blobs, when this is dropped.
+    /// Returns a guard that closes the upload on drop, which stops the thread reading from it.
     pub(crate) fn end_later(&self) -> impl Drop {
         struct End<'a, 'b>(&'b Incoming<'a>);
         impl Drop for End<'_, '_> {
@@ -187,7 +191,7 @@ impl<'a> Incoming<'a> {
         self.arrived.lock().has_ended
     }
 
-    /// Waits until `ready` finds what it needs.
+    /// Blocks until `ready` returns `Some`, or the upload is closed.
     fn wait<T>(&self, ready: impl Fn(&mut Arrived) -> Option<T>) -> Result<T, Ended> {
         let mut arrived = self.arrived.lock();
         while !arrived.has_ended {
@@ -206,7 +210,7 @@ impl<'a> Incoming<'a> {
     }
 }
 
-/// The blobs do not all arrive here.
+/// The upload ended before all of its bytes could be read.
 pub(crate) struct Ended;
 
 impl Source for Incoming<'_> {

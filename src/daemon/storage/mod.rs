@@ -1,4 +1,4 @@
-//! A node's local storage: the on-disk format, and the threads that write, fetch and scrub replicas.
+//! Local storage: the on-disk format, and the threads that write, fetch and scrub replicas.
 
 pub(crate) mod disk;
 pub(crate) mod fetch;

@@ -1,4 +1,4 @@
-//! Reads files into memory, from this disk or from other nodes, and checks their digests.
+//! Reads whole files into memory, from a local or a remote replica, and verifies their digests.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::storage::disk::DiskError;
 pub(crate) struct Reader {
     pub(crate) copies: CopyChecker,
     others: Puller,
-    /// When the last read from other nodes began and ended.
+    /// Start and end of the last remote read.
     last_read: (Time, Time),
 }
 
@@ -27,23 +27,24 @@ impl Reader {
         }
     }
 
-    /// Reads a file from this disk, or else from another node.
+    /// Reads a file from the local replica, falling back to other nodes.
     pub(crate) fn read(&mut self, want: &Located, bytes_max: u64) -> Result<Vec<u8>, String> {
         match read_here(&self.copies, want, bytes_max) {
             Err(why) if want.blob.bytes <= bytes_max => {
                 let mut contents = self.read_elsewhere(std::slice::from_ref(want), vec![why]);
-                contents.pop().expect("one for each want")
+                contents.pop().expect("one result per file")
             }
             content => content,
         }
     }
 
-    /// How much of the last read from other nodes was after `time`.
+    /// The part of the last remote read's duration that came after `time`.
     pub(crate) fn waited_since(&self, time: Time) -> Duration {
         self.last_read.1.since(self.last_read.0.max(time))
     }
 
-    /// Reads files from other nodes. `reasons` say why they could not be read from this disk.
+    /// Reads files from other nodes. `local_errors` holds the reason why each local read failed,
+    /// which is returned for a file that has no other source.
     pub(crate) fn read_elsewhere(
         &mut self,
         wants: &[Located],
@@ -58,7 +59,7 @@ impl Reader {
         let found = found.map(|((result, content), reason)| match result {
             Ok(()) => Ok(content),
             Err(PullError::NoSource) => Err(reason),
-            Err(error) => Err(format!("no copy could be read: {error}")),
+            Err(error) => Err(format!("no replica could be read: {error}")),
         });
         found.collect()
     }
@@ -71,14 +72,14 @@ pub(crate) fn read_here(
 ) -> Result<Vec<u8>, String> {
     if want.blob.bytes > bytes_max {
         return Err(format!(
-            "the file has {} bytes, and at most {bytes_max} are allowed: use a smaller one",
+            "the file has {} bytes, and the limit is {bytes_max} bytes: use a smaller file",
             want.blob.bytes
         ));
     }
     match copies.blobs.read_known(want.blob.id, want.blob.bytes, want.blob.digest) {
         Ok(content) => Ok(content),
         Err(DiskError::NoBlob(_)) => {
-            Err("no copy could be read: start the nodes that hold one".into())
+            Err("no replica could be read: start a node that holds one".into())
         }
         Err(error) => Err(copies.report(want.blob.id, error).to_string()),
     }

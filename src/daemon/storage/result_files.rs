@@ -1,4 +1,4 @@
-//! Thread `results`: sends the result files of jobs to their holders, while this node is the coordinator.
+//! The `results` thread: on the coordinator, uploads each job's result file to its replica holders.
 
 use std::net::SocketAddr;
 
@@ -46,7 +46,7 @@ pub(crate) fn run(
             &mut |_| true,
         );
         let replicas = answers.iter().filter(|it| it.1).map(|it| targets[it.0].server()).collect();
-        // It fails if the process stops.
+        // Fails only during shutdown.
         let _ = results.send(NodeEvent::Pushed(UploadedFile {
             blob: Blob { id, name, bytes, digest },
             replicas,

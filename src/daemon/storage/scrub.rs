@@ -1,8 +1,7 @@
-//! Checks the copies on this node's disk, and tells the core which ones are lost, so that it
-//! repairs them.
+//! Scrubbing: verifies local replicas, and reports lost ones to the state machine for repair.
 //!
-//! The thread `scrub` checks all copies again and again, spread evenly over its period. The command
-//! `fsck` checks them at once.
+//! The `scrub` thread verifies every replica once per period, spreading the reads evenly over it.
+//! The `fsck` command verifies them all at full speed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +18,7 @@ use crate::storage::disk::{Blobs, DiskError};
 use crate::worker::priority::Priority;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a waiting scrub checks whether the process stops.
+/// How often a sleeping scrubber checks for shutdown.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone)]
@@ -30,7 +29,7 @@ pub(crate) struct CopyChecker {
 }
 
 impl CopyChecker {
-    /// Lists the copies in one folder. Returns `None` if the core does not answer in time.
+    /// Lists the replicas that the state machine expects in one shard. Returns `None` on timeout.
     pub(crate) fn folder_copies(&self, folder: u8) -> Option<FolderCopies> {
         let request = NodeRequest::FolderCopies(folder).into();
         let request = |reply| CoreRequest::Request { request, reply };
@@ -40,9 +39,10 @@ impl CopyChecker {
         }
     }
 
-    /// Reads a copy to its end, and tells the core if it is lost. The inner result is the state of
-    /// the copy. `on_read` gets the number of bytes after each read, and ends the check if it
-    /// returns an error: that is the outer result.
+    /// Reads a replica to the end, and reports it to the state machine if it is lost.
+    ///
+    /// The inner result is the state of the replica. `on_read` is called with the size of each
+    /// read. If it fails, the check is aborted and its error becomes the outer result.
     pub(crate) fn check<E>(
         &self,
         blob: BlobId,
@@ -50,7 +50,7 @@ impl CopyChecker {
     ) -> Result<Result<(), DiskError>, E> {
         let mut reader = match self.blobs.open_checked(blob) {
             Ok(reader) => reader,
-            // The file was deleted after the copies were listed.
+            // The file was deleted after the replicas were listed.
             Err(DiskError::NoBlob(_)) if !self.is_listed(blob) => return Ok(Ok(())),
             Err(error) => return Ok(Err(self.report(blob, error))),
         };
@@ -63,38 +63,39 @@ impl CopyChecker {
                 Err(error) => return Ok(Err(self.report(blob, error))),
             }
         }
-        // Otherwise the check would fill the page cache with files that nobody else reads.
+        // Avoid polluting the page cache with cold files.
         reader.forget_cached();
         count(&self.shared.counters.copies_checked);
         add(&self.shared.counters.copy_bytes_checked, reader.trailer().bytes);
         Ok(Ok(()))
     }
 
-    /// Returns whether the core lists `blob` as a copy of this node.
+    /// Whether the state machine lists `blob` among this node's replicas.
     fn is_listed(&self, blob: BlobId) -> bool {
         let folder = (blob.counter % u64::from(SURVEY_FOLDERS)) as u8;
         let listed = self.folder_copies(folder);
         listed.is_some_and(|listed| listed.copies.iter().any(|(held, _)| *held == blob))
     }
 
-    /// Tells the core if `error` means that the copy is lost. Returns the error.
+    /// Notifies the state machine if `error` means that the replica is lost. Returns `error`.
     pub(crate) fn report(&self, blob: BlobId, error: DiskError) -> DiskError {
         if error.is_loss() {
-            // A missing blob is usually one that was deleted, which is not an error.
+            // A missing blob has usually just been deleted, which is not an error.
             if !matches!(error, DiskError::NoBlob(_)) {
                 count(&self.shared.counters.blobs_corrupt);
                 log::error!("{error}");
             }
-            // The send fails only if the core is overloaded or stops. The next check reports again.
+            // Fails only under overload or during shutdown. The next check reports it again.
             let report = CoreRequest::Corrupt(blob);
             let _ = self.core_requests.send_timeout(report, SEND_TIMEOUT);
         }
         error
     }
 
-    /// Runs the thread `scrub`: checks every copy once in each `period`, until the process stops.
-    /// The caller draws the folder `first` at random, so that a node which restarts often still
-    /// checks every folder.
+    /// Runs the `scrub` thread, which verifies every replica once per `period` until shutdown.
+    ///
+    /// The caller picks `first_shard` at random, so that a node that restarts often still covers
+    /// all shards.
     pub(crate) fn scrub(self, period: Duration, first: u8) -> Result<(), String> {
         Priority::Copying.apply();
         let slot = period / u32::from(SURVEY_FOLDERS);
@@ -102,13 +103,13 @@ impl CopyChecker {
         let mut begun = self.shared.clock.now();
         while self.scrub_folder(folder, begun, slot).is_ok() {
             folder = folder.wrapping_add(1);
-            // If the disk is too slow for the period, the next folder begins at once.
+            // If the disk cannot keep up with the period, the next shard starts immediately.
             begun = self.shared.clock.now().max(begun + slot);
         }
         Ok(())
     }
 
-    /// Checks the copies of one folder, spread over the time `slot`.
+    /// Verifies the replicas of one shard, pacing the reads over `slot`.
     fn scrub_folder(&self, folder: u8, begun: Time, slot: Duration) -> Result<(), Stopping> {
         let copies = self.folder_copies(folder).unwrap_or_default().copies;
         let total: u64 = copies.iter().map(|(_, bytes)| bytes).sum();
@@ -119,7 +120,7 @@ impl CopyChecker {
                 let part = done as f64 / total.max(1) as f64;
                 self.wait_until(begun + slot.mul_f64(part.min(1.0)))
             })?;
-            // `report` has logged the corrupt ones.
+            // `report_if_lost` has already logged corrupt replicas.
             if let Err(error) = checked
                 && !matches!(error, DiskError::Corrupt { .. })
             {
@@ -143,5 +144,5 @@ impl CopyChecker {
     }
 }
 
-/// The process stops, and with it the scrub.
+/// The scrub was interrupted by shutdown.
 struct Stopping;

@@ -1,4 +1,4 @@
-//! Slows the copying of files down while this node runs inference.
+//! Duty-cycle throttling of replica transfers while this node runs inference.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -7,12 +7,12 @@ use dlc_protocol::types::Time;
 
 use crate::Shared;
 
-/// A node counts as busy for this long after a batch, because the next one usually follows.
+/// A node still counts as busy for this long after a batch, because another usually follows.
 const BATCH_GAP: Duration = Duration::from_secs(1);
-/// Shorter than the time after which the sender of a file gives up.
+/// Must be shorter than the sender's write timeout.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Whether the thread `infer` is at work.
+/// Tracks whether the `infer` thread is busy.
 #[derive(Debug, Default)]
 pub(crate) struct InferenceActivity {
     is_running: AtomicBool,
@@ -36,12 +36,12 @@ impl InferenceActivity {
     }
 }
 
-/// Limits the share of its time that the calling thread works while this node runs inference.
+/// Limits the calling thread's duty cycle while this node runs inference.
 pub(crate) struct Throttle<'a> {
     shared: &'a Shared,
     /// Duty cycle in percent, 1 to 100.
     share: u32,
-    /// When the current piece of work began.
+    /// When the current unit of work started.
     since: Time,
 }
 
@@ -51,7 +51,7 @@ impl<'a> Throttle<'a> {
         Throttle { shared, share, since }
     }
 
-    /// Call it after each piece of work: it sleeps as long as the duty cycle demands.
+    /// Sleeps as long as the duty cycle requires. Call it after each unit of work.
     pub(crate) fn pause(&mut self) {
         let now = self.shared.clock.now();
         if self.share < 100

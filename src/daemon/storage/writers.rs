@@ -1,9 +1,9 @@
-//! Threads `log` and `disk`: they write and sync, so that the thread `node` never waits for a disk.
-//! Uploaded files do not pass through them: the threads `connection-N` write those (`incoming`).
+//! The `log` and `disk` threads, which write and sync so that the `node` thread never blocks on
+//! disk I/O. Uploads bypass them: the `connection-N` threads write those (see `incoming`).
 //!
-//! Both carry out their commands in order. On a full disk they wait for room before they write the
-//! log or the node's identity. Any other error there ends the process: a sync that failed may have
-//! lost data.
+//! Both execute their commands in order. If the disk is full, writes of the log and of the node's
+//! identity are retried until there is space. Any other error in those writes terminates the
+//! process, because a failed fsync may have lost data.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,43 +18,45 @@ use crate::Shared;
 use crate::membership::ping::{PingCommand, PingHandle};
 use crate::storage::disk::{Blobs, DataDirectory, DiskError, Journal};
 
-/// Consensus never has more than two writes in flight.
+/// Capacity of the channel to the `log` thread. Raft has at most two writes in flight.
 pub(crate) const WRITES_MAX: usize = 4;
-/// Membership must learn that the cluster's id is on disk, or it never joins. `ping` never blocks,
-/// so a full channel has room again long before this.
+/// Membership cannot join until it learns that the cluster id is durable. `ping` never blocks, so
+/// its channel drains long before this timeout.
 const ENTERED_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often a write to a full disk is retried, and the free space is checked.
+/// Interval between retries on a full disk, and between free-space checks.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The disk counts as full when uploads have fewer bytes left than this. It stays full until they
-/// have twice as many, so that a single copy does not switch the state back and forth.
+/// The disk is reported full when less than this is available for uploads, and stays full until
+/// twice as much is. The hysteresis keeps a single replica from making the state flap.
 const FREE_BYTES_FOR_COPIES: u64 = 16 << 20;
-/// Capacity of the channel to the thread `disk`.
+/// Capacity of the channel to the `disk` thread.
 pub(crate) const COMMANDS_MAX: usize = 64;
 
 pub(crate) enum DiskCommand {
     /// Removes these blobs, then reports [`NodeEvent::Removed`].
     Remove(Vec<BlobId>),
-    /// Saves the id of the cluster, then tells membership that it is on disk.
+    /// Saves the cluster id, then tells membership that it is durable.
     Cluster(ClusterId),
     /// Saves this node's incarnation.
     Incarnation(Incarnation),
-    /// Saves the addresses of the members.
+    /// Saves the members' addresses.
     Members(Vec<SocketAddr>),
 }
 
-/// Returns whether `what` was written. False means that the disk is full.
+/// Returns `true` if the write of `what` succeeded, and `false` if the disk is full.
 ///
-/// *Errors*: any other error of the disk.
+/// # Errors
+///
+/// Fails on any other disk error.
 fn is_written(what: &str, result: Result<(), DiskError>) -> Result<bool, String> {
     match &result {
         Err(error) if !error.is_full() => return Err(error.to_string()),
-        Err(error) => log::error!("{error}. The {what} waits for room"),
+        Err(error) => log::error!("{error}. Writing the {what} will be retried"),
         Ok(()) => {}
     }
     Ok(result.is_ok())
 }
 
-/// Runs the thread `log` until its channel closes.
+/// Runs the `log` thread until its channel is closed.
 pub(crate) fn run_log(
     mut journal: Journal,
     writes: Receiver<LogWrite>,
@@ -78,8 +80,8 @@ pub(crate) fn run_log(
     Ok(())
 }
 
-/// A write with a snapshot replaces the log by a new one. If the disk has no room for that, this
-/// appends the entries to the old log, without the snapshot.
+/// Appends `write`. A write with a snapshot rewrites the log file. If there is no space for that,
+/// this skips the compaction and appends the entries to the old file.
 fn append(journal: &mut Journal, write: &mut LogWrite) -> Result<(), DiskError> {
     let result = journal.append(write);
     if let Err(error) = &result
@@ -87,13 +89,13 @@ fn append(journal: &mut Journal, write: &mut LogWrite) -> Result<(), DiskError> 
         && write.truncate_from.is_some()
         && write.snapshot.take().is_some()
     {
-        log::warn!("{error}. The log is not replaced by a snapshot, and grows");
+        log::warn!("{error}. Skipping log compaction, so the log keeps growing");
         return journal.append(write);
     }
     result
 }
 
-/// Runs the thread `disk` until its channel closes. It holds the lock of the data directory.
+/// Runs the `disk` thread until its channel is closed. The thread holds the data directory's lock.
 pub(crate) fn run_disk(
     mut directory: DataDirectory,
     blobs: Arc<Blobs>,
@@ -102,7 +104,7 @@ pub(crate) fn run_disk(
     results: Sender<NodeEvent>,
     ping: PingHandle,
 ) -> Result<(), String> {
-    // Membership waits until this id is on disk.
+    // Membership is waiting for this id to become durable.
     let mut unsaved_cluster = None;
     let mut state = DiskState::Ok;
     loop {
@@ -127,7 +129,7 @@ pub(crate) fn run_disk(
         match command {
             DiskCommand::Remove(removed) => {
                 if let Err(error) = blobs.remove(&removed) {
-                    log::warn!("{error}. The next start removes the file");
+                    log::warn!("{error}. The file will be removed at the next start");
                 }
                 if results.send(NodeEvent::Removed(removed)).is_err() {
                     break;
@@ -152,7 +154,7 @@ fn disk_state(blobs: &Blobs, was_full: bool) -> DiskState {
     match blobs.free_bytes() {
         Ok(free) if free < wanted => DiskState::Full,
         Ok(_) => DiskState::Ok,
-        // The folder is gone.
+        // The blob directory is gone.
         Err(_) => DiskState::Failing,
     }
 }

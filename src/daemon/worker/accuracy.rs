@@ -1,12 +1,18 @@
-//! Accuracy of a job: compares its rows with the labels of its data set.
+//! Computes the top-1 accuracy of a job from its result rows and its dataset's labels.
 
 use std::collections::HashMap;
 
 use dlc_protocol::client::Row;
 use dlc_protocol::scheduler::Accuracy;
 
-/// `labels` is a CSV file with a header and the columns `file` and `label`. A row counts if the labels name its file. A row
-/// with an error counts as a wrong answer.
+/// Compares `rows` with the ground truth in `labels`, a CSV file with the columns `file` and
+/// `label`.
+///
+/// Rows without a ground-truth label are ignored. Error rows count as incorrect.
+///
+/// # Errors
+///
+/// Fails if the CSV is malformed or its header lacks one of the columns.
 pub fn accuracy(rows: impl Iterator<Item = Row>, labels: &[u8]) -> Result<Accuracy, String> {
     let labels = read_labels(labels)?;
     let mut accuracy = Accuracy::default();
@@ -20,7 +26,7 @@ pub fn accuracy(rows: impl Iterator<Item = Row>, labels: &[u8]) -> Result<Accura
     Ok(accuracy)
 }
 
-/// The label of each file.
+/// Parses the CSV into a map from file name to label.
 fn read_labels(text: &[u8]) -> Result<HashMap<String, String>, String> {
     let mut reader = csv::Reader::from_reader(text);
     let header = reader.headers().map_err(|error| error.to_string())?.clone();

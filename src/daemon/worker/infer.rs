@@ -1,6 +1,7 @@
-//! Thread `infer`: runs the networks.
+//! The `infer` thread: runs a model on the decoded inputs of each task.
 //!
-//! It runs one task at a time, and `schedule::worker` accepts only one task at a time (P8).
+//! It runs one task at a time, and the scheduler's worker accepts only one at a time
+//! (guarantee P8).
 
 use std::sync::Arc;
 
@@ -19,16 +20,16 @@ use crate::counters::{add, count};
 
 /// A task whose inputs are decoded.
 pub(crate) struct Task {
-    /// So far it has the rows of the inputs that could not be read or decoded.
+    /// Initially holds only the rows of the inputs that could not be read or decoded.
     pub(crate) result: TaskResult,
     pub(crate) model: ModelKey,
     pub(crate) loaded: Arc<Loaded>,
     pub(crate) wanted: Wanted,
     /// For each input in `pixels`, its index in the job.
     pub(crate) indices: Vec<u32>,
-    /// The decoded inputs, one after the other.
+    /// The input tensors, concatenated.
     pub(crate) pixels: Vec<f32>,
-    /// When this node got the task.
+    /// When this node received the task.
     pub(crate) assigned: Time,
 }
 
@@ -50,13 +51,13 @@ pub(crate) fn run(
         let lasted = ended.since(task.assigned).as_micros() as u64;
         add(&counters.task_us, lasted);
         let name = &task.loaded.manifest.name;
-        let failed =
-            |why| vec![Outcome::Error(format!("network {name}: {why}")); task.indices.len()];
+        let failed = |why| vec![Outcome::Error(format!("model {name}: {why}")); task.indices.len()];
         let (answers, mut result) = (answers.unwrap_or_else(failed), task.result);
         result.rows.extend(task.indices.into_iter().zip(answers));
         result.rows.sort_by_key(|(index, _)| *index);
         if task.loaded.network.has_ended() {
-            // Other jobs go on while the node loads it again. Sending fails if the process stops.
+            // The sandbox has exited. Other jobs continue while the model is reloaded. The send
+            // fails only during shutdown.
             networks.remove(&task.model);
             let _ = results.send(NodeEvent::Unloaded(vec![task.model]));
         }
@@ -103,7 +104,7 @@ fn classify(
     Ok(outcomes.collect())
 }
 
-/// Embeddings of length 1.
+/// Computes L2-normalized embeddings.
 fn embed(model: &dyn Network, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
     let mut embeddings = model.features(pixels, count)?;
     embeddings.iter_mut().for_each(|embedding| normalize(embedding));

@@ -1,8 +1,8 @@
-//! Thread `load`: loads networks, and compares the results of jobs with the labels of their data sets. So neither keeps a
-//! task waiting.
+//! The `load` thread: loads models and computes the accuracy of finished jobs, so that neither
+//! delays inference tasks.
 //!
-//! The package `networks` implements [`NetworkLoader`], and `bin/node.rs` passes it in. Tests of the threads use a stub,
-//! so that they need no libtorch.
+//! `dlc_inference` implements [`BackendLoader`], and `bin/node.rs` injects it. This crate's tests
+//! use a stub, so they do not need libtorch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,18 +23,19 @@ use super::priority::Priority;
 use crate::storage::reader::Reader;
 use crate::worker::accuracy::accuracy;
 
-/// Capacity of the channel to the thread.
+/// Capacity of the command channel.
 pub(crate) const COMMANDS_MAX: usize = 4;
-// Largest files, in bytes.
+// Size limits of a model file and of a labels CSV file, in bytes.
 const MODEL_BYTES_MAX: u64 = 2 << 30;
 const TABLE_BYTES_MAX: u64 = 1 << 30;
-/// The process of a user's network ends if no task has needed it for this long. Somebody may have removed the network.
+/// An untrusted model is unloaded after this much idle time, which ends its sandbox process. The
+/// model may have been removed from the cluster.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
 pub(crate) enum LoadCommand {
-    /// If memory is short, networks that are not in the set make room.
+    /// Loads a model. If memory is low, evicts models that are not in the set.
     Load(ModelFiles, BTreeSet<ModelKey>),
-    /// Compares the rows of a job with the labels of its data set.
+    /// Compares a job's rows with its dataset's labels file.
     ComputeAccuracy(Box<Job>, Located),
 }
 
@@ -43,18 +44,18 @@ pub(crate) struct Loaded {
     pub(crate) manifest: Manifest,
 }
 
-/// The networks that tasks can use.
+/// The loaded models, with LRU eviction. Clones share the cache.
 #[derive(Clone, Default)]
 pub(crate) struct Networks(Arc<Mutex<BTreeMap<ModelKey, Entry>>>);
 
 struct Entry {
     loaded: Arc<Loaded>,
-    /// When a task last needed it.
+    /// When a task last used the model.
     used: Time,
 }
 
 impl Networks {
-    /// The network with this name and digest, which is used now.
+    /// Looks up a model by name and digest, and marks it as used at `now`.
     pub(crate) fn get(&self, key: &ModelKey, now: Time) -> Option<Arc<Loaded>> {
         let mut networks = self.0.lock();
         let entry = networks.get_mut(key)?;
@@ -78,7 +79,7 @@ impl Networks {
         self.0.lock().extract_if(.., is_idle).map(|(key, _)| key).collect()
     }
 
-    /// Unloads networks until there is room: the one that was idle longest comes first. Those in `needed` stay.
+    /// Evicts the least recently used models until `has_room` holds, except those in `needed`.
     fn make_room(&self, needed: &BTreeSet<ModelKey>, has_room: impl Fn() -> bool) -> Vec<ModelKey> {
         let mut unloaded = Vec::new();
         while !has_room() {
@@ -128,7 +129,7 @@ impl LoadThread {
         let unloaded =
             self.networks.make_room(needed, || has_room_for_network(files.weights.blob.bytes));
         if !unloaded.is_empty() {
-            // It fails if the process stops.
+            // Fails only during shutdown.
             let _ = self.results.send(NodeEvent::Unloaded(unloaded));
         }
         let loaded = self.read_model(files).map_err(LoadFailure::Unread);
@@ -157,7 +158,7 @@ impl LoadThread {
         let computed = computed.inspect_err(|why| {
             let (job, labels) = (job.id, &labels.blob.name);
             log::warn!(
-                "job {job} has no accuracy, because the labels {labels} cannot be used: {why}"
+                "cannot compute the accuracy of job {job} from the labels in {labels}: {why}"
             );
         });
         computed.ok()

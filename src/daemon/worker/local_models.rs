@@ -1,6 +1,6 @@
-//! Shows clients the models in this node's model directory, so that they can publish them.
+//! Serves this node's model directory to clients, so that they can publish its models.
 //!
-//! A client names a file there and never a path: it cannot read other files.
+//! Requests carry a plain file name, never a path, so a client cannot read outside the directory.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -12,12 +12,12 @@ use dlc_protocol::CHUNK_MAX;
 use dlc_protocol::client::{LocalModel, Refusal, Reply};
 use dlc_protocol::types::ModelFile;
 
-/// The directory that `--models` names.
+/// The model directory, as given by `--models`.
 #[derive(Clone, Debug)]
 pub struct LocalModels(pub PathBuf);
 
 impl LocalModels {
-    /// Lists all models. One that cannot be published comes with the reason.
+    /// Lists all models, including those that cannot be published, each with the reason.
     pub fn list(&self) -> Reply {
         match list_models(&self.0) {
             Ok(models) => Reply::LocalModels(models),
@@ -25,7 +25,7 @@ impl LocalModels {
         }
     }
 
-    /// Reads the next bytes of a file from `offset` on. The reply is empty at the end of the file.
+    /// Reads one chunk of `file`, starting at `offset`. The reply is empty at the end of the file.
     pub fn read(&self, file: &ModelFile, offset: u64) -> Reply {
         let path = self.0.join(file);
         let read = || -> io::Result<Vec<u8>> {
@@ -46,7 +46,7 @@ impl LocalModels {
     }
 }
 
-/// The models of the directory `dir`, sorted by name.
+/// Lists the models in `dir`, sorted by name.
 pub(super) fn list_models(dir: &Path) -> Result<Vec<LocalModel>> {
     let mut models = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(read_error(dir))? {
@@ -61,7 +61,7 @@ pub(super) fn list_models(dir: &Path) -> Result<Vec<LocalModel>> {
     Ok(models)
 }
 
-/// Checks that the manifest at `path` is valid, and that its weights are there.
+/// Checks that the manifest at `path` is valid and that its weights file exists.
 fn check_files(path: &Path) -> Result<()> {
     let weights = path.with_file_name(Manifest::read(path)?.weights);
     let problem = match std::fs::metadata(&weights) {

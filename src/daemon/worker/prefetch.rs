@@ -1,6 +1,7 @@
-//! Inputs that the thread `prepare` reads and decodes before a task asks for them.
+//! A bounded cache of inputs that the `preprocess` thread reads and decodes ahead of their tasks.
 //!
-//! The scheduler sends hints: inputs that this node will probably get in its next tasks.
+//! It is driven by the scheduler's hints, which list the inputs that this node is likely to be
+//! assigned next.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -9,26 +10,26 @@ use dlc_protocol::scheduler::{AssignedInput, Assignment, ModelKey};
 use dlc_protocol::sdfs::Located;
 use dlc_protocol::types::{BlobId, Digest, Member, Time};
 
-/// Limit on the decoded inputs, in bytes. It may be exceeded by the inputs that are being decoded.
+/// Cache capacity, in bytes. The batch being decoded may exceed it.
 const DECODED_BYTES_MAX: usize = 64 << 20;
-/// Limit on the inputs that wait to be read. Further hints are ignored.
+/// Maximum number of queued inputs. Further hints are ignored.
 const PENDING_MAX: usize = 8_192;
-/// Limits on the inputs of one step, in number and in bytes, because of the memory. A step always has an input for each lane.
+/// Limits on one prefetch batch, in inputs and in bytes, to bound memory use. A batch may always
+/// hold one input per compute thread.
 const STEP_INPUTS: usize = 64;
 const STEP_BYTES: u64 = 64 << 20;
-/// At the limit, inputs that were decoded longer ago than this are dropped: their job has ended, or
-/// other nodes have processed them.
+/// When the cache is full, entries older than this are evicted: their job has ended, or other
+/// nodes have processed them.
 const STALE: Duration = Duration::from_secs(30);
 
-/// The pixels of an input, as the network takes them.
+/// A preprocessed image: the model's input tensor.
 pub(crate) type Decoded = Vec<f32>;
 
 #[derive(Default)]
 pub(crate) struct Prefetcher {
-    /// By the input, the model and a number, with the time when decoding began. Two jobs with the
-    /// same model may both want an input: then it is decoded twice.
+    /// Keyed by blob, model digest and sequence number, with the time at which decoding started.
+    /// An input hinted by two jobs with the same model is decoded and stored twice.
     decoded: BTreeMap<(BlobId, Digest, u64), (Time, Decoded)>,
-    /// The next number.
     next: u64,
     decoded_bytes: usize,
     pending: VecDeque<(ModelKey, Located)>,
@@ -53,8 +54,8 @@ impl Prefetcher {
         }
     }
 
-    /// Takes the decoded inputs of a task. The task must read and decode the others itself, so they
-    /// are no longer prefetched.
+    /// Removes and returns the cached inputs of a task. Cache misses are dropped from the prefetch
+    /// queue, because the task reads and decodes them itself.
     pub(crate) fn take(
         &mut self,
         model: &ModelKey,
@@ -78,8 +79,8 @@ impl Prefetcher {
         taken
     }
 
-    /// Returns the inputs of the next step, and their model. At the limit on decoded inputs, it drops
-    /// the stale ones, and the pending inputs if that does not make room.
+    /// Returns the next batch to prefetch, and its model. If the cache is full, evicts stale
+    /// entries, and clears the queue if that does not free enough space.
     pub(crate) fn next_step(
         &mut self,
         now: Time,
@@ -107,7 +108,7 @@ impl Prefetcher {
         Some((model, wants.collect()))
     }
 
-    /// Takes back the last inputs of a step.
+    /// Returns the unprocessed tail of a batch to the front of the queue.
     pub(crate) fn postpone(&mut self, model: &ModelKey, wants: Vec<Located>) {
         let wants = wants.into_iter().rev();
         wants.for_each(|want| self.pending.push_front((model.clone(), want)));
@@ -126,7 +127,7 @@ impl Prefetcher {
     }
 }
 
-/// The file of an input. `holders` is the list to which the input's sources refer.
+/// Pairs an input's blob with its holders. `input.sources` contains indices into `holders`.
 pub(crate) fn want(input: &AssignedInput, holders: &[Member]) -> Located {
     let source = |place: &u16| holders.get(usize::from(*place)).cloned();
     Located { blob: input.blob.clone(), sources: input.sources.iter().filter_map(source).collect() }
@@ -166,7 +167,7 @@ mod tests {
         Time(0) + Duration::from_secs(n)
     }
 
-    /// Decodes the inputs of the next step to `count` times their number.
+    /// Decodes each input of the next batch to `count` copies of its blob counter.
     fn decode(prefetcher: &mut Prefetcher, now: Time, count: usize) {
         let (model, wants) = prefetcher.next_step(now, 1).expect("pending");
         for want in wants {
@@ -179,7 +180,7 @@ mod tests {
         ("lenet".to_string(), Digest([byte; 32]))
     }
 
-    /// Takes these inputs, and returns the first number of each that was decoded.
+    /// Takes these inputs, and returns the first element of each cache hit.
     fn take(prefetcher: &mut Prefetcher, model: &ModelKey, numbers: &[u64]) -> Vec<Option<f32>> {
         let inputs: Vec<AssignedInput> = numbers.iter().map(|number| input(*number)).collect();
         let taken = prefetcher.take(model, &inputs).into_iter();

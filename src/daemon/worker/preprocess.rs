@@ -1,8 +1,8 @@
-//! Thread `prepare`: reads and decodes the images of tasks, for the thread `infer`.
+//! The `preprocess` thread: reads and decodes the images of each task for the `infer` thread.
 //!
-//! It reads from this disk first and from other nodes otherwise. An image that cannot be read or
-//! decoded gets a row with an error, and the rest of its task runs. While the thread has no task,
-//! it prefetches the inputs that the next tasks will probably have. The lanes decode the images.
+//! It reads local replicas first and falls back to other nodes. An image that cannot be read or
+//! decoded gets an error row, and the rest of its task still runs. Between tasks the thread
+//! prefetches the inputs that are likely to come next. Decoding runs on the compute threads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub(crate) struct PrepareThread {
 }
 
 impl PrepareThread {
-    /// A task comes with the time when this node got it.
+    /// Runs until `tasks` is closed. Each task is paired with the time at which it was assigned.
     pub(crate) fn run(mut self, tasks: Receiver<(Assignment, Time)>) -> Result<(), String> {
         loop {
             let task = if self.prefetcher.is_idle() {
@@ -54,15 +54,15 @@ impl PrepareThread {
         }
     }
 
-    /// Sends the decoded inputs of a task to `infer`. Returns false if the process stops.
+    /// Decodes the inputs of a task and sends them to `infer`. Returns `false` on shutdown.
     pub(crate) fn prepare(&mut self, mut assignment: Assignment, assigned: Time) -> bool {
         let (id, model) = (assignment.id, assignment.model.clone());
         let inputs = std::mem::take(&mut assignment.inputs);
         let (rows, waited) = Default::default();
         let mut result = TaskResult { id, rows, waited };
         let Some(loaded) = self.networks.get(&model, assigned) else {
-            // It has just ended, or made room for another one.
-            let why = format!("network {} is not loaded on this node", model.0);
+            // The model's sandbox has just exited, or the model was evicted.
+            let why = format!("model {} is not loaded on this node", model.0);
             let row = |input: &AssignedInput| (input.index, Outcome::Unread(why.clone()));
             result.rows.extend(inputs.iter().map(row));
             return self.results.send(NodeEvent::TaskDone(result)).is_ok();
@@ -95,7 +95,7 @@ impl PrepareThread {
         self.infer.send(task).is_ok()
     }
 
-    /// Reads and decodes the next hinted inputs. Begins no more of them once a task has come.
+    /// Reads and decodes the next batch of hinted inputs. Stops early when a task arrives.
     pub(crate) fn prefetch(&mut self, tasks: &Receiver<(Assignment, Time)>) {
         let begun = self.shared.clock.now();
         let lanes = rayon::current_num_threads();
@@ -115,9 +115,11 @@ impl PrepareThread {
         }
     }
 
-    /// Reads inputs, from this disk or from other nodes, and decodes them, until `goes_on` is false: then
-    /// the last ones are missing. Each lane reads and decodes what is on this disk, because small files take as long to
-    /// read as to decode.
+    /// Reads inputs, locally or from other nodes, and decodes them. Once `should_continue` returns
+    /// `false`, the remaining inputs are left out of the result.
+    ///
+    /// Local reads run on the compute threads too, because reading a small file takes as long as
+    /// decoding it.
     fn decode(
         &mut self,
         wants: &[Located],
@@ -125,7 +127,7 @@ impl PrepareThread {
         goes_on: impl Fn() -> bool + Sync,
     ) -> Vec<Result<Decoded, Outcome>> {
         let copies = &self.reader.copies;
-        // A lane takes the next input when it is free, because large ones take long.
+        // Hand out inputs dynamically, because decoding time varies widely with image size.
         let next = wants.iter().enumerate().take_while(|_| goes_on());
         let here = next.par_bridge().map(|(number, want)| {
             let content = read_here(copies, want, FILE_BYTES_MAX);
@@ -157,7 +159,7 @@ fn decode(
     content: Result<Vec<u8>, String>,
     manifest: &Manifest,
 ) -> Result<Decoded, Outcome> {
-    // A file that is too large stays so. Any other may be readable later, when a holder is back.
+    // An oversized file fails permanently. Other reads may succeed once a holder is back.
     let content = content.map_err(|why| {
         if want.blob.bytes > FILE_BYTES_MAX { Outcome::Error(why) } else { Outcome::Unread(why) }
     })?;

@@ -1,39 +1,41 @@
-//! Thread priorities, so that a node answers pings and clients while inference uses every core.
+//! Thread priorities that keep a node responsive to pings and clients while inference saturates
+//! the CPU.
 //!
-//! The kernel shares the processor by niceness, and derives a thread's priority at the disk from it too.
+//! Linux divides CPU time by nice value, and also derives a thread's I/O priority from it.
 
-/// The niceness of a thread.
+/// A thread's nice value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Priority {
-    /// For threads that answer others quickly. Every thread starts with it.
+    /// Latency-sensitive threads. Every thread starts at this priority.
     Responsive = 0,
-    /// For the thread that checks copies. Repairs need `throttle`: with this priority alone, jobs keep a fifth of their rate.
+    /// The scrubber. Repairs use `storage::throttle` instead: with this priority alone, jobs drop
+    /// to a fifth of their throughput.
     Copying = 18,
-    /// For threads that keep a core busy.
+    /// CPU-bound threads.
     Computing = 19,
 }
 
-/// The shortest time slice that Linux accepts. Since Linux 6.12, a thread that wakes up interrupts a running thread
-/// with a longer slice at once.
+/// The shortest time slice that Linux accepts. Since Linux 6.12, a waking thread immediately
+/// preempts a running thread that has a longer slice.
 const SLICE_MIN_NANOS: u64 = 100_000;
 
 impl Priority {
-    /// Sets the priority of the calling thread and of the threads that it starts. An error is only
-    /// logged, because the node works without priorities.
+    /// Sets the priority of the calling thread, which threads that it spawns inherit. A failure is
+    /// only logged, because the node works without priorities.
     pub(crate) fn apply(self) {
         let attributes = libc::sched_attr {
             size: size_of::<libc::sched_attr>() as u32,
             sched_policy: libc::SCHED_OTHER as u32,
             sched_flags: 0,
-            // A process that was started with a lower priority keeps it: only root may raise it.
+            // Never decrease the nice value, which only root may do.
             sched_nice: own_niceness().max(self as i32),
             sched_priority: 0,
-            // 0 is the system's default.
+            // 0 selects the default slice.
             sched_runtime: SLICE_MIN_NANOS * u64::from(self == Priority::Responsive),
             sched_deadline: 0,
             sched_period: 0,
         };
-        // SAFETY: the call reads `attributes`, which outlives it, and zero is this thread.
+        // SAFETY: the call only reads `attributes`, which outlives it. Pid 0 is the calling thread.
         if unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } != 0 {
             log::debug!("cannot set a thread's priority: {}", std::io::Error::last_os_error());
         }

@@ -1,3 +1,5 @@
+//! Tests of the ONNX Runtime backend, on small handwritten graphs and against Python.
+
 use std::process::Command;
 
 use dlc_model::outputs::rank;
@@ -28,7 +30,7 @@ fn each_image_gets_its_own_answer_on_any_number_of_lanes() {
             (1..=count)
                 .map(|count| {
                     let images = &images[..count * 3 * side * side];
-                    network.classify(images, count).expect("answers")
+                    network.classify(images, count).expect("probabilities")
                 })
                 .collect::<Vec<_>>()
         };
@@ -43,7 +45,7 @@ fn each_image_gets_its_own_answer_on_any_number_of_lanes() {
 
 #[test]
 fn probabilities_stay_as_they_are() {
-    // The mean of each column, and then these operators.
+    // Computes the mean of each column, followed by the given operators.
     let network = |last: &[&str]| {
         let sums = [integers("axes", &[1, 2]), integer("keepdims", 0)];
         let mut nodes = vec![node("ReduceMean", &["x"], &["0"], &sums)];
@@ -59,12 +61,12 @@ fn probabilities_stay_as_they_are() {
         (&["Relu"][..], [0.119, 0.881]),
         (&["Softmax"], [0.119, 0.881]),
         (&["Sigmoid"], [0.5, 0.881]),
-        // Only the numbers show it.
+        // Here only the output values show whether they are probabilities.
         (&["Softmax", "Abs"], [0.119, 0.881]),
         (&["Exp", "Log"], [0.119, 0.881]),
     ] {
         let network = load(input(3, 2), &network(last)).expect("valid");
-        let answer = network.classify(&images, 1).expect("answers").concat();
+        let answer = network.classify(&images, 1).expect("probabilities").concat();
         let error = answer.iter().zip(expected).map(|(a, b)| (a - b).abs());
         assert!(error.fold(0.0, f32::max) < 0.001, "{last:?}: {answer:?}");
     }
@@ -84,7 +86,7 @@ fn files_that_cannot_be_used_are_refused_with_a_reason() {
         (b"PK\x03\x04 a zip file".to_vec(), "not an ONNX file"),
         (whole[..whole.len() / 2].to_vec(), "not an ONNX file"),
         (same("Frobnicate"), "Frobnicate"),
-        (same("Relu"), "instead of a 32-bit float for each label"),
+        (same("Relu"), "instead of one float32 per label"),
         (simple(node("Relu", &["x"], &["y"], &[]), value("y", 1, &[1]), &[foreign]), "/etc/shadow"),
         (file(graph(&[sum], &[], &two, &[value("y", 1, &[1])])), "2 inputs"),
         (columns(3, 5), "[-1, 3, 5, 5]"),
@@ -106,7 +108,7 @@ fn networks_with_the_same_file_share_its_sessions() {
     assert_eq!(loader.loaded[&digest].strong_count(), 0);
 }
 
-/// Largest allowed difference of a logit.
+/// Maximum absolute error of a logit.
 const TOLERANCE: f32 = 1e-3;
 
 #[test]
@@ -118,7 +120,7 @@ fn logits_are_those_of_onnx_runtime_in_python() {
         return;
     };
     let dir = tempfile::tempdir().expect("temporary directory");
-    let script = test_support::root().join("tests/reference/networks.py");
+    let script = test_support::root().join("tests/reference/models.py");
     let status = Command::new(&python).arg(script).arg(dir.path()).status();
     assert!(status.expect("Python starts").success(), "{python:?}");
     let numbers = |path: std::path::PathBuf| -> Vec<f32> {

@@ -1,3 +1,5 @@
+//! Tests of the libtorch backend: accuracy, agreement with reference models, and invalid weights.
+
 use std::path::Path;
 
 use dlc_model::linear::Matrix;
@@ -10,12 +12,12 @@ use test_support::{models, root};
 use super::*;
 use crate::Engines;
 
-/// A label and an image file.
+/// A label and the contents of an image file.
 type Labelled = (String, Vec<u8>);
 
 fn read_model(models: &Path, name: &str) -> (Manifest, Vec<u8>) {
     let manifest = Manifest::read(&models.join(format!("{name}.toml"))).expect("valid");
-    let weights = std::fs::read(models.join(&manifest.weights)).expect("there");
+    let weights = std::fs::read(models.join(&manifest.weights)).expect("readable");
     (manifest, weights)
 }
 
@@ -32,7 +34,8 @@ pub(crate) fn labelled_digits() -> Option<Vec<Labelled>> {
     Some(digits.map(|(label, file)| (label.to_string(), file)).collect())
 }
 
-/// How many of the images a model in the folder `models` labels correctly, on the same path as in a node.
+/// Counts the images that a model in the directory `models` classifies correctly, using the same
+/// code path as a node.
 pub(crate) fn count_right(models: &Path, name: &str, images: &[Labelled]) -> usize {
     let (manifest, weights) = read_model(models, name);
     let network = load(&manifest, &weights).expect("valid");
@@ -67,7 +70,7 @@ fn the_committed_flowers_head_is_accurate() {
             "the pretrained ResNet-50 is missing; `make models` fetches it",
         );
     }
-    // On drawings, this only shows that head and backbone belong together: guessing gives 20 %.
+    // On synthetic drawings, this only shows that the head matches the backbone. Chance is 20 %.
     let drawn = (0..50).map(test_support::synthetic_flowers::draw_flower);
     let drawn = drawn.map(|(kind, file)| (kind.to_string(), file));
     let (flowers, percent) = match test_support::flowers() {
@@ -79,7 +82,7 @@ fn the_committed_flowers_head_is_accurate() {
     assert!(right > 0 && right * 100 >= total * percent, "{right} of {total}");
 }
 
-/// LeNet as PyTorch's users write it.
+/// LeNet written the conventional PyTorch way.
 fn plain_lenet(path: &nn::Path) -> impl ModuleT + use<> {
     let padded = nn::ConvConfig { padding: 2, ..Default::default() };
     let linear =
@@ -96,8 +99,8 @@ fn plain_lenet(path: &nn::Path) -> impl ModuleT + use<> {
         .add(linear("fc3", 84, 10))
 }
 
-/// The plain networks are layers of `tch`, with separate batch norms and the usual memory layout. A GPU computes in
-/// 16-bit floats, which the CPU can try too.
+/// The reference models use `tch::nn` layers, with unfolded batch norms and the default memory
+/// format. Half precision, which GPUs use, is tested on the CPU.
 #[test]
 fn each_image_gets_the_answer_of_the_plain_network_on_any_number_of_lanes() {
     for (name, sides, counts) in
@@ -122,7 +125,7 @@ fn each_image_gets_the_answer_of_the_plain_network_on_any_number_of_lanes() {
             let pixels = &pixels[..count as usize * manifest.input.len()];
             let lanes = rayon::ThreadPoolBuilder::new().num_threads(lanes).build();
             let found = lanes.expect("started").install(|| engine.classify(pixels, count as usize));
-            let found = Tensor::from_slice2(&found.expect("answers")).log();
+            let found = Tensor::from_slice2(&found.expect("probabilities")).log();
             let difference = (found - expected.narrow(0, 0, count.into())).abs().max();
             let difference = difference.double_value(&[]);
             assert!(difference < tolerance, "{name}, {count}: {difference:.1e}");
@@ -144,7 +147,7 @@ fn weights_and_labels_that_the_manifest_does_not_mean_are_refused() {
     let (mut manifest, mut weights) = committed("lenet");
     manifest.labels.pop();
     let error = load(&manifest, &weights).err().expect("ten outputs");
-    assert!(error.to_string().contains("its 10 outputs"), "{error}");
+    assert!(error.to_string().contains("the model has 10"), "{error}");
     *weights.last_mut().expect("not empty") ^= 1;
     let error = load(&manifest, &weights).err().expect("another digest");
     assert!(error.to_string().contains("have digest"), "{error}");
@@ -172,7 +175,7 @@ fn errors_name_the_wrong_tensor() {
         tensors.retain(|(other, _)| other != name);
         tensors.extend(tensor.map(|tensor| (name.to_string(), tensor)));
         Tensor::write_safetensors(&tensors, &file).expect("written");
-        match (refusal(&std::fs::read(&file).expect("there")), reason) {
+        match (refusal(&std::fs::read(&file).expect("readable")), reason) {
             (Some(error), Some(reason)) => assert!(error.contains(reason), "{error}"),
             (error, reason) => assert_eq!(error.as_deref(), reason),
         }
@@ -185,7 +188,7 @@ fn errors_name_the_wrong_tensor() {
 fn a_batch_that_does_not_fit_into_memory_is_an_error() {
     let (manifest, weights) = committed("resnet50");
     let engine = Engine::start(&manifest, &weights, Device::Cpu).expect("valid");
-    // The images share the memory of the first one. No computer has enough for their maps.
+    // `expand` allocates nothing, but no machine has enough memory for the activations.
     let image = Tensor::zeros([1, 3, 28, 28], tch::kind::FLOAT_CPU);
     let batch = image.expand([1 << 40, 3, 28, 28], false);
     assert!(engine.module.forward(&batch).is_err());
@@ -193,7 +196,7 @@ fn a_batch_that_does_not_fit_into_memory_is_an_error() {
 
 #[test]
 fn devices_are_parsed() {
-    assert_eq!(device("cpu").expect("there"), Device::Cpu);
+    assert_eq!(device("cpu").expect("always available"), Device::Cpu);
     assert!(device("auto").is_ok());
     for text in ["gpu", "cuda:", "cuda:99", "cuda:-1", ""] {
         let error = device(text).expect_err(text).to_string();

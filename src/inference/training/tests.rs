@@ -1,7 +1,10 @@
+//! Tests of LeNet training, its learning rate schedule and data augmentation.
+
 use super::*;
 use crate::torch::tests::{count_right, labelled_digits};
 
-/// A recipe of one epoch for a copy of `lenet.toml` in `models`, in which `from` is replaced by `to`.
+/// Copies `lenet.toml` to `models`, replacing `from` with `to`, and returns options for one epoch.
+/// Returns `None` if MNIST is not installed.
 fn recipe(models: &Path, from: &str, to: &str) -> Option<Recipe> {
     let manifest = include_str!("../../../models/lenet.toml").replace(from, to);
     fs::write(models.join("lenet.toml"), manifest).expect("written");
@@ -16,22 +19,22 @@ fn recipe(models: &Path, from: &str, to: &str) -> Option<Recipe> {
 
 #[test]
 fn one_epoch_gives_a_model_that_nodes_load_and_that_reads_digits() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("temporary directory");
     let Some(recipe) = recipe(dir.path(), "See lenet.md", "My comment") else {
         return;
     };
     let accuracy = train(&recipe).expect("trained");
     assert!(accuracy > 0.96, "{accuracy}");
-    let text = fs::read_to_string(dir.path().join("lenet.toml")).expect("there");
+    let text = fs::read_to_string(dir.path().join("lenet.toml")).expect("readable");
     assert!(text.contains("My comment") && text.contains("digest"), "{text}");
-    let right = count_right(dir.path(), "lenet", &labelled_digits().expect("there"));
+    let right = count_right(dir.path(), "lenet", &labelled_digits().expect("MNIST is installed"));
     assert!((right as f64 - accuracy * 1e4).abs() < 3.0, "{right}");
 }
 
 #[test]
 fn unusable_weights_do_not_replace_usable_ones() {
-    let dir = tempfile::tempdir().expect("a folder");
-    // The normalised pixels are infinite.
+    let dir = tempfile::tempdir().expect("temporary directory");
+    // This standard deviation makes the normalized pixels overflow to infinity.
     let Some(recipe) = recipe(dir.path(), "0.3081", "1e-44") else {
         return;
     };
@@ -55,5 +58,5 @@ fn augmentation_moves_each_digit_slightly() {
     let ink = |images: &Tensor| images.abs().sum(None).double_value(&[]);
     let (near, all) = (ink(&moved.narrow(2, 9, 10).narrow(3, 9, 10)), ink(&moved));
     assert!(all - near < 1e-3 && all > 64.0 * 2.0, "{near} of {all}");
-    assert!(ink(&(&moved - moved.get(0))) > 1.0, "all moved alike");
+    assert!(ink(&(&moved - moved.get(0))) > 1.0, "every image got the same transform");
 }

@@ -1,3 +1,5 @@
+//! Tests of manifest parsing and validation.
+
 use super::*;
 
 const VALID: &str = r#"
@@ -12,7 +14,7 @@ labels = ["a", "b"]
 
 fn refusal(text: &str) -> String {
     Manifest::parse(text.as_bytes(), "models/net.toml")
-        .expect_err("the manifest must be refused")
+        .expect_err("the manifest must be rejected")
         .to_string()
 }
 

@@ -1,30 +1,31 @@
-//! Adds operators before and after a network, so that nodes need to know only one kind: it takes 32-bit floats as
-//! `[images, channels, height, width]` with red first, and gives a 32-bit float for each label.
+//! Wraps an ONNX graph in extra operators, so that nodes need to support only one signature: the
+//! input is RGB float32 in NCHW layout, and the output is one float32 score per class.
 //!
-//! The operators mean the same in every version of ONNX since 1.2.
+//! The added operators have the same semantics in every ONNX version since 1.2.
 
 use super::describe::{Description, FLOAT};
 use super::protobuf::{Value, all, field, fields, header, integer, last};
 
-/// What a network needs, although its graph does not show it.
+/// Properties of a model that cannot be inferred from its graph.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Wishes {
+    /// Whether the model expects BGR channel order.
     pub is_blue_first: bool,
-    /// Its labels do not exclude each other.
+    /// Whether the classes are independent, so that logits need a sigmoid instead of a softmax.
     pub has_several_labels: bool,
 }
 
 const IMAGES: &[u8] = b"dlc/images";
 
-/// Operators, each of which takes the result of the one before.
+/// Builds a chain of operators, each of which consumes the previous one's output.
 struct Steps {
-    /// As fields of a graph.
+    /// The nodes so far, encoded as `GraphProto.node` fields.
     nodes: Vec<u8>,
     result: Vec<u8>,
 }
 
 impl Steps {
-    /// Returns the name of the result.
+    /// Appends a node and returns the name of its output.
     fn node(&mut self, operator: &str, inputs: &[&[u8]], attribute: &[u8]) -> Vec<u8> {
         let result = format!("dlc/{}", self.nodes.len()).into_bytes();
         self.nodes.extend(node(operator, inputs, &result, attribute));
@@ -35,7 +36,7 @@ impl Steps {
         self.result = self.node(operator, &[&self.result.clone()], attribute);
     }
 
-    /// A row of numbers of this type.
+    /// Appends a one-dimensional constant and returns its name.
     fn constant(&mut self, kind: u64, count: u64, bytes: &[u8]) -> Vec<u8> {
         let tensor = [integer(1, count), integer(2, kind), field(9, bytes)].concat();
         self.node("Constant", &[], &attribute("value", 4, field(5, &tensor)))
@@ -67,7 +68,7 @@ impl Steps {
             self.then("Sigmoid", &[]);
         }
         if is_single {
-            // It is the probability of the second one of two classes.
+            // A single output is the probability p of the positive class. Expand it to [1 - p, p].
             let (one, second) = (self.constant(FLOAT, 1, &1f32.to_le_bytes()), self.result.clone());
             let first = self.node("Sub", &[&one, &second], &[]);
             self.result = self.node("Concat", &[&first, &second], &number("axis", 1));
@@ -75,7 +76,11 @@ impl Steps {
     }
 }
 
-/// `None` if the file is already of that kind.
+/// Rewrites an ONNX file to the standard signature. Returns `None` if it already conforms.
+///
+/// # Errors
+///
+/// Fails if the file is malformed.
 pub fn adapt(
     file: &[u8],
     network: &Description,
@@ -121,12 +126,12 @@ fn attribute(name: &str, kind: u64, value: Vec<u8>) -> Vec<u8> {
     field(5, &[field(1, name.as_bytes()), integer(20, kind), value].concat())
 }
 
-/// An attribute with an integer.
+/// Encodes an integer attribute.
 fn number(name: &str, value: u64) -> Vec<u8> {
     attribute(name, 2, integer(3, value))
 }
 
-/// An input or an output, with its sides if they are known.
+/// Encodes the `ValueInfoProto` of a float32 tensor, with its shape if known.
 fn floats(name: &[u8], sides: Option<&[Option<u64>]>) -> Vec<u8> {
     let side = |side: &Option<u64>| field(1, &side.map_or(Vec::new(), |it| integer(1, it)));
     let shape = sides.map(|sides| field(2, &sides.iter().flat_map(side).collect::<Vec<u8>>()));

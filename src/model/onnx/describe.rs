@@ -1,15 +1,15 @@
-//! What the graph of an ONNX file says about its images and its answers.
+//! Infers a model's input layout, pixel range and output semantics from its ONNX graph.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::protobuf::{MALFORMED, all, last, number, text};
 
-// Types of numbers.
+// Values of `TensorProto.DataType`.
 pub(super) const FLOAT: u64 = 1;
 const HALF: u64 = 10;
 const BYTE: u64 = 2;
 const FLOATS: [u64; 3] = [FLOAT, HALF, 11];
-/// Operators that change no number, or only round it.
+/// Operators that preserve values, apart from rounding.
 const PLAIN: [&str; 10] = [
     "Identity",
     "Reshape",
@@ -22,44 +22,48 @@ const PLAIN: [&str; 10] = [
     "QuantizeLinear",
     "DequantizeLinear",
 ];
-/// So many operators at the beginning may scale the colours.
+/// Number of leading operators that are searched for built-in normalization.
 const SCALING_STEPS: usize = 8;
 
+/// What an ONNX file reveals about a model's input and output.
 #[derive(Debug, Default)]
 pub struct Description<'a> {
-    /// The sides of the input, with the channels second. `None` where any size is possible.
+    /// The input shape, reordered to NCHW. Dynamic dimensions are `None`.
     pub input: Vec<Option<u64>>,
+    /// Whether the graph takes its input as NHWC.
     pub is_channels_last: bool,
-    /// The colours that the first operators expect, if they scale them.
+    /// The expected range of pixel values, if the input type or built-in normalization implies one.
     pub scaling: Option<Scaling>,
-    /// How many numbers it gives for an image, if the file says it.
+    /// Number of outputs per image, if the graph declares it.
     pub outputs: Option<u64>,
-    /// Whether these are probabilities. Otherwise they are logits.
+    /// Whether the outputs are probabilities rather than logits.
     pub gives_probabilities: bool,
-    /// The keys, if the output is a map.
+    /// The class names, if the output is a map (`ZipMap`).
     pub keys: Vec<String>,
-    /// The program that has written the file, and its `metadata_props`.
+    /// The `producer_name`: the tool that exported the file.
     pub producer: String,
+    /// The `metadata_props`.
     pub metadata: BTreeMap<String, String>,
-    /// The name of the first convolution.
+    /// The node name of the first convolution.
     pub first_layer: String,
     pub(super) images: Outlet<'a>,
     pub(super) scores: Outlet<'a>,
 }
 
+/// The range of pixel values that a model expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scaling {
-    /// From 0 to 255.
+    /// 0 to 255.
     Bytes,
-    /// From 0 to 1.
+    /// 0 to 1.
     Unit,
 }
 
-/// An input or an output.
+/// A graph input or output (`ValueInfoProto`).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outlet<'a> {
     pub name: &'a [u8],
-    /// The type of its numbers. 0 if it is no tensor.
+    /// The element type, or 0 if the value is not a tensor.
     pub kind: u64,
     pub sides: Vec<Option<u64>>,
 }
@@ -87,6 +91,11 @@ impl<'a> Node<'a> {
     }
 }
 
+/// Analyzes the graph of an ONNX file.
+///
+/// # Errors
+///
+/// Fails if the file is malformed, or if the graph has no input or no output.
 pub fn describe(file: &[u8]) -> Result<Description<'_>, String> {
     let graph = last(file, 7)?;
     let nodes: Vec<Node> = all(graph, 1)?.into_iter().map(Node::read).collect::<Result<_, _>>()?;
@@ -99,7 +108,7 @@ pub fn describe(file: &[u8]) -> Result<Description<'_>, String> {
     }
     let outlets =
         |field| all(graph, field)?.into_iter().map(Outlet::read).collect::<Result<Vec<_>, _>>();
-    // Older exporters list the weights as inputs too.
+    // Older exporters also list the weights as inputs.
     let images = outlets(11)?.into_iter().find(|it| !weights.contains_key(it.name));
     let images = images.ok_or(MALFORMED)?;
     let (scores, keys) = find_scores(outlets(12)?, &nodes)?;
@@ -120,7 +129,7 @@ pub fn describe(file: &[u8]) -> Result<Description<'_>, String> {
             scaling(&nodes, &weights, images.name)
         },
         outputs: match scores.sides[..] {
-            // The only side counts the images, or the labels of one image.
+            // The only dimension is either the batch size or the number of classes.
             [side] => side.or(Some(1)),
             _ => scores.sides.get(1).copied().flatten(),
         },
@@ -134,7 +143,8 @@ pub fn describe(file: &[u8]) -> Result<Description<'_>, String> {
     })
 }
 
-/// The first output with floats. Or the numbers of which the network makes a map, and its keys.
+/// Finds the output with the class scores: the first floating-point one. If the graph has a
+/// `ZipMap`, returns that node's input and the class names instead.
 fn find_scores<'a>(
     outputs: Vec<Outlet<'a>>,
     nodes: &[Node<'a>],
@@ -149,7 +159,8 @@ fn find_scores<'a>(
     Ok((scores.ok_or(MALFORMED)?.clone(), Vec::new()))
 }
 
-/// Follows the images through the first operators, until one divides them or subtracts a mean.
+/// Infers the pixel range by following the input through the first operators, until one of them
+/// rescales it or subtracts a mean.
 fn scaling<'a>(
     nodes: &[Node<'a>],
     weights: &HashMap<&[u8], &[u8]>,
@@ -172,11 +183,12 @@ fn scaling<'a>(
     None
 }
 
-/// The largest amount in a tensor that has a float for each channel, or one for all.
+/// Returns the largest absolute value in a float tensor that is a scalar or has one element per
+/// channel.
 fn largest(tensor: &[u8]) -> Option<f32> {
     let parts = [all(tensor, 4).ok()?, all(tensor, 9).ok()?].concat();
     let bytes: Vec<u8> = parts.into_iter().flatten().copied().take(16).collect();
-    // The same bits as a 32-bit float, whose exponent begins 112 lower.
+    // Widen f16 to f32: shift the bits into place, then correct the exponent bias (127 - 15 = 112).
     let half = |it: &[u8; 2]| {
         f32::from_bits(u32::from(u16::from_le_bytes(*it) & 0x7fff) << 13) * 2f32.powi(112)
     };
@@ -188,7 +200,7 @@ fn largest(tensor: &[u8]) -> Option<f32> {
     numbers.iter().copied().reduce(f32::max).filter(|_| numbers.len() <= 3)
 }
 
-/// Whether the output with this name comes from a softmax or a sigmoid.
+/// Returns whether the named output is produced by a softmax or a sigmoid.
 fn gives_probabilities<'a>(nodes: &[Node<'a>], mut name: &'a [u8]) -> bool {
     let mut nodes: HashMap<&[u8], &Node> = nodes.iter().map(|node| (node.output, node)).collect();
     while let Some(node) = nodes.remove(name) {

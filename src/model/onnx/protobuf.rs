@@ -1,25 +1,31 @@
-//! Reads and writes the fields of Protocol Buffers, of which an ONNX file consists.
+//! A minimal zero-copy reader and writer for the protobuf wire format.
 //!
-//! *Source*: "Encoding" in the documentation of Protocol Buffers.
+//! See "Encoding" in the Protocol Buffers documentation.
 
-pub const MALFORMED: &str =
-    "it is not an ONNX file, or a part of it is missing: export the network again";
-/// Fields with the same number in one message. A list of them takes more memory than the file.
+/// The error message for any file that cannot be parsed.
+pub const MALFORMED: &str = "the file is truncated or is not an ONNX file: export the model again";
+/// Maximum length of a repeated field. Bounds memory use, because the list of slices can be larger
+/// than the file.
 const FIELDS_MAX: usize = 1 << 20;
 
 /// A field of a message.
 pub struct Field<'a> {
+    /// The field number in the `.proto` definition.
     pub number: u64,
+    /// The payload.
     pub value: Value<'a>,
-    /// Where it begins and ends in the message.
+    /// Offset of the field's tag in the message.
     pub begin: usize,
+    /// Offset just past the field's payload.
     pub end: usize,
 }
 
+/// The payload of a field.
 #[derive(Clone, Copy)]
 pub enum Value<'a> {
+    /// A variable-length integer.
     Number(u64),
-    /// A text, or a message.
+    /// A string, a nested message, a packed array or a fixed-width number.
     Bytes(&'a [u8]),
 }
 
@@ -29,19 +35,20 @@ pub struct Fields<'a> {
     place: usize,
 }
 
+/// Returns an iterator over the fields of `message`. Stop iterating at the first error.
 pub fn fields(message: &[u8]) -> Fields<'_> {
     Fields { message, place: 0 }
 }
 
 impl<'a> Fields<'a> {
     fn number(&mut self) -> Option<u64> {
-        let mut number = 0;
+        let mut value = 0;
         for shift in (0..64).step_by(7) {
             let byte = *self.message.get(self.place)?;
             self.place += 1;
-            number |= u64::from(byte & 0x7f) << shift;
+            value |= u64::from(byte & 0x7f) << shift;
             if byte & 0x80 == 0 {
-                return Some(number);
+                return Some(value);
             }
         }
         None
@@ -79,7 +86,7 @@ impl<'a> Iterator for Fields<'a> {
     }
 }
 
-/// The texts or messages in the fields with this number.
+/// Returns the payloads of all non-varint fields with this number.
 pub fn all(message: &[u8], number: u64) -> Result<Vec<&[u8]>, String> {
     let mut found = Vec::new();
     for field in fields(message) {
@@ -94,20 +101,21 @@ pub fn all(message: &[u8], number: u64) -> Result<Vec<&[u8]>, String> {
     Ok(found)
 }
 
-/// The last of them. Empty if there is none, as if it had no fields.
+/// Returns the payload of the last non-varint field with this number. An absent field yields an
+/// empty slice, which parses as an empty message.
 pub fn last(message: &[u8], number: u64) -> Result<&[u8], String> {
     Ok(all(message, number)?.pop().unwrap_or_default())
 }
 
-/// The text in the field with this number.
+/// Returns the string field with this number, replacing invalid UTF-8.
 pub fn text(message: &[u8], number: u64) -> Result<String, String> {
     Ok(String::from_utf8_lossy(last(message, number)?).into())
 }
 
-/// The integer in the field with this number.
-pub fn number(message: &[u8], number: u64) -> Option<u64> {
+/// Returns the first varint field with this number.
+pub fn number(message: &[u8], field_number: u64) -> Option<u64> {
     fields(message).map_while(Result::ok).find_map(|field| match field.value {
-        Value::Number(value) if field.number == number => Some(value),
+        Value::Number(value) if field.number == field_number => Some(value),
         _ => None,
     })
 }
@@ -122,17 +130,17 @@ fn varint(mut number: u64) -> Vec<u8> {
     bytes
 }
 
-/// Begins a field whose content has this length.
+/// Encodes the tag and the length prefix of a length-delimited field.
 pub fn header(number: u64, length: usize) -> Vec<u8> {
     [varint(number << 3 | 2), varint(length as u64)].concat()
 }
 
-/// A field with a text or a message.
+/// Encodes a length-delimited field.
 pub fn field(number: u64, content: &[u8]) -> Vec<u8> {
     [&header(number, content.len()), content].concat()
 }
 
-/// A field with an integer.
+/// Encodes a varint field.
 pub fn integer(number: u64, value: u64) -> Vec<u8> {
     [varint(number << 3), varint(value)].concat()
 }

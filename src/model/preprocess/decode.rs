@@ -1,12 +1,13 @@
-//! Decodes image files into pixels of 8 bits a channel.
+//! Detects image formats by their signatures, and decodes them to 8 bits per channel.
 //!
-//! The format is recognised by the contents of the file. Bounds keep a hostile file from taking much memory or time.
+//! Limits keep a malicious file from consuming excessive memory or time.
 //!
-//! - 16-bit channels lose their lower byte. Palettes and fewer bits are expanded to 8 bits.
-//! - Of an animation, the first image is decoded.
-//! - White is behind transparent pixels.
-//! - Colour profiles and gamma are ignored, as in torchvision.
-//! - What a damaged file still has of its pixels is not shown, but a wrong checksum or a missing end does no harm.
+//! - 16-bit samples are truncated to their high byte. Palettes and lower bit depths are expanded.
+//! - Only the first frame of an animation is decoded.
+//! - Transparent pixels are composited onto white.
+//! - Color profiles and gamma are ignored, as in torchvision.
+//! - A file with missing or corrupt pixel data is rejected, not partially decoded. A bad checksum
+//!   or a missing trailer is tolerated.
 
 use std::io::{Cursor, ErrorKind};
 use std::panic::catch_unwind;
@@ -21,38 +22,53 @@ use super::pixels::{Decoded, from_pixels, put_on_white};
 use super::{DECODED_BYTES_MAX, ImageError, check_size, damaged, jpeg, raw};
 use crate::manifest::Input;
 
-/// Memory of a decoder besides the pixels: a row or two, and chunks.
+/// Memory that a decoder may use in addition to the pixels, for row buffers and chunks.
 const OTHER_BYTES_MAX: usize = 16 << 20;
 
-/// Decodes an image file and turns it upright. The result has 8 bits a channel: grey, grey and alpha, colour, or colour
-/// and alpha. Alpha has no meaning any more.
+/// Decodes an image file and applies its EXIF orientation, using at most [`DECODED_BYTES_MAX`].
 ///
-/// *Errors*: [`ImageError`]. Takes at most [`DECODED_BYTES_MAX`].
+/// The result has 8 bits per channel, and is grayscale or RGB. It may have an alpha channel, which
+/// must be ignored because the image is already composited.
+///
+/// # Errors
+///
+/// Fails if the file is not a supported image, is corrupt, or is too large.
 pub fn decode(bytes: &[u8]) -> Result<DynamicImage, ImageError> {
     let mut decoded = decode_as_stored(bytes, None)?;
     decoded.image.apply_orientation(decoded.orientation);
     Ok(decoded.image)
 }
 
+/// A supported image file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
+    /// PNG, including APNG.
     Png,
+    /// Baseline or progressive JPEG.
     Jpeg,
+    /// Lossy or lossless WebP.
     WebP,
+    /// GIF.
     Gif,
+    /// Windows bitmap.
     Bmp,
-    /// Also the raw files of many cameras.
+    /// TIFF, which includes the raw formats of many cameras.
     Tiff,
-    /// The raw file of a camera, which has a JPEG file inside.
+    /// A camera raw file, of which the embedded JPEG preview is decoded.
     Raw,
-    /// HEIC or AVIF. No node decodes it.
+    /// HEIC or AVIF, which must be transcoded before inference.
     Heif,
 }
 
 impl Format {
-    /// Recognises a file by its first bytes. It takes 32, if the file has as many.
+    /// Detects the format from the start of a file. The first 32 bytes are enough.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is empty, ends within its signature, or has an unsupported or unknown
+    /// format.
     pub fn of(bytes: &[u8]) -> Result<Format, ImageError> {
-        /// Offset, bytes at that offset, and the format or its name.
+        /// Offset, magic bytes, and the format, or its name if it is unsupported.
         const SIGNATURES: [(usize, &[u8], Result<Format, &str>); 26] = [
             (0, PNG, Ok(Format::Png)),
             (0, JPEG, Ok(Format::Jpeg)),
@@ -93,7 +109,7 @@ impl Format {
             Some((_, _, Err(name))) => Err(ImageError::UnsupportedFormat(name)),
             None if bytes.is_empty() => Err(ImageError::Empty),
             None if has(4, b"ftyp") && is_heif(bytes) => Ok(Format::Heif),
-            // The size of its second header. Two letters alone may begin any text.
+            // Any text can start with "BM", so also check the size field of the DIB header.
             None if has(0, b"BM") && has(15, b"\0\0\0") => Ok(Format::Bmp),
             None if PNG.starts_with(bytes) => Err(ImageError::Truncated("PNG")),
             None if JPEG.starts_with(bytes) => Err(ImageError::Truncated("JPEG")),
@@ -102,18 +118,18 @@ impl Format {
     }
 }
 
-/// Whether a file with these first bytes has an image of this family. Videos have the same container.
+/// Returns whether the `ftyp` box has a HEIF or AVIF brand. Videos use the same container.
 fn is_heif(bytes: &[u8]) -> bool {
     const BRANDS: [&[u8]; 5] = [b"hei", b"hev", b"mif", b"msf", b"avi"];
     let brand = &bytes[8..];
     BRANDS.iter().any(|known| brand.starts_with(known))
 }
 
-/// Decodes the pixels as they are stored. A JPEG file may give a smaller image that is enough for `input`, and whose last
-/// rows are black if `input` does not need them.
+/// Decodes an image in its stored orientation. Given an `input`, a JPEG may be decoded at a reduced
+/// scale, and its rows below the crop may be left black.
 pub(super) fn decode_as_stored(bytes: &[u8], input: Option<&Input>) -> Result<Decoded, ImageError> {
     let format = Format::of(bytes)?;
-    // A decoder can panic on a damaged file. That must not end the node.
+    // A decoder can panic on a corrupt file, which must not crash the node.
     let decoded = catch_unwind(|| match format {
         Format::Png => decode_png(bytes),
         Format::Jpeg => jpeg::decode(bytes, input),
@@ -122,14 +138,14 @@ pub(super) fn decode_as_stored(bytes: &[u8], input: Option<&Input>) -> Result<De
         Format::Bmp => decode_other(bytes, ImageFormat::Bmp, "BMP"),
         Format::Tiff | Format::Raw => match raw::preview(bytes) {
             Some(preview) => jpeg::decode(&preview, input),
-            None if format == Format::Raw => Err(damaged("raw", "it has no preview")),
+            None if format == Format::Raw => Err(damaged("raw", "no embedded preview")),
             None => decode_other(bytes, ImageFormat::Tiff, "TIFF"),
         },
         Format::Heif => Err(ImageError::Heif),
     });
     let mut decoded = decoded.unwrap_or_else(|panic| {
         let refusal = panic.downcast().map(|refusal| *refusal);
-        Err(refusal.unwrap_or_else(|_| damaged("image", "the decoder failed")))
+        Err(refusal.unwrap_or_else(|_| damaged("image", "the decoder panicked")))
     })?;
     if format != Format::Jpeg {
         put_on_white(&mut decoded.image);
@@ -137,7 +153,7 @@ pub(super) fn decode_as_stored(bytes: &[u8], input: Option<&Input>) -> Result<De
     Ok(decoded)
 }
 
-/// The last chunk of a PNG file may be missing, but the decoder wants it.
+/// Decodes a PNG. The decoder requires an `IEND` chunk, so a missing one is appended.
 fn decode_png(bytes: &[u8]) -> Result<Decoded, ImageError> {
     const LAST_CHUNK: &[u8] = b"\0\0\0\0IEND\xae\x42\x60\x82";
     match decode_complete_png(bytes) {
@@ -151,7 +167,7 @@ fn decode_complete_png(bytes: &[u8]) -> Result<Decoded, ImageError> {
     let limits = png::Limits { bytes: OTHER_BYTES_MAX };
     let mut decoder = png::Decoder::new_with_limits(Cursor::new(bytes), limits);
     decoder.ignore_checksums(true);
-    // A compressed profile could expand to any size. Texts stay compressed.
+    // An ICC profile could be a decompression bomb. Text chunks are not decompressed here.
     decoder.set_ignore_iccp_chunk(true);
     decoder.set_transformations(Transformations::EXPAND | Transformations::STRIP_16);
     let (width, height) = decoder.read_header_info().map_err(png_refusal)?.size();
@@ -164,8 +180,8 @@ fn decode_complete_png(bytes: &[u8]) -> Result<Decoded, ImageError> {
     let mut pixels = vec![0; length];
     reader.next_frame(&mut pixels).map_err(png_refusal)?;
     let image = from_pixels(colour.samples() as u8, (width, height), pixels);
-    let image = image.ok_or_else(|| damaged("PNG", "its palette is invalid"))?;
-    // What follows the pixels may say how to turn them.
+    let image = image.ok_or_else(|| damaged("PNG", "invalid palette"))?;
+    // The EXIF chunk may follow the pixel data.
     let _ = reader.finish();
     let orientation = match &reader.info().exif_metadata {
         Some(exif) => in_tiff(exif),
@@ -178,7 +194,7 @@ fn decode_webp(bytes: &[u8]) -> Result<Decoded, ImageError> {
     let mut decoder = WebPDecoder::new(Cursor::new(bytes)).map_err(webp_refusal)?;
     let (width, height) = decoder.dimensions();
     let length = decoder.output_buffer_size().unwrap_or(usize::MAX);
-    // The decoder holds the pixels a second time.
+    // The decoder keeps its own copy of the pixels.
     let turn = check_size((width, height), length.saturating_mul(2) as u64)?;
     decoder.set_memory_limit(DECODED_BYTES_MAX as usize);
     let exif = decoder.exif_metadata().ok().flatten();
@@ -186,7 +202,7 @@ fn decode_webp(bytes: &[u8]) -> Result<Decoded, ImageError> {
     decoder.read_image(&mut pixels).map_err(webp_refusal)?;
     let channels = if decoder.has_alpha() { 4 } else { 3 };
     let image = from_pixels(channels, (width, height), pixels);
-    let image = image.ok_or_else(|| damaged("WebP", "it has too few pixels"))?;
+    let image = image.ok_or_else(|| damaged("WebP", "incomplete pixel data"))?;
     let orientation = in_tiff(&exif.unwrap_or_default());
     Ok(Decoded::whole(image, orientation, turn))
 }
@@ -206,11 +222,11 @@ fn decode_other(
     let open = || ImageReader::with_format(Cursor::new(bytes), format);
     let decoder = open().into_decoder().map_err(refuse)?;
     let ((width, height), length) = (decoder.dimensions(), decoder.total_bytes());
-    // The decoder holds the pixels a second time.
+    // The decoder keeps its own copy of the pixels.
     let turn = check_size((width, height), length.saturating_mul(2))?;
     let mut reader = open();
     let mut limits = Limits::default();
-    // It also counts the part of the file that it reads, and a fourth colour.
+    // The limit also has to cover the compressed input and a fourth channel.
     limits.max_alloc = Some(3 * length + bytes.len() as u64 + OTHER_BYTES_MAX as u64);
     reader.limits(limits);
     let image = match reader.decode() {
@@ -220,7 +236,7 @@ fn decode_other(
     Ok(Decoded::whole(to_bytes(image), in_tiff(bytes), turn))
 }
 
-/// Leaves the higher byte of each channel.
+/// Converts an image to 8 bits per channel. 16-bit samples keep their high byte.
 fn to_bytes(image: DynamicImage) -> DynamicImage {
     let size = (image.width(), image.height());
     let channels = image.color().channel_count();
@@ -231,7 +247,7 @@ fn to_bytes(image: DynamicImage) -> DynamicImage {
         | DynamicImage::ImageRgba16(_) => {
             let words = image.as_bytes().as_chunks::<2>().0.iter();
             let pixels = words.map(|word| (u16::from_ne_bytes(*word) >> 8) as u8);
-            from_pixels(channels, size, pixels.collect()).expect("as many as before")
+            from_pixels(channels, size, pixels.collect()).expect("the sample count is unchanged")
         }
         DynamicImage::ImageRgb32F(_) => image.into_rgb8().into(),
         DynamicImage::ImageRgba32F(_) => image.into_rgba8().into(),

@@ -1,8 +1,8 @@
-//! Decodes JPEG files with libjpeg-turbo, as Pillow does.
+//! Decodes JPEG files with libjpeg-turbo, the decoder that Pillow uses.
 //!
-//! The library can decode an image at 1/2, 1/4 or 1/8 of its size, in a fraction of the time. It reads whatever cameras
-//! and phones write. What it only warns about is accepted, unless pixels are missing or wrong: such a file is refused
-//! instead of being partly grey.
+//! The library supports DCT scaling, which decodes at 1/2, 1/4 or 1/8 size in a fraction of the
+//! time, and it tolerates the nonconforming files that cameras and phones write. Its warnings are
+//! ignored unless pixels are missing or wrong. Such a file is rejected instead of padded with gray.
 
 use std::ffi::{CStr, c_char, c_int, c_long, c_uint, c_ulong, c_void};
 use std::mem::size_of;
@@ -17,31 +17,32 @@ use super::pixels::{Decoded, from_pixels};
 use super::{ImageError, PIXELS_MAX, check_size, damaged, rows_needed, side_min};
 use crate::manifest::{Filter, Input};
 
-/// `make libtorch` and `make dist` put it where the program looks for it.
+/// `make libtorch` and `make dist` install this library on the executable's rpath.
 const LIBRARY: &str = "libjpeg.so.62";
-/// The version of the structures below.
+/// `JPEG_LIB_VERSION` of the struct layouts below.
 const VERSION: c_int = 62;
-/// Maximum number of scans. A progressive JPEG usually has about 10, or 18 with four components. Each scan visits every
-/// block, so a small file with many scans could take hours.
+/// Maximum number of scans. A progressive JPEG usually has about 10, or 18 with four components.
+/// Each scan visits every block, so a small file with many scans could take hours.
 const SCANS_MAX: c_int = 32;
-/// Images with more pixels are refused, even if they could be decoded small enough: reading them takes seconds.
+/// Maximum number of pixels before DCT scaling. Larger images take seconds to read at any scale.
 const PIXELS_READ_MAX: u64 = 4 * PIXELS_MAX;
 const EXIF_MARKER: c_int = 0xe1;
 const EXIF: &[u8] = b"Exif\0\0";
 
-// Colour spaces.
+// Values of `J_COLOR_SPACE`.
 const GREY: c_int = 1;
 const RGB: c_int = 2;
 const YCBCR: c_int = 3;
 const CMYK: c_int = 4;
 const YCCK: c_int = 5;
-/// Four bytes for each pixel. The last has no meaning.
+/// `JCS_EXT_RGBX`: four bytes per pixel, the last of which is padding.
 const RGB_PADDED: c_int = 7;
 
-/// TensorFlow decodes with this less exact method. Small networks notice the difference.
+/// TensorFlow decodes with this less accurate inverse DCT, and small models are sensitive to the
+/// difference.
 const FAST_TRANSFORM: c_int = 1;
 
-/// Value of `Decompress::phase` while the scans of a file that has several are read.
+/// Value of `global_state` while the scans of a multi-scan file are being buffered.
 const READS_AHEAD: c_int = 203;
 
 /// `jpeg_decompress_struct`.
@@ -50,7 +51,7 @@ struct Decompress {
     errors: *mut Errors,
     memory: *mut c_void,
     progress: *mut Progress,
-    /// Free for the caller: not null once the file has ended too early.
+    /// Reserved for the application. Set to non-null after a premature end of file.
     ended: *mut c_void,
     is_decompressor: c_int,
     phase: c_int,
@@ -108,7 +109,7 @@ struct Marker {
     data: *const u8,
 }
 
-/// The functions of the library. They unwind where this file's callbacks refuse an image.
+/// Entry points of the library. They unwind when one of this module's callbacks rejects the image.
 struct Functions {
     standard_errors: unsafe extern "C-unwind" fn(&mut Errors) -> *mut Errors,
     create: unsafe extern "C-unwind" fn(&mut Decompress, c_int, usize),
@@ -126,7 +127,7 @@ static FUNCTIONS: LazyLock<Result<Functions, String>> =
     LazyLock::new(|| load().map_err(|error| error.to_string()));
 
 fn load() -> Result<Functions, libloading::Error> {
-    // SAFETY: the signatures are those of libjpeg's interface 62. The library is never unloaded.
+    // SAFETY: the signatures match version 62 of the libjpeg ABI. The library is never unloaded.
     unsafe {
         let library = Box::leak(Box::new(libloading::Library::new(LIBRARY)?));
         Ok(Functions {
@@ -144,7 +145,7 @@ fn load() -> Result<Functions, libloading::Error> {
     }
 }
 
-/// The library's state for one file. It has pointers to the other fields.
+/// The decompression state for one file. `state` holds pointers to the boxes after it.
 struct Decoder {
     functions: &'static Functions,
     state: Box<Decompress>,
@@ -154,21 +155,21 @@ struct Decoder {
 
 impl Drop for Decoder {
     fn drop(&mut self) {
-        // SAFETY: allowed at any time, also after an error.
+        // SAFETY: `jpeg_destroy_decompress` may be called in any state, even after an error.
         unsafe { (self.functions.destroy)(&mut self.state) };
     }
 }
 
-/// Decodes the pixels as they are stored. For an `input`, the image is made smaller by a power of two, down to 1/8, and
-/// only the rows that it needs are decoded.
+/// Decodes a JPEG in its stored orientation. Given an `input`, it downscales by a power of two (to
+/// 1/8 at most) and skips the rows below the crop.
 ///
-/// Unwinds with an [`ImageError`] if the library refuses the file.
+/// If the library rejects the file, this unwinds with an [`ImageError`] as the payload.
 pub(super) fn decode(bytes: &[u8], input: Option<&Input>) -> Result<Decoded, ImageError> {
     let functions = FUNCTIONS.as_ref();
     let functions = functions.map_err(|error| ImageError::NoDecoder(error.clone()))?;
     let mut decoder = Decoder::new(functions);
     let state = &mut *decoder.state;
-    // SAFETY: `bytes` outlives `decoder`, and the functions are called in the order that the library demands.
+    // SAFETY: `bytes` outlives `decoder`, and the calls are in the order that libjpeg requires.
     unsafe {
         (functions.read_from)(state, bytes.as_ptr(), bytes.len() as c_ulong);
         (functions.keep_markers)(state, EXIF_MARKER, 0xffff);
@@ -177,10 +178,10 @@ pub(super) fn decode(bytes: &[u8], input: Option<&Input>) -> Result<Decoded, Ima
     state.colours = match (state.stored_colours, input.map(|input| input.channels)) {
         (GREY, _) | (YCBCR, Some(1)) => GREY,
         (CMYK | YCCK, _) => CMYK,
-        // Pixels of four bytes are scaled in half the time of three bytes.
+        // Four-byte pixels resize twice as fast as three-byte ones.
         (RGB | YCBCR, Some(3)) => RGB_PADDED,
         (RGB | YCBCR, _) => RGB,
-        _ => return Err(damaged("JPEG", "its colours are unknown")),
+        _ => return Err(damaged("JPEG", "unknown color space")),
     };
     if input.is_some_and(|input| input.filter == Filter::Linear) {
         state.transform = FAST_TRANSFORM;
@@ -188,15 +189,15 @@ pub(super) fn decode(bytes: &[u8], input: Option<&Input>) -> Result<Decoded, Ima
     let shorter = state.width.min(state.height);
     let fits = |by: &u32| input.is_some_and(|input| shorter / by >= side_min(input));
     state.scale_divisor = [8, 4, 2].into_iter().find(fits).unwrap_or(1);
-    // SAFETY: the header was read.
+    // SAFETY: the header has been read.
     unsafe { (functions.compute_size)(state) };
     let size = (state.output_width, state.output_height);
     let row_length = size.0 as usize * state.output_components as usize;
     let length = row_length * size.1 as usize;
     let (width, height) = (state.width, state.height);
     let stored = u64::from(width) * u64::from(height);
-    // With several scans, the library keeps up to two bytes for each value that is stored.
-    // SAFETY: the header was read.
+    // For a multi-scan file, libjpeg buffers all DCT coefficients, at up to two bytes per sample.
+    // SAFETY: the header has been read.
     let has_scans = unsafe { (functions.has_scans)(state) } != 0;
     let kept = if has_scans { 2 * stored * state.components as u64 } else { 0 };
     let turn = match check_size(size, length as u64 + kept) {
@@ -208,7 +209,7 @@ pub(super) fn decode(bytes: &[u8], input: Option<&Input>) -> Result<Decoded, Ima
     let rows = input.map_or(size.1, |input| rows_needed(size, (width, height), orientation, input));
     let state = &mut *decoder.state;
     let mut pixels = vec![0; length];
-    // SAFETY: each row has room for one row of the image.
+    // SAFETY: each chunk is large enough for one output scanline.
     unsafe {
         (functions.start)(state);
         for row in pixels.chunks_exact_mut(row_length).take(rows as usize) {
@@ -222,13 +223,13 @@ pub(super) fn decode(bytes: &[u8], input: Option<&Input>) -> Result<Decoded, Ima
         }
         _ => state.output_components as u8,
     };
-    let image = from_pixels(channels, size, pixels).expect("as many bytes as pixels");
+    let image = from_pixels(channels, size, pixels).expect("the buffer matches the dimensions");
     Ok(Decoded { image, size: (width, height), orientation, turn })
 }
 
 impl Decoder {
     fn new(functions: &'static Functions) -> Decoder {
-        // SAFETY: the structures consist of numbers and of pointers that may be null.
+        // SAFETY: both structs contain only numbers and nullable pointers, so all zeros is valid.
         let (mut state, mut errors) = unsafe {
             (
                 Box::<Decompress>::new_zeroed().assume_init(),
@@ -236,7 +237,7 @@ impl Decoder {
             )
         };
         let mut progress = Box::new(Progress { monitor: Some(check_scans), passes: [0; 3] });
-        // SAFETY: the library fills in both structures. It checks the size of the larger one.
+        // SAFETY: libjpeg initializes both structs, and verifies the size of the larger one.
         unsafe {
             (functions.standard_errors)(&mut errors);
             errors.fail = Some(fail);
@@ -248,10 +249,10 @@ impl Decoder {
         Decoder { functions, state, _errors: errors, _progress: progress }
     }
 
-    /// What the first EXIF block says.
+    /// Returns the orientation from the first EXIF segment.
     fn orientation(&self) -> Orientation {
         let mut next = self.state.markers;
-        // SAFETY: the library keeps this list until `destroy`.
+        // SAFETY: the marker list is valid until `jpeg_destroy_decompress`.
         while let Some(marker) = unsafe { next.as_ref() } {
             let data = unsafe { &*slice_from_raw_parts(marker.data, marker.length as usize) };
             if let Some(exif) = data.strip_prefix(EXIF) {
@@ -263,7 +264,7 @@ impl Decoder {
     }
 }
 
-/// Adobe stores CMYK inverted, and other programs do the same: 255 lets all light through.
+/// Converts CMYK to RGB. Following Adobe's convention, the values are inverted: 255 means no ink.
 fn to_rgb(pixels: &[u8]) -> Vec<u8> {
     let through = |ink: u8, black: u8| ((u32::from(ink) * u32::from(black) + 127) / 255) as u8;
     let pixels = pixels.as_chunks::<4>().0.iter();
@@ -274,15 +275,15 @@ fn to_rgb(pixels: &[u8]) -> Vec<u8> {
         .collect()
 }
 
-/// Leaves the library by unwinding, which `decode_as_stored` catches.
+/// Aborts decoding by unwinding through libjpeg. `decode_as_stored` catches the payload.
 fn refuse(error: ImageError) -> ! {
     resume_unwind(Box::new(error))
 }
 
 fn message(state: &mut Decompress) -> String {
-    // The library writes at most 200 bytes.
+    // libjpeg writes at most 200 bytes (`JMSG_LENGTH_MAX`).
     let mut text = [0; 256];
-    // SAFETY: `errors` was set by `Decoder::new`.
+    // SAFETY: `err` was set by `Decoder::new`.
     unsafe {
         if let Some(describe) = (*state.errors).describe {
             describe(state, text.as_mut_ptr());
@@ -300,14 +301,14 @@ unsafe extern "C-unwind" fn fail(state: &mut Decompress) {
     })
 }
 
-/// `level` is negative for a warning. Others only say what the file has.
+/// Handles a libjpeg message. A negative `level` is a warning; all others are trace messages.
 unsafe extern "C-unwind" fn warn(state: &mut Decompress, level: c_int) {
     if level >= 0 {
         return;
     }
     let text = message(state);
     if text.starts_with("Premature end of JPEG") {
-        // The pixels may be complete: some phones omit the end.
+        // The pixels may still be complete: some phones omit the end-of-image marker.
         state.ended = &raw mut *state as *mut c_void;
         if state.phase == READS_AHEAD {
             refuse(ImageError::Truncated("JPEG"));
@@ -322,6 +323,6 @@ unsafe extern "C-unwind" fn warn(state: &mut Decompress, level: c_int) {
 
 unsafe extern "C-unwind" fn check_scans(state: &mut Decompress) {
     if state.scan > SCANS_MAX {
-        refuse(damaged("JPEG", "it has too many scans"));
+        refuse(damaged("JPEG", "too many scans"));
     }
 }

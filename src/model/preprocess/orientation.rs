@@ -1,12 +1,12 @@
-//! How an image has to be turned, from what its camera noted.
+//! Reads the EXIF orientation and other TIFF tags from image metadata.
 
 use image::metadata::Orientation;
 use png::Info;
 
-/// Memory for a note that is compressed.
+/// Maximum decompressed size of a PNG text chunk.
 const TEXT_BYTES_MAX: usize = 1 << 20;
 
-/// What the first directory of a TIFF file says. An EXIF block is such a file.
+/// Reads the orientation from a TIFF file or an EXIF block, which has the same structure.
 pub(super) fn in_tiff(bytes: &[u8]) -> Orientation {
     const ORIENTATION: u32 = 0x112;
     let found = tag(bytes, ORIENTATION).and_then(|number| number.try_into().ok());
@@ -14,7 +14,7 @@ pub(super) fn in_tiff(bytes: &[u8]) -> Orientation {
     found.unwrap_or(Orientation::NoTransforms)
 }
 
-/// What a text of a PNG file says: older programs put the EXIF block there, in hexadecimal digits.
+/// Reads the orientation from a PNG text chunk, where older software stores hex-encoded EXIF data.
 pub(super) fn in_png_text(info: &Info) -> Orientation {
     let is_exif = |keyword: &str| {
         ["exif", "APP1"].iter().any(|kind| keyword.strip_prefix("Raw profile type ") == Some(kind))
@@ -31,7 +31,7 @@ pub(super) fn in_png_text(info: &Info) -> Orientation {
         }
         (None, None) => return Orientation::NoTransforms,
     };
-    // A name and a length precede the digits.
+    // A name line and a length line precede the hex digits.
     let digits = text.trim_start().splitn(3, '\n').nth(2).unwrap_or_default();
     let digits: Vec<u8> =
         digits.chars().filter_map(|digit| digit.to_digit(16)).map(|digit| digit as u8).collect();
@@ -40,13 +40,13 @@ pub(super) fn in_png_text(info: &Info) -> Orientation {
     in_tiff(block.strip_prefix(b"Exif\0\0").unwrap_or(&block))
 }
 
-/// The number that the first directory of a TIFF file has under `wanted`.
+/// Returns the value of an integer TIFF tag.
 pub(super) fn tag(bytes: &[u8], wanted: u32) -> Option<u32> {
     let value = tiff_value(bytes, wanted)?;
     (value.len() <= 4).then(|| number(bytes, value))
 }
 
-/// A number in a TIFF file. The first letter of the file tells in which order its bytes are.
+/// Decodes an integer in the byte order of a TIFF file: `II` is little-endian, `MM` big-endian.
 fn number(file: &[u8], digits: &[u8]) -> u32 {
     let add = |sum: u32, digit: &u8| sum << 8 | u32::from(*digit);
     if file.starts_with(b"I") {
@@ -56,7 +56,8 @@ fn number(file: &[u8], digits: &[u8]) -> u32 {
     }
 }
 
-/// The bytes that a TIFF file has under `wanted`, in its first directory or in that of its EXIF data.
+/// Returns the raw value of a TIFF tag, searching the first image file directory (IFD) and then the
+/// EXIF IFD.
 pub fn tiff_value(bytes: &[u8], wanted: u32) -> Option<&[u8]> {
     const EXIF: u32 = 0x8769;
     let first = number(bytes, bytes.get(4..8)?);
@@ -64,7 +65,8 @@ pub fn tiff_value(bytes: &[u8], wanted: u32) -> Option<&[u8]> {
     value.or_else(|| value_in(bytes, number(bytes, value_in(bytes, first, EXIF)?), wanted))
 }
 
-/// *Source*: TIFF 6.0, section 2. Entries have 12 bytes: their tag, a type, a count, and the value, or its place if it is longer.
+/// Looks up a tag in the IFD at the offset `directory`. Each 12-byte entry holds a tag, a type, a
+/// count, and the value, or its offset if it exceeds four bytes (TIFF 6.0, section 2).
 fn value_in(bytes: &[u8], directory: u32, wanted: u32) -> Option<&[u8]> {
     let part = |at: usize, length: usize| bytes.get(at..at.checked_add(length)?);
     let number = |at, length| Some(number(bytes, part(at, length)?) as usize);

@@ -1,30 +1,30 @@
-//! What every decoder returns: pixels of 8 bits a channel.
+//! The common output of all decoders, an image with 8 bits per channel, and alpha compositing.
 
 use image::metadata::Orientation;
 use image::{DynamicImage, ImageBuffer};
 
 use super::Turn;
 
-/// The pixels as they are stored.
+/// A decoded image in its stored orientation.
 pub(super) struct Decoded {
     pub image: DynamicImage,
-    /// Width and height in the file. The image may be smaller.
+    /// Width and height declared in the file. `image` is smaller if decoded at a reduced scale.
     pub size: (u32, u32),
-    /// What turns the pixels upright.
+    /// The transform that makes the image upright.
     pub orientation: Orientation,
-    /// Must be kept as long as the image.
+    /// Must be held for as long as `image` is in memory.
     pub turn: Turn,
 }
 
 impl Decoded {
-    /// An image that is as large as in its file.
+    /// Wraps an image that was decoded at full resolution.
     pub fn whole(image: DynamicImage, orientation: Orientation, turn: Turn) -> Decoded {
         Decoded { size: (image.width(), image.height()), image, orientation, turn }
     }
 }
 
-/// The image with these interleaved pixels of 1 to 4 channels: grey, grey and alpha, colour, or
-/// colour and alpha. `None` if there are too few pixels.
+/// Builds an image from interleaved pixels with 1 to 4 channels: gray, gray and alpha, RGB, or
+/// RGBA. Returns `None` if the buffer is too short.
 pub(super) fn from_pixels(
     channels: u8,
     (width, height): (u32, u32),
@@ -38,7 +38,7 @@ pub(super) fn from_pixels(
     }
 }
 
-/// Lets white shine through transparent pixels.
+/// Composites an 8-bit image onto a white background. The alpha channel is left unchanged.
 pub fn put_on_white(image: &mut DynamicImage) {
     fn blend<const N: usize>(pixels: &mut [u8]) {
         for pixel in pixels.as_chunks_mut::<N>().0 {

@@ -1,4 +1,4 @@
-//! Finds the JPEG file that every camera puts into its raw files, for its own display.
+//! Extracts the JPEG preview that cameras embed in raw files, and parses JPEG segments.
 
 use std::ops::Range;
 
@@ -6,14 +6,15 @@ use image::metadata::Orientation;
 
 use super::orientation::{in_tiff, tag};
 
-/// The directory of a TIFF file, which most raw files have, begins within this many bytes.
+/// Most raw files contain a TIFF header, which starts within this many bytes.
 const HEADERS_BYTES: usize = 64 << 10;
-/// A JPEG file has at most this many segments before its pixels. Without a limit, a file of nothing but beginnings would
-/// take hours.
+/// Maximum number of segments before the first scan. Without a limit, a file full of start-of-image
+/// markers would take hours to search.
 const SEGMENTS_MAX: usize = 64;
 
-/// The largest JPEG file within the raw file of a camera, turned as the camera was. `None` if there is none, or if this
-/// is a TIFF file that has a larger image of its own.
+/// Returns the largest JPEG embedded in a raw file, tagged with the raw file's orientation.
+///
+/// Returns `None` if there is none, or if the file is a TIFF whose own image is larger.
 pub fn preview(bytes: &[u8]) -> Option<Vec<u8>> {
     const WIDTH: u32 = 0x100;
     const HEIGHT: u32 = 0x101;
@@ -29,20 +30,20 @@ pub fn preview(bytes: &[u8]) -> Option<Vec<u8>> {
     if is_tiff(&0) && size < own(WIDTH) * own(HEIGHT) {
         return None;
     }
-    let mut preview = b"\xff\xd8".to_vec();
+    let mut output = b"\xff\xd8".to_vec();
     let orientation = in_tiff(tiff);
     if orientation != Orientation::NoTransforms {
-        // The first EXIF block counts.
-        preview.extend(b"\xff\xe1\0\x22Exif\0\0MM\0*\0\0\0\x08\0\x01\x01\x12\0\x03\0\0\0\x01\0");
-        preview.extend([orientation.to_exif(), 0, 0, 0, 0, 0, 0]);
+        // Prepend an EXIF segment: the first one takes precedence.
+        output.extend(b"\xff\xe1\0\x22Exif\0\0MM\0*\0\0\0\x08\0\x01\x01\x12\0\x03\0\0\0\x01\0");
+        output.extend([orientation.to_exif(), 0, 0, 0, 0, 0, 0]);
     }
-    preview.extend(&jpeg[2..end(jpeg)]);
-    Some(preview)
+    output.extend(&jpeg[2..end(jpeg)]);
+    Some(output)
 }
 
-/// Width times height of a JPEG file with lossy colours of 8 bits. `None` for other bytes.
+/// Returns the pixel count of a lossy 8-bit JPEG, or `None` for any other data.
 ///
-/// *Source*: ITU-T T.81, annex B. A segment has a marker and its length.
+/// The marker codes are defined in ITU-T T.81, annex B.
 fn pixels(jpeg: &[u8]) -> Option<u64> {
     let mut size = None;
     for (marker, place) in segments(jpeg).take(SEGMENTS_MAX) {
@@ -59,11 +60,13 @@ fn pixels(jpeg: &[u8]) -> Option<u64> {
     None
 }
 
-/// The segments of a JPEG file up to its pixels, which follow the marker 0xDA: their markers, and where their contents are.
+/// Iterates over the segments of a JPEG file, yielding each marker and the range of its payload.
+///
+/// Callers should stop at the start-of-scan marker (0xDA), which entropy-coded data follows.
 pub fn segments(jpeg: &[u8]) -> impl Iterator<Item = (u8, Range<usize>)> {
     let mut at = 2;
     std::iter::from_fn(move || {
-        // A marker may begin with more than one 0xFF.
+        // A marker may be preceded by 0xFF fill bytes.
         while jpeg.get(at..at + 2)? == [0xff; 2] {
             at += 1;
         }
@@ -76,7 +79,10 @@ pub fn segments(jpeg: &[u8]) -> impl Iterator<Item = (u8, Range<usize>)> {
     })
 }
 
-/// Where the JPEG file at the beginning ends. In its pixels, 0xFF is followed by 0x00 or by a restart marker.
+/// Returns the offset just past the end-of-image marker of the JPEG that `jpeg` starts with, or the
+/// length of the slice if there is no such marker.
+///
+/// Within entropy-coded data, 0xFF is followed only by 0x00 or a restart marker.
 pub fn end(jpeg: &[u8]) -> usize {
     let mut at = 2;
     while let Some(&[0xff, marker, high, low]) = jpeg.get(at..at + 4) {

@@ -1,3 +1,5 @@
+//! Tests of image decoding, resizing, cropping and normalization.
+
 use std::io::Cursor;
 
 use image::codecs::jpeg::JpegEncoder;
@@ -38,8 +40,7 @@ fn value(byte: u8) -> f32 {
     f32::from(byte) * (1.0 / (255.0 * 0.25)) - 0.5 / 0.25
 }
 
-/// Normalises interleaved 8-bit pixels. Returns one plane for each element of `mean`: one
-/// for grey, three for colour.
+/// Normalizes interleaved 8-bit pixels into one plane per element of `mean`.
 fn normalise(pixels: &[u8], mean: &[f32], std: &[f32]) -> Vec<f32> {
     let mut numbers = Vec::with_capacity(pixels.len());
     let channels = if mean.len() == 1 { 1 } else { 3 };
@@ -47,7 +48,7 @@ fn normalise(pixels: &[u8], mean: &[f32], std: &[f32]) -> Vec<f32> {
     numbers
 }
 
-/// The fuzzer found this file. It must not end the process.
+/// Regression test for a file found by the fuzzer.
 #[test]
 fn a_panic_of_the_decoder_is_an_error() {
     let bytes = include_bytes!("../../../data/fixtures/decoder_panics.jpg");
@@ -78,7 +79,7 @@ fn a_grey_image_of_the_right_size_is_not_scaled() {
     assert_eq!(numbers, expected);
 }
 
-/// Asserts that `file`, which has one colour, gives these values to a network with as many channels.
+/// Asserts that a solid-color image yields `values`, one per input channel.
 #[track_caller]
 fn assert_flat(file: &[u8], values: &[u8]) {
     let numbers = prepare(file, &manifest(values.len() as u32, 4, 4, 4));
@@ -92,12 +93,12 @@ fn every_kind_of_pixel_becomes_the_planes_of_the_network() {
     assert_flat(&colour([10, 20, 30]), &[10, 20, 30]);
     assert_flat(&colour([200; 3]), &[200]);
     assert_flat(&png(GrayImage::from_pixel(4, 4, Luma([50]))), &[50; 3]);
-    // White is behind transparent pixels.
+    // Transparent pixels are composited onto white.
     for (alpha, expected) in [(0, 255), (51, 214), (255, 50)] {
         let image = RgbaImage::from_pixel(4, 4, Rgba([50, 50, 50, alpha]));
         assert_flat(&png(image), &[expected; 3]);
     }
-    // Sixteen bits lose the lower eight.
+    // 16-bit samples are truncated to their high byte.
     let deep = image::ImageBuffer::from_pixel(4, 4, Rgb([0x12ff_u16, 0x8000, 0xfffe]));
     assert_flat(&png(deep), &[0x12, 0x80, 0xff]);
     let grey = image::ImageBuffer::from_pixel(4, 4, Luma([0x43ff_u16]));
@@ -107,8 +108,7 @@ fn every_kind_of_pixel_becomes_the_planes_of_the_network() {
 
 #[test]
 fn the_shorter_side_is_scaled_and_the_centre_is_cut_out() {
-    // The left half is black and the right half is white, so the crop has the edge in its
-    // middle.
+    // The left half is black and the right half is white, so the edge is at the center of the crop.
     let image = GrayImage::from_fn(80, 40, |x, _| Luma([if x < 40 { 0 } else { 255 }]));
     let numbers = prepare(&png(image), &manifest(1, 10, 10, 20)).expect("accepted");
     for row in numbers.chunks(10) {
@@ -136,10 +136,10 @@ fn every_truncation_is_refused() {
     for kept in (2..jpeg.len()).step_by(7) {
         assert!(prepare(&jpeg[..kept], &manifest).is_err(), "{kept} bytes of JPEG");
     }
-    let half = prepare(&jpeg[..jpeg.len() / 2], &manifest).expect_err("half a picture");
+    let half = prepare(&jpeg[..jpeg.len() / 2], &manifest).expect_err("truncated");
     assert_eq!(half, ImageError::Truncated("JPEG"));
     let png = png(gradient(200, 150));
-    let half = prepare(&png[..png.len() / 2], &manifest).expect_err("half a picture");
+    let half = prepare(&png[..png.len() / 2], &manifest).expect_err("truncated");
     assert_eq!(half, ImageError::Truncated("PNG"));
 }
 
@@ -173,7 +173,7 @@ fn jpeg_with_orientation(image: &DynamicImage, orientation: u8) -> Vec<u8> {
     bytes
 }
 
-/// The largest difference between two inputs, in steps of 1/255.
+/// Returns the maximum difference between two input tensors, in 8-bit levels.
 fn difference(left: &[f32], right: &[f32]) -> f32 {
     assert_eq!(left.len(), right.len());
     let differences = left.iter().zip(right).map(|(left, right)| (left - right).abs());
@@ -193,7 +193,7 @@ fn all_eight_orientations_are_applied() {
         let file = png_with_orientation(&stored, orientation);
         assert_eq!(decode(&file), Ok(upright.clone()), "{orientation}");
         let numbers = prepare(&file, &manifest).expect("accepted");
-        // Rows and columns are scaled in the other order, and each step rounds.
+        // The two resize passes run in the opposite order, and each one rounds.
         assert!(difference(&numbers, &expected) < 1.01, "{orientation}");
         let mut turned = decode(&jpeg(&stored)).expect("accepted");
         turned.apply_orientation(Orientation::from_exif(orientation).expect("1 to 8"));
@@ -256,8 +256,8 @@ fn grey_jpegs_work_with_grey_and_colour_networks() {
 #[test]
 fn grey_matches_the_luma_of_a_jpeg() {
     let manifest = manifest(1, 28, 28, 28);
-    // One colour for the whole image, since JPEG blurs colours. The JPEG gives its luma
-    // directly, and the PNG is converted.
+    // Use solid colors, because JPEG blurs chroma. The JPEG stores luma directly, whereas the PNG
+    // is converted.
     for colour in [[200, 30, 60], [10, 220, 90], [40, 50, 230]] {
         let image = DynamicImage::from(RgbImage::from_pixel(30, 40, Rgb(colour)));
         let from_jpeg = prepare(&jpeg(&image), &manifest).expect("accepted");
@@ -334,7 +334,7 @@ fn a_damaged_jpeg_is_refused_and_not_painted_grey() {
     let middle = file.len() / 2;
     // Overwrite part of the scan with a marker that must not occur there.
     file[middle..middle + 4].copy_from_slice(&[0xff, 0xc4, 0x00, 0x02]);
-    let refusal = decode(&file).expect_err("damaged").to_string();
+    let refusal = decode(&file).expect_err("corrupt").to_string();
     assert!(refusal.contains("JPEG"), "{refusal}");
 }
 
@@ -344,7 +344,7 @@ fn numbers_are_appended_and_an_error_leaves_them_unchanged() {
     let mut numbers = vec![7.0];
     prepare_into(&png(gradient(20, 10)), &manifest, &mut numbers).expect("accepted");
     assert_eq!((numbers[0], numbers.len()), (7.0, 193));
-    prepare_into(b"no image", &manifest, &mut numbers).expect_err("refused");
+    prepare_into(b"no image", &manifest, &mut numbers).expect_err("rejected");
     assert_eq!(numbers.len(), 193);
 }
 
@@ -371,7 +371,7 @@ fn a_webp_file_gives_the_pixels_that_it_was_made_of() {
     let encoded = encoder.encode(&image, 31, 17, image_webp::ColorType::Rgb8);
     encoded.expect("in memory");
     assert_eq!(decode(&file).expect("decoded").to_rgb8(), image);
-    let cut = decode(&file[..file.len() / 2]).expect_err("cut off");
+    let cut = decode(&file[..file.len() / 2]).expect_err("truncated");
     assert!(cut.to_string().contains("WebP"), "{cut}");
 }
 
@@ -386,7 +386,7 @@ fn gif_bmp_and_tiff_files_give_the_pixels_that_they_were_made_of() {
     }
 }
 
-/// JPEG files that phones and editors write, and that are not quite as the standard wants them.
+/// Phones and editors write JPEG files that deviate from the standard.
 #[test]
 fn odd_jpegs_give_the_pixels_of_ordinary_ones() {
     let plain = jpeg(&textured(64, 48).into());
@@ -400,7 +400,7 @@ fn odd_jpegs_give_the_pixels_of_ordinary_ones() {
     for (name, file) in [("stray", stray), ("no end", endless), ("longer", longer)] {
         assert_eq!(decode(&file).as_ref(), Ok(&expected), "{name}");
     }
-    // One scan for each channel, and any of them may have the most pixels.
+    // One scan per component, with either luma or chroma at the highest resolution.
     for sampling in [[(2, 2), (1, 1), (1, 1)], [(1, 1), (2, 2), (2, 2)]] {
         let mut flat = forge::FlatJpeg::new(45, 37, &[40, 0, -40]);
         flat.separate_scans = true;
@@ -423,13 +423,13 @@ fn large_jpegs_are_decoded_smaller_but_not_too_small() {
     let numbers = prepare(&file, &manifest).expect("accepted");
     let whole = prepare(&png(decode(&file).expect("accepted")), &manifest).expect("accepted");
     assert!(difference(&numbers, &whole) < 2.01);
-    // The size of the file decides what is cut off: 333 / 4 is no whole number.
+    // The crop is based on the original size: 333 is not divisible by 4.
     let file = jpeg(&gradient(500, 333).into());
     let manifest = self::manifest(3, 28, 28, 28);
     let numbers = prepare(&file, &manifest).expect("accepted");
     let whole = prepare(&png(decode(&file).expect("accepted")), &manifest).expect("accepted");
     assert!(difference(&numbers, &whole) < 3.01);
-    // A telephone's 108 megapixels.
+    // A 108-megapixel phone photo.
     let mut flat = forge::FlatJpeg::new(12_000, 9_000, &[40, 0, 0]);
     flat.components[0].0 = 2;
     flat.components[0].1 = 2;
@@ -441,7 +441,7 @@ fn pixels_far_below_the_crop_are_not_read() {
     for (orientation, filter) in
         [(1, Filter::Bilinear), (1, Filter::Lanczos), (6, Filter::Bilinear)]
     {
-        // The crop ends at three quarters.
+        // The crop ends at 75 % of the height.
         let whole = jpeg_with_orientation(&textured(300, 600).into(), orientation);
         let cut = &whole[..whole.len() * 85 / 100];
         assert_eq!(decode(cut), Err(ImageError::Truncated("JPEG")));
@@ -455,7 +455,7 @@ fn pixels_far_below_the_crop_are_not_read() {
 fn notes_on_the_orientation_are_found_wherever_programs_put_them() {
     let stored = DynamicImage::from(textured(20, 12));
     let turned = stored.rotate90();
-    // As a number of 32 bits.
+    // The orientation as a 32-bit LONG instead of a SHORT.
     let mut long = forge::exif(6);
     long[12..22].copy_from_slice(b"\0\x04\0\0\0\x01\0\0\0\x06");
     let digits = |block: &[u8]| block.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
@@ -469,7 +469,7 @@ fn notes_on_the_orientation_are_found_wherever_programs_put_them() {
         file.splice(end..end, forge::chunk(kind, &body));
         assert_eq!(decode(&file), Ok(turned.clone()), "{kind:?}");
     }
-    // The first of two blocks counts.
+    // The first of two EXIF segments takes precedence.
     let mut file = jpeg_with_orientation(&stored, 1);
     let body = [b"Exif\0\0", &forge::exif(6)[..]].concat();
     file.splice(2..2, forge::segment(0xe1, &body));

@@ -1,8 +1,8 @@
-//! Commands of clients, which their nodes forward to the coordinator.
+//! Serves the client requests that nodes forward to the coordinator.
 //!
-//! Decides: that a change is proposed once and answered when it is durable, and that a read is
-//! answered only after the leadership was confirmed. A node repeats a command that got no answer,
-//! so each command may arrive several times. Uploads are proposed once their files have enough copies.
+//! A change is proposed once, and acknowledged when it is durable; an upload is proposed only after
+//! its files have enough replicas. A read is served after the leadership has been confirmed
+//! (ReadIndex). Nodes retransmit requests that get no reply, so each may arrive several times.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,27 +23,26 @@ use super::{Commit, Coordinator};
 use crate::context::Context;
 use crate::state::{Applied, rebuild_refusal};
 
-/// Maximum number of commands that wait for their answers. Beyond that, the forwarding node must send the command
-/// again.
+/// Maximum number of pending requests. Beyond that, the forwarding node is told to retry.
 const WAITING_MAX: usize = 10_000;
 /// Maximum size of an encoded change from a client. The rest of a frame is left for what the
 /// coordinator adds: the replicas of uploads, and the headers of the entry and of its message.
 const CHANGE_BYTES_MAX: usize = FRAME_MAX / 2;
 
-/// The node that forwarded a command, and that node's number for it.
+/// The node that forwarded a request, and that node's token for it.
 type ReplyTo = (Server, u64);
 
-/// The commands that wait for an answer.
+/// The requests that wait for a reply.
 #[derive(Default)]
 pub(super) struct Commands {
     /// Changes that are not applied yet.
     changes: BTreeMap<RequestId, (Change, Vec<ReplyTo>)>,
-    /// Answers that wait until this entry is durable.
+    /// Replies that are held back until the entry at this index is durable.
     answers: BTreeMap<ReplyTo, (Index, Reply)>,
     durable: Index,
-    /// Reads of this turn.
+    /// The reads that arrived in this iteration.
     new_reads: Vec<(ReplyTo, ReadRequest)>,
-    /// Reads that wait for the confirmation of the leadership.
+    /// Reads that wait for the leadership to be confirmed.
     reads: BTreeMap<ReadId, Vec<(ReplyTo, ReadRequest)>>,
 }
 
@@ -64,24 +63,24 @@ impl Commands {
         let changes = self.changes.values().flat_map(|(_, waiters)| waiters);
         let waiters: Vec<&ReplyTo> = changes.chain(self.answers.keys()).collect();
         let distinct: BTreeSet<&ReplyTo> = waiters.iter().copied().collect();
-        assert_eq!(waiters.len(), distinct.len(), "commands wait twice");
+        assert_eq!(waiters.len(), distinct.len(), "a request is pending twice");
     }
 }
 
 impl Coordinator {
-    /// How many commands wait for their answers.
+    /// Returns the number of requests that wait for a reply.
     pub fn waiting(&self) -> usize {
         self.commands.waiters().count()
     }
 
-    /// Ends the work of a deposed coordinator: the nodes whose commands wait ask the next one.
+    /// Shuts down a deposed coordinator, and tells all waiting nodes to retry with its successor.
     pub fn dismiss(self, ctx: &mut Context) {
         for to in self.commands.waiters() {
             send_retry(ctx, to.clone());
         }
     }
 
-    /// A command of a client, forwarded by its node.
+    /// Handles a forwarded client request.
     pub fn handle_request(&mut self, ctx: &mut Context, to: ReplyTo, request: Request) {
         if self.commands.is_full() || !self.is_active(ctx) {
             return send_retry(ctx, to);
@@ -94,13 +93,13 @@ impl Coordinator {
             }
             Request::Read(request) => self.commands.new_reads.push((to, request)),
             Request::Change(id, request) => self.change(ctx, to, id, request),
-            // Nodes answer these themselves.
+            // Nodes serve these themselves.
             Request::Connection(_) | Request::Node(_) => {}
         }
     }
 
-    /// Handles the steps of an upload before its commit. The log does not record them: a new coordinator
-    /// refuses the commit as `UnknownUpload`, and the client starts over.
+    /// Handles the steps of an upload before its commit. They are not in the log, so a new
+    /// coordinator refuses the commit with `UnknownUpload`, and the client starts over.
     fn handle_upload_request(
         &mut self,
         ctx: &mut Context,
@@ -123,7 +122,7 @@ impl Coordinator {
         }
     }
 
-    /// Proposes a change, unless that was done before.
+    /// Proposes a change, unless it is already pending or applied.
     fn change(&mut self, ctx: &mut Context, to: ReplyTo, id: RequestId, request: Change) {
         if let Some((index, outcome)) = ctx.state.outcome(&id).cloned() {
             let reply = self.outcome_reply(ctx, &request, outcome);
@@ -133,7 +132,8 @@ impl Coordinator {
             if !waiters.contains(&to) || failpoints::is(Bug::WaitersPileUp) {
                 waiters.push(to);
             } else if self.new_files.contains_key(&Commit::Upload(id)) {
-                // Its client has waited for a second. Large copies take longer than it waits for an answer.
+                // A retransmission, so the client has waited for a second. Replicating large files
+                // can outlast its timeout, so tell it to ask again.
                 waiters.retain(|waiter| *waiter != to);
                 answer(ctx, to, Reply::Pending);
             }
@@ -149,7 +149,7 @@ impl Coordinator {
         }
     }
 
-    /// The files of an upload have enough copies.
+    /// Proposes an upload whose files now have enough replicas.
     pub(super) fn propose_upload(
         &mut self,
         ctx: &mut Context,
@@ -161,7 +161,7 @@ impl Coordinator {
         }
     }
 
-    /// Adds what only the coordinator knows: the time, and the size of the tasks.
+    /// Proposes a change after filling in what only the coordinator knows: time and batch size.
     fn propose_change(&self, ctx: &mut Context, id: RequestId, mut change: Change) {
         match &mut change {
             Change::Job(JobCommand::Submit { at, .. }) => *at = ctx.wall_now(),
@@ -174,9 +174,10 @@ impl Coordinator {
         ctx.propose(Some(id), change);
     }
 
-    /// Refuses bad arguments, and what depends on this coordinator. Everything else is judged when the
-    /// entry is applied, and remembered with the request id: a repeated request that was refused before must
-    /// not be carried out.
+    /// Validates the arguments, and whatever depends on this coordinator's volatile state.
+    ///
+    /// Everything else is checked when the entry is applied, so that the refusal is cached under
+    /// the request id: a retry of a refused request must not succeed.
     fn admit(&mut self, ctx: &Context, change: &Change) -> Result<(), Refusal> {
         use CatalogCommand::*;
         use JobCommand::*;
@@ -195,7 +196,8 @@ impl Coordinator {
             Change::Catalog(Delete(names)) if names.len() > LOCATED_MAX + 1 => Err(Refusal::Busy),
             Change::Catalog(Adopt(_) | Rebuilt) if !ctx.state.is_rebuilding => {
                 Err(Refusal::Failed(
-                    "the catalog is complete: another `rebuild` has ended meanwhile".into(),
+                    "the catalog is complete: another `rebuild` has finished in the meantime"
+                        .into(),
                 ))
             }
             Change::Catalog(Adopt(files)) if files.len() > PUT_FILES_MAX => Err(Refusal::Busy),
@@ -211,7 +213,7 @@ impl Coordinator {
             }
             Change::Catalog(Replicas(_) | Rebuilding)
             | Change::Job(Finished(_) | Completed { .. }) => {
-                bad("only the coordinator makes this change")
+                bad("only the coordinator may propose this change")
             }
             Change::Catalog(Delete(_) | Adopt(_) | Rebuilt | Keep(_))
             | Change::Job(Publish { .. } | Remove(_) | Control { .. } | Finish(_) | CancelAll) => {
@@ -220,7 +222,7 @@ impl Coordinator {
         }
     }
 
-    /// The change of this request was applied by entry `index`.
+    /// Replies to the waiters of request `id`, which the entry at `index` has executed.
     pub(super) fn handle_outcome(
         &mut self,
         ctx: &mut Context,
@@ -246,7 +248,7 @@ impl Coordinator {
         }
     }
 
-    /// All entries up to `index` are durable.
+    /// Sends the replies that waited for the entries up to `index` to become durable.
     pub fn handle_durable(&mut self, ctx: &mut Context, index: Index) {
         self.commands.durable = index;
         let is_due = |_: &ReplyTo, (at, _): &mut (Index, Reply)| *at <= index;
@@ -255,7 +257,7 @@ impl Coordinator {
         }
     }
 
-    /// Asks for one confirmation of the leadership for all reads of the turn.
+    /// Starts one leadership confirmation for all reads of this iteration.
     pub(super) fn begin_reads(&mut self, ctx: &mut Context) {
         let reads = std::mem::take(&mut self.commands.new_reads);
         if reads.is_empty() {
@@ -267,7 +269,7 @@ impl Coordinator {
         }
     }
 
-    /// The leadership was confirmed for these reads, or was not.
+    /// Serves the reads of `id` if the leadership was confirmed, and has them retried otherwise.
     pub fn handle_confirmation(&mut self, ctx: &mut Context, id: ReadId, is_leader: bool) {
         let reads = if failpoints::is(Bug::ReadsKept) {
             self.commands.reads.get(&id).cloned()
@@ -293,13 +295,14 @@ fn answer(ctx: &mut Context, (server, token): ReplyTo, reply: Reply) {
     ctx.send(server, PeerMessage::Answer { token, reply });
 }
 
-/// Lets the node that forwarded a command ask again.
+/// Tells the node that forwarded a request to send it again.
 fn send_retry(ctx: &mut Context, (server, token): ReplyTo) {
     ctx.send(server, PeerMessage::Retry { token });
 }
 
-/// Up to four images for each of the `most` that a node computes at once, because lanes wait for each other at the end of a task.
-/// Fewer if the job is too small to keep all `nodes` busy with that.
+/// Chooses the batch size of an ephemeral job: up to four times a node's `parallelism`, because
+/// compute threads wait for each other at the end of a task. It is smaller if the job would not
+/// keep all `nodes` busy otherwise.
 fn batch_for(images: usize, (nodes, most): (usize, u16)) -> u32 {
     let rounds = 1 + images / (2 * usize::from(most) * nodes).max(1);
     (rounds.min(4) as u32 * u32::from(most)).clamp(1, BATCH_MAX)

@@ -1,7 +1,7 @@
-//! Attended jobs: those whose clients wait for the rows.
+//! Leases of ephemeral jobs.
 //!
-//! Decides: when such a client is gone. Then its job is cancelled, and its inputs with it. Nobody else
-//! would read the rows.
+//! The client renews its job's lease by polling for rows. When the lease expires, nobody is left to
+//! read them, so the job is cancelled and its inputs are deleted.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +14,12 @@ use dlc_protocol::types::{JobId, Time};
 use super::Coordinator;
 use crate::context::Context;
 
-/// For each attended job, when it is cancelled unless its client asks again.
+/// The lease expiry time of each ephemeral job.
 #[derive(Default)]
 pub(super) struct AttendedJobs(BTreeMap<JobId, Time>);
 
 impl AttendedJobs {
-    /// A client has asked for rows of `job`.
+    /// Renews the lease of `job`, if it has one.
     pub(super) fn handle_question(&mut self, now: Time, job: JobId) {
         if let Some(until) = self.0.get_mut(&job) {
             *until = now + SILENCE_MAX;
@@ -32,7 +32,7 @@ impl AttendedJobs {
 }
 
 impl Coordinator {
-    /// Cancels the attended jobs whose clients are gone.
+    /// Grants leases to new ephemeral jobs, and cancels those whose leases have expired.
     pub(super) fn cancel_unattended(&mut self, ctx: &mut Context) {
         let now = ctx.now;
         let attended = ctx.state.jobs.unfinished().filter(|job| job.is_attended && !job.cancelled);

@@ -1,21 +1,20 @@
-//! The coordinator: everything that only the leader of the log does.
+//! The coordinator: everything that only the Raft leader does.
 //!
-//! A node has a [`Coordinator`] from the moment that it becomes the leader until it loses the
-//! leadership. The coordinator keeps nothing on disk: its successor learns the same from the log
-//! and from the nodes' reports.
+//! A node has a [`Coordinator`] for as long as it leads one term. All of its state is volatile: a
+//! successor reconstructs it from the log and from the nodes' reports.
 //!
-//! | file | what it decides |
+//! | module | responsibility |
 //! |---|---|
-//! | this one | when each duty runs: scheduling, uploads, repair, new voters |
-//! | [`commands`] | which commands of clients are proposed, and when their answers are safe |
-//! | [`queries`] | how the state becomes an answer |
-//! | [`attended`] | when the client of an attended job is gone |
-//! | [`result_files`] | when the result file of a finished job is stored, and when the job ends |
-//! | [`voters`] | which servers vote |
+//! | this one | drives scheduling, uploads, repair and voter changes |
+//! | [`commands`] | validates and proposes client requests, and replies once that is safe |
+//! | [`queries`] | builds replies from the replicated state |
+//! | [`leases`] | cancels ephemeral jobs whose clients are gone |
+//! | [`result_files`] | stores the result file of a finished job, and ends the job |
+//! | [`voters`] | chooses the voters |
 //!
-//! The rules of placement and repair are in `store`, those of fairness in `schedule`. The
-//! coordinator reads the log, the applied state and the view from its node's [`Context`], and
-//! proposes and sends through it.
+//! Placement and repair policies are in `dlc-sdfs`, and fair sharing is in `dlc-scheduler`. The
+//! coordinator reads the log, the state and the view from its node's [`Context`], and proposes and
+//! sends through it.
 
 mod commands;
 mod leases;
@@ -46,45 +45,45 @@ use self::result_files::Step;
 use crate::context::Context;
 use crate::state::{Applied, State};
 
-/// While clients wait for files to be stored, every disk gets something to write this often.
+/// While uploads are pending, every disk is probed with a write at this interval.
 const TOUCH_PERIOD: Duration = Duration::from_secs(1);
 
-/// The request or the job that new files are committed for.
+/// On whose behalf a group of new files is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Commit {
-    /// The client with this request.
+    /// A client request.
     Upload(RequestId),
-    /// The job with this result file.
+    /// A job, for its result file.
     Result(JobId),
 }
 
-/// What the leader of one term keeps besides the log.
+/// The volatile state of the leader of one term.
 pub struct Coordinator {
     term: Term,
-    /// The first entry of this term is applied: the state has everything that earlier
+    /// The first entry of this term is applied, so the state includes everything that earlier
     /// coordinators committed.
     is_ready: bool,
     scheduler: Scheduler,
     uploads: PendingUploads,
-    /// The files that wait for enough copies.
+    /// The uploaded files that wait for enough replicas before they are proposed.
     new_files: BTreeMap<Commit, NewFiles>,
     planner: Planner,
-    /// Members that get no copies, because this node does not reach them.
+    /// The members that get no new replicas, because this node cannot reach them.
     unreachable: BTreeSet<Server>,
-    /// The log entry of the newest change of replica sets.
+    /// The index of the last proposed replica set change.
     replicas_changed: Index,
-    /// When the members' disks were last given something to write for an upload.
+    /// When the members' disks were last probed for an upload.
     disks_touched: Time,
-    /// A server is about to become a voter, as soon as its disk has this entry.
+    /// The entry that a prospective voter must persist first, to prove that its disk works.
     disk_proof: Option<Index>,
-    /// The jobs that have all their rows, and have not ended.
+    /// The jobs that have all their rows but have not ended yet.
     results: BTreeMap<JobId, Step>,
     commands: Commands,
     attended: AttendedJobs,
 }
 
 impl Coordinator {
-    /// The coordinator of a term that begins.
+    /// Creates the coordinator for `term`, which this node has just won.
     pub fn new(term: Term, ctx: &mut Context) -> Coordinator {
         let mut coordinator = Coordinator {
             term,
@@ -105,19 +104,20 @@ impl Coordinator {
         coordinator
     }
 
-    /// Whether the leadership has passed to another node, or to another term of this one.
+    /// Returns whether this node is no longer the leader, or leads a later term.
     pub fn is_deposed(&self, ctx: &Context) -> bool {
         ctx.consensus.role() != Role::Leader || ctx.consensus.term() != self.term
     }
 
-    /// Whether it may act: it knows everything that was committed, and its node is a member. A single voter
-    /// leads as soon as it starts. Until it has joined again, its view is empty, and repair would accept
-    /// zero copies.
+    /// Returns whether it may act: it has applied all committed entries, and its node is a member.
+    ///
+    /// A sole voter leads as soon as it starts. Its view is empty until it has rejoined, and repair
+    /// would then accept zero replicas.
     fn is_active(&self, ctx: &Context) -> bool {
         self.is_ready && ctx.view.server(&ctx.me).is_some()
     }
 
-    /// Runs every duty whose time has come or whose log entry is applied.
+    /// Runs all work that a timer or a newly applied entry has made due.
     pub fn advance(&mut self, ctx: &mut Context) {
         if !self.is_active(ctx) {
             return;
@@ -134,7 +134,7 @@ impl Coordinator {
         self.change_voters(ctx);
     }
 
-    /// When to call [`Coordinator::advance`] if no event comes before.
+    /// Returns when to call [`Coordinator::advance`] if no event arrives earlier.
     pub fn poll_timeout(&self, ctx: &Context) -> Option<Time> {
         let times = [
             self.scheduler.poll_timeout(),
@@ -148,7 +148,7 @@ impl Coordinator {
         next.filter(|_| self.is_active(ctx))
     }
 
-    /// Members have come or gone.
+    /// Handles a change of the membership view.
     pub fn handle_view(&mut self, ctx: &mut Context) {
         let members = ctx.view.members.values();
         let staying = members.filter(|it| !it.condition.is_leaving);
@@ -158,14 +158,15 @@ impl Coordinator {
         self.uploads.handle_view(&ctx.view);
     }
 
-    /// A member that only this leader cannot reach may stay a member for long.
+    /// The failure detector may never remove a member that only this leader cannot reach, so such
+    /// members are tracked separately.
     fn update_unreachable(&mut self, ctx: &Context) {
         let members = ctx.view.members.values().map(Member::server);
         let silent = members.filter(|server| !ctx.consensus.is_answering(server));
         self.unreachable = silent.chain(ctx.unreachable.iter().cloned()).collect();
     }
 
-    /// Gives the members' disks something to write, because only that shows which of them hang.
+    /// Makes every member write to its log, which is the only way to detect hanging disks.
     fn touch_disks(&mut self, ctx: &mut Context) {
         if self.disks_touched + TOUCH_PERIOD <= ctx.now {
             self.disks_touched = ctx.now;
@@ -173,7 +174,7 @@ impl Coordinator {
         }
     }
 
-    /// Has the missing copies of new files made, and proposes the files that have enough.
+    /// Requests the missing replicas of new files, and proposes the files that have enough.
     fn commit_new_files(&mut self, ctx: &mut Context) {
         if self.new_files.is_empty() {
             return;
@@ -208,12 +209,12 @@ impl Coordinator {
         }
     }
 
-    /// Whether the catalog shows all changes of the planner.
+    /// Returns whether all proposed replica set changes have been applied.
     fn is_settled(&self, ctx: &Context) -> bool {
         self.replicas_changed <= ctx.state.applied
     }
 
-    /// A member's report about the copies on its disk.
+    /// Handles a member's report about its replicas.
     pub fn handle_store_report(&mut self, ctx: &mut Context, from: Server, report: StoreMessage) {
         let catalog = &ctx.state.catalog;
         match report {
@@ -228,20 +229,20 @@ impl Coordinator {
             }
             StoreMessage::Discarded(files) => self.adopt(ctx, &from, files),
             StoreMessage::Copying(_) => self.planner.handle_copying(ctx.now, from),
-            // Orders, which only nodes carry out.
+            // The coordinator sends these; the node handles them.
             StoreMessage::Pull { .. } | StoreMessage::Release { .. } => {}
         }
     }
 
-    /// Adds the files of a log that `rebuild` has replaced, as the newest versions.
+    /// Adopts the files of a log that `rebuild` has replaced, as the newest versions.
     fn adopt(&mut self, ctx: &mut Context, from: &Server, mut files: Vec<(Version, Located)>) {
         files.retain(|(version, file)| !ctx.state.catalog.has_had(*version, &file.blob));
-        // A `rebuild` that goes on adopts files in the order of their uploads.
+        // A `rebuild` in progress must adopt files in upload order, so do not interleave with it.
         if files.is_empty() || !self.is_active(ctx) || ctx.state.is_rebuilding {
             return;
         }
         let (node, count) = (&from.node, files.len());
-        log::warn!("{node} has {count} files that `rebuild` did not know: they are added");
+        log::warn!("adopting {count} files from {node} that `rebuild` did not find");
         let adopted = files.into_iter().map(|(_, file)| UploadedFile {
             blob: file.blob,
             replicas: file.sources.iter().map(Member::server).collect(),
@@ -249,8 +250,8 @@ impl Coordinator {
         ctx.propose(None, CatalogCommand::Adopt(adopted.collect()));
     }
 
-    /// A member asks which of its unlisted copies it may delete. Copies that were ordered, and last copies,
-    /// are added to the catalog instead.
+    /// Tells a member which of its unlisted replicas it may delete. Replicas that were requested,
+    /// and the last ones of a blob, are added to the catalog instead.
     fn handle_unlisted(
         &mut self,
         ctx: &mut Context,
@@ -265,7 +266,7 @@ impl Coordinator {
         let (listed, mut released): (Vec<_>, Vec<_>) =
             blobs.into_iter().partition(|it| catalog.record(it).is_some());
         released.retain(|blob| !self.may_list(&ctx.state, blob));
-        // An entry that is not applied yet may list this copy, or take another one from the list.
+        // An unapplied entry may list this replica, or remove another one from the replica set.
         if self.is_settled(ctx) || failpoints::is(Bug::ReleasedInHaste) {
             self.planner.handle_stored(&from, &listed, catalog, view);
             let goes = |blob: &BlobId| {
@@ -279,18 +280,19 @@ impl Coordinator {
         }
     }
 
-    /// Whether the catalog lists `blob`, or may list it later. Copies of all other blobs can be deleted.
+    /// Returns whether the catalog lists `blob` or may list it later. Replicas of all other blobs
+    /// are garbage.
     pub fn may_list(&self, state: &State, blob: &BlobId) -> bool {
         let is_listed = state.catalog.record(blob).is_some();
         let is_uploaded = self.uploads.has(blob);
-        // `rebuild` adds the blobs that it finds on the disks. While the catalog has never had a file, it can still begin, and
-        // only the uploads that this coordinator has begun are surely not among them.
+        // `rebuild` adopts the blobs that it finds on disk. It can still begin while the catalog
+        // has never contained a file; only this coordinator's own uploads are certainly exempt.
         let is_new = self.uploads.has_issued(blob);
         let may_be_adopted = state.is_rebuilding || (state.catalog.revision() == 0 && !is_new);
         is_listed || is_uploaded || may_be_adopted || blob.term > self.term
     }
 
-    /// A worker's status or result.
+    /// Handles a worker's status or result.
     pub fn handle_worker_report(&mut self, ctx: &Context, from: &Server, report: Report) {
         if ctx.view.server(from).is_some() {
             let jobs = &ctx.state.jobs;
@@ -298,7 +300,7 @@ impl Coordinator {
         }
     }
 
-    /// An entry was applied, with this outcome where it was a command.
+    /// Handles an applied entry. `outcome` is set if it was a command.
     pub fn handle_applied(
         &mut self,
         ctx: &mut Context,
@@ -364,7 +366,8 @@ impl Coordinator {
         let leaving =
             members().filter(|it| it.condition.is_leaving && !failpoints::is(Bug::VoteLeftBehind));
         let mut leaving: BTreeSet<Server> = leaving.map(Member::server).collect();
-        // Every command would cross a slow link of the coordinator. Its successor may make it a standby.
+        // A coordinator behind a slow link delays every request, so it steps down. Its successor
+        // may make it a standby again.
         let me = ctx.view.server(&ctx.me);
         if ctx.stopping.is_some()
             || me.is_some_and(|it| it.condition.is_slow && ctx.view.avoids(it))
@@ -373,7 +376,7 @@ impl Coordinator {
         }
         let next = voters::next(&voters, &live, &caught_up, &ctx.me, &leaving);
         let added = next.iter().flat_map(|next| next.difference(&voters)).next();
-        // A voter whose disk hangs could hold up every commit, this change included.
+        // A voter with a hanging disk could block every commit, including this change.
         if let Some(added) = added {
             let touch = || ctx.consensus.touch_disks(ctx.now);
             let proof = *self.disk_proof.get_or_insert_with(touch);
@@ -381,14 +384,17 @@ impl Coordinator {
                 return;
             }
         }
-        // Refused while another change is in progress. The next turn tries again with the same proof.
+        // Raft refuses while another change is pending. The next iteration retries with this probe.
         let is_settled = next.is_none_or(|next| ctx.consensus.propose_voters(ctx.now, next));
         if is_settled {
             self.disk_proof = None;
         }
     }
 
-    /// Panics where the volatile state contradicts the replicated one.
+    /// Checks the volatile state against the replicated one.
+    ///
+    /// # Panics
+    /// If an invariant is violated.
     pub fn check_invariants(&self, state: &State) {
         if let Err(broken) = self.scheduler.check_invariants(&state.jobs) {
             panic!("{broken}");
@@ -397,7 +403,7 @@ impl Coordinator {
     }
 }
 
-/// Adds the live holders of a task's inputs, and of the inputs in its hints.
+/// Fills in the live holders of a task's inputs and of its prefetch hints.
 fn add_sources(assignment: &mut Assignment, state: &State, view: &View) {
     let holders = &mut assignment.holders;
     let hinted = assignment.hints.iter_mut().flat_map(|hint| &mut hint.inputs);

@@ -1,4 +1,4 @@
-//! Answers of the coordinator: how the state becomes what a client reads.
+//! Builds the coordinator's replies from the replicated state.
 
 use dlc_protocol::client::{
     JobInfo, JobStatus, LOCATED_MAX, PublishedModel, ROWS_MAX, ReadRequest, Refusal, Reply, Row,
@@ -16,7 +16,7 @@ use crate::context::Context;
 use crate::state::Applied;
 
 impl Coordinator {
-    /// The answer to a read. Call it only after the leadership was confirmed.
+    /// Serves a read. Call it only after the leadership has been confirmed.
     pub(super) fn read(&self, ctx: &Context, request: &ReadRequest) -> Result<Reply, Refusal> {
         let (catalog, jobs) = (&ctx.state.catalog, &ctx.state.jobs);
         let job = |id: &JobId| jobs.job(*id).ok_or(Refusal::UnknownJob(*id));
@@ -53,7 +53,7 @@ impl Coordinator {
         })
     }
 
-    /// A version, without the holders that have found their copies corrupt.
+    /// Locates a version, omitting holders that have reported their replica as corrupt.
     fn readable(&self, ctx: &Context, record: &VersionRecord) -> (Version, Located) {
         let holders = self.planner.readable(record, &ctx.view);
         (record.version, Located::at(&record.blob, holders, &ctx.view))
@@ -70,7 +70,7 @@ impl Coordinator {
         }
     }
 
-    /// Fails if a job will not go on, because every live node has refused its network.
+    /// Fails if a job is stuck because every live node has rejected its model.
     fn check_network(&self, ctx: &Context, job: &Job) -> Result<(), Refusal> {
         let status = job.status(self.scheduler.started(job.id));
         let is_waiting =
@@ -104,7 +104,7 @@ impl Coordinator {
         let shortage = |record| Some((record, self.planner.shortage(record, &ctx.view)?));
         for (record, (copies, wanted)) in ctx.state.catalog.records().filter_map(shortage) {
             under.total += 1;
-            // A version without any copy cannot be copied.
+            // A version without any replica cannot be repaired.
             if copies > 0 {
                 under.bytes += record.blob.bytes * (wanted - copies) as u64;
             }
@@ -120,7 +120,7 @@ impl Coordinator {
         under
     }
 
-    /// All jobs, or `only` one.
+    /// Describes all jobs, or `only` one.
     fn describe_jobs(&self, ctx: &Context, only: Option<JobId>) -> Reply {
         let jobs = &ctx.state.jobs;
         let describe = |info: JobInfo| {
@@ -132,14 +132,14 @@ impl Coordinator {
         Reply::Jobs(infos.filter_map(describe).collect())
     }
 
-    /// The answer to a change that was applied.
+    /// Converts the outcome of an applied change into its reply.
     pub(super) fn outcome_reply(&self, ctx: &Context, request: &Change, outcome: Applied) -> Reply {
         match (outcome, request) {
             (Applied::Refused(refusal), _) => Reply::Refused(refusal),
             (Applied::Deleted(versions), _) => Reply::Deleted(versions),
             (Applied::Published(version), _) => Reply::Published(version),
             (Applied::Submitted(job), _) => Reply::Submitted(job),
-            // The coordinator knows of the first task before the log shows a row.
+            // The coordinator knows that a task was assigned before any row reaches the log.
             (
                 Applied::Controlled(JobStatus::Queued),
                 Change::Job(JobCommand::Control { job, .. }),
@@ -168,7 +168,7 @@ fn published_models(ctx: &Context) -> Vec<PublishedModel> {
     published.collect()
 }
 
-/// A file that was just committed. It may be deleted already.
+/// Locates a file that was just committed, and may already have been deleted.
 fn locate_new(ctx: &Context, file: &UploadedFile) -> Located {
     let record = ctx.state.catalog.record(&file.blob.id);
     let replicas = record.map_or(&file.replicas, |record| &record.replicas);

@@ -1,7 +1,8 @@
-//! Result files: how the rows of a finished job become version 0 of `JOB.csv`.
+//! Stores the rows of a finished job as version 0 of `JOB.csv`, and then ends the job.
 //!
-//! The coordinator's node sends the file to its holders as a client does. Then it is committed like any upload, and only then the job
-//! ends. A new coordinator makes the file again. This is safe: the catalog keeps only the first result file of a job.
+//! The coordinator's node uploads the file as a client would, and it is committed like any other
+//! upload. After a failover, the new coordinator writes the file again. That is safe, because the
+//! catalog keeps only the first result file of a job.
 
 use std::time::Duration;
 
@@ -15,17 +16,17 @@ use super::{Commit, Coordinator};
 use crate::context::Context;
 use crate::io::Output;
 
-/// A file that could not be stored is sent again after this time.
+/// The delay before a failed upload is retried.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// How far a job is from its end.
+/// The progress of ending a job that has all its rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Its file is sent at this time.
+    /// Its result file will be uploaded at this time.
     Due(Time),
-    /// Its file is on its way to the disks, or into the log.
+    /// Its result file is being replicated or committed.
     Storing(BlobId),
-    /// Its end is proposed, or will be once its accuracy is known.
+    /// Its completion is proposed, or will be once its accuracy is known.
     Ending,
 }
 
@@ -40,9 +41,9 @@ impl Step {
 }
 
 impl Coordinator {
-    /// Brings every job whose rows are complete one step closer to its end.
+    /// Advances every job that has all its rows by one step.
     pub(super) fn publish_results(&mut self, ctx: &mut Context) {
-        // The client of an attended job reads the rows before it cancels the job.
+        // An ephemeral job lasts until its client has read the rows and released it.
         let is_over = |job: &&Job| job.is_final() && (job.cancelled || !job.is_attended);
         let complete =
             ctx.state.jobs.unfinished().filter(|job| is_over(job) && !ctx.state.is_rebuilding);
@@ -75,9 +76,10 @@ impl Coordinator {
         }
     }
 
-    /// `None` if too few members can store the file.
+    /// Starts uploading the result file. Returns `None` if too few members can store it.
     fn push_result(&mut self, ctx: &mut Context, job: JobId) -> Option<BlobId> {
-        // The numbers of a node's own requests begin at random.
+        // The job id serves as the token. The gateway's tokens start at a random value, so they do
+        // not collide with it.
         let (names, from) = (vec![FileName::of_job(job)], (ctx.me.clone(), job.0));
         let members = Candidates::new(&ctx.view, &self.unreachable);
         let placement =
@@ -87,7 +89,7 @@ impl Coordinator {
         Some(blob)
     }
 
-    /// The members that `file` names have a result file on disk.
+    /// Handles a finished upload of a result file, and queues the file for its commit.
     pub fn handle_pushed(&mut self, ctx: &Context, file: UploadedFile) {
         let is_awaited = |job: &JobId| self.results.get(job) == Some(&Step::Storing(file.blob.id));
         if let Some(job) = file.blob.name.job().filter(is_awaited) {
@@ -101,8 +103,7 @@ impl Coordinator {
         }
     }
 
-    /// Has the answers compared with the labels of the data set, if it has labels. Then the job
-    /// ends.
+    /// Starts scoring the job if its dataset has labels, and ends it immediately otherwise.
     fn compute_accuracy(&self, ctx: &mut Context, job: JobId) {
         let order = || {
             let job = Box::new(ctx.state.jobs.job(job)?.clone());
@@ -116,7 +117,7 @@ impl Coordinator {
         }
     }
 
-    /// Proposes the end of a job whose result file is committed.
+    /// Proposes the completion of a job whose result file, if it has one, is committed.
     pub fn end_job(&self, ctx: &mut Context, job: JobId, accuracy: Option<Accuracy>) {
         let at = ctx.wall_now();
         ctx.propose(None, JobCommand::Completed { job, at, accuracy });

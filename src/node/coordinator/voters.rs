@@ -1,8 +1,7 @@
-//! Which servers vote.
+//! Chooses the Raft voters, one single-server change at a time (Ongaro's thesis, section 4.1).
 //!
-//! Decides: the next single change of the voters. The goal is the largest odd number of voters that
-//! is at most 7 and at most the number of live members. Leaves to others: whether a change is safe
-//! now (`consensus`).
+//! The target is the largest odd number of voters that exceeds neither 7 nor the number of live
+//! members. Raft decides whether a change is safe to propose at the moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,12 +10,15 @@ use dlc_protocol::types::Server;
 
 const VOTERS_MAX: usize = 7;
 
-/// The voters after the next change, or `None` if no change is needed.
+/// Returns the voters after the next change, or `None` if no change is needed or possible.
 ///
-/// `live` are the live members with their machines. `caught_up` says whose log is complete enough to vote, and whose disk
-/// works. `me` is the leader. Dead voters are replaced first. Members that are `leaving` count as dead: they are replaced
-/// while they can still vote. A leader that is leaving removes itself after them, and before it reduces the
-/// number: a cluster must not depend on it while it leaves. Voters are on different machines while there are enough.
+/// `live` maps the live members to their machines. `caught_up` tells whether a server's log is
+/// recent enough to vote and its disk works. `me` is the leader.
+///
+/// Dead voters are replaced first. `leaving` members count as dead, so they are replaced while they
+/// can still vote. A leaving leader removes itself after them, but before any surplus voter, so
+/// that the cluster does not depend on it while it leaves. Voters are spread over machines as long
+/// as there are enough.
 pub fn next(
     voters: &BTreeSet<Server>,
     live: &BTreeMap<Server, IpAddr>,
@@ -31,7 +33,7 @@ pub fn next(
     }
     let most = staying.min(VOTERS_MAX);
     let size = most - usize::from(most.is_multiple_of(2));
-    // How many other voters run on the machine of this server.
+    // The number of other voters on this server's machine.
     let neighbours = |server: &Server| {
         let others = voters.iter().filter(stays).filter(|it| *it != server);
         others.filter(|it| live.get(*it) == live.get(server)).count()
@@ -57,8 +59,8 @@ pub fn next(
         (healthy > size).then(|| others().max_by_key(|server| neighbours(server))).flatten();
     let removed = gone.or(own).or(surplus)?;
     changed.remove(removed);
-    // Without a majority that works the change would never be committed. Its log would also win against
-    // that of every voter that comes back.
+    // Without a working majority the change could never commit, and this log would still win
+    // elections against that of every voter that returns.
     let left = changed.iter().filter(|server| live.contains_key(*server) && caught_up(server));
     (left.count() * 2 > changed.len()).then_some(changed)
 }
@@ -73,19 +75,19 @@ mod tests {
         numbers.into_iter().map(server).collect()
     }
 
-    /// Every server on a machine of its own.
+    /// Places every server on its own machine.
     fn apart(numbers: impl IntoIterator<Item = u64>) -> BTreeMap<Server, IpAddr> {
         on_machines(numbers.into_iter().map(|number| (number, number)))
     }
 
-    /// Servers with the numbers of their machines.
+    /// Places servers according to `(server, machine)` pairs.
     fn on_machines(pairs: impl IntoIterator<Item = (u64, u64)>) -> BTreeMap<Server, IpAddr> {
         let addr = |number: u64| IpAddr::from([10, 0, 0, number as u8]);
         let pairs = pairs.into_iter();
         pairs.map(|(it, machine)| (server(it), addr(machine))).collect()
     }
 
-    /// Makes changes until none is needed, and returns the voters. Each change must be a single one.
+    /// Applies changes until none is needed, and asserts that each adds or removes one server.
     fn settle(
         mut voters: BTreeSet<Server>,
         live: &BTreeMap<Server, IpAddr>,
@@ -104,7 +106,7 @@ mod tests {
             );
             voters = changed;
         }
-        panic!("never settles: {voters:?}");
+        panic!("the voters do not converge: {voters:?}");
     }
 
     #[test]
@@ -136,14 +138,14 @@ mod tests {
         assert_eq!(settle(servers([1]), &three_machines, 1, &[]), servers([1, 2, 3]));
     }
 
-    /// Voter 0 has failed for a while, voter 2 for good: without 0 there is never a majority.
+    /// Voter 0 is down temporarily and voter 2 permanently: without 0 there is never a majority.
     #[test]
     fn no_voter_is_removed_without_a_majority() {
         let next = next(&servers(0..3), &apart([1]), &|_| true, &server(1), &servers([]));
         assert_eq!(next, None);
     }
 
-    /// The disks of voters 1 and 2 hang. Four voters would need one of them.
+    /// The disks of voters 1 and 2 hang, and a majority of four voters would need one of them.
     #[test]
     fn no_voter_is_removed_if_the_others_cannot_commit_that() {
         let next = next(
@@ -156,7 +158,7 @@ mod tests {
         assert_eq!(next, None);
     }
 
-    /// With voter 1 and itself, the leader could not leave if its disk began to hang.
+    /// If only voter 1 and the leader remained, it could not leave once its disk began to hang.
     #[test]
     fn a_leaving_leader_goes_before_voters_that_stay() {
         let next = next(&servers(0..3), &apart(0..3), &|_| true, &server(0), &servers([0]));
@@ -170,7 +172,7 @@ mod tests {
         assert_eq!(settle(servers([0]), &apart([0]), 0, &[0]), servers([0]));
     }
 
-    /// Otherwise one disk that hangs would stop all writes once voter 2 has left.
+    /// Otherwise one hanging disk would block all writes once voter 2 has left.
     #[test]
     fn a_leaving_voter_is_replaced_while_it_can_still_vote() {
         assert_eq!(settle(servers(0..3), &apart(0..4), 0, &[2]), servers([0, 1, 3]));

@@ -1,4 +1,6 @@
-//! Images of requests that wait for their answers. Those that want the same at the same time share a job.
+//! Dynamic batching: concurrent HTTP requests with the same job specification share one job.
+//!
+//! There is no timer. Requests that arrive while a job runs are queued, and form the next batch.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -13,21 +15,24 @@ use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::types::Digest;
 use parking_lot::Mutex;
 
+/// The outcome for each image of a batch, by content hash.
 type Answers = Result<Arc<HashMap<Digest, Outcome>>, Refused>;
 
+/// One queue for each job specification that has requests in flight.
 #[derive(Default)]
 pub struct Waiting(Mutex<Vec<(Order, Weak<Group>)>>);
 
 #[derive(Default)]
 struct Group {
-    /// The requests for the next job.
+    /// The requests that will form the next job.
     next: Mutex<Vec<(Vec<Image>, Sender<Answers>)>>,
     /// Held while a job runs.
     turn: Mutex<()>,
 }
 
 impl Waiting {
-    /// Returns an answer for each of the images. The first request that gets its turn runs the job for all.
+    /// Blocks until there is an outcome for each of `images`. The first request to acquire the lock
+    /// runs the job on behalf of all queued requests, so the result may include other images.
     pub fn ask(&self, client: &Client, order: Order, images: Vec<Image>) -> Answers {
         let (group, (sender, answers)) = (self.group(&order), bounded(1));
         group.next.lock().push((images, sender));
@@ -38,7 +43,7 @@ impl Waiting {
             let found = found.map(Arc::new).map_err(Refused::from);
             senders.iter().for_each(|sender| drop(sender.send(found.clone())));
         }
-        answers.try_recv().expect("this request or an earlier one has run the job")
+        answers.try_recv().expect("this request or an earlier one ran the job")
     }
 
     fn group(&self, order: &Order) -> Arc<Group> {

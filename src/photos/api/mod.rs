@@ -1,7 +1,10 @@
-//! Requests about images: `POST /api/classify`, `/api/examples`, `/api/find`, `/api/train`, `/api/copy` and `/api/photos`.
+//! The image endpoints: `POST /api/classify`, `/api/examples`, `/api/find`, `/api/train`,
+//! `/api/copy` and `/api/photos`.
 //!
-//! A page sends its images to `examples`, which computes their features once. Then it sends words and the names of a few to
-//! `train` as often as it likes, which proposes names for all others. `find` searches them.
+//! The sorter page uploads each image to `examples` once, which caches its embedding under its
+//! content hash. The page can then call `train` repeatedly with zero-shot labels and a few labelled
+//! examples, to get predictions for all other images. `find` is a text-to-image search over the
+//! same embeddings.
 
 mod batcher;
 mod thumbnails;
@@ -33,32 +36,40 @@ use crate::api::batcher::Waiting;
 use crate::api::thumbnails::Folders;
 use crate::api::train::Lesson;
 
-/// Images of a lesson or a search.
+/// The maximum number of images in a training or search request.
 pub const EXAMPLES_MAX: usize = 100_000;
-/// Bytes of a lesson or a search. It names each image with 67 bytes.
+/// The maximum size of a training or search request, in bytes. Each image takes 67 bytes.
 const JSON_BYTES_MAX: usize = 16 << 20;
 const TITLE: &str = "images from HTTP";
 
+/// Handles the `POST` requests that work on images.
 pub struct Images {
     client: Client,
-    /// Only one request at a time publishes a network.
+    /// The client for model lookups. It is locked so that only one request publishes a model.
     finder: Mutex<Client>,
     waiting: Waiting,
     examples: Mutex<Option<Arc<Examples>>>,
     folders: Folders,
-    /// Held while somebody's lesson is computed.
+    /// Serializes training requests.
     lesson: Mutex<()>,
 }
 
-/// What the cluster knows about images, also from before this node has started.
+/// The default model, with the image embeddings that it has computed. They are cached on disk, and
+/// survive a restart of the node.
 pub struct Examples {
+    /// The model that computes the embeddings.
     pub network: PublishedModel,
+    /// The model's zero-shot classifier for the default labels.
     pub labels: Labels,
     answers: Mutex<Answers>,
 }
 
 impl Examples {
-    /// The features of the images with these names.
+    /// Looks up embeddings by content hash (in hexadecimal), and returns them in the same order.
+    ///
+    /// # Errors
+    ///
+    /// Fails with 409 if some are not cached. The field `missing` lists them.
     pub fn outcomes<'a>(
         &self,
         images: impl IntoIterator<Item = &'a String>,
@@ -71,14 +82,14 @@ impl Examples {
             }
         }
         if !missing.is_empty() {
-            let why = "some images are not known: send them to /api/examples";
+            let why = "some images are unknown: upload them to /api/examples first";
             return Err(Refused(409, json!({ "error": why, "missing": missing })));
         }
         Ok(outcomes)
     }
 }
 
-/// A search among images that the cluster knows.
+/// The body of `/api/find`: a text query, and the content hashes of the images to search.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Search {
@@ -118,12 +129,12 @@ impl Application for Images {
             ["api", "examples"] => self.add_examples(request, body).map(json),
             ["api", "train"] => self.train(&body).map(json),
             ["api", "find"] => self.find(&body).map(json),
-            // A browser asks for a copy if it cannot decode the image itself.
+            // For formats that the browser cannot decode itself.
             ["api", "copy"] => thumbnails::copy(request, || Ok(body)),
             ["api", "photos"] => self.folders.answer(request),
             _ => Err(refuse(
                 404,
-                "POST works only for /api/classify, examples, find, train, copy and photos",
+                "POST is supported only for /api/classify, examples, find, train, copy and photos",
             )),
         };
         answer.unwrap_or_else(|Refused(status, json)| Response::json(status, &json))
@@ -131,6 +142,7 @@ impl Application for Images {
 }
 
 impl Images {
+    /// Creates the handler for the node that `client` is connected to.
     pub fn new(client: Client, directories: Vec<PathBuf>) -> Images {
         let folders = Folders(directories);
         let (finder, waiting, examples, lesson) =
@@ -142,14 +154,15 @@ impl Images {
         let parameter = |name| request.query.get(name).map(String::as_str);
         let top = parameter("top").unwrap_or("1").parse().ok();
         let top = top.filter(|top| (1..=RANKING_MAX).contains(top));
-        let top =
-            top.ok_or_else(|| refuse(400, format!("top is a number from 1 to {RANKING_MAX}")))?;
+        let top = top.ok_or_else(|| {
+            refuse(400, format!("top must be an integer from 1 to {RANKING_MAX}"))
+        })?;
         let name = parameter("model").unwrap_or(WORDS);
-        // A request must not make this node read a file or download a repository.
+        // An HTTP request must not make the node read a local file or download from Hugging Face.
         if ModelName::resolve(name).is_err() || registry::is_file(name) {
             return Err(refuse(
                 400,
-                format!("{name:?} is not published: `dlc classify --model` does that"),
+                format!("model {name:?} is not published: publish it with `dlc classify --model`"),
             ));
         }
         let image = image(body).map_err(|why| refuse(400, why))?;
@@ -164,7 +177,7 @@ impl Images {
             return Ok(classifier::row_json(None, &ranked, top, &network.model));
         };
         if words.is_empty() {
-            return Err(refuse(400, "name some labels, as in labels=rose,tulip"));
+            return Err(refuse(400, "labels is empty: give a list such as labels=rose,tulip"));
         }
         let Examples { network, labels, .. } = &*self.examples()?;
         let labels = labels.replace(&mut self.client.clone(), network, words, 0.0)?;
@@ -172,13 +185,16 @@ impl Images {
         Ok(classifier::row_json(None, &ranked, top, &network.model))
     }
 
-    /// Computes the features of an image. Returns its name for `train`, and its label in everyday words. With `sizes`, the body
-    /// has several images of so many bytes. `page` says how far a page is: see [`PAGE`].
+    /// Embeds an image. Returns its content hash, which `train` and `find` take, and its best
+    /// default label.
+    ///
+    /// With the parameter `sizes`, the body is a concatenation of images with these byte lengths.
+    /// The parameter `page` reports the sorter page's progress; see [`PAGE`].
     fn add_examples(&self, request: &Request, body: Vec<u8>) -> Result<Value, Refused> {
         let sizes = request.query.get("sizes");
         let files = match sizes {
             Some(sizes) => split(&body, sizes)
-                .ok_or_else(|| refuse(400, "the sizes are not those of the body"))?,
+                .ok_or_else(|| refuse(400, "sizes does not add up to the length of the body"))?,
             None => vec![body],
         };
         let images: Vec<Result<Image, String>> = files.into_iter().map(image).collect();
@@ -197,7 +213,7 @@ impl Images {
         examples.answers.lock().add(found.iter().map(|(image, it)| (*image, it.clone())).collect());
         let describe = |image: Result<Image, String>| {
             let digest = image?.digest;
-            let outcome = examples.answers.lock().get(&digest).expect("it is known by now");
+            let outcome = examples.answers.lock().get(&digest).expect("it was just cached");
             let (label, share) = examples.labels.rank(vec![outcome]).swap_remove(0)?.swap_remove(0);
             Ok::<_, String>(
                 json!({ "image": digest.to_string(), "label": label, "confidence": share }),
@@ -209,15 +225,15 @@ impl Images {
             Some(_) => Ok(
                 json!({ "images": rows.map(|row| row.unwrap_or_else(|it| it.1)).collect::<Vec<_>>() }),
             ),
-            None => rows.next().expect("one image"),
+            None => rows.next().expect("without `sizes` there is exactly one image"),
         }
     }
 
-    /// The images that show what a text says, the best first.
+    /// Returns the images that match a text query, best match first.
     fn find(&self, body: &[u8]) -> Result<Value, Refused> {
         let Search { text, images } = parse(body)?;
         if images.len() > EXAMPLES_MAX {
-            return Err(refuse(413, "these are too many images for one search"));
+            return Err(refuse(413, "there are too many images for one search"));
         }
         let examples = self.examples()?;
         let (outcomes, words) = (examples.outcomes(&images)?, vec![Word::new(&text)]);
@@ -242,7 +258,8 @@ impl Images {
         lesson.learn(&mut client, &*self.examples()?)
     }
 
-    /// Those of the network for words that is published now.
+    /// Returns the index for the currently published default model, reopening it if the model has
+    /// changed.
     fn examples(&self) -> Result<Arc<Examples>, Refused> {
         let mut client = self.finder.lock();
         let (network, mut known) = (registry::find(&mut client, WORDS)?, self.examples.lock());
@@ -257,19 +274,24 @@ impl Images {
 
 fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Refused> {
     if body.len() > JSON_BYTES_MAX {
-        return Err(refuse(413, "this request is too long"));
+        return Err(refuse(413, "the request is too large"));
     }
     serde_json::from_slice(body).map_err(|error| refuse(400, error))
 }
 
-/// Cuts the body into parts of these sizes, between which there are commas.
+/// Splits `body` into parts with the comma-separated byte lengths in `sizes`. Returns `None` unless
+/// they cover it exactly.
 fn split(mut body: &[u8], sizes: &str) -> Option<Vec<Vec<u8>>> {
     let part = |size: &str| Some(body.split_off(..size.parse().ok()?)?.to_vec());
     let parts: Option<Vec<_>> = sizes.split(',').map(part).collect();
     parts.filter(|_| body.is_empty())
 }
 
-/// *Errors*: say why nodes cannot use the file.
+/// Validates an uploaded image. HEIF is converted to JPEG in a sandboxed subprocess.
+///
+/// # Errors
+///
+/// Returns the reason why nodes cannot process the file.
 pub fn image(file: Vec<u8>) -> Result<Image, String> {
     static HEIF: LazyLock<Isolated> = LazyLock::new(|| Isolated::new(&["heif"]));
     match Format::of(&file).map_err(|why| why.to_string())? {

@@ -1,4 +1,6 @@
-//! Copies for the page. `POST /api/copy` makes one of its body, and `/api/photos` of photographs on the disk of this node, in the folders that its option `--photos` names.
+//! JPEG thumbnails for the sorter page. `POST /api/copy` makes one from the request body.
+//! `POST /api/photos` lists and serves photos on the node's disk, below the directories given with
+//! `--photos`.
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -14,30 +16,40 @@ use walkdir::{DirEntry, WalkDir};
 
 use super::EXAMPLES_MAX;
 
-/// Longer side of a copy, in pixels. The network needs less. Somebody who looks closely gets a larger one.
+/// The longer side of a thumbnail, in pixels. It exceeds the model's input size.
 const SIDE: u32 = 480;
+/// The longer side for the page's enlarged view, in pixels.
 const LARGE_SIDE: u32 = 2048;
-/// The raw files of some cameras are larger than other images may be.
+/// The maximum size of a thumbnail's source, in bytes. Some cameras' raw files exceed the usual
+/// limit for images.
 pub const ORIGINAL_BYTES_MAX: u64 = 4 * FILE_BYTES_MAX;
 const QUALITY: u8 = 90;
 
-pub struct Folders(pub Vec<PathBuf>);
+/// The directories from which the node may serve photos.
+pub struct Folders(
+    /// The paths given with `--photos`.
+    pub Vec<PathBuf>,
+);
 
 impl Folders {
-    /// A folder answers with its photographs, and a photograph with a small copy. Without a `path`, these are the folders that may
-    /// be used.
+    /// Handles `/api/photos`. The parameter `path` names a directory, whose photos are listed, or a
+    /// photo, for which a thumbnail is returned. Without it, lists the allowed directories.
+    ///
+    /// # Errors
+    ///
+    /// Fails with 403 if `path` is missing from disk or outside the allowed directories, with 400
+    /// if it cannot be decoded, and with 413 if it contains too many files.
     pub fn answer(&self, request: &Request) -> Result<Response, Refused> {
         let Some(path) = request.query.get("path") else {
             return Ok(Response::json(200, &json!({ "folders": self.0 })));
         };
-        // Links and `..` may lead to other folders.
+        // Compare canonical paths, because symlinks and `..` can escape a directory.
         let is_allowed = |path: &PathBuf| {
             let mut folders = self.0.iter().flat_map(|folder| folder.canonicalize());
             folders.any(|folder| path.starts_with(folder))
         };
         let real = Path::new(path).canonicalize().ok().filter(is_allowed);
-        let why =
-            format!("{path:?} does not exist in the folders that the node may show (--photos)");
+        let why = format!("{path:?} was not found in the shared photo folders (--photos)");
         let real = real.ok_or_else(|| refuse(403, why))?;
         if real.is_dir() {
             return list(&real).map(|found| Response::json(200, &found));
@@ -46,17 +58,22 @@ impl Folders {
             Ok((true, ..=ORIGINAL_BYTES_MAX)) => {
                 std::fs::read(&real).map_err(|error| error.to_string())
             }
-            _ => Err("it is too large, or no file: convert it to JPEG".into()),
+            _ => Err("it is too large or not a regular file: convert it to JPEG".into()),
         })
     }
 }
 
-/// A small copy of the image that `read` returns.
+/// Responds with a thumbnail of the image that `read` returns.
+///
+/// # Errors
+///
+/// Fails with 400 if the image cannot be read or decoded.
 pub fn copy(
     request: &Request,
     read: impl FnOnce() -> Result<Vec<u8>, String>,
 ) -> Result<Response, Refused> {
-    // As many at once as there are lanes, because of the memory. No lane waits for a disk or for another process.
+    // A semaphore with one permit per compute thread bounds memory use. Only resizing runs on the
+    // pool, so compute threads never block on the disk or the sandbox.
     static TURNS: LazyLock<(Sender<()>, Receiver<()>)> =
         LazyLock::new(|| bounded(rayon::current_num_threads()));
     let side = if request.query.contains_key("large") { LARGE_SIDE } else { SIDE };
@@ -68,7 +85,7 @@ pub fn copy(
     Ok(Response::new(200, "image/jpeg", copy.map_err(|why| refuse(400, why))?))
 }
 
-/// The photographs in a folder and below it. Links are left out, because they may lead to other folders.
+/// Lists the photos below `directory`. Symlinks are skipped, because they may lead outside it.
 fn list(folder: &Path) -> Result<Value, Refused> {
     let is_wanted = |entry: &DirEntry| {
         entry.depth() == 0 || !is_of_a_program(entry.path(), entry.file_type().is_dir())
@@ -77,7 +94,7 @@ fn list(folder: &Path) -> Result<Value, Refused> {
     let files = walk.filter_entry(is_wanted).flatten();
     let files: Vec<DirEntry> = files.take(EXAMPLES_MAX + 1).collect();
     if files.len() > EXAMPLES_MAX {
-        let why = format!("{} has too many files: name a folder in it", folder.display());
+        let why = format!("{} has too many files: choose a subfolder", folder.display());
         return Err(refuse(413, why));
     }
     let describe = |file: DirEntry| {

@@ -1,7 +1,9 @@
-//! `POST /api/train`: sorts images by words, by the names that a person has given to some of them, or by both.
+//! `POST /api/train`: classifies cached embeddings zero-shot, with a linear probe trained on the
+//! user's examples, or with both.
 //!
-//! People correct what is odd, and a layer that has learned only from that would be bad at what is usual. So the images that fit
-//! a word best count as its examples too, until the person has named as many.
+//! Users mostly label the images that were misclassified, and a probe trained only on those would
+//! do badly on typical ones. Confident zero-shot predictions are therefore added as pseudo-labelled
+//! examples, until the user has labelled enough images of that class.
 
 use std::collections::BTreeMap;
 
@@ -20,47 +22,54 @@ use serde_json::{Value, json};
 
 use super::{EXAMPLES_MAX, Examples};
 
-/// Labels of a lesson, times its images. So a lesson takes seconds at most.
+/// The limit on labels times images, which bounds a request to a few seconds.
 const SIZE_MAX: usize = 1_000_000;
-/// Examples that a word has at least, if it fits twice as many images.
+/// Pseudo-labels fill a class up to this many examples, if twice as many images match its label.
 const EXAMPLES_OF_WORD: usize = 20;
-/// An image that no word fits stays [`NOT_SURE`], unless examples give a label this confidence.
+/// The probability that the probe needs to override a zero-shot result of [`NOT_SURE`].
 const SURE: f32 = 0.6;
 
+/// The body of `/api/train`. Images are identified by their content hashes.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Lesson {
-    /// Labels that need no examples.
+    /// Zero-shot labels, which need no examples.
     #[serde(default)]
     words: Vec<String>,
-    /// For each label, images that have it.
+    /// The example images of each label.
     #[serde(default)]
     labels: BTreeMap<String, Vec<String>>,
-    /// Images that want a proposal.
+    /// The images to predict labels for.
     #[serde(default)]
     images: Vec<String>,
-    /// Publishes the network under this name.
+    /// If set, the classifier is published as a model with this name.
     name: Option<String>,
-    /// Whether it may replace a network with this name.
+    /// Whether to replace an existing model with that name.
     #[serde(default)]
     replace: bool,
 }
 
-/// For each label, its examples by their places among all images.
+/// The examples of each label, as indices into all embeddings of the request.
 type Classes = BTreeMap<String, Vec<usize>>;
 
 impl Lesson {
+    /// Validates the request.
+    ///
+    /// # Errors
+    ///
+    /// Fails with 400 for missing or invalid labels or an invalid model name, with 413 if the
+    /// request is too large, and with 409 if the model name is taken.
     pub fn check(&self, client: &mut Client) -> Result<(), Refused> {
         if self.words.is_empty() && self.labels.len() < 2 || self.labels.values().any(Vec::is_empty)
         {
-            return Err(refuse(400, "name words, or at least two labels with an image for each"));
+            return Err(refuse(400, "give some words, or at least two labels with an image each"));
         }
         let images = self.images.len() + self.labels.values().flatten().count();
         let labels = self.words.len() + self.labels.len();
         if images > EXAMPLES_MAX || labels > WORDS_MAX || images * labels > SIZE_MAX {
             return Err(refuse(
                 413,
-                "these are too many photographs or names for a page: sort them in parts",
+                "there are too many photographs or names for one page: sort them in parts",
             ));
         }
         let mut labels = self.words.iter().chain(self.labels.keys());
@@ -70,7 +79,7 @@ impl Lesson {
         match &self.model_name()? {
             Some(name) if !self.replace && probes::is_taken(client, name)? => {
                 let why = format!(
-                    "a network has the name {name}: use another one, or send \"replace\": true"
+                    "a model named {name} already exists: use another name, or send \"replace\": true"
                 );
                 Err(Refused(409, json!({ "error": why, "taken": name })))
             }
@@ -83,6 +92,17 @@ impl Lesson {
         name.map_err(|error| refuse(400, error.to_string()))
     }
 
+    /// Builds the classifier, predicts a label for each of `images`, and publishes the classifier
+    /// if the request has a `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an embedding is not cached, or if the cluster cannot embed the labels or publish
+    /// the model.
+    ///
+    /// # Panics
+    ///
+    /// May panic if the request has not passed [`Self::validate`].
     pub fn learn(&self, client: &mut Client, known: &Examples) -> Result<Value, Refused> {
         let all = known.outcomes(self.images.iter().chain(self.labels.values().flatten()))?;
         let (others, mut next) = (&all[..self.images.len()], self.images.len()..);
@@ -106,7 +126,7 @@ impl Lesson {
             };
             ranked = trained.rank(others.to_vec()).into_iter().map(choose).collect();
         }
-        let (labels, layer) = sorter.expect("it has words or two labels").into_parts();
+        let (labels, layer) = sorter.expect("validated: it has words or two labels").into_parts();
         let proposals = self.images.iter().zip(&ranked);
         let proposals = proposals.map(
             |(image, it)| json!({ "image": image, "label": best(it).0, "confidence": best(it).1 }),
@@ -120,7 +140,7 @@ impl Lesson {
         Ok(answer)
     }
 
-    /// Adds the images that fit each word best.
+    /// Adds confident zero-shot predictions as examples, and drops classes that still have none.
     fn add_examples(&self, classes: &mut Classes, ranked: &[Ranked]) {
         for word in &self.words {
             let mut fitting: Vec<usize> =
@@ -128,7 +148,7 @@ impl Lesson {
             fitting.sort_by(|a, b| best(&ranked[*b]).1.total_cmp(&best(&ranked[*a]).1));
             let examples = classes.entry(word.clone()).or_default();
             let better = &fitting[..fitting.len().div_ceil(2)];
-            // From all of the better half, because the best ones are much alike.
+            // Sample evenly from the better half, because the very best matches look alike.
             let count = EXAMPLES_OF_WORD.saturating_sub(examples.len()).min(better.len());
             examples.extend((0..count).map(|number| better[number * better.len() / count]));
         }
@@ -140,6 +160,7 @@ fn best(ranked: &Ranked) -> (&str, f32) {
     ranked.as_ref().map_or((NOT_SURE, 0.0), |labels| (&labels[0].0, labels[0].1))
 }
 
+/// Trains a linear probe on the examples in `classes`.
 fn train(client: &mut Client, known: &Examples, classes: &Classes, all: &[Outcome]) -> Labels {
     let examples = classes.values().enumerate();
     let examples =

@@ -1,3 +1,6 @@
+//! Tests that writing and removing XMP keywords preserves all other metadata, including a fuzz test
+//! against exiftool.
+
 use std::collections::HashMap;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt, chown, symlink};
 use std::process::Command;
@@ -10,7 +13,7 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// Sidecars with the keyword Grandma and five stars, in the forms that the specification allows.
+/// Sidecars with the keyword "Grandma" and a five-star rating, in many equivalent serializations.
 fn sidecars() -> Vec<Vec<u8>> {
     let item = "<rdf:li>Grandma</rdf:li>";
     let list = |kind: &str| format!("<dc:subject><rdf:{kind}>{item}</rdf:{kind}></dc:subject>");
@@ -50,7 +53,7 @@ fn sidecars() -> Vec<Vec<u8>> {
             .replace("xmlns:rdf", "xmlns:r")
             .replace("rdf:", "r:"),
     ];
-    // Lists of other programs.
+    // Lightroom's hierarchical keyword list.
     let more = "<lr:hierarchicalSubject xmlns:lr='http://ns.adobe.com/lightroom/1.0/'><rdf:Bag><rdf:li>family|Grandma</rdf:li>\
         </rdf:Bag></lr:hierarchicalSubject>";
     texts.push(whole(&description("xmp:Rating='5'", &(list("Bag") + more))));
@@ -61,7 +64,7 @@ fn sidecars() -> Vec<Vec<u8>> {
     bytes.chain([wide, other]).collect()
 }
 
-/// A photograph with this segment in front.
+/// A small JPEG with `segment` inserted after the start-of-image marker.
 fn jpeg(segment: &[u8]) -> Vec<u8> {
     let mut bytes = std::io::Cursor::new(Vec::new());
     let image = DynamicImage::new_rgb8(16, 16);
@@ -70,14 +73,14 @@ fn jpeg(segment: &[u8]) -> Vec<u8> {
     [&bytes[..2], segment, &bytes[2..]].concat()
 }
 
-/// As cameras write them: the photographer.
+/// An EXIF segment with the tag `Artist`.
 fn exif() -> Vec<u8> {
     let entry = b"\x01\x3b\0\x02\0\0\0\x04Ann\0";
     let content = [b"Exif\0\0MM\0*\0\0\0\x08\0\x01", &entry[..], &[0; 4]].concat();
     [&[0xff, 0xe1, 0, content.len() as u8 + 2], &content[..]].concat()
 }
 
-/// As Photoshop writes them: a title and two keywords.
+/// A Photoshop segment with an IPTC title and two keywords, one of them in Latin-1.
 fn iptc() -> Vec<u8> {
     let note = |number: u8, text: &[u8]| [&[0x1c, 2, number, 0, text.len() as u8], text].concat();
     let notes = [note(5, b"Summer"), note(25, b"Grandma"), note(25, b"K\xf6ln")].concat();
@@ -86,7 +89,7 @@ fn iptc() -> Vec<u8> {
     [&[0xff, 0xed, 0, length], &name[..], &[notes.len() as u8], &notes].concat()
 }
 
-/// These XMP data, as they are in a photograph.
+/// Wraps an XMP packet in an APP1 segment.
 fn segment(xmp: &[u8]) -> Vec<u8> {
     let content = [b"http://ns.adobe.com/xap/1.0/\0", xmp].concat();
     let length = (content.len() as u16 + 2).to_be_bytes();
@@ -113,11 +116,11 @@ impl Photograph {
         Keywords::new(place, &[folder]).write(&self.path, words)
     }
 
-    /// What the sidecar says under a name.
+    /// Returns the values of a property in the sidecar.
     fn says(&self, name: xmp::Name) -> Vec<String> {
         let bytes = std::fs::read(&self.sidecar).expect("there");
         let text = xmp::decode(&bytes).expect("a known encoding").0;
-        xmp::words(&text, name).expect("a known form")
+        xmp::words(&text, name).expect("supported XMP")
     }
 }
 
@@ -166,7 +169,7 @@ fn lists_with_levels_get_all_keywords_that_programs_would_not_see() {
     photograph.write(Place::Beside, &["rose"]).expect("written");
     let levels = ("http://ns.adobe.com/lightroom/1.0/", "", "hierarchicalSubject");
     assert_eq!(photograph.says(levels), ["People|Anna", "Grandma", "rose"]);
-    // What the person has written already is not ours, in any list.
+    // A keyword that the user had already added is never removed, from any list.
     photograph.write(Place::Inside, &["Anna"]).expect("written");
     photograph.write(Place::Remove, &[]).expect("removed");
     let left = std::fs::read(&photograph.path).expect("there");
@@ -193,7 +196,7 @@ fn a_new_sidecar_says_what_the_photograph_and_an_older_one_say() {
     assert_eq!(photograph.says(creator), ["Ann"]);
     assert_eq!(photograph.says(SUBJECT), ["Grandma", "Köln", "rose"]);
     assert_eq!(photograph.says(TITLE), ["Summer"]);
-    // Without our keywords, it says no more than the photograph.
+    // Without our keywords the sidecar only duplicates the photo's metadata, so it is deleted.
     photograph.write(Place::Remove, &[]).expect("removed");
     assert!(!photograph.sidecar.exists());
 
@@ -274,7 +277,7 @@ fn links_pipes_and_devices_are_left_alone() {
     }
     let made = Command::new("mkfifo").arg(&sidecar).status().expect("started");
     assert!(made.success() && named.write(&path, &["rose"]).is_err());
-    // A folder that a link leads to.
+    // A symlinked directory.
     symlink("..", folder.join("more")).expect("made");
     assert!(named.write(&folder.join("more/a.jpg"), &["rose"]).is_err());
     assert_eq!(std::fs::read_to_string(&photograph.sidecar).expect("there"), EMPTY);
@@ -284,7 +287,7 @@ fn links_pipes_and_devices_are_left_alone() {
 fn sidecars_belong_to_the_owner_of_the_photograph() {
     let photograph = Photograph::new(&jpeg(b""));
     if chown(&photograph.path, Some(65_534), Some(65_534)).is_err() {
-        return test_support::skipped("only root can give files away");
+        return test_support::skipped("only root can change a file's owner");
     }
     for words in ["rose", "tulip"] {
         photograph.write(Place::Beside, &[words]).expect("written");
@@ -294,7 +297,8 @@ fn sidecars_belong_to_the_owner_of_the_photograph() {
     assert_eq!(photograph.path.metadata().expect("there").uid(), 65_534);
 }
 
-/// Sidecars and photographs with changed bytes. Another program must read as much as before in each.
+/// Mutates bytes in sidecars and photos. After keywords are written, exiftool must still read
+/// everything that it read before.
 #[test]
 fn random_changes_make_no_file_worse() {
     let folder = tempfile::tempdir().expect("made");
@@ -306,7 +310,7 @@ fn random_changes_make_no_file_worse() {
     originals.push((jpeg(&iptc()), "a.jpg"));
     for number in 0..1000 {
         let (mut bytes, name) = originals[number % originals.len()].clone();
-        // A few of the files stay sound.
+        // Some files get no mutation, and stay valid.
         for _ in 0..random.below(4) {
             let place = random.below(bytes.len() as u64) as usize;
             bytes[place] = b" <>/\"'=:&;\0\xffax"[random.below(14) as usize];
@@ -323,17 +327,17 @@ fn random_changes_make_no_file_worse() {
         Keywords::new(place, &named).write(&path, &["rose"]).is_ok()
     };
     let written = (0..1000).filter(|it| written(Place::Inside, it)).count();
-    assert!((200..1000).contains(&written), "{written} files were sound");
+    assert!((200..1000).contains(&written), "{written} files were accepted");
     let (Some(before), Some(after)) = (before, read_by_others(folder.path())) else {
         return test_support::skipped("exiftool is not installed");
     };
     for (path, (said, content)) in &before {
         let (says, new) = &after[path];
-        assert!(new == content || is_kept(said, says), "{said} has become {says}");
+        assert!(new == content || is_kept(said, says), "{said} became {says}");
     }
 }
 
-/// Whether `new` says all that `old` says, except for our own labels.
+/// Whether `new` contains all metadata in `old`, apart from our own properties.
 fn is_kept(old: &Value, new: &Value) -> bool {
     match (old, new) {
         (Value::Object(old), new) => {
@@ -346,7 +350,8 @@ fn is_kept(old: &Value, new: &Value) -> bool {
     }
 }
 
-/// What exiftool reads in the files of a folder, and their content, by their paths. `None` if it is not installed.
+/// Maps each file below `folder` to its metadata according to exiftool, and its content. Returns
+/// `None` if exiftool is not installed.
 fn read_by_others(folder: &Path) -> Option<HashMap<String, (Value, Vec<u8>)>> {
     let mut exiftool = Command::new("exiftool");
     exiftool.args(["-json", "-r", "-struct", "-G1", "-XMP:all", "-IPTC:all"]);

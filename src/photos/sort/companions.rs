@@ -1,4 +1,4 @@
-//! Which files are one photograph: the raw file, the JPEG of the same shot, and what programs have written beside them.
+//! Groups the files that make up one photo: the raw file, the JPEG of the same shot, and sidecars.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::OsStr;
@@ -10,24 +10,26 @@ use dlc_client::images::files::{is_photograph, is_raw};
 
 use crate::report::Shown;
 
-/// Endings of files in which programs keep what they know about the photograph beside it.
+/// The extensions of metadata sidecars: Apple Photos, DxO, RawTherapee and XMP.
 const SIDECARS: [&str; 4] = ["aae", "dop", "pp3", "xmp"];
 
+/// The files of one shot, which are sorted together.
 #[derive(Default)]
 pub struct Photograph<'a> {
-    /// An image comes first.
+    /// The images, followed by the sidecars.
     pub files: Vec<PathBuf>,
-    /// The label of the file for which the network is most certain.
+    /// The most probable prediction among its images.
     best: Option<&'a (String, f32)>,
 }
 
 impl Photograph<'_> {
+    /// Returns the label of the most probable prediction, or `""` if there is none.
     pub fn label(&self) -> &str {
         self.best.map_or("", |best| &best.0)
     }
 }
 
-/// The photographs that have a label, with their sidecars.
+/// Groups `images` and their sidecars into photos. Photos without any prediction are dropped.
 pub fn collect<'a>(images: &[Shown<'a>]) -> Vec<Photograph<'a>> {
     let place = |image: &Shown<'a>| Some((real(&image.file.path).ok()?, image.best.ok()));
     let images: BTreeMap<PathBuf, _> = images.iter().filter_map(place).collect();
@@ -36,7 +38,7 @@ pub fn collect<'a>(images: &[Shown<'a>]) -> Vec<Photograph<'a>> {
     let beside = beside.flatten().map(|entry| entry.path());
     let files = images.keys().cloned().chain(beside.filter(|it| is_sidecar(it)));
     let files: Vec<PathBuf> = files.collect();
-    // `cat.jpg` and `cat.png` are two photographs. With `cat.nef` or `cat.xmp`, they are one.
+    // `cat.jpg` and `cat.png` are separate photos, unless there is also a `cat.nef` or `cat.xmp`.
     let joins =
         |file: &&PathBuf| is_raw(file) || is_sidecar(file) && file.with_extension("") == stem(file);
     let joined: HashSet<PathBuf> = files.iter().filter(joins).map(|it| stem(it)).collect();
@@ -57,19 +59,20 @@ pub fn collect<'a>(images: &[Shown<'a>]) -> Vec<Photograph<'a>> {
     photographs.filter(|it| it.best.is_some()).collect()
 }
 
-/// The path without symbolic links on the way. The file itself may be one, with a name of its own.
+/// Canonicalizes the parent directory only. If the file itself is a symlink, it keeps its own name.
 fn real(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
     let folder = path.parent().unwrap_or(&path).canonicalize()?;
     Ok(folder.join(path.file_name().unwrap_or_default()))
 }
 
+/// Whether `path` has the extension of a sidecar.
 pub fn is_sidecar(path: &Path) -> bool {
     let ending = path.extension().unwrap_or_default();
     SIDECARS.iter().any(|it| ending.eq_ignore_ascii_case(it))
 }
 
-/// The path without endings: `IMG` for `IMG.jpg`, `IMG.jpg.xmp` and `IMG.xmp`.
+/// Strips image and sidecar extensions: `IMG.jpg`, `IMG.jpg.xmp` and `IMG.xmp` all become `IMG`.
 pub fn stem(path: &Path) -> PathBuf {
     let image = match is_sidecar(path) {
         true => path.with_extension(""),
@@ -81,7 +84,7 @@ pub fn stem(path: &Path) -> PathBuf {
     }
 }
 
-/// The path `name` with the endings of `file`.
+/// Appends to `name` the extensions that [`stem`] strips from `file`.
 pub fn with_endings(name: &Path, file: &Path) -> PathBuf {
     let endings = &file.as_os_str().as_bytes()[stem(file).as_os_str().len()..];
     let mut path = name.as_os_str().to_os_string();

@@ -1,4 +1,5 @@
-//! Makes copies and links that appear complete or not at all, and replace nothing by accident.
+//! File operations for sorting. Copies and links are created under a temporary name, so that they
+//! appear atomically and never overwrite a file by accident.
 
 use std::fs::{File, FileTimes, read};
 use std::io;
@@ -12,8 +13,8 @@ use tempfile::{Builder, NamedTempFile, TempPath};
 
 use crate::jpeg_metadata::pixels;
 
-/// Makes a copy of `original` under a temporary name in `folder`. It shares the blocks of `original` where the file system can do
-/// that, and has its date, permissions and owner.
+/// Copies `original` to a temporary file in `folder`, as a reflink if the file system supports it.
+/// Preserves the modification time, permissions and owner where possible.
 pub fn copy(original: &Path, folder: &Path) -> io::Result<TempPath> {
     let (mut old, mut new) = (File::open(original)?, NamedTempFile::new_in(folder)?);
     if ioctl_ficlone(&new, &old).is_err() {
@@ -21,7 +22,7 @@ pub fn copy(original: &Path, folder: &Path) -> io::Result<TempPath> {
     }
     let metadata = old.metadata()?;
     let times = FileTimes::new().set_modified(metadata.modified()?);
-    // Only root can give files away, and some file systems know neither owners nor permissions.
+    // Best effort: only root can change owners, and some file systems lack owners and permissions.
     let _ = fchown(&new, Some(metadata.uid()), Some(metadata.gid()));
     copy_tags(original, new.as_file());
     let _ = new.as_file().set_permissions(metadata.permissions());
@@ -29,15 +30,16 @@ pub fn copy(original: &Path, folder: &Path) -> io::Result<TempPath> {
     Ok(new.into_temp_path())
 }
 
-/// Makes a link to `original` under a temporary name in `folder`: a symbolic one if they are on two disks.
+/// Hard-links `original` under a temporary name in `folder`. Falls back to a symlink, for example
+/// across file systems.
 pub fn link(original: &Path, folder: &Path) -> io::Result<TempPath> {
-    // Otherwise it would lead to a symbolic link.
+    // A hard link to a symlink would link the symlink, not its target.
     let original = original.canonicalize()?;
     let link = |new: &Path| std::fs::hard_link(&original, new).or_else(|_| symlink(&original, new));
     Ok(Builder::new().make_in(folder, link)?.into_temp_path())
 }
 
-/// Whether a copy of `original` in `folder` takes no room.
+/// Whether `original` can be reflinked into `folder`, so that a copy takes no space.
 pub fn shares_blocks(original: &Path, folder: &Path) -> bool {
     let share = || {
         let probe = tempfile::tempfile_in(folder)?;
@@ -46,10 +48,10 @@ pub fn shares_blocks(original: &Path, folder: &Path) -> bool {
     share().is_ok()
 }
 
-/// Gives a file another name that nobody has.
+/// Renames a file. Fails if `new` exists.
 pub fn rename(old: &Path, new: &Path) -> io::Result<()> {
     match renameat_with(CWD, old, CWD, new, RenameFlags::NOREPLACE) {
-        // Network file systems cannot do it in one step.
+        // Network file systems lack `RENAME_NOREPLACE`, so check and rename non-atomically.
         Err(Errno::INVAL | Errno::NOSYS) if new.symlink_metadata().is_err() => {
             std::fs::rename(old, new)
         }
@@ -57,7 +59,7 @@ pub fn rename(old: &Path, new: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes a folder if there is none. With `sudo`, it belongs to the owner of the folder around it.
+/// Creates a folder if it is missing. Under `sudo`, it gets the owner of its parent.
 pub fn make_folder(folder: &Path) -> io::Result<()> {
     if !folder.exists() {
         std::fs::create_dir_all(folder)?;
@@ -68,20 +70,21 @@ pub fn make_folder(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Changes whenever a file is written.
+/// Returns the file's size and modification time, as a cheap way to detect changes.
 pub fn stamp(path: &Path) -> io::Result<String> {
     let metadata = path.metadata()?;
     let (seconds, rest) = (metadata.mtime(), metadata.mtime_nsec());
     Ok(format!("{} {seconds}.{rest:09}", metadata.len()))
 }
 
-/// Whether both paths lead to one file.
+/// Whether both paths resolve to the same inode.
 pub fn is_linked(a: &Path, b: &Path) -> io::Result<bool> {
     let (a, b) = (a.metadata()?, b.metadata()?);
     Ok((a.dev(), a.ino()) == (b.dev(), b.ino()))
 }
 
-/// Whether both files have the same picture. Other programs may have changed the notes in one of them.
+/// Whether both files have the same image data, ignoring JPEG metadata that other programs may have
+/// edited.
 pub fn is_same_picture(a: &Path, b: &Path) -> io::Result<bool> {
     let (a, b) = (read(a)?, read(b)?);
     Ok(pixels(&a) == pixels(&b))

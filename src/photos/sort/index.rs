@@ -1,7 +1,8 @@
-//! The record in a sorted folder: which copy belongs to which photograph.
+//! The index of an output folder: a CSV file that maps each original to its copy.
 //!
-//! A line has the path of the copy in the sorted folder, the path of the original, and the stamps of both. The script of the page
-//! writes lines without stamps.
+//! The columns are the copy's path within the folder, the original's path, and the stamps (size and
+//! modification time) of the original and the copy. The sorter page's `sort.sh` writes rows without
+//! stamps.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -15,19 +16,22 @@ use dlc_client::images::files::RECORD;
 
 use super::copies::stamp;
 
-/// By the path of the original. That begins beside the sorted folder if possible, because both may be moved together.
+/// The entries, by the path of the original. Where possible, that path is relative to the output
+/// folder's parent, so that originals and copies can be moved together.
 pub type Copies = BTreeMap<PathBuf, Copy>;
 
+/// What the index records about one copy.
 pub struct Copy {
-    /// In the sorted folder.
+    /// The copy's path, relative to the output folder.
     pub path: PathBuf,
     /// The stamp of the original when it was copied.
     pub original: String,
-    /// The stamp of the new copy.
+    /// The stamp of the copy when it was created.
     pub own: String,
 }
 
-/// The copies in the record. Those of damaged lines are taken for somebody else's.
+/// Reads the index. Malformed rows are skipped, so their copies count as the user's files. The
+/// result is empty if there is no index, or if none of its copies exists any more.
 pub fn read(folder: &Path) -> io::Result<Copies> {
     let text = match std::fs::read(folder.join(RECORD)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
@@ -52,7 +56,7 @@ pub fn read(folder: &Path) -> io::Result<Copies> {
     })
 }
 
-/// Replaces the record.
+/// Replaces the index atomically.
 pub fn write(folder: &Path, copies: &Copies) -> io::Result<()> {
     let mut file = tempfile::Builder::new();
     let file = file.permissions(Permissions::from_mode(0o644));
@@ -69,7 +73,8 @@ pub fn write(folder: &Path, copies: &Copies) -> io::Result<()> {
     Ok(())
 }
 
-/// Finds the copies of `files` that were in another folder before. They still have their names, sizes and dates.
+/// Re-keys the entries of originals that were moved to one of `files`. They are recognized by file
+/// name, size and modification time. Relative paths start at `parent`.
 pub fn follow<'a>(copies: &mut Copies, files: impl Iterator<Item = &'a PathBuf>, around: &Path) {
     let key =
         |file: &Path, stamp: &str| Some((file.file_name()?.to_os_string(), stamp.to_string()));

@@ -1,26 +1,28 @@
-//! The folders of labels, whose names are good on Linux, Windows and macOS.
+//! Turns labels into folder names that are valid on Linux, Windows and macOS.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-/// File systems take 255 bytes, and a number may follow.
+/// File systems allow 255 bytes per name. This leaves room for a numeric suffix.
 const BYTES_MAX: usize = 240;
-/// Names that Windows keeps for devices.
+/// Device names that Windows reserves.
 const DEVICES: [&str; 6] = ["aux", "com", "con", "lpt", "nul", "prn"];
 
-/// By their names in small letters.
+/// The folder names in use, keyed by their lowercase form.
 #[derive(Default)]
 pub struct Folders(HashMap<String, String>);
 
 impl Folders {
-    /// Adds the folder of a copy.
+    /// Registers the folder that contains `copy`.
     pub fn add(&mut self, copy: &Path) {
         let folder = copy.parent().map(|it| it.display().to_string());
         let folder = folder.unwrap_or_default();
         self.0.insert(folder.to_lowercase(), folder);
     }
 
-    /// The folder of `label`. The dog `Cardigan` and a `cardigan` have two folders, because Windows and macOS would take them for one.
+    /// Returns the folder name for `label`, and reserves it. Labels that differ only in case (the
+    /// dog `Cardigan`, the garment `cardigan`) get a numeric suffix, because they would collide on
+    /// Windows and macOS.
     pub fn of(&mut self, label: &str) -> String {
         let name = folder_name(label);
         let names = (1..).map(|number| numbered(Path::new(&name), number));
@@ -29,10 +31,11 @@ impl Folders {
             let known = self.0.entry(name.to_lowercase());
             known.or_insert_with(|| name.clone()) == name
         };
-        names.find(is_free).expect("numbers do not end")
+        names.find(is_free).expect("the sequence is infinite")
     }
 }
 
+/// Sanitizes a label: replaces forbidden characters, limits the length, and avoids reserved names.
 pub fn folder_name(label: &str) -> String {
     let allowed = |c: char| match c {
         '/' | '\\' | ':' | '*' | '?' | '"' | '<' | '>' | '|' => '_',
@@ -50,7 +53,7 @@ pub fn folder_name(label: &str) -> String {
     }
 }
 
-/// `IMG`, then `IMG-2`.
+/// Appends `-number` unless `number` is 1: `IMG`, `IMG-2`, `IMG-3`.
 pub fn numbered(path: &Path, number: usize) -> PathBuf {
     let mut path = path.as_os_str().to_os_string();
     if number > 1 {
@@ -59,7 +62,7 @@ pub fn numbered(path: &Path, number: usize) -> PathBuf {
     path.into()
 }
 
-/// Windows and macOS take names that differ only in capital letters for the same.
+/// Returns a key for comparing paths case-insensitively, as Windows and macOS do.
 pub fn small(path: &Path) -> String {
     path.to_string_lossy().to_lowercase()
 }

@@ -1,3 +1,5 @@
+//! Tests of `--sort-into` on a real file system: repeated runs, user edits, and a damaged index.
+
 use std::fs::Permissions;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::time::SystemTime;
@@ -8,11 +10,11 @@ use tempfile::TempDir;
 use super::labels::folder_name;
 use super::*;
 
-/// A folder with photographs, which are sorted into another one in it.
+/// A temporary photo folder. Its subfolder `sorted` is the output folder.
 struct Photographs(TempDir);
 
 impl Photographs {
-    /// Each file has its name as its content.
+    /// Creates `files`, each with its own path as its content.
     fn new(files: &[&str]) -> Photographs {
         let made = Photographs(tempfile::tempdir().expect("made"));
         files.iter().for_each(|file| made.write(file, file));
@@ -34,7 +36,8 @@ impl Photographs {
         std::fs::rename(self.at(old), self.at(new)).expect("renamed");
     }
 
-    /// Gives the first label whose file has such a path. Others have none.
+    /// Sorts with fake predictions. Each file gets the label of the first `(fragment, label)` pair
+    /// whose fragment is in its path, or an error if there is none.
     fn sort(&self, labels: &[(&str, &str)], has_links: bool) -> Result<usize, ClientError> {
         let folder = [self.0.path().to_path_buf()];
         let sorted = Sorted::open(&self.at("sorted"), &[], has_links)?;
@@ -45,7 +48,7 @@ impl Photographs {
                 let file = file.path.strip_prefix(self.0.path()).expect("inside");
                 let file = file.display().to_string();
                 let place = labels.iter().position(|(path, _)| file.contains(path))?;
-                // The network is most certain of the first one.
+                // Earlier pairs get higher probabilities.
                 Some((labels[place].1.into(), 1.0 / (1 + place) as f32))
             })
             .collect();
@@ -56,7 +59,7 @@ impl Photographs {
         sorted.sort(&shown.collect::<Vec<_>>(), &Interruptible::begin())
     }
 
-    /// The files in the sorted folder, with their contents.
+    /// Returns the path and content of each file in the output folder.
     fn sorted(&self) -> Vec<(String, String)> {
         let files = WalkDir::new(self.at("sorted")).min_depth(2).sort_by_file_name();
         let read = |file: walkdir::DirEntry| {
@@ -105,7 +108,7 @@ fn photographs_with_one_name_arrive_once_and_move_with_their_label() {
     ]);
     photographs.sort(&[("IMG", "rose")], false).expect("sorted");
     assert!(!photographs.at("sorted/tulip").exists(), "it is empty");
-    // The whole folder has another place, and a photograph has changed.
+    // The whole tree is moved, and one original is replaced.
     photographs.write("day3/IMG_2.jpg", "cropped");
     let moved = Photographs(tempfile::tempdir().expect("made"));
     for name in ["day1", "day2", "day3", "sorted"] {
@@ -146,7 +149,7 @@ fn all_files_of_a_photograph_stay_together() {
         "b/dog.png",
         "b/film.mp4.xmp",
     ]);
-    // The network is more certain of the raw file.
+    // The raw file has the more probable prediction.
     let labels = [
         ("a/DSC_1.NEF", "rose"),
         ("a/DSC_1.JPG", "tulip"),
@@ -172,7 +175,7 @@ fn all_files_of_a_photograph_stay_together() {
         ("rose/broken.jpg", "b/broken.jpg"),
     ];
     photographs.check(&expected);
-    // Another label changes the keyword too.
+    // With `--keywords`, a new label also changes the sidecar.
     photographs.write("a/DSC_1.JPG.xmp", "daisy");
     photographs.write("b/DSC_1.xmp", "new");
     photographs.sort(&[("DSC", "daisy")], false).expect("sorted");
@@ -206,7 +209,7 @@ fn what_a_person_has_done_in_the_sorted_folder_stays() {
         ("rose/5.jpg", "mine"),
         ("tulip/5.jpg", "5.jpg"),
     ]);
-    // A person deletes all folders. The record stays, because it is hidden.
+    // The user deletes all label folders, but not the index, which is hidden.
     for folder in ["best", "rose", "tulip"] {
         std::fs::remove_dir_all(photographs.at("sorted").join(folder)).expect("there");
     }
@@ -257,12 +260,12 @@ fn links_are_made_only_if_somebody_asks_for_them() {
 fn too_little_room_is_noticed_before_the_first_copy() {
     let photographs = Photographs::new(&["a.jpg"]);
     let large = File::create(photographs.at("b.jpg")).expect("made");
-    // It takes no room itself.
-    large.set_len(1 << 43).expect("it has holes");
+    // A sparse file, which takes no space itself.
+    large.set_len(1 << 43).expect("sparse files are supported");
     if copies::shares_blocks(&photographs.at("b.jpg"), photographs.0.path()) {
-        return test_support::skipped("copies take no room on this file system");
+        return test_support::skipped("this file system supports reflinks");
     }
-    let error = photographs.sort(&[("", "rose")], false).expect_err("no room");
+    let error = photographs.sort(&[("", "rose")], false).expect_err("not enough space");
     assert!(error.to_string().contains("--link"), "{error}");
     photographs.check(&[]);
     photographs.sort(&[("b", "rose")], true).expect("links fit");
@@ -278,7 +281,7 @@ fn only_one_command_sorts_into_a_folder() {
     photographs.sort(&[("", "rose")], false).expect("sorted");
     let inside = [photographs.at("sorted/rose/a.jpg")];
     let error = Sorted::open(&photographs.at("sorted"), &inside, false).err();
-    assert!(error.expect("refused").to_string().contains("name another folder"));
+    assert!(error.expect("refused").to_string().contains("choose another folder"));
 }
 
 #[test]
@@ -305,7 +308,7 @@ fn labels_become_folders_on_every_disk() {
     }
 }
 
-/// A photographer empties the card of a camera, which begins with the same names again.
+/// Cameras reuse file names after the card is erased.
 #[test]
 fn another_photograph_with_the_same_name_replaces_nothing() {
     let photographs = Photographs::new(&["card/1.jpg", "card/1.jpg.xmp"]);

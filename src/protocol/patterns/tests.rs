@@ -1,3 +1,4 @@
+//! Tests of natural sort order and dataset patterns.
 use std::cmp::Ordering;
 
 use proptest::prelude::*;
@@ -34,7 +35,7 @@ fn numbers_in_names_compare_by_value() {
 fn names_that_differ_only_in_zeros_are_not_equal() {
     assert_eq!(compare_natural("a01", "a1"), Ordering::Less);
     assert_eq!(compare_natural("a1", "a01"), Ordering::Greater);
-    // The zeros decide only if nothing else does.
+    // Leading zeros are only a tie-breaker.
     assert_eq!(compare_natural("a01b", "a1a"), Ordering::Greater);
 }
 

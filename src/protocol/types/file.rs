@@ -9,13 +9,13 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{JobId, NameError, Term};
 
-/// How many copies of each file SDFS keeps. Fewer only while fewer members are live.
+/// The replication factor of SDFS. Files have fewer replicas only while fewer members are live.
 pub const REPLICAS: usize = 4;
 
-/// How many copies there are of a job's own inputs. They are worth little once the job has ended.
+/// The replication factor of an ephemeral job's inputs, which are of no use once the job has ended.
 const INPUT_REPLICAS: usize = 2;
 
-/// The folder of such inputs.
+/// The name prefix of an ephemeral job's inputs.
 const INPUT_PREFIX: &str = "job-input/";
 
 /// The name of a file in SDFS: 1 to 1,024 bytes of UTF-8 without control characters.
@@ -43,38 +43,45 @@ impl FromStr for FileName {
 }
 
 impl FileName {
+    /// Maximum length of a name, in bytes.
     pub const LENGTH_MAX: usize = 1024;
 
+    /// Validates `name`.
+    ///
+    /// # Errors
+    /// `name` is empty, is too long, or contains a control character.
     pub fn new(name: &str) -> Result<FileName, NameError> {
         Arc::<str>::from(name).try_into()
     }
 
-    /// The result file of `job`. Only jobs may write files with such names.
+    /// Returns the name of the result file of `job`. Only jobs may write files with such names.
     pub fn of_job(job: JobId) -> FileName {
         FileName(format!("{job}.csv").into())
     }
 
-    /// The file with the correct labels of `dataset`. If it exists, the results of jobs over that
-    /// data set are compared with it.
+    /// Returns the name of the file with the ground-truth labels of `dataset`. If that file exists,
+    /// jobs over the dataset are scored against it.
     ///
-    /// Fails if the name would be too long.
+    /// # Errors
+    /// The result is not a valid name, for example because it is too long.
     pub fn of_labels(dataset: &str) -> Result<FileName, NameError> {
         FileName::new(&format!("labels/{dataset}.csv"))
     }
 
-    /// The name of an input that only one job has. `name` tells people which one it is.
+    /// Returns the name of an ephemeral job's input. `name` identifies the input to the user.
     ///
-    /// Fails if the name would be too long.
+    /// # Errors
+    /// The result is not a valid name, for example because it is too long.
     pub fn of_input(name: &str) -> Result<FileName, NameError> {
         FileName::new(&format!("{INPUT_PREFIX}{name}"))
     }
 
-    /// What was given to [`FileName::of_input`]. `None` if this is a file of a user.
+    /// Returns the name that was passed to [`FileName::for_job_input`], or `None` for other files.
     pub fn input(&self) -> Option<&str> {
         self.0.strip_prefix(INPUT_PREFIX)
     }
 
-    /// How many copies there should be if enough members are live.
+    /// Returns the target number of replicas, provided that enough members are live.
     pub fn replicas(&self) -> usize {
         match self.input() {
             Some(_) => INPUT_REPLICAS,
@@ -82,20 +89,21 @@ impl FileName {
         }
     }
 
-    /// Whether only jobs may write this file (`[0-9]+.csv`).
+    /// Returns whether only jobs may write this file (`[0-9]+.csv`).
     pub fn is_reserved(&self) -> bool {
         self.0
             .strip_suffix(".csv")
             .is_some_and(|stem| !stem.is_empty() && stem.bytes().all(|b| b.is_ascii_digit()))
     }
 
-    /// The job whose result file this is, if it is one (`0.csv`, but not `00.csv`).
+    /// Returns the job whose result file this is, if any (`0.csv`, but not `00.csv`).
     pub fn job(&self) -> Option<JobId> {
         let stem = self.0.strip_suffix(".csv")?;
         let job = JobId(stem.parse().ok()?);
         (job.to_string() == stem).then_some(job)
     }
 
+    /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -113,11 +121,13 @@ impl fmt::Debug for FileName {
     }
 }
 
-/// Identifies the bytes of one uploaded file and all their copies. Unique in a cluster, because
-/// it combines the term of the leader that issued it with that leader's counter.
+/// Identifies a blob and all its replicas. Unique within a cluster, because it combines the term of
+/// the issuing leader with that leader's counter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BlobId {
+    /// The term of the leader that issued the id.
     pub term: Term,
+    /// Distinguishes the ids issued within that term.
     pub counter: u64,
 }
 
@@ -133,31 +143,37 @@ impl fmt::Debug for BlobId {
     }
 }
 
-/// The content of one version of a file, or of an input of a job. It never changes.
+/// Describes the immutable content of one file version or job input.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blob {
+    /// The id that the coordinator assigned to the upload.
     pub id: BlobId,
     /// The SDFS name that it was uploaded under.
     pub name: FileName,
+    /// The size in bytes.
     #[serde(deserialize_with = "file_bytes")]
     pub bytes: u64,
+    /// The digest of the content.
     pub digest: Digest,
 }
 
-/// Largest file, in bytes: 4 TiB. So the sum of many lengths that another process has sent does not overflow.
+/// Maximum file size in bytes (4 TiB). Keeps sums of sizes received from peers from overflowing.
 const FILE_BYTES_MAX: u64 = 1 << 42;
 
-/// Decodes the length of a file, and refuses impossible ones.
+/// Deserializes a file size in bytes, for use with `#[serde(deserialize_with)]`.
+///
+/// # Errors
+/// The size exceeds 4 TiB.
 pub fn file_bytes<'a, D: Deserializer<'a>>(decoder: D) -> Result<u64, D::Error> {
     let bytes = u64::deserialize(decoder)?;
     if bytes <= FILE_BYTES_MAX {
         Ok(bytes)
     } else {
-        Err(D::Error::custom("a file of more than 4 TiB"))
+        Err(D::Error::custom("file size exceeds 4 TiB"))
     }
 }
 
-/// A file's version: 0, 1, 2 … without gaps.
+/// A file's version number: 0, 1, 2 … without gaps.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -168,11 +184,12 @@ pub struct Version(pub u64);
 pub struct Digest(pub [u8; 32]);
 
 impl Digest {
+    /// Hashes `bytes`.
     pub fn of(bytes: &[u8]) -> Digest {
         Digest(*blake3::hash(bytes).as_bytes())
     }
 
-    /// The opposite of `to_string`.
+    /// Parses the 64 hexadecimal digits that `Display` prints.
     pub fn parse(text: &str) -> Option<Digest> {
         let hash = blake3::Hash::from_hex(text).ok()?;
         Some(Digest(*hash.as_bytes()))

@@ -17,7 +17,7 @@ impl TryFrom<Arc<str>> for NodeId {
     type Error = NameError;
 
     fn try_from(name: Arc<str>) -> Result<NodeId, NameError> {
-        // `.` and `..` are excluded because names are also used as folder names.
+        // `.` and `..` are excluded because node names are also used as directory names.
         let folder = matches!(&*name, "." | "..");
         let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
         if name.is_empty() || folder || name.len() > Self::LENGTH_MAX || !name.chars().all(allowed)
@@ -29,12 +29,18 @@ impl TryFrom<Arc<str>> for NodeId {
 }
 
 impl NodeId {
+    /// Maximum length of a name, in bytes.
     pub const LENGTH_MAX: usize = 63;
 
+    /// Validates `name`.
+    ///
+    /// # Errors
+    /// `name` is empty, too long, `.` or `..`, or contains a character that is not allowed.
     pub fn new(name: &str) -> Result<NodeId, NameError> {
         Arc::<str>::from(name).try_into()
     }
 
+    /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -52,8 +58,8 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// Identifies a data directory. It is drawn at random when the directory is created, so a node
-/// that returns with an empty disk is a new server.
+/// Identifies a data directory. Generated at random when the directory is created, so a node that
+/// returns with an empty disk has a new [`ServerId`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StorageId(pub u128);
 
@@ -63,7 +69,7 @@ impl fmt::Debug for StorageId {
     }
 }
 
-/// Identifies a cluster. The first node draws it at random.
+/// Identifies a cluster. Generated at random by the first node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u128);
 
@@ -73,18 +79,23 @@ impl fmt::Debug for ClusterId {
     }
 }
 
-/// Orders the successive processes that use one node name. A node raises it at each start and
-/// whenever it refutes a suspicion or its condition changes; the higher one wins (SWIM, section 4.2).
+/// Orders the membership updates about one node name; the higher number wins (SWIM, section 4.2).
+///
+/// A node increments it at each start, when it refutes a suspicion, and when its health changes.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Incarnation(pub u64);
 
-/// A node name together with one data directory. Voters, learners and replica holders are
-/// servers: a node that lost its disk no longer has what they are counted on to hold.
+/// Identifies a node together with one data directory.
+///
+/// Voters, learners and replica holders are tracked by this id rather than by name, because a node
+/// that has lost its disk no longer has the state that the cluster relies on.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Server {
+    /// The node's name.
     pub node: NodeId,
+    /// The node's data directory.
     pub storage: StorageId,
 }
 
@@ -94,19 +105,19 @@ impl fmt::Debug for Server {
     }
 }
 
-/// A period with at most one leader (Raft, section 5.1).
+/// A Raft term: a period with at most one leader (Raft, section 5.1).
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Term(pub u64);
 
-/// Position in the replicated log. The first entry has 1.
+/// A position in the replicated log. The first entry has index 1.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Index(pub u64);
 
-/// Jobs are numbered from 0.
+/// Identifies a job. Jobs are numbered from 0.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -116,7 +127,7 @@ impl FromStr for JobId {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<JobId, &'static str> {
-        let number = text.parse().map_err(|_| "use a number from `job_info`")?;
+        let number = text.parse().map_err(|_| "use a job ID from `job_info`")?;
         Ok(JobId(number))
     }
 }
@@ -127,11 +138,11 @@ impl fmt::Display for JobId {
     }
 }
 
-/// Identifies one command of one client, so that a retry does not run it twice.
+/// The idempotency key of a client request: a retry with the same id is not executed again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestId {
-    /// Drawn at random when the client starts.
+    /// Generated at random when the client starts.
     pub client: u128,
-    /// Counts this client's commands.
+    /// The sequence number of the request within that client.
     pub sequence: u64,
 }

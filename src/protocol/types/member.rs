@@ -7,11 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{ClusterId, Incarnation, NodeId, Server, StorageId, WallTime};
 
-/// How many ring successors each member monitors.
+/// The number of ring successors that each member monitors.
 pub const SUCCESSORS: usize = 3;
 
-/// Position of a member or a file on the ring: the first 8 bytes of the name's BLAKE3 digest,
-/// big-endian. The hash spreads consecutive names, and every node computes the same order.
+/// Returns the position of a member or file on the consistent hashing ring.
+///
+/// It is the first 8 bytes of the name's BLAKE3 digest, big-endian, so similar names are spread out
+/// and every node computes the same order.
 pub fn ring_position(name: &str) -> u64 {
     let digest = blake3::hash(name.as_bytes());
     let mut first = [0; 8];
@@ -19,54 +21,63 @@ pub fn ring_position(name: &str) -> u64 {
     u64::from_be_bytes(first)
 }
 
-/// What a node remembers from one start to the next.
+/// The identity that a node persists across restarts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
+    /// The node's name.
     pub node: NodeId,
+    /// The id of the node's data directory.
     pub storage: StorageId,
-    /// The highest incarnation that this node ever used, this start included.
+    /// The highest incarnation that this node has used, including in the current run.
     pub incarnation: Incarnation,
-    /// `None` until the node joins a cluster.
+    /// The node's cluster; `None` until it first joins one.
     pub cluster: Option<ClusterId>,
-    /// The addresses of the last known members, with this node itself.
+    /// The addresses of the last known members, including this node.
     pub members: Vec<SocketAddr>,
 }
 
-/// What the cluster believes about a member.
+/// A member's state according to the failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberState {
+    /// Not under suspicion.
     Alive,
-    /// A monitor accuses it. It has not been removed yet.
+    /// Suspected by a monitor, but not removed yet.
     Suspect,
-    /// It was removed: two members accused it, or it did not refute the suspicion in time.
+    /// Removed, because two members suspected it or it did not refute the suspicion in time.
     Failed,
-    /// It announced that it leaves.
+    /// Left the cluster voluntarily.
     Left,
 }
 
-/// One process of the cluster, as the others know it.
+/// A process of the cluster, as known to the other members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
+    /// The node's name.
     pub node: NodeId,
+    /// The id of its data directory.
     pub storage: StorageId,
+    /// The incarnation that this record describes.
     pub incarnation: Incarnation,
-    /// Where it listens, for both TCP and UDP.
+    /// Its address, for both TCP and UDP.
     pub addr: SocketAddr,
     /// When it joined, by its own clock.
     pub joined: WallTime,
+    /// Its state according to the failure detector.
     pub state: MemberState,
+    /// Its self-reported health.
     pub condition: Condition,
 }
 
 impl Member {
-    /// Whether its copies of files count: they stay, and its disk answers.
+    /// Returns whether its replicas count towards the replication factor: it is not leaving, and
+    /// its disk does not hang.
     pub fn keeps_copies(&self) -> bool {
         !self.condition.is_leaving && self.condition.disk != DiskState::Hanging
     }
 
-    /// Whether the two can send to each other: both use IPv4, or both use IPv6, and neither or both listen for their
-    /// own machine only.
+    /// Returns whether the two addresses can reach each other: they have the same IP version, and
+    /// either both or neither are loopback addresses.
     pub fn reaches(&self, other: &Member) -> bool {
         let network = |member: &Member| {
             let ip = member.addr.ip().to_canonical();
@@ -75,16 +86,17 @@ impl Member {
         network(self) == network(other)
     }
 
-    /// Members with the same address run on the same machine.
+    /// Returns its IP address. Members with the same IP address are assumed to share a machine.
     pub fn machine(&self) -> IpAddr {
         self.addr.ip().to_canonical()
     }
 
-    /// The name and the join time, as people see it: `NAME:HH:MM:SS`.
+    /// Returns the process id shown to users: name and join time, as `NAME:HH:MM:SS`.
     pub fn process_id(&self) -> String {
         format!("{}:{}", self.node, self.joined.clock())
     }
 
+    /// Returns its name together with the id of its data directory.
     pub fn server(&self) -> Server {
         Server { node: self.node.clone(), storage: self.storage }
     }
@@ -93,64 +105,71 @@ impl Member {
 /// The live members (alive or suspect), as one node sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// Grows with each change at this node. Not comparable between nodes.
+    /// Increases with each change. Local to this node, so not comparable between nodes.
     pub number: u64,
     /// Alive and suspect members, including the node itself.
     pub members: BTreeMap<NodeId, Member>,
-    /// Members that failed and have not returned, as long as the node remembers them.
+    /// Members that have failed and not rejoined, for as long as the node remembers them.
     pub failed: BTreeSet<NodeId>,
 }
 
 impl View {
-    /// The member `server`, if it is live and still has the same data directory.
+    /// Returns the member `server`, if it is live and still has the same data directory.
     pub fn server(&self, server: &Server) -> Option<&Member> {
         self.members.get(&server.node).filter(|member| member.storage == server.storage)
     }
 
-    /// Whether new files do without this member, because its link is slow or its disk fails (P17). That holds only while fewer than half
-    /// of the members are like that: otherwise it is no worse than the others.
+    /// Returns whether new files should avoid `member`, because its link is slow or its disk is
+    /// failing (guarantee P17).
+    ///
+    /// This applies only while fewer than half of the members are degraded. Otherwise `member` is
+    /// no worse than the rest.
     pub fn avoids(&self, member: &Member) -> bool {
         let is_bad = |it: &&Member| it.condition.is_slow || it.condition.disk == DiskState::Failing;
         is_bad(&member) && 2 * self.members.values().filter(is_bad).count() < self.members.len()
     }
 }
 
-/// What a member says about itself.
+/// A member's self-reported health, which is gossiped to all views.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
-    /// It was told to leave, and hands over its files first.
+    /// The member was told to leave, and is handing off its replicas first.
     pub is_leaving: bool,
+    /// The state of its disk.
     pub disk: DiskState,
-    /// See [`SLOW_LINK`].
+    /// It receives less than 1 MB/s from the other machines.
     pub is_slow: bool,
 }
 
-/// What people read after the name of a member whose link is slow.
+/// The warning about a member with a slow link. It follows the member's name.
 pub const SLOW_LINK: &str =
-    "gets less than 1 MB a second from the other machines: check the links between them";
+    "receives less than 1 MB/s from the other machines: check the links between them";
 
-/// Whether a node's disk can take part in the cluster's work.
+/// The health of a node's disk. `Display` completes a sentence that starts "the disk of NODE".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DiskState {
+    /// The disk is healthy.
     #[default]
     Ok,
-    /// No room for more copies of files. The node still serves the files it has, and still writes
-    /// its log.
+    /// There is no space for more replicas. The node still serves its files and writes its log.
     Full,
-    /// Writes do not finish.
+    /// Writes do not complete.
     Hanging,
-    /// It has damaged or lost several copies.
+    /// Several replicas were recently found corrupt or missing.
     Failing,
 }
 
 impl std::fmt::Display for DiskState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            DiskState::Ok => "works again",
-            DiskState::Full => "is full: new files go to other nodes until there is room",
-            DiskState::Hanging => "does not finish its writes: other nodes take over until it does",
-            DiskState::Failing => "damages or loses files, so new files go to other nodes: check or replace it, then restart its node",
+            DiskState::Ok => "has recovered",
+            DiskState::Full => "is full: new files go to other nodes until space is freed",
+            DiskState::Hanging => "hangs on writes: other nodes take over until it recovers",
+            DiskState::Failing => {
+                "is corrupting or losing files, so new files go to other nodes: check or replace \
+                 it, then restart its node"
+            }
         })
     }
 }

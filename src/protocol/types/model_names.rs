@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use super::NameError;
 
-/// Alternative names that commands accept, and the models that they stand for.
+/// Alternative names that commands accept, each with the model that it refers to.
 const ALIASES: [(&str, &str); 1] = [("resnet", "resnet50")];
 
-/// Models that come with the program. Users cannot give these names to their own.
+/// The built-in models. Their names are reserved.
 const BUILTIN: [&str; 4] = ["lenet", "resnet50", "imagenet", "siglip"];
 
 /// The name of a model: 1 to 63 of the characters `A-Z a-z 0-9 . _ -`, not starting with a dot or a
@@ -29,7 +29,7 @@ impl ModelName {
     /// Validates `name`.
     ///
     /// # Errors
-    /// `name` has other characters than those allowed, or is an alias.
+    /// `name` is malformed, or is an alias.
     pub fn new(name: &str) -> Result<ModelName, NameError> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
         let is_valid = (1..=Self::LENGTH_MAX).contains(&name.len())
@@ -44,10 +44,10 @@ impl ModelName {
         }
     }
 
-    /// The existing model that a user means by `name`, which may be an alias.
+    /// Validates the name of an existing model, and resolves aliases.
     ///
     /// # Errors
-    /// No model can have this name.
+    /// `name` is malformed.
     pub fn resolve(name: &str) -> Result<ModelName, NameError> {
         let alias = ALIASES.into_iter().find(|(alias, _)| *alias == name);
         ModelName::new(alias.map_or(name, |(_, model)| model))
@@ -56,7 +56,7 @@ impl ModelName {
     /// Validates `name` as the name of a model that a user imports or trains.
     ///
     /// # Errors
-    /// As [`ModelName::new`]; or a built-in model has the name, or commands would take it for a file.
+    /// As for [`ModelName::new`]; also if the name is that of a built-in model or ends in `.onnx`.
     pub fn for_user_model(name: &str) -> Result<ModelName, NameError> {
         let model = ModelName::new(name)?;
         if model.is_builtin() {
@@ -68,16 +68,17 @@ impl ModelName {
         Ok(model)
     }
 
-    /// Whether this model comes with the program.
+    /// Returns whether this is a built-in model.
     pub fn is_builtin(&self) -> bool {
         BUILTIN.contains(&self.as_str())
     }
 
-    /// The file `NAME.EXTENSION`.
+    /// Returns the file name `NAME.EXTENSION`.
     pub fn file(&self, extension: &'static str) -> ModelFile {
         ModelFile(format!("{self}.{extension}"))
     }
 
+    /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -114,12 +115,12 @@ pub struct ModelFile(String);
 impl ModelFile {
     const LENGTH_MAX: usize = 200;
 
-    /// Whether this is a file of a model that comes with the program.
+    /// Returns whether this file belongs to a built-in model.
     pub fn is_builtin(&self) -> bool {
         self.0.rsplit_once('.').is_some_and(|(stem, _)| BUILTIN.contains(&stem))
     }
 
-    /// The part after the last dot; empty if there is no dot.
+    /// Returns the part after the last dot, or an empty string if there is no dot.
     pub fn extension(&self) -> &str {
         self.0.rsplit_once('.').map_or("", |(_, extension)| extension)
     }

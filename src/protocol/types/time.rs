@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 /// Monotonic time: nanoseconds since this process (or the simulation) started.
 ///
-/// Only comparable within one process. Cores get it as an argument and never read a clock.
+/// Only comparable within one process. State machines take it as an argument and never read a
+/// clock.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -19,11 +20,12 @@ impl Time {
     /// Stands for "never" in comparisons.
     pub const MAX: Time = Time(u64::MAX);
 
-    /// The time from `earlier` to `self`; zero if `earlier` is later.
+    /// Returns the time from `earlier` to `self`, or zero if `earlier` is later.
     pub fn since(self, earlier: Time) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
+    /// Returns the whole milliseconds since the start.
     pub fn millis(self) -> u64 {
         self.0 / 1_000_000
     }
@@ -49,19 +51,19 @@ impl fmt::Display for Time {
     }
 }
 
-/// The rate of something that is counted, over the last 10 s. All times are milliseconds of the same clock.
+/// An event rate over a sliding window of 10 s. All times are milliseconds on the same clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecentRate {
-    /// Start of each bucket, ascending, and its count.
+    /// The start time and count of each bucket, in ascending order.
     buckets: VecDeque<(u64, u64)>,
 }
 
 impl RecentRate {
     const WINDOW: u64 = 10_000;
-    /// What comes within this time is counted together.
+    /// The width of a bucket, in milliseconds.
     pub const BUCKET: u64 = 50;
 
-    /// `at` must not go backwards.
+    /// Records `count` events at time `at`, which must not go backwards.
     pub fn add(&mut self, at: u64, count: u64) {
         let start = at / Self::BUCKET * Self::BUCKET;
         match self.buckets.back_mut() {
@@ -74,12 +76,13 @@ impl RecentRate {
         }
     }
 
-    /// When the oldest count came that may still matter.
+    /// Returns the start of the oldest retained bucket, or 0 if there is none.
     pub fn began(&self) -> u64 {
         self.buckets.front().map_or(0, |first| first.0)
     }
 
-    /// The count per second in the 10 s before `now`, or since `began` if that is later. The first second counts whole.
+    /// Returns the events per second in the 10 s before `now`, or after `since` if that is later.
+    /// A shorter window than 1 s counts as 1 s.
     pub fn rate(&self, began: u64, now: u64) -> f64 {
         let recent =
             |(start, _): &&(u64, u64)| start + Self::WINDOW > now && start + Self::BUCKET > began;
@@ -89,22 +92,23 @@ impl RecentRate {
     }
 }
 
-/// Wall-clock time: milliseconds since the Unix epoch. It is only shown to people. No decision
-/// depends on it, because the clocks of two nodes may differ.
+/// Wall-clock time: milliseconds since the Unix epoch.
+///
+/// For display only. No decision depends on it, because the clocks of two nodes may differ.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct WallTime(pub u64);
 
 impl WallTime {
-    /// The date and the time of day, as `2026-12-31 23:59:59.999 UTC`.
+    /// Formats the date and time as `2026-12-31 23:59:59.999 UTC`.
     pub fn date(self) -> String {
         let time = i64::try_from(self.0).ok().map(jiff::Timestamp::from_millisecond);
         let text = |time: jiff::Timestamp| time.strftime("%F %T.%3f UTC").to_string();
         time.and_then(Result::ok).map_or_else(|| self.clock(), text)
     }
 
-    /// The time of day as `HH:MM:SS`, in UTC.
+    /// Formats the time of day as `HH:MM:SS`, in UTC.
     pub fn clock(self) -> String {
         let seconds = self.0 / 1000 % 86_400;
         format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
@@ -121,7 +125,7 @@ mod tests {
         let rate = |recent: &RecentRate, second: u64| recent.rate(recent.began(), second * 1_000);
         assert_eq!(rate(&recent, 5), 0.0);
         recent.add(5_000, 100);
-        assert_eq!(rate(&recent, 5), 100.0, "the first second counts whole");
+        assert_eq!(rate(&recent, 5), 100.0, "the window is at least one second");
         assert_eq!(rate(&recent, 9), 25.0);
         (6..=20).for_each(|second| recent.add(second * 1_000, 100));
         assert_eq!(rate(&recent, 20), 100.0);

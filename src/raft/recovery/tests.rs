@@ -1,3 +1,5 @@
+//! Tests of `rebuild` after the loss of a quorum.
+
 use std::collections::BTreeSet;
 
 use dlc_protocol::types::{Index, Server};
@@ -20,7 +22,7 @@ fn only_the_longest_remaining_log_can_rebuild() {
     let leader = cluster.leader().expect("a leader");
     let [short, long] = [(leader + 1) % 7, (leader + 2) % 7];
     cluster.isolate(&[short]);
-    let index = cluster.propose(leader).expect("it leads");
+    let index = cluster.propose(leader).expect("the server is the leader");
     cluster.run(ms(300));
     for slot in (0..7).filter(|slot| ![short, long].contains(slot)) {
         cluster.crash(slot);
@@ -31,7 +33,7 @@ fn only_the_longest_remaining_log_can_rebuild() {
     assert_eq!(cluster.leader(), None);
     rebuild(&mut cluster, short);
     cluster.run(ms(7000));
-    assert_eq!(cluster.leader(), None, "the other's entries would be lost");
+    assert_eq!(cluster.leader(), None, "the longer log's entries would be lost");
     rebuild(&mut cluster, long);
     cluster.run(ms(1000));
     assert_eq!(cluster.leader(), Some(long));
@@ -40,8 +42,8 @@ fn only_the_longest_remaining_log_can_rebuild() {
     cluster.heal_and_check();
 }
 
-/// Two voters that were thought lost return with entries of their own. However many of their
-/// messages are lost, they end up with the rebuilt log.
+/// Two voters that were presumed lost return with divergent entries. They converge on the rebuilt
+/// log regardless of how many of their messages are dropped.
 #[test]
 fn returning_voters_copy_the_rebuilt_log() {
     for seed in 0..60 {
@@ -57,10 +59,10 @@ fn returning_voters_copy_the_rebuilt_log() {
         rebuild(&mut cluster, alone);
         cluster.run(ms(1000));
         assert_eq!(cluster.core(alone).role(), Role::Leader);
-        let kept = cluster.propose(alone).expect("it leads");
+        let kept = cluster.propose(alone).expect("the server is the leader");
         let command = cluster.next_command.to_le_bytes();
         let leads = |slot: &&usize| cluster.core(**slot).role() == Role::Leader;
-        let leader = *pair.iter().find(leads).expect("two of three lead");
+        let leader = *pair.iter().find(leads).expect("the majority side has a leader");
         for _ in 0..1 + seed % 7 {
             cluster.propose(leader);
         }

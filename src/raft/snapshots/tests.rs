@@ -1,3 +1,5 @@
+//! Tests of log compaction and chunked snapshot transfer.
+
 use super::*;
 use crate::tests::harness::{Cluster, ms, server};
 use crate::tests::{append, entry, message, one_of_three, outputs, sent_and_written};
@@ -27,7 +29,7 @@ fn a_snapshot_arrives_in_parts_and_is_used_once_it_is_on_disk() {
         [received(0)],
         "the reply waits until the new term is on disk"
     );
-    // Parts that come twice or out of order change nothing.
+    // Duplicate and out-of-order chunks are ignored.
     for (offset, bytes, has) in [(0, "abc", 3), (0, "abc", 3), (4, "ef", 3), (1, "bcd", 3)] {
         let content = part(6, offset, bytes.as_bytes());
         core.handle_message(Time(2), server(0), message(3, content));
@@ -37,9 +39,9 @@ fn a_snapshot_arrives_in_parts_and_is_used_once_it_is_on_disk() {
     let (sent, written) = sent_and_written(&mut core);
     assert_eq!(sent, [received(6)]);
     let [write] = &written[..] else {
-        panic!("one write: {written:?}");
+        panic!("expected one write, got {written:?}");
     };
-    let snapshot = write.snapshot.clone().expect("with the snapshot");
+    let snapshot = write.snapshot.clone().expect("the write contains the snapshot");
     assert_eq!((&*snapshot.state, snapshot.index), (&b"abcdef"[..], Index(5)));
     assert_eq!(write.hard_state.as_ref().map(|state| state.term), Some(Term(3)));
     assert_eq!(write.truncate_from, None, "the old log does not cover the snapshot");
@@ -76,7 +78,7 @@ fn only_lost_parts_are_sent_again() {
     cluster.conditions.loss = 30;
     cluster.run(ms(60_000));
     assert_eq!(cluster.counts.restored, 1);
-    // Replies that take longer than a heartbeat do not cause repetitions.
+    // A round trip longer than the heartbeat interval causes no retransmissions.
     cluster.conditions.loss = 0;
     cluster.conditions.delay = (ms(240), ms(250));
     cluster.trace = Some(String::new());
@@ -85,12 +87,12 @@ fn only_lost_parts_are_sent_again() {
     assert_eq!(cluster.counts.restored, 2);
     let trace = cluster.trace.take().unwrap();
     let parts = trace.lines().filter(|line| line.contains("Snapshot {"));
-    let full = parts.filter(|line| !line.contains("part: []"));
+    let full = parts.filter(|line| !line.contains("chunk: []"));
     let state = cluster.hosts[2].disk.state.snapshot.clone().unwrap().state.len();
     assert_eq!(full.count(), state.div_ceil(40), "{trace}");
 }
 
-/// Otherwise a server without a majority would write the same snapshot again and again.
+/// Otherwise a server without a quorum would rewrite the same snapshot indefinitely.
 #[test]
 fn entries_that_are_not_applied_do_not_count_towards_the_next_snapshot() {
     let mut core = one_of_three(1);
@@ -107,7 +109,7 @@ fn entries_that_are_not_applied_do_not_count_towards_the_next_snapshot() {
     assert!((3000..4000).contains(&log), "{log}");
     core.compact(core.applied(), [1].as_slice().into());
     assert_eq!(core.log_bytes(), (0, 1));
-    // The old log covers the snapshot, so that a full disk may skip it.
+    // The old log covers the snapshot, so a full disk may skip it.
     let (_, written) = sent_and_written(&mut core);
     assert!(written[0].snapshot.is_some());
     assert_eq!(written[0].truncate_from, Some(Index(5)));

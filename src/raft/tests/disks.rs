@@ -1,4 +1,4 @@
-//! Disks that hang or are slow.
+//! Tests with stalled and slow disks.
 
 use super::harness::{Cluster, ms, server};
 use super::{append, entry, message, one_of_three, sent_and_written};
@@ -23,7 +23,8 @@ fn a_leader_whose_disk_hangs_hands_over() {
     }
 }
 
-/// All disks hang, so nobody could take over. The leader continues with everything that needs no disk.
+/// With all disks stalled, no server could take over, so the leader keeps serving what needs no
+/// disk.
 #[test]
 fn a_leader_without_successor_keeps_answering_reads() {
     let mut cluster = Cluster::with_voters(3, 3, 1);
@@ -52,11 +53,11 @@ fn no_answer_waits_for_a_disk_that_hangs() {
         cluster.run(ms(2000));
         let is_enough = count - hung >= copies_needed(count);
         let durable = cluster.hosts[leader].durable;
-        assert_eq!(durable >= index.0, is_enough, "{hung} of {count} hang");
+        assert_eq!(durable >= index.0, is_enough, "{hung} of {count} disks are stalled");
         cluster.run(ms(2500));
         let durable = cluster.hosts[leader].durable;
-        assert!(durable >= index.0, "{hung} of {count} disks hang");
-        // Once the disks answer again, they count again.
+        assert!(durable >= index.0, "{hung} of {count} disks are stalled");
+        // Disks that recover count toward durability again.
         cluster.hanging_disks.clear();
         cluster.run(ms(500));
         cluster.heal_and_check();
@@ -72,8 +73,8 @@ fn a_disk_that_hung_delays_no_election() {
     let answers = Time(0) + ms(15_000);
     core.handle_persisted(answers, written[0].ticket);
     core.handle_timeout(answers);
-    let next = core.poll_timeout().expect("it asks again");
-    assert!(next <= answers + ms(1200), "it asks again only at {next}");
+    let next = core.poll_timeout().expect("an election timer is pending");
+    assert!(next <= answers + ms(1200), "the next election is not until {next}");
 }
 
 #[test]
@@ -89,7 +90,7 @@ fn slow_disks_elect_a_leader() {
             let live = (0..3).filter(|slot| *slot != old).map(server).collect();
             cluster.set_live(&live);
             cluster.run(ms(3000 + 12 * disk));
-            assert!(cluster.leader().is_some(), "{disk} ms a write, seed {seed}");
+            assert!(cluster.leader().is_some(), "{disk} ms per write, seed {seed}");
         }
     }
 }

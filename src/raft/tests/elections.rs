@@ -1,4 +1,4 @@
-//! Votes, candidates, and the change from one leader to the next.
+//! Tests of voting, leader stickiness and failover.
 
 use super::harness::{Cluster, ms, server};
 use super::{append, message, one_of_three, outputs};
@@ -79,7 +79,7 @@ fn a_leader_without_a_majority_refuses_within_a_timeout() {
     let new = cluster.leader().unwrap();
     assert!(new != old && new != friend);
     assert!(cluster.propose(new).is_some());
-    // The pair tried to elect a leader meanwhile. It must not disturb the new one when it returns.
+    // The minority kept campaigning. It must not disrupt the new leader when it rejoins.
     let term = cluster.core(new).term();
     cluster.heal_and_check();
     assert_eq!(cluster.leader(), Some(new));
@@ -102,7 +102,7 @@ fn a_leader_whose_failure_is_known_is_replaced_at_once() {
         cluster.run(ms(30));
         report_failed(&mut cluster, old);
         cluster.run(ms(150));
-        let new = cluster.leader().expect("nobody leads 150 ms later");
+        let new = cluster.leader().expect("no leader after 150 ms");
         let terms = cluster.core(new).term().0;
         cluster.run(ms(3000));
         assert_eq!(cluster.leader(), Some(new), "a second election, seed {seed}");
@@ -120,14 +120,14 @@ fn a_false_report_of_a_failed_leader_costs_at_most_one_election() {
         report_failed(&mut cluster, old);
         cluster.run(ms(3000));
         let new = cluster.leader().unwrap();
-        // A follower may win an election before it hears the leader again, but only one.
+        // A follower may win an election before the old leader reaches it again, but only once.
         assert!(cluster.core(new).term().0 <= term.0 + 1, "seed {seed}");
         cluster.heal_and_check();
     }
 }
 
-/// Two of three voters have a committed entry. One of them returns with an empty disk, the other
-/// one is down. The third voter lacks the entry and must not be elected.
+/// Two of three voters have a committed entry. One of them returns with a wiped disk and the other
+/// is down. The third voter lacks the entry and must not be elected.
 pub(super) fn wipe_a_voter(seed: u64) {
     let mut cluster = Cluster::with_voters(9, 3, seed);
     for slot in 3..9 {

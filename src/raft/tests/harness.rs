@@ -1,6 +1,7 @@
-//! A simulated cluster of [`Consensus`] cores, for the tests of this module. Time is virtual, the
-//! network and the disks fail, and one seed determines everything. The `check_*` methods verify
-//! Raft's guarantees at each step.
+//! Deterministic simulation of a cluster of [`Raft`] servers, for this crate's tests.
+//!
+//! Time is virtual, the network and disks inject faults, and a single seed determines the whole
+//! run. The `check_*` methods verify Raft's safety properties at every step.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
@@ -19,8 +20,8 @@ pub(crate) fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
 }
 
-/// The server in `slot`. Slots from 7 on have the node names of the first ones and other disks:
-/// they are nodes that returned with an empty disk.
+/// Returns the server in `slot`. Slots from 7 on reuse the first node names with different storage
+/// ids, to model nodes that returned with a wiped disk.
 pub(crate) fn server(slot: usize) -> Server {
     Server {
         node: NodeId::new(&format!("n{}", slot % 7)).unwrap(),
@@ -32,8 +33,8 @@ fn slot_of(server: &Server) -> usize {
     server.storage.0 as usize - 1
 }
 
-/// The applied state after `index`: bytes derived from a digest of all entries up to there. Their
-/// number varies from 0 to 255.
+/// Returns the applied state as of `index`: 0 to 255 bytes derived from a hash of all entries up to
+/// that index.
 fn state_after(committed: &[(Entry, Term)], index: Index) -> Arc<[u8]> {
     let mut hasher = blake3::Hasher::new();
     for (entry, _) in &committed[..index.0 as usize] {
@@ -44,7 +45,7 @@ fn state_after(committed: &[(Entry, Term)], index: Index) -> Arc<[u8]> {
     state.into()
 }
 
-/// What is on a server's disk, and the writes that are pending.
+/// A server's persisted state and its pending writes.
 #[derive(Default)]
 pub(crate) struct Disk {
     pub(crate) state: Recovered,
@@ -53,7 +54,7 @@ pub(crate) struct Disk {
 
 impl Disk {
     fn write(&mut self, mut write: LogWrite) {
-        // Every other snapshot finds the disk full. It is skipped where the old log covers it.
+        // Half of the snapshots hit a full disk, and are skipped if the old log covers them.
         if write.truncate_from.is_some() && write.ticket.is_multiple_of(2) {
             write.snapshot = None;
         }
@@ -71,7 +72,7 @@ impl Disk {
         self.state.apply(write).unwrap();
     }
 
-    /// The first entry after the snapshot.
+    /// Returns the index of the first entry after the snapshot.
     fn first(&self) -> Index {
         Index(self.state.snapshot_index().0 + 1)
     }
@@ -86,7 +87,7 @@ impl Disk {
         self.state.entries.get(position as usize)
     }
 
-    /// A crash keeps some of the pending writes.
+    /// Simulates a crash, in which a random prefix of the pending writes survives.
     fn crash(&mut self, rng: &mut Rng) {
         let mut queue = std::mem::take(&mut self.queue);
         queue.truncate(rng.below(queue.len() as u64 + 1) as usize);
@@ -95,24 +96,24 @@ impl Disk {
         }
     }
 
-    /// Whether the disk has the entry or a snapshot that covers it. `check_snapshot` verifies the
-    /// snapshot.
+    /// Returns whether the disk has the entry or a snapshot that covers it. The snapshot itself is
+    /// verified by `check_snapshot`.
     pub(crate) fn holds(&self, entry: &Entry) -> bool {
         entry.index < self.first() || self.entry(entry.index) == Some(entry)
     }
 }
 
-/// One server, up or down. Tests name it by its slot: its position in [`Cluster::hosts`].
+/// A simulated server, up or down. Tests identify it by its slot, an index into [`Cluster::hosts`].
 pub(crate) struct Host {
     pub(crate) core: Option<Consensus>,
     pub(crate) disk: Disk,
     pub(crate) starts: u64,
     pub(crate) live: BTreeSet<Server>,
-    /// The last entry that was applied or that a restored snapshot covers.
+    /// Index of the last entry that was applied or covered by a restored snapshot.
     pub(crate) applied: u64,
-    /// The last entry that this server reported as durable, since its last start.
+    /// The highest index that this server has reported as durable since it last started.
     pub(crate) durable: u64,
-    /// The server handles nothing until then.
+    /// The server processes no input before this time.
     pub(crate) paused_until: Time,
 }
 
@@ -122,14 +123,14 @@ enum Event {
     DiskDone(usize, u64),
 }
 
-/// How the network and the disks behave at the moment.
+/// Current fault rates and latencies of the network and the disks.
 #[derive(Clone)]
 pub(crate) struct Conditions {
-    /// Percent of messages that are lost.
+    /// Percentage of messages that are lost.
     pub(crate) loss: u64,
-    /// Percent of messages that arrive up to 3 s late.
+    /// Percentage of messages that arrive up to 3 s late.
     pub(crate) delayed: u64,
-    /// Percent of messages that arrive twice.
+    /// Percentage of messages that arrive twice.
     pub(crate) duplicated: u64,
     pub(crate) delay: (Duration, Duration),
     pub(crate) disk: (Duration, Duration),
@@ -147,12 +148,12 @@ impl Conditions {
     }
 }
 
-/// How often something has happened.
+/// Event counters for assertions.
 #[derive(Default)]
 pub(crate) struct Counts {
     pub(crate) reads_ready: u64,
     pub(crate) reads_failed: u64,
-    /// Snapshots of a leader that were restored.
+    /// Snapshots restored from a leader.
     pub(crate) restored: u64,
     /// Logs that were discarded after a rebuild.
     pub(crate) discarded: u64,
@@ -163,34 +164,34 @@ pub(crate) struct Cluster {
     pub(crate) rng: Rng,
     pub(crate) hosts: Vec<Host>,
     pub(crate) conditions: Conditions,
-    /// Servers whose disks finish no write.
+    /// Servers whose disks complete no writes.
     pub(crate) hanging_disks: BTreeSet<usize>,
-    /// Servers whose disks count as failing, as last reported to all.
+    /// Servers whose disks were last reported to everyone as stalled.
     failing: BTreeSet<Server>,
-    /// One-way links that lose every message.
+    /// One-way links that drop every message.
     pub(crate) cut_links: BTreeSet<(usize, usize)>,
     config: Config,
     events: BTreeMap<(Time, u64), Event>,
     sequence: u64,
-    /// Every entry that any server applied, with the term of the first server that did.
+    /// Every entry applied by any server, with the term of the first server that applied it.
     pub(crate) committed: Vec<(Entry, Term)>,
-    /// Both sides of a partition commit entries of their own after a rebuild. Raft's guarantees do
-    /// not hold then, and most checks are off.
+    /// After a rebuild, both sides of a partition commit their own entries. Raft's safety
+    /// properties do not hold then, so most checks are disabled.
     pub(crate) has_two_logs: bool,
     leaders: BTreeMap<Term, (usize, u64)>,
-    /// The pending reads, with the number of entries that were committed when each began.
+    /// The pending reads, each with the number of entries that were committed when it began.
     reads: BTreeMap<(usize, u64, ReadId), usize>,
     pub(crate) counts: Counts,
-    /// How many of the next rejections by an empty log are lost.
+    /// Number of upcoming empty-log rejections to drop.
     pub(crate) empty_rejections_to_lose: u64,
     pub(crate) next_command: u64,
     steps: u64,
-    /// All outputs as text, if a test wants them.
+    /// A text trace of all outputs, if enabled.
     pub(crate) trace: Option<String>,
 }
 
 impl Cluster {
-    /// `count` live servers. The first one creates the cluster and is its only voter.
+    /// Creates `count` live servers. The first bootstraps the cluster and is its only voter.
     pub(crate) fn new(count: usize, seed: u64) -> Cluster {
         Cluster::with(Config::default(), count, seed)
     }
@@ -233,7 +234,7 @@ impl Cluster {
         cluster
     }
 
-    /// `count` live servers, of which the first `voters` are voters.
+    /// Creates `count` live servers, of which the first `voters` are voters.
     pub(crate) fn with_voters(count: usize, voters: usize, seed: u64) -> Cluster {
         let mut cluster = Cluster::new(count, seed);
         for size in 1..=voters {
@@ -242,7 +243,7 @@ impl Cluster {
         cluster
     }
 
-    /// Makes the first `size` servers the voters. The change may add or remove only one.
+    /// Makes the first `size` servers the voters. This must add or remove at most one.
     pub(crate) fn resize_voters(&mut self, size: usize) {
         let wanted: BTreeSet<Server> = (0..size).map(server).collect();
         for _ in 0..1000 {
@@ -273,7 +274,7 @@ impl Cluster {
         self.hosts[slot].core.is_some()
     }
 
-    /// The running leader with the newest term.
+    /// Returns the running leader with the highest term.
     pub(crate) fn leader(&self) -> Option<usize> {
         (0..self.hosts.len())
             .filter(|slot| self.is_up(*slot) && self.core(*slot).role() == Role::Leader)
@@ -316,7 +317,7 @@ impl Cluster {
         }
     }
 
-    /// Puts `slots` on one side of a partition and all others on the other side.
+    /// Partitions `slots` from all other servers.
     pub(crate) fn isolate(&mut self, slots: &[usize]) {
         for inside in slots.iter().copied() {
             for outside in (0..self.hosts.len()).filter(|slot| !slots.contains(slot)) {
@@ -342,15 +343,14 @@ impl Cluster {
         Some(id)
     }
 
-    /// Lets the server replace all entries that it has applied by a snapshot.
+    /// Makes the server compact all applied entries into a snapshot.
     pub(crate) fn compact(&mut self, slot: usize) {
         let index = Index(self.hosts[slot].applied);
         let state = state_after(&self.committed, index);
         self.call(slot, |core, _| core.compact(index, state));
     }
 
-    /// Calls a method of the core in `slot` and carries out its outputs. Does nothing if the server
-    /// is down.
+    /// Calls a method of the server in `slot` and executes its outputs. Does nothing if it is down.
     pub(crate) fn call(&mut self, slot: usize, call: impl FnOnce(&mut Consensus, Time)) {
         let now = self.now;
         if let Some(core) = self.hosts[slot].core.as_mut() {
@@ -446,7 +446,7 @@ impl Cluster {
         self.now = end;
     }
 
-    /// Reports to all servers whose disks are failing, whenever that changes.
+    /// Tells all servers which disks are stalled, whenever that set changes.
     fn report_failing_disks(&mut self) {
         let fails = |slot: &usize| {
             let core = self.hosts[*slot].core.as_ref();
@@ -461,7 +461,7 @@ impl Cluster {
         }
     }
 
-    /// The server is busy for `span`, handles nothing meanwhile, and knows it afterwards.
+    /// Pauses the server for `span`, and then reports the pause to it.
     pub(crate) fn stall(&mut self, slot: usize, span: Duration) {
         let (until, starts) = (self.now + span, self.hosts[slot].starts);
         self.hosts[slot].paused_until = until;
@@ -480,7 +480,7 @@ impl Cluster {
         timers.chain(event).min()
     }
 
-    /// Handles messages and finished writes before timeouts, as the real driver does.
+    /// Processes messages and write completions before timeouts, like the real driver.
     fn step(&mut self) {
         if let Some(entry) = self.events.first_entry()
             && entry.key().0 <= self.now
@@ -528,10 +528,10 @@ impl Cluster {
     }
 }
 
-/// Checks of Raft's guarantees.
+/// Checks of Raft's safety properties.
 impl Cluster {
-    /// A term has one leader, and the leader has all entries that were committed before (Raft,
-    /// section 5.4.3).
+    /// Election safety and leader completeness: a term has at most one leader, and that leader has
+    /// all previously committed entries (Raft, section 5.4.3).
     fn check_leader(&mut self, slot: usize) {
         let core = self.hosts[slot].core.as_ref().unwrap();
         if core.role() != Role::Leader {
@@ -555,8 +555,8 @@ impl Cluster {
         );
     }
 
-    /// All servers apply the same entries in order, each after writing them to its own disk. The
-    /// leader applies only entries that are on the disks of a majority of the voters.
+    /// State machine safety: all servers apply the same entries in order, and only after persisting
+    /// them. The leader applies only entries persisted by a majority of the voters.
     fn check_apply(&mut self, slot: usize, entry: Entry) {
         let host = &mut self.hosts[slot];
         host.applied += 1;
@@ -572,7 +572,7 @@ impl Cluster {
             let held = voters.iter().filter(|voter| self.hosts[slot_of(voter)].disk.holds(&entry));
             assert!(
                 held.count() >= majority(voters.len()),
-                "{:?} committed without a majority's disks",
+                "{:?} was committed before a majority persisted it",
                 entry.index
             );
         }
@@ -582,7 +582,7 @@ impl Cluster {
         }
     }
 
-    /// A snapshot has the state and the voters that result from the committed entries up to its index.
+    /// A snapshot's state and voters match the committed entries up to its index.
     fn check_snapshot(&self, snapshot: &Snapshot) {
         let Snapshot { index, term, voters, state } = snapshot;
         let entries = self.committed[..index.0 as usize].iter();
@@ -608,21 +608,21 @@ impl Cluster {
         }
         let index = &snapshot.index;
         let host = &mut self.hosts[slot];
-        assert!(host.applied < index.0, "a snapshot took the state back");
+        assert!(host.applied < index.0, "a snapshot rolled the state back");
         let held = host.disk.state.snapshot.as_ref().map(|held| held.index);
         assert_eq!(held, Some(*index), "restored before it was on disk");
         host.applied = index.0;
         self.counts.restored += 1;
     }
 
-    /// A durable entry is on min(4, n) of the n live disks that answer.
+    /// A durable entry is persisted on min(4, n) of the n responsive live members.
     fn check_durable(&mut self, slot: usize, index: Index) {
         if self.has_two_logs {
             self.hosts[slot].durable = index.0;
             return;
         }
         let (entry, _) = self.committed[index.0 as usize - 1].clone();
-        let core = self.hosts[slot].core.as_ref().expect("it leads");
+        let core = self.hosts[slot].core.as_ref().expect("the leader is up");
         let mut live: Vec<&Server> = self.hosts[slot].live.iter().collect();
         live.retain(|member| core.is_answering(member));
         let held =
@@ -637,26 +637,26 @@ impl Cluster {
         *durable = index.0.max(*durable);
     }
 
-    /// A message states only what is on disk, so that a crash cannot make it false.
+    /// A message asserts only persisted state, so that a crash cannot invalidate it.
     fn check_send(&self, slot: usize, to: &Server, message: &Message) {
         if self.has_two_logs {
             return;
         }
         let disk = &self.hosts[slot].disk.state;
         let HardState { term, vote } = &disk.hard_state;
-        assert!(*term >= message.term, "a term left before it was on disk");
+        assert!(*term >= message.term, "a term was sent before it was on disk");
         let is_vote_on_disk = |whom: &Server| *term > message.term || vote.as_ref() == Some(whom);
         match &message.content {
             Content::Vote(_) => assert!(is_vote_on_disk(&server(slot))),
             Content::VoteReply { granted: true } => {
-                assert!(is_vote_on_disk(to), "a vote left before it was on disk");
+                assert!(is_vote_on_disk(to), "a vote was sent before it was on disk");
             }
             Content::Appended { matched, .. } => {
                 let core = self.core(slot);
                 let disk = &self.hosts[slot].disk;
                 for index in disk.first().0..=matched.0 {
                     let held = disk.entry(Index(index));
-                    // The core may have forgotten entries that its snapshot covers.
+                    // The server may have dropped entries that its snapshot covers.
                     let committed = self.committed.get(index as usize - 1).map(|(entry, _)| entry);
                     let known = core.entry(Index(index));
                     let wanted = known.or(committed.filter(|_| index <= core.snapshot_index().0));
@@ -670,7 +670,7 @@ impl Cluster {
         }
     }
 
-    /// Two logs that have the same entry have the same entries before it (Raft, section 5.3).
+    /// Log matching: two logs that share an entry share all entries before it (Raft, section 5.3).
     pub(crate) fn check_log_matching(&self) {
         for a in &self.hosts {
             for b in &self.hosts {
@@ -686,8 +686,8 @@ impl Cluster {
         }
     }
 
-    /// Ends all faults. Then there is a leader within 6 s, and every server applies a new command
-    /// within 1 s.
+    /// Heals all faults, and checks that a leader emerges within 6 s and that every server then
+    /// applies a new command within 1 s.
     pub(crate) fn heal_and_check(&mut self) {
         self.cut_links.clear();
         self.hanging_disks.clear();
@@ -705,7 +705,7 @@ impl Cluster {
         let ready = self.counts.reads_ready;
         let read = self.read(leader);
         self.run(ms(1000));
-        assert!(read.is_some() && self.counts.reads_ready > ready, "a read hangs");
+        assert!(read.is_some() && self.counts.reads_ready > ready, "a read did not complete");
         for slot in 0..self.hosts.len() {
             self.core(slot).check_invariants();
             assert!(self.hosts[slot].applied >= index.0, "{slot} did not apply {index:?}");

@@ -1,4 +1,4 @@
-//! Random tests: all kinds of faults at once, one run per seed. The harness checks Raft's guarantees.
+//! Randomized fault injection, one run per seed. The harness checks Raft's safety properties.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use dlc_protocol::types::Server;
 use super::harness::{Cluster, Conditions, ms, server};
 use crate::{Config, Entry, Payload, Role};
 
-/// Starts, changes or ends one random fault.
+/// Injects, changes or heals one random fault.
 fn inject_fault(cluster: &mut Cluster) {
     let count = cluster.hosts.len();
     let slot = cluster.rng.below(count as u64) as usize;
@@ -75,8 +75,8 @@ fn inject_fault(cluster: &mut Cluster) {
     }
 }
 
-/// Adds or removes a random voter. It may ask a deposed leader that is partitioned and does not
-/// know it yet.
+/// Adds or removes a random voter. The request may go to a partitioned leader that does not know
+/// yet that it was deposed.
 fn change_random_voter(cluster: &mut Cluster) {
     let count = cluster.hosts.len() as u64;
     let preferred = cluster.rng.below(count) as usize;
@@ -95,8 +95,7 @@ fn change_random_voter(cluster: &mut Cluster) {
     cluster.change_voters(leader, voters);
 }
 
-/// Injects `rounds` random faults among commands and reads, then ends all faults and checks the
-/// cluster.
+/// Interleaves `rounds` random faults with proposals and reads, then heals and checks the cluster.
 fn run_random_faults(seed: u64, rounds: usize) -> Cluster {
     let count = 3 + (seed % 4) as usize;
     let mut config = Config::default();
@@ -142,7 +141,7 @@ fn run_random_faults(seed: u64, rounds: usize) -> Cluster {
     cluster
 }
 
-/// Leaders crash again and again while they replicate entries, as in Raft's figure 8.
+/// Repeatedly crashes leaders in the middle of replication, as in figure 8 of the Raft paper.
 fn crash_leaders(seed: u64) {
     let config = Config { entries_bytes_max: 1, ..Config::default() };
     let mut cluster = Cluster::with(config, 5, seed);
@@ -181,7 +180,7 @@ fn crash_leaders(seed: u64) {
 
 #[test]
 fn nothing_is_lost_when_leaders_fall_one_after_another() {
-    let seeds: u64 = std::env::var("CONSENSUS_SEEDS").map_or(200, |n| n.parse().unwrap());
+    let seeds: u64 = std::env::var("RAFT_SEEDS").map_or(200, |n| n.parse().unwrap());
     for seed in 0..seeds {
         let run = std::panic::catch_unwind(|| crash_leaders(seed));
         assert!(run.is_ok(), "seed {seed} failed");
@@ -190,16 +189,16 @@ fn nothing_is_lost_when_leaders_fall_one_after_another() {
 
 fn run_seed(seed: u64) -> Cluster {
     let run = std::panic::catch_unwind(|| run_random_faults(seed, 80));
-    run.unwrap_or_else(|_| panic!("seed {seed} failed; run it alone with CONSENSUS_SEED={seed}"))
+    run.unwrap_or_else(|_| panic!("seed {seed} failed; run it alone with RAFT_SEED={seed}"))
 }
 
 #[test]
 fn raft_holds_under_random_faults() {
-    if let Ok(seed) = std::env::var("CONSENSUS_SEED") {
+    if let Ok(seed) = std::env::var("RAFT_SEED") {
         run_seed(seed.parse().unwrap());
         return;
     }
-    let seeds: u64 = std::env::var("CONSENSUS_SEEDS").map_or(600, |n| n.parse().unwrap());
+    let seeds: u64 = std::env::var("RAFT_SEEDS").map_or(600, |n| n.parse().unwrap());
     let (mut committed, mut reads, mut voters, mut restored) = (0_u64, 0_u64, 0_u64, 0_u64);
     for seed in 0..seeds {
         let cluster = run_seed(seed);
@@ -210,18 +209,18 @@ fn raft_holds_under_random_faults() {
         voters += cluster.committed.iter().filter(|(e, _)| is_change(e)).count() as u64;
     }
     let summary = format!(
-        "{seeds} runs: {committed} entries, {reads} reads, {voters} changes of voters, \
+        "{seeds} runs: {committed} entries, {reads} reads, {voters} configuration changes, \
          {restored} snapshots restored"
     );
     println!("{summary}");
-    // A run in which little happens tests little.
+    // Guard against runs that pass only because little happened.
     let is_enough = committed > 100 * seeds && reads > 20 * seeds && voters > 3 * seeds;
     assert!(is_enough && 2 * restored > seeds, "{summary}");
 }
 
-/// All servers are busy with an entry that takes long to apply, the leader a little longer than the
-/// others. Returns whether the leader is still the leader afterwards. `is_reported` says whether
-/// the cores learn how long they were busy.
+/// Pauses all servers as if they were applying a slow entry, the leader slightly longer than the
+/// rest, and returns whether the leader survives. If `is_reported`, each server is told how long it
+/// was paused.
 fn leader_survives_long_work(seed: u64, is_reported: bool) -> bool {
     let mut cluster = Cluster::with_voters(5, 5, seed);
     let leader = cluster.leader().expect("a leader");
@@ -244,11 +243,11 @@ fn long_work_on_all_servers_does_not_depose_the_leader() {
     let survived =
         |is_reported| (0..200).filter(|seed| leader_survives_long_work(*seed, is_reported)).count();
     assert_eq!(survived(true), 200);
-    assert!(survived(false) < 150, "this test would not notice a fault");
+    assert!(survived(false) < 150, "the scenario is too mild to detect a regression");
 }
 
-/// Proves that the harness notices these bugs. The simulation of the whole cluster meets them too
-/// rarely.
+/// Verifies that the harness detects these failpoints. The whole-cluster simulation triggers them
+/// too rarely.
 #[cfg(feature = "failpoints")]
 #[test]
 fn failpoints_are_caught() {

@@ -1,4 +1,4 @@
-//! How entries reach the followers, and when they are committed.
+//! Tests of log replication and commitment.
 
 use super::harness::{Cluster, ms, server};
 use super::{append, entry, message, one_of_three, outputs};

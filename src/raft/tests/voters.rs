@@ -1,4 +1,4 @@
-//! Changes of the voters.
+//! Tests of configuration changes and learners.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ fn a_removed_voter_can_be_elected_until_its_removal_is_committed() {
         cluster.start(old);
         survived += usize::from(cluster.core(old).voters().len() == 1);
         cluster.run(ms(5000));
-        assert!(cluster.leader().is_some(), "seed {seed}: nobody leads");
+        assert!(cluster.leader().is_some(), "seed {seed}: no leader");
         cluster.heal_and_check();
     }
     assert!(survived < 20, "the change was on the leader's disk each time");
@@ -54,7 +54,7 @@ fn changes_of_voters_that_allow_two_majorities_are_refused() {
     for wrong in [&[][..], &[0, 1, 2], &[0], &[0, 1, 2, 3, 4], &[0, 1, 3]] {
         assert!(!change(leader, wrong), "{wrong:?}");
     }
-    assert!(!change((leader + 1) % 3, &[0, 1]), "only the leader may");
+    assert!(!change((leader + 1) % 3, &[0, 1]), "only the leader may change the voters");
     assert!(change(leader, &[0, 1, 2, 3]));
     assert!(!change(leader, &[0, 1, 2]), "a change is pending");
     cluster.heal_and_check();
@@ -73,7 +73,7 @@ fn a_server_without_the_log_is_not_made_a_voter() {
     assert!(!cluster.change_voters(leader, voters.clone()));
     cluster.cut_links.clear();
     cluster.run(ms(500));
-    assert!(cluster.change_voters(leader, voters), "it has the log now");
+    assert!(cluster.change_voters(leader, voters), "the server has caught up");
 }
 
 #[test]
@@ -99,11 +99,11 @@ fn learners_hold_copies_and_never_vote() {
     cluster.run(ms(1000));
     let last = *indexes.last().unwrap();
     assert!(cluster.core(0).commit() >= last, "one voter commits alone");
-    assert!(cluster.hosts[0].durable < last.0, "three disks are not four");
+    assert!(cluster.hosts[0].durable < last.0, "durability needs four replicas, not three");
     assert!(cluster.core(0).caught_up(&server(1)) && !cluster.core(0).caught_up(&server(3)));
     let live: BTreeSet<Server> = (0..3).map(server).collect();
     cluster.set_live(&live);
-    assert_eq!(cluster.hosts[0].durable, last.0, "three of three have it");
+    assert_eq!(cluster.hosts[0].durable, last.0, "all three live members have the entry");
     cluster.crash(0);
     cluster.run(ms(5000));
     assert!(cluster.leader().is_none(), "a learner made itself leader");

@@ -1,4 +1,4 @@
-//! The jobs in a snapshot. Each list of inputs is stored once.
+//! Serialization of [`Jobs`] for Raft snapshots. Shared input lists are stored only once.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
@@ -26,7 +26,7 @@ struct JobsSnapshot<'a> {
 #[derive(Serialize, Deserialize)]
 struct JobSnapshot<'a> {
     job: Cow<'a, Job>,
-    /// Index of its input list; `None` once the job has ended.
+    /// Index of the job's input list, or `None` once the job has ended.
     list: Option<u32>,
 }
 
@@ -76,7 +76,7 @@ impl<'de> Deserialize<'de> for Jobs {
             if let Some(index) = list {
                 let list = snapshot.lists.get(index as usize);
                 let list = list.filter(|list| list.len() as u64 == job.total);
-                let broken = || format!("job {}: its inputs are missing in the snapshot", job.id);
+                let broken = || format!("the snapshot lacks the input list of job {}", job.id);
                 job.inputs = Arc::clone(list.ok_or_else(|| D::Error::custom(broken()))?);
                 jobs.unfinished.insert(job.id);
             }

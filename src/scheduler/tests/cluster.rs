@@ -1,4 +1,4 @@
-//! Tests of the scheduling core in a simulated cluster.
+//! Randomized tests of the scheduler in a simulated cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,8 +38,8 @@ fn faultless_setting(nodes: usize, jobs: Vec<Plan>) -> Setting {
     }
 }
 
-/// Checks that every input has exactly one row, the right one. Some inputs of a cancelled job
-/// have none.
+/// Checks that every input has exactly one row, with the expected contents. Inputs of a cancelled
+/// job may have none.
 fn check_rows(world: &World, plans: &[Plan]) {
     for (job, plan) in world.jobs.jobs().zip(plans) {
         let stats = job.stats(Duration::ZERO, Vec::new());
@@ -64,7 +64,7 @@ fn check_rows(world: &World, plans: &[Plan]) {
     }
 }
 
-/// A world with every kind of failure, drawn from the seed.
+/// Generates a scenario with every kind of fault from `seed`.
 fn faulty_setting(seed: u64) -> Setting {
     let mut rng = Rng::new(seed ^ 0x5eed);
     let nodes = 1 + rng.below(10) as usize;
@@ -99,7 +99,7 @@ fn faulty_setting(seed: u64) -> Setting {
             }
         }
     }
-    // A job that was paused twice is resumed in the end.
+    // Pauses may overlap, so resume every job at the end.
     for number in 0..jobs.len() {
         controls.push((Duration::from_secs(50), number, JobControl::Resume));
     }
@@ -189,8 +189,8 @@ fn errors_are_tried_by_two_nodes_and_no_more() {
     }
 }
 
-/// Completed queries of both jobs, counted from the submission of the second one, at each
-/// moment when both were running and had inputs left.
+/// Samples the completed queries of both jobs since the submission of the second one, whenever both
+/// are running and have inputs left.
 fn counts_side_by_side(world: &World, plans: &[Plan], nodes: usize) -> Vec<(u64, u64)> {
     let batch = plans.iter().map(|plan| plan.batch).max().unwrap();
     let least = 20 * (nodes as u64 + 1) * u64::from(batch);

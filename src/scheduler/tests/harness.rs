@@ -1,9 +1,9 @@
-//! A simulated cluster of workers and schedulers in virtual time, for the tests.
+//! A deterministic discrete-event simulation of workers and schedulers in virtual time.
 //!
-//! One seed decides everything: delay, loss, duplication and reordering of messages, service
-//! times, crashes, restarts and changes of leader. The world checks from outside that a node
-//! runs one task at a time and that each input gets one row, and it measures rates and idle
-//! times. The log is a delayed `Jobs::finish`.
+//! One seed determines the delay, loss, duplication and reordering of messages, service times,
+//! crashes, restarts and leader changes. The simulation checks from the outside that a node runs
+//! one task at a time and that each input gets one row, and it measures rates and idle times. The
+//! Raft log is modelled as a delayed call to `Jobs::record_rows`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::jobs::Jobs;
 use crate::worker::Worker;
 use crate::{ScheduleOutput, Scheduler};
 
-/// A job that the world submits.
+/// A job that the simulation submits.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub model: &'static str,
@@ -25,13 +25,13 @@ pub struct Plan {
     pub batch: u32,
     pub weight: u32,
     pub per_query: Duration,
-    /// These fail on every node.
+    /// Inputs that fail on every node.
     pub bad: BTreeSet<u32>,
-    /// These fail on node `n0`.
+    /// Inputs that fail only on node `n0`.
     pub bad_on_first: BTreeSet<u32>,
 }
 
-/// The parameters of a world.
+/// The parameters of a simulation.
 #[derive(Clone, Debug)]
 pub struct Setting {
     pub nodes: usize,
@@ -41,9 +41,9 @@ pub struct Setting {
     pub loss_percent: u64,
     pub duplicate_percent: u64,
     pub jobs: Vec<Plan>,
-    /// What users do with submitted jobs. The number is the job's index in `jobs`.
+    /// User commands: the time, the job's index in `jobs`, and the command.
     pub controls: Vec<(Duration, usize, JobControl)>,
-    /// Crashes, restarts and changes of leader happen until then.
+    /// Crashes, restarts and leader changes occur only before this time.
     pub trouble_until: Duration,
     pub deaths: u64,
     pub leader_changes: u64,
@@ -69,7 +69,7 @@ struct Machine {
     worker: Worker,
     life: u64,
     busy: bool,
-    /// Since when it has been idle while many inputs were left.
+    /// When the machine became idle, if many inputs were left at that time.
     idle_since: Option<Time>,
 }
 
@@ -78,7 +78,7 @@ pub struct World {
     pub jobs: Jobs,
     /// The nodes that ran each input.
     pub runs: BTreeMap<(JobId, u32), Vec<NodeId>>,
-    /// How often each input was handed out.
+    /// How often each input was assigned.
     pub dispatched: BTreeMap<(JobId, u32), u32>,
     /// Longest idle time of a machine between two tasks while many inputs were left.
     pub longest_idle: Duration,
@@ -178,7 +178,7 @@ impl World {
             && self.jobs.jobs().all(|job| job.is_final())
     }
 
-    /// Runs until all jobs have their rows. Panics if that takes longer than `limit`.
+    /// Runs until all jobs are final. Panics if that takes longer than `limit` in virtual time.
     pub fn run(&mut self, limit: Duration) {
         while !self.is_finished() {
             assert!(self.now < Time(0) + limit, "not finished at {}", self.now);
@@ -194,10 +194,10 @@ impl World {
         let schedulers = self.leaders.values();
         let timers = timers.chain(schedulers.filter_map(|(_, s)| s.poll_timeout()));
         let timer = timers.min();
-        let next = due.into_iter().chain(timer).min().expect("something to do");
+        let next = due.into_iter().chain(timer).min().expect("an event or a timer is pending");
         self.steps_without_progress =
             if next > self.now { 0 } else { self.steps_without_progress + 1 };
-        assert!(self.steps_without_progress < 50_000, "time stands still at {}", self.now);
+        assert!(self.steps_without_progress < 50_000, "livelock at {}", self.now);
         self.now = self.now.max(next);
         if due.is_some_and(|due| due <= self.now) {
             let (_, event) = self.queue.pop_first().expect("it is due");
@@ -280,7 +280,7 @@ impl World {
         }
     }
 
-    /// `None` if it has crashed since.
+    /// Returns the machine, unless it has crashed since this incarnation.
     fn machine(&mut self, name: &NodeId, life: u64) -> Option<&mut Machine> {
         self.machines.get_mut(name).filter(|it| it.life == life)
     }
@@ -292,7 +292,7 @@ impl World {
         self.jobs.submit(&model(plan.model), "digit.png", plan.batch, plan.weight, at, rows.into());
     }
 
-    /// Jobs are submitted in the order of the plans, so their ids are indexes.
+    /// Jobs are submitted in the order of their specs, so a job's id is its index.
     fn plan(&self, job: JobId) -> &Plan {
         &self.setting.jobs[job.0 as usize]
     }
@@ -316,7 +316,7 @@ impl World {
         self.after(Duration::ZERO, Event::View);
     }
 
-    /// Elects a new leader. The old one runs on for a while, but cannot commit.
+    /// Elects a new leader. The old one keeps running for a while, but cannot commit.
     fn change_leader(&mut self) {
         self.term += 1;
         let name = node(&format!("leader{}", self.term));
@@ -333,12 +333,12 @@ impl World {
         }
     }
 
-    /// Consensus tells each node after a while who leads.
+    /// Tells the node about the current leader after a delay, as Raft would.
     fn announce(&mut self, name: &NodeId) {
         if self.term > 0 {
             let leader = node(&format!("leader{}", self.term));
             let (term, life) = (Term(self.term), self.machines[name].life);
-            // A heartbeat, or longer after trouble.
+            // One heartbeat interval, or longer after a failover.
             let longest = Duration::from_millis(if self.term == 1 { 100 } else { 1_000 });
             let delay = self.rng.span(Duration::ZERO, longest);
             self.after(delay, Event::Elected(name.clone(), life, term, leader));
@@ -392,7 +392,7 @@ impl World {
     fn poll_leader(&mut self, name: &NodeId) -> Option<ScheduleOutput> {
         let (_, scheduler) = self.leaders.get_mut(name)?;
         let nodes = self.setting.nodes as u64;
-        // Four nodes hold each input, by its number.
+        // Each input has replicas on four nodes, selected by its index.
         let holds = |node: &NodeId, input: &Blob| {
             let number: u64 = node.as_str()[1..].parse().unwrap_or(0);
             (number + nodes - input.id.counter % nodes) % nodes < 4
@@ -402,7 +402,7 @@ impl World {
 
     fn compute(&mut self, name: &NodeId, task: Assignment) {
         let now = self.now;
-        let machine = self.machines.get_mut(name).expect("it has just asked");
+        let machine = self.machines.get_mut(name).expect("the machine accepted the task");
         assert!(!std::mem::replace(&mut machine.busy, true), "P8: {name} at {now}");
         if let Some(since) = machine.idle_since {
             self.longest_idle = self.longest_idle.max(now.since(since));
@@ -424,7 +424,7 @@ impl World {
             };
             rows.push((index, outcome));
         }
-        let number: usize = name.as_str()[1..].parse().expect("nN");
+        let number: usize = name.as_str()[1..].parse().expect("a node name like n0");
         let queries = rows.len() as u32;
         let time = plan.per_query * queries * self.setting.slowness[number];
         let (id, waited) = (task.id, Duration::ZERO);
@@ -442,7 +442,7 @@ impl World {
     }
 }
 
-/// The right answer for an input.
+/// Returns the expected label of an input.
 pub fn label_of(job: JobId, input: u32) -> String {
     format!("{job}-{input}")
 }

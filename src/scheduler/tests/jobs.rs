@@ -1,4 +1,4 @@
-//! Tests of the jobs' state machine: rows, result files, statistics, publications, history.
+//! Tests of the job state machine: rows, result files, statistics, published models and history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use test_fixtures::{inputs, model, node};
 use super::{answer, finish, finished, one_job};
 use crate::jobs::{Jobs, MODELS_MAX, UNFINISHED_INPUTS_MAX};
 
-/// The statistics of the first job at this time, in milliseconds.
+/// Returns the statistics of the first job at an uptime of `now` milliseconds.
 fn stats(jobs: &Jobs, now: u64) -> JobStats {
     jobs.job(JobId(0)).unwrap().stats(Duration::from_millis(now), vec![])
 }
 
-/// The histogram's bins are 0.8 % wide, and their middles count.
+/// Allows an error of half a histogram bin, which is 0.8 % wide.
 fn is_percentile(found: f64, exact: f64) {
     assert!((found / exact - 1.0).abs() < 0.004, "{found} is not {exact}");
 }
@@ -188,7 +188,7 @@ fn jobs_over_the_same_files_share_a_list_and_the_last_one_gives_up_their_bytes()
     assert!(Arc::ptr_eq(&list(&jobs, ids[0]), &list(&jobs, ids[2])));
     assert!(!Arc::ptr_eq(&list(&jobs, ids[0]), &list(&jobs, ids[1])));
     let snapshot = dlc_protocol::encode(&jobs);
-    let mut restored: Jobs = dlc_protocol::decode_large(&snapshot).expect("what was encoded");
+    let mut restored: Jobs = dlc_protocol::decode_large(&snapshot).expect("the snapshot decodes");
     assert_eq!(restored, jobs);
     assert!(Arc::ptr_eq(&list(&restored, ids[0]), &list(&restored, ids[2])));
     let pinned = |jobs: &Jobs, id| jobs.pinned_blobs(id).count();

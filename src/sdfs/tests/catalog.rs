@@ -1,4 +1,4 @@
-//! The catalog, compared with a naive model, and by example.
+//! Example-based tests of the catalog, and a property test against a reference model.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use test_fixtures::{blob, change, name, put, server};
 
 use crate::Catalog;
 
-/// `rebuild` adds newer blobs to the catalog. It must not bring a deleted file back.
+/// `rebuild` adopts newer blobs into the catalog, and must not resurrect a deleted file.
 #[test]
 fn the_newest_blob_is_remembered_after_its_file_is_deleted() {
     let mut catalog = Catalog::default();
@@ -19,7 +19,7 @@ fn the_newest_blob_is_remembered_after_its_file_is_deleted() {
     assert_eq!([catalog, copy].map(|it| it.newest_blob()), [Some(blob(1, 7)); 2]);
 }
 
-/// Two catalogs with the same beginning, as after a `rebuild` on one side of a cut network.
+/// Two catalogs diverge from a common prefix, as after `rebuild` on one side of a partition.
 #[test]
 fn a_catalog_tells_deleted_versions_from_those_that_it_never_had() {
     let mut ours = Catalog::default();
@@ -51,12 +51,12 @@ fn keep_limits_the_versions_of_each_file() {
     };
     assert_eq!((kept(&catalog), catalog.kept()), (vec![3, 2], Some(2)));
     assert_eq!(catalog.record(&blob(1, 0)), None);
-    assert!(catalog.record(&blob(1, 1)).is_some(), "a job reads it");
+    assert!(catalog.record(&blob(1, 1)).is_some(), "a job has pinned it");
     assert_eq!(catalog.apply(&put("a", blob(1, 9), &[1])), [Version(4)]);
     assert_eq!(kept(&catalog), [4, 3]);
     catalog.check_invariants();
     let again = dlc_protocol::decode_large::<Catalog>(&dlc_protocol::encode(&catalog));
-    assert_eq!(again.expect("whole").kept(), Some(2));
+    assert_eq!(again.expect("the catalog decodes").kept(), Some(2));
     catalog.apply(&CatalogCommand::Keep(None));
     catalog.apply(&put("a", blob(1, 10), &[1]));
     assert_eq!(kept(&catalog), [5, 4, 3]);
@@ -117,7 +117,7 @@ fn changes_are_remembered_up_to_a_bound() {
     let then = catalog.revision();
     catalog.apply(&put("b", blob(1, 1), &[1]));
     catalog.apply(&change(blob(1, 0), &[2], &[]));
-    // These two change nothing.
+    // These two commands are no-ops.
     catalog.apply(&change(blob(9, 9), &[1], &[]));
     catalog.apply(&change(blob(1, 0), &[1], &[7]));
     let changed: Vec<BlobId> = catalog.changed_since(then).expect("recent").collect();
@@ -131,7 +131,7 @@ fn changes_are_remembered_up_to_a_bound() {
     catalog.check_invariants();
 }
 
-/// What the catalog should contain, without indexes or sharing.
+/// Reference model of the catalog, without indexes or interning.
 #[derive(Default)]
 struct Model {
     next: BTreeMap<String, u64>,
@@ -151,7 +151,7 @@ enum Step {
 const NAMES: [&str; 4] = ["a", "b", "5.csv", "c.png"];
 
 impl Model {
-    /// The command, and the versions that it puts or deletes.
+    /// Applies `step`. Returns the equivalent command, and the versions that it puts or deletes.
     fn step(&mut self, step: &Step) -> Option<(CatalogCommand, Vec<Version>)> {
         match *step {
             Step::Put(file, id, holder) => {
@@ -225,7 +225,7 @@ proptest! {
                 }
                 (Step::Pin(id), None) => drop(catalog.pin(&[blob(1, u64::from(*id))])),
                 (Step::Unpin(id), None) => catalog.unpin(&[blob(1, u64::from(*id))]),
-                _ => unreachable!("only pins are no commands"),
+                _ => unreachable!("every step except pin and unpin is a command"),
             }
             catalog.check_invariants();
             prop_assert_eq!(catalog.records().count(), model.rows.len());

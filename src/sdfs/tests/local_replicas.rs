@@ -1,4 +1,4 @@
-//! What a node keeps, fetches, reports and deletes.
+//! Tests of which replicas a node keeps, fetches, reports and deletes.
 
 use dlc_protocol::sdfs::{CatalogCommand, Located};
 use dlc_protocol::types::BlobId;
@@ -19,7 +19,7 @@ impl Node {
         Node { replica: LocalCopies::new(server(ME), held.to_vec()), catalog: Catalog::default() }
     }
 
-    /// Returns the copies to delete.
+    /// Applies `command`, and returns the replicas to delete.
     fn apply(&mut self, command: &CatalogCommand) -> Vec<BlobId> {
         self.catalog.apply(command);
         let removed = self.replica.sweep(&self.catalog);
@@ -27,7 +27,7 @@ impl Node {
         removed
     }
 
-    /// Orders a copy, which the node fetches at once.
+    /// Issues a pull command and completes the fetch.
     fn fetch(&mut self, id: BlobId) {
         let orders = self.replica.handle_pull(vec![located(id)]);
         assert_eq!(orders.len(), 1);
@@ -44,7 +44,7 @@ fn located(blob: BlobId) -> Located {
 fn a_replay_of_the_log_deletes_only_copies_of_deleted_files() {
     let (id, unknown) = (blob(1, 0), blob(1, 9));
     let mut node = Node::new(&[id, unknown]);
-    // Before the restart, its copy was listed, removed and ordered again.
+    // Before the restart, the replica was listed, removed and pulled again.
     assert_eq!(node.apply(&put("a", id, &[ME, 2])), []);
     assert_eq!(node.apply(&change(id, &[], &[ME])), []);
     assert_eq!(node.replica.ask_of_unlisted(1), [id, unknown]);
@@ -62,7 +62,7 @@ fn an_order_for_a_named_copy_promises_nothing() {
     node.apply(&put("a", id, &[ME, 2]));
     assert_eq!(node.replica.handle_pull(vec![located(id)]), []);
     node.apply(&change(id, &[], &[ME]));
-    // The driver finds the copy on the disk.
+    // The driver finds the replica on disk.
     node.fetch(id);
 }
 
@@ -126,11 +126,11 @@ fn orders_are_bounded() {
     let taken = replica.handle_pull(orders.clone());
     assert_eq!(taken, orders[..FETCHES_MAX]);
     let again = replica.handle_pull(orders);
-    assert_eq!(again, [], "in flight already");
+    assert_eq!(again, [], "already in flight");
     let report =
         replica.handle_fetched(vec![(blob(1, 0), true), (blob(1, 1), false), (blob(7, 7), true)]);
     assert_eq!((report.stored, report.missing), (vec![blob(1, 0)], vec![blob(1, 1)]));
-    assert!(!replica.holds(&blob(7, 7)), "never ordered");
+    assert!(!replica.holds(&blob(7, 7)), "never requested");
     replica.check_invariants(&Catalog::default());
 }
 
@@ -147,9 +147,9 @@ fn missing_copies_are_reported_in_turn() {
     assert_eq!(
         (first[0], second[0]),
         (blob(2, 0), blob(2, MISSING_MAX as u64)),
-        "goes on after the first"
+        "the second report continues after the first"
     );
-    // A copy that has arrived is no longer reported.
+    // A replica that has been fetched is no longer reported.
     node.fetch(blob(2, 0));
     assert!(!node.replica.missing().contains(&blob(2, 0)));
     assert_eq!(node.apply(&change(blob(2, 0), &[], &[ME])), []);
@@ -157,7 +157,7 @@ fn missing_copies_are_reported_in_turn() {
     assert!(node.replica.holds(&blob(2, 0)));
 }
 
-/// A batch of fetches is reported as a whole, so a reader may find a corrupt copy before that.
+/// Fetches are reported in batches, so a reader may detect corruption before the report.
 #[test]
 fn a_copy_that_is_corrupt_before_its_fetch_is_reported_is_not_held() {
     let mut node = Node::new(&[]);
@@ -179,7 +179,7 @@ fn a_catalog_that_starts_over_deletes_nothing_by_itself() {
         node.apply(&put(text, id, &[ME, 2]));
     }
     assert_eq!(node.replica.ask_of_unlisted(1), []);
-    // The leader has another log, in which `lost` was never put.
+    // The new leader has a different log, in which `lost` was never put.
     node.catalog = Catalog::default();
     node.replica.handle_restored();
     node.replica.check_invariants(&node.catalog);

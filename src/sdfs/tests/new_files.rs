@@ -1,4 +1,4 @@
-//! The copies that files get before they are committed.
+//! Tests of the replication of new files before their commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -54,7 +54,7 @@ impl NewFiles {
     }
 }
 
-/// The blobs that each member is to copy.
+/// Advances the planner, and returns the blobs that each member must pull.
 fn orders(files: &mut NewFiles, now: Time, view: &View) -> BTreeMap<Server, Vec<BlobId>> {
     match files.advance(now, &candidates(view)) {
         Progress::Copying(orders) => {
@@ -80,8 +80,8 @@ fn a_file_with_four_live_copies_is_complete() {
     let complete = new(&[0, 1, 2, 3]).advance(NOW, &candidates(&all));
     assert_eq!(holders(complete), servers(&[0, 1, 2, 3]));
     let twice = orders(&mut new(&[0, 1, 2, 2]), NOW, &all);
-    assert_eq!(twice.len(), 1, "the same server twice is one copy");
-    // One holder is dead, and one has returned with another disk.
+    assert_eq!(twice.len(), 1, "a server listed twice is one replica");
+    // One holder is dead, and another has rejoined with a new disk.
     all.members.remove(&server(0).node);
     all.members.get_mut(&server(1).node).expect("live").storage = StorageId(999);
     assert_eq!(orders(&mut new(&[0, 1, 2, 3]), NOW, &all).len(), 2);
@@ -95,11 +95,11 @@ fn many_files_are_ordered_together_and_again_until_they_are_there() {
     let mut files = NewFiles::new(blobs.iter().map(file).collect());
     let order = BTreeMap::from([(server(3), blobs.clone())]);
     assert_eq!(orders(&mut files, NOW, &all), order);
-    assert_eq!(orders(&mut files, NOW, &all), BTreeMap::new(), "not at once");
+    assert_eq!(orders(&mut files, NOW, &all), BTreeMap::new(), "no immediate resend");
     let later = files.1.poll_timeout();
-    assert_eq!(orders(&mut files, later, &all), order, "it may be lost");
+    assert_eq!(orders(&mut files, later, &all), order, "resent in case it was lost");
     files.handle_stored(&server(3), &blobs[1..]);
-    assert_eq!(orders(&mut files, later, &all), BTreeMap::new(), "one is on its way");
+    assert_eq!(orders(&mut files, later, &all), BTreeMap::new(), "one pull is in flight");
     files.handle_stored(&server(3), &blobs[..1]);
     let complete = files.advance(later, &candidates(&all));
     assert_eq!(holders(complete), servers(&[0, 1, 2, 3]));
@@ -120,7 +120,7 @@ fn a_member_that_reaches_no_holder_tries_again_when_there_is_another_one() {
     assert_eq!(ask(&mut files), [server(1)]);
     files.handle_missing(&server(1), &[blob(1, 0)]);
     let complete = files.advance(NOW, &candidates(&all));
-    assert_eq!(holders(complete), servers(&[0, 2, 3]), "it cannot have one");
+    assert_eq!(holders(complete), servers(&[0, 2, 3]), "member 1 cannot get a replica");
 }
 
 #[test]

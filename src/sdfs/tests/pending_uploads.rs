@@ -1,3 +1,5 @@
+//! Tests of the leader's table of pending uploads.
+
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -12,7 +14,7 @@ use crate::pending_uploads::{BeginId, PENDING_MAX, UPLOAD_MAX};
 
 const NOW: Time = Time(1_000);
 
-/// A new `PutBegin`, forwarded by node `number`.
+/// Returns the id of a new `PutBegin` forwarded by node `number`.
 fn question(number: u64) -> BeginId {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     (server(number), NEXT.fetch_add(1, Ordering::Relaxed))
@@ -71,7 +73,7 @@ fn invalid_and_excess_uploads_are_refused() {
     let too_many = begin(files(PUT_FILES_MAX + 1), &[1]);
     assert!(matches!(too_many, Err(Refusal::BadArgument(_))));
     assert_eq!(begin(files(1), &[]), Err(Refusal::Busy));
-    // Nothing of a refused batch has begun, so the table has all its room.
+    // A refused batch begins no uploads, so the table is still empty.
     for _ in 0..PENDING_MAX / PUT_FILES_MAX {
         assert_eq!(begin(files(PUT_FILES_MAX), &[1]), Ok(PUT_FILES_MAX));
     }
@@ -91,11 +93,11 @@ fn a_repeated_begin_starts_nothing_new() {
     let (first, pending) = begin(&asked, &live);
     assert_eq!(pending, 2);
     live.members.remove(&server(2).node);
-    assert_eq!(begin(&asked, &live), (first.clone(), 2), "the same answer");
+    assert_eq!(begin(&asked, &live), (first.clone(), 2), "the cached reply");
     let (other, pending) = begin(&question(1), &live);
     assert_eq!(pending, 4);
     assert!(other.iter().all(|it| it.blob != first[0].blob));
-    // A late repetition gets no id of an upload that has ended.
+    // A late retry must not receive the id of a finished upload.
     uploads.finished(&[first[0].blob]);
     let begun = begin_all(&mut uploads, names(), &asked, &live);
     assert!(begun.expect("begins")[0].blob > other[1].blob);
@@ -160,7 +162,7 @@ fn idle_uploads_expire_but_not_those_in_the_log() {
     let files = commit("c", proposed, &[server(0)]);
     assert_eq!(uploads.commit(NOW, &files), Ok(()));
     uploads.abort(&[proposed]);
-    assert!(uploads.has(&proposed), "it may be named already");
+    assert!(uploads.has(&proposed), "it may already be committed");
     let due = NOW + UPLOAD_MAX;
     assert_eq!(uploads.poll_timeout(), Some(due));
     uploads.handle_timeout(Time(due.0 - 1));

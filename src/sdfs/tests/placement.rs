@@ -1,3 +1,5 @@
+//! Tests of replica placement on the consistent-hashing ring.
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -69,7 +71,7 @@ fn copies_go_to_different_machines_while_there_are_enough() {
 }
 
 proptest! {
-    /// A join moves at most one of the targets of a name.
+    /// A join changes at most one of a file's targets.
     #[test]
     fn unrelated_changes_leave_placements_alone(name: String, others in 5u64..40, new in 100u64..200) {
         let mut live: Vec<u64> = (0..others).collect();

@@ -1,5 +1,7 @@
-//! Decisions of the planner that the simulator cannot judge: order, pace and rare reports.
-//! The simulator checks the result: the number of copies, their machines, and that no surplus stays.
+//! Tests of the repair decisions that the simulator cannot judge: priority, pacing and rare
+//! reports.
+//!
+//! The simulator checks the end result: replica counts, spread across machines, and no surplus.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +15,7 @@ use crate::{Candidates, Catalog};
 
 const FIRST: BlobId = BlobId { term: Term(1), counter: 0 };
 
-/// The planner with its inputs. Members are known by their numbers.
+/// A planner with its inputs. Members are identified by number.
 #[derive(Default)]
 struct Leader {
     planner: Planner,
@@ -25,13 +27,13 @@ struct Leader {
 
 #[derive(Default)]
 struct Plan {
-    /// The blobs that each member must copy.
+    /// The blobs that each member must pull.
     orders: BTreeMap<u64, Vec<BlobId>>,
     changes: Vec<ReplicaChange>,
 }
 
 impl Leader {
-    /// `holders` has the holders of the blobs 1-0, 1-1 …, which are versions of the file `a`.
+    /// `holders[i]` lists the holders of blob 1-`i`. All blobs are versions of the file `a`.
     fn new(holders: &[&[u64]], live: &[u64]) -> Leader {
         let mut leader = Leader { view: view(1, live, &[]), ..Leader::default() };
         for (counter, holders) in (0..).zip(holders) {
@@ -40,7 +42,7 @@ impl Leader {
         leader
     }
 
-    /// Plans until nothing more is due at once, or a change must be applied.
+    /// Plans until no work is immediately due, or a change must be applied.
     fn plan(&mut self) -> Plan {
         let mut plan = Plan::default();
         for _ in 0..100 {
@@ -56,17 +58,17 @@ impl Leader {
                 return plan;
             }
         }
-        panic!("the planner never rests");
+        panic!("the planner never becomes idle");
     }
 
-    /// The members that get orders. The catalog must need no change.
+    /// Plans, asserts that the catalog needs no change, and returns the targets of the pulls.
     fn targets(&mut self) -> Vec<u64> {
         let plan = self.plan();
         assert_eq!(plan.changes, []);
         plan.orders.into_keys().collect()
     }
 
-    /// Advances to the planner's next deadline. Returns how many seconds that is.
+    /// Advances the clock to the planner's next deadline, and returns the elapsed seconds.
     fn wait(&mut self) -> u64 {
         assert!(self.targets().is_empty(), "it did not wait");
         let before = self.now;
@@ -74,7 +76,7 @@ impl Leader {
         self.now.since(before).as_secs()
     }
 
-    /// Returns the changes that follow from the report.
+    /// Delivers a `Stored` report, and returns the resulting catalog changes.
     fn stored(&mut self, from: u64, blobs: &[BlobId]) -> Vec<ReplicaChange> {
         self.planner.handle_stored(&server(from), blobs, &self.catalog, &self.view);
         self.plan().changes
@@ -89,7 +91,7 @@ impl Leader {
         self.catalog.apply(&CatalogCommand::Replicas(changes));
     }
 
-    /// A member reports copies, and the catalog lists them. Returns the blobs that it must copy next.
+    /// Delivers a `Stored` report and applies the changes. Returns the member's next pulls.
     fn copy(&mut self, from: u64, blobs: &[BlobId]) -> Vec<BlobId> {
         self.planner.handle_stored(&server(from), blobs, &self.catalog, &self.view);
         let Plan { mut orders, changes } = self.plan();
@@ -98,7 +100,7 @@ impl Leader {
         orders.remove(&from).unwrap_or_default()
     }
 
-    /// The condition of a member, in a new view.
+    /// Starts a new view, and returns a member's health for modification.
     fn condition(&mut self, number: u64) -> &mut Condition {
         self.view.number += 1;
         let member = self.view.members.get_mut(&server(number).node);
@@ -131,7 +133,7 @@ fn blobs_with_the_fewest_copies_come_first() {
     assert_eq!(leader.plan().orders[&3], [blob(1, 1), FIRST]);
 }
 
-/// A holder returns while its replacement is on the way, to a machine that has a copy.
+/// A holder rejoins while its replacement is in flight to a machine that already has a replica.
 #[test]
 fn a_late_order_moves_no_other_copy() {
     let mut leader = Leader::new(&[&[0, 1, 2, 3]], &[]);
@@ -150,7 +152,7 @@ fn a_leaving_member_is_a_source_but_no_target_and_no_holder() {
     assert_eq!(under.collect::<Vec<_>>(), [(3, 4), (0, 4)]);
     assert_eq!(leader.targets(), [1, 2, 3, 4]);
     leader.copy(4, &[FIRST]);
-    assert_eq!(leader.plan().changes, [], "the fifth copy is no surplus");
+    assert_eq!(leader.plan().changes, [], "the fifth replica is not surplus");
     leader.condition(0).is_leaving = false;
     assert_eq!(leader.plan().changes.len(), 1);
 }
@@ -158,7 +160,7 @@ fn a_leaving_member_is_a_source_but_no_target_and_no_holder() {
 #[test]
 fn only_an_ordered_copy_replaces_a_dead_one() {
     let mut leader = Leader::new(&[&[0, 1, 2, 9]], &[0, 1, 2, 3]);
-    assert_eq!(leader.stored(3, &[FIRST]), [], "it was ordered after this report");
+    assert_eq!(leader.stored(3, &[FIRST]), [], "the report predates the pull");
     let changes = leader.stored(3, &[FIRST]);
     assert_eq!(changes[0].add, servers(&[3]));
     assert_eq!(changes[0].remove, servers(&[9]));
@@ -166,7 +168,7 @@ fn only_an_ordered_copy_replaces_a_dead_one() {
     assert_eq!(leader.stored(3, &[FIRST]), [], "once");
     assert_eq!(leader.planner.poll_timeout(true), None, "nothing is left to do");
     let mut leader = Leader::new(&[&[0, 1]], &[2]);
-    assert_eq!(leader.stored(2, &[FIRST]).len(), 1, "the last copy counts");
+    assert_eq!(leader.stored(2, &[FIRST]).len(), 1, "the last replica counts without a pull");
 }
 
 #[test]
@@ -176,7 +178,7 @@ fn surplus_copies_go_in_ring_order_after_those_of_suspects_but_never_below_four(
     let ring = first_targets("a", &leader.view, 5);
     let surplus = leader.plan().changes;
     assert_eq!(surplus[0].remove, [ring[4].server()]);
-    // One of the four turns out to be missing before the removal is in the log.
+    // One of the remaining four is reported missing before the removal is applied.
     let first = ring[0].storage.0 as u64;
     leader.planner.handle_missing(leader.now, &server(first), &[FIRST], &leader.catalog);
     leader.apply(surplus);
@@ -202,7 +204,7 @@ fn a_copy_is_released_only_where_there_are_enough_and_nothing_names_it() {
     assert!(!is_released(&short, 4), "too few others");
     assert_eq!(short.targets(), [4]);
     (short.catalog, short.view) = (full.catalog, full.view);
-    assert!(!is_released(&short, 4), "it is ordered");
+    assert!(!is_released(&short, 4), "a pull is outstanding");
     short.planner.handle_stored(&server(4), &[FIRST], &short.catalog, &short.view);
     assert!(!is_released(&short, 4), "it is about to be listed");
 }
@@ -212,7 +214,7 @@ fn orders_are_bounded_by_blobs_and_by_bytes() {
     let mut leader = Leader::new(&[&[0][..]; 200], &[0, 1]);
     let first = &leader.plan().orders[&1];
     assert_eq!(first.len(), TARGET_BLOBS_MAX);
-    assert_eq!(leader.copy(1, &first[..10]), [], "not for a few");
+    assert_eq!(leader.copy(1, &first[..10]), [], "no refill above half of the window");
     assert_eq!(leader.copy(1, &first[10..TARGET_BLOBS_MAX / 2]).len(), TARGET_BLOBS_MAX / 2);
 
     let mut leader = Leader::new(&[], &[0, 1]);
@@ -244,7 +246,7 @@ fn a_failed_copy_goes_to_the_next_member_and_each_member_pauses_longer() {
     for _ in 0..4 {
         let (mut next, mut asked) = (leader.targets().pop(), BTreeSet::new());
         while let Some(target) = next {
-            assert!(asked.insert(target), "{target} got no pause");
+            assert!(asked.insert(target), "{target} was retried without backoff");
             next = leader.missing(target, &[FIRST]).orders.into_keys().next();
         }
         assert_eq!(asked, [3, 4, 5].into());
@@ -284,8 +286,8 @@ fn a_lost_copy_is_removed_unless_it_is_the_last() {
     assert_eq!((changes.len(), &changes[0].remove), (1, &servers(&[0])));
     leader.apply(changes);
     let last = leader.missing(1, &[FIRST]);
-    assert_eq!(last.changes, [], "the last live copy stays");
-    assert!(last.orders.is_empty(), "nothing is copied from it");
+    assert_eq!(last.changes, [], "the last live replica stays listed");
+    assert!(last.orders.is_empty(), "it is not used as a source");
     leader.wait();
     assert_eq!(leader.targets(), [0], "the report may have been outdated");
 }

@@ -1,4 +1,4 @@
-//! How the client's side of a put reacts to each reply. The simulator runs it against real nodes.
+//! Tests of how the client side of a put handles each reply. The simulator runs it against nodes.
 
 use dlc_protocol::client::{Placement, Refusal, Reply, Request};
 use dlc_protocol::sdfs::CatalogCommand;
@@ -10,8 +10,8 @@ use crate::{Upload, UploadOutput};
 
 const ID: RequestId = RequestId { client: 5, sequence: 10 };
 
-/// Uploads `files` files, and returns what the upload did, in words. It gets `replies` to its requests, and
-/// ends when they run out. `stores` says whether the targets store the files.
+/// Uploads `files` files, and returns a transcript of the outputs. Requests get `replies` until
+/// these run out. `stores` says whether the targets store the files.
 fn transcript(files: usize, replies: Vec<Reply>, stores: bool) -> String {
     let mut upload =
         Upload::new(vec![(name("a"), 1); files], CatalogCommand::Put(Vec::new()).into(), ID);
@@ -46,7 +46,7 @@ fn transcript(files: usize, replies: Vec<Reply>, stores: bool) -> String {
     words.join(" ")
 }
 
-/// The reply to `PutBegin` that gives each file one of these targets.
+/// Builds a `PutBegin` reply that places file `i` on `targets[i]`.
 fn placed(targets: &[u64]) -> Reply {
     let place = |(counter, target): (u64, &u64)| Placement {
         blob: blob(1, counter),
@@ -65,11 +65,12 @@ fn each_reply_leads_to_the_right_step() {
     let too_few = &Reply::Refused(Refusal::TooFewCopies { name: name("a"), stored: 1, wanted: 2 });
     assert_eq!(run(&[busy]), "begin wait begin");
     assert_eq!(run(&[no_quorum]), "begin fail");
-    assert_eq!(run(&[&Reply::Done]), "begin fail", "no reply to `PutBegin`");
+    assert_eq!(run(&[&Reply::Done]), "begin fail", "not a valid reply to `PutBegin`");
     assert_eq!(run(&[placed, too_few]), "begin send1 commit10 abort fail");
-    // The commit may have happened, so nothing is taken back.
+    // The commit may have succeeded, so the blobs are not aborted.
     assert_eq!(run(&[placed, no_quorum]), "begin send1 commit10 fail");
-    // A new coordinator does not know the upload. The copies of the first attempt may still take up room.
+    // A new coordinator does not know the upload. The first attempt's replicas may still use disk
+    // space.
     let restarted = "begin send1 commit10 abort begin send1 commit11 abort wait begin";
     assert_eq!(run(&[placed, unknown, placed, too_few]), restarted);
 }

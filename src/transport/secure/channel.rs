@@ -1,15 +1,17 @@
-//! An encrypted TCP connection: a Noise channel (`NNpsk0`) with the cluster key.
+//! Encrypted TCP connections, using the Noise protocol (`NNpsk0`) with the cluster key as the
+//! pre-shared key.
 //!
 //! ```text
-//! the side that connects                 the side that accepts
-//!      ephemeral key, tag of the cluster key ──▶
-//!      ◀── ephemeral key, tag of both
-//!      records ──▶                       acts on the first record, not before
+//! initiator                              responder
+//!      ephemeral key, tag (cluster key) ──▶
+//!      ◀── ephemeral key, tag (cluster key and key exchange)
+//!      records ──▶                       acts only after the first record
 //! ```
 //!
-//! A stranger can play the first message again, but cannot continue. So the side that accepts does nothing
-//! before the first record. A record is `length: u16 LE, ciphertext`. Its number is a part of the
-//! encryption: a record that is changed, repeated or left out ends the connection.
+//! An attacker can replay the first message but cannot continue the session, so the responder does
+//! nothing until it has decrypted the first record. A record is `length: u16 LE, ciphertext`. Its
+//! sequence number is the AEAD nonce, so a modified, replayed or dropped record ends the
+//! connection.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -27,34 +29,37 @@ const PATTERN: &str = "Noise_NNpsk0_25519_AESGCM_SHA256";
 /// Length of each of the two handshake messages: an ephemeral key and a tag.
 const HANDSHAKE_BYTES: usize = 32 + TAG_BYTES;
 const TAG_BYTES: usize = 16;
-/// Largest payload of a record.
+/// Maximum plaintext size of a record, in bytes.
 const PAYLOAD_MAX: usize = u16::MAX as usize - TAG_BYTES;
-/// Longest first record. It has the [`Hello`](dlc_protocol::peer::Hello) of the other side.
+/// Maximum size of the first record, which holds the peer's [`Hello`](dlc_protocol::peer::Hello).
 const FIRST_RECORD_MAX: usize = 1024;
-/// The amount of ciphertext that one system call sends: a chunk of file bytes with its frame.
+/// Maximum ciphertext per system call, in bytes: enough for one framed chunk of file data.
 const SEND_BYTES: usize = 5 * (2 + u16::MAX as usize);
-/// The size of the receive buffer, and its size once a record has not fitted in that.
+/// Initial size of the receive buffer, in bytes.
 const RECEIVE_BYTES: usize = 4 << 10;
+/// Size of the receive buffer once a record has exceeded the initial size.
 const RECEIVE_BYTES_MAX: usize = 4 * (2 + u16::MAX as usize);
 
-/// A connection after its handshake. Writes are buffered until [`Write::flush`], or until this side reads.
+/// An encrypted and authenticated TCP connection.
+///
+/// Writes are buffered until [`Write::flush`] or the next read from the socket.
 pub struct Channel {
     stream: Arc<TcpStream>,
     noise: TransportState,
     key: Key,
     received: Received,
-    /// The payload of the last record, of which `taken..filled` is left.
+    /// The plaintext of the last record, of which `consumed..filled` is unread.
     payload: Vec<u8>,
     taken: usize,
     filled: usize,
     /// Plaintext for the next record.
     unsealed: Vec<u8>,
-    /// The first `unsent` bytes are records that were not sent yet.
+    /// Encrypted records, of which the first `unsent` bytes are waiting to be sent.
     records: Vec<u8>,
     unsent: usize,
 }
 
-/// Ciphertext that has arrived: `buffer[start..end]`.
+/// Received ciphertext, in `buffer[start..end]`.
 #[derive(Default)]
 struct Received {
     buffer: Vec<u8>,
@@ -67,7 +72,8 @@ impl Received {
         self.start == self.end
     }
 
-    /// Waits until at least `count` bytes are here. Returns false if the connection has ended before the first of them.
+    /// Blocks until at least `count` bytes are buffered. Returns `false` if the stream ends while
+    /// the buffer is empty.
     fn fill(&mut self, mut stream: &TcpStream, count: usize) -> io::Result<bool> {
         if self.start + count > self.buffer.len() || self.is_empty() {
             self.buffer.copy_within(self.start..self.end, 0);
@@ -89,7 +95,7 @@ impl Received {
     }
 }
 
-/// The system calls a timeout "Resource temporarily unavailable".
+/// Maps `EAGAIN` from a socket timeout ("Resource temporarily unavailable") to `TimedOut`.
 fn in_words(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
@@ -98,16 +104,16 @@ fn in_words(error: io::Error) -> io::Error {
 }
 
 fn broken(error: snow::Error) -> io::Error {
-    let why = format!("a record was changed on the way, or the other side has a fault ({error})");
+    let why = format!("a record was modified in transit, or the peer is faulty ({error})");
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
 fn builder(key: &Key) -> Builder<'_> {
     let pattern = PATTERN.parse().expect("a valid pattern");
-    Builder::new(pattern).psk(0, key.bytes()).expect("once")
+    Builder::new(pattern).psk(0, key.bytes()).expect("the key is set only once")
 }
 
-/// Reads exactly the bytes of `buffer` before `deadline`.
+/// Fills `buffer` completely, or fails once `deadline` has passed.
 fn read_before(stream: &TcpStream, buffer: &mut [u8], deadline: Instant) -> io::Result<()> {
     let mut filled = 0;
     while filled < buffer.len() {
@@ -119,7 +125,7 @@ fn read_before(stream: &TcpStream, buffer: &mut [u8], deadline: Instant) -> io::
         match (&mut &*stream).read(&mut buffer[filled..]) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(count) => filled += count,
-            // `WouldBlock` means that the time is up.
+            // `WouldBlock` is a timeout, which the next iteration reports.
             Err(error)
                 if matches!(
                     error.kind(),
@@ -132,8 +138,12 @@ fn read_before(stream: &TcpStream, buffer: &mut [u8], deadline: Instant) -> io::
 }
 
 impl Channel {
-    /// Makes the handshake on a connection that this process has opened. `timeout` is for the whole
-    /// handshake.
+    /// Performs the initiator's side of the handshake. `timeout` covers the whole handshake.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`WireError::KeyRefused`] if the peer closes the connection or does not have the
+    /// key. Also fails on a timeout or an I/O error.
     pub fn connect(
         stream: TcpStream,
         keyring: &Keyring,
@@ -142,9 +152,9 @@ impl Channel {
         let deadline = Instant::now() + timeout;
         let refused = || WireError::KeyRefused(keyring.path().into());
         let key = keyring.keys()[0].clone();
-        let mut noise = builder(&key).build_initiator().expect("complete");
+        let mut noise = builder(&key).build_initiator().expect("the builder is complete");
         let mut message = [0; HANDSHAKE_BYTES];
-        noise.write_message(&[], &mut message).expect("it fits");
+        noise.write_message(&[], &mut message).expect("the message fits the buffer");
         (&stream).write_all(&message)?;
         read_before(&stream, &mut message, deadline).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => refused(),
@@ -155,8 +165,15 @@ impl Channel {
         Ok(Channel::new(Arc::new(stream), noise, key))
     }
 
-    /// Makes the handshake on a connection that another process has opened. It ends with the first record: only that
-    /// proves that the other side has the key now. `timeout` is for the whole handshake.
+    /// Performs the responder's side of the handshake. `timeout` covers the whole handshake.
+    ///
+    /// This includes the first record, because only that proves that the initiator has the key and
+    /// is not replaying a recording.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`WireError::Unauthenticated`] if the peer has none of the keys. Also fails on a
+    /// timeout or an I/O error.
     pub fn accept(
         stream: &Arc<TcpStream>,
         keyring: &Keyring,
@@ -166,7 +183,7 @@ impl Channel {
         let mut message = [0; HANDSHAKE_BYTES];
         read_before(stream, &mut message, deadline)?;
         let (mut noise, key) = answer_to(&message, &keyring.keys()).ok_or(WireError::Stranger)?;
-        noise.write_message(&[], &mut message).expect("it fits");
+        noise.write_message(&[], &mut message).expect("the message fits the buffer");
         (&**stream).write_all(&message)?;
         let (mut length, mut record) = ([0; 2], [0; FIRST_RECORD_MAX]);
         read_before(stream, &mut length, deadline)?;
@@ -184,7 +201,7 @@ impl Channel {
         Channel {
             received: Received::default(),
             stream,
-            noise: noise.into_transport_mode().expect("both messages"),
+            noise: noise.into_transport_mode().expect("the handshake is complete"),
             key,
             payload: Vec::new(),
             taken: 0,
@@ -195,24 +212,24 @@ impl Channel {
         }
     }
 
-    /// The key that both sides have used.
+    /// Returns the cluster key that authenticated this connection.
     pub fn key(&self) -> &Key {
         &self.key
     }
 
-    /// The connection below, to set its timeouts or to end it. Its bytes are ciphertext.
+    /// Returns the underlying stream, to set timeouts or shut it down. It carries ciphertext.
     pub fn stream(&self) -> &Arc<TcpStream> {
         &self.stream
     }
 
-    /// Whether the other side has closed the connection.
+    /// Returns whether the peer has closed the connection, without blocking.
     pub fn is_closed(&self) -> bool {
         let mut fds = [PollFd::new(&self.stream, PollFlags::RDHUP)];
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };
         poll(&mut fds, Some(&now)).is_ok_and(|count| count > 0)
     }
 
-    /// Bytes that are sent, and that the other machine has not confirmed yet.
+    /// Returns the number of bytes in the kernel's send queue that the peer has not acknowledged.
     pub fn unacknowledged(&self) -> usize {
         use std::os::fd::AsRawFd;
         let mut count: libc::c_int = 0;
@@ -221,8 +238,12 @@ impl Channel {
         count as usize
     }
 
-    /// Waits until more can be read, at most for `timeout`. `None` means for ever. Returns false if the
-    /// other side has closed the connection.
+    /// Blocks until data is available, for at most `timeout` if given. Returns `false` if the peer
+    /// has closed the connection.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::TimedOut`] on a timeout, or any error of the socket.
     pub fn wait(&mut self, timeout: Option<Duration>) -> io::Result<bool> {
         if self.taken < self.filled || !self.received.is_empty() {
             return Ok(true);
@@ -235,7 +256,7 @@ impl Channel {
         more
     }
 
-    /// Waits for the next record. Returns the length of its ciphertext, or `None` at the end of the connection.
+    /// Buffers the next record and returns its ciphertext length, or `None` at end of stream.
     fn next_record(&mut self) -> io::Result<Option<usize>> {
         self.flush()?;
         if !self.received.fill(&self.stream, 2)? {
@@ -247,7 +268,7 @@ impl Channel {
         Ok(Some(length))
     }
 
-    /// Decrypts the record that has arrived, which has `length` bytes, to `payload`. That has room for them.
+    /// Decrypts the buffered record of `length` bytes into `payload`, which must be large enough.
     fn open(&mut self, length: usize, payload: &mut [u8]) -> io::Result<usize> {
         let start = self.received.start + 2;
         self.received.start = start + length;
@@ -255,7 +276,7 @@ impl Channel {
         self.noise.read_message(record, payload).map_err(broken)
     }
 
-    /// Encrypts `payload` as one record, and sends it with others when there are enough.
+    /// Encrypts `payload` as one record, and sends the buffered records once there are enough.
     fn seal(&mut self, payload: &[u8]) -> io::Result<()> {
         let length = payload.len() + TAG_BYTES;
         let (start, end) = (self.unsent + 2, self.unsent + 2 + length);
@@ -284,11 +305,11 @@ impl Channel {
     }
 }
 
-/// The handshake that answers the first message of another process, and the key that it has. `None` for a
-/// stranger. Only this costs no key exchange.
+/// Tries each key on the initiator's first message, and returns the responder's state and the key
+/// that matched. An unauthenticated peer is rejected here, before the costly key exchange.
 fn answer_to(message: &[u8], keys: &[Key]) -> Option<(HandshakeState, Key)> {
     keys.iter().find_map(|key| {
-        let mut noise = builder(key).build_responder().expect("complete");
+        let mut noise = builder(key).build_responder().expect("the builder is complete");
         let is_valid = noise.read_message(message, &mut []).is_ok();
         is_valid.then(|| (noise, key.clone()))
     })
@@ -322,7 +343,7 @@ impl Read for Channel {
 impl Write for Channel {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if bytes.len() >= PAYLOAD_MAX {
-            // The other side can decrypt a full record to where its bytes are needed.
+            // Send a full record, which the peer can decrypt straight into its caller's buffer.
             if !self.unsealed.is_empty() {
                 self.seal_rest()?;
             }
@@ -372,7 +393,7 @@ pub mod tests {
         (client, listener.accept().expect("connected").0)
     }
 
-    /// The side that accepts, until the end of its handshake.
+    /// Performs the responder's side of the handshake.
     pub fn accept(stream: TcpStream, keyring: &Keyring) -> Result<Channel, WireError> {
         Channel::accept(&Arc::new(stream), keyring, 30 * SECOND)
     }
@@ -386,7 +407,7 @@ pub mod tests {
         );
     }
 
-    /// Both ends of a channel, or the errors.
+    /// Connects a client and a server with the given keys, and returns both handshake results.
     fn channels(
         client: &[u8],
         server: &[u8],
@@ -424,7 +445,7 @@ pub mod tests {
         let mut received = Vec::new();
         server.read_to_end(&mut received).expect("sent");
         assert_eq!((&hello, received), (b"hello", expected));
-        assert!(!server.wait(None).expect("closed in order"));
+        assert!(!server.wait(None).expect("a clean shutdown"));
         sending.join().expect("no panic").expect("sent");
     }
 
@@ -437,7 +458,8 @@ pub mod tests {
         }
     }
 
-    /// A stranger between the two sides. `change` gets each byte string from the client, with its number.
+    /// Relays a connection through a man in the middle. `tamper` may modify each of the client's
+    /// messages, given its index.
     fn through_a_stranger(change: impl Fn(usize, &mut Vec<u8>)) -> io::Result<Vec<u8>> {
         let (connected, mut from_client) = pair();
         let (mut to_server, accepted) = pair();
@@ -499,7 +521,7 @@ pub mod tests {
         });
         let mut first = [0; HANDSHAKE_BYTES];
         stranger.read_exact(&mut first).expect("sent");
-        client.join().expect("no panic").expect_err("no answer");
+        client.join().expect("no panic").expect_err("the handshake times out");
         let (mut again, accepted) = pair();
         again.write_all(&first).expect("open");
         again.write_all(&[0, 4]).expect("open");

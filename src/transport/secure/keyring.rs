@@ -1,8 +1,8 @@
-//! The cluster key: a file with one to four keys of 32 random bytes.
+//! The cluster key file, which holds one to four pre-shared keys of 32 random bytes.
 //!
-//! The first key is used for everything that this process sends. All keys are accepted. So the key can
-//! be changed while the cluster runs: append the new key on all machines, then move it to the front on
-//! all machines, then remove the old one.
+//! A process sends with the first key and accepts all of them. This allows key rotation without
+//! downtime, in three steps that each complete on all machines: append the new key, move it to the
+//! front, and remove the old one.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -14,20 +14,23 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tempfile::NamedTempFile;
 
-/// In bytes.
+/// Length of a key in bytes.
 pub const KEY_LENGTH: usize = 32;
 const KEYS_MAX: usize = 4;
-/// For another program to write the file.
+/// Delay before rereading a key file of invalid length, which may be in the middle of a write.
 const WRITING_TIME: Duration = Duration::from_millis(100);
 
+/// A pre-shared cluster key. Its `Debug` output does not reveal it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key([u8; KEY_LENGTH]);
 
 impl Key {
+    /// Creates a key from its raw bytes.
     pub fn new(bytes: [u8; KEY_LENGTH]) -> Key {
         Key(bytes)
     }
 
+    /// Returns the raw bytes.
     pub fn bytes(&self) -> &[u8; KEY_LENGTH] {
         &self.0
     }
@@ -39,32 +42,49 @@ impl std::fmt::Debug for Key {
     }
 }
 
+/// An error in locating, reading or creating the key file.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    #[error("no folder for the cluster key, because HOME is not set: give --cluster-key FILE")]
+    /// The default path of the key file cannot be determined.
+    #[error("cannot locate the cluster key, because HOME is not set: specify --cluster-key FILE")]
     NoHome,
+    /// The key file does not exist.
     #[error(
-        "there is no cluster key at {0}. On the machine of the introducer, start the introducer first: it \
-         creates the key. On another machine, copy the file from there (mode 0600), or give another file \
-         with --cluster-key"
+        "there is no cluster key at {0}. On the introducer's machine, start the introducer first, \
+         which creates the key. On other machines, copy the file from there (mode 0600), or \
+         specify another file with --cluster-key"
     )]
     Missing(PathBuf),
+    /// The key file cannot be read or created.
     #[error(
-        "cannot read or create the cluster key {path}: {cause}: use sudo if the cluster was installed with it, or give another file with --cluster-key"
+        "cannot read or create the cluster key {path}: {cause}: use sudo if the cluster was \
+         installed with it, or specify another file with --cluster-key"
     )]
-    Io { path: PathBuf, cause: io::Error },
+    Io {
+        /// The key file.
+        path: PathBuf,
+        /// The error from the operating system.
+        cause: io::Error,
+    },
+    /// Users besides its owner and group have access to the key file.
     #[error("every user of this machine can read the cluster key {0}: run `chmod 600 {0}`")]
     Exposed(PathBuf),
+    /// The key file does not consist of one to four whole keys.
     #[error(
-        "the cluster key {path} has {found} bytes, but a key has 32, and the file has one to four keys: copy \
-         the file again from another machine, or give another file with --cluster-key"
+        "the cluster key {path} has {found} bytes, but must hold one to four keys of 32 bytes: \
+         copy the file again from another machine, or specify another file with --cluster-key"
     )]
-    Length { path: PathBuf, found: usize },
+    Length {
+        /// The key file.
+        path: PathBuf,
+        /// Number of bytes read. Reading stops one byte after the maximum valid length.
+        found: usize,
+    },
 }
 
 impl KeyError {
-    /// Whether there is no key file at all, as opposed to an unusable one. That includes a home
-    /// directory that cannot be entered.
+    /// Returns whether there is no key file at all, as opposed to an unusable one. An inaccessible
+    /// home directory counts as absent.
     pub fn is_absent(&self) -> bool {
         match self {
             KeyError::NoHome | KeyError::Missing(_) => true,
@@ -74,7 +94,7 @@ impl KeyError {
     }
 }
 
-/// The keys of the cluster. All clones share them.
+/// The current cluster keys. Clones share them, so a reload affects all clones.
 #[derive(Clone, Debug)]
 pub struct Keyring(Arc<Shared>);
 
@@ -82,15 +102,19 @@ pub struct Keyring(Arc<Shared>);
 struct Shared {
     path: PathBuf,
     keys: RwLock<Arc<[Key]>>,
-    /// What the file had when it was read last.
+    /// The keys found by the most recent read of the file, which may not be active yet.
     last: Mutex<Vec<Key>>,
 }
 
 impl Keyring {
     /// Reads the key file at `path`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is missing, unreadable, accessible to all users or of invalid length.
     pub fn load(path: &Path) -> Result<Keyring, KeyError> {
         let keys = match read(path) {
-            // Somebody may be writing the file, to change the key.
+            // A key rotation may be rewriting the file.
             Err(KeyError::Length { .. }) => {
                 std::thread::sleep(WRITING_TIME);
                 read(path)
@@ -100,17 +124,21 @@ impl Keyring {
         Ok(Keyring::new(path, keys?))
     }
 
-    /// Reads the key file at `path`, and creates it if it is missing, but not its folder.
+    /// Reads the key file at `path`, creating it if it is missing. Its directory must exist.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be created, or like [`Keyring::load`].
     pub fn load_or_create(path: &Path) -> Result<Keyring, KeyError> {
         match Keyring::load(path) {
             Err(KeyError::Missing(_)) => {}
             loaded => return loaded,
         }
         match create(path) {
-            // Another process was faster.
+            // Another process created it first.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             Ok(()) => log::info!(
-                "made the cluster key {}: copy it to each further machine of the cluster",
+                "created the cluster key {}: copy it to every other machine of the cluster",
                 path.display()
             ),
             Err(cause) => {
@@ -121,6 +149,7 @@ impl Keyring {
         Keyring::load(path)
     }
 
+    /// Creates a keyring from `keys`, which must not be empty, without reading `path`.
     pub fn new(path: &Path, keys: Vec<Key>) -> Keyring {
         Keyring(Arc::new(Shared {
             path: path.into(),
@@ -129,16 +158,17 @@ impl Keyring {
         }))
     }
 
+    /// Returns the path of the key file.
     pub fn path(&self) -> &Path {
         &self.0.path
     }
 
-    /// The keys, with the one to send with first.
+    /// Returns all accepted keys. The first one is used for sending.
     pub fn keys(&self) -> Arc<[Key]> {
         self.0.keys.read().clone()
     }
 
-    /// The tokens for the web server, one for each key. The key cannot be computed from its token.
+    /// Returns the HTTP access tokens, one per key. The derivation is one-way.
     pub fn tokens(&self) -> Vec<String> {
         let derive = |key: &Key| blake3::derive_key("dlc 2026-12 token of the dashboard", &key.0);
         self.keys()
@@ -147,26 +177,37 @@ impl Keyring {
             .collect()
     }
 
-    /// Writes the first token to a file that only this user and its group can read.
+    /// Writes the first token to a file that only this user and group can read.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be written.
     pub fn write_token(&self, path: &Path) -> io::Result<()> {
         let mut options = File::options();
         let mut file = options.create(true).write(true).truncate(true).mode(0o640).open(path)?;
         file.write_all(format!("{}\n", self.tokens()[0]).as_bytes())
     }
 
+    /// Returns whether `key` is currently accepted.
     pub fn has(&self, key: &Key) -> bool {
         self.0.keys.read().contains(key)
     }
 
-    /// Reads the file again. Returns whether the keys have changed. After an error the old keys stay. New keys
-    /// count when they are read for the second time, because somebody may be writing the file.
+    /// Rereads the key file and returns whether the keys changed.
+    ///
+    /// New keys take effect only when two consecutive reads agree, because the file may be in the
+    /// middle of a write.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Keyring::load`], in which case the old keys remain active.
     pub fn reload(&self) -> Result<bool, KeyError> {
         let keys = read(&self.0.path)?;
         let last = std::mem::replace(&mut *self.0.last.lock(), keys.clone());
         Ok(last == keys && self.replace(keys))
     }
 
-    /// Returns whether these are other keys than before.
+    /// Replaces the keys and returns whether they changed.
     pub fn replace(&self, keys: Vec<Key>) -> bool {
         let mut known = self.0.keys.write();
         let is_new = known[..] != keys[..];
@@ -200,12 +241,12 @@ fn read(path: &Path) -> Result<Vec<Key>, KeyError> {
     Ok(keys.iter().map(|bytes| Key(*bytes)).collect())
 }
 
-/// Writes a random key under a temporary name and then renames it. If several processes start at once, one
-/// of them wins, and none reads half a key.
+/// Creates the key file atomically. If several processes start at once, one of them wins, and none
+/// reads a partial key.
 fn create(path: &Path) -> io::Result<()> {
     let mut key = [0; KEY_LENGTH];
     getrandom::fill(&mut key)?;
-    // Its mode is 0600.
+    // Temporary files are created with mode 0600.
     let mut file = NamedTempFile::new_in(std::path::absolute(path)?.with_file_name(""))?;
     file.write_all(&key)?;
     file.as_file().sync_all()?;
@@ -230,7 +271,7 @@ mod tests {
         let path = folder.path().join("keys/cluster.key");
         let error = Keyring::load(&path).expect_err("only the introducer creates keys");
         assert!(error.to_string().contains(&path.display().to_string()));
-        Keyring::load_or_create(&path).expect_err("a mistyped path");
+        Keyring::load_or_create(&path).expect_err("the directory does not exist");
         fs::create_dir(folder.path().join("keys")).expect("made");
         let threads: Vec<_> = (0..8)
             .map(|_| {
@@ -245,7 +286,7 @@ mod tests {
         assert_ne!(keys[0][0].bytes(), &[0; 32]);
         let mode = fs::metadata(&path).expect("there").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
-        let files = fs::read_dir(path.parent().expect("a folder")).expect("listed");
+        let files = fs::read_dir(path.parent().expect("a directory")).expect("listed");
         assert_eq!(files.count(), 1);
     }
 
@@ -277,7 +318,7 @@ mod tests {
         let keyring = Keyring::load(&path).expect("valid");
         assert!(!keyring.reload().expect("valid"));
         write(&path, &[[2; 32], [1; 32]].concat(), 0o600);
-        assert!(!keyring.reload().expect("valid"), "it may be incomplete");
+        assert!(!keyring.reload().expect("valid"), "the first read may see a partial write");
         assert!(keyring.clone().reload().expect("valid"));
         assert_eq!(*keyring.keys(), [Key([2; 32]), Key([1; 32])]);
         write(&path, &[3; 40], 0o600);

@@ -1,17 +1,18 @@
-//! Encryption and authentication: only processes that have the cluster key can talk to each other (P12).
+//! Encryption and authentication: only processes that have the cluster key can communicate
+//! (guarantee P12).
 //!
-//! | module | protects |
+//! | module | purpose |
 //! |---|---|
-//! | [`keyring`] | the file of the cluster key, and the change to another key |
-//! | [`channel`] | TCP connections: Noise, pattern `NNpsk0` |
-//! | [`datagrams`] | UDP datagrams between two processes: a session with its own key |
+//! | [`keyring`] | the cluster key file, and key rotation |
+//! | [`channel`] | TCP connections, using the Noise pattern `NNpsk0` |
+//! | [`datagrams`] | UDP sessions between two processes, each with its own key |
 //!
-//! Both kinds of traffic begin with fresh random numbers of both sides. So nothing that was recorded
-//! can be played again, to the same process or to another one, before or after a restart.
+//! Both kinds of traffic start with fresh randomness from both sides. Recorded traffic therefore
+//! cannot be replayed, to the same process or to another, before or after a restart.
 //!
-//! The key proves that the other side belongs to the cluster, and not which member it is. A member can
-//! therefore pretend to be another one. Messages name their receiver, so that a stranger cannot redirect
-//! them.
+//! The key proves that a peer belongs to the cluster, not which member it is, so members can
+//! impersonate each other. Messages name their recipient, so that an attacker without the key
+//! cannot redirect them.
 
 pub mod channel;
 pub mod datagrams;
@@ -21,8 +22,8 @@ pub use self::channel::Channel;
 pub use self::datagrams::{Opened, Sessions};
 pub use self::keyring::{Key, KeyError, Keyring};
 
-/// The cryptography for TLS, with which the program talks to browsers and web sites.
-#[expect(deprecated, reason = "the other provider needs cmake, and minutes to compile")]
+/// Returns the crypto provider for TLS, which is used with browsers and external servers.
+#[expect(deprecated, reason = "the other provider needs cmake and takes minutes to compile")]
 pub fn tls_provider() -> rustls::crypto::CryptoProvider {
     rustls::crypto::ring::default_provider()
 }

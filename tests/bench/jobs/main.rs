@@ -1,14 +1,18 @@
-//! `make bench-jobs`: queries a second of a cluster on this machine, compared with the same work without a cluster.
+//! `make bench-jobs`: the throughput of a cluster on this machine, compared with the same work
+//! without a cluster.
 //!
 //! `PARTS` selects from:
-//! - `lenet`, `resnet50`: jobs against our own engine on one thread for each core;
-//! - `photographs`: `classify` against a script with Pillow and ONNX Runtime;
-//! - `words`: how often labels in words are right; `first-question`, `second-question`: how long they take;
-//! - `many`: a million inputs, and a thousand jobs at once.
 //!
-//! `NODES` (1), `BATCHES` and `ROUNDS` (5) set the size of the comparisons. Both sides read,
-//! decode and classify the files and write the rows. They take turns, and the median of the ratios
-//! counts.
+//! - `lenet`, `resnet50`: jobs, compared with our own backend on one thread per core;
+//! - `photographs`: `classify`, compared with a Python script using Pillow and ONNX Runtime;
+//! - `zero-shot`: zero-shot and linear probe accuracy;
+//! - `first-question`, `second-question`: latency with a cold and a warm embedding cache;
+//! - `page`: responsiveness of the sorter page;
+//! - `many`: a million inputs, and a thousand concurrent jobs.
+//!
+//! `NODES` (default 1), `BATCHES` and `ROUNDS` (default 5) size the comparisons. Both sides read,
+//! decode and classify the files and write the rows. Their runs alternate, and the median ratio is
+//! reported.
 
 mod baseline;
 mod many;
@@ -37,10 +41,10 @@ pub struct Workload {
     stem: &'static str,
     extension: &'static str,
     count: usize,
-    /// Jobs over the same files that run at once. The other side reads the files as often.
+    /// Number of concurrent jobs over the same files. The baseline reads the files as many times.
     jobs: usize,
     batches: &'static [usize],
-    /// The cluster's rate must reach this share of the rate without a cluster.
+    /// The required ratio of the cluster's throughput to the baseline's.
     least_ratio: f64,
 }
 
@@ -65,11 +69,11 @@ const RESNET: Workload = Workload {
 };
 
 fn main() {
-    // As `node` does.
+    // Use the same libtorch settings as `node`.
     torch::restart_with_settings().ok();
     let parts: Vec<String> = std::env::args().skip(1).collect();
     let wanted = |part: &str| parts.is_empty() || parts.iter().any(|it| it == part);
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let files = dir.path().join("files");
     if wanted("many") {
         many::measure(dir.path());
@@ -79,7 +83,7 @@ fn main() {
     {
         photographs::measure(dir.path(), &script);
     }
-    if wanted("words") {
+    if wanted("zero-shot") {
         zero_shot::judge(dir.path());
     }
     if wanted("first-question")
@@ -101,16 +105,17 @@ fn main() {
     }
 }
 
-/// Writes `count` photographs as `flower0.jpg`, `flower1.jpg` … `None` where there are none.
+/// Writes `count` images as `flower0.jpg`, `flower1.jpg` and so on. Returns `None` if the dataset
+/// is missing.
 fn write_flowers(dir: &Path, count: usize) -> Option<()> {
     let Some(folder) = test_support::flowers() else {
         test_support::skipped("data/flowers is missing; `make data-flowers` fetches it");
         return None;
     };
-    std::fs::create_dir_all(dir).expect("a folder");
+    std::fs::create_dir_all(dir).expect("create the directory");
     let flowers = test_support::test_photographs(&folder);
     for (number, (_, file)) in (0..count).zip(flowers.iter().cycle()) {
-        std::fs::write(dir.join(format!("flower{number}.jpg")), file).expect("written");
+        std::fs::write(dir.join(format!("flower{number}.jpg")), file).expect("write the file");
     }
     Some(())
 }
@@ -118,10 +123,11 @@ fn write_flowers(dir: &Path, count: usize) -> Option<()> {
 fn compare(workload: &Workload, dir: &Path) {
     let files = dir.join("files");
     println!(
-        "{}: {} files, {} times, queries/s, the cluster against plain threads (median of the ratios; at least {})",
+        "{}: {} files, {} times, queries/s of the cluster and the baseline \
+         (median ratio; target: at least {})",
         workload.model, workload.count, workload.jobs, workload.least_ratio
     );
-    println!("nodes  batch    cluster      plain   ratio");
+    println!("nodes  batch    cluster   baseline   ratio");
     let plain = Plain::load(workload.model);
     for nodes in numbers("NODES", &[1]) {
         let home = dir.join(format!("{}-{nodes}", workload.model));
@@ -147,7 +153,7 @@ fn compare(workload: &Workload, dir: &Path) {
     }
 }
 
-/// Queries a second from the first submission to the last row.
+/// Returns the queries per second from the first submission to the last row.
 fn run_jobs(cluster: &Cluster, workload: &Workload, batch: usize) -> f64 {
     let mut client = Client::new(cluster.nodes["n1"].addr, test_support::keyring());
     let dataset = format!("{}.{}", workload.stem, workload.extension);

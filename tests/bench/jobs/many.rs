@@ -1,5 +1,5 @@
-//! One job of a million inputs and 999 small ones on a single node: its memory, and the time that
-//! commands take meanwhile.
+//! Scalability: one job with a million inputs and 999 small jobs on a single node. Measures the
+//! node's memory and the latency of commands under that load.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use test_support::digits::{Split, write_digits};
 use test_support::{Cluster, measurements};
 
 const INPUTS: usize = 1_000_000;
-/// With the large job these are 1,000, the most jobs that a cluster accepts at once.
+/// With the large job this makes 1,000, the cluster's limit of unfinished jobs.
 const SMALL_JOBS: usize = 999;
 const SMALL_INPUTS: usize = 1_000;
 const REPETITIONS: usize = 20;
@@ -23,7 +23,7 @@ pub fn measure(dir: &Path) {
     }
     for number in 0..SMALL_INPUTS {
         let file = |stem: &str| files.join(format!("{stem}{number}.png"));
-        std::fs::copy(file("digit"), file("small")).expect("copied");
+        std::fs::copy(file("digit"), file("small")).expect("copy the file");
     }
     let cluster = Cluster::with_nodes(&dir.join("many-cluster"), 1);
     cluster.ok("n1", &["train", "lenet"]);
@@ -55,7 +55,7 @@ pub fn measure(dir: &Path) {
     wait_for_jobs(&cluster);
 }
 
-/// Submits a job; returns how long that took, with the start of `dlc`.
+/// Submits a job and returns the latency, including the startup of `dlc`.
 fn submit(cluster: &Cluster, dataset: &str) -> Duration {
     let start = Instant::now();
     cluster.ok("n1", &["infer", "lenet", dataset, "32"]);
@@ -84,7 +84,7 @@ fn wait_for_jobs(cluster: &Cluster) {
     let wanted = (INPUTS + SMALL_JOBS * SMALL_INPUTS) as u64;
     assert_eq!(after, wanted, "each input has its row");
     let rate = (after - before) as f64 / seconds;
-    println!("all {wanted} inputs have their rows; {rate:.0} queries/s to the end");
+    println!("all {wanted} inputs have a row; {rate:.0} queries/s over the remaining work");
     println!("{:.0} MB at the end", memory(cluster) / 1e6);
 }
 
@@ -97,7 +97,7 @@ fn memory(cluster: &Cluster) -> f64 {
 fn report(cluster: &Cluster, what: &str, start: Instant, before: f64, count: usize) {
     let (elapsed, after) = (start.elapsed(), memory(cluster));
     println!(
-        "{what} in {:.2} s; {:.0} MB, {:.0} bytes more for each",
+        "{what} in {:.2} s; {:.0} MB resident, an increase of {:.0} bytes per item",
         elapsed.as_secs_f64(),
         after / 1e6,
         (after - before) / count as f64

@@ -1,4 +1,5 @@
-//! `classify` on one node, against a script that classifies the same photographs with the same network.
+//! `classify` on one node, compared with a Python script that runs the same model on the same
+//! images.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use test_support::{Cluster, enlarged, models, photographs, root};
 
 const LARGE: usize = 80;
 
-/// Measures from the command to the end of the table. Both sides take turns.
+/// Measures the end-to-end time of both sides in alternating runs.
 pub fn measure(dir: &Path, script: &Script) {
     let small = photographs(500);
     if small.is_empty() {
@@ -20,27 +21,28 @@ pub fn measure(dir: &Path, script: &Script) {
         return;
     };
     let cluster = Cluster::with_nodes(&dir.join("photographs"), 1);
-    // Publishes it, so that no round pays for that.
+    // Publish the model first, so that no round includes that cost.
     let first = small[0].to_string_lossy();
     cluster.ok("n1", &["classify", "--model", &model.to_string_lossy(), &first]);
     println!(
-        "photographs, seconds for the table of ResNet-18, against a script (median of the ratios; at most 1)"
+        "photographs: end-to-end seconds of ResNet-18 and of the Python baseline \
+         (median ratio; target: at most 1)"
     );
     for (what, count) in [("500 pixels", small.len()), ("12 megapixels", LARGE)] {
         let folder = cluster.dir.join(what);
-        std::fs::create_dir(&folder).expect("made");
-        let read = |path: &PathBuf| std::fs::read(path).expect("readable");
+        std::fs::create_dir(&folder).expect("create the directory");
+        let read = |path: &PathBuf| std::fs::read(path).expect("read the file");
         let files: Vec<Vec<u8>> = match count {
             LARGE => small.iter().take(8).map(|path| enlarged(path)).collect(),
             _ => small.iter().map(read).collect(),
         };
         for (number, bytes) in files.iter().cycle().take(count).enumerate() {
-            // Bytes after the image make a different file of it.
+            // Trailing bytes give each file a distinct digest.
             let bytes = [&bytes[..], number.to_string().as_bytes()].concat();
-            std::fs::write(folder.join(format!("{number}.jpg")), bytes).expect("written");
+            std::fs::write(folder.join(format!("{number}.jpg")), bytes).expect("write the file");
         }
         let round = |_| {
-            // The answers are not computed again while this exists.
+            // Clear the result cache, or nothing would be recomputed.
             let _ = std::fs::remove_dir_all(cluster.dir.join("cache"));
             let begun = Instant::now();
             cluster.ok("n1", &["classify", "--model", "resnet18", what]);
@@ -56,28 +58,29 @@ pub fn measure(dir: &Path, script: &Script) {
     }
 }
 
-/// `plain_classify.py`, and the Python that runs it.
+/// The Python interpreter that runs `baseline.py`.
 pub struct Script(OsString);
 
 impl Script {
-    /// Says so if there is no Python with ONNX Runtime.
+    /// Finds a Python with ONNX Runtime, or prints that the benchmark is skipped.
     pub fn find() -> Option<Script> {
         let python = std::env::var_os("PEERS_PYTHON").filter(|path| !path.is_empty());
         if python.is_none() {
-            println!("SKIPPED: PEERS_PYTHON names no Python with ONNX Runtime");
+            println!("SKIPPED: set PEERS_PYTHON to a Python interpreter with ONNX Runtime");
         }
         python.map(Script)
     }
 
-    /// Scales the shorter side of each photograph to `resize` pixels, and gives `side` of them to the network.
+    /// Classifies the images in `image_dir`. The shorter side of each is resized to `resize`
+    /// pixels, and a square of `crop` pixels is the model's input.
     pub fn run(&self, model: &Path, side: u32, resize: u32, folder: &Path) {
         let status = Command::new(&self.0)
-            .arg(root().join("tests/bench/jobs/plain_classify.py"))
+            .arg(root().join("tests/bench/jobs/baseline.py"))
             .arg(model)
             .args([side.to_string(), resize.to_string()])
             .arg(folder)
             .stdout(Stdio::null())
             .status();
-        assert!(status.expect("started").success());
+        assert!(status.expect("start the process").success());
     }
 }

@@ -1,4 +1,5 @@
-//! Labels in words: how often they are right for the flowers, and how long the first and the second question take.
+//! Zero-shot and few-shot classification: accuracy on the flowers dataset, and latency with a cold
+//! and a warm embedding cache.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -12,7 +13,7 @@ use test_support::{Browser, Cluster, executable, flowers, photographs, root};
 
 use crate::photographs::Script;
 
-/// The folders of the flowers, and their words.
+/// The directory and the label of each class in the flowers dataset.
 const KINDS: [(&str, &str); 5] = [
     ("daisy", "daisy"),
     ("dandelion", "dandelion"),
@@ -22,16 +23,16 @@ const KINDS: [(&str, &str); 5] = [
 ];
 const WORDS: &str = "daisy, dandelion, rose, sunflower, tulip";
 
-/// How often the labels of the flowers are right.
+/// Measures zero-shot and linear probe accuracy on the flowers dataset.
 pub fn judge(dir: &Path) {
     let Some(flowers) = flowers() else {
-        return println!("words: SKIPPED, data/flowers is missing; `make data` fetches it");
+        return println!("zero-shot: SKIPPED, data/flowers is missing; `make data` fetches it");
     };
-    let cluster = Cluster::with_nodes(&dir.join("words"), 1);
-    // All flowers take minutes, so their numbers stay for the next run.
-    let kept = root().join("target/bench-words");
-    std::fs::create_dir_all(&kept).expect("made");
-    std::os::unix::fs::symlink(kept, cluster.dir.join("cache")).expect("linked");
+    let cluster = Cluster::with_nodes(&dir.join("zero-shot"), 1);
+    // Embedding the whole dataset takes minutes, so keep the cache for the next run.
+    let kept = root().join("target/bench-zero-shot");
+    std::fs::create_dir_all(&kept).expect("create the directory");
+    std::os::unix::fs::symlink(kept, cluster.dir.join("cache")).expect("create the symlink");
     let kinds = KINDS.map(|(folder, _)| files_in(&flowers.join(folder)));
     let answers = |options: &[&str], count| -> Vec<(&str, String)> {
         let of_kind = |(files, (_, word)): (&Vec<PathBuf>, (_, &'static str))| {
@@ -44,25 +45,26 @@ pub fn judge(dir: &Path) {
     let right = percent(&own, |(word, label)| word == label);
     let wrong = percent(&own, |(word, label)| word != label && label != "not sure");
     let is_met = verdict(right >= 90.0 && wrong <= 1.0);
-    println!("five words: {right:.1} % right, {wrong:.1} % wrong {is_met}");
+    println!("zero-shot, five labels: {right:.1} % correct, {wrong:.1} % wrong {is_met}");
     let everyday = answers(&[], 100);
     let right = percent(&everyday, |(word, label)| word == label);
     let folders = BTreeSet::from_iter(everyday.iter().map(|(_, label)| label)).len();
     let is_met = verdict(right >= 85.0 && folders <= 25);
-    println!("everyday words: {right:.1} % get their kind, in {folders} folders {is_met}");
+    println!("default labels: {right:.1} % correct, {folders} distinct labels {is_met}");
 
     let ten = |shift: usize| (0..5).map(move |kind| (KINDS[(kind + shift) % 5].1, kind, 10));
     let named = teach(&cluster, &kinds, &ten(0).collect::<Vec<_>>(), 5);
-    println!("ten examples: {named:.1} % {}", verdict(named >= 97.0));
+    println!("linear probe, ten examples per class: {named:.1} % {}", verdict(named >= 97.0));
     let misnamed = teach(&cluster, &kinds, &ten(1).collect::<Vec<_>>(), 5);
     let is_met = verdict(misnamed >= named - 1.0);
-    println!("with exchanged names: {misnamed:.1} % {is_met}");
+    println!("the same with permuted class names: {misnamed:.1} % {is_met}");
     let few = teach(&cluster, &kinds, &[("tulip", 4, 8), ("rose", 2, 40)], 1);
-    println!("8 tulips beside 40 roses: {few:.1} % {}", verdict(few >= 92.0));
+    println!("imbalanced, 8 tulips and 40 roses: {few:.1} % {}", verdict(few >= 92.0));
 }
 
-/// Trains on classes with a name, a kind and a number of examples. Returns the percentage of right answers for the other
-/// photographs of the first `judged` classes, as the mean of several random choices.
+/// Trains a linear probe on `classes`, each a name, an index into `class_files` and a number of
+/// examples. Returns the accuracy in percent on the held-out images of the first `evaluated`
+/// classes, averaged over several random splits.
 fn teach(
     cluster: &Cluster,
     kinds: &[Vec<PathBuf>],
@@ -71,7 +73,8 @@ fn teach(
 ) -> f64 {
     let mut answers = Vec::new();
     for seed in 0..number("ROUNDS", 5) {
-        let (mut random, folder) = (Rng::new(seed), tempfile::tempdir().expect("made"));
+        let (mut random, folder) =
+            (Rng::new(seed), tempfile::tempdir().expect("create a temporary directory"));
         let mut others = Vec::new();
         for (name, kind, count) in classes {
             let mut files = kinds[*kind].clone();
@@ -79,21 +82,22 @@ fn teach(
             copy(&files[..*count], &folder.path().join(name));
             others.push((*name, files.split_off(*count)));
         }
-        cluster.ok("n1", &["train", "taught", &folder.path().display().to_string()]);
+        cluster.ok("n1", &["train", "probe", &folder.path().display().to_string()]);
         for (name, files) in &others[..judged] {
-            let labels = labels(cluster, &["--model", "taught"], files);
+            let labels = labels(cluster, &["--model", "probe"], files);
             answers.extend(labels.iter().map(|label| label == name));
         }
     }
     percent(&answers, |is_right| *is_right)
 }
 
-/// From nothing to the table, against a script. Then two nodes against one, and the memory of a large one.
+/// Compares the end-to-end time from a cold start with the Python baseline. Then measures the
+/// speedup of two nodes over one, and the peak memory of a node with many threads.
 pub fn time_first_question(dir: &Path, script: &Script) {
     let folder = dir.join("first");
     copy(&photographs(number("PHOTOGRAPHS", 500)), &folder);
     let round = |_| {
-        let cache = tempfile::tempdir().expect("made");
+        let cache = tempfile::tempdir().expect("create a temporary directory");
         let ours = seconds(|| alone(cache.path(), &["classify"], &folder));
         let theirs = seconds(|| {
             script.run(&test_support::root().join("models/siglip.onnx"), 224, 224, &folder)
@@ -103,7 +107,7 @@ pub fn time_first_question(dir: &Path, script: &Script) {
     };
     let ratio = median((0..number("ROUNDS", 5)).map(round).collect());
     println!(
-        "from nothing to the table: {ratio:.2} times as long as a script {}",
+        "cold start, end to end: {ratio:.2} times as long as the Python baseline {}",
         verdict(ratio <= 1.1)
     );
 
@@ -111,7 +115,7 @@ pub fn time_first_question(dir: &Path, script: &Script) {
         let mut cluster = Cluster::new(&dir.join(format!("first-{nodes}-{threads}")));
         for node in 1..=nodes {
             let options = ["--join", "--threads", threads];
-            cluster.start_with(&format!("n{node}"), &options).expect("started");
+            cluster.start_with(&format!("n{node}"), &options).expect("start the process");
         }
         cluster.wait_for_members(nodes);
         let time = seconds(|| drop(labels(&cluster, &[], std::slice::from_ref(&folder))));
@@ -119,17 +123,17 @@ pub fn time_first_question(dir: &Path, script: &Script) {
     };
     let ratio = on(1, "1").0 / on(2, "1").0;
     println!(
-        "two nodes with a thread each: {ratio:.2} times as fast as one {}",
+        "two nodes with one thread each: {ratio:.2} times as fast as one {}",
         verdict(ratio >= 1.8)
     );
     let (_, megabytes) = on(1, "16");
     println!(
-        "a node with --threads 16, but one lane for each core at most: {megabytes} MiB {}",
+        "peak memory with --threads 16 (at most one compute thread per core): {megabytes} MiB {}",
         verdict(megabytes < 3800)
     );
 }
 
-/// Questions about photographs whose numbers are kept.
+/// Measures the latency of commands over images whose embeddings are cached.
 pub fn time_second_question(dir: &Path) {
     let cluster = Cluster::with_nodes(&dir.join("second"), 1);
     let cache = cluster.dir.join("cache");
@@ -143,7 +147,7 @@ pub fn time_second_question(dir: &Path) {
             [&["classify"][..], &["classify", "--labels", "ROUND, tulip"], &["find", "ROUND"]]
         {
             let ask = |round: usize, is_running: bool| {
-                // The node has not seen this text before.
+                // Use a new prompt each time, so that its embedding is not cached.
                 let text = format!("rose {count} {round} {is_running} {}", question.len());
                 let words: Vec<String> =
                     question.iter().map(|it| it.replace("ROUND", &text)).collect();
@@ -158,17 +162,17 @@ pub fn time_second_question(dir: &Path) {
                 .map(|is_running| median((0..5).map(|round| ask(round, is_running)).collect()));
             let is_met = verdict(times[0] < limits[0] && times[1] < limits[1]);
             println!(
-                "{count} known, {question:?}: {:.2} s, {:.2} s with nothing running {is_met}",
+                "{count} cached, {question:?}: {:.2} s, {:.2} s without a running node {is_met}",
                 times[0], times[1]
             );
         }
     }
 }
 
-/// The page with 10,000 photographs whose numbers are kept: scrolling, and searches.
+/// Measures reloading, scrolling and searching the sorter page with 10,000 cached images.
 pub fn time_page(dir: &Path) {
     let mut cluster = Cluster::new(&dir.join("page"));
-    cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0"]).expect("started");
+    cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0"]).expect("start the process");
     cluster.wait_for_members(1);
     let photograph: Vec<PathBuf> =
         photographs(1).iter().take(1).flat_map(|it| it.canonicalize()).collect();
@@ -193,7 +197,7 @@ pub fn time_page(dir: &Path) {
         page.reload();
         page.wait_for(is_done);
     });
-    println!("a reload with 10,000 photographs, until they are sorted: {reload:.1} s");
+    println!("reload with 10,000 images, until they are sorted: {reload:.1} s");
     let long = page.evaluate(
         "(async () => {
             const frame = () => new Promise(requestAnimationFrame), long = [];
@@ -209,7 +213,7 @@ pub fn time_page(dir: &Path) {
         verdict(long == serde_json::json!([]))
     );
     let search = |number| {
-        // As a person who goes to the field, and types.
+        // Focus the field and type, as a user would.
         page.evaluate(&format!(
             "$('search').focus(); $('search').value = 'a white flower, {number}'"
         ));
@@ -220,24 +224,29 @@ pub fn time_page(dir: &Path) {
     println!("searches: {times:.2?} s {}", verdict(times[1..].iter().all(|it| *it < 0.3)));
 }
 
-/// Writes different files, and keeps the numbers of one real photograph for each. To compute them would take hours. Returns their digests.
+/// Writes `count` distinct fake images and caches the embedding of one real image for each, because
+/// computing them would take hours. Returns their digests.
 fn pretend_to_know(cache: &Path, folder: &Path, count: usize) -> Vec<String> {
     let is_features = |path: &PathBuf| path.to_string_lossy().contains("/features-");
-    let kept = files_in(&cache.join("dlc/answers")).into_iter().find(is_features).expect("kept");
-    let record = std::fs::read(&kept).expect("readable")[32..36 + 2 * 768].to_vec();
-    let mut kept = std::fs::File::options().append(true).open(kept).expect("writable");
+    let kept = files_in(&cache.join("dlc/answers"))
+        .into_iter()
+        .find(is_features)
+        .expect("an embedding cache file");
+    let record = std::fs::read(&kept).expect("read the file")[32..36 + 2 * 768].to_vec();
+    let mut kept =
+        std::fs::File::options().append(true).open(kept).expect("open the file for appending");
     let write = |number| {
         let bytes = [b"\xff\xd8\xff\xe0", format!("{count} {number:64}").as_bytes()].concat();
         let album = folder.join(format!("album {}", number / 500));
-        std::fs::create_dir_all(&album).expect("made");
-        std::fs::write(album.join(format!("IMG_{number}.jpg")), &bytes).expect("written");
-        kept.write_all(&[&Digest::of(&bytes).0[..], &record].concat()).expect("written");
+        std::fs::create_dir_all(&album).expect("create the directory");
+        std::fs::write(album.join(format!("IMG_{number}.jpg")), &bytes).expect("write the file");
+        kept.write_all(&[&Digest::of(&bytes).0[..], &record].concat()).expect("write the file");
         Digest::of(&bytes).to_string()
     };
     (0..count).map(write).collect()
 }
 
-/// Runs `dlc` where no node runs.
+/// Runs `dlc` without a running node, so that it starts a temporary one.
 fn alone(cache: &Path, words: &[&str], folder: &Path) {
     let mut command = Command::new(executable("dlc"));
     command.args(words).arg(folder).current_dir(cache);
@@ -253,14 +262,14 @@ fn labels(cluster: &Cluster, options: &[&str], paths: &[PathBuf]) -> Vec<String>
 }
 
 fn files_in(folder: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder).expect("a folder").flatten();
+    let entries = std::fs::read_dir(folder).expect("list the directory").flatten();
     BTreeSet::from_iter(entries.map(|entry| entry.path())).into_iter().collect()
 }
 
 fn copy(files: &[PathBuf], folder: &Path) {
-    std::fs::create_dir_all(folder).expect("made");
+    std::fs::create_dir_all(folder).expect("create the directory");
     for (number, file) in files.iter().enumerate() {
-        std::fs::copy(file, folder.join(format!("{number}.jpg"))).expect("copied");
+        std::fs::copy(file, folder.join(format!("{number}.jpg"))).expect("copy the file");
     }
 }
 

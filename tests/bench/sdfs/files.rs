@@ -1,4 +1,4 @@
-//! Large files: `put`, `get` and `get-versions`, and the growth of the nodes' memory.
+//! Large files: the time of `put`, `get` and `get-versions`, and the nodes' memory growth.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,12 +10,12 @@ use crate::{GROWTH_MAX, limits, memory, memory_growth, report, rounds, start_clu
 
 const SMALL: usize = 25_000_000;
 const LARGE: usize = 500_000_000;
-/// Seconds that a `get` may need to start, to ask for the holders and to connect.
+/// Seconds allowed for a `get` to start, look up the holders and connect.
 const GET_OVERHEAD: f64 = 0.05;
 /// Pause before each measurement.
 ///
-/// A virtual machine gives free memory back to its host within this time. Getting it again takes
-/// longer than copying the file, so that every measurement must begin without it.
+/// A virtual machine returns free memory to its host within this time. Faulting it back in takes
+/// longer than copying the file, so every measurement must start from that same state.
 const SETTLING: Duration = Duration::from_secs(4);
 
 pub fn measure(dir: &Path) {
@@ -25,7 +25,7 @@ pub fn measure(dir: &Path) {
     for (bytes, what) in [(SMALL, "25 MB"), (LARGE, "500 MB")] {
         let source = dir.join("source");
         write_random(&source, bytes);
-        let path = source.to_str().expect("a path of text");
+        let path = source.to_str().expect("a UTF-8 path");
         let (mut puts, mut put_limits, mut gets, mut get_limits) = (vec![], vec![], vec![], vec![]);
         for round in 0..rounds(5) {
             let name = format!("{bytes}-{round}");
@@ -43,10 +43,10 @@ pub fn measure(dir: &Path) {
             let _ = std::fs::remove_file(dir.join("got"));
             std::thread::sleep(SETTLING);
         }
-        eprintln!("{what}: puts {puts:.3?}, limits {put_limits:.3?}");
-        eprintln!("{what}: gets {gets:.3?}, limits {get_limits:.3?}");
+        eprintln!("{what}: puts {puts:.3?}, baselines {put_limits:.3?}");
+        eprintln!("{what}: gets {gets:.3?}, baselines {get_limits:.3?}");
         let (put, limit) = (median(puts), median(put_limits));
-        report(&format!("put {what} (four copies, synced)"), put, limit, 1.5 * limit);
+        report(&format!("put {what} (four replicas, synced)"), put, limit, 1.5 * limit);
         let (get, limit) = (median(gets), median(get_limits));
         report(&format!("get {what} (warm copy and hash)"), get, limit, 1.5 * limit + GET_OVERHEAD);
         if bytes == SMALL {
@@ -66,7 +66,7 @@ fn measure_versions(cluster: &Cluster, dir: &Path, get_25: f64) {
     let versions = rounds(5).max(5);
     for version in 0..versions {
         write_random(&source, SMALL + version);
-        cluster.ok("n1", &["put", source.to_str().expect("text"), "versions"]);
+        cluster.ok("n1", &["put", source.to_str().expect("a UTF-8 path"), "versions"]);
     }
     for count in 1..=5 {
         let figures = (0..rounds(5)).map(|_| {
@@ -86,14 +86,14 @@ fn measure_versions(cluster: &Cluster, dir: &Path, get_25: f64) {
 }
 
 fn digest(path: &Path) -> blake3::Hash {
-    blake3::hash(&std::fs::read(path).expect("read"))
+    blake3::hash(&std::fs::read(path).expect("read the file"))
 }
 
-/// Random bytes, so that no file system can compress them.
+/// Writes pseudorandom bytes, which no file system can compress.
 fn write_random(path: &Path, bytes: usize) {
     let mut content = vec![0; bytes];
     let mut output = blake3::Hasher::new_derive_key("bench-sdfs").finalize_xof();
     output.set_position(bytes as u64);
     output.fill(&mut content);
-    std::fs::write(path, content).expect("written");
+    std::fs::write(path, content).expect("write the file");
 }

@@ -1,5 +1,5 @@
-//! The rate of jobs while the copies of a dead node are replaced, compared with the rate of the
-//! same jobs on the same survivors after the repair (P5).
+//! Job throughput while the replicas of a dead node are re-created, compared with that of the same
+//! jobs on the same survivors after the repair (guarantee P5).
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ const JOBS: usize = 40;
 const BATCH: &str = "1";
 const LARGE_FILES: usize = 10;
 const LARGE_BYTES: usize = 25_000_000;
-/// Each poll costs the coordinator some milliseconds.
+/// Each poll costs the coordinator a few milliseconds.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the rate is measured after the repair.
 const AFTER: Duration = Duration::from_secs(30);
@@ -32,7 +32,7 @@ pub fn measure(dir: &Path) {
     cluster.ok("n1", &["train", "lenet"]);
     cluster.ok("n1", &["upload_data", "digit.png", &INPUTS.to_string()]);
     for number in 0..LARGE_FILES {
-        std::fs::write(dir.join("large"), vec![number as u8; LARGE_BYTES]).expect("written");
+        std::fs::write(dir.join("large"), vec![number as u8; LARGE_BYTES]).expect("write the file");
         cluster.ok("n1", &["put", "large", &format!("large{number}")]);
     }
     for _ in 0..JOBS {
@@ -48,7 +48,7 @@ pub fn measure(dir: &Path) {
     let copies = missing_copies(&mut client);
     let (before, _) = progress(&mut client);
     let start = Instant::now();
-    wait_until("the copies are replaced", TIMEOUT, || {
+    wait_until("the replicas are repaired", TIMEOUT, || {
         std::thread::sleep(POLL_INTERVAL);
         missing_copies(&mut client) == 0
     });
@@ -61,8 +61,8 @@ pub fn measure(dir: &Path) {
     let after = (end - repaired) as f64 / AFTER.as_secs_f64();
     let share = during / after;
     println!(
-        "jobs while {copies} copies are replaced in {seconds:.1} s: {during:.0} queries/s, then \
-         {after:.0}: a share of {share:.2}, at least {LEAST_SHARE}: {}",
+        "jobs while {copies} replicas are repaired in {seconds:.1} s: {during:.0} queries/s, then \
+         {after:.0}; ratio {share:.2}, at least {LEAST_SHARE}: {}",
         verdict(share >= LEAST_SHARE)
     );
 }
@@ -74,7 +74,7 @@ fn missing_copies(client: &mut Client) -> u64 {
     }
 }
 
-/// Finished queries and inputs of all jobs.
+/// Returns the total numbers of finished queries and of inputs over all jobs.
 fn progress(client: &mut Client) -> (u64, u64) {
     match client.request(ReadRequest::Jobs) {
         Ok(Reply::Jobs(jobs)) => {

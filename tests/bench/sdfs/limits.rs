@@ -1,4 +1,4 @@
-//! The limits: what plain file operations need on this disk. [`clear`] removes their files.
+//! Baselines: the time of plain file operations on this disk. [`clear`] removes their files.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -7,31 +7,31 @@ use std::time::Duration;
 
 use crate::time;
 
-/// Seconds to write and sync four copies of `source` in parallel.
+/// Returns the seconds to write and fsync four copies of `source` in parallel.
 pub fn four_copies(dir: &Path, source: &Path) -> f64 {
     time(|| {
         std::thread::scope(|scope| {
             for number in 0..4 {
                 scope.spawn(move || {
                     let to = dir.join(format!("limit-{number}"));
-                    std::fs::copy(source, &to).expect("copied");
-                    File::open(&to).and_then(|it| it.sync_all()).expect("synced");
+                    std::fs::copy(source, &to).expect("copy the file");
+                    File::open(&to).and_then(|it| it.sync_all()).expect("sync to disk");
                 });
             }
         });
     })
 }
 
-/// Seconds to copy `source` from the page cache, without a sync, and to compute its digest.
+/// Returns the seconds to copy `source` from the page cache, without fsync, and to hash the copy.
 pub fn copy_and_hash(dir: &Path, source: &Path) -> f64 {
     let to = dir.join("limit-7");
     time(|| {
-        std::fs::copy(source, &to).expect("copied");
+        std::fs::copy(source, &to).expect("copy the file");
         let mut hasher = blake3::Hasher::new();
-        let mut file = File::open(&to).expect("opened");
+        let mut file = File::open(&to).expect("open the file");
         let mut buffer = vec![0; 1 << 20];
         loop {
-            match file.read(&mut buffer).expect("read") {
+            match file.read(&mut buffer).expect("read the file") {
                 0 => break,
                 count => hasher.update(&buffer[..count]),
             };
@@ -40,39 +40,40 @@ pub fn copy_and_hash(dir: &Path, source: &Path) -> f64 {
     })
 }
 
-/// The same for all files in `folder`, one after the other.
+/// Like [`copy_and_hash`], for all files in `source_dir` sequentially.
 pub fn copy_folder(dir: &Path, folder: &Path) -> f64 {
     let to = dir.join("limit-7");
-    std::fs::create_dir_all(&to).expect("made");
+    std::fs::create_dir_all(&to).expect("create the directory");
     time(|| {
-        for entry in std::fs::read_dir(folder).expect("listed") {
-            let entry = entry.expect("listed");
-            let content = std::fs::read(entry.path()).expect("read");
+        for entry in std::fs::read_dir(folder).expect("list the directory") {
+            let entry = entry.expect("list the directory");
+            let content = std::fs::read(entry.path()).expect("read the file");
             blake3::hash(&content);
-            std::fs::write(to.join(entry.file_name()), content).expect("written");
+            std::fs::write(to.join(entry.file_name()), content).expect("write the file");
         }
     })
 }
 
-/// Time to write `count` files in each of `copies` folders in parallel, with one `syncfs` at the
-/// end.
+/// Returns the time to write `count` files in each of `copies` directories in parallel, with one
+/// `syncfs` at the end.
 pub fn small_files(dir: &Path, count: usize, bytes: usize, copies: usize) -> Duration {
     let seconds = time(|| {
         std::thread::scope(|scope| {
             for number in 0..copies {
                 scope.spawn(move || {
                     let folder = dir.join(format!("limit-{number}"));
-                    std::fs::create_dir_all(&folder).expect("made");
+                    std::fs::create_dir_all(&folder).expect("create the directory");
                     let content = vec![7; bytes];
                     for file in 0..count {
-                        let mut file = File::create(folder.join(file.to_string())).expect("made");
-                        file.write_all(&content).expect("written");
+                        let mut file =
+                            File::create(folder.join(file.to_string())).expect("create the file");
+                        file.write_all(&content).expect("write the file");
                     }
                 });
             }
         });
-        let opened = File::open(dir).expect("opened");
-        rustix::fs::syncfs(&opened).expect("synced");
+        let opened = File::open(dir).expect("open the directory");
+        rustix::fs::syncfs(&opened).expect("sync to disk");
     });
     Duration::from_secs_f64(seconds)
 }

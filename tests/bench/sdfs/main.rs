@@ -1,9 +1,9 @@
-//! `make bench-sdfs`: SDFS on six nodes that share this machine's disk. Each figure is compared
-//! with what plain file operations need in the same run.
+//! `make bench-sdfs`: SDFS on six nodes that share this machine's disk. The baselines are plain
+//! file operations, measured in the same run.
 //!
-//! `PARTS` selects from `files`, `sparse`, `small`, `planner`, `repair` and `beside` (jobs during a repair).
-//! `ROUNDS` (5) is the number of repetitions, of which the median counts. The times include the
-//! start of `dlc`.
+//! `PARTS` selects from `files`, `sparse`, `small`, `planner`, `repair` and `beside` (jobs during a
+//! repair). `ROUNDS` (default 5) is the number of repetitions, of which the median is reported. The
+//! times include the startup of `dlc`.
 
 mod files;
 mod jobs_during_repair;
@@ -20,7 +20,7 @@ use test_support::measurements::verdict;
 use test_support::{Cluster, measurements};
 
 const NODES: usize = 6;
-/// Maximum number of MiB by which the memory of a node may grow while files pass through it.
+/// Maximum growth of a node's memory while files stream through it, in MiB.
 const GROWTH_MAX: u64 = 64;
 
 fn main() {
@@ -34,10 +34,10 @@ fn main() {
         ("repair", repair::measure),
         ("beside", jobs_during_repair::measure),
     ];
-    println!("what                                        ours     limit     ratio  bar");
+    println!("benchmark                                   ours  baseline     ratio  target");
     for (name, measure) in parts {
         if wanted.is_empty() || wanted.iter().any(|part| part == name) {
-            let dir = tempfile::tempdir().expect("a folder for the cluster");
+            let dir = tempfile::tempdir().expect("create a temporary directory");
             measure(dir.path());
         }
     }
@@ -53,14 +53,14 @@ fn rounds(default: usize) -> usize {
     measurements::number("ROUNDS", default)
 }
 
-/// Seconds that `work` takes.
+/// Returns the seconds that `work` takes.
 fn time(work: impl FnOnce()) -> f64 {
     let start = Instant::now();
     work();
     start.elapsed().as_secs_f64()
 }
 
-/// Prints a line of the table. `bar` is the largest accepted value of `ours`.
+/// Prints a row of the table. `target` is the largest acceptable value of `ours`.
 fn report(what: &str, ours: f64, limit: f64, bar: f64) {
     println!(
         "{what:<40} {ours:>7.3} s {limit:>7.3} s {:>7.2}  at most {bar:.3} s: {}",
@@ -69,20 +69,20 @@ fn report(what: &str, ours: f64, limit: f64, bar: f64) {
     );
 }
 
-/// The largest growth of a node's memory since `before`, in MiB.
+/// Returns the largest growth of any node's memory since `before`, in MiB.
 fn memory_growth(cluster: &Cluster, before: &[u64]) -> u64 {
     let now = memory(cluster).into_iter().zip(before);
     let growth = now.map(|(now, before)| now.saturating_sub(*before));
     growth.max().unwrap_or(0)
 }
 
-/// Memory of each node in MiB, without the files that it maps.
+/// Returns the anonymous resident memory of each node in MiB, which excludes mapped files.
 fn memory(cluster: &Cluster) -> Vec<u64> {
     let ids = cluster.nodes.values().map(|node| node.child.id());
     ids.map(|id| measurements::memory(&id.to_string(), "RssAnon") / 1024).collect()
 }
 
-/// Polls `figure` until it is `Some`; `None` after `timeout`.
+/// Polls `probe` until it returns `Some`. Returns `None` after `timeout`.
 fn poll<T>(timeout: Duration, mut figure: impl FnMut() -> Option<T>) -> Option<T> {
     let deadline = Instant::now() + timeout;
     while Instant::now() < deadline {

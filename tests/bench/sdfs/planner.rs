@@ -1,4 +1,5 @@
-//! The longest turn of the planner, without nodes: one of six members dies, and 200,000 files get their copies back.
+//! Worst-case latency of one planner iteration, without real nodes: one of six members dies, and a
+//! catalog of 200,000 files is repaired.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -48,7 +49,8 @@ pub fn measure(_: &Path) {
     assert!(catalog.records().all(|it| planner.shortage(it, &view).is_none()));
     let longest = turns.iter().copied().fold(0.0, f64::max);
     println!(
-        "planner with {FILES} files: {} turns in {:.2} s, the longest {:.1} ms; at most 10 ms: {}",
+        "planner with {FILES} files: {} iterations in {:.2} s, the longest {:.1} ms; \
+         at most 10 ms: {}",
         turns.len(),
         turns.iter().sum::<f64>(),
         longest * 1e3,

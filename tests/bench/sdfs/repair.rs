@@ -1,4 +1,4 @@
-//! Time until the copies of a killed node are replaced: one large file, then 10,000 small ones.
+//! Time to re-create the replicas of a killed node: one large file, then 10,000 small ones.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,14 +11,14 @@ use crate::{NODES, limits, poll, start_cluster};
 const LARGE: usize = 40_000_000;
 const SMALL: usize = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum number of seconds for the large file, after the failure is detected.
+/// Maximum repair time of the large file after the failure is detected, in seconds.
 const LARGE_MAX: f64 = 0.5;
 
 pub fn measure(dir: &Path) {
     let mut cluster = start_cluster(dir);
     let source = dir.join("source");
-    std::fs::write(&source, vec![5; LARGE]).expect("written");
-    cluster.ok("n1", &["put", source.to_str().expect("text"), "large"]);
+    std::fs::write(&source, vec![5; LARGE]).expect("write the file");
+    cluster.ok("n1", &["put", source.to_str().expect("a UTF-8 path"), "large"]);
     let repair = kill_holder(&mut cluster, "large");
     println!(
         "a 40 MB file after a crash: detected after {:.2} s, repaired {:.2} s later (at most \
@@ -29,18 +29,18 @@ pub fn measure(dir: &Path) {
     );
     for number in 0..100 {
         let content = vec![number as u8; 300];
-        std::fs::write(dir.join(format!("digit{number}.png")), content).expect("written");
+        std::fs::write(dir.join(format!("digit{number}.png")), content).expect("write the file");
     }
     cluster.ok("n1", &["upload_data", "digit.png", &SMALL.to_string()]);
     wait_for_repair(&cluster, "n1");
     let repair = kill_holder(&mut cluster, "digit0.png");
     let rate = repair.copies / repair.seconds;
     let limits = dir.join("limits");
-    std::fs::create_dir_all(&limits).expect("made");
+    std::fs::create_dir_all(&limits).expect("create the directory");
     let plain = limits::small_files(&limits, repair.copies as usize, 300, 1);
     let limit = repair.copies / plain.as_secs_f64();
     println!(
-        "{:.0} copies of small files after a crash: {rate:.0} files/s (plain files and one syncfs: \
+        "{:.0} replicas of small files after a crash: {rate:.0} files/s (plain files and one syncfs: \
          {limit:.0}), at least half of that: {}",
         repair.copies,
         verdict(rate >= limit / 2.0)
@@ -50,9 +50,9 @@ pub fn measure(dir: &Path) {
 struct Repair {
     /// Seconds until the failure was detected.
     detected: f64,
-    /// Seconds from then until every file had its copies.
+    /// Seconds from then until every file was fully replicated.
     seconds: f64,
-    /// Copies that were missing.
+    /// Number of replicas that were missing.
     copies: f64,
 }
 
@@ -61,7 +61,7 @@ fn kill_holder(cluster: &mut Cluster, file: &str) -> Repair {
     let leader = cluster.coordinator("n1").expect("a coordinator");
     let holders = cluster.holders(&leader, file);
     let victim = holders.iter().find(|name| **name != leader);
-    let victim = victim.expect("four copies");
+    let victim = victim.expect("a holder other than the coordinator");
     let start = Instant::now();
     cluster.kill(victim);
     let detected = poll(TIMEOUT, || {

@@ -1,4 +1,4 @@
-//! The memory of a node while a sparse file of 10 GiB passes through it.
+//! A node's memory growth while a sparse file of 10 GiB streams through it.
 
 use std::path::Path;
 
@@ -13,19 +13,19 @@ pub fn measure(dir: &Path) {
     let mut cluster = Cluster::without_models(dir);
     cluster.start_nodes(1);
     let before = memory(&cluster);
-    let source = std::fs::File::create(dir.join("source")).expect("made");
+    let source = std::fs::File::create(dir.join("source")).expect("create the file");
     source.set_len(BYTES).expect("a sparse file");
     let mut receipt = serde_json::Value::Null;
     let put = time(|| receipt = cluster.json("n1", &["put", "source", "sparse"]));
     let mut got = serde_json::Value::Null;
     let get = time(|| got = cluster.json("n1", &["get", "sparse", "got"]));
     assert_eq!((&receipt["bytes"], &receipt["digest"]), (&BYTES.into(), &got["digest"]));
-    let length = std::fs::metadata(dir.join("got")).expect("there").len();
+    let length = std::fs::metadata(dir.join("got")).expect("the downloaded file").len();
     assert_eq!(length, BYTES);
     let growth = memory_growth(&cluster, &before);
     println!(
-        "a sparse file of 10 GiB, one copy: put {put:.1} s, get {get:.1} s; memory of the node grew \
-         by {growth} MiB (at most {GROWTH_MAX}): {}",
+        "sparse file of 10 GiB, one replica: put {put:.1} s, get {get:.1} s; the node's memory \
+         grew by {growth} MiB (at most {GROWTH_MAX}): {}",
         verdict(growth <= GROWTH_MAX)
     );
 }

@@ -1,4 +1,4 @@
-//! The drivers of the membership cores: the ping thread of a node, and the introducer.
+//! Drivers of the membership state machines: a node's ping thread, and the introducer.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ impl Sim {
             return;
         };
         if process.ping_timer.is_some_and(|at| at > global) {
-            // This timer was replaced by an earlier one, which has set the next.
+            // Stale timer: an earlier one superseded it and has already scheduled the next.
             return;
         }
         process.ping_timer = None;
@@ -50,7 +50,7 @@ impl Sim {
         self.drain_ping(id);
     }
 
-    /// A datagram for a node or an introducer.
+    /// Delivers a datagram to a node or an introducer.
     pub fn handle_datagram(&mut self, id: HostId, from: HostId, bytes: &[u8]) {
         let now = self.hosts[id].clock.local(self.now);
         let addr = self.hosts[from].addr;
@@ -62,7 +62,7 @@ impl Sim {
         let datagram = match decode_datagram(&message) {
             Ok(datagram) => datagram,
             Err(error) => {
-                let what = format!("node-{id} cannot decode a datagram of node-{from}: {error}");
+                let what = format!("node-{id} cannot decode a datagram from node-{from}: {error}");
                 return self.violate("wire", what);
             }
         };
@@ -129,7 +129,7 @@ impl Sim {
         };
         let due = process.membership.poll_timeout();
         if let Some(at) = self.next_timer(id, due, process.ping_timer) {
-            self.hosts[id].process_mut().expect("runs").ping_timer = Some(at);
+            self.hosts[id].process_mut().expect("node is running").ping_timer = Some(at);
             let life = self.life(id);
             self.schedule(at, Some(life), Action::WakePing);
         }
@@ -151,7 +151,7 @@ impl Sim {
         let Some(process) = self.hosts[id].process_mut() else {
             return;
         };
-        // If an older view is on its way, the node thread gets this one in its place.
+        // If an older view is still in flight, this one replaces it.
         if process.view_slot.replace(view).is_none() {
             let (at, life) = (self.arrival(id, Channel::PingToNode), self.life(id));
             self.schedule(at, Some(life), Action::ViewReady);
@@ -191,7 +191,7 @@ impl Sim {
         }
     }
 
-    /// A request over TCP from a process on host `from` to a node or an introducer.
+    /// Delivers a TCP request from host `from` to a node or an introducer.
     pub fn ask_membership(
         &mut self,
         from: HostId,

@@ -1,4 +1,5 @@
-//! Which disks a put can do without (P3), because a fault keeps them from the leader.
+//! Exemptions from guarantee P3: the disks that a put need not wait for, because they are faulty or
+//! unreachable from the leader.
 
 use dlc_protocol::types::{Condition, DiskState};
 
@@ -8,7 +9,7 @@ use super::{
 };
 
 impl Watchers {
-    /// A node tells the members its condition.
+    /// Records the health that a node advertises to the members.
     pub fn says(&mut self, now: Time, id: HostId, condition: Condition) {
         let avoided = &mut self.nodes[id].avoided;
         avoided.iter_mut().for_each(|(_, end)| *end = (now + DISK_RECOVERS).min(*end));
@@ -17,9 +18,11 @@ impl Watchers {
         }
     }
 
-    /// Counts the disks that a put between `from` and `to` can do without. The first number is for its
-    /// log entry: disks that hung, that new files avoid, or that a leader could not reach. The second is for its copies: these, and
-    /// disks that were full or could not take `blob`.
+    /// Counts the disks that a put between `from` and `to` need not wait for.
+    ///
+    /// The first count applies to its log entry: disks that hung, that placement avoided, or that a
+    /// leader could not reach. The second applies to its replicas, and also includes disks that
+    /// were full or rejected `blob`.
     pub(super) fn bad_disks(&self, from: Time, to: Time, blob: BlobId) -> (usize, usize) {
         let within = |spans: &[(Time, Time)]| {
             let mut spans = spans.iter();
@@ -34,10 +37,11 @@ impl Watchers {
         let leaders = (0..self.nodes.len()).filter(|id| within(&self.nodes[*id].reigns(to)));
         let leaders: Vec<HostId> = leaders.collect();
         let is_cut_off = |id: HostId| {
-            // A leader that is cut off from a bad disk may have heard nothing of it for long.
+            // If the disk was already faulty, the leader may not have heard from the node for a
+            // long time before the partition.
             let bad = self.nodes[id].hung.iter().chain(&self.nodes[id].slow);
             let was_bad = |at| bad.clone().any(|(begin, end)| (*begin..=*end).contains(&at));
-            // It has never heard of one that started meanwhile.
+            // The leader has never heard from a node that joined during the partition.
             let is_new = |cut: &Cut| self.nodes[id].joined.is_some_and(|at| at >= cut.begin);
             let is_long = |cut: &&Cut| {
                 self.began(cut) + UNREACHABLE <= to || was_bad(cut.begin) || is_new(cut)
@@ -52,7 +56,7 @@ impl Watchers {
         (without_entry.count(), without_copy.count())
     }
 
-    /// When the cut began, or another one of the same ways that it has followed at once.
+    /// The start of `partition`, or of an earlier one on the same links that it directly followed.
     fn began(&self, cut: &Cut) -> Time {
         let earlier = self.cuts.iter().filter(|it| {
             let mut links = it.links.iter();
@@ -62,7 +66,7 @@ impl Watchers {
         earlier.map(|it| it.begin).min().unwrap_or(cut.begin)
     }
 
-    /// The core of `from` was told whether it can connect to `to`.
+    /// Records that node `from` was told whether it can connect to `to`.
     pub fn connects(&mut self, now: Time, from: HostId, to: HostId, is_reachable: bool) {
         let mut known = self.unconnected.iter_mut();
         let known = known.find(|cut| cut.end.is_none() && cut.links.contains(&(from, to)));

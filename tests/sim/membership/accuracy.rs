@@ -1,4 +1,4 @@
-//! No live member is removed (promise P2).
+//! Failure detector accuracy: no live member is removed (guarantee P2).
 
 use std::time::Duration;
 
@@ -8,26 +8,26 @@ use rayon::prelude::*;
 
 use crate::harness::*;
 
-/// What happens besides the loss of packets.
+/// The fault that is injected in addition to packet loss.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
     None,
-    /// No TCP connection between members works.
+    /// All TCP connections between members fail.
     NoTcp,
     /// Each process is paused for up to 1 s every 10 s.
     Pauses,
-    /// At any time one link is dead in one direction.
+    /// At any time, one link is blocked in one direction.
     OneWay,
 }
 
-/// `HOURS` is the virtual time of all nodes together in each setting.
+/// `HOURS` sets the simulated node-hours per configuration.
 #[test]
 fn loss_pauses_and_broken_links_remove_nobody() {
     let hours: u64 = std::env::var("HOURS").map_or(2, |hours| hours.parse().unwrap());
     let mut settings = Vec::new();
     for fault in [Fault::None, Fault::NoTcp, Fault::Pauses, Fault::OneWay] {
         for size in [2, 6, 10, 100] {
-            // Two members cannot find out which of them has the broken link.
+            // Two members cannot tell which of them has the broken link.
             if fault != Fault::OneWay || size > 2 {
                 settings.extend([0, 3, 10, 20, 30].map(|loss| (fault, size, loss)));
             }
@@ -50,7 +50,7 @@ fn loss_pauses_and_broken_links_remove_nobody() {
     });
 }
 
-/// Injects the next fault. Returns the time until the one after it.
+/// Injects the next fault, and returns the time until the following one.
 fn inject(cluster: &mut Cluster, fault: Fault, size: usize, rng: &mut Rng) -> Duration {
     let mut pick = || Cluster::addr(rng.below(size as u64) as usize);
     let (one, other) = (pick(), pick());
@@ -75,22 +75,22 @@ fn a_long_paused_member_removes_nobody_and_returns() {
     let mut cluster = Cluster::formed(530, 6);
     let paused = Cluster::addr(2);
     cluster.pause(paused, secs(20));
-    cluster.detection(&[], secs(1)).expect("the virtual second passes");
+    cluster.detection(&[], secs(1)).expect("there are no victims to wait for");
     cluster.run(secs(10));
     let gone: Vec<NodeId> = cluster.removals().iter().map(|s| s.node.clone()).collect();
-    assert_eq!(gone, vec![name("n2"); 5], "the five others removed it");
+    assert_eq!(gone, vec![name("n2"); 5], "all five other members must remove it");
     cluster.run(secs(15));
-    assert!(cluster.agreed(6), "the paused member returned");
+    assert!(cluster.agreed(6), "the paused member did not rejoin");
     let blamed: Vec<&ViewChange> =
         cluster.view_changes.iter().filter(|seen| seen.gone && seen.observer == paused).collect();
     assert!(blamed.is_empty(), "the paused member removed others: {blamed:?}");
-    assert_eq!(cluster.core(paused).stats().pauses, 1, "counted once");
+    assert_eq!(cluster.core(paused).stats().pauses, 1, "the pause must be counted once");
     assert!(cluster.emitted(paused, |output| matches!(output, Output::Incarnation(_))));
 }
 
 #[test]
 fn one_way_links_and_a_deaf_member_remove_nobody_else() {
-    // The first node cannot reach the second one, but helpers can.
+    // The first node cannot reach the second one, but indirect probes can.
     let mut cluster = Cluster::formed(540, 6);
     cluster.probes_connect = false;
     let order = cluster.in_ring_order();
@@ -98,8 +98,8 @@ fn one_way_links_and_a_deaf_member_remove_nobody_else() {
     cluster.run(secs(120));
     assert_eq!(cluster.removals(), Vec::<&ViewChange>::new());
     let accusations = cluster.nodes.values().map(|p| p.core.stats().accusations);
-    assert_eq!(accusations.sum::<u64>(), 0, "nobody is suspected either");
-    // A member that receives nothing accuses everyone. Only that member may be removed.
+    assert_eq!(accusations.sum::<u64>(), 0, "no member may be suspected either");
+    // A member that receives nothing accuses all others. Only that member may be removed.
     let mut cluster = Cluster::formed(541, 6);
     let deaf = Cluster::addr(3);
     for addr in cluster.running() {

@@ -1,4 +1,4 @@
-//! Addresses that come late, change, or do not work.
+//! Addresses that are assigned late, change, or are unreachable (guarantee P15).
 
 use std::net::SocketAddr;
 
@@ -19,7 +19,7 @@ fn a_member_with_a_new_address_stays_the_same_member() {
     }
 }
 
-/// No machine has an address when its node starts, as after a power cut if the router is the last to be ready.
+/// No machine has an address when its node starts, as after a power cut if the router boots last.
 #[test]
 fn nodes_without_a_network_wait_for_it() {
     for seed in 0..20 {
@@ -34,13 +34,13 @@ fn nodes_without_a_network_wait_for_it() {
         }
         cluster.start_introducer(0);
         cluster.run(secs(60));
-        let status = cluster.core(nowhere(0)).status().expect("it waits");
+        let status = cluster.core(nowhere(0)).status().expect("node is waiting to join");
         assert!(status.contains("no address"), "{status}");
         for index in 0..5 {
             cluster.run(millis(seed * 20));
             cluster.change_address(nowhere(index), Cluster::addr(index));
         }
-        // One node may have nobody but itself to ask.
+        // A node may have no one to contact but itself.
         if seed % 2 == 0 {
             cluster.stop_introducer(0);
         }
@@ -56,9 +56,9 @@ fn a_node_that_nobody_can_connect_to_is_not_admitted_and_knows_its_port() {
     let node = cluster.start_node(9);
     cluster.run(secs(20));
     assert!(cluster.agreed(4));
-    let status = cluster.core(node).status().expect("it waits");
+    let status = cluster.core(node).status().expect("node is waiting to join");
     assert!(status.contains("Open port 7000 for TCP and UDP"), "{status}");
-    // Somebody opens the firewall.
+    // An operator opens the firewall.
     cluster.probes_connect = true;
     assert!(cluster.run_until(secs(10), |cluster| cluster.agreed(5)));
 }

@@ -1,8 +1,8 @@
-//! A minute of random faults, after which all views must become equal.
+//! A minute of random faults, after which all views must converge.
 //!
-//! The seed decides everything: 4 to 9 nodes, one or two introducers, the quality of the network,
-//! and a dozen or more faults. When all faults have ended, each member must see all members alive
-//! with their newest incarnation within 30 s, and for 5 s after that.
+//! The seed determines everything: 4 to 9 nodes, one or two introducers, the network quality, and a
+//! dozen or more faults. Within 30 s of healing, each member must see all members alive at their
+//! latest incarnation, and must still do so 5 s later.
 
 use std::net::SocketAddr;
 
@@ -10,10 +10,10 @@ use dlc_protocol::types::Rng;
 
 use crate::harness::{Cluster, ProcessState, Trace, millis, secs};
 
-/// How long faults happen, in virtual time.
+/// Duration of the fault phase, in virtual time.
 const FAULTS_SECONDS: u64 = 60;
 
-/// Runs one seed, and prints what happens if `print` is set. The error describes the views.
+/// Runs one seed, printing its trace if `verbose` is set. The error describes each node's view.
 pub fn churn(seed: u64, print: bool) -> Result<(), String> {
     let mut rng = Rng::new(seed ^ 0x0063_6875_726e);
     let count = 4 + rng.below(6) as usize;
@@ -41,15 +41,15 @@ pub fn churn(seed: u64, print: bool) -> Result<(), String> {
     if cluster.agreed(count) {
         Ok(())
     } else {
-        Err(format!("not for long: {}", differences(&cluster)))
+        Err(format!("the views diverged again: {}", differences(&cluster)))
     }
 }
 
 /// Starts or ends one random fault.
 fn inject_fault(cluster: &mut Cluster, rng: &mut Rng, addrs: &mut [SocketAddr]) {
-    // The first two nodes keep running, although they may be cut off. Without any member, or with a
-    // new introducer that no member reaches, the next node with an empty disk would form a second
-    // cluster, and rightly so.
+    // The first two nodes keep running, although they may be partitioned. Without any member, or
+    // with a fresh introducer that no member can reach, the next node with an empty disk would
+    // correctly bootstrap a second cluster.
     let index = 2 + rng.below(addrs.len() as u64 - 2) as usize;
     let other = rng.below(addrs.len() as u64) as usize;
     let addr = addrs[index];
@@ -77,7 +77,7 @@ fn inject_fault(cluster: &mut Cluster, rng: &mut Rng, addrs: &mut [SocketAddr]) 
             }
         }
         9 if on && rng.chance(50) => {
-            // The process hangs, and a second one starts under its name. One of the two must end.
+            // The process hangs, and a second one starts under its name. One of the two must exit.
             cluster.pause(addr, secs(3));
             cluster.run(millis(rng.below(3000)));
             let twin = Cluster::addr(100 + cluster.nodes.len());
@@ -89,7 +89,7 @@ fn inject_fault(cluster: &mut Cluster, rng: &mut Rng, addrs: &mut [SocketAddr]) 
     }
 }
 
-/// Starts a stopped node, in most cases at its old address and on its old disk.
+/// Restarts a stopped node, usually at its old address and on its old disk.
 fn restart_node(cluster: &mut Cluster, rng: &mut Rng, addr: &mut SocketAddr) {
     let wiped = rng.chance(20);
     let new = if rng.chance(20) { Cluster::addr(100 + cluster.nodes.len()) } else { *addr };
@@ -101,7 +101,7 @@ fn restart_node(cluster: &mut Cluster, rng: &mut Rng, addr: &mut SocketAddr) {
 fn heal(cluster: &mut Cluster, rng: &mut Rng, addrs: &mut [SocketAddr]) {
     cluster.cut.clear();
     cluster.loss = 0;
-    // By then, all leaving nodes have left.
+    // Wait until all pauses are over and all leaving nodes have left.
     let paused = cluster.nodes.values().map(|process| process.paused_until);
     let last = paused.max().expect("nodes").max(cluster.now);
     cluster.run(last.since(cluster.now) + secs(1));
@@ -115,7 +115,7 @@ fn heal(cluster: &mut Cluster, rng: &mut Rng, addrs: &mut [SocketAddr]) {
     }
 }
 
-/// The view of each node.
+/// Formats the view of each node.
 fn differences(cluster: &Cluster) -> String {
     let of = |(addr, process): (&SocketAddr, &crate::harness::Process)| {
         let view = process.core.view().members.values();

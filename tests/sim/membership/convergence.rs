@@ -1,4 +1,4 @@
-//! Views become equal again after any fault, and a steady cluster sends little.
+//! Views converge after any fault, and steady-state traffic is low.
 
 use rayon::prelude::*;
 
@@ -17,16 +17,16 @@ fn a_partitioned_cluster_becomes_one_again() {
             [left[0], right[0]].map(|addr| cluster.core(addr).view().members.len()).to_vec();
         assert_eq!(sizes, [left.len(), right.len()]);
         let come = cluster.view_changes.iter().filter(|seen| !seen.gone);
-        assert_eq!(come.count(), 0, "nobody returns, although both parts reach the introducer");
+        assert_eq!(come.count(), 0, "a shared introducer must not re-add partitioned members");
         cluster.cut.clear();
-        // The parts must also find each other without an introducer.
+        // The two sides must also merge without an introducer.
         cluster.introducers.get_mut(&Cluster::introducer_addr(0)).unwrap().up = seed % 2 == 0;
         let healed = cluster.run_until(secs(20), |cluster| cluster.agreed(10));
         assert!(healed, "seed {seed}");
     }
 }
 
-/// `SEED=n` runs only that seed, and prints what happens. `SEEDS=n` runs this many.
+/// `SEED=n` runs only that seed and prints its trace. `SEEDS=n` sets the number of seeds.
 #[test]
 fn views_converge_after_churn() {
     let number = |name| std::env::var(name).map(|text| text.parse().expect("a number"));
@@ -48,7 +48,7 @@ fn steady_traffic_is_small() {
         let before = cluster.bytes_sent;
         cluster.run(secs(100));
         let bytes = (cluster.bytes_sent - before) / 100 / size;
-        println!("{size} members: {bytes} bytes a second from each");
-        assert!(bytes <= 320, "{size} members: {bytes} bytes a second");
+        println!("{size} members: {bytes} bytes/s per member");
+        assert!(bytes <= 320, "{size} members: {bytes} bytes/s per member");
     }
 }

@@ -1,10 +1,11 @@
-//! All live members learn of a failure in time (promise P1), and the evidence log says why.
+//! Failure detector completeness: all live members detect a failure in time (guarantee P1), and the
+//! evidence log explains the removal.
 
 use crate::harness::*;
 
 #[test]
 fn silent_failures_are_known_to_all_in_five_seconds_and_usually_in_three() {
-    // With one failure, all 40 take at most 3 s. With three neighbours on the ring, 37 of 40 do.
+    // With one failure, all 40 runs take at most 3 s. With three ring neighbours, 37 of 40 do.
     for (first_seed, count, usual) in [(100, 1, 39), (200, 3, 36)] {
         let mut spans = Vec::new();
         for seed in 0..40 {
@@ -15,7 +16,7 @@ fn silent_failures_are_known_to_all_in_five_seconds_and_usually_in_three() {
             let victims = &order[..count];
             victims.iter().for_each(|addr| cluster.silence(*addr));
             let span = cluster.detection(victims, secs(5));
-            spans.push(span.expect("known to all in time"));
+            spans.push(span.expect("all members detect the failure in time"));
             cluster.run(secs(10));
             assert!(cluster.agreed(10 - count));
             let victims: Vec<_> = victims.iter().map(|it| &cluster.core(*it).me().node).collect();
@@ -35,7 +36,7 @@ fn the_last_of_four_members_notices_that_three_failed() {
         cluster.run(millis(seed * 53));
         let victims = [Cluster::addr(0), Cluster::addr(1), Cluster::addr(2)];
         victims.iter().for_each(|addr| cluster.silence(*addr));
-        cluster.detection(&victims, secs(5)).expect("known to all in time");
+        cluster.detection(&victims, secs(5)).expect("the survivor detects the failures in time");
     }
 }
 
@@ -50,7 +51,7 @@ fn a_killed_process_is_known_to_all_within_a_second() {
             _ => vec![order[0]],
         };
         victims.iter().for_each(|addr| cluster.crash(*addr));
-        let span = cluster.detection(&victims, secs(1)).expect("known to all in time");
+        let span = cluster.detection(&victims, secs(1)).expect("all members detect the crash");
         assert!(span <= secs(1), "{count} nodes: {span:?}");
     }
 }

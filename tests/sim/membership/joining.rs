@@ -1,4 +1,4 @@
-//! Joining, leaving and returning, while introducers start and stop.
+//! Joining, leaving and rejoining while introducers start and stop.
 
 use dlc_membership::*;
 use dlc_protocol::membership::{Address, Datagram, MemberDatagram, Message, Tag};
@@ -24,12 +24,12 @@ fn a_join_waits_with_a_message_while_no_introducer_is_up() {
     assert!(cluster.run_until(secs(4), |cluster| cluster.agreed(1)));
 }
 
-/// Something that happens to a cluster.
+/// A disturbance that a test case applies to the cluster.
 type Event = fn(&mut Cluster);
 
 #[test]
 fn a_restarted_node_returns_whatever_became_of_the_introducer() {
-    // How long the node is down, in milliseconds, and how many seconds its return may take.
+    // Each case: the event, the node's downtime in milliseconds, and the rejoin limit in seconds.
     let cases: [(Event, u64, u64); 3] = [
         (|_| {}, 20, 2),
         (|cluster| cluster.stop_introducer(0), 10_000, 5),
@@ -43,7 +43,7 @@ fn a_restarted_node_returns_whatever_became_of_the_introducer() {
         cluster.run(millis(down));
         cluster.restart(Cluster::addr(1), false);
         let has_returned = cluster.run_until(secs(limit), |cluster| cluster.agreed(5));
-        // Late updates about the old process must not matter.
+        // Delayed updates about the old process must have no effect.
         cluster.run(secs(10));
         assert!(has_returned && cluster.agreed(5), "seed {seed}");
     }
@@ -59,7 +59,7 @@ fn a_new_node_finds_the_cluster_whatever_became_of_the_introducer() {
         cluster.start_introducer(0);
         cluster.run(millis(1600));
     };
-    // The members know only the address where it ran before.
+    // The members only know the introducer's previous address.
     let moved: Event = |cluster| {
         cluster.stop_introducer(0);
         cluster.run(secs(20));
@@ -75,7 +75,7 @@ fn a_new_node_finds_the_cluster_whatever_became_of_the_introducer() {
     }
 }
 
-/// The first introducer restarts, and knows a member of another cluster.
+/// Restarts the first introducer, and announces a member of another cluster to it.
 fn restart_introducer_in_another_cluster(cluster: &mut Cluster) {
     cluster.start_introducer(0);
     let announcement = Datagram::Member(MemberDatagram {
@@ -114,7 +114,7 @@ fn leaving_is_not_a_failure() {
     cluster.run(secs(10));
     assert!(cluster.emitted(leaver, |output| *output == Output::Left));
     for process in cluster.nodes.values() {
-        assert_eq!(process.core.stats().accusations, 0, "nobody is accused");
+        assert_eq!(process.core.stats().accusations, 0, "no member may be accused");
         assert_eq!(process.core.stats().removals, 0);
     }
     // The node may join again.
@@ -151,7 +151,7 @@ fn a_second_introducer_never_begins_a_cluster() {
     assert!(status.contains("knows no member"), "{status}");
 }
 
-/// The first machine has lost its disk and begun a new cluster before the others are back.
+/// The first machine loses its disk and bootstraps a new cluster before the others return.
 #[test]
 fn members_find_each_other_although_their_introducer_serves_a_new_cluster() {
     let mut cluster = Cluster::formed(786, 5);
@@ -161,7 +161,7 @@ fn members_find_each_other_although_their_introducer_serves_a_new_cluster() {
     cluster.start_introducer(0);
     cluster.restart(Cluster::addr(0), true);
     cluster.run(secs(9));
-    assert_ne!(cluster.core(Cluster::addr(0)).cluster(), id, "a new cluster");
+    assert_ne!(cluster.core(Cluster::addr(0)).cluster(), id, "expected a new cluster");
     for index in 1..5 {
         cluster.restart(Cluster::addr(index), false);
     }
@@ -182,7 +182,7 @@ fn a_silent_cluster_is_not_replaced_by_a_new_one() {
     let newcomer = cluster.start_node(7);
     cluster.run(secs(10));
     let status = cluster.core(newcomer).status().unwrap();
-    assert!(status.contains("silent"), "{status}");
+    assert!(status.contains("is responding"), "{status}");
     // One of the old members returns. The new node joins the same cluster.
     cluster.restart(Cluster::addr(1), false);
     assert!(cluster.run_until(secs(6), |cluster| cluster.agreed(2)));

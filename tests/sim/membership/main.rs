@@ -1,4 +1,4 @@
-//! The promises of membership (P1, P2), tested on whole clusters in virtual time.
+//! Tests of the membership guarantees (P1, P2) on whole clusters in virtual time.
 
 mod accuracy;
 mod addresses;

@@ -1,4 +1,4 @@
-//! Each name belongs to one process.
+//! Each node name belongs to at most one process (guarantee P16).
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,8 @@ use crate::harness::*;
 
 #[test]
 fn a_live_holder_keeps_its_name() {
-    // Whether the newcomer is a copy, whether an introducer runs, and the holder's pause in milliseconds.
+    // Each case: whether the newcomer uses a clone of the holder's data directory, whether an
+    // introducer is running, and the holder's pause in milliseconds.
     let cases = [(false, true, 0), (true, true, 0), (false, false, 0)];
     let paused = [(false, true, 950); 10];
     for (seed, (copies, has_introducer, pause)) in (0..).zip([&paused[..], &cases].concat()) {
@@ -46,14 +47,14 @@ fn a_silent_holder_is_replaced_and_ends_when_it_resumes() {
     let twin = cluster.start_named(8, "n2", StorageId(78));
     assert!(cluster.run_until(secs(2), |cluster| cluster.agreed(4)));
     assert!(cluster.core(twin).me().incarnation > Incarnation(1));
-    // The holder resumes, learns that its name is taken, and ends.
+    // The holder resumes, learns that its name is taken, and exits.
     cluster.resume(holder);
     cluster.run(secs(10));
     assert!(cluster.emitted(holder, |output| matches!(output, Output::Evicted { .. })));
     assert!(cluster.agreed(4));
 }
 
-/// Whether the node at `addr` was told that its data directory is a copy.
+/// Whether the node at `addr` was refused because its data directory is a clone.
 fn is_copy(cluster: &Cluster, addr: SocketAddr) -> bool {
     matches!(cluster.refusal(addr), Some(JoinRefusal::Copy { .. }))
 }
@@ -76,7 +77,7 @@ fn a_copy_finds_the_original_if_both_start_at_once() {
     }
 }
 
-/// Each was alone, as the only member of a cluster with the same id.
+/// Each clone has been the sole member of a cluster with the same id.
 #[test]
 fn one_of_two_live_copies_continues_when_they_meet() {
     for seed in 0..20 {
@@ -105,7 +106,7 @@ fn machines_with_one_host_name_get_numbers_even_at_the_same_moment() {
         for _ in 0..1_500 {
             cluster.run(millis(10));
             for index in 0..6 {
-                // The driver starts the process again under the free name.
+                // Like the driver, restart the process under the suggested free name.
                 if let Some(JoinRefusal::NameInUse { free, .. }) =
                     cluster.refusal(Cluster::addr(index)).cloned()
                 {

@@ -1,15 +1,15 @@
-//! Blobs on disk. Each has a file of its own, which describes itself in a trailer:
+//! The local blob store. Each blob is a self-describing file that ends in a trailer:
 //!
 //! ```text
 //! content, trailer, crc32(trailer): u32, length(trailer): u32, MAGIC
 //! ```
 //!
-//! The trailer has the blob id, the SDFS name, and the length and digest of the content. The
-//! catalog can therefore be rebuilt from the files alone. A node has a blob if the file has its
+//! The trailer holds the blob id, the SDFS name, and the length and BLAKE3 digest of the content,
+//! so the catalog can be rebuilt from the files alone. A node holds a blob if its file has the
 //! final name and a valid trailer. Reading the whole content verifies the digest.
 //!
-//! Decides: when a blob is durable, how much of the disk uploads may use, and that damaged copies are
-//! quarantined. Leaves to others: which blobs to keep, and how to replace a damaged one.
+//! The store also reserves disk space for uploads and quarantines corrupt replicas. SDFS decides
+//! which blobs to keep, and repairs lost ones.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -23,42 +23,43 @@ use parking_lot::Mutex;
 
 use super::{DiskError, io_error, sync_directory};
 
-/// Uploads always leave this many bytes free, so that the log can still be written.
+/// Uploads always leave this many bytes free, so that the log stays writable.
 pub const FREE_BYTES_MIN: u64 = 64 << 20;
-/// And room for this many files, which a disk counts as inodes.
+/// Uploads also leave this many inodes free.
 const FREE_FILES_MIN: u64 = 32;
-/// Each time this many bytes are written, the kernel is asked to write them to disk, so that the final sync is short.
+/// Writeback is started after every this many bytes, to keep the final fsync short.
 const WRITE_BACK_BYTES: u64 = 1 << 20;
-/// End of every blob file.
+/// The last bytes of every blob file.
 const MAGIC: [u8; 8] = *b"DLCBLOB1";
 const FOOTER: u64 = 16;
-/// Longest trailer, in bytes. The name in it has up to 1,024.
+/// Maximum trailer size, in bytes. The name in it takes up to 1,024.
 const TRAILER_MAX: u64 = 2048;
 const FOLDERS: u64 = 256;
-/// Maximum number of damaged files that are kept for inspection.
+/// Maximum number of corrupt files kept for inspection.
 const QUARANTINE_MAX: usize = 100;
 
-/// The blobs of a data directory. Threads may share it.
+/// The blobs of a data directory. Safe to share between threads.
 #[derive(Debug)]
 pub struct Blobs {
     blobs: PathBuf,
     incoming: PathBuf,
     corrupt: PathBuf,
     unreadable: PathBuf,
-    /// Number of the next temporary file.
+    /// Name of the next temporary file.
     next: AtomicU64,
-    /// Whether this process has made each of the folders durable.
+    /// For each shard, whether this process has created and synced its directory.
     has_folder: Vec<AtomicBool>,
-    /// Bytes that uploads leave free.
+    /// Bytes that uploads must leave free for the log.
     log_reserve: AtomicU64,
-    /// Bytes that are reserved for uploads and not written yet.
+    /// Bytes reserved for uploads but not yet written.
     reserved: Mutex<u64>,
     written: AtomicU64,
 }
 
 impl Blobs {
-    /// Opens the blobs of the data directory `directory` and lists them. Unfinished uploads are
-    /// deleted: they were never reported as stored. Damaged files are quarantined.
+    /// Opens the blob store in the data directory `directory`, and returns it with the sorted ids
+    /// of its blobs. Deletes unfinished uploads, which were never acknowledged, and quarantines
+    /// corrupt files.
     pub fn open(directory: &Path) -> Result<(Blobs, Vec<BlobId>), DiskError> {
         let blobs = Blobs {
             blobs: directory.join("blobs"),
@@ -83,7 +84,8 @@ impl Blobs {
         Ok((blobs, held))
     }
 
-    /// Tries the copies again that could not be read. If a whole disk was out of reach for a while, they are good.
+    /// Moves unreadable replicas back for another try. They are intact if the disk was only
+    /// temporarily unavailable.
     fn restore_unreadable(&self) -> Result<(), DiskError> {
         for file in entries(&self.unreadable)? {
             let Some(blob) = blob_of(&file) else {
@@ -94,7 +96,7 @@ impl Blobs {
             let has_replacement = path.exists();
             let moved =
                 if has_replacement { fs::remove_file(&file) } else { fs::rename(&file, &path) };
-            moved.map_err(io_error("move back or remove", &file))?;
+            moved.map_err(io_error("restore or remove", &file))?;
         }
         Ok(())
     }
@@ -104,7 +106,7 @@ impl Blobs {
         for folder in entries(&self.blobs)? {
             if !folder.is_dir() {
                 log::warn!(
-                    "{} is not a folder of blobs: it is ignored, and can be removed",
+                    "ignoring {}: it is not a blob directory, and can be removed",
                     folder.display()
                 );
                 continue;
@@ -121,7 +123,7 @@ impl Blobs {
         Ok(held)
     }
 
-    /// The trailers of all blobs in folder number `folder`, except for those that cannot be read.
+    /// The trailers of all readable blobs in `shard`, sorted by id.
     pub fn survey(&self, folder: u8) -> Vec<Blob> {
         let folder = self.blobs.join(folder_name(folder.into()));
         let paths = entries(&folder).unwrap_or_default();
@@ -131,13 +133,13 @@ impl Blobs {
         found
     }
 
-    /// Sets how many bytes uploads leave free for the log.
+    /// Sets how many bytes uploads must leave free for the log.
     pub fn set_reserve(&self, bytes: u64) {
         self.log_reserve.store(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes for new uploads: the free space without what is reserved for the log and for other
-    /// uploads.
+    /// Bytes available to new uploads: the free space minus the reservations for the log and for
+    /// uploads in progress.
     pub fn free_bytes(&self) -> Result<u64, DiskError> {
         self.free_besides(*self.reserved.lock())
     }
@@ -145,36 +147,38 @@ impl Blobs {
     fn free_besides(&self, reserved: u64) -> Result<u64, DiskError> {
         let space = rustix::fs::statvfs(&self.blobs)
             .map_err(|errno| io_error("read the free space of", &self.blobs)(errno.into()))?;
-        // Some file systems have no limit on files, and say 0.
+        // File systems without an inode limit report a total of 0.
         let has_files = space.f_files == 0 || space.f_favail >= FREE_FILES_MIN;
         let free = if has_files { space.f_bavail.saturating_mul(space.f_frsize) } else { 0 };
         Ok(free.saturating_sub(self.log_reserve.load(Ordering::Relaxed) + reserved))
     }
 
-    /// Whether a blob has begun to arrive, and is not complete.
+    /// Whether any blob is still being received.
     pub fn awaits_bytes(&self) -> bool {
         *self.reserved.lock() > 0
     }
 
-    /// Bytes of blobs that this process has written.
+    /// Total blob bytes written by this process.
     pub fn written(&self) -> u64 {
         self.written.load(Ordering::Relaxed)
     }
 
     /// Reserves disk space for an upload.
     ///
-    /// *Errors*: [`DiskError::TooFull`].
+    /// # Errors
+    ///
+    /// [`DiskError::InsufficientSpace`] if fewer than `bytes` bytes are available.
     pub fn reserve_space(&self, bytes: u64) -> Result<Reservation<'_>, DiskError> {
         let mut reserved = self.reserved.lock();
         let free = self.free_besides(*reserved)?;
         if free < bytes {
-            return Err(DiskError::TooFull { path: self.blobs.clone(), wanted: bytes, free });
+            return Err(DiskError::TooFull { path: self.blobs.clone(), required: bytes, free });
         }
         *reserved += bytes;
         Ok(Reservation { blobs: self, bytes })
     }
 
-    /// Starts to write `blob`, whose content will have `bytes` bytes, and reserves disk space for it.
+    /// Reserves `bytes` bytes of disk space and starts writing `blob`.
     pub fn create(
         &self,
         blob: BlobId,
@@ -184,11 +188,12 @@ impl Blobs {
         self.reserve_space(bytes)?.create(blob, name, bytes)
     }
 
-    /// Opens a blob that is being written to the file `temporary`. The file moves when the blob is complete.
+    /// Opens a blob that is being written to `temporary`, or its final path if it has been renamed.
     pub fn open_incoming(&self, temporary: &Path, blob: BlobId) -> io::Result<File> {
         File::open(temporary).or_else(|_| File::open(self.path(blob)))
     }
 
+    /// Starts a batch of blobs that are committed together.
     pub fn batch(&self) -> Result<BlobBatch<'_>, DiskError> {
         let opened = File::open(&self.blobs);
         Ok(BlobBatch {
@@ -205,13 +210,13 @@ impl Blobs {
         Ok(reader)
     }
 
-    /// Opens `blob` for a receiver that verifies the digest.
+    /// Opens `blob` without digest verification, for a receiver that does its own.
     pub fn open_unchecked(&self, blob: BlobId) -> Result<BlobReader<'_>, DiskError> {
         let (file, trailer) = self.open_file(&self.path(blob))?;
         Ok(BlobReader { blobs: self, file, left: trailer.bytes, hasher: None, trailer })
     }
 
-    /// The whole content of `blob`, verified.
+    /// Reads and verifies the whole content of `blob`.
     pub fn read(&self, blob: BlobId) -> Result<Vec<u8>, DiskError> {
         let mut reader = self.open_checked(blob)?;
         let mut content = vec![0; reader.left() as usize];
@@ -219,10 +224,12 @@ impl Blobs {
         Ok(content)
     }
 
-    /// The content of `blob`, which must have this length and digest. Cheaper than [`Blobs::read`]
-    /// for a small blob: it skips the trailer.
+    /// Reads `blob`, which must have the given length and digest. Cheaper than [`BlobStore::read`]
+    /// for small blobs, because it skips the trailer.
     ///
-    /// *Errors*: those of [`Blobs::read`], and `NoBlob` if the content differs.
+    /// # Errors
+    ///
+    /// Those of [`BlobStore::read`], and [`DiskError::BlobNotFound`] if the content differs.
     pub fn read_known(
         &self,
         blob: BlobId,
@@ -231,7 +238,7 @@ impl Blobs {
     ) -> Result<Vec<u8>, DiskError> {
         if let Ok(file) = File::open(self.path(blob)) {
             let mut content = Vec::with_capacity(bytes as usize);
-            // `read` below finds out what is wrong.
+            // On failure, the slow path below diagnoses the problem.
             let _ = file.take(bytes).read_to_end(&mut content);
             if content.len() as u64 == bytes && Digest::of(&content) == digest {
                 return Ok(content);
@@ -241,8 +248,8 @@ impl Blobs {
         if Digest::of(&content) == digest { Ok(content) } else { Err(DiskError::NoBlob(blob)) }
     }
 
-    /// Removes these blobs, if they exist. Nothing is synced: if a crash brings a blob back, the
-    /// next sweep removes it again.
+    /// Removes these blobs, ignoring missing ones. The removals are not synced: if a crash brings a
+    /// blob back, the next sweep removes it again.
     pub fn remove(&self, blobs: &[BlobId]) -> Result<(), DiskError> {
         for blob in blobs {
             let path = self.path(*blob);
@@ -256,23 +263,26 @@ impl Blobs {
         Ok(())
     }
 
-    /// Whether this disk has `blob` already, and its name is durable. Another thread may be about to make it so.
+    /// Whether `blob` is durably stored with this digest. Syncs its directory, because the thread
+    /// that renamed the file may not have done so yet.
     pub fn keeps(&self, blob: BlobId, digest: Digest) -> bool {
         let path = self.path(blob);
-        let folder = path.parent().expect("a blob is in a folder");
+        let folder = path.parent().expect("a blob path has a parent");
         self.holds_same(blob, digest).unwrap_or(false) && sync_directory(folder).is_ok()
     }
 
-    /// Whether this disk has `blob` already.
+    /// Whether `blob` is already stored with this digest.
     ///
-    /// *Errors*: it has another content. The content of a blob id never changes.
+    /// # Errors
+    ///
+    /// Fails if it is stored with a different digest. Blobs are immutable.
     fn holds_same(&self, blob: BlobId, digest: Digest) -> Result<bool, DiskError> {
         let path = self.path(blob);
         match self.open_file(&path) {
             Ok((_, trailer)) if trailer.digest == digest => Ok(true),
             Ok(_) => Err(DiskError::Damaged {
                 path,
-                problem: "this blob already exists with another content: start the upload again"
+                problem: "this blob already exists with different content: restart the upload"
                     .into(),
             }),
             Err(DiskError::NoBlob(_) | DiskError::Corrupt { .. }) => Ok(false),
@@ -280,8 +290,8 @@ impl Blobs {
         }
     }
 
-    /// Moves a damaged file to `corrupt/`, where operators can inspect it. Deletes the oldest one
-    /// if there are too many. Returns the error to report.
+    /// Moves a corrupt file to `corrupt/` for inspection, deleting the oldest files there if the
+    /// limit is reached. Returns the error to report.
     fn quarantine(&self, file: &Path) -> DiskError {
         let modified = |path: &PathBuf| fs::metadata(path).and_then(|it| it.modified()).ok();
         let mut quarantined = entries(&self.corrupt).unwrap_or_default();
@@ -293,7 +303,8 @@ impl Blobs {
         self.set_aside(file, &self.corrupt)
     }
 
-    /// Moves a file out of the way, so that another copy can take its place. Returns the error to report.
+    /// Moves a file into `directory`, so that a new replica can replace it. Returns the error to
+    /// report.
     fn set_aside(&self, file: &Path, folder: &Path) -> DiskError {
         let path = folder.join(file.file_name().unwrap_or_default());
         if let Err(error) = fs::rename(file, &path) {
@@ -313,23 +324,25 @@ impl Blobs {
         self.blobs.join(folder).join(blob.to_string())
     }
 
-    /// Creates the folder of `blob` and makes it durable.
+    /// Creates the shard directory of `blob` and makes it durable.
     fn create_folder(&self, blob: BlobId) -> Result<(), DiskError> {
         let has_folder = &self.has_folder[(blob.counter % FOLDERS) as usize];
         if has_folder.load(Ordering::Acquire) {
             return Ok(());
         }
         let path = self.path(blob);
-        let folder = path.parent().expect("a blob is in a folder");
+        let folder = path.parent().expect("a blob path has a parent");
         fs::create_dir_all(folder).map_err(io_error("create the directory", folder))?;
         sync_directory(&self.blobs)?;
         has_folder.store(true, Ordering::Release);
         Ok(())
     }
 
-    /// Opens the blob file at `path` and reads its trailer. A damaged file is quarantined.
+    /// Opens the blob file at `path` and reads its trailer. A corrupt file is quarantined.
     ///
-    /// *Errors*: `NoBlob` if there is no such file.
+    /// # Errors
+    ///
+    /// [`DiskError::BlobNotFound`] if the file does not exist.
     fn open_file(&self, path: &Path) -> Result<(File, Blob), DiskError> {
         let file = File::open(path).map_err(|cause| match blob_of(path) {
             Some(blob) if cause.kind() == io::ErrorKind::NotFound => DiskError::NoBlob(blob),
@@ -340,7 +353,7 @@ impl Blobs {
         Ok((file, trailer))
     }
 
-    /// Reads the trailer of the blob file `file` at `path`, which has `size` bytes.
+    /// Reads and validates the trailer of `file`, which is at `path` and has `size` bytes.
     pub(crate) fn check_trailer(
         &self,
         path: &Path,
@@ -354,9 +367,10 @@ impl Blobs {
         }
     }
 
-    /// The error to report after a read of the file at `path` has failed. If the disk cannot read a part of
-    /// the file, the file is set aside until the next start. None of these files is deleted: the disk may
-    /// fail for a while and then return all of them.
+    /// Handles a failed read of `path`, and returns the error to report.
+    ///
+    /// After a media error the file is moved to `unreadable/` until the next start. Those files are
+    /// never deleted, because the disk failure may be transient.
     fn read_error(&self, path: &Path, cause: io::Error) -> DiskError {
         let error = io_error("read", path)(cause);
         if !error.is_loss() {
@@ -371,7 +385,7 @@ fn folder_name(number: u64) -> String {
     format!("{number:02x}")
 }
 
-/// The blob that the file name `TERM-COUNTER` stands for.
+/// Parses a file name of the form `TERM-COUNTER`.
 fn blob_of(file: &Path) -> Option<BlobId> {
     let (term, counter) = file.file_name()?.to_str()?.split_once('-')?;
     Some(BlobId { term: Term(term.parse().ok()?), counter: counter.parse().ok()? })
@@ -384,7 +398,7 @@ fn entries(folder: &Path) -> Result<Vec<PathBuf>, DiskError> {
     list().map_err(io_error("list", folder))
 }
 
-/// The trailer of a file of `size` bytes. `None` if it is invalid.
+/// Reads the trailer of a file of `size` bytes. Returns `None` if it is invalid.
 fn read_trailer(file: &File, size: u64) -> io::Result<Option<Blob>> {
     let mut footer = [0; FOOTER as usize];
     if size < FOOTER {
@@ -414,18 +428,18 @@ fn encode_trailer(trailer: &Blob) -> Vec<u8> {
     bytes
 }
 
-/// A temporary file. It is deleted on drop, unless it was renamed: then its old name is not used again.
+/// Deletes a temporary file on drop. After a rename that is a no-op, since names are never reused.
 #[derive(Debug)]
 struct TemporaryFile(PathBuf);
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        // If this fails, the next start deletes the file.
+        // If this fails, the file is deleted at the next start.
         let _ = fs::remove_file(&self.0);
     }
 }
 
-/// Disk space that is reserved for an upload. Dropping it releases what was not used.
+/// Disk space reserved for an upload. Dropping it releases the unused part.
 #[derive(Debug)]
 pub struct Reservation<'a> {
     blobs: &'a Blobs,
@@ -433,7 +447,7 @@ pub struct Reservation<'a> {
 }
 
 impl<'a> Reservation<'a> {
-    /// Starts to write `blob`, whose content will use `bytes` bytes of this reservation.
+    /// Starts writing `blob`, which takes `bytes` bytes of this reservation.
     pub fn create(
         &mut self,
         blob: BlobId,
@@ -462,7 +476,7 @@ impl<'a> Reservation<'a> {
         })
     }
 
-    /// Releases `bytes`, which are written or not needed.
+    /// Releases `bytes` bytes that have been written or are no longer needed.
     fn release(&mut self, bytes: u64) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
@@ -476,7 +490,7 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// A blob that is being written. Dropping it before [`BlobWriter::finish`] deletes it.
+/// A blob being written. Dropping it before [`BlobWriter::finish`] deletes the partial file.
 #[derive(Debug)]
 pub struct BlobWriter<'a> {
     file: File,
@@ -486,16 +500,17 @@ pub struct BlobWriter<'a> {
     name: FileName,
     hasher: blake3::Hasher,
     bytes: u64,
-    /// Up to here the kernel was asked to write the content to disk.
+    /// The offset up to which writeback has been started.
     write_back_started: u64,
 }
 
 impl BlobWriter<'_> {
-    /// The temporary file.
+    /// The path of the temporary file.
     pub fn path(&self) -> &Path {
         &self.temporary.0
     }
 
+    /// Appends `chunk` to the blob's content.
     pub fn write(&mut self, chunk: &[u8]) -> Result<(), DiskError> {
         self.file.write_all(chunk).map_err(io_error("write", &self.temporary.0))?;
         self.reservation.release(chunk.len() as u64);
@@ -520,11 +535,10 @@ impl BlobWriter<'_> {
     }
 }
 
-/// Asks the kernel to start writing a range to disk, without waiting. Only the later sync makes it
-/// durable.
+/// Starts asynchronous writeback of a byte range. Durability still requires the later fsync.
 fn start_write_back(file: &File, offset: u64, bytes: u64) {
     use std::os::fd::AsRawFd;
-    // SAFETY: the descriptor is valid during the call, and the call accesses no memory of this process.
+    // SAFETY: the descriptor is valid for the duration of the call, which takes no pointers.
     unsafe {
         libc::sync_file_range(
             file.as_raw_fd(),
@@ -535,19 +549,21 @@ fn start_write_back(file: &File, offset: u64, bytes: u64) {
     }
 }
 
-/// New blobs that become durable together. First their contents are synced, and then their names. A sync of the whole file system
-/// is cheaper than one for each of many small files, but also waits for what other programs have written.
+/// Group commit of new blobs: syncs their contents, renames them, then syncs the directories.
+///
+/// Several small files share one `syncfs`. That is cheaper than one fsync each, but also waits for
+/// the writes of other programs.
 #[derive(Debug)]
 pub struct BlobBatch<'a> {
     blobs: &'a Blobs,
-    /// A sync only reports errors that came after its file was opened.
+    /// Opened up front, because `syncfs` reports only errors that occur after the open.
     folder: File,
     written: Vec<(TemporaryFile, Blob)>,
 }
 
 impl<'a> BlobBatch<'a> {
-    /// Adds a blob whose content is complete, and returns its digest. It is not durable before
-    /// `finish`.
+    /// Adds a fully written blob and returns its digest. It is not durable until
+    /// [`BlobBatch::commit`].
     pub fn add(&mut self, mut writer: BlobWriter<'a>) -> Result<Digest, DiskError> {
         let digest = Digest(*writer.hasher.finalize().as_bytes());
         let trailer = Blob { id: writer.blob, name: writer.name, bytes: writer.bytes, digest };
@@ -557,7 +573,11 @@ impl<'a> BlobBatch<'a> {
         Ok(digest)
     }
 
-    /// Makes all blobs durable. After an error none of them counts as stored.
+    /// Makes all blobs durable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a sync or a rename does. None of the blobs may then be reported as stored.
     pub fn finish(self) -> Result<(), DiskError> {
         let is_small = |new: &Blob| new.bytes < WRITE_BACK_BYTES;
         let are_many = self.written.iter().filter(|(_, new)| is_small(new)).count() > 1;
@@ -604,24 +624,28 @@ pub struct BlobReader<'a> {
 }
 
 impl BlobReader<'_> {
-    /// Bytes that are left to read.
+    /// The number of bytes left to read.
     pub fn left(&self) -> u64 {
         self.left
     }
 
-    /// Removes the file from the page cache, so that the next reads come from the disk. Best effort.
+    /// Evicts the file from the page cache, so that later reads hit the disk. Best effort.
     pub fn forget_cached(&self) {
         let all = std::num::NonZeroU64::new(self.trailer.bytes);
         let _ = rustix::fs::fadvise(&self.file, 0, all, rustix::fs::Advice::DontNeed);
     }
 
+    /// The blob's metadata.
     pub fn trailer(&self) -> &Blob {
         &self.trailer
     }
 
-    /// Reads the next bytes and returns their number, 0 at the end.
+    /// Reads into `buffer` and returns the number of bytes read, or 0 at the end.
     ///
-    /// *Errors*: [`DiskError::Corrupt`] instead of the last bytes if the digest is verified and wrong.
+    /// # Errors
+    ///
+    /// If the digest is verified and does not match, the final read returns
+    /// [`DiskError::Corrupt`].
     pub fn read(&mut self, buffer: &mut [u8]) -> Result<usize, DiskError> {
         if self.left == 0 && self.trailer.bytes > 0 {
             return Ok(0);

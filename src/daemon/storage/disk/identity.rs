@@ -1,8 +1,7 @@
-//! The identity of a data directory: what a node must remember from one start to the next.
+//! The data directory's lock, and the node identity that persists across restarts.
 //!
-//! Decides: that a directory belongs to one node name and is used by one process, and that a node
-//! may start on a full disk and save its identity later. Leaves to others: how ids are drawn, what
-//! they mean, and when to save.
+//! A directory belongs to one node name, and is used by one process at a time. A node can restart
+//! on a full disk and save its identity later.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io;
@@ -19,12 +18,12 @@ use super::{DiskError, io_error, replace_file};
 
 const ADDRESS: &str = "address";
 const HISTORY: &str = "history";
-/// Content of the file `format`: the version of the layout.
+/// Content of the `format` file, which versions the layout.
 const FORMAT: &str = "dlc data directory, format 8\n";
 /// Maximum number of member addresses that are saved.
 const MEMBERS_MAX: usize = 1000;
 
-/// The content of `identity.json`. Ids are hexadecimal text.
+/// The content of `identity.json`. Ids are hexadecimal strings.
 #[derive(Serialize, Deserialize)]
 struct IdentityFile {
     node: String,
@@ -34,31 +33,35 @@ struct IdentityFile {
     members: Vec<SocketAddr>,
 }
 
-/// A data directory that only this process uses, until the value is dropped. Changes are on disk
-/// after the next successful [`DataDirectory::save`].
+/// A data directory, exclusively locked until this value is dropped. Changes become durable with
+/// the next successful [`DataDirectory::save`].
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
     identity: Identity,
-    /// The identity differs from the one on disk.
+    /// Whether the identity differs from the one on disk.
     unsaved: bool,
-    /// Where the node listens. `None` once it is on disk.
+    /// The listen address, until it has been saved.
     address: Option<SocketAddr>,
-    /// What has happened, one line for each event. `None` once it is on disk.
+    /// The serialized event history, until it has been saved.
     history: Option<String>,
-    /// The kernel releases the lock when the process ends, however it ends.
+    /// The kernel releases the lock when the process exits, even after a crash.
     _lock: Locked,
 }
 
-/// Where the node of the data directory `path` listened last. It may not run any more.
+/// The address that the node in the data directory `path` last listened on. The node may no longer
+/// be running.
 pub fn last_address(path: &Path) -> Option<SocketAddr> {
     fs::read_to_string(path.join(ADDRESS)).ok()?.parse().ok()
 }
 
-/// The live node at `holder` has the identity in the data directory `path`, so that this node becomes a new one. It keeps the
-/// copies of files and the log, which tells the cluster of files that it never had.
+/// Gives the data directory `path` a new name and storage id, because the live node at `holder`
+/// has its current identity. The replicas are kept, and so is the log, from which the cluster
+/// learns about files that it never had.
 ///
-/// *Errors*: another process uses the directory, or its identity cannot be read or written.
+/// # Errors
+///
+/// Fails if the directory is in use, or its identity cannot be read or written.
 pub fn replace_identity(
     path: &Path,
     node: &NodeId,
@@ -69,13 +72,13 @@ pub fn replace_identity(
     let Some(mut identity) = read(path)? else {
         return Ok(());
     };
-    // Perhaps this node knows no other way to the cluster.
+    // `holder` may be the only contact that this node has in the cluster.
     identity.members.insert(0, holder);
     let new = Identity { node: node.clone(), storage: fresh, ..identity };
     write(&new, path)
 }
 
-/// Whether `name` is `base` with a number, as nodes get it whose name is in use.
+/// Whether `name` is `base` with the `-N` suffix that a node gets when its name is taken.
 fn is_numbered(name: &NodeId, base: &NodeId) -> bool {
     let number = name.as_str().strip_prefix(base.as_str());
     let number = number.and_then(|rest| rest.strip_prefix('-'));
@@ -83,22 +86,26 @@ fn is_numbered(name: &NodeId, base: &NodeId) -> bool {
 }
 
 impl DataDirectory {
-    /// Locks the data directory `path` for `node` and raises the incarnation. A new directory is
-    /// created and gets the storage id `fresh`. If the user has not chosen the name, the one in the directory counts.
+    /// Locks the data directory `path` for `node`, and increments the incarnation.
     ///
-    /// A directory that was used before can be opened on a full disk, and the higher incarnation is
-    /// then saved later. This is safe: when a node joins, it gets an incarnation above all that the
-    /// members know of it.
+    /// A missing directory is created with the storage id `new_storage`. Unless `has_fixed_name` is
+    /// set, the name stored in the directory takes precedence over `node`.
     ///
-    /// *Errors*: another process uses the directory; it belongs to another node; it has another
-    /// format; it is damaged; it is new and the disk is full.
+    /// An existing directory can be opened on a full disk, in which case the new incarnation is
+    /// saved later. This is safe, because a joining node is given an incarnation above any that the
+    /// members have seen for it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory is in use, belongs to another node, has another format or is corrupt,
+    /// or if it is new and the disk is full.
     pub fn open(
         path: &Path,
         node: &NodeId,
         is_chosen: bool,
         fresh: StorageId,
     ) -> Result<Self, DiskError> {
-        // Only this user may read the files of SDFS here.
+        // Only the node's user may read the SDFS files stored here.
         let mut private = DirBuilder::new();
         let created = private.recursive(true).mode(0o700).create(path);
         created.map_err(io_error("create the directory", path))?;
@@ -113,15 +120,15 @@ impl DataDirectory {
                 return Err(DiskError::Damaged {
                     path: path.join("identity.json"),
                     problem: format!(
-                        "this data directory belongs to node {0}, not {node}: use another --data-dir, \
-                         or --name {0}",
+                        "this data directory belongs to node {0}, not {node}: use another \
+                         --data-dir, or --name {0}",
                         identity.node
                     ),
                 });
             }
-            // Either the first start did not finish, or an operator has moved a damaged log away.
-            // The votes and acknowledgements in that log are forgotten, so this must be a new
-            // server. It keeps the blobs.
+            // Either the first start did not finish, or an operator has moved a corrupt log away.
+            // The votes and acknowledgements in that log are lost, so Raft must see a new server
+            // id. The blobs are kept.
             Some(identity) if !path.join("format").exists() && !path.join("log").exists() => {
                 Identity { storage: fresh, ..identity }
             }
@@ -134,7 +141,7 @@ impl DataDirectory {
                 members: Vec::new(),
             },
         };
-        // The user can change it until the node has joined a cluster.
+        // The name can be changed until the node has joined a cluster.
         if is_chosen && identity.cluster.is_none() {
             identity.node = node.clone();
         }
@@ -153,11 +160,11 @@ impl DataDirectory {
             _ => {}
         }
         if directory.identity.cluster.is_none() {
-            // A log without a cluster id is from a cluster that this node created and nobody else
-            // joined.
+            // A log without a cluster id is from a cluster that this node bootstrapped and nobody
+            // else joined.
             super::journal::discard(path)?;
         }
-        // The format comes last: a directory that has it also has an identity and a log.
+        // Write `format` last: its presence implies that the identity and the log exist.
         if is_new {
             super::journal::create(path)?;
             replace_file(&path.join("format"), &[FORMAT.as_bytes()])?;
@@ -165,15 +172,17 @@ impl DataDirectory {
         Ok(directory)
     }
 
+    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
+    /// The current identity, including unsaved changes.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Ignores an incarnation that is lower than the current one.
+    /// Raises the incarnation. Lower values are ignored.
     pub fn set_incarnation(&mut self, incarnation: Incarnation) {
         if self.identity.incarnation < incarnation {
             self.identity.incarnation = incarnation;
@@ -181,11 +190,13 @@ impl DataDirectory {
         }
     }
 
+    /// Sets the id of the cluster that this node belongs to.
     pub fn set_cluster(&mut self, cluster: ClusterId) {
         self.identity.cluster = Some(cluster);
         self.unsaved = true;
     }
 
+    /// Sets the member addresses to contact when no introducer is up. Keeps the first 1,000.
     pub fn set_members(&mut self, mut members: Vec<SocketAddr>) {
         members.truncate(MEMBERS_MAX);
         if self.identity.members != members {
@@ -194,22 +205,27 @@ impl DataDirectory {
         }
     }
 
-    /// Sets the address that clients on this machine use to find the node.
+    /// Sets the address at which local clients find the node.
     pub fn set_address(&mut self, addr: SocketAddr) {
         self.address = Some(addr);
     }
 
+    /// Sets the serialized event history.
     pub fn set_history(&mut self, history: String) {
         self.history = Some(history);
     }
 
-    /// The saved history. Empty if it cannot be read, because nothing depends on it.
+    /// Reads the saved history. Returns an empty string on failure, since nothing depends on it.
     pub fn history(&self) -> String {
         let saved = fs::read(self.path.join(HISTORY)).unwrap_or_default();
         String::from_utf8_lossy(&saved).into()
     }
 
     /// Makes all changes durable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a write does. The remaining changes stay pending, so the call can be retried.
     pub fn save(&mut self) -> Result<(), DiskError> {
         if self.unsaved {
             write(&self.identity, &self.path)?;
@@ -235,7 +251,7 @@ fn write(identity: &Identity, path: &Path) -> Result<(), DiskError> {
         cluster: identity.cluster.map(|cluster| format!("{:032x}", cluster.0)),
         members: identity.members.clone(),
     };
-    let mut text = serde_json::to_string_pretty(&record).expect("plain data");
+    let mut text = serde_json::to_string_pretty(&record).expect("an identity is serializable");
     text.push('\n');
     replace_file(&path.join("identity.json"), &[text.as_bytes()])
 }
@@ -255,7 +271,7 @@ fn lock(path: &Path) -> Result<Locked, DiskError> {
     }
 }
 
-/// The identity in the directory. `None` if the directory is new.
+/// Reads the identity. Returns `None` if the directory is new.
 fn read(path: &Path) -> Result<Option<Identity>, DiskError> {
     let format = read_text(&path.join("format"))?;
     let damaged =
@@ -268,8 +284,8 @@ fn read(path: &Path) -> Result<Option<Identity>, DiskError> {
     }
     let Some(text) = read_text(&path.join("identity.json"))? else {
         if format.is_some() || path.join("log").exists() || path.join("blobs").exists() {
-            let problem = "the file is missing, but the directory has older data: restore the file, or use \
-                           another --data-dir";
+            let problem = "the file is missing, but the directory contains data: restore the file, \
+                           or use another --data-dir";
             return Err(damaged("identity.json", problem.into()));
         }
         return Ok(None);

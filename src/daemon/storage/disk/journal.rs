@@ -1,4 +1,4 @@
-//! The replicated log of this node on disk: an append-only file of frames with checksums.
+//! The write-ahead log that persists Raft state: an append-only file of checksummed frames.
 //!
 //! ```text
 //! file:   HEADER, frame, frame, ...
@@ -7,15 +7,12 @@
 //! ```
 //!
 //! Each [`LogWrite`] becomes one frame, with one write and one sync. A crash can therefore tear
-//! only the last frame, and no message depends on a torn frame: it is cut off at the next start. A
-//! broken frame before a whole one is damage, and is never cut off. This server may have sent votes
-//! or acknowledgements that depend on the lost data.
+//! only the last frame. No message depends on a torn frame, so recovery truncates it. An invalid
+//! frame followed by a valid one is corruption, and is never truncated: this server may have sent
+//! votes or acknowledgements that depend on the lost data.
 //!
-//! A write with a snapshot creates a new file, which replaces the old one. Its first frame has the
-//! snapshot, the hard state and the entries after the snapshot.
-//!
-//! Decides: how log writes become durable, and how they are read again. Leaves to others: what the log
-//! contains, and when to take a snapshot.
+//! A write with a snapshot compacts the log by atomically replacing the file. The first frame of
+//! the new file holds the snapshot, the hard state and the entries after the snapshot.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -35,13 +32,13 @@ use super::{
 const HEADER: [u8; 8] = *b"DLCLOG01";
 const MAGIC: [u8; 4] = *b"\x01fr\x02";
 const FRAME_HEADER: usize = 12;
-/// Disk space that is allocated beyond the end of the log, in bytes. The log can still be written
-/// when other programs have filled the disk.
+/// Bytes preallocated beyond the end of the log, so that it stays writable when other programs fill
+/// the disk.
 const PREALLOCATED_BYTES: u64 = 16 << 20;
-/// That space is extended each time the log has grown by this much.
+/// The preallocation is extended each time the log grows by this many bytes.
 const PREALLOCATION_STEP: u64 = 4 << 20;
 
-/// One change of the log.
+/// One change to the log.
 #[derive(Debug, Serialize, Deserialize)]
 enum Record {
     HardState(HardState),
@@ -53,36 +50,38 @@ enum Record {
     Commit(Index),
 }
 
+/// The open log file.
 #[derive(Debug)]
 pub struct Journal {
     path: PathBuf,
     file: File,
-    /// Where the last whole frame ends, in bytes.
+    /// Byte offset of the end of the last complete frame.
     end: u64,
-    /// Size of the state in the newest snapshot.
+    /// Size of the state in the latest snapshot.
     state_bytes: u64,
-    /// A write has failed, so the content of the file is unknown.
+    /// Set after a failed write, when the content of the file is unknown.
     failed: bool,
 }
 
 impl Journal {
-    /// Opens the log in the data directory `directory` and returns its content. Creates it in a new
-    /// directory. A torn frame at the end is cut off.
+    /// Opens and replays the log in the data directory `directory`, creating it if the directory is
+    /// new. A torn final frame is truncated.
     ///
-    /// *Errors*: [`DiskError::Damaged`] if a frame before the last one is broken, or if the log is
-    /// missing from a directory that had one. This server may have sent votes that depend on the
-    /// lost data.
+    /// # Errors
+    ///
+    /// [`DiskError::Damaged`] if a frame before the last is invalid, or the log is missing from an
+    /// initialized directory. This server may have sent votes that depend on the lost data.
     pub fn open(directory: &Path) -> Result<(Journal, Recovered), DiskError> {
         let path = directory.join("log");
         if !path.exists() && directory.join("format").exists() {
             return Err(damaged(&path, 0, "the file is missing"));
         }
         create(directory)?;
-        // A crash may have interrupted the replacement of the log.
+        // A crash may have interrupted a compaction.
         let _ = std::fs::remove_file(path.with_extension("new"));
         let bytes = std::fs::read(&path).map_err(io_error("read", &path))?;
         if !bytes.starts_with(&HEADER) {
-            return Err(damaged(&path, 0, "not a log of this format"));
+            return Err(damaged(&path, 0, "unrecognized file header"));
         }
         let mut recovered = Recovered::default();
         let mut end = HEADER.len();
@@ -96,11 +95,11 @@ impl Journal {
         if end < bytes.len() {
             // A crash tears only the last frame.
             if let Some(next) = (end + 1..bytes.len()).find(|at| frame(&bytes, *at).is_some()) {
-                let problem = format!("a whole frame follows at byte {next}");
+                let problem = format!("a valid frame follows at byte {next}");
                 return Err(damaged(&path, end, &problem));
             }
             log::warn!(
-                "{}: removed {} bytes of a write that a crash had interrupted",
+                "{}: truncated {} bytes of a write that was interrupted by a crash",
                 path.display(),
                 bytes.len() - end
             );
@@ -119,9 +118,12 @@ impl Journal {
         Ok((journal, recovered))
     }
 
-    /// Makes `write` durable before it returns. If the disk is full, the caller may try the same
-    /// write again. After any other error all later calls fail too, because the content of the file
-    /// is unknown.
+    /// Appends `write` and syncs it to disk.
+    ///
+    /// # Errors
+    ///
+    /// If the disk is full, the same write may be retried. After any other error all later calls
+    /// fail too, because the content of the file is unknown.
     pub fn append(&mut self, write: &LogWrite) -> Result<(), DiskError> {
         if self.failed {
             return Err(DiskError::Damaged {
@@ -136,15 +138,14 @@ impl Journal {
         };
         let frame = encode_frame(write, end).ok_or_else(|| DiskError::Damaged {
             path: self.path.clone(),
-            problem: "a write of more than 4 GiB does not fit into the log: restart this node"
-                .into(),
+            problem: "a log write exceeds the frame size limit of 4 GiB: restart this node".into(),
         })?;
         let written = match write.snapshot {
             Some(_) => write_replacement(&self.path, &[&HEADER, &frame]).map(Some),
             None => self.write_frame(&frame, end).map(|()| None),
         };
         let replacement = written.inspect_err(|error| {
-            // A partial frame is harmless: the next write replaces it, or the next start cuts it off.
+            // A partial frame is harmless: the next write overwrites it, or recovery truncates it.
             self.failed = !error.is_full();
         })?;
         self.end = end + frame.len() as u64;
@@ -166,16 +167,17 @@ impl Journal {
         self.file.sync_data().map_err(io_error("sync", &self.path))
     }
 
-    /// Allocates disk space for the next frames. The length of the file stays, because it marks the
+    /// Preallocates space for the next frames. The file length is unchanged, because it marks the
     /// end of the log.
     fn preallocate(&self) {
-        // Best effort: some file systems do not support it, and a full disk has less.
+        // Best effort: the file system may not support it, or may be full.
         let _ = fallocate(&self.file, FallocateFlags::KEEP_SIZE, self.end, PREALLOCATED_BYTES);
     }
 
-    /// Disk space that uploads must leave free for this log, in bytes. Before the next snapshot the
-    /// log grows by twice the size of the state. Then the new log, of up to three times that size,
-    /// is written beside the old.
+    /// The disk space, in bytes, that uploads must leave free for the log.
+    ///
+    /// The log grows by twice the state size before the next snapshot. Then the new log, of up to
+    /// three times the state size, is written next to the old one.
     pub fn reserve(&self) -> u64 {
         FREE_BYTES_MIN + 5 * self.state_bytes
     }
@@ -196,11 +198,11 @@ pub(crate) fn create(directory: &Path) -> Result<(), DiskError> {
     if path.exists() { Ok(()) } else { replace_file(&path, &[&HEADER]) }
 }
 
-/// Deletes everything in the log of `directory`.
+/// Deletes all frames from the log in `directory`.
 pub(crate) fn discard(directory: &Path) -> Result<(), DiskError> {
     let path = directory.join("log");
     match std::fs::metadata(&path) {
-        // Truncating the file works on a full disk, too.
+        // Truncation works even on a full disk.
         Ok(log) if log.len() > HEADER.len() as u64 => {
             open(&path)?.set_len(HEADER.len() as u64).map_err(io_error("truncate", &path))
         }
@@ -208,7 +210,7 @@ pub(crate) fn discard(directory: &Path) -> Result<(), DiskError> {
     }
 }
 
-/// The checksum includes the offset, so that the bytes of a frame are valid only in their own place.
+/// The checksum covers the offset, so that a frame is valid only at its original position.
 fn checksum(offset: u64, payload: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&offset.to_le_bytes());
@@ -223,7 +225,7 @@ fn damaged(path: &Path, offset: usize, problem: &str) -> DiskError {
     }
 }
 
-/// `write` as the frame at `offset`. `None` if it is too long for a frame.
+/// Encodes `write` as a frame at `offset`. Returns `None` if the payload exceeds 4 GiB.
 fn encode_frame(write: &LogWrite, offset: u64) -> Option<Vec<u8>> {
     let records = (write.snapshot.iter().cloned().map(Record::Snapshot))
         .chain(write.hard_state.clone().map(Record::HardState))
@@ -243,7 +245,7 @@ fn encode_frame(write: &LogWrite, offset: u64) -> Option<Vec<u8>> {
     Some(frame)
 }
 
-/// The payload of the frame at `offset` of the log `bytes`. `None` if no whole frame starts there.
+/// Returns the payload of the frame at `offset`, or `None` if no valid frame starts there.
 fn frame(bytes: &[u8], offset: usize) -> Option<&[u8]> {
     let (magic, rest) = bytes.get(offset..)?.split_first_chunk()?;
     let (length, rest) = rest.split_first_chunk()?;
@@ -256,10 +258,10 @@ fn frame(bytes: &[u8], offset: usize) -> Option<&[u8]> {
 fn decode_write(mut payload: &[u8]) -> Result<LogWrite, String> {
     let mut write = LogWrite::default();
     while !payload.is_empty() {
-        let (length, rest) = payload.split_first_chunk().ok_or("a record without length")?;
+        let (length, rest) = payload.split_first_chunk().ok_or("truncated record length")?;
         let (record, rest) = rest
             .split_at_checked(u32::from_le_bytes(*length) as usize)
-            .ok_or("a record longer than its frame")?;
+            .ok_or("a record extends past its frame")?;
         payload = rest;
         match dlc_protocol::decode_large(record).map_err(|error| error.to_string())? {
             Record::Snapshot(snapshot) => write.snapshot = Some(snapshot),

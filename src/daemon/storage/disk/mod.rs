@@ -1,25 +1,25 @@
-//! A node's data directory, and the format of every file in it.
+//! The layout of a node's data directory, and the format of each file in it.
 //!
 //! ```text
-//! DIR/lock            locked by the process that uses the directory
+//! DIR/lock            held (flock) by the process that uses the directory
 //! DIR/format          version of this layout
-//! DIR/identity.json   node name, storage id, incarnation, cluster, known members
-//! DIR/address         where the node listened last
-//! DIR/token           what scripts show to the web server; for the node's user and group only
-//! DIR/history         what `why` prints: one line for each event
-//! DIR/log             the replicated log (`journal`)
-//! DIR/blobs/XX/T-C    one blob: term T, counter C; XX is the low byte of the counter
-//! DIR/incoming/       blobs that are being written; emptied at each start
-//! DIR/corrupt/        damaged blobs, kept for inspection
-//! DIR/unreadable/     blobs that the disk could not read; the next start tries them again
+//! DIR/identity.json   node name, storage id, incarnation, cluster id, known members
+//! DIR/address         the address that the node last listened on
+//! DIR/token           HTTP API token; readable only by the node's user and group
+//! DIR/history         the event log that `why` prints, one event per line
+//! DIR/log             the Raft log (`journal`)
+//! DIR/blobs/XX/T-C    one blob: term T, counter C; the shard XX is the counter's low byte
+//! DIR/incoming/       blobs being written; emptied at startup
+//! DIR/corrupt/        quarantined blobs, kept for inspection
+//! DIR/unreadable/     blobs that failed with an I/O error; retried at the next start
 //! ```
 //!
-//! Decides: how a file becomes durable (temporary file, fsync, rename, fsync of the directory), and
-//! what happens to a damaged file. Leaves to others: what to write and when, and how to replace a
-//! lost copy.
+//! Files are replaced atomically: write a temporary file, fsync, rename, fsync the directory. This
+//! module detects and isolates corrupt files. Replacing a lost replica is up to SDFS.
 //!
-//! Nothing here retries a failed fsync, because the kernel may have dropped the data: it counts as lost
-//! (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020).
+//! A failed fsync is never retried, because the kernel may have dropped the dirty pages. The data
+//! is treated as lost (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC
+//! 2020).
 
 mod blobs;
 mod identity;
@@ -35,61 +35,93 @@ pub use self::blobs::{BlobBatch, BlobWriter, Blobs, FREE_BYTES_MIN};
 pub use self::identity::{DataDirectory, last_address, replace_identity};
 pub use self::journal::Journal;
 
+/// A failed operation on the data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// The disk became full during a write. Nothing of this write counts.
+    /// The disk filled up during a write. No part of the write took effect.
     #[error("cannot write {path}: the disk is full; free some space, or use another --data-dir")]
-    Full { path: PathBuf },
-    /// The disk has too little space for a new file, so the write did not start. `free` leaves out the
-    /// space that is reserved for the log and for other uploads.
+    Full {
+        /// The file being written.
+        path: PathBuf,
+    },
+    /// There is not enough space for a new file, so the write was not started.
     #[error(
-        "cannot store {wanted} bytes in {path}: the disk has {free} bytes left for files; free some \
-         space, or use another --data-dir"
+        "cannot store {required} bytes in {path}: the disk has {free} bytes left for files; free \
+         some space, or use another --data-dir"
     )]
-    TooFull { path: PathBuf, wanted: u64, free: u64 },
-    /// An error of the operating system. If it was a write, the data counts as lost.
+    TooFull {
+        /// The blob directory.
+        path: PathBuf,
+        /// Bytes requested.
+        required: u64,
+        /// Bytes available, excluding the space reserved for the log and for other uploads.
+        free: u64,
+    },
+    /// An operating system error. If it came from a write, the data is treated as lost.
     #[error("cannot {action} {path}: {cause}")]
-    Io { action: &'static str, path: PathBuf, cause: io::Error },
+    Io {
+        /// The failed operation, as a verb phrase.
+        action: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+    /// Another process holds the lock on this data directory.
     #[error(
-        "another process uses {0}: stop that process, or use another --name or --data-dir \
+        "{0} is in use by another process: stop that process, or use another --name or --data-dir \
          (with make: NAME= or DATA_DIR=)"
     )]
     InUse(PathBuf),
-    /// Another version of this program wrote the data directory. It was left as it is.
+    /// The data directory has an incompatible format version. It was not modified.
     #[error(
         "{path} was written by another version of dlc: it has {found:?}, and this version reads \
          only {expected:?}. To start with an empty node, delete the directory or use another \
          --data-dir. To keep its files, first download them with the version that wrote it"
     )]
-    Format { path: PathBuf, found: String, expected: &'static str },
-    /// This program did not write the file like this. It was left as it is.
+    Format {
+        /// The data directory.
+        path: PathBuf,
+        /// The content of its `format` file.
+        found: String,
+        /// The format that this version supports.
+        expected: &'static str,
+    },
+    /// A file is missing or has unexpected content. It was not modified.
     #[error("{path}: {problem}")]
     Damaged {
+        /// The affected file.
         path: PathBuf,
         /// What is wrong, and what to do.
         problem: String,
     },
+    /// There is no local replica of this blob.
     #[error("blob {0} is not on this disk")]
     NoBlob(BlobId),
-    /// A damaged copy was found and moved to `path`. It does not count as a copy any more.
+    /// A corrupt or unreadable replica was quarantined, and no longer counts as a replica.
     #[error(
-        "blob {blob} is damaged: its file was moved to {path}, and the cluster replaces it by a copy from \
-         another node"
+        "blob {blob} is damaged: its file was moved to {path}, and the cluster will restore it \
+         from another replica"
     )]
-    Corrupt { blob: BlobId, path: PathBuf },
+    Corrupt {
+        /// The affected blob.
+        blob: BlobId,
+        /// Where its file was moved.
+        path: PathBuf,
+    },
 }
 
 impl DiskError {
-    /// Whether the write may succeed later, when the disk has space again.
+    /// Whether the write may succeed once space has been freed.
     pub fn is_full(&self) -> bool {
         matches!(self, DiskError::Full { .. } | DiskError::TooFull { .. })
     }
 
-    /// Whether a copy is lost, and not only unreadable for the moment.
+    /// Whether a replica is lost, as opposed to temporarily unreadable.
     pub fn is_loss(&self) -> bool {
         match self {
             DiskError::NoBlob(_) | DiskError::Corrupt { .. } => true,
-            // The disk cannot read these bytes any more.
+            // EIO indicates a media error.
             DiskError::Io { cause, .. } => {
                 cause.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
             }
@@ -98,7 +130,7 @@ impl DiskError {
     }
 }
 
-/// Adds the action and the path to an error of the operating system.
+/// Adds the action and the path to an I/O error, and maps `ENOSPC` and `EDQUOT` to `Full`.
 fn io_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> DiskError + 'a {
     move |cause| match cause.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
@@ -108,34 +140,33 @@ fn io_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) 
     }
 }
 
-/// Makes new, renamed and removed files in `directory` durable.
+/// Makes file creations, renames and removals in `directory` durable.
 fn sync_directory(directory: &Path) -> Result<(), DiskError> {
     File::open(directory)
         .and_then(|opened| opened.sync_all())
         .map_err(io_error("sync the directory", directory))
 }
 
-/// Replaces the content of `path`. A crash leaves either the old or the new file.
+/// Atomically replaces the content of `path`: a crash leaves either the old or the new file.
 fn replace_file(path: &Path, parts: &[&[u8]]) -> Result<(), DiskError> {
     write_replacement(path, parts)?;
     install_replacement(path)
 }
 
-/// Writes the new version of `path` to a temporary file and syncs it. After an error `path` is
-/// unchanged.
+/// Writes the new content of `path` to a temporary file and syncs it. `path` itself is untouched.
 fn write_replacement(path: &Path, parts: &[&[u8]]) -> Result<File, DiskError> {
     let temporary = path.with_extension("new");
     let mut file = File::create(&temporary).map_err(io_error("create", &temporary))?;
     let written = parts.iter().try_for_each(|part| file.write_all(part));
     if let Err(error) = written.and_then(|()| file.sync_all()) {
-        // On a full disk the space is needed.
+        // Release the space, in case the disk is full.
         let _ = std::fs::remove_file(&temporary);
         return Err(io_error("write", &temporary)(error));
     }
     Ok(file)
 }
 
-/// Replaces `path` by the file that [`write_replacement`] wrote.
+/// Renames the file from [`write_replacement`] to `path`, and syncs the directory.
 fn install_replacement(path: &Path) -> Result<(), DiskError> {
     std::fs::rename(path.with_extension("new"), path).map_err(io_error("rename to", path))?;
     sync_directory(path.parent().unwrap_or(Path::new(".")))

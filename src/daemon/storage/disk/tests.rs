@@ -1,3 +1,5 @@
+//! Tests of the blob store and the data directory on a real file system.
+
 use std::fs;
 use std::path::Path;
 
@@ -34,7 +36,7 @@ fn store(blobs: &Blobs, id: BlobId, content: &[u8]) -> Digest {
     writer.finish().expect("finished")
 }
 
-/// The one file below `at/blobs`.
+/// The only file in the blob store of `dir`.
 fn only_file(at: &Path) -> PathBuf {
     let folders = fs::read_dir(at.join("blobs")).expect("listed");
     let files: Vec<PathBuf> = folders
@@ -105,7 +107,7 @@ fn the_content_of_a_blob_id_never_changes() {
     let mut writer = blobs.create(blob(1), &name("b"), 5).expect("created");
     writer.write(b"other").expect("written");
     let error = writer.finish().expect_err("refused").to_string();
-    assert!(error.contains("another content"), "{error}");
+    assert!(error.contains("different content"), "{error}");
     assert_eq!(blobs.read(blob(1)).expect("read"), b"first");
     assert_eq!(count(at.path().join("incoming")), 0);
 }
@@ -144,7 +146,7 @@ fn a_start_deletes_unfinished_uploads_and_quarantines_damaged_files() {
         fs::write(damaged, b"no trailer").expect("written");
     }
     drop(blobs(at.path()));
-    assert_eq!(count(at.path().join("corrupt")), 100, "and no more");
+    assert_eq!(count(at.path().join("corrupt")), 100, "the quarantine is bounded");
 }
 
 #[test]
@@ -159,7 +161,7 @@ fn a_file_that_is_cut_anywhere_is_not_held() {
     for length in 0..whole.len() {
         fs::write(&path, &whole[..length]).expect("written");
         let (blobs, held) = blobs(at.path());
-        assert_eq!(held, [], "cut at {length} of {}", whole.len());
+        assert_eq!(held, [], "truncated at {length} of {}", whole.len());
         assert!(matches!(blobs.read(blob(5)), Err(DiskError::NoBlob(_))));
     }
     fs::write(&path, &whole).expect("written");
@@ -190,7 +192,7 @@ fn a_flipped_bit_anywhere_is_never_read_as_the_content() {
 fn an_unreadable_copy_can_be_replaced_and_is_tried_again_after_a_restart() {
     let at = folder();
     let (blobs, _) = blobs(at.path());
-    // Reading the memory at address 0 fails like reading a bad sector.
+    // Reading `/proc/self/mem` at offset 0 fails with EIO, like a bad sector.
     let bad_sector = || fs::File::open("/proc/self/mem").expect("opened");
     let is_gone = |error: DiskError| {
         assert!(matches!(error, DiskError::Corrupt { .. }), "{error}");
@@ -207,7 +209,7 @@ fn an_unreadable_copy_can_be_replaced_and_is_tried_again_after_a_restart() {
     assert_eq!(blobs.read(blob(5)).expect("read"), b"0123456789");
     fs::remove_file(only_file(at.path())).expect("removed");
     let (blobs, held) = self::blobs(at.path());
-    assert_eq!(held, [blob(5)], "the disk can read it again");
+    assert_eq!(held, [blob(5)], "the replica is readable again");
     assert_eq!(blobs.read(blob(5)).expect("read"), b"0123456789");
     assert_eq!(count(at.path().join("unreadable")), 0);
 }
@@ -244,7 +246,7 @@ fn an_upload_that_does_not_fit_is_refused_with_the_path() {
 fn concurrent_uploads_cannot_use_the_same_free_space() {
     let at = folder();
     let (blobs, _) = blobs(at.path());
-    // Other programs may use this disk meanwhile, so the test leaves a margin.
+    // Other programs may be using this disk, so leave a margin.
     let most = blobs.free_bytes().expect("known") / 3 * 2;
     let refused = |bytes| matches!(blobs.reserve_space(bytes), Err(DiskError::TooFull { .. }));
     let mut first = blobs.create(blob(1), &name("a"), most).expect("fits");
@@ -262,7 +264,7 @@ fn concurrent_uploads_cannot_use_the_same_free_space() {
     assert!(refused(most));
 }
 
-/// A disk of 200 MiB, and the folder that it is in. `None` if the tests do not run as root.
+/// A 200 MiB file system and the directory that contains it. `None` unless running as root.
 pub(crate) fn small_disk() -> Option<(TempDir, Disk)> {
     let folder = folder();
     let disk = Disk::ext4(&folder.path().join("disk"), 200)?;
@@ -302,7 +304,7 @@ fn each_start_has_a_higher_incarnation_and_the_rest_is_kept() {
         }
     );
     drop(second);
-    // Without its old votes it must be a new server.
+    // A node that has lost its votes must get a new server id.
     for part in ["log", "format"] {
         fs::remove_file(path.join(part)).expect("removed");
     }
@@ -310,12 +312,12 @@ fn each_start_has_a_higher_incarnation_and_the_rest_is_kept() {
     assert_eq!(third.identity().storage, StorageId(1));
 }
 
-/// A node that created a cluster and stopped before it saved the cluster's id starts as a new node.
+/// A node that bootstrapped a cluster but stopped before saving its id starts as a new node.
 #[test]
 fn a_log_without_a_cluster_is_discarded() {
     let at = folder();
     let log = at.path().join("log");
-    let length = || fs::metadata(&log).expect("there").len();
+    let length = || fs::metadata(&log).expect("the log exists").len();
     let mut directory = open(at.path(), "n1").expect("opened");
     let empty = length();
     for (has_cluster, is_kept) in [(false, false), (true, true)] {

@@ -1,8 +1,9 @@
-//! Membership alone in virtual time: the real cores, without the other parts of a node.
+//! A deterministic harness that runs the production membership state machines in virtual time,
+//! without the rest of a node.
 //!
-//! Decides: when a process starts, crashes, falls silent, pauses or is cut off, and what is
-//! recorded about it. Leaves to others: datagrams and connections (`network`), the simulation of
-//! the whole system (`tests/sim`), and what must hold.
+//! This module controls the process lifecycle (start, crash, silence, pause, partition) and records
+//! the outputs. `network` models datagrams and connections. The tests state what must hold, and the
+//! `sim` test target simulates the whole system.
 
 mod network;
 mod observers;
@@ -46,16 +47,16 @@ pub fn new_identity(node: &str, storage: StorageId) -> Identity {
     }
 }
 
-/// Two members have a control connection after they have been in each other's view for this long.
+/// Two members have a control connection once they have been in each other's view for this long.
 const CONNECTED_AFTER: Duration = Duration::from_millis(100);
 
-/// What happens to packets that reach a process.
+/// Determines what happens to packets sent to a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProcessState {
     Running,
-    /// The process is gone, and its host refuses connections.
+    /// The process has exited, and its host refuses connections.
     Crashed,
-    /// Nothing comes back.
+    /// Packets are dropped without any response.
     Silent,
 }
 
@@ -63,9 +64,9 @@ pub struct Process {
     pub core: Membership,
     pub state: ProcessState,
     pub paused_until: Time,
-    /// All outputs except datagrams, requests and changed views.
+    /// All outputs except datagrams, requests and view changes.
     pub outcome: Vec<Output>,
-    /// The members that it saw last, and since when.
+    /// The members in its last view, and when each appeared.
     view: BTreeMap<NodeId, Time>,
     sessions: Sessions,
     boot: u64,
@@ -79,7 +80,8 @@ pub struct IntroducerProcess {
     sessions: Sessions,
 }
 
-/// Whether the outputs of all processes are printed, except datagrams without updates, and changed views.
+/// Whether to print the outputs of all processes, except view changes and datagrams without
+/// updates.
 pub struct Trace(pub bool);
 
 impl Trace {
@@ -102,30 +104,30 @@ pub struct Cluster {
     pub now: Time,
     pub nodes: BTreeMap<SocketAddr, Process>,
     pub introducers: BTreeMap<SocketAddr, IntroducerProcess>,
-    /// Shortest and longest one-way delay of a packet.
+    /// Minimum and maximum one-way packet delay.
     pub delay: (Duration, Duration),
     /// Percentage of lost packets, for both UDP and TCP.
     pub loss: u64,
     /// Percentage of datagrams that arrive twice.
     pub duplicates: u64,
-    /// Whether TCP probes between members can succeed. Joins and full exchanges always can.
+    /// Whether TCP probes between members can succeed. Joins and full state exchanges always can.
     pub probes_connect: bool,
-    /// Links that carry nothing, each in one direction.
+    /// Blocked links, each in one direction.
     pub cut: BTreeSet<(SocketAddr, SocketAddr)>,
-    /// Since the last time a test cleared it.
+    /// View changes since a test last cleared this list.
     pub view_changes: Vec<ViewChange>,
-    /// The UDP payload that all nodes together have sent while `metered` was set.
+    /// Total UDP payload that the nodes have sent while `metered` was set.
     pub bytes_sent: u64,
-    /// Encode and encrypt each datagram, to count and check its size.
+    /// Whether to encode and encrypt each datagram, to count and check its size.
     pub metered: bool,
     pub trace: Trace,
-    /// By time, and then in the order of scheduling.
+    /// Ordered by time, then by scheduling order.
     queue: BTreeMap<(Time, u64), Box<NetworkEvent>>,
     order: u64,
     rng: Rng,
     seed: u64,
     steps: u64,
-    /// How many events happened at the present instant. Detects a core whose timer stays due.
+    /// Number of events at the current instant. Detects a state machine whose timer stays due.
     events_at_now: (Time, u64),
 }
 
@@ -169,7 +171,7 @@ impl Cluster {
         let limit = secs(30) + millis(50) * count as u32;
         self.run_until(limit, |cluster| cluster.agreed(count));
         self.run(secs(2));
-        assert!(self.agreed(count), "the cluster forms");
+        assert!(self.agreed(count), "the cluster did not form");
         self.view_changes.clear();
     }
 
@@ -182,7 +184,7 @@ impl Cluster {
         SocketAddr::new(Self::addr(index).ip(), 6000)
     }
 
-    /// Starts an introducer without any knowledge. It replaces the one that ran there.
+    /// Starts an introducer with empty state, replacing any previous one at that address.
     pub fn start_introducer(&mut self, index: usize) {
         let core = Introducer::new(self.seed, self.now);
         let introducer =
@@ -195,7 +197,7 @@ impl Cluster {
         introducer.expect("introducer exists").up = false;
     }
 
-    /// Starts node `n{index}` with a new data directory. It joins at once.
+    /// Starts node `n{index}` with a new data directory. It joins immediately.
     pub fn start_node(&mut self, index: usize) -> SocketAddr {
         let storage = StorageId(u128::from(self.seed) << 64 | (index as u128 + 1) << 8);
         self.start_named(index, &format!("n{index}"), storage)
@@ -231,12 +233,12 @@ impl Cluster {
         addr
     }
 
-    /// Starts a node again, on an empty disk if `wiped`.
+    /// Restarts a node, on an empty disk if `wiped`.
     pub fn restart(&mut self, addr: SocketAddr, wiped: bool) {
         self.restart_at(addr, addr, wiped);
     }
 
-    /// Starts the node that ran at `old` again at address `new`, on an empty disk if `wiped`.
+    /// Restarts the node from address `old` at address `new`, on an empty disk if `wiped`.
     pub fn restart_at(&mut self, old: SocketAddr, new: SocketAddr, wiped: bool) {
         let process = &self.nodes[&old];
         let mut identity = process.persisted.clone();
@@ -248,7 +250,7 @@ impl Cluster {
         self.boot(identity, new);
     }
 
-    /// The machine of the running node at `old` gets the address `new`.
+    /// Moves the running node at `old` to the address `new`.
     pub fn change_address(&mut self, old: SocketAddr, new: SocketAddr) {
         let mut process = self.nodes.remove(&old).expect("node exists");
         process.wake = None;
@@ -262,8 +264,8 @@ impl Cluster {
         self.node(addr).state = ProcessState::Silent;
     }
 
-    /// Kills the process. Connected members see the connection close. Members that have not had it
-    /// in view for long enough are not connected yet: their first attempt is refused.
+    /// Kills the process. Connected members see the connection close. The others notice when their
+    /// first connection attempt is refused.
     pub fn crash(&mut self, addr: SocketAddr) {
         self.trace.note(self.now, addr, &ProcessState::Crashed);
         self.node(addr).state = ProcessState::Crashed;
@@ -292,7 +294,7 @@ impl Cluster {
         self.settle(addr);
     }
 
-    /// Cuts every link between the two groups, in both directions.
+    /// Blocks every link between the two groups, in both directions.
     pub fn partition(&mut self, left: &[SocketAddr], right: &[SocketAddr]) {
         for a in left {
             for b in right {
@@ -302,7 +304,7 @@ impl Cluster {
         }
     }
 
-    /// A silent node continues where it stopped.
+    /// Resumes a silent node where it stopped.
     pub fn resume(&mut self, addr: SocketAddr) {
         let now = self.now;
         let process = self.node(addr);
@@ -357,7 +359,7 @@ impl Cluster {
                 .all(|p| view.get(&p.core.me().node) == Some(p.core.me()))
     }
 
-    /// Whether node `addr` has produced an output that `wanted` accepts.
+    /// Whether node `addr` has emitted an output that matches `predicate`.
     pub fn emitted(&self, addr: SocketAddr, wanted: impl Fn(&Output) -> bool) -> bool {
         self.nodes[&addr].outcome.iter().any(wanted)
     }

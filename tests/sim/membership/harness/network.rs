@@ -1,10 +1,10 @@
-//! Time, datagrams and connections between the processes, all from one seed.
+//! The harness's event loop and network model, driven by a single seed.
 //!
-//! Decides: when each datagram, exchange and timer arrives. Each packet is lost with the same
-//! probability, in UDP and TCP. The model of TCP covers what loss does to it. The handshake has a
-//! single try, because the next SYN would follow after 1 s and the timeout is 800 ms. Request and
-//! reply are one segment each, repeated after 200 and 600 ms. An exchange without a reply 1 s after
-//! the handshake fails. Leaves out: congestion, and messages of several segments.
+//! UDP and TCP packets are lost with the same probability, and the TCP model covers the effects of
+//! that loss. The handshake gets a single attempt, because the SYN would be retransmitted after 1 s
+//! and the timeout is 800 ms. Request and reply are one segment each, retransmitted after 200 and
+//! 600 ms. An exchange fails if there is no reply 1 s after the handshake. Congestion and
+//! multi-segment messages are not modelled.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,17 +20,16 @@ use super::{Cluster, ProcessState, millis};
 /// How long a process waits for the handshake, and then for the reply.
 const CONNECT_TIMEOUT: Duration = millis(800);
 const REPLY_TIMEOUT: Duration = millis(1000);
-/// When a segment is sent and repeated, counted from the first time.
+/// When a segment is sent and retransmitted, relative to the first transmission.
 const TRANSMISSIONS: [Duration; 3] = [millis(0), millis(200), millis(600)];
 
-/// Who waits for the reply to a request over TCP.
+/// A TCP request that is awaiting its reply.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Question {
     from: SocketAddr,
     id: ExchangeId,
-    /// Another process may run at the address when the reply arrives.
+    /// The requester's boot count: another process may have the address when the reply arrives.
     boot: u64,
-    /// When it gives up.
     until: Time,
 }
 
@@ -41,7 +40,7 @@ pub(super) enum NetworkEvent {
         to: SocketAddr,
         datagram: Datagram,
     },
-    /// For the process at this address.
+    /// A request to the process at this address.
     Request(SocketAddr, Question, MembershipRequest),
     Result(Question, Result<MembershipReply, ExchangeError>),
     Closed {
@@ -61,7 +60,7 @@ impl Cluster {
         self.queue.insert((at, self.order), Box::new(event));
     }
 
-    /// Runs the next event. Returns false if none is due until `end`.
+    /// Runs the next event. Returns false if none is due by `end`.
     pub(super) fn step(&mut self, end: Time) -> bool {
         let Some(next) = self.queue.first_entry().filter(|it| it.key().0 <= end) else {
             return false;
@@ -98,7 +97,7 @@ impl Cluster {
             return self.refuse(event);
         };
         if process.state == ProcessState::Running && process.paused_until > now {
-            // After the pause, the process reads what has arrived before its timers run.
+            // After a pause, a process handles its buffered input before its timers.
             let timer = u64::from(matches!(event, NetworkEvent::Wake(_)));
             let at = process.paused_until + Duration::from_nanos(timer);
             self.schedule(at, event);
@@ -116,7 +115,7 @@ impl Cluster {
 
     fn deliver_to_node(&mut self, to: SocketAddr, event: NetworkEvent) {
         let now = self.now;
-        let process = self.nodes.get_mut(&to).expect("node");
+        let process = self.nodes.get_mut(&to).expect("node exists");
         match event {
             NetworkEvent::Datagram { from, datagram, .. } => {
                 process.core.handle_datagram(now, from, datagram);
@@ -142,7 +141,7 @@ impl Cluster {
 
     fn deliver_to_introducer(&mut self, to: SocketAddr, event: NetworkEvent) {
         let now = self.now;
-        let introducer = self.introducers.get_mut(&to).expect("introducer");
+        let introducer = self.introducers.get_mut(&to).expect("introducer exists");
         if !introducer.up {
             return self.refuse(event);
         }
@@ -165,7 +164,7 @@ impl Cluster {
         }
     }
 
-    /// No process runs at the destination of `event`.
+    /// Handles an event whose destination has no running process: requests are refused.
     fn refuse(&mut self, event: NetworkEvent) {
         if let NetworkEvent::Request(_, question, _) = event {
             let delay = self.rng.span(self.delay.0, self.delay.1);
@@ -174,16 +173,16 @@ impl Cluster {
         }
     }
 
-    /// Whether to check the invariants after this step. Large clusters check only some steps.
+    /// Whether to check the invariants after this step. Large clusters are only sampled.
     fn checks_invariants(&mut self) -> bool {
         self.steps += 1;
         self.metered && (self.nodes.len() <= 16 || self.steps.is_multiple_of(1024))
     }
 
-    /// Handles all outputs of a node and sets its timer, as the contract of the core demands.
+    /// Drains a node's outputs and rearms its timer, as the contract of `Membership` requires.
     pub(super) fn settle(&mut self, addr: SocketAddr) {
         loop {
-            let process = self.nodes.get_mut(&addr).expect("node");
+            let process = self.nodes.get_mut(&addr).expect("node exists");
             let Some(output) = process.core.poll_output() else {
                 break;
             };
@@ -210,7 +209,7 @@ impl Cluster {
             }
         }
         let check = self.checks_invariants();
-        let process = self.nodes.get_mut(&addr).expect("node");
+        let process = self.nodes.get_mut(&addr).expect("node exists");
         if check {
             process.core.check_invariants();
         }
@@ -236,10 +235,10 @@ impl Cluster {
         self.deliver(from, to, datagram);
     }
 
-    /// Encrypts `datagram` as real processes do, and counts what the nodes send for it. That can be several
-    /// datagrams, because the two processes need a session.
+    /// Encrypts `datagram` as in production, and counts the bytes that nodes send for it. That may
+    /// include the handshake datagrams that establish a session.
     fn meter(&mut self, from: SocketAddr, to: SocketAddr, datagram: &Datagram) {
-        let (now, message) = (self.now, encode_datagram(datagram).expect("short enough"));
+        let (now, message) = (self.now, encode_datagram(datagram).expect("datagram fits"));
         if let Some(sessions) = self.sessions(from) {
             sessions.send(now, to, message);
         }
@@ -250,7 +249,7 @@ impl Cluster {
                 return;
             }
             for (_, bytes) in sent {
-                // Loopback is no network.
+                // Loopback traffic does not count.
                 if self.nodes.contains_key(&sender) && sender.ip() != receiver.ip() {
                     self.bytes_sent += bytes.len() as u64;
                 }
@@ -325,7 +324,8 @@ impl Cluster {
         self.rng.chance(self.loss)
     }
 
-    /// When a segment arrives that is first sent at `start`. `None` if every repetition is lost.
+    /// The arrival time of a segment first sent at `start`, or `None` if all transmissions are
+    /// lost.
     fn segment_arrival(&mut self, start: Time) -> Option<Time> {
         let sent = TRANSMISSIONS.iter().find(|_| !self.rng.chance(self.loss))?;
         Some(start + *sent + self.rng.span(self.delay.0, self.delay.1))

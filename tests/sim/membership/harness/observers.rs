@@ -1,4 +1,4 @@
-//! Records how the views of the nodes change, and measures how long changes take.
+//! Records membership view changes, and measures failure detection time.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ impl Cluster {
     /// Records the changes in the view of `observer`.
     pub(super) fn record_view_changes(&mut self, observer: SocketAddr) {
         let at = self.now;
-        let process = self.nodes.get_mut(&observer).expect("node");
+        let process = self.nodes.get_mut(&observer).expect("node exists");
         let (old, new) = (&mut process.view, &process.core.view().members);
         if old.keys().eq(new.keys()) {
             return;
@@ -43,7 +43,8 @@ impl Cluster {
         self.view_changes.iter().filter(|seen| seen.gone).collect()
     }
 
-    /// Runs until every running node has removed all `victims`. Returns how long that took.
+    /// Runs until every running node has removed all `victims`. Returns the elapsed time, or `None`
+    /// if it exceeds `limit`.
     pub fn detection(&mut self, victims: &[SocketAddr], limit: Duration) -> Option<Duration> {
         let (start, mut checked) = (self.now, self.view_changes.len());
         let observers: BTreeSet<SocketAddr> = self.running().into_iter().collect();

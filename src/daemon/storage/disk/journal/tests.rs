@@ -1,3 +1,5 @@
+//! Tests of the write-ahead log: torn writes, corruption, compaction and full disks.
+
 use std::fs;
 use std::path::Path;
 
@@ -28,7 +30,7 @@ fn write(
     LogWrite { hard_state, truncate_from: truncate_from.map(Index), entries, ..LogWrite::default() }
 }
 
-/// Writes of several kinds, each with what is recovered after it.
+/// Writes of several kinds, each with the state that recovery must return after it.
 fn steps() -> Vec<(LogWrite, Recovered)> {
     let all =
         |hard_state, entries| Recovered { hard_state, snapshot: None, entries, commit: Index(1) };
@@ -55,7 +57,7 @@ fn open(at: &Path) -> (Journal, Recovered) {
     Journal::open(at).expect("opened")
 }
 
-/// Writes a log with all `steps` and returns its length before the first and after each of them.
+/// Writes all `steps`, and returns the log's length before the first step and after each one.
 fn write_steps(at: &Path) -> Vec<u64> {
     let (mut journal, recovered) = open(at);
     assert_eq!(recovered, Recovered::default());
@@ -90,7 +92,7 @@ fn a_log_cut_at_any_byte_gives_back_the_whole_writes_before_it() {
         assert_eq!(journal.end, lengths[writes]);
         let next = Recovered { hard_state: state(9), ..wanted };
         let write = write(Some(state(9)), None, Vec::new());
-        journal.append(&write).expect("appended after a torn end");
+        journal.append(&write).expect("appended after a torn write");
         drop(journal);
         assert_eq!(open(at.path()).1, next, "cut at {length}, then appended");
     }
@@ -129,7 +131,7 @@ fn damage_before_the_last_write_is_an_error_with_its_offset() {
             error.contains(&format!("{}: damaged at byte {frame} ", path.display())),
             "byte {position}: {error}"
         );
-        assert_eq!(fs::read(&path).expect("read"), bytes, "left as it was");
+        assert_eq!(fs::read(&path).expect("read"), bytes, "the file must be unchanged");
     }
 }
 
@@ -208,8 +210,8 @@ fn a_snapshot_replaces_all_writes_before_it() {
         }
     }
     drop(journal);
-    let size = fs::metadata(at.path().join("log")).expect("there").len();
-    assert!(size < 700, "{size} bytes: the old log is still there");
+    let size = fs::metadata(at.path().join("log")).expect("the log exists").len();
+    assert!(size < 700, "{size} bytes: the log was not compacted");
 }
 
 #[test]
@@ -247,7 +249,7 @@ fn the_log_can_grow_on_a_disk_that_other_programs_have_filled() {
         ..LogWrite::default()
     };
     let mut index = 0;
-    // Enough to extend the preallocated space, by this log and by the one that replaces it.
+    // Enough to extend the preallocation, both of this log and of its replacement.
     for bytes in [9 << 20, 9 << 20] {
         index += 1;
         journal.append(&write(index, bytes)).expect("written");

@@ -14,26 +14,26 @@ use std::time::Duration;
 use clap::Parser;
 use dlc_cli::command::Command;
 use dlc_cli::temporary_node::TemporaryNode;
-use dlc_cli::{Answer, Caller, members, run, stdin, temporary_node};
+use dlc_cli::{CommandOutput, Caller, members, run, stdin, temporary_node};
 use dlc_client::registry::local_manifests;
 use dlc_client::{Client, ClientError};
 use dlc_daemon::config;
 use dlc_daemon::config::KeyArgument;
-use dlc_photos::keywords::Place;
+use dlc_photos::keywords::KeywordTarget;
 use dlc_protocol::WireError;
 use dlc_protocol::client::{ReadRequest, Refusal};
 use dlc_protocol::peer::Purpose;
 use dlc_transport::dial;
 use dlc_transport::secure::{KeyError, Keyring};
-use dlc_util::terminal::{notice, plain, print};
+use dlc_util::terminal::{notice, sanitize, print};
 use dlc_util::{atomic_file, signals};
 
 /// Timeout for connecting to a node on this machine.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the key file is reloaded, since keys may be rotated while a command runs.
-const KEY_INTERVAL: Duration = Duration::from_secs(1);
+const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Exists if a node is installed on this machine.
-const INSTALLED: &str = "/etc/dlc/node.conf";
+const INSTALLED_CONFIG: &str = "/etc/dlc/node.conf";
 
 /// Run one command against a node of the cluster
 #[derive(Parser)]
@@ -55,41 +55,41 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if let Command::Help { text } = &arguments.command {
         // Needs neither a key nor a node.
-        return end(run::help(text), arguments.json);
+        return finish(run::help(text), arguments.json);
     }
     // On exit, remove partial downloads. The nodes abort partial uploads on their own.
-    let interrupted = |_| {
+    let on_interrupt = |_| {
         if signals::interrupt() {
             return;
         }
         atomic_file::remove_unfinished();
         std::process::exit(130);
     };
-    if let Err(error) = signals::on_signals(interrupted) {
+    if let Err(error) = signals::on_signals(on_interrupt) {
         return fail(1, &format!("cannot handle signals: {error}"));
     }
     if let Command::Classify(classify) = &arguments.command
-        && classify.keywords == Some(Place::Remove)
+        && classify.keywords == Some(KeywordTarget::Remove)
     {
-        return end(
+        return finish(
             dlc_cli::images::classify::remove_keywords(&classify.output.paths),
             arguments.json,
         );
     }
     let (mut client, node) = match connect(&arguments) {
         Ok(connected) => connected,
-        Err(why) => return fail(2, &why),
+        Err(reason) => return fail(2, &reason),
     };
     let keys = client.keyring().clone();
     std::thread::spawn(move || {
         loop {
-            std::thread::sleep(KEY_INTERVAL);
+            std::thread::sleep(KEY_RELOAD_INTERVAL);
             // On error, the previous keys stay in use.
             let _ = keys.reload();
         }
     });
     let mut caller =
-        Caller { ask: &mut ask, print: &mut stdin::print_part, wants_json: arguments.json };
+        Caller { prompt: &mut prompt, print: &mut stdin::print_chunk, wants_json: arguments.json };
     let is_page = matches!(arguments.command, Command::Page { .. });
     let result = match &node {
         Some(_) if is_page => members::serve_page(&mut client, &mut caller),
@@ -101,23 +101,23 @@ fn main() -> ExitCode {
         _ => run::run(&mut client, &arguments.command, &mut caller),
     };
     if node.is_some() && result.as_ref().is_err_and(ClientError::is_node_gone) {
-        let why = "the temporary node for this command exited, possibly because it ran out of \
+        let reason = "the temporary node for this command exited, possibly because it ran out of \
                    memory: run the same command again to resume";
-        return fail(1, why);
+        return fail(1, reason);
     }
-    end(result, arguments.json)
+    finish(result, arguments.json)
 }
 
 /// Prints the command's output or error, and returns the exit code.
-fn end(result: Result<Answer, ClientError>, wants_json: bool) -> ExitCode {
+fn finish(result: Result<CommandOutput, ClientError>, wants_json: bool) -> ExitCode {
     match result {
-        Ok(answer) if answer.json.is_null() => ExitCode::SUCCESS,
-        Ok(answer) if wants_json => written(writeln!(std::io::stdout(), "{}", answer.json)),
-        Ok(answer) => written(print(&answer.text)),
+        Ok(output) if output.json.is_null() => ExitCode::SUCCESS,
+        Ok(output) if wants_json => write_status(writeln!(std::io::stdout(), "{}", output.json)),
+        Ok(output) => write_status(print(&output.text)),
         Err(error @ (ClientError::NoNode { .. } | ClientError::KeyRefused { .. })) => {
             fail(2, &error.to_string())
         }
-        Err(ClientError::Unread) => ExitCode::FAILURE,
+        Err(ClientError::OutputClosed) => ExitCode::FAILURE,
         Err(error @ ClientError::ErrorRows { .. }) => fail(3, &error.to_string()),
         Err(error @ ClientError::Interrupted) => fail(130, &error.to_string()),
         Err(error) => fail(1, &error.to_string()),
@@ -126,7 +126,7 @@ fn end(result: Result<Answer, ClientError>, wants_json: bool) -> ExitCode {
 
 /// Maps the result of writing the output to an exit code. A broken pipe, as with `| head`, is not
 /// an error.
-fn written(result: std::io::Result<()>) -> ExitCode {
+fn write_status(result: std::io::Result<()>) -> ExitCode {
     match result {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
             fail(1, &format!("the command finished, but its output cannot be written: {error}"))
@@ -136,15 +136,15 @@ fn written(result: std::io::Result<()>) -> ExitCode {
 }
 
 /// Prompts on stderr and reads one line from stdin.
-fn ask(text: &str) -> String {
-    eprint!("{}\n> ", plain(text));
+fn prompt(text: &str) -> String {
+    eprint!("{}\n> ", sanitize(text));
     let mut answer = String::new();
     let _ = std::io::stdin().read_line(&mut answer);
     answer
 }
 
-fn fail(status: u8, why: &str) -> ExitCode {
-    notice(&format!("dlc: {why}"));
+fn fail(status: u8, reason: &str) -> ExitCode {
+    notice(&format!("dlc: {reason}"));
     ExitCode::from(status)
 }
 
@@ -162,29 +162,29 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
         (None, Ok(keyring)) => find_running(keyring),
         (None, Err(_)) => None,
     };
-    let has_no_cluster = arguments.key.cluster_key.is_none() && !Path::new(INSTALLED).exists();
-    let alone = || match TemporaryNode::start() {
+    let has_no_cluster = arguments.key.cluster_key.is_none() && !Path::new(INSTALLED_CONFIG).exists();
+    let start_standalone = || match TemporaryNode::start() {
         Ok((node, client)) => Ok((client, Some(node))),
         Err(error) => Err(error.to_string()),
     };
     match (running, keyring) {
         (Some(addr), Ok(keyring)) => {
             let mut client = Client::new(addr, keyring);
-            if arguments.command.is_private() && lacks_coordinator(&mut client) {
+            if arguments.command.uses_only_local_images() && lacks_coordinator(&mut client) {
                 notice(
                     "the cluster has no coordinator, so this machine works alone: `list_mem` shows \
                      the live members",
                 );
-                return alone();
+                return start_standalone();
             }
             Ok((client, None))
         }
         (None, keyring)
             if has_no_cluster
-                && arguments.command.works_alone()
+                && arguments.command.can_run_standalone()
                 && keyring.as_ref().err().is_none_or(KeyError::is_absent) =>
         {
-            alone()
+            start_standalone()
         }
         (None, Err(error @ KeyError::Missing(_))) => Err(format!(
             "no node is running on this machine. `classify`, `models`, `page` and `train NAME \
@@ -201,7 +201,7 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
 /// Returns whether the cluster has no coordinator. The node first waits a few seconds for an
 /// election.
 fn lacks_coordinator(client: &mut Client) -> bool {
-    let reply = client.request(ReadRequest::Kept);
+    let reply = client.request(ReadRequest::Retention);
     matches!(reply, Err(ClientError::Refused(Refusal::NoQuorum(_) | Refusal::Joining(_))))
 }
 
@@ -212,13 +212,13 @@ fn lacks_coordinator(client: &mut Client) -> bool {
 /// 3. that of the installed node.
 fn data_directories() -> Vec<PathBuf> {
     let mut directories = Vec::new();
-    for run in [PathBuf::from("run"), temporary_node::home().join("run")] {
+    for run in [PathBuf::from("run"), temporary_node::install_root().join("run")] {
         let entries = std::fs::read_dir(run).into_iter().flatten().flatten();
         directories.extend(BTreeSet::from_iter(entries.map(|entry| entry.path())));
     }
     let program = std::env::current_exe();
-    let beside = |program: PathBuf| Some(program.parent()?.parent()?.join("data"));
-    directories.extend(program.ok().and_then(beside));
+    let sibling_data_directory = |program: PathBuf| Some(program.parent()?.parent()?.join("data"));
+    directories.extend(program.ok().and_then(sibling_data_directory));
     directories.push("/var/lib/dlc".into());
     directories
 }
@@ -230,13 +230,13 @@ fn data_directories() -> Vec<PathBuf> {
 fn find_running(keyring: &Keyring) -> Option<SocketAddr> {
     let directories = data_directories();
     let addresses = directories.iter().filter_map(|directory| dlc_daemon::last_address(directory));
-    let mut other = None;
+    let mut fallback = None;
     for addr in addresses {
         match dial(addr, Purpose::Client, keyring, DIAL_TIMEOUT, DIAL_TIMEOUT) {
             Ok(_) => return Some(addr),
             Err(WireError::Io(error)) if error.kind() == ErrorKind::ConnectionRefused => {}
-            Err(_) => other = other.or(Some(addr)),
+            Err(_) => fallback = fallback.or(Some(addr)),
         }
     }
-    other
+    fallback
 }

@@ -4,12 +4,12 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::Parser;
-use dlc_daemon::Ending;
+use dlc_daemon::ExitReason;
 use dlc_daemon::config::IntroducerArguments;
 use dlc_util::terminal;
 
 fn main() -> ExitCode {
-    terminal::start_log("info");
+    terminal::init_logging("info");
     match run(&IntroducerArguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -21,18 +21,18 @@ fn main() -> ExitCode {
 
 fn run(arguments: &IntroducerArguments) -> anyhow::Result<()> {
     let keyring = arguments.key.load_or_create()?;
-    let bound = dlc_transport::bind(arguments.listen)?;
-    let mut addr = bound.listen;
+    let sockets = dlc_transport::bind(arguments.listen)?;
+    let mut addr = sockets.listen;
     if addr.ip().is_unspecified() {
-        addr.set_ip(dlc_daemon::outside(addr.ip()).unwrap_or(addr.ip()));
+        addr.set_ip(dlc_daemon::external_ip(addr.ip()).unwrap_or(addr.ip()));
     }
     // Ignore errors: stdout may be a file on a full disk.
     let mut stdout = std::io::stdout();
     let _ = writeln!(stdout, "listening {addr}").and_then(|()| stdout.flush());
-    let running = dlc_daemon::start_introducer(bound, keyring)?;
-    dlc_daemon::stop_on_signals(running.stopper())?;
+    let running = dlc_daemon::start_introducer(sockets, keyring)?;
+    dlc_daemon::stop_on_signals(running.stop_handle())?;
     match running.wait() {
-        Ending::Failed(error) => Err(anyhow::Error::msg(error)),
+        ExitReason::Failed(error) => Err(anyhow::Error::msg(error)),
         _ => Ok(()),
     }
 }

@@ -8,13 +8,13 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use clap::Parser;
-use dlc_cli::stdin::Start;
+use dlc_cli::stdin::StartMode;
 use dlc_cli::{api, stdin, temporary_node};
 use dlc_client::Client;
 use dlc_daemon::config::{HttpOption, NodeArguments};
-use dlc_daemon::{Ending, Running};
-use dlc_inference::{Engines, sandboxed, torch};
-use dlc_photos::api::Images;
+use dlc_daemon::{ExitReason, Daemon};
+use dlc_inference::{ModelLoader, sandboxed, torch};
+use dlc_photos::api::ImageApi;
 use dlc_transport::secure::{KeyError, Keyring};
 use dlc_util::{atomic_file, terminal};
 
@@ -26,10 +26,10 @@ const KEY_POLL_PERIOD: Duration = Duration::from_millis(200);
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    sandboxed::run_if_isolated();
-    terminal::start_log("info");
+    sandboxed::run_if_sandboxed();
+    terminal::init_logging("info");
     let mut arguments = NodeArguments::parse();
-    if let Err(error) = torch::restart_with_settings() {
+    if let Err(error) = torch::reexec_with_library_env() {
         log::warn!("inference will be slower: {error}");
     }
     let status = match run(&mut arguments) {
@@ -48,55 +48,55 @@ fn main() -> ExitCode {
 
 fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     let keyring = load_key(arguments)?;
-    let engines = Engines::new(&arguments.device)?;
+    let loader = ModelLoader::new(&arguments.device)?;
     let listen = arguments.listen_address();
-    let bound = dlc_transport::bind(listen.unwrap_or_else(|error| error.exit()))?;
-    let (listen, addr) = (bound.listen, dlc_daemon::own_address(arguments, &bound));
+    let sockets = dlc_transport::bind(listen.unwrap_or_else(|error| error.exit()))?;
+    let (listen, addr) = (sockets.listen, dlc_daemon::initial_address(arguments, &sockets));
     // Ignore errors: stdout may be a file on a full disk.
     let mut stdout = std::io::stdout();
     let _ = writeln!(stdout, "listening {addr}").and_then(|()| stdout.flush());
-    let directory = dlc_daemon::open_directory(arguments, &bound)?;
+    let directory = dlc_daemon::open_directory(arguments, &sockets)?;
     let running =
-        dlc_daemon::start(arguments, directory, keyring.clone(), bound, Box::new(engines))?;
-    dlc_daemon::stop_on_signals(running.stopper())?;
+        dlc_daemon::start(arguments, directory, keyring.clone(), sockets, Box::new(loader))?;
+    dlc_daemon::stop_on_signals(running.stop_handle())?;
     let addr = running.addr();
-    running.set_encoder(sandboxed::encoder(&arguments.models));
-    start_web(arguments, keyring.clone(), &running);
+    running.set_encoder(sandboxed::text_encoder(&arguments.models));
+    start_http(arguments, keyring.clone(), &running);
     let is_temporary = arguments.temporary;
-    let stopper = running.stopper();
+    let stopper = running.stop_handle();
     let start = console_start(arguments);
     // This thread is never joined, because it may be blocked on stdin.
     std::thread::Builder::new().name("console".into()).spawn(move || {
-        if stdin::run_stdin(addr, keyring, start) == stdin::End::Interrupted || is_temporary {
+        if stdin::run_stdin(addr, keyring, start) == stdin::ConsoleExit::Interrupted || is_temporary {
             stopper.stop();
         }
     })?;
-    let ending = running.wait();
-    if ending == Ending::Left {
+    let exit_reason = running.wait();
+    if exit_reason == ExitReason::Left {
         stdin::finish_command();
     }
     // The console may have been in the middle of a download.
     atomic_file::remove_unfinished();
     terminal::end_line();
-    match ending {
-        Ending::Requested => Ok(()),
-        Ending::Left if arguments.join || arguments.temporary => Ok(()),
-        Ending::Left => Err(restart(arguments, listen, &[])),
-        Ending::Replaced(name, holder) => {
+    match exit_reason {
+        ExitReason::Requested => Ok(()),
+        ExitReason::Left if arguments.join || arguments.temporary => Ok(()),
+        ExitReason::Left => Err(restart(arguments, listen, &[])),
+        ExitReason::Replaced(name, holder) => {
             dlc_daemon::replace_identity(&arguments.data_directory(), &name, holder)?;
             Err(restart(arguments, listen, &[RESUME_JOIN]))
         }
-        Ending::Failed(error) => Err(anyhow::Error::msg(error)),
+        ExitReason::Failed(error) => Err(anyhow::Error::msg(error)),
     }
 }
 
-fn console_start(arguments: &NodeArguments) -> Start {
+fn console_start(arguments: &NodeArguments) -> StartMode {
     if arguments.join {
-        Start::Join
+        StartMode::Join
     } else if arguments.resume_join {
-        Start::ResumeJoin
+        StartMode::ResumeJoin
     } else {
-        Start::Idle
+        StartMode::Idle
     }
 }
 
@@ -121,25 +121,25 @@ fn load_key(arguments: &NodeArguments) -> Result<Keyring, KeyError> {
 
 /// Starts the HTTP server. Other users of this machine can reach it, so a temporary node starts it
 /// only on `dlc page`.
-fn start_web(arguments: &NodeArguments, keyring: Keyring, running: &Running) {
-    let at = match arguments.http {
+fn start_http(arguments: &NodeArguments, keyring: Keyring, running: &Daemon) {
+    let address = match arguments.http {
         Some(HttpOption::Off) => return,
-        Some(HttpOption::At(addr)) => Some(addr),
+        Some(HttpOption::Address(addr)) => Some(addr),
         None => None,
     };
-    let client = Client::inside(running.addr(), keyring, running.handle.clone());
-    let sorter = Arc::new(Images::new(client.clone(), arguments.photos.clone()));
-    let outside = running.outside();
-    let web = LazyLock::new(move || dlc_http::start(at, outside, client, api::answer, sorter));
+    let client = Client::in_process(running.addr(), keyring, running.handle.clone());
+    let sorter = Arc::new(ImageApi::new(client.clone(), arguments.photos.clone()));
+    let external_address = running.external_ip();
+    let server = LazyLock::new(move || dlc_http::start(address, external_address, client, api::handle_request, sorter));
     if !arguments.temporary {
-        match &*web {
-            Ok(web) => eprintln!("dashboard {}", web.dashboard(&arguments.token_file())),
+        match &*server {
+            Ok(server) => eprintln!("dashboard {}", server.dashboard_banner(&arguments.token_file())),
             // The node can run without the HTTP server.
-            Err(why) => return log::warn!("{why}"),
+            Err(reason) => return log::warn!("{reason}"),
         }
     }
-    let page = move |wish, to| web.as_ref().map_err(String::clone)?.page(wish, to);
-    running.set_page(Box::new(page));
+    let page = move |action, to| server.as_ref().map_err(String::clone)?.set_page_access(action, to);
+    running.set_page_handler(Box::new(page));
 }
 
 /// Replaces this process with a new node that has the same port, data directory and stdin. The

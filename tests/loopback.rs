@@ -11,14 +11,14 @@ use std::sync::{Mutex, MutexGuard};
 
 use clap::Parser;
 use dlc_daemon::config::NodeArguments;
-use dlc_daemon::{Ending, Running};
-use dlc_model::backend::{Network, NetworkLoader};
+use dlc_daemon::{ExitReason, Daemon};
+use dlc_model::backend::{Backend, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{ConnectionRequest, NodeRequest, Refusal, Reply, Request};
 use dlc_protocol::peer::{BlobHeader, BlobReply, BlobRequest, Hello, Purpose};
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{
-    BlobId, ClusterId, Digest, FileName, NodeId, RequestId, Server, StorageId, Term,
+    BlobId, ClusterId, Digest, FileName, NodeId, RequestId, ServerId, StorageId, Term,
 };
 use dlc_protocol::{
     CHUNK_MAX, Frame, PROTOCOL_VERSION, read_frame, read_message, write_chunk, write_message,
@@ -29,20 +29,20 @@ use tempfile::TempDir;
 use test_support::{Process, TIMEOUT, wait_until};
 
 /// Held by the running test.
-static RUNNING: Mutex<()> = Mutex::new(());
+static SERIAL: Mutex<()> = Mutex::new(());
 
-fn one_at_a_time() -> MutexGuard<'static, ()> {
-    RUNNING.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+fn lock_serial() -> MutexGuard<'static, ()> {
+    SERIAL.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-struct NoNetworks;
+struct StubLoader;
 
-impl NetworkLoader for NoNetworks {
-    fn load(&mut self, _: &Manifest, _: &[u8]) -> Result<Box<dyn Network>, String> {
+impl BackendLoader for StubLoader {
+    fn load(&mut self, _: &Manifest, _: &[u8]) -> Result<Box<dyn Backend>, String> {
         Err("this test loads no models".into())
     }
 
-    fn images_at_once(&self) -> u16 {
+    fn parallelism(&self) -> u16 {
         1
     }
 }
@@ -52,33 +52,33 @@ fn localhost() -> SocketAddr {
 }
 
 /// Starts a node, which joins if `introducer` is given.
-fn start(listen: SocketAddr, name: &str, at: &Path, introducer: Option<SocketAddr>) -> Running {
+fn start(listen: SocketAddr, name: &str, dir: &Path, introducer: Option<SocketAddr>) -> Daemon {
     let mut arguments = NodeArguments::parse_from(["node", "--scrub=0", "--name", name]);
     let hosts = introducer.iter().map(|addr| addr.to_string().parse());
     arguments.introducer = hosts.collect::<Result<_, _>>().expect("addresses");
-    arguments.data_dir = Some(at.into());
+    arguments.data_dir = Some(dir.into());
     arguments.join = introducer.is_some();
     let bound = dlc_transport::bind(listen).expect("bound");
     let directory = dlc_daemon::open_directory(&mut arguments, &bound).expect("opened");
-    dlc_daemon::start(&arguments, directory, keyring(), bound, Box::new(NoNetworks))
+    dlc_daemon::start(&arguments, directory, keyring(), bound, Box::new(StubLoader))
         .expect("started")
 }
 
-fn stop(running: Running) {
-    running.stopper().stop();
-    assert_eq!(running.wait(), Ending::Requested);
+fn stop(running: Daemon) {
+    running.stop_handle().stop();
+    assert_eq!(running.wait(), ExitReason::Requested);
 }
 
 /// Runs `test` with the address and the data directory of a node that has not joined.
 fn with_node(test: impl FnOnce(SocketAddr, &Path)) {
-    let _turn = one_at_a_time();
-    let at = folder();
-    let node = start(localhost(), "n1", at.path(), None);
-    test(node.addr(), at.path());
+    let _serial = lock_serial();
+    let dir = temp_dir();
+    let node = start(localhost(), "n1", dir.path(), None);
+    test(node.addr(), dir.path());
     stop(node);
 }
 
-fn folder() -> TempDir {
+fn temp_dir() -> TempDir {
     tempfile::tempdir().expect("a temporary directory")
 }
 
@@ -102,9 +102,9 @@ fn stats(addr: SocketAddr) -> std::collections::BTreeMap<String, u64> {
     }
 }
 
-fn wait_for_counter(addr: SocketAddr, name: &str, wanted: u64) {
-    let what = format!("the counter {name} reaches {wanted}");
-    wait_until(&what, TIMEOUT, || stats(addr)[name] >= wanted);
+fn wait_for_counter(addr: SocketAddr, name: &str, expected: u64) {
+    let what = format!("the counter {name} reaches {expected}");
+    wait_until(&what, TIMEOUT, || stats(addr)[name] >= expected);
 }
 
 fn blob(counter: u64) -> BlobId {
@@ -118,7 +118,7 @@ fn content(counter: u64) -> Vec<u8> {
 }
 
 /// Builds a request to store these blobs and forward them to all of `next`.
-fn store(counters: &[u64], next: Vec<SocketAddr>) -> BlobRequest {
+fn store_request(counters: &[u64], next: Vec<SocketAddr>) -> BlobRequest {
     let header = |counter: &u64| BlobHeader {
         blob: blob(*counter),
         name: FileName::new(&format!("file {counter}")).expect("a valid name"),
@@ -126,12 +126,12 @@ fn store(counters: &[u64], next: Vec<SocketAddr>) -> BlobRequest {
     };
     let blobs = counters.iter().map(header).collect();
     let copies = next.len() as u8;
-    BlobRequest::Store { blobs, next, copies }
+    BlobRequest::Store { blobs, downstream: next, replicas: copies }
 }
 
 /// Starts uploading one blob with a declared size of `bytes`.
 fn begin_upload(node: SocketAddr, bytes: u64) -> Channel {
-    let mut request = store(&[3], Vec::new());
+    let mut request = store_request(&[3], Vec::new());
     if let BlobRequest::Store { blobs, .. } = &mut request {
         blobs[0].bytes = bytes;
     }
@@ -141,9 +141,9 @@ fn begin_upload(node: SocketAddr, bytes: u64) -> Channel {
 }
 
 /// Asserts that the node refuses the upload with a reason that contains `fragment`.
-fn assert_refused(stream: &mut Channel, word: &str) {
+fn assert_refused(stream: &mut Channel, fragment: &str) {
     let reply: BlobReply = read_message(stream).expect("answered");
-    let is_refused = matches!(&reply, BlobReply::Stored(0, Err(why)) if why.contains(word));
+    let is_refused = matches!(&reply, BlobReply::Stored(0, Err(reason)) if reason.contains(fragment));
     assert!(is_refused, "{reply:?}");
 }
 
@@ -169,59 +169,59 @@ fn send(stream: &mut Channel, counters: &[u64]) {
 }
 
 fn download(stream: &mut Channel) -> Result<Vec<u8>, String> {
-    let mut left = match read_message(stream).expect("answered") {
+    let mut remaining = match read_message(stream).expect("answered") {
         BlobReply::Sending(bytes) => bytes,
         BlobReply::Refused(reason) => return Err(reason),
         other => panic!("{other:?}"),
     };
     let mut bytes = Vec::new();
-    while left > 0 {
+    while remaining > 0 {
         let Frame::Chunk(chunk) = read_frame(stream).expect("a frame") else {
             panic!("a message between the chunks of a file");
         };
-        left -= chunk.len() as u64;
+        remaining -= chunk.len() as u64;
         bytes.extend(chunk);
     }
     Ok(bytes)
 }
 
 #[test]
-fn a_node_that_fails_is_left_out_of_the_chain() {
-    let _turn = one_at_a_time();
-    let folders = [folder(), folder(), folder()];
-    let nodes = ["n1", "n2", "n3"].iter().zip(&folders);
-    let nodes: Vec<Running> = nodes.map(|(n, at)| start(localhost(), n, at.path(), None)).collect();
-    let [first, second, third] = [0, 1, 2].map(|number| nodes[number].addr());
+fn replication_chain_skips_failed_nodes() {
+    let _serial = lock_serial();
+    let dirs = [temp_dir(), temp_dir(), temp_dir()];
+    let nodes = ["n1", "n2", "n3"].iter().zip(&dirs);
+    let nodes: Vec<Daemon> = nodes.map(|(n, dir)| start(localhost(), n, dir.path(), None)).collect();
+    let [first, second, third] = [0, 1, 2].map(|index| nodes[index].addr());
     // Nothing listens at `absent`, and `broken` disconnects in mid-stream.
     let absent = localhost();
     let broken = TcpListener::bind(localhost()).expect("bound");
     let next = vec![absent, second, broken.local_addr().unwrap(), third];
-    let stops = std::thread::spawn(move || {
+    let broken_thread = std::thread::spawn(move || {
         let (stream, _) = broken.accept().expect("a connection");
         let mut part = [0; 40];
         let _ = (&stream).read_exact(&mut part);
     });
     let counters = [3, 4, 0, 8, 13];
     let mut stream = dial(first, Purpose::Blobs);
-    write_message(&mut stream, &store(&counters, next)).expect("sent");
+    write_message(&mut stream, &store_request(&counters, next)).expect("sent");
     send(&mut stream, &counters);
-    let mut answers = std::collections::BTreeMap::new();
-    while answers.len() < 5 {
+    let mut acks = std::collections::BTreeMap::new();
+    while acks.len() < 5 {
         match read_message(&mut stream).expect("answered") {
-            BlobReply::Stored(number, result) => {
-                assert!(answers.insert(number, result).is_none(), "duplicate acknowledgement");
+            BlobReply::Stored(index, result) => {
+                assert!(acks.insert(index, result).is_none(), "duplicate acknowledgement");
             }
             reply => assert_eq!(reply, BlobReply::Waiting),
         }
     }
-    let stored = answers.values().map(Result::is_ok);
-    assert!(stored.eq([true, false, true, false, true]), "{answers:?}");
-    stops.join().unwrap();
+    let stored = acks.values().map(Result::is_ok);
+    assert!(stored.eq([true, false, true, false, true]), "{acks:?}");
+    broken_thread.join().unwrap();
     nodes.into_iter().for_each(stop);
 }
 
 #[test]
-fn a_refused_upload_is_answered_after_all_bytes_were_sent() {
+fn refused_upload_is_drained_so_the_sender_gets_the_reason() {
     with_node(|addr, _| {
         let mut stream = begin_upload(addr, 1 << 42);
         // More bytes than the socket buffers hold.
@@ -234,9 +234,9 @@ fn a_refused_upload_is_answered_after_all_bytes_were_sent() {
 }
 
 #[test]
-fn an_upload_that_begins_again_gets_the_space_of_the_first_one() {
-    with_node(|addr, at| {
-        let space = rustix::fs::statvfs(at).expect("mounted");
+fn retried_upload_takes_over_the_disk_reservation() {
+    with_node(|addr, dir| {
+        let space = rustix::fs::statvfs(dir).expect("mounted");
         let begin = || {
             let mut stream = begin_upload(addr, space.f_bavail * space.f_frsize / 10 * 6);
             write_chunk(&mut stream, &[7]).expect("sent");
@@ -245,16 +245,16 @@ fn an_upload_that_begins_again_gets_the_space_of_the_first_one() {
         };
         let mut first = begin();
         // The temporary file is created only after space has been reserved.
-        let has_begun = |file: &str| at.join("incoming").join(file).exists();
-        wait_until("the first upload has started", TIMEOUT, || has_begun("0"));
+        let has_started = |file: &str| dir.join("incoming").join(file).exists();
+        wait_until("the first upload has started", TIMEOUT, || has_started("0"));
         let _second = begin();
-        wait_until("the second upload has started", TIMEOUT, || has_begun("1"));
+        wait_until("the second upload has started", TIMEOUT, || has_started("1"));
         read_message::<BlobReply>(&mut first).expect_err("the first upload was aborted");
     });
 }
 
 #[test]
-fn bytes_that_changed_on_their_way_are_not_kept() {
+fn upload_with_digest_mismatch_is_discarded() {
     with_node(|addr, _| {
         let mut stream = begin_upload(addr, 4);
         write_chunk(&mut stream, b"seen").expect("sent");
@@ -268,15 +268,15 @@ fn bytes_that_changed_on_their_way_are_not_kept() {
 
 #[test]
 fn uploads_are_read_back_until_a_reader_reports_that_they_are_corrupt() {
-    with_node(|addr, at| {
+    with_node(|addr, dir| {
         for counters in [&[0, 1, 2, 3, 4][..], &[]] {
             let mut stream = dial(addr, Purpose::Blobs);
-            write_message(&mut stream, &store(counters, vec![])).expect("sent");
+            write_message(&mut stream, &store_request(counters, vec![])).expect("sent");
             send(&mut stream, counters);
             let reply: BlobReply = read_message(&mut stream).expect("answered");
             assert_eq!(reply, BlobReply::Stored(0, Ok(())));
         }
-        let file = at.join("blobs/03/1-3");
+        let file = dir.join("blobs/03/1-3");
         let mut bytes = std::fs::read(&file).expect("read");
         bytes[1_234_567] ^= 1;
         std::fs::write(&file, &bytes).expect("written");
@@ -286,18 +286,18 @@ fn uploads_are_read_back_until_a_reader_reports_that_they_are_corrupt() {
         let blobs = [3, 4, 99, 0].map(blob);
         write_message(&mut stream, &BlobRequest::Check(blobs.into())).expect("sent");
         write_message(&mut stream, &BlobRequest::Read(blobs.into())).expect("sent");
-        assert!(download(&mut stream).is_err_and(|why| why.contains("1-3")));
+        assert!(download(&mut stream).is_err_and(|reason| reason.contains("1-3")));
         assert_eq!(download(&mut stream), Ok(content(4)));
-        assert!(download(&mut stream).is_err_and(|why| why.contains("1-99")));
+        assert!(download(&mut stream).is_err_and(|reason| reason.contains("1-99")));
         assert_eq!(download(&mut stream), Ok(content(0)));
         assert_eq!(stats(addr)["blobs_corrupt"], 1);
-        assert!(!file.exists() && at.join("corrupt/1-3").exists());
+        assert!(!file.exists() && dir.join("corrupt/1-3").exists());
     });
 }
 
 #[test]
 fn the_error_for_a_port_in_use_names_the_port_and_the_option() {
-    let _turn = one_at_a_time();
+    let _serial = lock_serial();
     let tcp = TcpListener::bind(localhost()).expect("bound");
     // A port that is free for TCP, so that only UDP can fail.
     let udp = (0..100)
@@ -365,7 +365,7 @@ fn bad_frames_and_datagrams_are_counted_and_dropped() {
 #[test]
 fn a_peer_of_another_cluster_is_refused() {
     with_node(|addr, _| {
-        let server = |name: &str| Server {
+        let server = |name: &str| ServerId {
             node: NodeId::new(name).expect("a valid name"),
             storage: StorageId(1),
         };
@@ -376,7 +376,7 @@ fn a_peer_of_another_cluster_is_refused() {
 }
 
 #[test]
-fn surplus_connections_are_refused_until_others_close() {
+fn excess_connections_are_refused_until_others_close() {
     with_node(|addr, _| {
         let mut clients: Vec<Channel> = (0..192).map(|_| dial(addr, Purpose::Client)).collect();
         // The gauge lags slightly behind connects and disconnects.
@@ -388,10 +388,10 @@ fn surplus_connections_are_refused_until_others_close() {
         };
         wait_for_open(&mut clients[0], 192);
         // Clients may use 192 of the 256 connections. The rest are reserved for members.
-        let mut surplus_client = dial(addr, Purpose::Client);
-        let reply: Reply = read_message(&mut surplus_client).expect("answered");
+        let mut excess_client = dial(addr, Purpose::Client);
+        let reply: Reply = read_message(&mut excess_client).expect("answered");
         assert_eq!(reply, Reply::Refused(Refusal::Busy));
-        drop(surplus_client);
+        drop(excess_client);
         wait_for_open(&mut clients[0], 192);
         let silent: Vec<Channel> = (0..64).map(|_| dial(addr, Purpose::Membership)).collect();
         wait_for_open(&mut clients[0], 256);
@@ -403,12 +403,12 @@ fn surplus_connections_are_refused_until_others_close() {
 }
 
 #[test]
-fn silent_strangers_keep_nobody_out() {
+fn idle_unauthenticated_connections_do_not_block_clients() {
     with_node(|addr, _| {
         let connect = |_| TcpStream::connect(addr).expect("connected");
-        let strangers: Vec<TcpStream> = (0..500).map(connect).collect();
+        let unauthenticated: Vec<TcpStream> = (0..500).map(connect).collect();
         assert_eq!(stats(addr)["connections_open"], 1);
-        drop(strangers);
+        drop(unauthenticated);
     });
 }
 
@@ -424,8 +424,8 @@ fn why_names_the_client_that_asked_for_a_delete() {
         else {
             panic!("no events");
         };
-        let said = format!("{from} asked n1 to delete \"f\"");
-        assert!(events.iter().any(|event| event.ends_with(&said)), "{events:?}");
+        let expected = format!("{from} asked n1 to delete \"f\"");
+        assert!(events.iter().any(|event| event.ends_with(&expected)), "{events:?}");
     });
 }
 
@@ -447,29 +447,29 @@ fn has_node_threads() -> bool {
     // Match exactly, because the threads of waiting tests are named after those tests.
     let names = ["node", "disk", "infer", "keys", "log", "ping", "preprocess"];
     let prefixes = ["dial-", "fetch-", "connection", "peer-"];
-    let is_of_node = |name: &String| {
+    let is_node_thread = |name: &String| {
         names.contains(&name.as_str()) || prefixes.iter().any(|prefix| name.starts_with(prefix))
     };
-    thread_names("self").iter().any(is_of_node)
+    thread_names("self").iter().any(is_node_thread)
 }
 
 #[test]
-fn an_ordered_stop_ends_all_threads() {
-    let _turn = one_at_a_time();
-    let at = folder();
+fn graceful_shutdown_stops_all_threads() {
+    let _serial = lock_serial();
+    let dir = temp_dir();
     wait_until("the threads of other tests have ended", TIMEOUT, || !has_node_threads());
-    let node = start(localhost(), "n1", at.path(), None);
+    let node = start(localhost(), "n1", dir.path(), None);
     let addr = node.addr();
     let mut idle = dial(addr, Purpose::Client);
     ask(&mut idle, ConnectionRequest::Stats);
     let _silent = TcpStream::connect(addr).expect("connected");
     let mut half = begin_upload(addr, 100);
     write_chunk(&mut half, &[1; 50]).expect("sent");
-    let wanted = ["node", "disk", "connections", "infer", "keys", "log", "ping", "preprocess"];
+    let expected = ["node", "disk", "connections", "infer", "keys", "log", "ping", "preprocess"];
     // A thread sets its name only after it has started.
     wait_until("all threads have their names", TIMEOUT, || {
         let running = thread_names("self");
-        wanted.iter().all(|name| running.iter().any(|found| found == name))
+        expected.iter().all(|name| running.iter().any(|found| found == name))
     });
     stop(node);
     // The kernel still lists a thread briefly after it exits.
@@ -477,45 +477,45 @@ fn an_ordered_stop_ends_all_threads() {
     assert!(TcpStream::connect(addr).is_err());
 }
 
-fn identity(at: &Path) -> serde_json::Value {
-    let text = std::fs::read_to_string(at.join("identity.json")).expect("read");
+fn identity(dir: &Path) -> serde_json::Value {
+    let text = std::fs::read_to_string(dir.join("identity.json")).expect("read");
     serde_json::from_str(&text).expect("JSON")
 }
 
 /// Starts an introducer and two nodes on `listen`. The nodes must join, and advertise the given IP
 /// address, which is the source address of their route to the introducer.
 fn check_cluster(listen: [&str; 3], own: &str) {
-    let _turn = one_at_a_time();
+    let _serial = lock_serial();
     let listen = listen.map(|addr| addr.parse().expect("an address"));
     let own: IpAddr = own.parse().expect("an address");
-    let announced = |running: &Running| SocketAddr::new(own, running.addr().port());
+    let advertised = |running: &Daemon| SocketAddr::new(own, running.addr().port());
     let bound = dlc_transport::bind(listen[0]).expect("bound");
     let introducer = dlc_daemon::start_introducer(bound, keyring()).expect("started");
-    let contact = Some(announced(&introducer));
-    let (one, two, three) = (folder(), folder(), folder());
+    let contact = Some(advertised(&introducer));
+    let (one, two, three) = (temp_dir(), temp_dir(), temp_dir());
     let first = start(listen[1], "n1", one.path(), contact);
     let second = start(listen[2], "n2", two.path(), contact);
-    for (at, own, other) in [(&one, &first, &second), (&two, &second, &first)] {
+    for (dir, own, other) in [(&one, &first, &second), (&two, &second, &first)] {
         wait_until("each has saved both addresses", TIMEOUT, || {
-            let both = [announced(own), announced(other)];
-            identity(at.path())["members"] == serde_json::json!(both)
+            let both = [advertised(own), advertised(other)];
+            identity(dir.path())["members"] == serde_json::json!(both)
         });
         // Only timely UDP acks yield a round-trip time. The TCP fallback does not.
-        wait_for_counter(announced(own), "round_trip_median_us", 1);
+        wait_for_counter(advertised(own), "round_trip_median_us", 1);
     }
     // A duplicate name is refused, because the introducer can reach the node that has it.
-    let intruder = start(listen[2], "n2", three.path(), contact);
-    let mut client = dial(announced(&intruder), Purpose::Client);
+    let duplicate = start(listen[2], "n2", three.path(), contact);
+    let mut client = dial(advertised(&duplicate), Purpose::Client);
     let reply = ask(&mut client, NodeRequest::Join { is_new: false });
     assert!(
-        matches!(&reply, Reply::Refused(Refusal::JoinRefused(why)) if why.contains("the same name")),
+        matches!(&reply, Reply::Refused(Refusal::JoinRefused(reason)) if reason.contains("the same name")),
         "{reply:?}"
     );
-    [intruder, second, first, introducer].into_iter().for_each(stop);
+    [duplicate, second, first, introducer].into_iter().for_each(stop);
 }
 
 #[test]
-fn nodes_announce_the_address_that_leads_to_the_introducer() {
+fn nodes_advertise_the_source_address_towards_the_introducer() {
     check_cluster(["127.0.0.1:0"; 3], "127.0.0.1");
     if TcpListener::bind("[::1]:0").is_err() {
         return test_support::skipped("this machine has no IPv6");
@@ -528,15 +528,15 @@ fn nodes_announce_the_address_that_leads_to_the_introducer() {
 
 #[test]
 fn the_introducer_announces_its_port_and_stops_on_signals() {
-    let _turn = one_at_a_time();
-    let at = folder();
+    let _serial = lock_serial();
+    let dir = temp_dir();
     let command = |arguments: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_introducer"));
-        let key = at.path().join("key");
+        let key = dir.path().join("key");
         command.args(arguments).arg("--cluster-key").arg(key);
         command
     };
-    let log = at.path().join("log");
+    let log = dir.path().join("log");
     let listening = command(&["--listen", "127.0.0.1:0"]);
     let mut introducer = Process::start(listening, &log).expect("started");
     let addr = introducer.addr.to_string();
@@ -544,7 +544,7 @@ fn the_introducer_announces_its_port_and_stops_on_signals() {
     let error = String::from_utf8_lossy(&second.stderr);
     assert_eq!((second.status.code(), &second.stdout[..]), (Some(1), &b""[..]));
     assert!(error.contains("is in use"), "{error}");
-    let keyring = Keyring::load(&at.path().join("key")).expect("it was created");
+    let keyring = Keyring::load(&dir.path().join("key")).expect("it was created");
     let purpose = Purpose::Client;
     let mut client =
         dlc_transport::dial(introducer.addr, purpose, &keyring, TIMEOUT, TIMEOUT).expect("open");
@@ -557,6 +557,6 @@ fn the_introducer_announces_its_port_and_stops_on_signals() {
     introducer.signal(Signal::TERM);
     let status = introducer.wait(TIMEOUT).expect("it stops");
     assert_eq!(status.code(), Some(0));
-    let wrong = command(&["--lsiten", "x"]).output().expect("run");
-    assert_eq!(wrong.status.code(), Some(2));
+    let invalid = command(&["--lsiten", "x"]).output().expect("run");
+    assert_eq!(invalid.status.code(), Some(2));
 }

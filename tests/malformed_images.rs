@@ -8,38 +8,38 @@ use std::io::Cursor;
 use std::time::{Duration, Instant};
 
 use dlc_model::manifest::Manifest;
-use dlc_model::preprocess::{DECODED_BYTES_MAX, prepare};
+use dlc_model::preprocess::{DECODED_BYTES_MAX, preprocess_image};
 use dlc_protocol::types::Rng;
 use image::{DynamicImage, ImageFormat, RgbImage};
-use test_support::forge::{FlatJpeg, chunk, deflated, exif, png, png_header, segment};
+use test_support::forge::{FlatJpeg, chunk, deflate, exif, png, png_header, segment};
 
-const MUTATED: usize = 10_000;
+const MUTATIONS: usize = 10_000;
 /// Memory allowed in addition to the decoded image: the decoder's row buffers and tables, the
 /// resized image and the input tensor.
-const OTHER_MEMORY_MAX: usize = 32 << 20;
+const OVERHEAD_BYTES_MAX: usize = 32 << 20;
 /// Most files take milliseconds, and the largest a second or two. The limit leaves room for a busy
 /// machine.
 const TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Reads this process's current (`VmRSS`) or peak (`VmHWM`, since [`reset_peak_memory`]) resident
 /// memory in bytes. Unlike a counting allocator, this includes native decoders.
-fn memory(field: &str) -> usize {
+fn resident_memory(field: &str) -> usize {
     let status = std::fs::read_to_string("/proc/self/status").expect("readable");
     let line = status.lines().find(|line| line.starts_with(field));
     let kilobytes = line.and_then(|line| line.split_whitespace().nth(1));
     kilobytes.expect("a number").parse::<usize>().expect("a number") << 10
 }
 
-fn forget_peak() {
+fn reset_peak_memory() {
     std::fs::write("/proc/self/clear_refs", "5").expect("allowed");
 }
 
 fn manifest(name: &str, channels: usize, side: u32) -> Manifest {
-    let numbers = vec!["0.5"; channels].join(", ");
+    let per_channel = vec!["0.5"; channels].join(", ");
     let text = format!(
         "name = \"{name}\"\narchitecture = \"onnx\"\nweights = \"{name}.onnx\"\n\
          input = {{ channels = {channels}, height = {side}, width = {side} }}\n\
-         mean = [{numbers}]\nstd = [{numbers}]\nlabels = [\"a\"]\n"
+         mean = [{per_channel}]\nstd = [{per_channel}]\nlabels = [\"a\"]\n"
     );
     Manifest::parse(text.as_bytes(), name).expect("valid")
 }
@@ -50,7 +50,7 @@ struct Harness {
     peak_bytes: usize,
     slowest: Duration,
     accepted: usize,
-    refused: usize,
+    rejected: usize,
 }
 
 impl Harness {
@@ -60,45 +60,45 @@ impl Harness {
             peak_bytes: 0,
             slowest: Duration::ZERO,
             accepted: 0,
-            refused: 0,
+            rejected: 0,
         }
     }
 
     /// Preprocesses a file, alternating between a grayscale and a color model, and checks the
     /// result and its cost. Returns the error message, if any.
     fn check(&mut self, name: &str, bytes: &[u8]) -> Option<String> {
-        let network = (self.accepted + self.refused) % 2;
-        self.check_for(network, name, bytes)
+        let model = (self.accepted + self.rejected) % 2;
+        self.check_for(model, name, bytes)
     }
 
-    fn check_for(&mut self, network: usize, name: &str, bytes: &[u8]) -> Option<String> {
-        let manifest = &self.manifests[network];
-        forget_peak();
-        let before = memory("VmRSS");
+    fn check_for(&mut self, model: usize, name: &str, bytes: &[u8]) -> Option<String> {
+        let manifest = &self.manifests[model];
+        reset_peak_memory();
+        let before = resident_memory("VmRSS");
         let started = Instant::now();
-        let result = prepare(bytes, manifest);
-        let took = started.elapsed();
-        let memory = memory("VmHWM").saturating_sub(before);
+        let result = preprocess_image(bytes, manifest);
+        let elapsed = started.elapsed();
+        let peak_bytes = resident_memory("VmHWM").saturating_sub(before);
         // None of these files has more than 4 bytes per pixel.
         assert!(
-            memory <= DECODED_BYTES_MAX as usize / 4 + OTHER_MEMORY_MAX,
-            "{name}: {memory} bytes of memory"
+            peak_bytes <= DECODED_BYTES_MAX as usize / 4 + OVERHEAD_BYTES_MAX,
+            "{name}: {peak_bytes} bytes of memory"
         );
-        assert!(took <= TIME_MAX, "{name}: {took:?}");
-        self.peak_bytes = self.peak_bytes.max(memory);
-        self.slowest = self.slowest.max(took);
+        assert!(elapsed <= TIME_MAX, "{name}: {elapsed:?}");
+        self.peak_bytes = self.peak_bytes.max(peak_bytes);
+        self.slowest = self.slowest.max(elapsed);
         match result {
-            Ok(numbers) => {
-                assert_eq!(numbers.len(), manifest.input.len(), "{name}");
-                assert!(numbers.iter().all(|number| number.is_finite()), "{name}");
+            Ok(tensor) => {
+                assert_eq!(tensor.len(), manifest.input.len(), "{name}");
+                assert!(tensor.iter().all(|value| value.is_finite()), "{name}");
                 self.accepted += 1;
                 None
             }
-            Err(refusal) => {
-                let text = refusal.to_string();
+            Err(error) => {
+                let text = error.to_string();
                 let short = (10..160).contains(&text.chars().count());
                 assert!(short && !text.contains(['\n', '\r', '"']), "{name}: {text:?}");
-                self.refused += 1;
+                self.rejected += 1;
                 Some(text)
             }
         }
@@ -106,8 +106,8 @@ impl Harness {
 }
 
 /// Builds a PNG file whose samples are all 0.
-fn black_png(width: u32, height: u32, depth: u8, colour: u8, interlaced: bool) -> Vec<u8> {
-    let channels = [1, 0, 3, 1, 2, 0, 4][usize::from(colour)];
+fn black_png(width: u32, height: u32, depth: u8, color_type: u8, interlaced: bool) -> Vec<u8> {
+    let channels = [1, 0, 3, 1, 2, 0, 4][usize::from(color_type)];
     let row = |width: u32| (width as usize * channels * usize::from(depth)).div_ceil(8) + 1;
     let length = if interlaced {
         // The Adam7 passes: first column, first row, column step and row step.
@@ -120,24 +120,24 @@ fn black_png(width: u32, height: u32, depth: u8, colour: u8, interlaced: bool) -
             (1, 0, 2, 2),
             (0, 1, 1, 2),
         ];
-        let sizes = passes.map(|(x, y, across, down)| {
-            let columns = width.saturating_sub(x).div_ceil(across);
-            let rows = height.saturating_sub(y).div_ceil(down);
+        let sizes = passes.map(|(x, y, horizontal, vertical)| {
+            let columns = width.saturating_sub(x).div_ceil(horizontal);
+            let rows = height.saturating_sub(y).div_ceil(vertical);
             if columns == 0 { 0 } else { row(columns) * rows as usize }
         });
         sizes.iter().sum()
     } else {
         row(width) * height as usize
     };
-    let mut chunks = vec![png_header(width, height, depth, colour, interlaced)];
-    if colour == 3 {
+    let mut chunks = vec![png_header(width, height, depth, color_type, interlaced)];
+    if color_type == 3 {
         chunks.push(chunk(b"PLTE", &[1, 2, 3, 4, 5, 6]));
     }
-    chunks.push(chunk(b"IDAT", &deflated(&vec![0; length])));
+    chunks.push(chunk(b"IDAT", &deflate(&vec![0; length])));
     png(&chunks)
 }
 
-fn photograph() -> RgbImage {
+fn sample_image() -> RgbImage {
     RgbImage::from_fn(48, 40, |x, y| {
         image::Rgb([(x * 5) as u8, (y * 6) as u8, (x * y) as u8 ^ 0x55])
     })
@@ -153,7 +153,7 @@ fn encoded(image: impl Into<DynamicImage>, format: ImageFormat) -> Vec<u8> {
 fn valid_files() -> Vec<(String, Vec<u8>)> {
     let mut files = Vec::new();
     let mut add = |name: &str, bytes| files.push((name.to_string(), bytes));
-    let grey = DynamicImage::from(photograph()).grayscale();
+    let gray = DynamicImage::from(sample_image()).grayscale();
     for (name, format) in [
         ("PNG", ImageFormat::Png),
         ("JPEG", ImageFormat::Jpeg),
@@ -161,22 +161,22 @@ fn valid_files() -> Vec<(String, Vec<u8>)> {
         ("BMP", ImageFormat::Bmp),
         ("TIFF", ImageFormat::Tiff),
     ] {
-        add(&format!("color {name}"), encoded(photograph(), format));
+        add(&format!("color {name}"), encoded(sample_image(), format));
         // GIF is palette-based, and has no grayscale mode.
-        let grey = match format {
-            ImageFormat::Gif => DynamicImage::from(grey.to_rgb8()),
-            _ => grey.clone(),
+        let gray = match format {
+            ImageFormat::Gif => DynamicImage::from(gray.to_rgb8()),
+            _ => gray.clone(),
         };
-        add(&format!("grayscale {name}"), encoded(grey, format));
+        add(&format!("grayscale {name}"), encoded(gray, format));
     }
-    add("WebP", webp(photograph()));
-    for (depth, colour) in [(1, 0), (4, 0), (16, 0), (16, 2), (2, 3), (8, 3), (8, 4), (16, 6)] {
+    add("WebP", webp(sample_image()));
+    for (depth, color_type) in [(1, 0), (4, 0), (16, 0), (16, 2), (2, 3), (8, 3), (8, 4), (16, 6)] {
         for interlaced in [false, true] {
-            let name = format!("{depth}-bit PNG, color type {colour}, interlaced {interlaced}");
-            add(&name, black_png(19, 13, depth, colour, interlaced));
+            let name = format!("{depth}-bit PNG, color type {color_type}, interlaced {interlaced}");
+            add(&name, black_png(19, 13, depth, color_type, interlaced));
         }
     }
-    let pixels = deflated(&[0; 72]);
+    let pixels = deflate(&[0; 72]);
     let animation = [
         png_header(8, 8, 8, 0, false),
         chunk(b"acTL", &[0, 0, 0, 2, 0, 0, 0, 0]),
@@ -186,13 +186,13 @@ fn valid_files() -> Vec<(String, Vec<u8>)> {
         chunk(b"fdAT", &[&[0, 0, 0, 2], &pixels[..]].concat()),
     ];
     add("animated PNG", png(&animation));
-    let turned = [
+    let rotated = [
         png_header(8, 8, 8, 0, false),
         chunk(b"eXIf", &exif(6)),
         chunk(b"tEXt", b"Title\0words"),
         chunk(b"IDAT", &pixels),
     ];
-    add("rotated PNG", png(&turned));
+    add("rotated PNG", png(&rotated));
     let samplings: [&[(u8, u8)]; 6] = [
         &[(1, 1), (1, 1), (1, 1)],
         &[(2, 1), (1, 1), (1, 1)],
@@ -207,8 +207,8 @@ fn valid_files() -> Vec<(String, Vec<u8>)> {
         {
             let values: Vec<i8> = [40, -40, 33, 50][..sampling.len()].to_vec();
             let mut flat = FlatJpeg::new(45, 35, &values);
-            for (component, (across, down)) in flat.components.iter_mut().zip(sampling) {
-                (component.0, component.1) = (*across, *down);
+            for (component, (horizontal, vertical)) in flat.components.iter_mut().zip(sampling) {
+                (component.0, component.1) = (*horizontal, *vertical);
             }
             (flat.progressive, flat.separate_scans) = (progressive, separate_scans);
             let name = format!(
@@ -217,10 +217,10 @@ fn valid_files() -> Vec<(String, Vec<u8>)> {
             add(&name, flat.encode());
         }
     }
-    let mut turned = encoded(photograph(), ImageFormat::Jpeg);
+    let mut rotated = encoded(sample_image(), ImageFormat::Jpeg);
     let body = [b"Exif\0\0", &exif(6)[..]].concat();
-    turned.splice(2..2, segment(0xe1, &body));
-    add("rotated JPEG", turned);
+    rotated.splice(2..2, segment(0xe1, &body));
+    add("rotated JPEG", rotated);
     files
 }
 
@@ -243,9 +243,9 @@ fn webp_header(width: u32, height: u32) -> Vec<u8> {
 }
 
 /// The body of an fcTL chunk for a frame of 8 x 8 pixels.
-fn frame_control(number: u8) -> [u8; 26] {
+fn frame_control(sequence_number: u8) -> [u8; 26] {
     let mut body = [0; 26];
-    (body[3], body[7], body[11], body[23]) = (number, 8, 8, 10);
+    (body[3], body[7], body[11], body[23]) = (sequence_number, 8, 8, 10);
     body
 }
 
@@ -308,8 +308,8 @@ fn invalid_jpegs() -> Vec<(String, Vec<u8>, &'static str)> {
     }
     for marker in [0xc3, 0xc5, 0xcb] {
         let mut other = FlatJpeg::new(8, 8, &[0]).encode();
-        let at = frame_at(&other);
-        other[at + 1] = marker;
+        let offset = frame_offset(&other);
+        other[offset + 1] = marker;
         add(&format!("JPEG with frame marker {marker:x}"), &other, "JPEG");
     }
     add("JPEG with two components", &FlatJpeg::new(8, 8, &[0, 0]).encode(), "color space");
@@ -317,16 +317,16 @@ fn invalid_jpegs() -> Vec<(String, Vec<u8>, &'static str)> {
 }
 
 /// Returns the offset of the start-of-frame marker in a JPEG file.
-fn frame_at(bytes: &[u8]) -> usize {
+fn frame_offset(bytes: &[u8]) -> usize {
     let frame = |pair: &[u8]| pair[0] == 0xff && matches!(pair[1], 0xc0 | 0xc2);
     bytes.windows(2).position(frame).expect("a frame")
 }
 
 /// Changes the size in the header of a JPEG file.
 fn with_size(mut bytes: Vec<u8>, width: u16, height: u16) -> Vec<u8> {
-    let at = frame_at(&bytes);
-    bytes[at + 5..at + 7].copy_from_slice(&height.to_be_bytes());
-    bytes[at + 7..at + 9].copy_from_slice(&width.to_be_bytes());
+    let offset = frame_offset(&bytes);
+    bytes[offset + 5..offset + 7].copy_from_slice(&height.to_be_bytes());
+    bytes[offset + 7..offset + 9].copy_from_slice(&width.to_be_bytes());
     bytes
 }
 
@@ -335,16 +335,16 @@ fn expensive_files() -> Vec<(String, Vec<u8>)> {
     let mut files = Vec::new();
     let mut add = |name: &str, bytes| files.push((name.to_string(), bytes));
     // Every start-of-image marker leads to the same scan, which never ends.
-    let mut beginnings = b"IIRO".to_vec();
-    for left in (1..=5_000u16).rev() {
-        beginnings.extend(b"\xff\xd8\xff\xda");
-        beginnings.extend((6 * left - 4).to_be_bytes());
+    let mut start_markers = b"IIRO".to_vec();
+    for remaining in (1..=5_000u16).rev() {
+        start_markers.extend(b"\xff\xd8\xff\xda");
+        start_markers.extend((6 * remaining - 4).to_be_bytes());
     }
-    beginnings.resize(20 << 20, 0);
-    add("raw file full of start-of-image markers", beginnings);
-    let bomb = deflated(&vec![0; 300 << 20]);
+    start_markers.resize(20 << 20, 0);
+    add("raw file full of start-of-image markers", start_markers);
+    let bomb = deflate(&vec![0; 300 << 20]);
     let header = || png_header(8, 8, 8, 2, false);
-    let pixels = chunk(b"IDAT", &deflated(&[0; 200]));
+    let pixels = chunk(b"IDAT", &deflate(&[0; 200]));
     add("PNG with 300 MiB for 8x8 pixels", png(&[header(), chunk(b"IDAT", &bomb)]));
     for (kind, head) in
         [(b"iCCP", &b"name\0\0"[..]), (b"zTXt", b"name\0\0"), (b"iTXt", b"name\0\x01\0\0\0")]
@@ -391,81 +391,81 @@ fn mutate(files: &[(String, Vec<u8>)], rng: &mut Rng) -> (String, Vec<u8>) {
         if length < 8 {
             break;
         }
-        let at = rng.below(length) as usize;
-        let run = (rng.below(24) as usize).min(bytes.len() - at);
+        let offset = rng.below(length) as usize;
+        let run = (rng.below(24) as usize).min(bytes.len() - offset);
         match rng.below(8) {
-            0 => bytes[at] = rng.next_u64() as u8,
-            1 => bytes[at] ^= 1 << rng.below(8),
-            2 => bytes[at] = [0x00, 0xff, 0x7f, 0x80][rng.below(4) as usize],
-            3 => bytes.truncate(at),
-            4 => drop(bytes.drain(at..at + run)),
+            0 => bytes[offset] = rng.next_u64() as u8,
+            1 => bytes[offset] ^= 1 << rng.below(8),
+            2 => bytes[offset] = [0x00, 0xff, 0x7f, 0x80][rng.below(4) as usize],
+            3 => bytes.truncate(offset),
+            4 => drop(bytes.drain(offset..offset + run)),
             5 => {
-                let copy = bytes[at..at + run].to_vec();
-                bytes.splice(at..at, copy);
+                let copy = bytes[offset..offset + run].to_vec();
+                bytes.splice(offset..offset, copy);
             }
             6 => {
                 let other = &pick(rng).1;
                 let from = rng.below(other.len() as u64) as usize;
-                bytes.truncate(at);
+                bytes.truncate(offset);
                 bytes.extend(&other[from..]);
             }
-            _ => bytes[at..at + run].fill_with(|| rng.next_u64() as u8),
+            _ => bytes[offset..offset + run].fill_with(|| rng.next_u64() as u8),
         }
     }
     if rng.chance(70) {
-        correct_checksums(&mut bytes);
+        fix_checksums(&mut bytes);
     }
     (name.clone(), bytes)
 }
 
 /// Recomputes the CRCs of a PNG file, so that the decoder reads the mutated chunks.
-fn correct_checksums(bytes: &mut [u8]) {
-    let mut at = 8;
-    while let Some(&[a, b, c, d]) = bytes.get(at..at + 4) {
-        let end = (at + 8).saturating_add(u32::from_be_bytes([a, b, c, d]) as usize);
+fn fix_checksums(bytes: &mut [u8]) {
+    let mut offset = 8;
+    while let Some(&[a, b, c, d]) = bytes.get(offset..offset + 4) {
+        let end = (offset + 8).saturating_add(u32::from_be_bytes([a, b, c, d]) as usize);
         if !bytes.starts_with(b"\x89PNG") || end.saturating_add(4) > bytes.len() {
             return;
         }
-        let checksum = crc32fast::hash(&bytes[at + 4..end]);
+        let checksum = crc32fast::hash(&bytes[offset + 4..end]);
         bytes[end..end + 4].copy_from_slice(&checksum.to_be_bytes());
-        at = end + 4;
+        offset = end + 4;
     }
 }
 
 // This must be the only test in this file, because it measures the memory of the whole process.
 #[test]
-fn hostile_files_get_an_error_or_numbers_within_bounded_memory_and_time() {
+fn malformed_images_are_handled_in_bounded_memory_and_time() {
     let mut harness = Harness::new();
     let valid = valid_files();
     for (name, bytes) in &valid {
-        for network in [0, 1] {
-            let refusal = harness.check_for(network, name, bytes);
-            assert_eq!(refusal, None, "{name}");
+        for model in [0, 1] {
+            let error = harness.check_for(model, name, bytes);
+            assert_eq!(error, None, "{name}");
         }
     }
     for (name, bytes, reason) in invalid_files() {
-        let refusal = harness.check(&name, &bytes);
-        let text = refusal.unwrap_or_else(|| panic!("{name}: accepted"));
+        let error = harness.check(&name, &bytes);
+        let text = error.unwrap_or_else(|| panic!("{name}: accepted"));
         assert!(text.contains(reason), "{name}: {text}");
     }
     for (name, bytes) in expensive_files() {
         let started = Instant::now();
-        let refusal = harness.check_for(1, &name, &bytes);
-        let took = started.elapsed();
-        println!("{name}, {} bytes: {took:?}, {refusal:?}", bytes.len());
+        let error = harness.check_for(1, &name, &bytes);
+        let elapsed = started.elapsed();
+        println!("{name}, {} bytes: {elapsed:?}, {error:?}", bytes.len());
         // These are exactly at the size limit, so they must not be rejected for their size.
-        let is_too_large = refusal.is_some_and(|text| text.contains("too large"));
+        let is_too_large = error.is_some_and(|text| text.contains("too large"));
         assert!(!is_too_large || !name.ends_with("64 megapixels"), "{name}");
     }
     let mut rng = Rng::new(20_261_124);
-    for number in 0..MUTATED {
+    for index in 0..MUTATIONS {
         let (name, bytes) = mutate(&valid, &mut rng);
-        harness.check(&format!("mutation {number} of {name}"), &bytes);
+        harness.check(&format!("mutation {index} of {name}"), &bytes);
     }
     println!(
         "{} files accepted, {} rejected; at most {} MiB and {:?} per file",
         harness.accepted,
-        harness.refused,
+        harness.rejected,
         harness.peak_bytes >> 20,
         harness.slowest
     );

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::process::Command;
 
 use dlc_model::manifest::Manifest;
-use dlc_model::preprocess::prepare;
+use dlc_model::preprocess::preprocess_image;
 use test_support::skipped;
 
 const PHOTOGRAPHS: usize = 100;
@@ -24,21 +24,21 @@ const TORCHVISION_MISSING: i32 = 3;
 
 /// Accumulates absolute errors, in 8-bit levels.
 #[derive(Default)]
-struct Difference {
-    largest: f64,
+struct ErrorStats {
+    max: f64,
     sum: f64,
     count: f64,
 }
 
-impl Difference {
-    fn add(&mut self, ours: &[f32], theirs: &[f32], manifest: &Manifest) {
-        assert_eq!(ours.len(), theirs.len());
-        let plane = ours.len() / manifest.std.len();
-        for (index, (ours, theirs)) in ours.iter().zip(theirs).enumerate() {
+impl ErrorStats {
+    fn add(&mut self, actual: &[f32], expected: &[f32], manifest: &Manifest) {
+        assert_eq!(actual.len(), expected.len());
+        let plane = actual.len() / manifest.std.len();
+        for (index, (actual, expected)) in actual.iter().zip(expected).enumerate() {
             let step = f64::from(manifest.std[index / plane]) * 255.0;
-            let difference = f64::from(ours - theirs).abs() * step;
-            self.largest = self.largest.max(difference);
-            self.sum += difference;
+            let error = f64::from(actual - expected).abs() * step;
+            self.max = self.max.max(error);
+            self.sum += error;
             self.count += 1.0;
         }
     }
@@ -56,15 +56,15 @@ fn manifest(input: &str, mean: &str, std: &str) -> Manifest {
     Manifest::parse(text.as_bytes(), "net.toml").expect("valid")
 }
 
-fn numbers(path: &Path) -> Vec<f32> {
+fn read_floats(path: &Path) -> Vec<f32> {
     let bytes = std::fs::read(path).expect("written by the script");
     let (words, _) = bytes.as_chunks::<4>();
     words.iter().map(|bytes| f32::from_ne_bytes(*bytes)).collect()
 }
 
 #[test]
-fn preprocessed_images_are_close_to_those_of_torchvision() {
-    let photographs = test_support::photographs(PHOTOGRAPHS);
+fn preprocessing_matches_torchvision() {
+    let photographs = test_support::sample_images(PHOTOGRAPHS);
     if photographs.is_empty() {
         skipped("REFERENCE_PYTHON needs photographs; run `make data-flowers`, or set FLOWERS");
         return;
@@ -73,10 +73,10 @@ fn preprocessed_images_are_close_to_those_of_torchvision() {
         skipped("set REFERENCE_PYTHON to a Python with torchvision");
         return;
     };
-    let folder = tempfile::tempdir().expect("temporary directory");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let status = Command::new(&python)
         .arg("tests/reference/preprocessing.py")
-        .arg(folder.path())
+        .arg(directory.path())
         .args(&photographs)
         .status();
     match status.as_ref().map(|status| status.code()) {
@@ -87,35 +87,35 @@ fn preprocessed_images_are_close_to_those_of_torchvision() {
         }
         _ => panic!("{python:?}: {status:?}"),
     }
-    let [colour, bicubic, squeezed] =
+    let [color, bicubic, squeezed] =
         ["resize = 256", "resize = 235, filter = \"bicubic\"", "resize = [224, 224]"].map(
             |resize| {
                 let input = format!("channels = 3, height = 224, width = 224, {resize}");
                 manifest(&input, "0.485, 0.456, 0.406", "0.229, 0.224, 0.225")
             },
         );
-    let grey = manifest("channels = 1, height = 28, width = 28", "0.1307", "0.3081");
+    let gray = manifest("channels = 1, height = 28, width = 28", "0.1307", "0.3081");
     println!("{} photographs, errors in 8-bit levels", photographs.len());
-    for (name, manifest, largest, mean) in [
-        ("colour", &colour, 1.01, 0.1),
+    for (name, manifest, max, mean) in [
+        ("colour", &color, 1.01, 0.1),
         ("bicubic", &bicubic, 2.01, 0.01),
         ("squeezed", &squeezed, 1.01, 0.2),
-        ("grey", &grey, 1.01, 0.2),
+        ("grey", &gray, 1.01, 0.2),
     ] {
-        let (mut files, mut pixels) = (Difference::default(), Difference::default());
-        for (number, path) in photographs.iter().enumerate() {
-            let theirs = numbers(&folder.path().join(format!("{number}.{name}")));
-            let png = folder.path().join(format!("{number}.png"));
-            for (path, difference) in [(path, &mut files), (&png, &mut pixels)] {
+        let (mut files, mut pixels) = (ErrorStats::default(), ErrorStats::default());
+        for (index, path) in photographs.iter().enumerate() {
+            let expected = read_floats(&directory.path().join(format!("{index}.{name}")));
+            let png = directory.path().join(format!("{index}.png"));
+            for (path, error) in [(path, &mut files), (&png, &mut pixels)] {
                 let bytes = std::fs::read(path).expect("readable");
-                let ours = prepare(&bytes, manifest).expect("a valid image");
-                difference.add(&ours, &theirs, manifest);
+                let actual = preprocess_image(&bytes, manifest).expect("a valid image");
+                error.add(&actual, &expected, manifest);
             }
         }
-        for (what, difference) in [("JPEG", &files), ("the same pixels", &pixels)] {
-            let (largest, mean) = (difference.largest, difference.mean());
-            println!("{name:<8}{what:<18}max {largest:.2}, mean {mean:.4}");
+        for (source, error) in [("JPEG", &files), ("the same pixels", &pixels)] {
+            let (max, mean) = (error.max, error.mean());
+            println!("{name:<8}{source:<18}max {max:.2}, mean {mean:.4}");
         }
-        assert!(pixels.largest <= largest && pixels.mean() <= mean, "{name}");
+        assert!(pixels.max <= max && pixels.mean() <= mean, "{name}");
     }
 }

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use anyhow::Result;
-use dlc_client::images::classifier::{direction, parse_words, sentence};
-use dlc_inference::Texts;
+use dlc_client::images::classifier::{normalized_mean, parse_labels, format_prompt};
+use dlc_inference::TextEncoder;
 use dlc_model::manifest::NOT_SURE;
 use half::f16;
 use safetensors::Dtype;
@@ -14,9 +14,9 @@ use safetensors::tensor::TensorView;
 
 /// Converts cosine similarities to logits. This value makes the probabilities well calibrated; see
 /// `models/siglip.md`.
-const SCALE: f32 = 100.0;
+const LOGIT_SCALE: f32 = 100.0;
 /// The logit of [`NOT_SURE`]. A label must exceed it to match an image.
-const LIMIT: f32 = 5.5;
+const NOT_SURE_LOGIT: f32 = 5.5;
 
 /// Embeds the labels in `default-labels.txt` and writes `default-labels.safetensors`, both in the
 /// directory `models`. Returns the number of labels.
@@ -25,19 +25,19 @@ const LIMIT: f32 = 5.5;
 ///
 /// Fails if the label list or the text encoder cannot be loaded, or the output cannot be written.
 pub fn write(models: &Path) -> Result<usize> {
-    let words = parse_words(&models.join("default-labels.txt").display().to_string())?;
-    let encoder = Texts::new(models.into());
-    let rows = words.iter().map(|word| {
-        let texts = word.texts.iter().map(|it| encoder.encode(&sentence(it)));
-        Ok(direction(texts.collect::<Result<Vec<_>>>()?.into_iter(), SCALE))
+    let entries = parse_labels(&models.join("default-labels.txt").display().to_string())?;
+    let encoder = TextEncoder::new(models.into());
+    let rows = entries.iter().map(|entry| {
+        let embeddings = entry.prompts.iter().map(|it| encoder.encode(&format_prompt(it)));
+        Ok(normalized_mean(embeddings.collect::<Result<Vec<_>>>()?.into_iter(), LOGIT_SCALE))
     });
     let mut rows = rows.collect::<Result<Vec<Vec<f32>>>>()?;
     // The abstention label has zero weights, so its logit is just its bias.
     rows.push(vec![0.0; rows[0].len()]);
-    let labels = words.iter().map(|word| &word.label[..]).chain([NOT_SURE]);
+    let labels = entries.iter().map(|entry| &entry.label[..]).chain([NOT_SURE]);
     let labels = serde_json::to_string(&labels.collect::<Vec<_>>())?;
-    let mut biases = vec![0.0f32; words.len()];
-    biases.push(LIMIT);
+    let mut biases = vec![0.0f32; entries.len()];
+    biases.push(NOT_SURE_LOGIT);
     let shape = vec![rows.len(), rows[0].len()];
     let values = rows.iter().flatten();
     let rows: Vec<u8> = values.flat_map(|it| f16::from_f32(*it).to_le_bytes()).collect();
@@ -49,5 +49,5 @@ pub fn write(models: &Path) -> Result<usize> {
     let metadata = HashMap::from([("labels".into(), labels)]);
     let path = models.join("default-labels.safetensors");
     safetensors::serialize_to_file(tensors, Some(metadata), &path)?;
-    Ok(words.len())
+    Ok(entries.len())
 }

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use dlc_inference::torch::restart_with_settings;
+use dlc_inference::torch::reexec_with_library_env;
 use dlc_inference::training;
 use dlc_util::terminal;
 
@@ -16,7 +16,7 @@ use dlc_util::terminal;
 #[command(name = "train", version)]
 enum Command {
     /// Train LeNet on MNIST
-    Lenet(training::Recipe),
+    Lenet(training::TrainOptions),
     /// Recompute the embeddings of the default labels after editing default-labels.txt
     EmbedLabels {
         /// Directory that contains default-labels.txt and the text encoder
@@ -36,15 +36,15 @@ fn main() -> ExitCode {
 }
 
 fn run() -> anyhow::Result<()> {
-    terminal::start_log("warn");
+    terminal::init_logging("warn");
     let command = Command::parse();
-    if let Err(error) = restart_with_settings() {
+    if let Err(error) = reexec_with_library_env() {
         eprintln!("computation will be slower: {error}");
     }
     match command {
-        Command::Lenet(recipe) => {
+        Command::Lenet(options) => {
             let started = Instant::now();
-            let percent = 100.0 * training::train(&recipe)?;
+            let percent = 100.0 * training::train(&options)?;
             let seconds = started.elapsed().as_secs();
             println!("trained in {seconds} s: test accuracy {percent:.2} %");
         }

@@ -1,4 +1,4 @@
-//! Serves the read-only commands over HTTP, at `/api/COMMAND`.
+//! Serves the read-only commands over HTTP, at `/api/COMMAND_LOCK`.
 
 use clap::Parser as _;
 use clap::error::ErrorKind;
@@ -15,40 +15,40 @@ const ROWS_MAX: u32 = 10_000;
 ///
 /// `path` holds the segments of the URL path: `api`, the command's name, then its arguments.
 /// Without the token, names are redacted from the response.
-pub fn answer(client: &mut Client, path: &[String], has_token: bool) -> (u16, Value) {
-    let refuse = |status, why: String| (status, json!({ "error": why }));
+pub fn handle_request(client: &mut Client, path: &[String], has_token: bool) -> (u16, Value) {
+    let error_response = |status, reason: String| (status, json!({ "error": reason }));
     let command = match Command::try_parse_from(path) {
         Ok(Command::Tail { rows, .. }) if rows > ROWS_MAX => {
-            return refuse(400, format!("at most {ROWS_MAX} rows: `get JOB.csv` fetches all"));
+            return error_response(400, format!("at most {ROWS_MAX} rows: `get JOB.csv` fetches all"));
         }
         Ok(Command::Ls { sdfs: Some(_), .. }) if !has_token => {
-            return refuse(
+            return error_response(
                 401,
                 "a token is required, because the response would reveal which names exist".into(),
             );
         }
         Ok(Command::Help { text }) => return (200, json!({ "help": text })),
-        Ok(command) if command.only_reads() => command,
-        Ok(_) => return refuse(404, format!("{:?} is not read-only: use `dlc`", path[1])),
-        Err(why) if why.kind() == ErrorKind::InvalidSubcommand => {
-            return refuse(404, why.to_string());
+        Ok(command) if command.is_read_only() => command,
+        Ok(_) => return error_response(404, format!("{:?} is not read-only: use `dlc`", path[1])),
+        Err(reason) if reason.kind() == ErrorKind::InvalidSubcommand => {
+            return error_response(404, reason.to_string());
         }
-        Err(why) => return refuse(400, why.to_string()),
+        Err(reason) => return error_response(400, reason.to_string()),
     };
     let mut caller =
-        Caller { ask: &mut |_| String::new(), print: &mut |_| Ok(()), wants_json: true };
+        Caller { prompt: &mut |_| String::new(), print: &mut |_| Ok(()), wants_json: true };
     match run::run(client, &command, &mut caller) {
-        Ok(found) if has_token => (200, found.json),
-        Ok(found) => (200, without_names(found.json, "")),
-        Err(why) => refuse(503, why.to_string()),
+        Ok(output) if has_token => (200, output.json),
+        Ok(output) => (200, redact_names(output.json, "")),
+        Err(reason) => error_response(503, reason.to_string()),
     }
 }
 
 /// Redacts the names of files, directories, datasets and labels. `key` is the key of the value, or
 /// of the array that contains it.
-fn without_names(value: Value, key: &str) -> Value {
+fn redact_names(value: Value, key: &str) -> Value {
     /// Allowlist of string fields. Any other string may contain a private name.
-    const PUBLIC: [&str; 12] = [
+    const PUBLIC_KEYS: [&str; 12] = [
         "id",
         "name",
         "node",
@@ -63,18 +63,18 @@ fn without_names(value: Value, key: &str) -> Value {
         "digest",
     ];
     match value {
-        Value::Array(all) => all.into_iter().map(|it| without_names(it, key)).collect(),
-        Value::Object(all) => {
+        Value::Array(entries) => entries.into_iter().map(|it| redact_names(it, key)).collect(),
+        Value::Object(entries) => {
             // A digest would identify the file.
-            let is_file = all.contains_key("file");
-            let public = all.into_iter().filter(|(key, _)| !is_file || key != "digest");
-            public.map(|(key, it)| (key.clone(), without_names(it, &key))).collect()
+            let is_file = entries.contains_key("file");
+            let public = entries.into_iter().filter(|(key, _)| !is_file || key != "digest");
+            public.map(|(key, it)| (key.clone(), redact_names(it, &key))).collect()
         }
         // In these messages, names are always quoted.
         Value::String(text) if ["events", "why"].contains(&key) => {
             text.split_once('"').map_or(text.clone(), |(start, _)| format!("{start}…")).into()
         }
-        Value::String(_) if !PUBLIC.contains(&key) => Value::Null,
+        Value::String(_) if !PUBLIC_KEYS.contains(&key) => Value::Null,
         value => value,
     }
 }

@@ -8,7 +8,7 @@ use dlc_protocol::types::{FileName, JobId};
 use crate::images::{classify, find};
 
 /// The sections of `help`, each with the name of its first command.
-const GROUPS: [(&str, &str); 4] = [
+const HELP_SECTIONS: [(&str, &str); 4] = [
     ("Members", "join"),
     ("Files", "put"),
     ("Models and jobs", "train"),
@@ -184,7 +184,7 @@ pub enum Command {
     /// Cancel a job, or `all`; finished rows are kept
     Cancel {
         /// The job id, or `all`
-        job: Cancelled,
+        job: CancelTarget,
     },
     /// Set a job's share of the cluster relative to other jobs
     Weight {
@@ -227,33 +227,33 @@ pub enum Command {
 
 /// The argument of `cancel`. `None` means all jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cancelled(pub Option<JobId>);
+pub struct CancelTarget(pub Option<JobId>);
 
-impl std::str::FromStr for Cancelled {
+impl std::str::FromStr for CancelTarget {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Cancelled, &'static str> {
+    fn from_str(text: &str) -> Result<CancelTarget, &'static str> {
         let job = (text != "all").then(|| text.parse()).transpose();
-        job.map(Cancelled).map_err(|_| "use a number from `job_info`, or `all`")
+        job.map(CancelTarget).map_err(|_| "use a number from `job_info`, or `all`")
     }
 }
 
 impl Command {
     /// Returns whether the command works only on the user's own images. Such a command need not
     /// wait for a cluster that has no coordinator.
-    pub fn is_private(&self) -> bool {
+    pub fn uses_only_local_images(&self) -> bool {
         matches!(self, Command::Classify(_) | Command::Find(_) | Command::Page { off: None })
     }
 
     /// Returns whether the command needs no existing cluster state, so that a temporary node can
     /// run it.
-    pub fn works_alone(&self) -> bool {
-        self.is_private()
+    pub fn can_run_standalone(&self) -> bool {
+        self.uses_only_local_images()
             || matches!(self, Command::Models { .. } | Command::Train { folder: Some(_), .. })
     }
 
     /// Returns whether the command is short and modifies neither the cluster nor a local file.
-    pub fn only_reads(&self) -> bool {
+    pub fn is_read_only(&self) -> bool {
         matches!(
             self,
             Command::ListMem
@@ -354,7 +354,7 @@ fn help(name: &str) -> Result<String, &'static str> {
     let mut text = String::from("`help COMMAND` shows its arguments.");
     for command in commands.get_subcommands() {
         let name = command.get_name();
-        if let Some((title, _)) = GROUPS.iter().find(|(_, first)| *first == name) {
+        if let Some((title, _)) = HELP_SECTIONS.iter().find(|(_, first)| *first == name) {
             text += &format!("\n\n{title}");
         }
         let about = command.get_about().unwrap_or_default();
@@ -366,7 +366,7 @@ fn help(name: &str) -> Result<String, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::images::rows::Output;
+    use crate::images::rows::OutputOptions;
 
     fn parse(line: &str) -> Command {
         let command = parse_line(line).unwrap_or_else(|error| panic!("{line}: {error}"));
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_lines_say_what_is_wrong() {
+    fn invalid_lines_report_the_cause() {
         for (line, expected) in [
             ("stauts", "'status'"),
             ("stauts", "try '--help'"),
@@ -434,11 +434,11 @@ mod tests {
         let is_short = |line: &str| line.chars().count() <= 80;
         assert!(text.lines().all(is_short), "{text}");
         let has_group = |(title, _): &(&str, &str)| text.contains(title);
-        assert!(GROUPS.iter().all(has_group), "{text}");
+        assert!(HELP_SECTIONS.iter().all(has_group), "{text}");
     }
 
     #[test]
-    fn names_may_have_blanks_and_begin_with_a_dash() {
+    fn names_may_have_spaces_and_begin_with_a_dash() {
         let sdfs = |name| FileName::new(name).expect("valid");
         let put = Command::Put { local: "a b.txt".into(), sdfs: sdfs("-c d") };
         assert_eq!(parse("put 'a b.txt' \"-c d\""), put);
@@ -450,7 +450,7 @@ mod tests {
             top: 3,
             provenance: false,
             keywords: None,
-            output: Output {
+            output: OutputOptions {
                 sort_into: None,
                 link: false,
                 report: None,

@@ -3,24 +3,24 @@
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{ReadRequest, Refusal, Reply};
 use dlc_protocol::patterns::compare_natural;
-use dlc_protocol::sdfs::{CatalogCommand, Located};
+use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob};
 use dlc_protocol::types::{FileName, Version};
 use dlc_util::progress;
 use serde_json::json;
 
 use crate::files::describe_versions;
-use crate::{Answer, answer, tables};
+use crate::{CommandOutput, command_output, tables};
 
 /// Calls `handle` with each page of a dataset's files. An empty name means all files.
 pub fn for_each_page(
     client: &mut Client,
     dataset: &str,
-    mut handle: impl FnMut(&mut Client, Vec<(Version, Located)>) -> Result<(), ClientError>,
+    mut handle: impl FnMut(&mut Client, Vec<(Version, LocatedBlob)>) -> Result<(), ClientError>,
 ) -> Result<(), ClientError> {
     let mut after = None;
     loop {
         let dataset = dataset.into();
-        let request = ReadRequest::LocateData { dataset, after };
+        let request = ReadRequest::LocateDataset { dataset, after };
         let files = ask!(client.request(request), Reply::Located)?;
         let Some((_, last)) = files.last() else {
             return Ok(());
@@ -31,7 +31,7 @@ pub fn for_each_page(
 }
 
 /// `ls` and `ls --dataset`: lists the files in natural order.
-pub fn list(client: &mut Client, dataset: &str) -> Result<Answer, ClientError> {
+pub fn list(client: &mut Client, dataset: &str) -> Result<CommandOutput, ClientError> {
     let mut files = Vec::new();
     for_each_page(client, dataset, |_, page| {
         files.extend(page.into_iter().map(|(version, it)| (version, it.blob)));
@@ -40,14 +40,14 @@ pub fn list(client: &mut Client, dataset: &str) -> Result<Answer, ClientError> {
     files.sort_by(|(_, a), (_, b)| compare_natural(a.name.as_str(), b.name.as_str()));
     let files = describe_versions(&files);
     let columns = [("SDFS File Names", "file"), ("Version", "version"), ("Bytes", "bytes")];
-    answer(tables::of(&files, &columns), json!({ "files": files }))
+    command_output(tables::from_objects(&files, &columns), json!({ "files": files }))
 }
 
 /// `delete --dataset`: also deletes the labels, which would not apply to later files with the same
 /// names.
-pub fn delete(client: &mut Client, dataset: &str) -> Result<Answer, ClientError> {
+pub fn delete(client: &mut Client, dataset: &str) -> Result<CommandOutput, ClientError> {
     let bar = progress::files(0, "delete");
-    let mut labels = FileName::of_labels(dataset).ok();
+    let mut labels = FileName::for_labels(dataset).ok();
     for_each_page(client, dataset, |client, files| {
         let count = files.len() as u64;
         bar.inc_length(count);
@@ -63,5 +63,5 @@ pub fn delete(client: &mut Client, dataset: &str) -> Result<Answer, ClientError>
     })?;
     let deleted = bar.position();
     let json = json!({ "dataset": dataset, "deleted": deleted });
-    answer(format!("{deleted} files deleted successfully"), json)
+    command_output(format!("{deleted} files deleted successfully"), json)
 }

@@ -10,11 +10,11 @@ use indicatif::DecimalBytes;
 use serde_json::{Value, json};
 
 use crate::command::Retention;
-use crate::members::cannot_connect;
-use crate::{Answer, answer, jobs, tables};
+use crate::members::tcp_blocked_message;
+use crate::{CommandOutput, command_output, jobs, tables};
 
 /// `put`: uploads a local file as the next version of `name`.
-pub fn put(client: &mut Client, local: &str, name: &FileName) -> Result<Answer, ClientError> {
+pub fn put(client: &mut Client, local: &str, name: &FileName) -> Result<CommandOutput, ClientError> {
     let content = transfer::Content::file(local.as_ref())?;
     let (version, file) = transfer::put_one(client, content, name)?;
     let replicas: Vec<String> = file.sources.iter().map(Member::process_id).collect();
@@ -22,7 +22,7 @@ pub fn put(client: &mut Client, local: &str, name: &FileName) -> Result<Answer, 
     let receipt = format!("version {}, {bytes} bytes, blake3 {digest}, on {holders}", version.0);
     let mut json = describe_transfer(version, &file.blob);
     json["replicas"] = json!(replicas);
-    answer(format!("File uploaded successfully\n{receipt}"), json)
+    command_output(format!("File uploaded successfully\n{receipt}"), json)
 }
 
 fn describe_transfer(version: Version, blob: &Blob) -> Value {
@@ -41,7 +41,7 @@ pub fn get(
     name: &FileName,
     local: &str,
     stale: bool,
-) -> Result<Answer, ClientError> {
+) -> Result<CommandOutput, ClientError> {
     match transfer::get(client, name, 1, stale, |_| local.into())? {
         Downloaded::Versions(versions) => {
             let (version, file) = versions.first().ok_or_else(|| client.unexpected())?;
@@ -49,7 +49,7 @@ pub fn get(
             if stale {
                 text += " (a newer version may exist)";
             }
-            answer(text, describe_transfer(*version, &file.blob))
+            command_output(text, describe_transfer(*version, &file.blob))
         }
         Downloaded::Job { job, inputs } => {
             let rows = jobs::download_rows(client, name, job, inputs, local)?;
@@ -65,7 +65,7 @@ pub fn get_versions(
     name: &FileName,
     newest: u64,
     local: &str,
-) -> Result<Answer, ClientError> {
+) -> Result<CommandOutput, ClientError> {
     let path = |version| tables::versioned(local, version);
     let versions = match transfer::get(client, name, newest, false, path)? {
         Downloaded::Versions(versions) => versions,
@@ -86,54 +86,54 @@ pub fn get_versions(
             "digest": located.blob.digest.to_string(), "path": path,
         }));
     }
-    answer(text, json!({ "file": name, "versions": rows }))
+    command_output(text, json!({ "file": name, "versions": rows }))
 }
 
 /// `delete`: deletes all versions of a file.
-pub fn delete(client: &mut Client, name: &FileName) -> Result<Answer, ClientError> {
+pub fn delete(client: &mut Client, name: &FileName) -> Result<CommandOutput, ClientError> {
     let delete = CatalogCommand::Delete(vec![name.clone()]);
     let versions = ask!(client.change(delete), Reply::Deleted)?;
     let json = json!({ "file": name, "versions": versions });
-    answer("File deleted successfully", json)
+    command_output("File deleted successfully", json)
 }
 
 /// `ls SDFS`: lists the live nodes with a replica of the newest version.
-pub fn list_replicas(client: &mut Client, name: &FileName) -> Result<Answer, ClientError> {
+pub fn list_replicas(client: &mut Client, name: &FileName) -> Result<CommandOutput, ClientError> {
     let replicas = ReadRequest::Replicas(name.clone());
     let mut newest = ask!(client.request(replicas), Reply::Located)?;
     let (version, file) = newest.pop().ok_or_else(|| client.unexpected())?;
     let ids: Vec<String> = file.sources.iter().map(Member::process_id).collect();
     let json = json!({ "file": name, "version": version, "replicas": ids });
-    answer(tables::process_ids(&ids), json)
+    command_output(tables::process_ids(&ids), json)
 }
 
 /// `store`: lists the versions on this node.
-pub fn store(client: &mut Client) -> Result<Answer, ClientError> {
-    let holdings = ask!(client.request(NodeRequest::Holdings), Reply::Holdings)?;
+pub fn store(client: &mut Client) -> Result<CommandOutput, ClientError> {
+    let holdings = ask!(client.request(NodeRequest::StoredVersions), Reply::StoredVersions)?;
     let rows = holdings.iter();
     let rows = rows.map(|(version, blob)| vec![tables::versioned(blob.name.as_str(), *version)]);
     let json = json!({ "files": describe_versions(&holdings) });
-    answer(tables::table(&["SDFS File Names"], rows), json)
+    command_output(tables::table(&["SDFS File Names"], rows), json)
 }
 
 /// `keep-versions`: sets the retention, or only shows it if `retention` is `None`.
 pub fn keep_versions(
     client: &mut Client,
     retention: Option<Retention>,
-) -> Result<Answer, ClientError> {
+) -> Result<CommandOutput, ClientError> {
     let newest = match retention {
-        None => ask!(client.request(ReadRequest::Kept), Reply::Kept)?,
-        Some(Retention(newest)) => client.change(CatalogCommand::Keep(newest)).map(|_| newest)?,
+        None => ask!(client.request(ReadRequest::Retention), Reply::Retention)?,
+        Some(Retention(newest)) => client.change(CatalogCommand::SetRetention(newest)).map(|_| newest)?,
     };
     let text = match newest {
         Some(count) => format!("Versions kept per file: the newest {count}"),
         None => "Versions kept per file: all".into(),
     };
-    answer(text, json!({ "keep": newest }))
+    command_output(text, json!({ "keep": newest }))
 }
 
 /// `under`: lists the under-replicated versions and the progress of their repair.
-pub fn under_replicated(client: &mut Client) -> Result<Answer, ClientError> {
+pub fn under_replicated(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let request = ReadRequest::UnderReplicated;
     let under = ask!(client.request(request), Reply::UnderReplicated)?;
     let eta = under.seconds_left();
@@ -143,10 +143,10 @@ pub fn under_replicated(client: &mut Client) -> Result<Answer, ClientError> {
     let unreachable = unreachable.map(|(node, addr)| json!({ "name": node, "addr": addr }));
     let json = json!({
         "files": under.files, "eta_s": eta, "total": under.total,
-        "bytes": under.bytes, "rate": under.rate, "disks": disks.collect::<Vec<_>>(),
+        "bytes": under.missing_bytes, "rate": under.rate, "disks": disks.collect::<Vec<_>>(),
         "unreachable": unreachable.collect::<Vec<_>>(), "slow": under.slow,
     });
-    answer(describe_repair(&under, eta), json)
+    command_output(describe_repair(&under, eta), json)
 }
 
 fn describe_repair(under: &UnderReplicated, eta: Option<u64>) -> String {
@@ -155,7 +155,7 @@ fn describe_repair(under: &UnderReplicated, eta: Option<u64>) -> String {
         total => {
             let rows = under.files.iter().map(|file| {
                 let name = tables::versioned(file.file.as_str(), file.version);
-                vec![name, file.copies.to_string(), file.wanted.to_string()]
+                vec![name, file.replicas.to_string(), file.target.to_string()]
             });
             let table = tables::table(&["SDFS File Names", "Replicas", "Target"], rows);
             let progress = match eta {
@@ -164,25 +164,25 @@ fn describe_repair(under: &UnderReplicated, eta: Option<u64>) -> String {
             };
             format!(
                 "{table}\n{total} versions are under-replicated. Still to copy: {} ({progress})",
-                DecimalBytes(under.bytes)
+                DecimalBytes(under.missing_bytes)
             )
         }
     };
-    let lost = under.files.iter().filter(|file| file.copies == 0).count();
+    let lost = under.files.iter().filter(|file| file.replicas == 0).count();
     if lost > 0 {
         text += &format!(
             "\n{lost} of them have no replica on a live node: start the nodes that held them, or \
              put the files again"
         );
     }
-    text + &describe_troubles(under)
+    text + &describe_degraded_nodes(under)
 }
 
 /// Describes each member with a disk or network problem. Every line starts with a line break.
-pub fn describe_troubles(under: &UnderReplicated) -> String {
+pub fn describe_degraded_nodes(under: &UnderReplicated) -> String {
     let disks = under.disks.iter().map(|(node, disk)| format!("the disk of {node} {disk}"));
-    let slow = under.slow.iter().map(|node| format!("{node} {}", dlc_protocol::types::SLOW_LINK));
-    let cut =
-        under.unreachable.iter().map(|(node, addr)| cannot_connect("the coordinator", node, *addr));
-    disks.chain(slow).chain(cut).map(|line| format!("\n{line}")).collect()
+    let slow = under.slow.iter().map(|node| format!("{node} {}", dlc_protocol::types::SLOW_LINK_WARNING));
+    let unreachable =
+        under.unreachable.iter().map(|(node, addr)| tcp_blocked_message("the coordinator", node, *addr));
+    disks.chain(slow).chain(unreachable).map(|line| format!("\n{line}")).collect()
 }

@@ -4,40 +4,40 @@
 
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
-    ConnectionRequest, NodeRequest, ReadRequest, Reply, SURVEY_FOLDERS, Verified,
+    ConnectionRequest, NodeRequest, ReadRequest, Reply, BLOB_SHARDS, Verified,
 };
 use dlc_util::progress;
 use indicatif::{DecimalBytes, ProgressBar};
 use serde_json::json;
 
-use crate::{Answer, answer};
+use crate::{CommandOutput, command_output};
 
 /// Runs `fsck`. A node that fails is reported as unchecked rather than failing the command.
-pub fn fsck(client: &mut Client) -> Result<Answer, ClientError> {
+pub fn fsck(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let addresses = members.iter().map(|member| member.addr).collect();
-    let folders = u64::from(SURVEY_FOLDERS) * members.len() as u64;
-    let bar = progress::steps(folders, "check");
+    let shards = u64::from(BLOB_SHARDS) * members.len() as u64;
+    let bar = progress::steps(shards, "check");
     // Read every node's counter before any verification starts. Verification triggers repairs, and
     // a repair that reads a corrupt replica on another node increments that node's counter.
     let keyring = client.keyring().clone();
-    let counted = in_parallel(addresses, |addr| {
+    let baselines = in_parallel(addresses, |addr| {
         let mut client = Client::new(addr, keyring.clone());
-        let request = NodeRequest::FolderCopies(0);
-        let held = ask!(client.request(request), Reply::FolderCopies)?;
-        Ok::<_, ClientError>((client, held.lost))
+        let request = NodeRequest::ShardReplicas(0);
+        let shard = ask!(client.request(request), Reply::ShardReplicas)?;
+        Ok::<_, ClientError>((client, shard.lost))
     });
-    let results = in_parallel(counted, |counted| {
-        let (mut client, before) = counted?;
+    let results = in_parallel(baselines, |baselines| {
+        let (mut client, lost_before) = baselines?;
         let mut verified = verify(&mut client, &bar)?;
-        verified.lost = verified.lost.saturating_sub(before);
+        verified.lost = verified.lost.saturating_sub(lost_before);
         Ok::<_, ClientError>(verified)
     });
     bar.finish_and_clear();
     let request = ReadRequest::UnderReplicated;
     let under = ask!(client.request(request), Reply::UnderReplicated)?;
-    let sum = |part: fn(&Verified) -> u64| results.iter().flatten().map(part).sum::<u64>();
-    let (checked, bytes) = (sum(|it| it.copies), sum(|it| it.bytes));
+    let sum = |field: fn(&Verified) -> u64| results.iter().flatten().map(field).sum::<u64>();
+    let (checked, bytes) = (sum(|it| it.replicas), sum(|it| it.bytes));
     let (corrupt, orphaned) = (sum(|it| it.lost), sum(|it| it.orphaned));
     let (under, size) = (under.total, DecimalBytes(bytes));
     let mut text = format!(
@@ -54,7 +54,7 @@ pub fn fsck(client: &mut Client) -> Result<Answer, ClientError> {
     let json = json!({
         "under": under, "corrupt": corrupt, "orphaned": orphaned, "checked": checked, "bytes": bytes, "unchecked": unchecked,
     });
-    answer(text, json)
+    command_output(text, json)
 }
 
 /// Runs `check` on each item in its own thread, and returns the results in order.
@@ -71,11 +71,11 @@ fn in_parallel<I: Send, T: Send>(items: Vec<I>, check: impl Fn(I) -> T + Sync) -
 fn verify(client: &mut Client, bar: &ProgressBar) -> Result<Verified, ClientError> {
     let mut done = 0;
     let mut reply = client.request(ConnectionRequest::Verify)?;
-    while let Reply::Verifying(folders) = reply {
-        bar.inc(folders.saturating_sub(done));
-        (done, reply) = (folders, client.next_reply()?);
+    while let Reply::Verifying(shards) = reply {
+        bar.inc(shards.saturating_sub(done));
+        (done, reply) = (shards, client.next_reply()?);
     }
-    bar.inc(u64::from(SURVEY_FOLDERS).saturating_sub(done));
+    bar.inc(u64::from(BLOB_SHARDS).saturating_sub(done));
     match reply {
         Reply::Verified(verified) => Ok(verified),
         _ => Err(client.unexpected()),

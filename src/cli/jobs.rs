@@ -13,7 +13,7 @@ use dlc_protocol::types::{Digest, FileName, JobId, WallTime};
 use dlc_util::atomic_file;
 use serde_json::{Value, json};
 
-use crate::{Answer, answer, tables};
+use crate::{CommandOutput, command_output, tables};
 
 const INFO_COLUMNS: [(&str, &str); 5] = [
     ("Job ID", "job"),
@@ -42,7 +42,7 @@ pub fn infer(
     dataset: &str,
     batch: u32,
     weight: u32,
-) -> Result<Answer, ClientError> {
+) -> Result<CommandOutput, ClientError> {
     let model = registry::find(client, model)?.model.name;
     let submit =
         JobCommand::Submit { model, dataset: dataset.into(), batch, weight, at: WallTime(0) };
@@ -51,7 +51,7 @@ pub fn infer(
     if std::io::stdout().is_terminal() {
         text += &format!("\n`wait {job}` shows its progress, and `cancel {job}` cancels it");
     }
-    answer(text, json!({ "job": job }))
+    command_output(text, json!({ "job": job }))
 }
 
 /// Pauses, resumes or cancels a job, or changes its weight.
@@ -59,51 +59,51 @@ pub fn control(
     client: &mut Client,
     job: JobId,
     control: JobControl,
-) -> Result<Answer, ClientError> {
+) -> Result<CommandOutput, ClientError> {
     let change = JobCommand::Control { job, control };
     let status = ask!(client.change(change), Reply::Status)?;
     let text = match control {
         JobControl::Weight(weight) => format!("job {job} has weight {weight}"),
         _ => format!("job {job} is {}", tables::cell(&status)),
     };
-    answer(text, json!({ "job": job, "status": status }))
+    command_output(text, json!({ "job": job, "status": status }))
 }
 
 /// `cancel all`.
-pub fn cancel_all(client: &mut Client) -> Result<Answer, ClientError> {
+pub fn cancel_all(client: &mut Client) -> Result<CommandOutput, ClientError> {
     client.change(JobCommand::CancelAll)?;
     let text = "every queued or running job is CANCELLED";
-    answer(text, json!({ "job": "all", "status": JobStatus::Cancelled }))
+    command_output(text, json!({ "job": "all", "status": JobStatus::Cancelled }))
 }
 
 /// `job_info`: lists all jobs, with an accuracy column if any has ground truth labels.
-pub fn job_info(client: &mut Client) -> Result<Answer, ClientError> {
+pub fn job_info(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let describe = |(job, _): &(JobInfo, JobStats)| {
         json!({
             "job": job.job, "type": job.model, "status": job.status, "batch_size": job.batch,
             "dataset": job.dataset, "digest": job.digest.to_string(),
-            "accuracy": job.accuracy.map(Accuracy::share), "labelled": job.accuracy.map(|it| it.labelled),
+            "accuracy": job.accuracy.map(Accuracy::ratio), "labelled": job.accuracy.map(|it| it.labelled),
         })
     };
     let mut rows: Vec<Value> = jobs.iter().map(describe).collect();
     let json = json!({ "jobs": rows });
     for row in &mut rows {
-        let percent = |share| format!("{:.2} %", share * 100.0);
+        let percent = |fraction| format!("{:.2} %", fraction * 100.0);
         row["accuracy"] = json!(row["accuracy"].as_f64().map(percent));
     }
     let mut columns = INFO_COLUMNS.to_vec();
     if jobs.iter().any(|(job, _)| job.accuracy.is_some()) {
         columns.push(("Accuracy", "accuracy"));
     }
-    answer(tables::of(&rows, &columns), json)
+    command_output(tables::from_objects(&rows, &columns), json)
 }
 
 /// `job_stats`: lists the latency, throughput and assigned nodes of all jobs.
-pub fn job_stats(client: &mut Client) -> Result<Answer, ClientError> {
+pub fn job_stats(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let jobs: Vec<JobStats> = jobs.into_iter().map(|(_, stats)| stats).collect();
-    answer(tables::of(&jobs, &STATS_COLUMNS), json!({ "jobs": jobs }))
+    command_output(tables::from_objects(&jobs, &STATS_COLUMNS), json!({ "jobs": jobs }))
 }
 
 /// Writes the current rows of a running job to the file `local`. Returns `None` if the job has
@@ -114,13 +114,13 @@ pub fn download_rows(
     job: JobId,
     inputs: u32,
     local: &str,
-) -> Result<Option<Answer>, ClientError> {
+) -> Result<Option<CommandOutput>, ClientError> {
     let mut text = String::from(Row::CSV_HEADER);
     for from in (0..inputs).step_by(ROWS_MAX as usize) {
         let count = ROWS_MAX;
         match client.request(ReadRequest::Rows { job, from, count })? {
             Reply::Rows(rows) => rows.iter().for_each(|row| text.push_str(&row.to_csv())),
-            Reply::RowsFiled => return Ok(None),
+            Reply::RowsInResultFile => return Ok(None),
             _ => return Err(client.unexpected()),
         }
     }
@@ -130,17 +130,17 @@ pub fn download_rows(
         "file": name, "version": null, "bytes": text.len(), "digest": digest.to_string(),
     });
     let text = format!("File downloaded successfully (the rows of job {job} so far)");
-    answer(text, json).map(Some)
+    command_output(text, json).map(Some)
 }
 
 /// `tail`: shows the newest `count` rows, but at most [`ROWS_MAX`] of a running job.
-pub fn tail(client: &mut Client, job: JobId, count: u32) -> Result<Answer, ClientError> {
+pub fn tail(client: &mut Client, job: JobId, count: u32) -> Result<CommandOutput, ClientError> {
     let (rows, may_lack_rows) = match client.request(ReadRequest::Tail { job, count })? {
         Reply::Rows(rows) => {
             let is_full = rows.len() == ROWS_MAX as usize;
             (rows, is_full && count > ROWS_MAX)
         }
-        Reply::RowsFiled => (read_last_rows(client, job, count as usize)?, false),
+        Reply::RowsInResultFile => (read_last_rows(client, job, count as usize)?, false),
         _ => return Err(client.unexpected()),
     };
     let mut text: String = rows.iter().map(Row::to_csv).collect();
@@ -158,21 +158,21 @@ pub fn tail(client: &mut Client, job: JobId, count: u32) -> Result<Answer, Clien
     };
     let rows: Vec<Value> = rows.iter().map(describe).collect();
     let json = json!({ "rows": rows, "may_lack_rows": may_lack_rows });
-    answer(text.trim_end(), json)
+    command_output(text.trim_end(), json)
 }
 
 /// Returns the last `count` rows of the job's result file.
 fn read_last_rows(client: &mut Client, job: JobId, count: usize) -> Result<Vec<Row>, ClientError> {
-    let name = FileName::of_job(job);
-    let failed = |why: String| ClientError::Other(format!("cannot read {name}: {why}"));
+    let name = FileName::for_job_results(job);
+    let read_error = |reason: String| ClientError::Other(format!("cannot read {name}: {reason}"));
     let newest = transfer::locate(client, &name, 1)?.pop();
     let (_, file) = newest.ok_or_else(|| client.unexpected())?;
     let content = transfer::read(client, &file)?;
     let mut reader = csv::Reader::from_reader(&content[..]);
     let mut rows = VecDeque::new();
     for record in reader.records() {
-        let record = record.map_err(|error| failed(error.to_string()))?;
-        let row = parse_row(&record).ok_or_else(|| failed(format!("invalid row {record:?}")))?;
+        let record = record.map_err(|error| read_error(error.to_string()))?;
+        let row = parse_row(&record).ok_or_else(|| read_error(format!("invalid row {record:?}")))?;
         rows.push_back(row);
         if rows.len() > count {
             rows.pop_front();

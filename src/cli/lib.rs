@@ -30,7 +30,7 @@ use serde_json::Value;
 
 /// The output of a successful command.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Answer {
+pub struct CommandOutput {
     /// The output for humans.
     pub text: String,
     /// Printed instead of the text with `--json`. `Null` if there is nothing left to print.
@@ -40,13 +40,13 @@ pub struct Answer {
 /// The I/O of the front end that runs a command.
 pub struct Caller<'a> {
     /// Shows a prompt and returns the line that the user types, or an empty string.
-    pub ask: &'a mut dyn FnMut(&str) -> String,
+    pub prompt: &'a mut dyn FnMut(&str) -> String,
     /// Streams output while the command is still running.
     pub print: &'a mut dyn FnMut(&[u8]) -> std::io::Result<()>,
     /// Whether `--json` was given.
     pub wants_json: bool,
 }
 
-fn answer(text: impl Into<String>, json: Value) -> Result<Answer, ClientError> {
-    Ok(Answer { text: text.into(), json })
+fn command_output(text: impl Into<String>, json: Value) -> Result<CommandOutput, ClientError> {
+    Ok(CommandOutput { text: text.into(), json })
 }

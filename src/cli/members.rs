@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
-    ConnectionRequest, MemberInfo, NodeRequest, PageWish, Refusal, Reply, Role,
+    ConnectionRequest, MemberInfo, NodeRequest, PageAction, Refusal, Reply, Role,
 };
-use dlc_protocol::types::{DiskState, NodeId, SLOW_LINK};
+use dlc_protocol::types::{DiskState, NodeId, SLOW_LINK_WARNING};
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
 use serde_json::{Value, json};
 
-use crate::{Answer, Caller, answer, tables};
+use crate::{CommandOutput, Caller, command_output, tables};
 
 /// Interval between checks for Ctrl-C in `page`, and between retries of `join`.
 const POLL_PERIOD: Duration = Duration::from_millis(200);
@@ -21,14 +21,14 @@ const POLL_PERIOD: Duration = Duration::from_millis(200);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// `join`: joins the cluster. With `is_new`, a node that belongs to no cluster starts a new one.
-pub fn join(client: &mut Client, is_new: bool) -> Result<Answer, ClientError> {
+pub fn join(client: &mut Client, is_new: bool) -> Result<CommandOutput, ClientError> {
     let Reply::Identity(id) = request_join(client, is_new)? else {
         return Err(client.unexpected());
     };
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
-    let deaf = members.iter().find(|member| !member.gets_datagrams);
-    let notice = deaf.map_or_else(String::new, |own| format!("\n{}", no_datagrams(own)));
-    answer(format!("Joined as {id}{notice}"), json!({ "id": id }))
+    let udp_blocked = members.iter().find(|member| !member.gets_datagrams);
+    let notice = udp_blocked.map_or_else(String::new, |member| format!("\n{}", udp_blocked_message(member)));
+    command_output(format!("Joined as {id}{notice}"), json!({ "id": id }))
 }
 
 /// Sends the join request. A node whose name is taken restarts under another name in the middle of
@@ -57,19 +57,19 @@ fn request_join(client: &mut Client, is_new: bool) -> Result<Reply, ClientError>
 ///
 /// # Errors
 /// [`ClientError::SoleReplicas`] if the node has left but holds the only replica of some versions.
-pub fn leave(client: &mut Client) -> Result<Answer, ClientError> {
+pub fn leave(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let mut bar = None;
     loop {
         match client.request(NodeRequest::Leave)? {
-            Reply::Leaving { left, moved } => {
+            Reply::Leaving { remaining_bytes: left, copied_bytes: moved } => {
                 let bar = bar.get_or_insert_with(|| progress::bytes(left, "hand off"));
-                let all = bar.length().unwrap_or(left);
-                bar.set_position(moved.clamp(all.saturating_sub(left), all));
+                let total = bar.length().unwrap_or(left);
+                bar.set_position(moved.clamp(total.saturating_sub(left), total));
             }
-            Reply::Left { only_here, .. } if only_here > 0 => {
-                return Err(ClientError::OnlyHere(only_here));
+            Reply::Left { sole_replicas: only_here, .. } if only_here > 0 => {
+                return Err(ClientError::SoleReplicas(only_here));
             }
-            Reply::Left { short, .. } => {
+            Reply::Left { under_replicated: short, .. } => {
                 let text = match short {
                     0 => "Left the cluster".to_string(),
                     _ => format!(
@@ -77,7 +77,7 @@ pub fn leave(client: &mut Client) -> Result<Answer, ClientError> {
                          nodes have repaired them; `under` lists them"
                     ),
                 };
-                return answer(text, json!({ "short": short }));
+                return command_output(text, json!({ "short": short }));
             }
             _ => return Err(client.unexpected()),
         }
@@ -85,17 +85,17 @@ pub fn leave(client: &mut Client) -> Result<Answer, ClientError> {
 }
 
 /// `page`: opens the node's web server to other machines, or closes it.
-pub fn page(client: &mut Client, wish: PageWish) -> Result<Answer, ClientError> {
-    let found = ask!(client.request(ConnectionRequest::Page(wish)), Reply::Page)?;
-    let here = &found.here;
-    let text = match found.elsewhere.as_ref().zip(found.fingerprint.as_ref()) {
+pub fn page(client: &mut Client, action: PageAction) -> Result<CommandOutput, ClientError> {
+    let addresses = ask!(client.request(ConnectionRequest::Page(action)), Reply::Page)?;
+    let here = &addresses.local_url;
+    let text = match addresses.remote_url.as_ref().zip(addresses.fingerprint.as_ref()) {
         Some((elsewhere, fingerprint)) => format!(
             "On other machines: {elsewhere}\nOn this machine:   {here}\nBrowsers on other machines \
              warn once, because this node's certificate is self-signed. Its fingerprint (SHA-256) \
              is\n{fingerprint}\nAnyone with one of these addresses can use the cluster. `page off` \
              revokes both"
         ),
-        None if wish == PageWish::Everywhere => format!(
+        None if action == PageAction::Open => format!(
             "Other machines cannot open the page, because this machine has no network route to \
              them. On this machine: {here}"
         ),
@@ -104,13 +104,13 @@ pub fn page(client: &mut Client, wish: PageWish) -> Result<Answer, ClientError> 
              for this machine: {here}"
         ),
     };
-    answer(text, json!(found))
+    command_output(text, json!(addresses))
 }
 
 /// `page` on a temporary node: prints the local address, and blocks until Ctrl-C.
-pub fn serve_page(client: &mut Client, caller: &mut Caller) -> Result<Answer, ClientError> {
+pub fn serve_page(client: &mut Client, caller: &mut Caller) -> Result<CommandOutput, ClientError> {
     let interruptible = Interruptible::begin();
-    let Answer { json, .. } = page(client, PageWish::Here)?;
+    let CommandOutput { json, .. } = page(client, PageAction::Show)?;
     let text = match caller.wants_json {
         true => format!("{json}\n"),
         false => format!(
@@ -118,23 +118,23 @@ pub fn serve_page(client: &mut Client, caller: &mut Caller) -> Result<Answer, Cl
             json["here"].as_str().unwrap_or_default()
         ),
     };
-    (caller.print)(text.as_bytes()).map_err(|_| ClientError::Unread)?;
+    (caller.print)(text.as_bytes()).map_err(|_| ClientError::OutputClosed)?;
     while interruptible.check().is_ok() {
         // Fails if the node has exited.
         client.request(ConnectionRequest::Stats)?;
         std::thread::sleep(POLL_PERIOD);
     }
-    answer("", Value::Null)
+    command_output("", Value::Null)
 }
 
 /// `list_self`: prints the node's process id.
-pub fn list_self(client: &mut Client) -> Result<Answer, ClientError> {
+pub fn list_self(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let id = ask!(client.request(NodeRequest::Identity), Reply::Identity)?;
-    answer(&id, json!({ "id": id }))
+    command_output(&id, json!({ "id": id }))
 }
 
 /// `list_mem`: lists the members as this node sees them, with any disk or connectivity problems.
-pub fn list_members(client: &mut Client) -> Result<Answer, ClientError> {
+pub fn list_members(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let mut text = tables::process_ids(members.iter().map(|member| &member.id));
     for member in &members {
@@ -145,23 +145,23 @@ pub fn list_members(client: &mut Client) -> Result<Answer, ClientError> {
             text += &format!("; its disk {}", member.disk);
         }
         if member.slow {
-            text += &format!("; it {SLOW_LINK}");
+            text += &format!("; it {SLOW_LINK_WARNING}");
         }
         if !member.reachable {
-            text += &format!("; {}", cannot_connect("this node", name, addr));
+            text += &format!("; {}", tcp_blocked_message("this node", name, addr));
         }
         if !member.gets_datagrams {
-            text += &format!("; {}", no_datagrams(member));
+            text += &format!("; {}", udp_blocked_message(member));
         }
     }
     if !members.iter().any(|it| it.role == Role::Coordinator) {
         text += "\nNo coordinator is known: only `classify`, `find`, `page` and `get --stale` work";
     }
-    answer(text, json!({ "members": members }))
+    command_output(text, json!({ "members": members }))
 }
 
 /// Explains that a member is reachable over TCP but not UDP, and how to fix that.
-fn no_datagrams(member: &MemberInfo) -> String {
+fn udp_blocked_message(member: &MemberInfo) -> String {
     let (addr, port) = (member.addr, member.addr.port());
     format!(
         "no datagrams reach {addr}, so failure detection is slower: open UDP port {port} in the \
@@ -170,7 +170,7 @@ fn no_datagrams(member: &MemberInfo) -> String {
 }
 
 /// Explains that `from` cannot open a TCP connection to a live member, and how to fix that.
-pub fn cannot_connect(from: &str, name: &NodeId, addr: SocketAddr) -> String {
+pub fn tcp_blocked_message(from: &str, name: &NodeId, addr: SocketAddr) -> String {
     let port = addr.port();
     format!(
         "{from} cannot connect to {name} at {addr}: open TCP port {port} in the firewall of {name}"
@@ -178,22 +178,22 @@ pub fn cannot_connect(from: &str, name: &NodeId, addr: SocketAddr) -> String {
 }
 
 /// `why`: lists the membership events that this node has recorded about `node`.
-pub fn why(client: &mut Client, node: &str) -> Result<Answer, ClientError> {
+pub fn why(client: &mut Client, node: &str) -> Result<CommandOutput, ClientError> {
     let request = ConnectionRequest::Why(Some(node.into()));
     let events = ask!(client.request(request), Reply::Events)?;
     let mut text = events.join("\n");
     if events.is_empty() {
-        text = without_events(client, node)?;
+        text = describe_without_events(client, node)?;
     }
     if let Ok(Reply::Identity(id)) = client.request(NodeRequest::Identity)
         && id.split(':').next() == Some(node)
     {
         text += "\nOnly other nodes know why this one was suspected or removed";
     }
-    answer(text, json!({ "events": events }))
+    command_output(text, json!({ "events": events }))
 }
 
-fn without_events(client: &mut Client, node: &str) -> Result<String, ClientError> {
+fn describe_without_events(client: &mut Client, node: &str) -> Result<String, ClientError> {
     let members = match ask!(client.request(NodeRequest::Members), Reply::Members) {
         Err(ClientError::Refused(Refusal::NotJoined | Refusal::Joining(_))) => Vec::new(),
         members => members?,
@@ -205,9 +205,9 @@ fn without_events(client: &mut Client, node: &str) -> Result<String, ClientError
     })
 }
 
-pub fn stats(client: &mut Client) -> Result<Answer, ClientError> {
+pub fn stats(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let stats = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
     let row = |(name, value): (&String, &u64)| vec![name.clone(), value.to_string()];
     let rows = stats.iter().map(row);
-    answer(tables::table(&["Counter", "Value"], rows), json!(stats))
+    command_output(tables::table(&["Counter", "Value"], rows), json!(stats))
 }

@@ -6,14 +6,14 @@ use dlc_protocol::client::PublishedModel;
 use dlc_protocol::types::ModelName;
 use serde_json::json;
 
-use crate::{Answer, answer, tables};
+use crate::{CommandOutput, command_output, tables};
 
 /// What `train` publishes without arguments. Other models are published on first use.
 const DEFAULT_MODELS: [&str; 2] = ["lenet", "resnet50"];
 
 /// Publishes the model `only`, or LeNet and ResNet-50. One of these two is skipped if its files are
 /// missing.
-pub fn train(client: &mut Client, only: Option<&str>) -> Result<Answer, ClientError> {
+pub fn train(client: &mut Client, only: Option<&str>) -> Result<CommandOutput, ClientError> {
     let names = only.map_or(DEFAULT_MODELS.to_vec(), |name| vec![name]);
     let mut published = Vec::new();
     let mut skipped = Vec::new();
@@ -36,7 +36,7 @@ pub fn train(client: &mut Client, only: Option<&str>) -> Result<Answer, ClientEr
         json!({ "name": it.model.name, "version": it.version, "digest": it.weights.blob.digest.to_string() })
     });
     let skipped = skipped.iter().map(|(name, _)| name);
-    answer(
+    command_output(
         text,
         json!({ "models": published.collect::<Vec<_>>(), "skipped": skipped.collect::<Vec<_>>() }),
     )
@@ -53,7 +53,7 @@ fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, Clie
 }
 
 /// `models`: lists the published models, and this user's saved probes that are not published.
-pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
+pub fn list(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let models = published(client)?;
     let rows = models.iter().map(|it| {
         let labels = Some(it.model.labels).filter(|labels| *labels > 0);
@@ -67,13 +67,13 @@ pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
     });
     let is_published = |name: &ModelName| models.iter().any(|it| it.model.name == name.as_str());
     let removed = registry::removed(client)?;
-    let kept = local_manifests::names().into_iter().filter(|name| !is_published(name));
-    let kept = kept.filter(|name| !removed.contains(name));
-    let kept = kept.map(|name| {
+    let saved = local_manifests::names().into_iter().filter(|name| !is_published(name));
+    let saved = saved.filter(|name| !removed.contains(name));
+    let saved = saved.map(|name| {
         let source = "trained by you; published on first use".into();
         vec![name.to_string(), String::new(), String::new(), String::new(), source]
     });
-    let rows = rows.chain(kept);
+    let rows = rows.chain(saved);
     let table = tables::table(&["Name", "Labels", "MB", "Digest", "Source"], rows);
     let json = models.iter().map(|it| {
         json!({
@@ -81,14 +81,14 @@ pub fn list(client: &mut Client) -> Result<Answer, ClientError> {
             "source": it.model.source, "labels": it.model.labels,
         })
     });
-    answer(table, json!({ "models": json.collect::<Vec<_>>() }))
+    command_output(table, json!({ "models": json.collect::<Vec<_>>() }))
 }
 
 /// `models remove`: unpublishes a model, and deletes this user's saved manifest of it.
-pub fn remove(client: &mut Client, name: &str) -> Result<Answer, ClientError> {
+pub fn remove(client: &mut Client, name: &str) -> Result<CommandOutput, ClientError> {
     let name = ModelName::resolve(name)?;
     let was_saved = registry::remove(client, &name)?;
-    let copy = if was_saved { ", and so is your saved copy of it" } else { "" };
-    let text = format!("{name} is removed{copy}. Jobs that have already started continue");
-    answer(text, json!({ "removed": name }))
+    let suffix = if was_saved { ", and so is your saved copy of it" } else { "" };
+    let text = format!("{name} is removed{suffix}. Jobs that have already started continue");
+    command_output(text, json!({ "removed": name }))
 }

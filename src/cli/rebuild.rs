@@ -13,13 +13,13 @@ use std::collections::BTreeMap;
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
     ConnectionRequest, LogState, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply, Role,
-    SURVEY_FOLDERS,
+    BLOB_SHARDS,
 };
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{Blob, BlobId};
 use serde_json::json;
 
-use crate::{Answer, answer};
+use crate::{CommandOutput, command_output};
 
 struct Survivor {
     member: MemberInfo,
@@ -30,35 +30,35 @@ struct Survivor {
 /// Describes the recovery plan, asks for confirmation through `prompt`, and carries it out.
 pub fn rebuild(
     client: &mut Client,
-    ask: &mut dyn FnMut(&str) -> String,
-) -> Result<Answer, ClientError> {
+    prompt: &mut dyn FnMut(&str) -> String,
+) -> Result<CommandOutput, ClientError> {
     let mut survivors = find_survivors(client)?;
-    let mut chosen = choose(&survivors)?;
-    let newest = survivors[chosen].log.newest;
+    let mut chosen = choose_survivor(&survivors)?;
+    let newest = survivors[chosen].log.newest_blob;
     let lost = find_lost_uploads(&mut survivors, newest)?;
     let log = &survivors[chosen].log;
     if log.has_quorum && !log.is_rebuilding && lost.is_empty() {
         return Err(Refusal::HasQuorum.into());
     }
-    let gone: Vec<&str> = log.missing.iter().map(|name| name.as_str()).collect();
-    let typed = ask(&describe_plan(&survivors, chosen, lost.len(), &gone));
+    let missing_voters: Vec<&str> = log.missing_voters.iter().map(|name| name.as_str()).collect();
+    let confirmation = prompt(&describe_plan(&survivors, chosen, lost.len(), &missing_voters));
     // Typing a name makes the operator consider that machine. No voter is missing if only the logs
     // were lost.
-    if !(gone.contains(&typed.trim()) || gone.is_empty() && typed.trim() == "yes") {
+    if !(missing_voters.contains(&confirmation.trim()) || missing_voters.is_empty() && confirmation.trim() == "yes") {
         return Err(ClientError::Other("nothing was changed".into()));
     }
     // A coordinator may have come back and changed the logs while the prompt was open.
     survivors = find_survivors(client)?;
-    chosen = choose(&survivors)?;
+    chosen = choose_survivor(&survivors)?;
     let target = &mut survivors[chosen].client;
     target.request(NodeRequest::ForceNewCluster)?;
     for files in lost.chunks(PUT_FILES_MAX) {
         target.change(CatalogCommand::Adopt(files.to_vec()))?;
     }
-    target.change(CatalogCommand::Rebuilt)?;
+    target.change(CatalogCommand::EndRebuild)?;
     let files = log_state(target)?.files;
     let text = format!("Catalog rebuilt: {files} files");
-    answer(text, json!({ "files": files }))
+    command_output(text, json!({ "files": files }))
 }
 
 fn log_state(client: &mut Client) -> Result<LogState, ClientError> {
@@ -87,7 +87,7 @@ fn find_survivors(client: &mut Client) -> Result<Vec<Survivor>, ClientError> {
 /// Without a quorum, that is the most up-to-date log by Raft's rule: last term, then last index.
 /// With a quorum, the rebuild is refused unless the coordinator's catalog is empty (all nodes lost
 /// their logs) or an earlier `rebuild` was interrupted.
-fn choose(survivors: &[Survivor]) -> Result<usize, ClientError> {
+fn choose_survivor(survivors: &[Survivor]) -> Result<usize, ClientError> {
     if survivors.iter().any(|survivor| survivor.log.has_quorum) {
         let may_continue = |it: &Survivor| {
             it.member.role == Role::Coordinator && (it.log.files == 0 || it.log.is_rebuilding)
@@ -97,8 +97,8 @@ fn choose(survivors: &[Survivor]) -> Result<usize, ClientError> {
     }
     let logs = survivors.iter().map(|it| &it.log).enumerate();
     let most_complete = logs.max_by_key(|(_, log)| (log.last_term, log.last_index));
-    let nobody = || ClientError::Other("this node's member list is empty".into());
-    Ok(most_complete.ok_or_else(nobody)?.0)
+    let no_members = || ClientError::Other("this node's member list is empty".into());
+    Ok(most_complete.ok_or_else(no_members)?.0)
 }
 
 /// Scans the nodes' disks for uploads newer than `newest`, the last blob in the catalog. Returns
@@ -109,12 +109,12 @@ fn find_lost_uploads(
 ) -> Result<Vec<UploadedFile>, ClientError> {
     let mut lost: BTreeMap<BlobId, UploadedFile> = BTreeMap::new();
     for Survivor { client, .. } in survivors {
-        for folder in 0..SURVEY_FOLDERS {
-            let survey = ConnectionRequest::Survey(folder as u8);
-            let Reply::Survey(server, found) = client.request(survey)? else {
+        for shard in 0..BLOB_SHARDS {
+            let survey = ConnectionRequest::ListShard(shard as u8);
+            let Reply::ShardBlobs(server, found) = client.request(survey)? else {
                 return Err(client.unexpected());
             };
-            let is_lost = |it: &Blob| Some(it.id) > newest && it.name.input().is_none();
+            let is_lost = |it: &Blob| Some(it.id) > newest && it.name.job_input_name().is_none();
             for blob in found.into_iter().filter(is_lost) {
                 let upload = lost
                     .entry(blob.id)
@@ -129,13 +129,13 @@ fn find_lost_uploads(
     Ok(lost.into_values().collect())
 }
 
-fn describe_plan(survivors: &[Survivor], chosen: usize, lost: usize, gone: &[&str]) -> String {
+fn describe_plan(survivors: &[Survivor], chosen: usize, lost: usize, missing_voters: &[&str]) -> String {
     let Survivor { member, log, .. } = &survivors[chosen];
     let (name, count, files) = (&member.name, survivors.len(), log.files);
-    let question = match gone.join(", ").as_str() {
+    let question = match missing_voters.join(", ").as_str() {
         "" => "To continue, type yes:".into(),
-        gone => format!(
-            "Voters that are gone: {gone}. They may still be alive, with this machine partitioned \
+        missing_voters => format!(
+            "Voters that are gone: {missing_voters}. They may still be alive, with this machine partitioned \
              from them: run `status` on one of them. If they return after a `rebuild`, their newer \
              deletions, jobs and results are rolled back; files that only they have are added.\n\
              To continue, type the name of one that is permanently lost. Anything else changes \

@@ -1,19 +1,19 @@
 //! Dispatches a parsed [`Command`] to its implementation, for both the console and `dlc`.
 
 use dlc_client::{Client, ClientError};
-use dlc_protocol::client::PageWish;
+use dlc_protocol::client::PageAction;
 use dlc_protocol::scheduler::JobControl;
 use dlc_protocol::types::FileName;
 use serde_json::json;
 
-use crate::command::{Cancelled, Command, ModelsCommand};
+use crate::command::{CancelTarget, Command, ModelsCommand};
 use crate::images::classify::classify;
 use crate::images::find::find;
-use crate::images::train::learn;
+use crate::images::train::train_probe;
 use crate::status::status;
 use crate::wait::wait;
 use crate::{
-    Answer, Caller, answer, datasets, download_data, files, fsck, jobs, members, models, rebuild,
+    CommandOutput, Caller, command_output, datasets, download_data, files, fsck, jobs, members, models, rebuild,
     upload_data,
 };
 
@@ -22,7 +22,7 @@ pub fn run(
     client: &mut Client,
     command: &Command,
     caller: &mut Caller,
-) -> Result<Answer, ClientError> {
+) -> Result<CommandOutput, ClientError> {
     match command {
         Command::Join { new } => members::join(client, *new),
         Command::Leave => members::leave(client),
@@ -31,8 +31,8 @@ pub fn run(
         Command::Why { name } => members::why(client, name),
         Command::Status { watch } => status(client, *watch, caller),
         Command::Stats => members::stats(client),
-        Command::Page { off: None } => members::page(client, PageWish::Everywhere),
-        Command::Page { .. } => members::page(client, PageWish::Off),
+        Command::Page { off: None } => members::page(client, PageAction::Open),
+        Command::Page { .. } => members::page(client, PageAction::Close),
 
         Command::Put { local, sdfs } => files::put(client, local, sdfs),
         Command::Get { stale, sdfs, local } => files::get(client, sdfs, local, *stale),
@@ -49,14 +49,14 @@ pub fn run(
         Command::KeepVersions { retention } => files::keep_versions(client, *retention),
         Command::Under => files::under_replicated(client),
         Command::Fsck => fsck::fsck(client),
-        Command::Rebuild => rebuild::rebuild(client, caller.ask),
+        Command::Rebuild => rebuild::rebuild(client, caller.prompt),
         Command::UploadData { dataset, count } => upload_data::upload_data(client, dataset, *count),
         Command::DownloadData { dataset, dir } => {
             download_data::download_data(client, dataset, dir)
         }
 
         Command::Train { name: Some(name), folder: Some(folder), model } => {
-            learn(client, name, folder, model.as_deref())
+            train_probe(client, name, folder, model.as_deref())
         }
         Command::Train { name, .. } => models::train(client, name.as_deref()),
         Command::Models { remove: None } => models::list(client),
@@ -74,7 +74,7 @@ pub fn run(
         Command::Wait { job } => wait(client, *job),
         Command::Pause { job } => jobs::control(client, *job, JobControl::Pause),
         Command::Resume { job } => jobs::control(client, *job, JobControl::Resume),
-        Command::Cancel { job: Cancelled(Some(job)) } => {
+        Command::Cancel { job: CancelTarget(Some(job)) } => {
             jobs::control(client, *job, JobControl::Cancel)
         }
         Command::Cancel { .. } => jobs::cancel_all(client),
@@ -85,6 +85,6 @@ pub fn run(
 }
 
 /// Wraps rendered help as command output. It needs no node and never fails.
-pub fn help(text: &str) -> Result<Answer, ClientError> {
-    answer(text, json!({ "help": text }))
+pub fn help(text: &str) -> Result<CommandOutput, ClientError> {
+    command_output(text, json!({ "help": text }))
 }

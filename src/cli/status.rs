@@ -3,25 +3,25 @@
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use dlc_client::images::batches::PAGE;
-use dlc_client::nodes::Nodes;
+use dlc_client::images::batches::PAGE_TITLE_PREFIX;
+use dlc_client::nodes::Failover;
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
-    ConnectionRequest, JobInfo, JobStats, JobStatus, LateNode, MemberInfo, NodeRequest,
+    ConnectionRequest, JobInfo, JobStats, JobStatus, Straggler, MemberInfo, NodeRequest,
     ReadRequest, Reply, Role, UnderReplicated,
 };
 use dlc_util::signals::Interruptible;
-use dlc_util::terminal::Screen;
+use dlc_util::terminal::AlternateScreen;
 use indicatif::{DecimalBytes, HumanCount, HumanDuration};
 use serde_json::{Value, json};
 
-use crate::files::describe_troubles;
-use crate::members::cannot_connect;
-use crate::{Answer, Caller, answer, tables};
+use crate::files::describe_degraded_nodes;
+use crate::members::tcp_blocked_message;
+use crate::{CommandOutput, Caller, command_output, tables};
 
-const PERIOD: Duration = Duration::from_secs(1);
+const REFRESH_PERIOD: Duration = Duration::from_secs(1);
 /// Number of recent events in the JSON output.
-const EVENTS: usize = 100;
+const EVENTS_MAX: usize = 100;
 /// Number of recent events in the text output.
 const EVENTS_PRINTED: usize = 5;
 /// Number of ended jobs in the text output.
@@ -35,51 +35,51 @@ pub fn status(
     client: &mut Client,
     is_watched: bool,
     caller: &mut Caller,
-) -> Result<Answer, ClientError> {
+) -> Result<CommandOutput, ClientError> {
     if !is_watched || caller.wants_json || !std::io::stdout().is_terminal() {
-        return State::ask(client)?.answer();
+        return Snapshot::fetch(client)?.to_output();
     }
     let interruptible = Interruptible::begin();
-    let mut nodes = Nodes::find(client)?;
-    let screen = Screen::open();
+    let mut failover = Failover::discover(client)?;
+    let screen = AlternateScreen::open();
     while interruptible.check().is_ok() {
-        let text = match nodes.run(client, State::ask) {
-            Ok(state) => state.describe(),
+        let text = match failover.run(client, Snapshot::fetch) {
+            Ok(snapshot) => snapshot.describe(),
             Err(error) => error.to_string(),
         };
         let text = format!("{text}\n\nPress Ctrl-C to exit.");
         if screen.show(&text).is_err() {
             break;
         }
-        std::thread::sleep(PERIOD);
+        std::thread::sleep(REFRESH_PERIOD);
     }
-    answer("", Value::Null)
+    command_output("", Value::Null)
 }
 
-struct State {
+struct Snapshot {
     /// The name of the queried node.
     node: String,
     members: Vec<MemberInfo>,
     events: Vec<String>,
     /// The coordinator's view. `None` if there is no coordinator.
-    cluster: Option<Cluster>,
+    cluster: Option<CoordinatorView>,
 }
 
-struct Cluster {
+struct CoordinatorView {
     files: UnderReplicated,
     jobs: Vec<(JobInfo, JobStats)>,
-    late: Vec<LateNode>,
+    late: Vec<Straggler>,
 }
 
-impl State {
-    fn ask(client: &mut Client) -> Result<State, ClientError> {
+impl Snapshot {
+    fn fetch(client: &mut Client) -> Result<Snapshot, ClientError> {
         let id = ask!(client.request(NodeRequest::Identity), Reply::Identity)?;
         let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
         let mut events = ask!(client.request(ConnectionRequest::Why(None)), Reply::Events)?;
-        events.drain(..events.len().saturating_sub(EVENTS));
+        events.drain(..events.len().saturating_sub(EVENTS_MAX));
         let has_coordinator = members.iter().any(|it| it.role == Role::Coordinator);
-        let cluster = has_coordinator.then(|| Cluster::ask(client));
-        Ok(State {
+        let cluster = has_coordinator.then(|| CoordinatorView::fetch(client));
+        Ok(Snapshot {
             node: id.split(':').next().unwrap_or_default().into(),
             members,
             events,
@@ -87,18 +87,18 @@ impl State {
         })
     }
 
-    fn answer(&self) -> Result<Answer, ClientError> {
+    fn to_output(&self) -> Result<CommandOutput, ClientError> {
         let coordinator = self.members.iter().find(|it| it.role == Role::Coordinator);
-        let files = self.cluster.as_ref().map(|Cluster { files, .. }| {
+        let files = self.cluster.as_ref().map(|CoordinatorView { files, .. }| {
             json!({
-                "count": files.versions, "bytes": files.stored, "under": files.total,
-                "missing_bytes": files.bytes, "rate": files.rate, "eta_s": files.seconds_left(),
+                "count": files.versions, "bytes": files.stored_bytes, "under": files.total,
+                "missing_bytes": files.missing_bytes, "rate": files.rate, "eta_s": files.seconds_left(),
             })
         });
         let jobs = self.cluster.iter().flat_map(|cluster| &cluster.jobs);
         let jobs = jobs.map(|(info, stats)| {
             json!({
-                "job": info.job, "page": page_of(info).map(|[page, ..]| page), "type": info.model, "dataset": info.dataset,
+                "job": info.job, "page": parse_page_title(info).map(|[page, ..]| page), "type": info.model, "dataset": info.dataset,
                 "status": info.status, "batch_size": info.batch, "weight": info.weight,
                 "count": stats.count, "total": stats.total, "errors": stats.errors,
                 "rate_10s": stats.rate_10s, "rate_total": stats.rate_total,
@@ -110,13 +110,13 @@ impl State {
             "late": late.collect::<Vec<_>>(), "node": self.node, "members": self.members, "coordinator": coordinator.map(|member| &member.name),
             "files": files, "jobs": jobs.collect::<Vec<_>>(), "events": self.events,
         });
-        answer(self.describe(), json)
+        command_output(self.describe(), json)
     }
 
     fn describe(&self) -> String {
-        let mut parts = vec![tables::of(&self.members, &MEMBER_COLUMNS)];
+        let mut parts = vec![tables::from_objects(&self.members, &MEMBER_COLUMNS)];
         let unreachable = self.members.iter().filter(|member| !member.reachable);
-        parts.extend(unreachable.map(|it| cannot_connect(&self.node, &it.name, it.addr)));
+        parts.extend(unreachable.map(|it| tcp_blocked_message(&self.node, &it.name, it.addr)));
         match &self.cluster {
             Some(cluster) => parts.extend([
                 cluster.describe_late_nodes(),
@@ -135,41 +135,41 @@ impl State {
     }
 }
 
-impl Cluster {
-    fn ask(client: &mut Client) -> Result<Cluster, ClientError> {
+impl CoordinatorView {
+    fn fetch(client: &mut Client) -> Result<CoordinatorView, ClientError> {
         let under = ReadRequest::UnderReplicated;
-        Ok(Cluster {
+        Ok(CoordinatorView {
             files: ask!(client.request(under), Reply::UnderReplicated)?,
-            jobs: join_pages(ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?),
-            late: ask!(client.request(ReadRequest::LateNodes), Reply::LateNodes)?,
+            jobs: merge_page_jobs(ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?),
+            late: ask!(client.request(ReadRequest::Stragglers), Reply::Stragglers)?,
         })
     }
 
     fn describe_late_nodes(&self) -> String {
-        let describe = |node: &LateNode| format!("{} {}", node.name, node.why);
+        let describe = |node: &Straggler| format!("{} {}", node.name, node.reason);
         let lines: Vec<String> = self.late.iter().map(describe).collect();
         lines.join("\n")
     }
 
     fn describe_files(&self) -> String {
         let files = &self.files;
-        let (count, bytes) = (HumanCount(files.versions), DecimalBytes(files.stored));
-        let copies = match (files.total, files.seconds_left()) {
+        let (count, bytes) = (HumanCount(files.versions), DecimalBytes(files.stored_bytes));
+        let replication = match (files.total, files.seconds_left()) {
             (0, _) => "all fully replicated".into(),
             (total, Some(seconds)) => format!("{total} under-replicated, {seconds} s left"),
             (total, None) => format!("{total} under-replicated: see `under`"),
         };
-        format!("Files: {count} versions, {bytes}, {copies}{}", describe_troubles(files))
+        format!("Files: {count} versions, {bytes}, {replication}{}", describe_degraded_nodes(files))
     }
 
     fn describe_jobs(&self) -> String {
         if self.jobs.is_empty() {
             return String::new();
         }
-        let (ended, open): (Vec<_>, Vec<_>) =
+        let (ended, active): (Vec<_>, Vec<_>) =
             self.jobs.iter().partition(|job| job.0.status.has_ended());
         let hidden = ended.len().saturating_sub(ENDED_PRINTED);
-        let rows = ended[hidden..].iter().chain(&open).map(|(info, stats)| {
+        let rows = ended[hidden..].iter().chain(&active).map(|(info, stats)| {
             let rate = match info.status {
                 status if status.has_ended() => stats.rate_total,
                 _ => stats.rate_10s,
@@ -193,28 +193,28 @@ impl Cluster {
 
 /// Parses `[page id, images in earlier jobs, total images]` from the title of a sorter page's job.
 /// See [`PAGE_TITLE_PREFIX`].
-fn page_of(info: &JobInfo) -> Option<[u64; 3]> {
-    let numbers =
-        info.dataset.strip_prefix(PAGE)?.split(',').map(|it| it.parse::<u32>().ok().map(u64::from));
-    numbers.collect::<Option<Vec<_>>>()?.try_into().ok()
+fn parse_page_title(info: &JobInfo) -> Option<[u64; 3]> {
+    let fields =
+        info.dataset.strip_prefix(PAGE_TITLE_PREFIX)?.split(',').map(|it| it.parse::<u32>().ok().map(u64::from));
+    fields.collect::<Option<Vec<_>>>()?.try_into().ok()
 }
 
 /// Merges the jobs of each sorter page into one entry, because users think of them as one job.
-fn join_pages(jobs: Vec<(JobInfo, JobStats)>) -> Vec<(JobInfo, JobStats)> {
-    let mut joined: Vec<(JobInfo, JobStats)> = Vec::new();
+fn merge_page_jobs(jobs: Vec<(JobInfo, JobStats)>) -> Vec<(JobInfo, JobStats)> {
+    let mut merged: Vec<(JobInfo, JobStats)> = Vec::new();
     for (info, mut stats) in jobs {
-        if let Some([page, before, total]) = page_of(&info) {
-            let is_same = |other: &JobInfo| page_of(other).is_some_and(|it| it[0] == page);
-            if let Some((_, first)) = joined.iter_mut().find(|(other, _)| is_same(other)) {
+        if let Some([page, before, total]) = parse_page_title(&info) {
+            let is_same = |other: &JobInfo| parse_page_title(other).is_some_and(|it| it[0] == page);
+            if let Some((_, first)) = merged.iter_mut().find(|(other, _)| is_same(other)) {
                 (first.count, first.total) = (first.count + stats.count, total);
                 first.rate_10s += stats.rate_10s;
                 continue;
             }
             (stats.count, stats.total) = (stats.count + before, total);
         }
-        joined.push((info, stats));
+        merged.push((info, stats));
     }
-    joined
+    merged
 }
 
 /// Estimates the remaining time of a running job from its throughput over the last 10 s.

@@ -13,7 +13,7 @@ use crossbeam_channel::{Sender, bounded};
 use dlc_client::{Client, ClientError};
 use dlc_transport::secure::Keyring;
 use dlc_util::terminal;
-use dlc_util::terminal::{plain, print};
+use dlc_util::terminal::{sanitize, print};
 use parking_lot::Mutex;
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::error::ReadlineError;
@@ -32,13 +32,13 @@ const GREETING: &str =
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Held while a command runs.
-static COMMAND: Mutex<()> = Mutex::new(());
+static COMMAND_LOCK: Mutex<()> = Mutex::new(());
 
 /// Why the console exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum ConsoleExit {
     /// The input has ended. The node keeps running.
-    Input,
+    EndOfInput,
     /// The node has carried out `leave` and is stopping or restarting.
     Left,
     /// The user pressed Ctrl-C twice to stop the node.
@@ -47,7 +47,7 @@ pub enum End {
 
 /// What the console does before it reads the first command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
+pub enum StartMode {
     /// The node waits for `join`. A terminal gets a greeting.
     Idle,
     /// Waits for the join to succeed or fail, so that the first command runs on a member.
@@ -57,16 +57,16 @@ pub enum Start {
 }
 
 /// Runs the console against the node at `addr`, until it exits.
-pub fn run_stdin(addr: SocketAddr, keyring: Keyring, start: Start) -> End {
+pub fn run_stdin(addr: SocketAddr, keyring: Keyring, start: StartMode) -> ConsoleExit {
     let mut client = Client::new(addr, keyring);
     let is_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
     match start {
-        Start::Idle if is_terminal => show(GREETING),
-        Start::Idle => {}
-        Start::Join | Start::ResumeJoin => match members::join(&mut client, false) {
-            Ok(answer) if is_terminal || start == Start::ResumeJoin => show(&answer.text),
+        StartMode::Idle if is_terminal => show(GREETING),
+        StartMode::Idle => {}
+        StartMode::Join | StartMode::ResumeJoin => match members::join(&mut client, false) {
+            Ok(output) if is_terminal || start == StartMode::ResumeJoin => show(&output.text),
             Ok(_) => {}
-            Err(error) if start == Start::ResumeJoin => show(&format!("error: {error}")),
+            Err(error) if start == StartMode::ResumeJoin => show(&format!("error: {error}")),
             Err(error) => log::warn!("{error}"),
         },
     }
@@ -76,7 +76,7 @@ pub fn run_stdin(addr: SocketAddr, keyring: Keyring, start: Start) -> End {
 /// Waits for the current command to print its output, and blocks further commands for good. Call
 /// this before the process exits or restarts.
 pub fn finish_command() {
-    std::mem::forget(COMMAND.try_lock_for(FINISH_TIMEOUT));
+    std::mem::forget(COMMAND_LOCK.try_lock_for(FINISH_TIMEOUT));
 }
 
 /// Unbuffered standard input.
@@ -88,7 +88,7 @@ impl Read for RawStdin {
     }
 }
 
-fn run_pipe(client: &mut Client) -> End {
+fn run_pipe(client: &mut Client) -> ConsoleExit {
     // Like a shell, never reads ahead: the lines after `leave` are for the restarted process.
     let mut lines = BufReader::with_capacity(1, RawStdin);
     // Read bytes, because `lines()` fails on invalid UTF-8.
@@ -96,22 +96,22 @@ fn run_pipe(client: &mut Client) -> End {
     loop {
         line.clear();
         match lines.read_until(b'\n', &mut line) {
-            Ok(0) | Err(_) => return End::Input,
+            Ok(0) | Err(_) => return ConsoleExit::EndOfInput,
             Ok(_) => {}
         }
         let mut ask = |text: &str| {
             show(text);
-            let mut answer = String::new();
-            let _ = lines.read_line(&mut answer);
-            answer
+            let mut response = String::new();
+            let _ = lines.read_line(&mut response);
+            response
         };
-        if let Some(end) = run_line(client, &String::from_utf8_lossy(&line), &mut ask) {
-            return end;
+        if let Some(exit) = run_line(client, &String::from_utf8_lossy(&line), &mut ask) {
+            return exit;
         }
     }
 }
 
-fn run_terminal(client: &mut Client) -> End {
+fn run_terminal(client: &mut Client) -> ConsoleExit {
     let Ok(mut prompt) = Prompt::new() else {
         return run_pipe(client);
     };
@@ -121,16 +121,16 @@ fn run_terminal(client: &mut Client) -> End {
             Ok(text) => {
                 is_warned = false;
                 // Pasted text may have several commands.
-                if let Some(end) = text.lines().find_map(|line| prompt.run(client, line)) {
-                    return end;
+                if let Some(exit) = text.lines().find_map(|line| prompt.run(client, line)) {
+                    return exit;
                 }
             }
-            Err(ReadlineError::Interrupted) if is_warned => return End::Interrupted,
+            Err(ReadlineError::Interrupted) if is_warned => return ConsoleExit::Interrupted,
             Err(ReadlineError::Interrupted | ReadlineError::Eof) if terminal::is_open() => {
                 show("Ctrl-C again stops this node. Use `leave` to hand off its replicas first");
                 is_warned = true;
             }
-            Err(_) => return End::Input,
+            Err(_) => return ConsoleExit::EndOfInput,
         }
     }
 }
@@ -166,7 +166,7 @@ impl Prompt {
     }
 
     /// Adds `line` to the history, and runs it as [`run_line`] does.
-    fn run(&mut self, client: &mut Client, line: &str) -> Option<End> {
+    fn run(&mut self, client: &mut Client, line: &str) -> Option<ConsoleExit> {
         let _ = self.editor.add_history_entry(line);
         let mut ask = |text: &str| {
             show(text);
@@ -185,7 +185,7 @@ impl Prompt {
 }
 
 /// Runs one line and prints its output or error. Returns `Some` after a successful `leave`.
-fn run_line(client: &mut Client, line: &str, ask: &mut dyn FnMut(&str) -> String) -> Option<End> {
+fn run_line(client: &mut Client, line: &str, ask: &mut dyn FnMut(&str) -> String) -> Option<ConsoleExit> {
     let command = match command::parse_line(line.trim_end_matches(['\n', '\r'])) {
         Ok(command) => command?,
         Err(text) => {
@@ -193,21 +193,21 @@ fn run_line(client: &mut Client, line: &str, ask: &mut dyn FnMut(&str) -> String
             return None;
         }
     };
-    let _running = COMMAND.lock();
+    let _running = COMMAND_LOCK.lock();
     let is_leave = command == Command::Leave;
-    let mut caller = Caller { ask, print: &mut print_part, wants_json: false };
+    let mut caller = Caller { prompt: ask, print: &mut print_chunk, wants_json: false };
     match run::run(client, &command, &mut caller) {
-        Ok(answer) if answer.json.is_null() => {}
-        Ok(answer) => show(&answer.text),
+        Ok(output) if output.json.is_null() => {}
+        Ok(output) => show(&output.text),
         // The process may exit before it replies to `leave`.
         Err(ClientError::ConnectionLost { .. }) if is_leave => {}
-        Err(error @ ClientError::OnlyHere(_)) => show(&format!("error: {error}")),
+        Err(error @ ClientError::SoleReplicas(_)) => show(&format!("error: {error}")),
         Err(error) => {
             show(&format!("error: {error}"));
             return None;
         }
     }
-    is_leave.then_some(End::Left)
+    is_leave.then_some(ConsoleExit::Left)
 }
 
 /// Prints `text`, ignoring errors: the node keeps running if its stdout is closed.
@@ -216,12 +216,12 @@ fn show(text: &str) {
 }
 
 /// Writes streamed output to stdout: sanitized on a terminal, and byte for byte otherwise.
-pub fn print_part(part: &[u8]) -> io::Result<()> {
+pub fn print_chunk(chunk: &[u8]) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
     if stdout.is_terminal() {
-        stdout.write_all(plain(&String::from_utf8_lossy(part)).as_bytes())
+        stdout.write_all(sanitize(&String::from_utf8_lossy(chunk)).as_bytes())
     } else {
-        stdout.write_all(part)
+        stdout.write_all(chunk)
     }
 }
 

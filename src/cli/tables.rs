@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 /// Width at which the cells of a transposed table wrap, if they contain spaces.
-const TURNED_CELL: usize = 24;
+const TRANSPOSED_CELL_WIDTH: usize = 24;
 
 /// Renders a table with centered cells and no final line break. The table is transposed if the
 /// terminal is too narrow for it.
@@ -22,7 +22,7 @@ pub fn table(titles: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> St
 }
 
 /// Renders a list of objects as a [`table`]. Each column is a pair of a title and a field name.
-pub fn of(objects: &impl Serialize, columns: &[(&str, &str)]) -> String {
+pub fn from_objects(objects: &impl Serialize, columns: &[(&str, &str)]) -> String {
     let (titles, fields): (Vec<&str>, Vec<&str>) = columns.iter().copied().unzip();
     let row = |object: &Value| fields.iter().map(|field| cell(&object[field])).collect();
     table(&titles, json!(objects).as_array().into_iter().flatten().map(row))
@@ -55,24 +55,24 @@ fn fit(lines: &[Vec<String>], width: Option<usize>) -> String {
         return table;
     }
     if rows.is_empty() {
-        return draw(&turn(titles, rows));
+        return draw(&transpose(titles, rows));
     }
     // If the transposed table is still too wide, split it into several.
     let mut tables = Vec::new();
     while !rows.is_empty() {
-        let beside = |count: usize| draw(&turn(titles, &rows[..count]));
-        let more = (2..=rows.len()).take_while(|count| fits(&beside(*count)));
+        let draw_first = |count: usize| draw(&transpose(titles, &rows[..count]));
+        let more = (2..=rows.len()).take_while(|count| fits(&draw_first(*count)));
         let count = more.last().unwrap_or(1);
-        tables.push(beside(count));
+        tables.push(draw_first(count));
         rows = &rows[count..];
     }
     tables.join("\n")
 }
 
-fn turn(titles: &[String], rows: &[Vec<String>]) -> Vec<Vec<String>> {
+fn transpose(titles: &[String], rows: &[Vec<String>]) -> Vec<Vec<String>> {
     let line = |(column, title): (usize, &String)| {
         let cells = rows.iter().map(|row| &row[column]);
-        let cells = cells.map(|cell| terminal::wrap(cell, TURNED_CELL).join("\n"));
+        let cells = cells.map(|cell| terminal::wrap(cell, TRANSPOSED_CELL_WIDTH).join("\n"));
         std::iter::once(title.clone()).chain(cells).collect()
     };
     titles.iter().enumerate().map(line).collect()
@@ -132,13 +132,13 @@ mod tests {
     fn a_table_shows_the_fields_of_objects() {
         let jobs = json!([{ "job": 7, "mean": 2.0, "nodes": ["n1", "n2"], "state": "alive", "hidden": 1 }]);
         let columns = ["job", "mean", "nodes", "state", "none"].map(|field| (field, field));
-        let shown = of(&jobs, &columns);
+        let shown = from_objects(&jobs, &columns);
         let row = shown.lines().nth(3).unwrap();
         assert_eq!(row, "|  7  | 2.000000 | ['n1', 'n2'] | alive |      |");
     }
 
     #[test]
-    fn a_table_is_turned_where_the_terminal_is_too_narrow() {
+    fn a_table_is_transposed_if_the_terminal_is_too_narrow() {
         let job = |id: &str| vec![id.into(), "0.5".into(), "['n1', 'n2', 'n3', 'n4']".into()];
         let titles = ["Job ID", "mean", "nodes"].map(String::from).to_vec();
         let lines = [titles, job("0"), job("1"), job("12")];

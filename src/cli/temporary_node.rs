@@ -19,7 +19,7 @@ use std::process::{Child, Command, Stdio};
 
 use dlc_client::{Client, ClientError};
 use dlc_transport::secure::{KeyError, Keyring};
-use dlc_util::process::LIBRARIES;
+use dlc_util::process::LIBRARY_ENV;
 use dlc_util::terminal;
 use tempfile::TempDir;
 
@@ -30,11 +30,11 @@ const BYTES_MIN: u64 = 300 << 20;
 /// An unused address. The node starts its own cluster and needs no introducer.
 const NO_INTRODUCER: &str = "127.0.0.1:1";
 /// Prefix of each data directory's name.
-const PREFIX: &str = "dlc-node-";
+const DIRECTORY_PREFIX: &str = "dlc-node-";
 /// The file in the data directory that the command keeps locked. It contains the boot id.
-const OWNER: &str = "owner";
+const OWNER_FILE: &str = "owner";
 /// Identifies the running kernel. Containers on one machine have the same one.
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Why a temporary node did not start.
 #[derive(Debug, thiserror::Error)]
@@ -136,8 +136,8 @@ fn spawn(directory: &Path, key: &Path, log: File) -> Result<Child, TemporaryNode
     command.args(["--temporary", "--listen", "127.0.0.1:0", "--introducer", NO_INTRODUCER]);
     command.arg("--cluster-key").arg(key);
     command.arg("--data-dir").arg(directory);
-    command.arg("--models").arg(home().join("models"));
-    command.envs(LIBRARIES);
+    command.arg("--models").arg(install_root().join("models"));
+    command.envs(LIBRARY_ENV);
     // Ctrl-C in the terminal is meant for the command.
     command.process_group(0);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
@@ -159,14 +159,14 @@ struct NodeDirectory {
 impl NodeDirectory {
     fn create(parent: &Path) -> io::Result<NodeDirectory> {
         let path = tempfile::Builder::new()
-            .prefix(PREFIX)
+            .prefix(DIRECTORY_PREFIX)
             .rand_bytes(16)
             .permissions(Permissions::from_mode(0o700))
             .tempdir_in(parent)?;
-        let mut owner = File::create_new(path.path().join(OWNER))?;
+        let mut owner = File::create_new(path.path().join(OWNER_FILE))?;
         // The boot id is written only under the lock, so a directory in use never looks abandoned.
         if owner.lock().is_ok() {
-            owner.write_all(&fs::read(BOOT_ID).unwrap_or_default())?;
+            owner.write_all(&fs::read(BOOT_ID_FILE).unwrap_or_default())?;
         }
         Ok(NodeDirectory { _owner: owner, path })
     }
@@ -181,7 +181,7 @@ pub fn remove_directory(path: &Path) {
 }
 
 fn has_prefix(path: &Path) -> bool {
-    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(PREFIX.as_bytes()))
+    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(DIRECTORY_PREFIX.as_bytes()))
 }
 
 /// Removes the directories of this user's commands that were killed together with their nodes.
@@ -199,21 +199,21 @@ fn is_abandoned(path: &Path) -> io::Result<bool> {
     if !metadata.is_dir() || metadata.uid() != rustix::process::geteuid().as_raw() {
         return Ok(false);
     }
-    let owner = File::options().read(true).write(true).open(path.join(OWNER))?;
+    let owner = File::options().read(true).write(true).open(path.join(OWNER_FILE))?;
     let boot_id = io::read_to_string(&owner)?;
-    Ok(!boot_id.is_empty() && boot_id == fs::read_to_string(BOOT_ID)? && owner.try_lock().is_ok())
+    Ok(!boot_id.is_empty() && boot_id == fs::read_to_string(BOOT_ID_FILE)? && owner.try_lock().is_ok())
 }
 
 /// Returns the directory that contains `models`: the root of the unpacked archive, or of the clone
 /// in which the executables were built.
-pub fn home() -> PathBuf {
+pub fn install_root() -> PathBuf {
     let program = std::env::current_exe().unwrap_or_default();
     // With `CARGO_TARGET_DIR`, the clone is not an ancestor of the executable.
     let clone =
         Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("src/cli has two parents");
-    let mut folders = program.ancestors().skip(1).chain([clone]);
-    let home = folders.find(|folder| folder.join("models").is_dir());
-    home.unwrap_or(clone).into()
+    let mut directories = program.ancestors().skip(1).chain([clone]);
+    let root = directories.find(|directory| directory.join("models").is_dir());
+    root.unwrap_or(clone).into()
 }
 
 #[cfg(test)]
@@ -226,10 +226,10 @@ mod tests {
         let unlocked = |name: &str, owner: &[u8]| {
             let path = parent.path().join(name);
             fs::create_dir(&path).unwrap();
-            fs::write(path.join(OWNER), owner).unwrap();
+            fs::write(path.join(OWNER_FILE), owner).unwrap();
             path
         };
-        let boot_id = fs::read(BOOT_ID).unwrap();
+        let boot_id = fs::read(BOOT_ID_FILE).unwrap();
         let live = NodeDirectory::create(parent.path()).unwrap();
         let dead = unlocked("dlc-node-dead", &boot_id);
         let kept = [

@@ -8,7 +8,7 @@ use dlc_client::{Client, transfer};
 use dlc_protocol::client::{ConnectionRequest, ROWS_MAX, Reply, Request, Row};
 use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, Purpose};
 use dlc_protocol::scheduler::Outcome;
-use dlc_protocol::sdfs::Located;
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{Blob, Digest, FileName, JobId, Member, MemberState, Version};
 use dlc_protocol::{WireError, read_message, write_chunk, write_message};
 use dlc_transport::secure::{Key, Keyring};
@@ -58,7 +58,7 @@ fn serve(stream: TcpStream, replies: &[Reply]) -> Result<(), WireError> {
     Ok(std::io::Write::flush(&mut channel)?)
 }
 
-fn located(version: u64, addr: SocketAddr) -> (Version, Located) {
+fn located(version: u64, addr: SocketAddr) -> (Version, LocatedBlob) {
     let blob = Blob {
         id: blob(1, version),
         name: FileName::new("f").unwrap(),
@@ -67,11 +67,11 @@ fn located(version: u64, addr: SocketAddr) -> (Version, Located) {
     };
     let source = Member { addr, ..member(1, MemberState::Alive) };
     let sources = vec![source];
-    (Version(version), Located { blob, sources })
+    (Version(version), LocatedBlob { blob, sources })
 }
 
 #[test]
-fn further_replies_come_from_the_connection_of_the_request() {
+fn follow_up_replies_use_the_connection_of_the_request() {
     let mut client = client(|_| vec![Reply::Verifying(1), Reply::Verifying(2)]);
     let first = client.request(ConnectionRequest::Verify);
     assert_eq!(first.unwrap(), Reply::Verifying(1));
@@ -90,26 +90,26 @@ fn versions_appear_together_or_not_at_all() {
             versions[VERSIONS as usize - 1].1.blob.digest = oldest_digest;
             vec![Reply::Located(versions)]
         });
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let name = FileName::new("f").unwrap();
-        let path = |version: Version| format!("{}/{}", folder.path().display(), version.0);
+        let path = |version: Version| format!("{}/{}", directory.path().display(), version.0);
         let downloaded = transfer::get(&mut client, &name, VERSIONS, false, path);
-        (downloaded, folder)
+        (downloaded, directory)
     };
-    let (downloaded, folder) = get(Digest::of(CONTENT));
+    let (downloaded, directory) = get(Digest::of(CONTENT));
     assert!(matches!(downloaded, Ok(transfer::Downloaded::Versions(_))));
     for version in 0..VERSIONS {
-        let path = folder.path().join(version.to_string());
+        let path = directory.path().join(version.to_string());
         assert_eq!(std::fs::read(path).unwrap(), CONTENT);
     }
-    let (downloaded, folder) = get(Digest::of(b"other content"));
+    let (downloaded, directory) = get(Digest::of(b"other content"));
     let error = downloaded.unwrap_err().to_string();
     assert!(error.contains("version 0 is corrupt"), "{error}");
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
 }
 
 #[test]
-fn tail_says_when_it_shows_fewer_rows_than_it_was_asked_for() {
+fn tail_reports_truncation() {
     let row =
         Row { file: FileName::new("a.png").unwrap(), outcome: Outcome::Error("no image".into()) };
     let rows = vec![row; ROWS_MAX as usize];
@@ -118,9 +118,9 @@ fn tail_says_when_it_shows_fewer_rows_than_it_was_asked_for() {
         let mut client = client(move |_| vec![Reply::Rows(rows.clone())]);
         jobs::tail(&mut client, JobId(0), count).unwrap()
     };
-    let (whole, short) = (tail(ROWS_MAX), tail(ROWS_MAX + 1));
-    assert_eq!(whole.text.lines().count(), ROWS_MAX as usize);
-    let last = short.text.lines().last().unwrap();
+    let (complete, truncated) = (tail(ROWS_MAX), tail(ROWS_MAX + 1));
+    assert_eq!(complete.text.lines().count(), ROWS_MAX as usize);
+    let last = truncated.text.lines().last().unwrap();
     assert!(last.contains("`get 0.csv LOCAL`"), "{last}");
-    assert_eq!(short.json["may_lack_rows"], true);
+    assert_eq!(truncated.json["may_lack_rows"], true);
 }

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::datasets::for_each_page;
-use crate::{Answer, answer};
+use crate::{CommandOutput, command_output};
 
 /// Target duration of a batch. An interruption loses at most one batch.
 const BATCH_SECONDS: f64 = 3.0;
@@ -35,9 +35,9 @@ const BATCH_BYTES: [u64; 2] = [1 << 20, 64 << 20];
 const SAMPLES: &str = "data/samples";
 
 /// Uploads `count` files of `dataset`, which is `[DIR/]DATASET`.
-pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<Answer, ClientError> {
-    let (folder, dataset) = choose_folder(dataset);
-    let files = find_files(Path::new(folder), dataset)?;
+pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<CommandOutput, ClientError> {
+    let (directory, dataset) = choose_directory(dataset);
+    let files = find_files(Path::new(directory), dataset)?;
     let bar = progress::files(count, "upload");
     let (replaced, skipped) = upload_files(client, dataset, &files, &bar).inspect_err(|_| {
         bar.abandon();
@@ -52,7 +52,7 @@ pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<Ans
         text += &format!(", numbered from {first} on");
     }
     if count > files.len() as u64 {
-        text += &format!(" (only {} are in {folder}, so they repeat)", files.len());
+        text += &format!(" (only {} are in {directory}, so they repeat)", files.len());
     }
     if skipped > 0 {
         text += &format!("; {skipped} of them were there already");
@@ -60,16 +60,16 @@ pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<Ans
     if replaced > 0 {
         text += &format!("; {replaced} of these names already existed, and now have a new version");
     }
-    let labels_name = FileName::of_labels(dataset)?;
-    let labelled = match read_labels(Path::new(folder), dataset, &files, count) {
+    let labels_name = FileName::for_labels(dataset)?;
+    let labelled = match read_labels(Path::new(directory), dataset, &files, count) {
         Ok(None) => 0,
         Ok(Some((table, labelled))) => {
             transfer::put_one(client, table.into(), &labels_name)?;
             text += &format!(", labels of {labelled} of them");
             labelled
         }
-        Err(why) => {
-            text += &format!("; labels.csv beside them is not used: {why}");
+        Err(reason) => {
+            text += &format!("; labels.csv beside them is not used: {reason}");
             0
         }
     };
@@ -79,52 +79,52 @@ pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<Ans
              {labels_name}` if they do not belong to these files"
         );
     }
-    answer(
+    command_output(
         text,
         json!({ "dataset": dataset, "uploaded": count, "replaced": replaced, "skipped": skipped, "labels": labelled }),
     )
 }
 
 /// Splits `[DIR/]DATASET`. Without DIR, falls back to the samples if only they match.
-fn choose_folder(argument: &str) -> (&str, &str) {
-    let has_files = |folder: &str| find_files(Path::new(folder), argument).is_ok();
+fn choose_directory(argument: &str) -> (&str, &str) {
+    let has_files = |directory: &str| find_files(Path::new(directory), argument).is_ok();
     if !argument.contains('/') && !has_files(".") && has_files(SAMPLES) {
         notice(&format!("No match in the working directory: using {SAMPLES}/{argument}"));
         return (SAMPLES, argument);
     }
-    split_folder(argument)
+    split_directory(argument)
 }
 
-fn split_folder(dataset: &str) -> (&str, &str) {
+fn split_directory(dataset: &str) -> (&str, &str) {
     match dataset.rsplit_once('/') {
         Some(("", dataset)) => ("/", dataset),
-        Some((folder, dataset)) => (folder, dataset),
+        Some((directory, dataset)) => (directory, dataset),
         None => (".", dataset),
     }
 }
 
 /// Returns the files of the dataset in `directory`, in natural order. There is at least one.
-fn find_files(folder: &Path, dataset: &str) -> Result<Vec<PathBuf>, ClientError> {
-    let local = |why: String| ClientError::local(folder, why);
-    let entries = std::fs::read_dir(folder).map_err(|error| {
-        local(format!(
+fn find_files(directory: &Path, dataset: &str) -> Result<Vec<PathBuf>, ClientError> {
+    let directory_error = |reason: String| ClientError::local(directory, reason);
+    let entries = std::fs::read_dir(directory).map_err(|error| {
+        directory_error(format!(
             "cannot list the directory: {error}; give DIR/{dataset} with an existing directory"
         ))
     })?;
     let pattern = Pattern::new(dataset);
     let entries = entries.collect::<Result<Vec<_>, _>>();
-    let entries = entries.map_err(|error| local(error.to_string()))?;
+    let entries = entries.map_err(|error| directory_error(error.to_string()))?;
     let names = entries.iter().flat_map(|it| it.file_name().into_string());
-    let is_wanted = |name: &String| pattern.matches(name) && folder.join(name).is_file();
-    let mut names: Vec<String> = names.filter(is_wanted).collect();
+    let is_match = |name: &String| pattern.matches(name) && directory.join(name).is_file();
+    let mut names: Vec<String> = names.filter(is_match).collect();
     names.sort_by(|a, b| compare_natural(a, b));
     if names.is_empty() {
         let (stem, extension) = (pattern.stem(), pattern.extension());
-        return Err(local(format!(
+        return Err(directory_error(format!(
             "has no file {stem}*{extension}: check the directory and the dataset's name"
         )));
     }
-    Ok(names.into_iter().map(|name| folder.join(name)).collect())
+    Ok(names.into_iter().map(|name| directory.join(name)).collect())
 }
 
 /// Returns `count` SDFS names, each with its local file.
@@ -168,27 +168,27 @@ fn upload_files(
     let count = bar.length().unwrap_or_default();
     let mut batch: Vec<(FileName, Content)> = Vec::new();
     let (mut bytes, mut replaced, mut skipped) = (0, 0, 0);
-    let (stored, mut enough) = (find_stored(client, dataset)?, BATCH_BYTES[0]);
+    let (stored, mut batch_limit) = (find_stored(client, dataset)?, BATCH_BYTES[0]);
     let mut named = name_files(dataset, files, count).peekable();
     while let Some((name, path)) = named.next() {
         let (name, content) = (FileName::new(&name)?, Content::file(path)?);
-        let known = stored.get(&name).filter(|it| it.0 == content.bytes());
-        if known.is_some_and(|it| Some(it.1) == content.digest()) {
+        let existing = stored.get(&name).filter(|it| it.0 == content.bytes());
+        if existing.is_some_and(|it| Some(it.1) == content.digest()) {
             skipped += 1;
             bar.inc(1);
         } else {
             bytes += content.bytes();
             batch.push((name, content));
         }
-        if batch.len() == PUT_FILES_MAX || bytes >= enough || named.peek().is_none() {
-            let (uploaded, began) = (batch.len() as u64, std::time::Instant::now());
+        if batch.len() == PUT_FILES_MAX || bytes >= batch_limit || named.peek().is_none() {
+            let (uploaded, started) = (batch.len() as u64, std::time::Instant::now());
             let versions =
                 transfer::put(client, std::mem::take(&mut batch), &ProgressBar::hidden())?;
             let newer = versions.iter().filter(|(it, _)| *it > Version(0));
             replaced += newer.count();
             bar.inc(uploaded);
-            let rate = bytes as f64 / began.elapsed().as_secs_f64();
-            (bytes, enough) =
+            let rate = bytes as f64 / started.elapsed().as_secs_f64();
+            (bytes, batch_limit) =
                 (0, ((rate * BATCH_SECONDS) as u64).clamp(BATCH_BYTES[0], BATCH_BYTES[1]));
         }
     }
@@ -198,12 +198,12 @@ fn upload_files(
 /// Returns the labels of the uploaded files as CSV with their SDFS names, and how many files have
 /// one. Returns `None` if the directory has no `labels.csv`.
 fn read_labels(
-    folder: &Path,
+    directory: &Path,
     dataset: &str,
     files: &[PathBuf],
     count: u64,
 ) -> Result<Option<(Vec<u8>, u64)>, String> {
-    let mut reader = match File::open(folder.join("labels.csv")) {
+    let mut reader = match File::open(directory.join("labels.csv")) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         file => csv::Reader::from_reader(file.map_err(|error| error.to_string())?),
     };
@@ -242,21 +242,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_data_set_matches_in_natural_order_and_only_files() {
-        let folder = tempfile::tempdir().unwrap();
+    fn a_dataset_matches_only_files_in_natural_order() {
+        let directory = tempfile::tempdir().unwrap();
         for name in ["lenet10.png", "lenet2.png", "lenet.png", "lenet1.jpg", "other1.png"] {
-            std::fs::write(folder.path().join(name), "x").unwrap();
+            std::fs::write(directory.path().join(name), "x").unwrap();
         }
-        std::fs::create_dir(folder.path().join("lenet3.png")).unwrap();
-        let found = find_files(folder.path(), "lenet.png").unwrap();
+        std::fs::create_dir(directory.path().join("lenet3.png")).unwrap();
+        let found = find_files(directory.path(), "lenet.png").unwrap();
         let names: Vec<_> =
             found.iter().map(|path| path.file_name().unwrap().to_str().unwrap()).collect();
         assert_eq!(names, ["lenet.png", "lenet2.png", "lenet10.png"]);
         assert!(
-            find_files(folder.path(), "rose.png").unwrap_err().to_string().contains("rose*.png")
+            find_files(directory.path(), "rose.png").unwrap_err().to_string().contains("rose*.png")
         );
         assert!(
-            find_files(&folder.path().join("none"), "a.png")
+            find_files(&directory.path().join("none"), "a.png")
                 .unwrap_err()
                 .to_string()
                 .contains("cannot list")
@@ -265,11 +265,11 @@ mod tests {
 
     #[test]
     fn labels_get_the_new_names_and_contradictions_are_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let files = ["a0.png", "a1.png"].map(|name| folder.path().join(name));
+        let directory = tempfile::tempdir().unwrap();
+        let files = ["a0.png", "a1.png"].map(|name| directory.path().join(name));
         let table = |text: &str| {
-            std::fs::write(folder.path().join("labels.csv"), text).unwrap();
-            read_labels(folder.path(), "a.png", &files, 3)
+            std::fs::write(directory.path().join("labels.csv"), text).unwrap();
+            read_labels(directory.path(), "a.png", &files, 3)
         };
         let (text, count) =
             table("file,label\na1.png,one\na1.png,one\nb.png,two\n").unwrap().unwrap();
@@ -284,9 +284,9 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_comes_before_the_last_slash() {
-        assert_eq!(split_folder("a/b/lenet.png"), ("a/b", "lenet.png"));
-        assert_eq!(split_folder("/lenet.png"), ("/", "lenet.png"));
-        assert_eq!(split_folder("lenet.png"), (".", "lenet.png"));
+    fn the_directory_ends_at_the_last_slash() {
+        assert_eq!(split_directory("a/b/lenet.png"), ("a/b", "lenet.png"));
+        assert_eq!(split_directory("/lenet.png"), ("/", "lenet.png"));
+        assert_eq!(split_directory("lenet.png"), (".", "lenet.png"));
     }
 }

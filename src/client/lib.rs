@@ -22,7 +22,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use dlc_protocol::client::{Handle, NodeRequest, Refusal, Reply, Request, Role};
+use dlc_protocol::client::{RequestHandler, NodeRequest, Refusal, Reply, Request, Role};
 use dlc_protocol::peer::{Change, Purpose};
 use dlc_protocol::types::{ModelName, NameError, RequestId};
 use dlc_protocol::{WireError, read_message, write_message};
@@ -46,13 +46,13 @@ const NOTICE_PERIOD: Duration = Duration::from_secs(3);
 pub enum ClientError {
     /// The connection could not be established.
     #[error(
-        "no node answers at {addr} ({why}): start one, or select another with --node HOST:PORT"
+        "no node answers at {addr} ({reason}): start one, or select another with --node HOST:PORT"
     )]
     NoNode {
         /// The node's address.
         addr: SocketAddr,
         /// The underlying transport error.
-        why: String,
+        reason: String,
     },
     /// The peer closed the connection during the handshake, usually because its key differs.
     #[error(
@@ -69,7 +69,7 @@ pub enum ClientError {
     },
     /// The connection failed during a request, which may or may not have taken effect.
     #[error(
-        "the connection to the node at {addr} was lost ({why}). If the command modifies the \
+        "the connection to the node at {addr} was lost ({reason}). If the command modifies the \
          cluster, check whether it took effect before you retry. Use --node HOST:PORT to try \
          another node"
     )]
@@ -77,7 +77,7 @@ pub enum ClientError {
         /// The node's address.
         addr: SocketAddr,
         /// The underlying transport error.
-        why: String,
+        reason: String,
     },
     /// The node refused the request.
     #[error("{0}")]
@@ -118,14 +118,14 @@ pub enum ClientError {
     },
     /// The reader of standard output has exited, as `| head` does.
     #[error("standard output was closed")]
-    Unread,
+    OutputClosed,
     /// The node has left, but holds the only replicas of this many file versions.
     #[error(
         "this node has left, but no other live node has replicas of {0} file versions: keep its \
          data directory, and rejoin the node if you need them. If it was the last member, it must \
          join before any new node, which would otherwise start a new cluster"
     )]
-    OnlyHere(u64),
+    SoleReplicas(u64),
     /// The user interrupted the command.
     #[error("interrupted: run the same command again to continue")]
     Interrupted,
@@ -139,8 +139,8 @@ pub enum ClientError {
 
 impl ClientError {
     /// Creates an error about a local file or directory, formatted as `path: reason`.
-    pub fn local(path: impl AsRef<Path>, why: impl Display) -> ClientError {
-        ClientError::Other(format!("{}: {why}", path.as_ref().display()))
+    pub fn local(path: impl AsRef<Path>, reason: impl Display) -> ClientError {
+        ClientError::Other(format!("{}: {reason}", path.as_ref().display()))
     }
 
     /// Returns whether the node is unreachable.
@@ -172,9 +172,9 @@ pub struct Client {
     dialer: Dialer,
     channel: Option<Channel>,
     /// Replaces `channel` when the client runs in the node's own process.
-    handle: Option<Handle>,
+    handle: Option<RequestHandler>,
     /// A client of another member, used while this client's node cannot reach the coordinator.
-    detour: Option<Box<Client>>,
+    fallback: Option<Box<Client>>,
     /// Random, so that no two clients share request ids.
     id: u128,
     sequence: u64,
@@ -191,14 +191,14 @@ impl Client {
             dialer: Dialer::new(keyring, Some(addr)),
             channel: None,
             handle: None,
-            detour: None,
+            fallback: None,
             id: u128::from_le_bytes(id),
             sequence: 0,
         }
     }
 
     /// Creates a client that runs in the node's own process and sends requests through `handle`.
-    pub fn inside(addr: SocketAddr, keyring: Keyring, handle: Handle) -> Client {
+    pub fn in_process(addr: SocketAddr, keyring: Keyring, handle: RequestHandler) -> Client {
         let handle = Some(handle);
         Client { handle, ..Client::new(addr, keyring) }
     }
@@ -222,7 +222,7 @@ impl Client {
     ///
     /// The next `ATTEMPTS_MAX - 1` sequence numbers are reserved too, because an upload uses one
     /// per attempt.
-    pub fn request_id(&mut self) -> RequestId {
+    pub fn next_request_id(&mut self) -> RequestId {
         self.sequence += ATTEMPTS_MAX;
         RequestId { client: self.id, sequence: self.sequence }
     }
@@ -233,7 +233,7 @@ impl Client {
             let channel = dial(addr, purpose, keyring, CONNECT_TIMEOUT, REPLY_TIMEOUT);
             let channel = channel.map_err(|error| match error {
                 WireError::KeyRefused(key) => ClientError::KeyRefused { addr, key },
-                error => ClientError::NoNode { addr, why: error.to_string() },
+                error => ClientError::NoNode { addr, reason: error.to_string() },
             })?;
             self.channel = Some(channel);
         }
@@ -250,42 +250,42 @@ impl Client {
     pub fn request(&mut self, request: impl Into<Request>) -> Result<Reply, ClientError> {
         let request = request.into();
         if matches!(request, Request::Node(_) | Request::Connection(_)) {
-            return self.request_here(&request);
+            return self.request_direct(&request);
         }
-        if self.detour.is_none() {
-            match self.request_here(&request) {
+        if self.fallback.is_none() {
+            match self.request_direct(&request) {
                 Err(ClientError::Refused(Refusal::NoQuorum(missing))) => {
-                    self.detour = self.find_detour();
-                    if self.detour.is_none() {
+                    self.fallback = self.find_fallback();
+                    if self.fallback.is_none() {
                         return Err(Refusal::NoQuorum(missing).into());
                     }
                 }
                 result => return result,
             }
         }
-        let detour = self.detour.as_mut().expect("set above");
-        let result = detour.request_here(&request);
+        let fallback = self.fallback.as_mut().expect("set above");
+        let result = fallback.request_direct(&request);
         if matches!(&result, Err(error) if !matches!(error, ClientError::Refused(_))) {
-            self.detour = None;
+            self.fallback = None;
         }
         result
     }
 
     /// Returns a client of a reachable member that knows a coordinator.
-    fn find_detour(&mut self) -> Option<Box<Client>> {
-        let ask = |client: &mut Client| match client.request_here(&NodeRequest::Members.into()) {
+    fn find_fallback(&mut self) -> Option<Box<Client>> {
+        let list_members = |client: &mut Client| match client.request_direct(&NodeRequest::Members.into()) {
             Ok(Reply::Members(members)) => members,
             _ => Vec::new(),
         };
-        let others = ask(self).into_iter().filter(|member| member.reachable);
+        let others = list_members(self).into_iter().filter(|member| member.reachable);
         let mut others = others.map(|member| Client::new(member.addr, self.keyring().clone()));
-        let is_led = |other: &mut Client| ask(other).iter().any(|it| it.role == Role::Coordinator);
-        others.find_map(|mut other| is_led(&mut other).then(|| Box::new(other)))
+        let knows_coordinator = |other: &mut Client| list_members(other).iter().any(|it| it.role == Role::Coordinator);
+        others.find_map(|mut other| knows_coordinator(&mut other).then(|| Box::new(other)))
     }
 
-    fn request_here(&mut self, request: &Request) -> Result<Reply, ClientError> {
+    fn request_direct(&mut self, request: &Request) -> Result<Reply, ClientError> {
         if let Some(handle) = &self.handle {
-            return accepted(handle(request.clone()));
+            return refusal_to_error(handle(request.clone()));
         }
         // Reconnect if the node has restarted or changed its key. `next_reply` must not do this:
         // follow-up replies arrive only on the connection that carried their request.
@@ -298,7 +298,7 @@ impl Client {
 
     /// Like [`Client::request`], for a state change. Assigns it a new request id.
     pub fn change(&mut self, change: impl Into<Change>) -> Result<Reply, ClientError> {
-        let id = self.request_id();
+        let id = self.next_request_id();
         self.request(Request::Change(id, change.into()))
     }
 
@@ -317,10 +317,10 @@ impl Client {
             .and_then(|()| wait_for_reply(channel, addr))
             .and_then(|()| read_message(channel));
         match reply {
-            Ok(reply) => accepted(reply),
+            Ok(reply) => refusal_to_error(reply),
             Err(error) => {
                 self.channel = None;
-                Err(ClientError::ConnectionLost { addr, why: error.to_string() })
+                Err(ClientError::ConnectionLost { addr, reason: error.to_string() })
             }
         }
     }
@@ -339,7 +339,7 @@ impl Clone for Client {
     }
 }
 
-fn accepted(reply: Reply) -> Result<Reply, ClientError> {
+fn refusal_to_error(reply: Reply) -> Result<Reply, ClientError> {
     match reply {
         Reply::Refused(refusal) => Err(refusal.into()),
         reply => Ok(reply),
@@ -365,12 +365,12 @@ macro_rules! ask {
 fn wait_for_reply(channel: &mut Channel, addr: SocketAddr) -> Result<(), WireError> {
     let started = Instant::now();
     loop {
-        let left = REPLY_TIMEOUT.saturating_sub(started.elapsed());
+        let remaining = REPLY_TIMEOUT.saturating_sub(started.elapsed());
         // The operating system treats a zero timeout as no timeout.
-        let timeout = NOTICE_PERIOD.min(left).max(Duration::from_millis(1));
-        match channel.wait(Some(timeout)) {
+        let timeout = NOTICE_PERIOD.min(remaining).max(Duration::from_millis(1));
+        match channel.wait_readable(Some(timeout)) {
             Ok(_) => return Ok(()),
-            Err(error) if error.kind() == ErrorKind::TimedOut && left > NOTICE_PERIOD => {
+            Err(error) if error.kind() == ErrorKind::TimedOut && remaining > NOTICE_PERIOD => {
                 if std::io::stderr().is_terminal() {
                     eprintln!(
                         "no reply from {addr} for {} of at most {} s: the node may be starting, \
@@ -381,12 +381,12 @@ fn wait_for_reply(channel: &mut Channel, addr: SocketAddr) -> Result<(), WireErr
                 }
             }
             Err(error) if error.kind() == ErrorKind::TimedOut => {
-                let why = format!(
+                let reason = format!(
                     "no reply within {} s; a node that has just started may still be scanning its \
                      disk",
                     REPLY_TIMEOUT.as_secs()
                 );
-                return Err(std::io::Error::new(ErrorKind::TimedOut, why).into());
+                return Err(std::io::Error::new(ErrorKind::TimedOut, reason).into());
             }
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(error) => return Err(error.into()),

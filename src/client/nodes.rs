@@ -8,17 +8,17 @@ use crate::{Client, ClientError, ask};
 
 /// The members that a client can fail over to. The default has none.
 #[derive(Clone, Default)]
-pub struct Nodes {
+pub struct Failover {
     /// Addresses that have not been tried yet.
-    others: Vec<SocketAddr>,
+    untried: Vec<SocketAddr>,
 }
 
-impl Nodes {
+impl Failover {
     /// Fetches the member list from the client's node.
-    pub fn find(client: &mut Client) -> Result<Nodes, ClientError> {
+    pub fn discover(client: &mut Client) -> Result<Failover, ClientError> {
         let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
         let others = members.into_iter().map(|member| member.addr);
-        Ok(Nodes { others: others.filter(|addr| *addr != client.addr()).collect() })
+        Ok(Failover { untried: others.filter(|addr| *addr != client.addr()).collect() })
     }
 
     /// Runs `action`, which must be safe to retry.
@@ -37,7 +37,7 @@ impl Nodes {
                 Err(error) if error.is_node_gone() => error,
                 result => return result,
             };
-            let addr = self.others.pop().ok_or(error)?;
+            let addr = self.untried.pop().ok_or(error)?;
             *client = Client::new(addr, client.keyring().clone());
         }
     }

@@ -6,7 +6,7 @@ use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::CatalogCommand;
 
 /// Describes `request` as a verb phrase, or returns `None` if it is not audited.
-pub(crate) fn noteworthy(request: &Request) -> Option<String> {
+pub(crate) fn describe(request: &Request) -> Option<String> {
     Some(match request {
         Request::Node(NodeRequest::Leave) => "leave".into(),
         Request::Node(NodeRequest::ForceNewCluster) => "rebuild the cluster".into(),
@@ -15,13 +15,13 @@ pub(crate) fn noteworthy(request: &Request) -> Option<String> {
                 (1, first) => format!("delete {first:?}"),
                 (count, first) => format!("delete {count} files, starting with {first:?}"),
             },
-            Catalog(CatalogCommand::Keep(Some(newest))) => {
+            Catalog(CatalogCommand::SetRetention(Some(newest))) => {
                 format!("keep only the newest {newest} versions of each file")
             }
             Job(JobCommand::Publish { model, .. }) => {
                 format!("publish model {:?}", model.name)
             }
-            Job(JobCommand::Remove(name)) => format!("remove model {name:?}"),
+            Job(JobCommand::RemoveModel(name)) => format!("remove model {name:?}"),
             Job(JobCommand::Control { job, control: JobControl::Cancel }) => {
                 format!("cancel job {job}")
             }

@@ -20,13 +20,13 @@ impl Clock {
     }
 
     /// The time left until `deadline`, clamped to `0..=max_wait`. Without a deadline, `max_wait`.
-    pub fn until(&self, due: Option<Time>, longest: Duration) -> Duration {
-        due.map_or(longest, |due| due.since(self.now()).min(longest))
+    pub fn until(&self, deadline: Option<Time>, max_wait: Duration) -> Duration {
+        deadline.map_or(max_wait, |deadline| deadline.since(self.now()).min(max_wait))
     }
 
     /// The wall-clock time, in milliseconds since the Unix epoch.
     pub fn wall(&self) -> WallTime {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH);
-        WallTime(since.map_or(0, |since| since.as_millis() as u64))
+        let elapsed = SystemTime::now().duration_since(UNIX_EPOCH);
+        WallTime(elapsed.map_or(0, |elapsed| elapsed.as_millis() as u64))
     }
 }

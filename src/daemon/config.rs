@@ -15,7 +15,7 @@ use clap::{CommandFactory, Parser};
 use dlc_protocol::types::NodeId;
 use dlc_transport::host_name;
 use dlc_transport::secure::{KeyError, Keyring};
-use dlc_util::dirs::user_folder;
+use dlc_util::dirs::user_dir;
 
 /// Maximum number of nodes that can run under the default name in one working directory.
 const NODES_PER_HOST_MAX: u32 = 999;
@@ -39,10 +39,10 @@ pub struct NodeArguments {
     pub listen: Option<SocketAddr>,
     /// Address to advertise to other nodes, if this node is behind NAT or in a container
     #[arg(long, value_name = "HOST:PORT")]
-    pub advertise: Option<Host>,
+    pub advertise: Option<HostPort>,
     /// Comma-separated introducers; only the first can bootstrap a new cluster
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6000", value_delimiter = ',')]
-    pub introducer: Vec<Host>,
+    pub introducer: Vec<HostPort>,
     /// Directory for this node's replicas, log and identity [default: run/NAME]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
@@ -116,7 +116,7 @@ impl NodeArguments {
 
     /// Whether an introducer on this machine will create the key file if it is missing.
     pub fn shares_key_with_introducer(&self) -> bool {
-        self.key.cluster_key.is_none() && self.introducer.iter().all(Host::is_this_machine)
+        self.key.cluster_key.is_none() && self.introducer.iter().all(HostPort::is_loopback)
     }
 
     /// The file that holds the HTTP API token for scripts.
@@ -130,15 +130,15 @@ impl NodeArguments {
     ///
     /// Fails if `--listen` is a loopback address although an introducer is remote.
     pub fn listen_address(&self) -> Result<SocketAddr, clap::Error> {
-        let remote = self.introducer.iter().find(|it| !it.is_this_machine());
+        let remote = self.introducer.iter().find(|it| !it.is_loopback());
         match (self.listen, remote) {
             (Some(listen), Some(remote)) if listen.ip().is_loopback() => {
-                let why = format!(
+                let message = format!(
                     "--listen {listen} is a loopback address, but the introducer is at {remote}: \
                      omit --listen, or use 0.0.0.0:{}",
                     listen.port()
                 );
-                Err(Self::command().error(ErrorKind::ValueValidation, why))
+                Err(Self::command().error(ErrorKind::ValueValidation, message))
             }
             (Some(listen), _) => Ok(listen),
             (None, Some(_)) => Ok((Ipv4Addr::UNSPECIFIED, 0).into()),
@@ -147,7 +147,7 @@ impl NodeArguments {
     }
 
     /// The size of the compute thread pool.
-    pub fn lanes(&self) -> usize {
+    pub fn compute_threads(&self) -> usize {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         // Oversubscribing the cores lowers throughput.
         self.threads.unwrap_or(cores).min(cores)
@@ -161,28 +161,28 @@ impl NodeArguments {
 
 /// An unresolved `HOST:PORT`. The host's address may change at any time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Host(String);
+pub struct HostPort(String);
 
-impl FromStr for Host {
+impl FromStr for HostPort {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Host, String> {
+    fn from_str(text: &str) -> Result<HostPort, String> {
         let parts = text.rsplit_once(':');
         if parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
-            Ok(Host(text.into()))
+            Ok(HostPort(text.into()))
         } else {
             Err("expected HOST:PORT, such as 127.0.0.1:6000".into())
         }
     }
 }
 
-impl fmt::Display for Host {
+impl fmt::Display for HostPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl Host {
+impl HostPort {
     /// The address, if the host is an IP literal.
     pub fn literal(&self) -> Option<SocketAddr> {
         self.0.parse().ok()
@@ -193,37 +193,37 @@ impl Host {
     /// # Errors
     ///
     /// Fails if the lookup fails or returns no address.
-    pub fn look_up(&self) -> Result<SocketAddr, String> {
+    pub fn resolve(&self) -> Result<SocketAddr, String> {
         address(&self.0).map_err(|error| format!("{self}: {error}"))
     }
 
-    fn is_this_machine(&self) -> bool {
+    fn is_loopback(&self) -> bool {
         self.0.starts_with("localhost:") || self.literal().is_some_and(|it| it.ip().is_loopback())
     }
 }
 
 /// The current addresses of the hosts given on the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NamedAddresses {
+pub struct ResolvedHosts {
     /// The introducers that could be resolved, in command-line order.
     pub introducers: Vec<SocketAddr>,
     /// Whether the first introducer was resolved. Only that one can bootstrap a cluster.
-    pub has_first: bool,
+    pub has_first_introducer: bool,
     /// The resolved value of `--advertise`.
     pub advertised: Option<SocketAddr>,
 }
 
-impl NamedAddresses {
+impl ResolvedHosts {
     /// Resolves each host in `arguments` with `resolver`, skipping those that fail.
-    pub fn find(
+    pub fn resolve_with(
         arguments: &NodeArguments,
-        address: impl Fn(&Host) -> Option<SocketAddr>,
-    ) -> NamedAddresses {
+        resolver: impl Fn(&HostPort) -> Option<SocketAddr>,
+    ) -> ResolvedHosts {
         let introducers = &arguments.introducer;
-        NamedAddresses {
-            introducers: introducers.iter().filter_map(&address).collect(),
-            has_first: introducers.first().is_some_and(|it| address(it).is_some()),
-            advertised: arguments.advertise.as_ref().and_then(address),
+        ResolvedHosts {
+            introducers: introducers.iter().filter_map(&resolver).collect(),
+            has_first_introducer: introducers.first().is_some_and(|it| resolver(it).is_some()),
+            advertised: arguments.advertise.as_ref().and_then(resolver),
         }
     }
 }
@@ -260,13 +260,13 @@ impl KeyArgument {
         if let Some(path) = &self.cluster_key {
             return Ok(path.clone());
         }
-        let own = user_folder("XDG_CONFIG_HOME", ".config");
-        let own = own.map(|folder| folder.join("dlc/cluster.key"));
-        let installed = Path::new("/etc/dlc/cluster.key");
-        match own {
-            Some(own) if own.exists() || !installed.exists() => Ok(own),
-            None if !installed.exists() => Err(KeyError::NoHome),
-            _ => Ok(installed.into()),
+        let user_key = user_dir("XDG_CONFIG_HOME", ".config");
+        let user_key = user_key.map(|directory| directory.join("dlc/cluster.key"));
+        let system_key = Path::new("/etc/dlc/cluster.key");
+        match user_key {
+            Some(user_key) if user_key.exists() || !system_key.exists() => Ok(user_key),
+            None if !system_key.exists() => Err(KeyError::NoHome),
+            _ => Ok(system_key.into()),
         }
     }
 
@@ -287,10 +287,10 @@ impl KeyArgument {
     pub fn load_or_create(&self) -> Result<Keyring, KeyError> {
         let path = self.path()?;
         if self.cluster_key.is_none()
-            && let Some(folder) = path.parent()
+            && let Some(directory) = path.parent()
         {
             // If this fails, so does creating the file, with an error that names the path.
-            let _ = std::fs::create_dir_all(folder);
+            let _ = std::fs::create_dir_all(directory);
         }
         Keyring::load_or_create(&path)
     }
@@ -302,8 +302,8 @@ fn node_name(text: &str) -> Result<NodeId, String> {
 
 /// Checks only the syntax. libtorch checks later whether the GPU exists.
 fn device(text: &str) -> Result<String, String> {
-    let number = text.strip_prefix("cuda:").map(str::parse::<u16>);
-    match (text, number) {
+    let index = text.strip_prefix("cuda:").map(str::parse::<u16>);
+    match (text, index) {
         ("auto" | "cpu", _) | (_, Some(Ok(_))) => Ok(text.into()),
         _ => Err("expected auto, cpu or cuda:N, where N is a GPU index".into()),
     }
@@ -315,7 +315,7 @@ pub enum HttpOption {
     /// Disables the HTTP server.
     Off,
     /// Serves HTTP at this address.
-    At(SocketAddr),
+    Address(SocketAddr),
 }
 
 impl FromStr for HttpOption {
@@ -324,7 +324,7 @@ impl FromStr for HttpOption {
     fn from_str(text: &str) -> Result<HttpOption, String> {
         match text {
             "off" => Ok(HttpOption::Off),
-            _ => address(text).map(HttpOption::At),
+            _ => address(text).map(HttpOption::Address),
         }
     }
 }
@@ -360,12 +360,12 @@ mod tests {
     use super::*;
 
     fn node(arguments: &[&str]) -> Result<NodeArguments, clap::Error> {
-        let own = ["node", "--name", "n1"];
-        NodeArguments::try_parse_from(own.iter().chain(arguments))
+        let base = ["node", "--name", "n1"];
+        NodeArguments::try_parse_from(base.iter().chain(arguments))
     }
 
     #[test]
-    fn the_defaults_are_those_of_the_interface() {
+    fn defaults_match_the_documented_interface() {
         let arguments = node(&[]).expect("valid");
         let listen = arguments.listen_address().expect("local");
         assert_eq!(listen.to_string(), "127.0.0.1:0");
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_others_cannot_reach_is_refused() {
+    fn loopback_listen_with_remote_introducer_is_rejected() {
         let listen = |listen: &str, introducers: &str| {
             let arguments =
                 node(&["--listen", listen, "--introducer", introducers]).expect("valid");
@@ -401,12 +401,12 @@ mod tests {
     fn the_host_name_is_the_default_name() {
         let arguments = NodeArguments::try_parse_from(["node"]).expect("valid");
         assert_eq!(arguments.node_name(), host_name());
-        let folder = Path::new("run").join(host_name().as_str());
-        assert_eq!(arguments.data_directory(), folder);
+        let directory = Path::new("run").join(host_name().as_str());
+        assert_eq!(arguments.data_directory(), directory);
     }
 
     #[test]
-    fn only_a_node_without_a_name_and_a_directory_has_alternatives() {
+    fn fallback_candidates_require_default_name_and_directory() {
         let candidates = |arguments: &[&str]| NodeArguments::parse_from(arguments).candidates();
         let (name, path) = &candidates(&["node"])[1];
         assert_eq!(name.as_str(), format!("{}-2", host_name()));
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_replace_the_defaults() {
+    fn arguments_override_defaults() {
         let arguments = node(&[
             "--introducer",
             "127.0.0.1:1,[::1]:2",
@@ -429,7 +429,7 @@ mod tests {
             "--join",
         ])
         .expect("valid");
-        let introducers = arguments.introducer.iter().map(Host::literal);
+        let introducers = arguments.introducer.iter().map(HostPort::literal);
         assert_eq!(introducers.flatten().count(), 2);
         assert_eq!(arguments.device, "cuda:3");
         assert_eq!(arguments.data_directory(), Path::new("x/y"));
@@ -438,15 +438,15 @@ mod tests {
     }
 
     #[test]
-    fn a_host_with_both_kinds_of_address_is_used_by_ipv4() {
+    fn dual_stack_host_resolves_to_ipv4() {
         // Where `localhost` also resolves to `::1`, that address may come first.
         let addr = address("localhost:7000").expect("localhost resolves");
         assert_eq!(addr.to_string(), "127.0.0.1:7000");
     }
 
     #[test]
-    fn wrong_arguments_are_usage_errors() {
-        for wrong in [
+    fn invalid_arguments_are_usage_errors() {
+        for invalid in [
             &["--nmae", "x"][..],
             &["surplus"],
             &["--listen", "127.0.0.1"],
@@ -459,8 +459,8 @@ mod tests {
             &["--threads", "-1"],
             &["--http", "on"],
         ] {
-            let error = node(wrong).expect_err("refused");
-            assert_eq!(error.exit_code(), 2, "{wrong:?}: {error}");
+            let error = node(invalid).expect_err("refused");
+            assert_eq!(error.exit_code(), 2, "{invalid:?}: {error}");
         }
         let error = NodeArguments::try_parse_from(["node", "--name", "a b"]).expect_err("refused");
         assert_eq!(error.kind(), ErrorKind::ValueValidation);

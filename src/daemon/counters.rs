@@ -86,7 +86,7 @@ counters! {
 }
 
 /// Adds 1 to `counter`.
-pub fn count(counter: &AtomicU64) {
+pub fn increment(counter: &AtomicU64) {
     add(counter, 1);
 }
 

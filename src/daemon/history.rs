@@ -13,45 +13,45 @@ use parking_lot::Mutex;
 const LINES_MAX: usize = 2_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct History(Mutex<Lines>);
+pub(crate) struct History(Mutex<Buffer>);
 
 #[derive(Debug, Default)]
-struct Lines {
+struct Buffer {
     /// Oldest first, each formatted as `NODE<tab>TEXT`.
-    newest: VecDeque<String>,
+    entries: VecDeque<String>,
     unsaved: bool,
 }
 
 impl History {
     /// Restores the history saved by a previous run.
     pub(crate) fn restore(&self, saved: &str) {
-        self.0.lock().newest = saved.lines().map(String::from).collect();
+        self.0.lock().entries = saved.lines().map(String::from).collect();
     }
 
     /// Records and logs an event that concerns `node`.
-    pub(crate) fn add(&self, at: WallTime, node: &NodeId, event: impl Display) {
+    pub(crate) fn record(&self, at: WallTime, node: &NodeId, event: impl Display) {
         let event = event.to_string().replace('\n', " ");
         log::info!("{event}");
         let mut lines = self.0.lock();
-        let date = at.date();
-        lines.newest.push_back(format!("{node}\t{date} {event}"));
-        let surplus = lines.newest.len().saturating_sub(LINES_MAX);
-        lines.newest.drain(..surplus);
+        let date = at.format_datetime();
+        lines.entries.push_back(format!("{node}\t{date} {event}"));
+        let excess = lines.entries.len().saturating_sub(LINES_MAX);
+        lines.entries.drain(..excess);
         lines.unsaved = true;
     }
 
     /// The events of `node`, or of all nodes if it is `None`, oldest first.
     pub(crate) fn lines(&self, node: Option<&str>) -> Vec<String> {
         let lines = self.0.lock();
-        let lines = lines.newest.iter().filter_map(|line| line.split_once('\t'));
-        let meant = lines.filter(|(about, _)| node.is_none_or(|node| node == *about));
-        meant.map(|(_, text)| text.into()).collect()
+        let lines = lines.entries.iter().filter_map(|line| line.split_once('\t'));
+        let matching = lines.filter(|(subject, _)| node.is_none_or(|node| node == *subject));
+        matching.map(|(_, text)| text.into()).collect()
     }
 
     /// Serializes the whole history if it has changed since the last call.
     pub(crate) fn take_unsaved(&self) -> Option<String> {
         let mut lines = self.0.lock();
         std::mem::take(&mut lines.unsaved)
-            .then(|| lines.newest.iter().flat_map(|line| [line, "\n"]).collect())
+            .then(|| lines.entries.iter().flat_map(|line| [line, "\n"]).collect())
     }
 }

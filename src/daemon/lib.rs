@@ -96,10 +96,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
-use dlc_model::backend::Encoder;
+use dlc_model::backend::TextEncoderFn;
 use dlc_protocol::WireError;
-use dlc_protocol::client::{Handle, NodeRequest, PageAddresses, PageWish};
-use dlc_protocol::types::{ClusterId, Server};
+use dlc_protocol::client::{RequestHandler, NodeRequest, PageUrls, PageAction};
+use dlc_protocol::types::{ClusterId, ServerId};
 use dlc_transport::secure::Keyring;
 use dlc_util::process::exit;
 use dlc_util::signals;
@@ -109,23 +109,23 @@ use self::clock::Clock;
 use self::counters::Counters;
 use self::history::History;
 pub use self::membership::introducer::start_introducer;
-pub use self::net::address::outside;
+pub use self::net::address::external_ip;
 use self::net::connections::Connections;
 use self::net::wake::Waker;
-pub use self::start::{open_directory, own_address, replace_identity, start};
+pub use self::start::{open_directory, initial_address, replace_identity, start};
 pub use self::storage::disk::{Journal, last_address};
 use self::storage::throttle::InferenceActivity;
-pub use self::supervisor::Ending;
+pub use self::supervisor::ExitReason;
 use self::supervisor::ThreadSupervisor;
 pub use self::worker::accuracy::accuracy;
 use crate::storage::disk::DiskError;
 
 /// How often the cluster key file is reloaded.
-const KEY_INTERVAL: Duration = Duration::from_millis(200);
+const KEY_RELOAD_INTERVAL: Duration = Duration::from_millis(200);
 /// Grace period for connections to finish the reply they are sending.
-const CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(1);
+const CONNECTIONS_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Grace period for all other threads to exit.
-const THREADS_TIMEOUT: Duration = Duration::from_secs(5);
+const THREADS_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// State shared by all threads of a process.
 pub(crate) struct Shared {
@@ -136,31 +136,31 @@ pub(crate) struct Shared {
     inference: InferenceActivity,
     connections: Connections,
     /// This node's name and storage id. Unused by an introducer.
-    me: Server,
+    me: ServerId,
     /// The address that this process advertises to others.
-    announced: RwLock<SocketAddr>,
+    advertised_addr: RwLock<SocketAddr>,
     /// `None` until this node has joined a cluster.
     cluster: RwLock<Option<ClusterId>>,
     keyring: Keyring,
-    page: OnceLock<Page>,
-    encoder: OnceLock<Encoder>,
+    page_handler: OnceLock<PageHandler>,
+    encoder: OnceLock<TextEncoderFn>,
 }
 
 /// Enables or disables remote access to the sorter page. The second argument is this machine's
 /// external IP address, if it has one.
-pub type Page =
-    Box<dyn Fn(PageWish, Option<IpAddr>) -> Result<PageAddresses, String> + Send + Sync>;
+pub type PageHandler =
+    Box<dyn Fn(PageAction, Option<IpAddr>) -> Result<PageUrls, String> + Send + Sync>;
 
 impl Shared {
     /// Creates the shared state, and the channel that receives the exit reason.
     fn new(
-        me: Server,
-        announced: SocketAddr,
+        me: ServerId,
+        advertised_addr: SocketAddr,
         cluster: Option<ClusterId>,
         keyring: Keyring,
-    ) -> (Arc<Shared>, Receiver<Ending>) {
+    ) -> (Arc<Shared>, Receiver<ExitReason>) {
         let clock = Clock::start();
-        let (supervisor, endings) = ThreadSupervisor::new(clock);
+        let (supervisor, exit_reasons) = ThreadSupervisor::new(clock);
         let shared = Shared {
             clock,
             supervisor,
@@ -169,13 +169,13 @@ impl Shared {
             inference: InferenceActivity::default(),
             connections: Connections::default(),
             me,
-            announced: RwLock::new(announced),
+            advertised_addr: RwLock::new(advertised_addr),
             cluster: RwLock::new(cluster),
             keyring,
-            page: OnceLock::new(),
+            page_handler: OnceLock::new(),
             encoder: OnceLock::new(),
         };
-        (Arc::new(shared), endings)
+        (Arc::new(shared), exit_reasons)
     }
 
     fn fail_if_stopping(&self) -> Result<(), WireError> {
@@ -205,25 +205,25 @@ impl From<String> for StartError {
 }
 
 /// A running node or introducer. Dropping it stops its threads.
-pub struct Running {
+pub struct Daemon {
     /// Request handler for in-process clients. An introducer refuses all requests.
-    pub handle: Handle,
+    pub handle: RequestHandler,
     shared: Arc<Shared>,
-    endings: Receiver<Ending>,
+    exit_reasons: Receiver<ExitReason>,
     addr: SocketAddr,
-    ping: Waker,
+    ping_waker: Waker,
     /// Dropping it stops the `node` and `ping` threads.
     stop: Option<Sender<()>>,
 }
 
 /// Stops the process from another thread, such as a signal handler or the console.
 #[derive(Clone)]
-pub struct Stopper(ThreadSupervisor);
+pub struct StopHandle(ThreadSupervisor);
 
-impl Stopper {
+impl StopHandle {
     /// Requests a graceful shutdown, without waiting for it.
     pub fn stop(&self) {
-        self.0.end_process(Ending::Requested);
+        self.0.request_exit(ExitReason::Requested);
     }
 }
 
@@ -233,7 +233,7 @@ impl Stopper {
 /// # Errors
 ///
 /// Fails if the signal handlers cannot be installed.
-pub fn stop_on_signals(stopper: Stopper) -> Result<(), StartError> {
+pub fn stop_on_signals(stop_handle: StopHandle) -> Result<(), StartError> {
     let signalled = AtomicBool::new(false);
     let handle = move |signal| {
         if signals::interrupt() {
@@ -243,52 +243,52 @@ pub fn stop_on_signals(stopper: Stopper) -> Result<(), StartError> {
         if signalled.swap(true, Ordering::SeqCst) {
             exit(130);
         }
-        stopper.stop();
+        stop_handle.stop();
     };
     signals::on_signals(handle)
         .map_err(|error| StartError::System(format!("cannot install signal handlers: {error}")))
 }
 
-impl Running {
+impl Daemon {
     /// The address at which local clients reach this process.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
     /// The IP address at which other machines reach this one, or `None` if it is offline.
-    pub fn outside(&self) -> Option<IpAddr> {
-        outside(self.shared.announced.read().ip())
+    pub fn external_ip(&self) -> Option<IpAddr> {
+        external_ip(self.shared.advertised_addr.read().ip())
     }
 
     /// Registers the handler of `page` requests once the HTTP server has started. Later calls are
     /// ignored.
-    pub fn set_page(&self, page: Page) {
-        let _ = self.shared.page.set(page);
+    pub fn set_page_handler(&self, handler: PageHandler) {
+        let _ = self.shared.page_handler.set(handler);
     }
 
     /// Registers the text encoder. Later calls are ignored.
-    pub fn set_encoder(&self, encoder: Encoder) {
+    pub fn set_encoder(&self, encoder: TextEncoderFn) {
         let _ = self.shared.encoder.set(encoder);
     }
 
     /// Returns a handle that stops the process from another thread.
-    pub fn stopper(&self) -> Stopper {
-        Stopper(self.shared.supervisor.clone())
+    pub fn stop_handle(&self) -> StopHandle {
+        StopHandle(self.shared.supervisor.clone())
     }
 
     /// Blocks until the process has a reason to exit, stops all threads, and returns that reason.
-    pub fn wait(mut self) -> Ending {
-        let ending = self.endings.recv().unwrap_or(Ending::Requested);
-        let is_orderly = matches!(ending, Ending::Requested | Ending::Left);
-        if is_orderly {
+    pub fn wait(mut self) -> ExitReason {
+        let reason = self.exit_reasons.recv().unwrap_or(ExitReason::Requested);
+        let is_graceful = matches!(reason, ExitReason::Requested | ExitReason::Left);
+        if is_graceful {
             (self.handle)(NodeRequest::PrepareStop.into());
         }
-        let late = self.stop_threads();
-        if is_orderly && !late.is_empty() {
+        let stragglers = self.stop_threads();
+        if is_graceful && !stragglers.is_empty() {
             // Neither a model load nor a hung disk can be interrupted.
-            log::warn!("threads still running at shutdown: {}", late.join(", "));
+            log::warn!("threads still running at shutdown: {}", stragglers.join(", "));
         }
-        ending
+        reason
     }
 
     /// Returns the names of the threads that did not exit in time.
@@ -296,14 +296,14 @@ impl Running {
         let supervisor = &self.shared.supervisor;
         supervisor.set_stopping();
         self.wake_accept();
-        self.shared.connections.end_reading();
-        supervisor.join("connection", CONNECTIONS_TIMEOUT);
+        self.shared.connections.shutdown_reads();
+        supervisor.join("connection", CONNECTIONS_GRACE_PERIOD);
         self.stop = None;
-        self.ping.wake();
+        self.ping_waker.wake();
         // Connections still waiting for the state machine now report the shutdown to their clients.
-        supervisor.join("connection", CONNECTIONS_TIMEOUT);
-        self.shared.connections.end();
-        supervisor.join("", THREADS_TIMEOUT)
+        supervisor.join("connection", CONNECTIONS_GRACE_PERIOD);
+        self.shared.connections.close_all();
+        supervisor.join("", THREADS_GRACE_PERIOD)
     }
 
     /// Connects to this process to unblock `accept`: the `connections` thread checks for shutdown
@@ -313,7 +313,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for Daemon {
     fn drop(&mut self) {
         if self.stop.is_some() {
             self.stop_threads();
@@ -323,16 +323,16 @@ impl Drop for Running {
 
 /// Starts the `keys` thread, which reloads the cluster keys and keeps the HTTP API token in
 /// `token_file` up to date. It exits when `stop` is closed.
-fn start_keys(
+fn start_key_reloader(
     shared: &Arc<Shared>,
-    token: Option<PathBuf>,
+    token_file: Option<PathBuf>,
     stop: Receiver<()>,
 ) -> Result<(), String> {
-    let own = shared.clone();
+    let thread_shared = shared.clone();
     shared.supervisor.spawn("keys", move || {
         let write_token = || {
-            if let Some(path) = &token
-                && let Err(error) = own.keyring.write_token(path)
+            if let Some(path) = &token_file
+                && let Err(error) = thread_shared.keyring.write_token(path)
             {
                 log::warn!(
                     "cannot write the API token to {}, so scripts cannot authenticate: {error}",
@@ -341,13 +341,13 @@ fn start_keys(
             }
         };
         write_token();
-        let (file, mut changes) = (own.keyring.path().display(), 0);
-        while stop.recv_timeout(KEY_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            match own.keyring.reload() {
+        let (file, mut changes) = (thread_shared.keyring.path().display(), 0);
+        while stop.recv_timeout(KEY_RELOAD_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            match thread_shared.keyring.reload() {
                 Ok(true) => {
                     changes += 1;
                     log::info!("reloaded the cluster keys in {file} (change {changes})");
-                    own.connections.end_removed_keys(&own.keyring);
+                    thread_shared.connections.close_revoked(&thread_shared.keyring);
                     write_token();
                 }
                 Err(error) => {
@@ -361,7 +361,7 @@ fn start_keys(
 }
 
 /// Returns random bytes from the operating system.
-fn random<const N: usize>() -> Result<[u8; N], StartError> {
+fn random_bytes<const N: usize>() -> Result<[u8; N], StartError> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).map_err(|error| {
         StartError::System(format!("cannot get random bytes from the system: {error}"))

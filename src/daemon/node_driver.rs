@@ -15,22 +15,22 @@ use dlc_node::io::{NodeEvent, Output, RequestToken};
 use dlc_protocol::client::Reply;
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::Assignment;
-use dlc_protocol::sdfs::Located;
-use dlc_protocol::types::{Server, Time, View};
+use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::types::{ServerId, Time, View};
 use dlc_raft::LogWrite;
 
 use crate::Shared;
-use crate::counters::{add, count};
+use crate::counters::{add, increment};
 use crate::membership::ping::{PingCommand, PingHandle, send_queued};
 use crate::net::peers::PeerHandle;
-use crate::node_request::CoreRequest;
+use crate::node_request::DriverRequest;
 use crate::storage::result_files;
 use crate::storage::writers::DiskCommand;
-use crate::supervisor::Ending;
+use crate::supervisor::ExitReason;
 use crate::worker::load::LoadCommand;
 
 /// Maximum number of inputs per loop iteration, after which the outputs are executed.
-const TURN_MAX: usize = 64;
+const INPUTS_PER_ITERATION_MAX: usize = 64;
 // Capacities of the channels to this thread.
 pub(crate) const RESULTS_MAX: usize = 64;
 pub(crate) const MESSAGES_MAX: usize = 256;
@@ -42,10 +42,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// An iteration this long is reported to the state machine as a stall. No messages were read in the
 /// meantime, so the silence is no evidence that peers have failed. Applying a log entry for a
 /// million files takes a large fraction of an election timeout.
-const SLOW_TURN: Duration = Duration::from_millis(50);
+const STALL_THRESHOLD: Duration = Duration::from_millis(50);
 
 /// The channels to this thread, in priority order.
-pub(crate) struct Inputs {
+pub(crate) struct InputChannels {
     /// Closed on shutdown.
     pub(crate) stop: Receiver<()>,
     /// Join and leave progress from membership.
@@ -56,20 +56,20 @@ pub(crate) struct Inputs {
     pub(crate) results: Receiver<NodeEvent>,
     /// Messages from other members.
     pub(crate) messages: Receiver<NodeEvent>,
-    pub(crate) requests: Receiver<CoreRequest>,
+    pub(crate) requests: Receiver<DriverRequest>,
 }
 
 /// The channels to the threads that execute the state machine's outputs.
-pub(crate) struct Devices {
+pub(crate) struct OutputChannels {
     pub(crate) ping: PingHandle,
     pub(crate) log: Sender<LogWrite>,
     pub(crate) disk: Sender<DiskCommand>,
-    pub(crate) fetch: Sender<Vec<Located>>,
+    pub(crate) fetch: Sender<Vec<LocatedBlob>>,
     /// A separate pool for new files, so that waiting clients do not queue behind repairs.
-    pub(crate) fetch_new: Sender<Vec<Located>>,
-    pub(crate) result_files: Sender<result_files::Order>,
+    pub(crate) fetch_new: Sender<Vec<LocatedBlob>>,
+    pub(crate) result_files: Sender<result_files::ResultUpload>,
     pub(crate) load: Sender<LoadCommand>,
-    pub(crate) prepare: Sender<(Assignment, Time)>,
+    pub(crate) preprocess: Sender<(Assignment, Time)>,
     /// Loops back to this thread. Cloned for each `peer-N` thread.
     pub(crate) results: Sender<NodeEvent>,
 }
@@ -77,15 +77,15 @@ pub(crate) struct Devices {
 pub(crate) struct NodeDriver {
     node: Node,
     shared: Arc<Shared>,
-    inputs: Inputs,
-    devices: Devices,
+    inputs: InputChannels,
+    outputs: OutputChannels,
     /// Reply channels of the requests in progress.
-    waiting: BTreeMap<RequestToken, Sender<Reply>>,
+    pending_replies: BTreeMap<RequestToken, Sender<Reply>>,
     last_token: u64,
-    peers: BTreeMap<Server, PeerHandle>,
+    peers: BTreeMap<ServerId, PeerHandle>,
     /// This node's address in the last view.
     own_addr: Option<SocketAddr>,
-    last_peer: u64,
+    last_peer_index: u64,
     /// Failures caused by full channels, not yet reported to the state machine.
     failures: VecDeque<NodeEvent>,
     /// Overflow queue of the channel to `disk`.
@@ -93,32 +93,32 @@ pub(crate) struct NodeDriver {
     /// Overflow queue of the channel to `ping`.
     ping_commands: VecDeque<PingCommand>,
     /// Pending accuracy computations of finished jobs.
-    accuracies: VecDeque<LoadCommand>,
+    accuracy_commands: VecDeque<LoadCommand>,
     /// Overflow queue of the channel to `results`.
-    result_files: VecDeque<result_files::Order>,
+    result_files: VecDeque<result_files::ResultUpload>,
 }
 
 impl NodeDriver {
     pub(crate) fn new(
         node: Node,
         shared: Arc<Shared>,
-        inputs: Inputs,
-        devices: Devices,
+        inputs: InputChannels,
+        outputs: OutputChannels,
     ) -> NodeDriver {
         NodeDriver {
             node,
             shared,
             inputs,
-            devices,
-            waiting: BTreeMap::new(),
+            outputs,
+            pending_replies: BTreeMap::new(),
             last_token: 0,
             peers: BTreeMap::new(),
             own_addr: None,
-            last_peer: 0,
+            last_peer_index: 0,
             failures: VecDeque::new(),
             disk_commands: VecDeque::new(),
             ping_commands: VecDeque::new(),
-            accuracies: VecDeque::new(),
+            accuracy_commands: VecDeque::new(),
             result_files: VecDeque::new(),
         }
     }
@@ -127,12 +127,12 @@ impl NodeDriver {
         let clock = self.shared.clock;
         let mut woken = clock.now();
         loop {
-            self.carry_out()?;
+            self.drain_outputs()?;
             let now = clock.now();
-            let span = now.since(woken);
-            if span >= SLOW_TURN {
-                self.node.handle(now, NodeEvent::Stalled(span));
-                self.carry_out()?;
+            let elapsed = now.since(woken);
+            if elapsed >= STALL_THRESHOLD {
+                self.node.handle(now, NodeEvent::Stalled(elapsed));
+                self.drain_outputs()?;
             }
             let next = self.wait_for_input();
             woken = clock.now();
@@ -141,7 +141,7 @@ impl NodeDriver {
                 ControlFlow::Continue(Some(input)) => self.node.handle(clock.now(), input),
                 ControlFlow::Continue(None) => {}
             }
-            for _ in 1..TURN_MAX {
+            for _ in 1..INPUTS_PER_ITERATION_MAX {
                 let Some(input) = self.try_next_input() else {
                     break;
                 };
@@ -162,17 +162,17 @@ impl NodeDriver {
         let nothing_queued = self.disk_commands.is_empty()
             && self.ping_commands.is_empty()
             && self.result_files.is_empty()
-            && self.accuracies.is_empty();
-        let longest = if nothing_queued { WAIT_MAX } else { RETRY_INTERVAL };
-        let wait = self.shared.clock.until(self.node.poll_timeout(), longest);
+            && self.accuracy_commands.is_empty();
+        let max_wait = if nothing_queued { WAIT_MAX } else { RETRY_INTERVAL };
+        let wait = self.shared.clock.until(self.node.poll_timeout(), max_wait);
         let input = select_biased! {
             recv(self.inputs.stop) -> _ => return ControlFlow::Break(()),
             recv(self.inputs.events) -> event => event.ok(),
-            recv(self.inputs.views) -> view => view.ok().map(|view| self.take_view(view)),
+            recv(self.inputs.views) -> view => view.ok().map(|view| self.handle_view(view)),
             recv(self.inputs.results) -> result => result.ok(),
             recv(self.inputs.messages) -> message => message.ok(),
             recv(self.inputs.requests) -> request => match request {
-                Ok(request) => return ControlFlow::Continue(self.take_request(request)),
+                Ok(request) => return ControlFlow::Continue(self.handle_request(request)),
                 Err(_) => None,
             },
             default(wait) => return ControlFlow::Continue(None),
@@ -191,7 +191,7 @@ impl NodeDriver {
             return Some(event);
         }
         if let Ok(view) = self.inputs.views.try_recv() {
-            return Some(self.take_view(view));
+            return Some(self.handle_view(view));
         }
         if let Ok(result) = self.inputs.results.try_recv() {
             return Some(result);
@@ -200,57 +200,57 @@ impl NodeDriver {
             return Some(message);
         }
         let request = self.inputs.requests.try_recv().ok()?;
-        self.take_request(request)
+        self.handle_request(request)
     }
 
     /// Registers a request, and converts it to a state machine event if it needs one.
-    fn take_request(&mut self, request: CoreRequest) -> Option<NodeEvent> {
+    fn handle_request(&mut self, request: DriverRequest) -> Option<NodeEvent> {
         self.last_token += 1;
         let token = RequestToken(self.last_token);
         Some(match request {
-            CoreRequest::Request { request, reply } => {
-                self.waiting.insert(token, reply);
+            DriverRequest::Request { request, reply } => {
+                self.pending_replies.insert(token, reply);
                 NodeEvent::Request { token, request }
             }
-            CoreRequest::Audit(entry) => {
+            DriverRequest::Audit(entry) => {
                 for peer in self.peers.values() {
                     peer.send(PeerMessage::Audit(entry.clone()), &self.shared);
                 }
                 return None;
             }
-            CoreRequest::Corrupt(blob) => NodeEvent::Corrupt(blob),
-            CoreRequest::Stored { blobs, reply } => {
-                self.waiting.insert(token, reply);
+            DriverRequest::Corrupt(blob) => NodeEvent::Corrupt(blob),
+            DriverRequest::Stored { blobs, reply } => {
+                self.pending_replies.insert(token, reply);
                 NodeEvent::Stored { token, blobs }
             }
         })
     }
 
     /// Starts and stops `peer-N` threads so that there is one for each other member of `view`.
-    fn take_view(&mut self, view: View) -> NodeEvent {
+    fn handle_view(&mut self, view: View) -> NodeEvent {
         let me = &self.shared.me.node;
-        let own = view.members.get(me).map(|member| member.addr);
-        if own != self.own_addr {
+        let addr = view.members.get(me).map(|member| member.addr);
+        if addr != self.own_addr {
             // Connections from the old address are dead, but the kernel has not noticed yet.
-            self.own_addr = own;
+            self.own_addr = addr;
             self.peers.clear();
         }
         self.peers.retain(|server, peer| {
-            view.server(server).is_some_and(|member| member.addr == peer.addr)
+            view.live_member(server).is_some_and(|member| member.addr == peer.addr)
         });
         let cluster = *self.shared.cluster.read();
         let others = view.members.iter().filter(|(node, _)| *node != me);
         for member in others.map(|(_, member)| member) {
-            let (server, Some(cluster)) = (member.server(), cluster) else {
+            let (server, Some(cluster)) = (member.server_id(), cluster) else {
                 continue;
             };
             if self.peers.contains_key(&server) {
                 continue;
             }
-            self.last_peer += 1;
-            let threads = (self.devices.ping.clone(), self.devices.results.clone());
+            self.last_peer_index += 1;
+            let threads = (self.outputs.ping.clone(), self.outputs.results.clone());
             match PeerHandle::start(
-                self.last_peer,
+                self.last_peer_index,
                 server.clone(),
                 member.addr,
                 cluster,
@@ -268,18 +268,18 @@ impl NodeDriver {
     }
 
     /// Executes all pending outputs of the state machine, and retries queued sends.
-    pub(crate) fn carry_out(&mut self) -> Result<(), String> {
+    pub(crate) fn drain_outputs(&mut self) -> Result<(), String> {
         while let Some(output) = self.node.poll_output() {
             self.handle_output(output)?;
         }
-        send_queued(&mut self.disk_commands, &self.devices.disk);
-        send_queued(&mut self.result_files, &self.devices.result_files);
-        self.devices.ping.send_queued(&mut self.ping_commands);
+        send_queued(&mut self.disk_commands, &self.outputs.disk);
+        send_queued(&mut self.result_files, &self.outputs.result_files);
+        self.outputs.ping.send_queued(&mut self.ping_commands);
         // Send one at a time, so that the channel always has capacity for a model load.
-        if self.devices.load.is_empty()
-            && let Some(command) = self.accuracies.pop_front()
+        if self.outputs.load.is_empty()
+            && let Some(command) = self.accuracy_commands.pop_front()
         {
-            self.load(command)?;
+            self.send_load_command(command)?;
         }
         Ok(())
     }
@@ -288,31 +288,31 @@ impl NodeDriver {
         match output {
             Output::Send { to, message } => self.send(&to, message),
             Output::Reply { token, reply } => {
-                if let Some(client) = self.waiting.remove(&token) {
+                if let Some(client) = self.pending_replies.remove(&token) {
                     // Fails if the client has disconnected.
                     let _ = client.try_send(reply);
                 }
             }
             Output::Persist(write) => {
                 let counters = &self.shared.counters;
-                count(&counters.log_writes);
+                increment(&counters.log_writes);
                 add(&counters.log_entries, write.entries.len() as u64);
                 add(&counters.log_snapshots, write.snapshot.is_some().into());
                 // Never full: Raft has fewer writes in flight than the channel holds.
-                let sent = self.devices.log.try_send(write);
+                let sent = self.outputs.log.try_send(write);
                 sent.map_err(|error| format!("cannot send a write to the log thread: {error}"))?;
             }
             Output::Fetch { blobs, are_new } => {
-                let fetch = if are_new { &self.devices.fetch_new } else { &self.devices.fetch };
+                let fetch = if are_new { &self.outputs.fetch_new } else { &self.outputs.fetch };
                 if let Err(error) = fetch.try_send(blobs) {
-                    let order = error.into_inner();
-                    let failed = order.iter().map(|located| (located.blob.id, false));
+                    let rejected = error.into_inner();
+                    let failed = rejected.iter().map(|located| (located.blob.id, false));
                     self.report_failure(NodeEvent::Fetched(failed.collect()));
                 }
             }
             Output::PushResult(job, placement) => self.result_files.push_back((job, placement)),
             Output::SaveCluster(cluster) => {
-                self.disk_commands.push_back(DiskCommand::Cluster(cluster));
+                self.disk_commands.push_back(DiskCommand::SaveCluster(cluster));
             }
             Output::Remove(blobs) => {
                 self.disk_commands.push_back(DiskCommand::Remove(blobs));
@@ -320,38 +320,38 @@ impl NodeDriver {
             Output::Run(assignment) => {
                 let task = (assignment, self.shared.clock.now());
                 // Never full: the state machine runs one task at a time.
-                let sent = self.devices.prepare.try_send(task);
+                let sent = self.outputs.preprocess.try_send(task);
                 sent.map_err(|error| format!("cannot send a task for preprocessing: {error}"))?;
             }
             Output::ComputeAccuracy { job, labels } => {
                 let command = LoadCommand::ComputeAccuracy(job, labels);
-                self.accuracies.push_back(command);
+                self.accuracy_commands.push_back(command);
             }
-            Output::Load { files, needed } => self.load(LoadCommand::Load(files, needed))?,
+            Output::Load { files, needed } => self.send_load_command(LoadCommand::Load(files, needed))?,
             Output::Join { is_new } => self.ping_commands.push_back(PingCommand::Join { is_new }),
             Output::Leave => self.ping_commands.push_back(PingCommand::Leave),
-            Output::Condition(own) => self.ping_commands.push_back(PingCommand::Condition(own)),
-            Output::Exit => self.shared.supervisor.end_process(Ending::Left),
+            Output::Health(health) => self.ping_commands.push_back(PingCommand::Health(health)),
+            Output::Exit => self.shared.supervisor.request_exit(ExitReason::Left),
         }
         Ok(())
     }
 
-    fn send(&self, to: &Server, message: PeerMessage) {
+    fn send(&self, to: &ServerId, message: PeerMessage) {
         match self.peers.get(to) {
             Some(peer) => peer.send(message, &self.shared),
-            None => count(&self.shared.counters.messages_lost),
+            None => increment(&self.shared.counters.messages_lost),
         }
     }
 
     /// The channel is never full: the state machine loads one model at a time.
-    fn load(&self, command: LoadCommand) -> Result<(), String> {
-        let sent = self.devices.load.try_send(command);
+    fn send_load_command(&self, command: LoadCommand) -> Result<(), String> {
+        let sent = self.outputs.load.try_send(command);
         sent.map_err(|error| format!("cannot send a command to the load thread: {error}"))
     }
 
     /// Queues a failure event for an output that was dropped because its channel was full.
     fn report_failure(&mut self, input: NodeEvent) {
-        count(&self.shared.counters.orders_refused);
+        increment(&self.shared.counters.orders_refused);
         self.failures.push_back(input);
     }
 }

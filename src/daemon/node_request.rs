@@ -11,7 +11,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request to the node driver. Each `reply` channel has capacity 1.
-pub(crate) enum CoreRequest {
+pub(crate) enum DriverRequest {
     /// A client request.
     Request { request: Request, reply: Sender<Reply> },
     /// Broadcasts an audit entry to all members.
@@ -23,11 +23,11 @@ pub(crate) enum CoreRequest {
 }
 
 /// Sends a request and blocks for the reply. Returns `None` on timeout or shutdown.
-pub(crate) fn ask(
-    core: &Sender<CoreRequest>,
-    request: impl FnOnce(Sender<Reply>) -> CoreRequest,
+pub(crate) fn call_driver(
+    driver: &Sender<DriverRequest>,
+    make_request: impl FnOnce(Sender<Reply>) -> DriverRequest,
 ) -> Option<Reply> {
     let (reply, replies) = bounded(1);
-    core.send_timeout(request(reply), SEND_TIMEOUT).ok()?;
+    driver.send_timeout(make_request(reply), SEND_TIMEOUT).ok()?;
     replies.recv_timeout(REPLY_TIMEOUT).ok()
 }

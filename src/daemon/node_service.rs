@@ -16,36 +16,36 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::client::{
     ConnectionRequest, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request,
-    SURVEY_FOLDERS, TEXTS_MAX, UploadRequest, Verified,
+    BLOB_SHARDS, TEXTS_MAX, UploadRequest, Verified,
 };
 use dlc_protocol::membership::{MembershipReply, MembershipRequest};
 use dlc_protocol::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMessage, Purpose};
 use dlc_protocol::scheduler::TEXT_MAX;
-use dlc_protocol::types::{BlobId, Server};
+use dlc_protocol::types::{BlobId, ServerId};
 use dlc_protocol::{
     CHUNK_MAX, Frame, WireError, decode, read_frame, read_message, send_message, write_chunk,
     write_message,
 };
-use dlc_transport::push::{News, push};
+use dlc_transport::push::{PushEvent, push};
 use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
 
-use crate::counters::{add, count};
+use crate::counters::{add, increment};
 use crate::membership::ping::{PingCommand, PingHandle};
 use crate::net::bandwidth;
 use crate::net::connections::{CONNECTIONS_MAX, Connection, Service};
-use crate::node_request::{CoreRequest, ask};
-use crate::storage::disk::{BlobBatch, Blobs, DiskError};
-use crate::storage::incoming::{Incoming, StoreError, Uploads};
-use crate::storage::scrub::CopyChecker;
+use crate::node_request::{DriverRequest, call_driver};
+use crate::storage::disk::{BlobBatch, BlobStore, DiskError};
+use crate::storage::incoming::{IncomingUpload, StoreError, ActiveUploads};
+use crate::storage::scrub::Scrubber;
 use crate::worker::local_models::LocalModels;
-use crate::{Shared, audit, outside};
+use crate::{Shared, audit, external_ip};
 
 /// Connection slots reserved for members, so that clients cannot starve them.
-const MEMBER_CONNECTIONS: usize = 64;
+const RESERVED_MEMBER_CONNECTIONS: usize = 64;
 /// Maximum number of downstream nodes in an upload request.
 const TARGETS_MAX: usize = 8;
 /// Interval of the keepalives sent to an uploader while downstream nodes have not responded.
-const WAITING_PERIOD: Duration = Duration::from_millis(250);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a connection blocks on a full channel.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of the progress reports sent to `fsck`.
@@ -58,21 +58,21 @@ pub(crate) struct NodeService {
     pub(crate) shared: Arc<Shared>,
     pub(crate) ping: PingHandle,
     pub(crate) messages: Sender<NodeEvent>,
-    pub(crate) core_requests: Sender<CoreRequest>,
-    pub(crate) blobs: Arc<Blobs>,
-    pub(crate) uploads: Uploads,
-    pub(crate) copies: CopyChecker,
+    pub(crate) driver_requests: Sender<DriverRequest>,
+    pub(crate) blobs: Arc<BlobStore>,
+    pub(crate) uploads: ActiveUploads,
+    pub(crate) scrubber: Scrubber,
     pub(crate) models: LocalModels,
 }
 
 impl Service for NodeService {
     fn serve(&self, connection: &mut Connection, purpose: Purpose) -> Result<(), WireError> {
-        let crowded = connection.number >= CONNECTIONS_MAX - MEMBER_CONNECTIONS;
+        let is_reserved_slot = connection.slot >= CONNECTIONS_MAX - RESERVED_MEMBER_CONNECTIONS;
         match purpose {
             Purpose::Peer { cluster, from, to } => {
-                let own = *self.shared.cluster.read();
-                if own != Some(cluster) || to != self.shared.me {
-                    count(&self.shared.counters.peers_refused);
+                let local_cluster = *self.shared.cluster.read();
+                if local_cluster != Some(cluster) || to != self.shared.me {
+                    increment(&self.shared.counters.peers_refused);
                     log::debug!(
                         "refused connection from {from:?}: it is addressed to {to:?} in cluster \
                          {cluster:?}"
@@ -81,17 +81,17 @@ impl Service for NodeService {
                 }
                 self.serve_peer(connection, from)
             }
-            Purpose::Membership => match ask_membership(connection, &self.ping)? {
-                Some(reply) => answer(connection, &reply),
+            Purpose::Membership => match call_membership(connection, &self.ping)? {
+                Some(reply) => send_reply(connection, &reply),
                 None => Ok(()),
             },
-            Purpose::Client if crowded => {
-                count(&self.shared.counters.requests_refused);
-                answer(connection, &Reply::Refused(Refusal::Busy))
+            Purpose::Client if is_reserved_slot => {
+                increment(&self.shared.counters.requests_refused);
+                send_reply(connection, &Reply::Refused(Refusal::Busy))
             }
             Purpose::Client => self.serve_client(connection),
-            Purpose::Blobs | Purpose::Relay(_) if crowded => {
-                count(&self.shared.counters.requests_refused);
+            Purpose::Blobs | Purpose::Relay(_) if is_reserved_slot => {
+                increment(&self.shared.counters.requests_refused);
                 Ok(())
             }
             Purpose::Blobs => self.serve_blobs(connection),
@@ -100,7 +100,7 @@ impl Service for NodeService {
     }
 }
 
-pub(crate) fn answer<T: serde::Serialize>(
+pub(crate) fn send_reply<T: serde::Serialize>(
     connection: &mut Connection,
     reply: &T,
 ) -> Result<(), WireError> {
@@ -108,34 +108,34 @@ pub(crate) fn answer<T: serde::Serialize>(
 }
 
 /// Reads one request and passes it to the membership state machine. Returns `None` on timeout.
-pub(crate) fn ask_membership(
+pub(crate) fn call_membership(
     connection: &mut Connection,
     ping: &PingHandle,
 ) -> Result<Option<MembershipReply>, WireError> {
     let request: MembershipRequest = read_message(&mut connection.channel)?;
     let is_local = connection.is_local();
-    Ok(ping.ask(|reply| PingCommand::Request { request, is_local, reply }))
+    Ok(ping.call(|reply| PingCommand::Request { request, is_local, reply }))
 }
 
 impl NodeService {
-    fn serve_peer(&self, connection: &mut Connection, from: Server) -> Result<(), WireError> {
-        while connection.channel.wait(None)? {
+    fn serve_peer(&self, connection: &mut Connection, from: ServerId) -> Result<(), WireError> {
+        while connection.channel.wait_readable(None)? {
             let message: PeerMessage = match read_frame(&mut connection.channel)? {
                 Frame::Message(bytes) => match decode(&bytes) {
                     Ok(PeerMessage::Audit(entry)) => {
-                        self.shared.history.add(entry.at, &entry.node, &entry);
+                        self.shared.history.record(entry.at, &entry.node, &entry);
                         continue;
                     }
                     Ok(message) => message,
                     // The whole frame was consumed, so the stream is still in sync.
                     Err(error) => {
-                        count(&self.shared.counters.messages_bad);
+                        increment(&self.shared.counters.messages_bad);
                         log::warn!("message from {} dropped: {error}", from.node);
                         continue;
                     }
                 },
                 Frame::Chunk(_) => {
-                    count(&self.shared.counters.messages_bad);
+                    increment(&self.shared.counters.messages_bad);
                     continue;
                 }
             };
@@ -154,75 +154,75 @@ impl NodeService {
     /// Serves a client until it disconnects, then aborts its unfinished uploads, which no other
     /// client can commit.
     fn serve_client(&self, connection: &mut Connection) -> Result<(), WireError> {
-        let mut begun = BTreeSet::new();
-        let served = self.serve_requests(connection, &mut begun);
-        let begun: Vec<BlobId> = begun.into_iter().collect();
-        for blobs in begun.chunks(PUT_FILES_MAX) {
+        let mut open_uploads = BTreeSet::new();
+        let result = self.serve_requests(connection, &mut open_uploads);
+        let open_uploads: Vec<BlobId> = open_uploads.into_iter().collect();
+        for blobs in open_uploads.chunks(PUT_FILES_MAX) {
             let request = UploadRequest::PutAbort(blobs.to_vec()).into();
             // Best effort: nobody waits for the reply. A commit in progress is not aborted.
             let (reply, _) = bounded(1);
             let _ = self
-                .core_requests
-                .send_timeout(CoreRequest::Request { request, reply }, SEND_TIMEOUT);
+                .driver_requests
+                .send_timeout(DriverRequest::Request { request, reply }, SEND_TIMEOUT);
         }
-        served
+        result
     }
 
     fn serve_requests(
         &self,
         connection: &mut Connection,
-        begun: &mut BTreeSet<BlobId>,
+        open_uploads: &mut BTreeSet<BlobId>,
     ) -> Result<(), WireError> {
-        let mut was_told_to_leave = false;
-        while connection.channel.wait(None)? {
+        let mut leave_requested = false;
+        while connection.channel.wait_readable(None)? {
             let request: Request = read_message(&mut connection.channel)?;
             // A client repeats `leave` until the node has left.
             let is_leave = matches!(request, Request::Node(NodeRequest::Leave));
-            if !(is_leave && std::mem::replace(&mut was_told_to_leave, true)) {
-                self.note(connection.from, &request);
+            if !(is_leave && std::mem::replace(&mut leave_requested, true)) {
+                self.audit_request(connection.from, &request);
             }
-            let ended = request.ended_uploads();
-            let Some(reply) = self.reply(Some(connection), request)? else {
+            let finished_uploads = request.ended_uploads();
+            let Some(reply) = self.dispatch(Some(connection), request)? else {
                 return Ok(());
             };
             match &reply {
-                Reply::Placements(placements) => begun.extend(placements.iter().map(|it| it.blob)),
+                Reply::Placements(placements) => open_uploads.extend(placements.iter().map(|it| it.blob)),
                 Reply::Located(_) | Reply::Submitted(_) | Reply::Done => {
-                    begun.retain(|blob| !ended.contains(blob));
+                    open_uploads.retain(|blob| !finished_uploads.contains(blob));
                 }
                 _ => {}
             }
-            answer(connection, &reply)?;
+            send_reply(connection, &reply)?;
         }
         Ok(())
     }
 
     /// Handles a request from an in-process client.
     pub(crate) fn handle(&self, request: Request) -> Reply {
-        self.note(*self.shared.announced.read(), &request);
-        let reply = self.reply(None, request).ok().flatten();
+        self.audit_request(*self.shared.advertised_addr.read(), &request);
+        let reply = self.dispatch(None, request).ok().flatten();
         reply.unwrap_or(Reply::Refused(Refusal::Stopping))
     }
 
     /// If `request` is audited, records it in the history and broadcasts it to the other members.
-    fn note(&self, client: SocketAddr, request: &Request) {
-        if let Some(request) = audit::noteworthy(request) {
+    fn audit_request(&self, client: SocketAddr, request: &Request) {
+        if let Some(request) = audit::describe(request) {
             let (at, node) = (self.shared.clock.wall(), self.shared.me.node.clone());
             let entry = AuditEntry { at, client, node, request };
-            self.shared.history.add(at, &entry.node, &entry);
+            self.shared.history.record(at, &entry.node, &entry);
             // Best effort: the entry is in the local history either way.
-            let _ = self.core_requests.try_send(CoreRequest::Audit(entry));
+            let _ = self.driver_requests.try_send(DriverRequest::Audit(entry));
         }
     }
 
     /// Handles one request. Returns `None` if the client disconnects first.
-    fn reply(
+    fn dispatch(
         &self,
         connection: Option<&mut Connection>,
         request: Request,
     ) -> Result<Option<Reply>, WireError> {
         let Request::Connection(request) = request else {
-            return Ok(self.ask_core(connection.as_deref(), request));
+            return Ok(self.call_state_machine(connection.as_deref(), request));
         };
         Ok(Some(match request {
             ConnectionRequest::Stats => self.stats(),
@@ -230,17 +230,17 @@ impl NodeService {
                 Reply::Events(self.shared.history.lines(name.as_deref()))
             }
             ConnectionRequest::LocalModels => self.models.list(),
-            ConnectionRequest::Page(wish) => {
-                let page = self.shared.page.get();
+            ConnectionRequest::Page(action) => {
+                let page = self.shared.page_handler.get();
                 let page = page.ok_or("this node has no HTTP server: start it without --http off");
-                let to = outside(self.shared.announced.read().ip());
-                let addresses = page.map_err(Into::into).and_then(|page| page(wish, to));
-                addresses.map_or_else(|why| Reply::Refused(Refusal::Failed(why)), Reply::Page)
+                let ip = external_ip(self.shared.advertised_addr.read().ip());
+                let addresses = page.map_err(Into::into).and_then(|page| page(action, ip));
+                addresses.map_or_else(|reason| Reply::Refused(Refusal::Failed(reason)), Reply::Page)
             }
-            ConnectionRequest::Survey(folder) => self.survey(folder),
+            ConnectionRequest::ListShard(shard) => self.survey(shard),
             ConnectionRequest::Verify => self.verify(connection)?,
             ConnectionRequest::ReadLocalModel { file, offset } => self.models.read(&file, offset),
-            ConnectionRequest::Encode(texts) => self.encode(&texts),
+            ConnectionRequest::EmbedTexts(texts) => self.encode(&texts),
         }))
     }
 
@@ -251,20 +251,20 @@ impl NodeService {
             Some(_) => Err("the prompts are too long or too many: shorten them".into()),
             None => Err("this node has no text encoder: use another node".into()),
         };
-        encoded.map_or_else(|why| Reply::Refused(Refusal::Failed(why)), Reply::Encoded)
+        encoded.map_or_else(|reason| Reply::Refused(Refusal::Failed(reason)), Reply::Embeddings)
     }
 
     fn stats(&self) -> Reply {
-        let mut all = self.shared.counters.snapshot();
-        if let Some(stats) = self.ping.ask(|reply| PingCommand::Stats { reply }) {
+        let mut counters = self.shared.counters.snapshot();
+        if let Some(stats) = self.ping.call(|reply| PingCommand::Stats { reply }) {
             let named = stats.into_iter().map(|(name, value)| (name.into(), value));
-            all.extend(named);
+            counters.extend(named);
         }
-        Reply::Stats(all)
+        Reply::Stats(counters)
     }
 
-    fn survey(&self, folder: u8) -> Reply {
-        Reply::Survey(self.shared.me.clone(), self.blobs.survey(folder))
+    fn survey(&self, shard: u8) -> Reply {
+        Reply::ShardBlobs(self.shared.me.clone(), self.blobs.survey(shard))
     }
 
     /// Verifies all local replicas for `fsck`, streaming progress to the client.
@@ -272,40 +272,40 @@ impl NodeService {
         let mut verified = Verified::default();
         let clock = self.shared.clock;
         let mut last_progress = clock.now();
-        for folder in 0..SURVEY_FOLDERS {
-            let Some(held) = self.copies.folder_copies(folder as u8) else {
+        for shard in 0..BLOB_SHARDS {
+            let Some(listing) = self.scrubber.shard_replicas(shard as u8) else {
                 return Ok(Reply::Refused(Refusal::Busy));
             };
-            verified.orphaned += held.orphaned;
-            for (blob, bytes) in held.copies {
+            verified.orphaned += listing.orphaned;
+            for (blob, bytes) in listing.replicas {
                 // The scrubber reports a lost replica to the state machine.
-                let _ = self.copies.check(blob, |_| {
+                let _ = self.scrubber.verify(blob, |_| {
                     self.shared.fail_if_stopping()?;
                     if let Some(connection) = &mut connection
                         && last_progress + PROGRESS_INTERVAL <= clock.now()
                     {
                         last_progress = clock.now();
-                        answer(connection, &Reply::Verifying(folder.into()))?;
+                        send_reply(connection, &Reply::Verifying(shard.into()))?;
                     }
                     Ok::<(), WireError>(())
                 })?;
-                verified.copies += 1;
+                verified.replicas += 1;
                 verified.bytes += bytes;
             }
         }
-        let Some(held) = self.copies.folder_copies(0) else {
+        let Some(listing) = self.scrubber.shard_replicas(0) else {
             return Ok(Reply::Refused(Refusal::Busy));
         };
-        verified.lost = held.lost;
+        verified.lost = listing.lost;
         Ok(Reply::Verified(verified))
     }
 
     /// Blocks for the state machine's reply. Returns `None` if the client disconnects first.
-    fn ask_core(&self, connection: Option<&Connection>, request: Request) -> Option<Reply> {
+    fn call_state_machine(&self, connection: Option<&Connection>, request: Request) -> Option<Reply> {
         let (reply, replies) = bounded(1);
-        let request = CoreRequest::Request { request, reply };
-        if let Err(error) = self.core_requests.send_timeout(request, SEND_TIMEOUT) {
-            count(&self.shared.counters.requests_refused);
+        let request = DriverRequest::Request { request, reply };
+        if let Err(error) = self.driver_requests.send_timeout(request, SEND_TIMEOUT) {
+            increment(&self.shared.counters.requests_refused);
             let refusal = if error.is_timeout() { Refusal::Busy } else { Refusal::Stopping };
             return Some(Reply::Refused(refusal));
         }
@@ -330,44 +330,44 @@ impl NodeService {
 
     /// Proxies a client's connection to the member at `addr`.
     fn relay(&self, connection: &mut Connection, addr: SocketAddr) -> Result<(), WireError> {
-        let members = self.ask_core(Some(connection), NodeRequest::Members.into());
+        let members = self.call_state_machine(Some(connection), NodeRequest::Members.into());
         let is_member = |members: &[MemberInfo]| members.iter().any(|it| it.addr == addr);
         if !matches!(&members, Some(Reply::Members(members)) if is_member(members)) {
             return Ok(());
         }
-        let other = connect(addr, CONNECT_TIMEOUT)?;
+        let upstream = connect(addr, CONNECT_TIMEOUT)?;
         log::info!("relaying {} to {addr}", connection.from);
-        answer(connection, &())?;
-        let own = connection.channel.stream().clone();
-        own.set_read_timeout(None)?;
+        send_reply(connection, &())?;
+        let client = connection.channel.stream().clone();
+        client.set_read_timeout(None)?;
         // The stream is encrypted end to end. Either side may close it.
-        let pass = |mut from: &TcpStream, mut to: &TcpStream, end| {
+        let pipe = |mut from: &TcpStream, mut to: &TcpStream, how| {
             let _ = std::io::copy(&mut from, &mut to);
-            let _ = to.shutdown(end);
+            let _ = to.shutdown(how);
         };
         std::thread::scope(|scope| {
-            let forth = || pass(&own, &other, Shutdown::Both);
-            Builder::new().spawn_scoped(scope, forth)?;
-            pass(&other, &own, Shutdown::Write);
+            let to_upstream = || pipe(&client, &upstream, Shutdown::Both);
+            Builder::new().spawn_scoped(scope, to_upstream)?;
+            pipe(&upstream, &client, Shutdown::Write);
             Ok(())
         })
     }
 
     fn serve_blobs(&self, connection: &mut Connection) -> Result<(), WireError> {
-        while connection.channel.wait(None)? {
+        while connection.channel.wait_readable(None)? {
             match read_message(&mut connection.channel)? {
-                BlobRequest::Store { blobs, next, copies } => {
-                    return self.store(connection, &blobs, (&next, copies.into()));
+                BlobRequest::Store { blobs, downstream: next, replicas } => {
+                    return self.store_upload(connection, &blobs, (&next, replicas.into()));
                 }
                 BlobRequest::Read(blobs) if blobs.len() <= PUT_FILES_MAX => {
                     for blob in blobs {
-                        self.send(connection, blob)?;
+                        self.send_blob(connection, blob)?;
                     }
                     connection.channel.flush()?;
                 }
-                BlobRequest::Check(blobs) if blobs.len() <= PUT_FILES_MAX => self.check(&blobs)?,
+                BlobRequest::Check(blobs) if blobs.len() <= PUT_FILES_MAX => self.verify_replicas(&blobs)?,
                 // A reader on a slow link disconnects early, which is not an error.
-                BlobRequest::Sample => {
+                BlobRequest::BandwidthProbe => {
                     return bandwidth::send_sample(&mut connection.channel).or(Ok(()));
                 }
                 BlobRequest::Read(_) | BlobRequest::Check(_) => {
@@ -379,98 +379,98 @@ impl NodeService {
     }
 
     /// Verifies replicas after a reader has reported a digest mismatch.
-    fn check(&self, blobs: &[BlobId]) -> Result<(), WireError> {
+    fn verify_replicas(&self, blobs: &[BlobId]) -> Result<(), WireError> {
         for blob in blobs {
             // The scrubber reports a lost replica to the state machine.
-            let _ = self.copies.check(*blob, |_| self.shared.fail_if_stopping())?;
+            let _ = self.scrubber.verify(*blob, |_| self.shared.fail_if_stopping())?;
         }
         Ok(())
     }
 
     /// Stores an upload and forwards it to `replicas` of the `next` nodes (chain replication). The
     /// sender receives one acknowledgement per node.
-    fn store(
+    fn store_upload(
         &self,
         connection: &mut Connection,
         headers: &[BlobHeader],
-        (next, copies): (&[SocketAddr], usize),
+        (next, replicas): (&[SocketAddr], usize),
     ) -> Result<(), WireError> {
         let mut sizes = headers.iter().map(|header| header.bytes);
         let total = sizes.try_fold(0u64, u64::checked_add);
         if total.is_none() || headers.len() > PUT_FILES_MAX || next.len() > TARGETS_MAX {
             return Err(too_many_files());
         }
-        let incoming = Incoming::new(&self.blobs, headers);
-        let (answers, answered) = bounded(TARGETS_MAX + 1);
+        let incoming = IncomingUpload::new(&self.blobs, headers);
+        let (acks, ack_receiver) = bounded(TARGETS_MAX + 1);
         std::thread::scope(|scope| {
-            let end = incoming.end_later();
-            let begin = |name: &str| Builder::new().name(name.into());
-            if copies > 0 {
-                let (answers, incoming) = (answers.clone(), &incoming);
-                let pass_on = move || self.pass_on(incoming, headers, (next, copies), &answers);
-                begin("forward").spawn_scoped(scope, pass_on)?;
+            let close_guard = incoming.close_on_drop();
+            let named_thread = |name: &str| Builder::new().name(name.into());
+            if replicas > 0 {
+                let (acks, incoming) = (acks.clone(), &incoming);
+                let forward = move || self.forward(incoming, headers, (next, replicas), &acks);
+                named_thread("forward").spawn_scoped(scope, forward)?;
             }
             let stream = connection.channel.stream().clone();
-            let turn = self.uploads.begin(headers, stream);
+            let permit = self.uploads.begin(headers, stream);
             let stored = incoming.store(&mut connection.channel);
-            drop(turn);
+            drop(permit);
             match stored {
                 Err(StoreError::Wire(error)) => return Err(error),
                 Err(error) => {
-                    drop(end);
-                    return self.refuse(connection, &error.to_string());
+                    drop(close_guard);
+                    return self.reject_upload(connection, &error.to_string());
                 }
                 Ok(batch) => {
                     let sync = move || {
-                        let stored = self.sync(batch, headers);
-                        let _ = answers.send(BlobReply::Stored(0, stored));
+                        let stored = self.commit_upload(batch, headers);
+                        let _ = acks.send(BlobReply::Stored(0, stored));
                     };
-                    begin("sync").spawn_scoped(scope, sync)?;
+                    named_thread("sync").spawn_scoped(scope, sync)?;
                 }
             }
-            answer_all(connection, &answered)
+            relay_acks(connection, &ack_receiver)
         })
     }
 
     /// Streams an upload to the downstream nodes as it arrives, and sends their results to `acks`.
-    fn pass_on(
+    fn forward(
         &self,
-        incoming: &Incoming,
+        incoming: &IncomingUpload,
         headers: &[BlobHeader],
         targets: (&[SocketAddr], usize),
-        answers: &Sender<BlobReply>,
+        acks: &Sender<BlobReply>,
     ) {
-        let mut tell = |news| {
-            if let News::Answer(place, result) = news {
-                let _ = answers.send(BlobReply::Stored(place as u8 + 1, result));
+        let mut on_event = |event| {
+            if let PushEvent::Reply(index, result) = event {
+                let _ = acks.send(BlobReply::Stored(index as u8 + 1, result));
             }
-            !incoming.has_ended()
+            !incoming.is_closed()
         };
         let dialer = Dialer::new(self.shared.keyring.clone(), None);
         // Ends early only if the upload is incomplete. The sender then contacts the others itself.
-        let _ = push(&dialer, headers, targets, incoming, &mut tell);
+        let _ = push(&dialer, headers, targets, incoming, &mut on_event);
     }
 
     /// Makes the blobs durable and registers them with the state machine, which would otherwise
     /// garbage-collect them.
-    fn sync(&self, batch: BlobBatch, headers: &[BlobHeader]) -> Result<(), String> {
-        if let Err(error) = batch.finish() {
-            count(&self.shared.counters.uploads_refused);
+    fn commit_upload(&self, batch: BlobBatch, headers: &[BlobHeader]) -> Result<(), String> {
+        if let Err(error) = batch.commit() {
+            increment(&self.shared.counters.uploads_refused);
             log::error!("cannot commit an upload to disk: {error}");
             return Err(error.to_string());
         }
         let blobs = headers.iter().map(|header| header.blob).collect();
         let bytes = headers.iter().map(|header| header.bytes).sum();
         add(&self.shared.counters.blob_bytes_stored, bytes);
-        let known = ask(&self.core_requests, |reply| CoreRequest::Stored { blobs, reply });
-        known.map(drop).ok_or_else(|| Refusal::Busy.to_string())
+        let recorded = call_driver(&self.driver_requests, |reply| DriverRequest::Stored { blobs, reply });
+        recorded.map(drop).ok_or_else(|| Refusal::Busy.to_string())
     }
 
     /// Rejects an upload and tells the sender why.
-    fn refuse(&self, connection: &mut Connection, why: &str) -> Result<(), WireError> {
-        count(&self.shared.counters.uploads_refused);
-        log::error!("upload from {} failed: {why}", connection.from);
-        answer(connection, &BlobReply::Stored(0, Err(why.into())))?;
+    fn reject_upload(&self, connection: &mut Connection, reason: &str) -> Result<(), WireError> {
+        increment(&self.shared.counters.uploads_refused);
+        log::error!("upload from {} failed: {reason}", connection.from);
+        send_reply(connection, &BlobReply::Stored(0, Err(reason.into())))?;
         // Drain the bytes in flight, or the sender never gets to read the reason.
         let mut stream = &**connection.channel.stream();
         stream.shutdown(Shutdown::Write)?;
@@ -482,22 +482,22 @@ impl NodeService {
     ///
     /// A read error in mid-transfer is returned, because closing the connection is the only way to
     /// tell the reader that the remaining bytes will not come.
-    fn send(&self, connection: &mut Connection, blob: BlobId) -> Result<(), WireError> {
+    fn send_blob(&self, connection: &mut Connection, blob: BlobId) -> Result<(), WireError> {
         let mut reader = match self.blobs.open_unchecked(blob) {
             Ok(reader) => reader,
             Err(error) => {
-                let error = self.copies.report(blob, error);
+                let error = self.scrubber.report_if_lost(blob, error);
                 let refused = BlobReply::Refused(error.to_string());
                 return write_message(&mut connection.channel, &refused);
             }
         };
-        write_message(&mut connection.channel, &BlobReply::Sending(reader.left()))?;
-        add(&self.shared.counters.blob_bytes_read, reader.left());
-        let mut buffer = vec![0; CHUNK_MAX.min(reader.left() as usize)];
-        while reader.left() > 0 {
+        write_message(&mut connection.channel, &BlobReply::Sending(reader.remaining()))?;
+        add(&self.shared.counters.blob_bytes_read, reader.remaining());
+        let mut buffer = vec![0; CHUNK_MAX.min(reader.remaining() as usize)];
+        while reader.remaining() > 0 {
             match reader.read(&mut buffer) {
                 Ok(count) => write_chunk(&mut connection.channel, &buffer[..count])?,
-                Err(error) => return Err(broken(self.copies.report(blob, error))),
+                Err(error) => return Err(to_wire_error(self.scrubber.report_if_lost(blob, error))),
             }
         }
         Ok(())
@@ -505,26 +505,26 @@ impl NodeService {
 }
 
 /// Relays the local and downstream acknowledgements of an upload to its sender.
-fn answer_all(
+fn relay_acks(
     connection: &mut Connection,
-    answered: &Receiver<BlobReply>,
+    ack_receiver: &Receiver<BlobReply>,
 ) -> Result<(), WireError> {
-    let mut has_answered = false;
+    let mut local_ack_sent = false;
     loop {
-        match answered.recv_timeout(WAITING_PERIOD) {
+        match ack_receiver.recv_timeout(KEEPALIVE_INTERVAL) {
             Ok(reply) => {
-                has_answered |= matches!(reply, BlobReply::Stored(0, _));
-                answer(connection, &reply)?;
+                local_ack_sent |= matches!(reply, BlobReply::Stored(0, _));
+                send_reply(connection, &reply)?;
             }
             // No keepalives before the local sync is done, so that a hung disk causes a timeout.
-            Err(RecvTimeoutError::Timeout) if !has_answered => {}
-            Err(RecvTimeoutError::Timeout) => answer(connection, &BlobReply::Waiting)?,
+            Err(RecvTimeoutError::Timeout) if !local_ack_sent => {}
+            Err(RecvTimeoutError::Timeout) => send_reply(connection, &BlobReply::Waiting)?,
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
     }
 }
 
-fn broken(error: DiskError) -> WireError {
+fn to_wire_error(error: DiskError) -> WireError {
     std::io::Error::other(error).into()
 }
 

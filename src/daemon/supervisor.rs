@@ -18,7 +18,7 @@ use crate::worker::priority::Priority;
 
 /// Why the process exits.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum ExitReason {
     /// A user or a signal stopped it.
     Requested,
     /// The node has left the cluster.
@@ -35,12 +35,12 @@ pub enum Ending {
 pub struct ThreadSupervisor {
     clock: Clock,
     handles: Arc<Mutex<Vec<JoinHandle<()>>>>,
-    ending: Sender<Ending>,
+    exit_sender: Sender<ExitReason>,
     stopping: Arc<AtomicBool>,
 }
 
 /// Reports a thread's outcome on drop, so that panics are reported too.
-struct ExitReport {
+struct ExitGuard {
     supervisor: ThreadSupervisor,
     name: String,
     /// Whether the thread must keep running until shutdown.
@@ -48,7 +48,7 @@ struct ExitReport {
     result: Result<(), String>,
 }
 
-impl Drop for ExitReport {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
         let stopping = self.supervisor.is_stopping();
         let error = match &self.result {
@@ -57,18 +57,18 @@ impl Drop for ExitReport {
             Ok(()) if self.permanent && !stopping => "exited unexpectedly".to_string(),
             Ok(()) => return,
         };
-        let failed = Ending::Failed(format!("thread {} failed: {error}", self.name));
-        self.supervisor.end_process(failed);
+        let failed = ExitReason::Failed(format!("thread {} failed: {error}", self.name));
+        self.supervisor.request_exit(failed);
     }
 }
 
 impl ThreadSupervisor {
     /// Creates a supervisor, and the channel that receives the first exit reason.
-    pub fn new(clock: Clock) -> (ThreadSupervisor, Receiver<Ending>) {
-        let (ending, endings) = bounded(1);
+    pub fn new(clock: Clock) -> (ThreadSupervisor, Receiver<ExitReason>) {
+        let (exit_sender, exit_reasons) = bounded(1);
         let supervisor =
-            ThreadSupervisor { clock, handles: Arc::default(), ending, stopping: Arc::default() };
-        (supervisor, endings)
+            ThreadSupervisor { clock, handles: Arc::default(), exit_sender, stopping: Arc::default() };
+        (supervisor, exit_reasons)
     }
 
     /// Spawns a thread that must run until shutdown. Returning earlier counts as a failure.
@@ -95,15 +95,15 @@ impl ThreadSupervisor {
         permanent: bool,
         body: impl FnOnce() -> Result<(), String> + Send + 'static,
     ) -> Result<(), String> {
-        let report =
-            ExitReport { supervisor: self.clone(), name: name.into(), permanent, result: Ok(()) };
+        let guard =
+            ExitGuard { supervisor: self.clone(), name: name.into(), permanent, result: Ok(()) };
         let handle = thread::Builder::new()
             .name(name.into())
             .spawn(move || {
                 // Move the whole guard into the thread, so that a panic in `body` drops it here.
-                let mut report = report;
+                let mut guard = guard;
                 Priority::Responsive.apply();
-                report.result = body();
+                guard.result = body();
             })
             .map_err(|error| {
                 format!("cannot start thread {name}: {error}: raise the thread limit")
@@ -115,8 +115,8 @@ impl ThreadSupervisor {
     }
 
     /// Asks the main thread to shut the process down. The first reason wins.
-    pub fn end_process(&self, ending: Ending) {
-        let _ = self.ending.try_send(ending);
+    pub fn request_exit(&self, reason: ExitReason) {
+        let _ = self.exit_sender.try_send(reason);
     }
 
     /// Marks the start of shutdown, after which permanent threads may exit.
@@ -136,15 +136,15 @@ impl ThreadSupervisor {
         loop {
             let mut handles = self.handles.lock();
             handles.retain(|handle| !handle.is_finished());
-            let late: Vec<String> = handles
+            let running: Vec<String> = handles
                 .iter()
                 .filter_map(|handle| handle.thread().name())
                 .filter(|name| name.starts_with(prefix))
                 .map(String::from)
                 .collect();
             drop(handles);
-            if late.is_empty() || self.clock.now() > deadline {
-                return late;
+            if running.is_empty() || self.clock.now() > deadline {
+                return running;
             }
             thread::sleep(Duration::from_millis(2));
         }

@@ -8,22 +8,22 @@ use std::sync::atomic::AtomicUsize;
 
 use clap::Parser;
 use crossbeam_channel::{bounded, never};
-use dlc_model::backend::{Network, NetworkLoader};
+use dlc_model::backend::{Backend, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_node::Node;
-use dlc_node::io::{NodeEvent, Output, Start};
+use dlc_node::io::{NodeEvent, Output, StartupState};
 use dlc_protocol::peer::{Hello, PeerMessage, Purpose};
 use dlc_protocol::raft::{Entry, Payload};
 use dlc_protocol::read_message;
 use dlc_protocol::scheduler::{
-    AssignedInput, Assignment, AssignmentId, Hint, ModelFiles, Outcome, TaskResult, Wanted,
+    AssignedInput, Assignment, AssignmentId, PrefetchHint, ModelFiles, Outcome, TaskResult, OutputKind,
 };
-use dlc_protocol::sdfs::Located;
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{
-    Blob, BlobId, Condition, Digest, FileName, Incarnation, Index, JobId, Member, MemberState,
+    Blob, BlobId, Health, Digest, FileName, Incarnation, Index, JobId, Member, MemberState,
     NodeId, StorageId, Term, Time, WallTime,
 };
-use dlc_raft::{LogWrite, Recovered, Snapshot};
+use dlc_raft::{LogWrite, PersistentState, Snapshot};
 use dlc_scheduler::jobs::Jobs;
 use dlc_transport::bind;
 use dlc_transport::secure::{Key, Keyring};
@@ -31,32 +31,32 @@ use test_fixtures::model;
 use test_support::accept;
 
 use super::membership::ping::{PingCommand, PingHandle};
-use super::node_driver::{Devices, Inputs, NodeDriver};
-use super::node_request::CoreRequest;
-use super::storage::reader::Reader;
-use super::storage::scrub::CopyChecker;
+use super::node_driver::{OutputChannels, InputChannels, NodeDriver};
+use super::node_request::DriverRequest;
+use super::storage::reader::ReplicaReader;
+use super::storage::scrub::Scrubber;
 use super::storage::writers::DiskCommand;
-use super::worker::infer::Task;
-use super::worker::load::{LoadCommand, LoadThread, Loaded, Networks};
-use super::worker::preprocess::PrepareThread;
+use super::worker::infer::DecodedTask;
+use super::worker::load::{LoadCommand, LoadThread, LoadedModel, ModelCache};
+use super::worker::preprocess::PreprocessThread;
 use super::*;
 use crate::config::NodeArguments;
 use crate::membership::ping;
 use crate::net::peers;
 use crate::storage::disk::tests::small_disk;
-use crate::storage::disk::{Blobs, DataDirectory, FREE_BYTES_MIN, Journal};
+use crate::storage::disk::{BlobStore, DataDirectory, FREE_BYTES_MIN, Journal};
 use crate::storage::{fetch, writers};
 use crate::worker::{infer, load};
 
-const PATIENCE: Duration = test_support::TIMEOUT;
+const TIMEOUT: Duration = test_support::TIMEOUT;
 
-fn server(name: &str) -> Server {
-    Server { node: NodeId::new(name).expect("a valid name"), storage: StorageId(7) }
+fn server_id(name: &str) -> ServerId {
+    ServerId { node: NodeId::new(name).expect("a valid name"), storage: StorageId(7) }
 }
 
-fn shared(name: &str) -> (Arc<Shared>, Receiver<Ending>) {
+fn shared(name: &str) -> (Arc<Shared>, Receiver<ExitReason>) {
     let addr = ([127, 0, 0, 1], 1).into();
-    Shared::new(server(name), addr, Some(ClusterId(1)), keyring())
+    Shared::new(server_id(name), addr, Some(ClusterId(1)), keyring())
 }
 
 fn blob(counter: u64) -> BlobId {
@@ -64,7 +64,7 @@ fn blob(counter: u64) -> BlobId {
     BlobId { term, counter }
 }
 
-fn store(blobs: &Blobs, counter: u64, content: &[u8]) {
+fn store(blobs: &BlobStore, counter: u64, content: &[u8]) {
     let name = FileName::new("f").expect("a valid name");
     let length = content.len() as u64;
     let mut writer = blobs.create(blob(counter), &name, length).expect("enough space");
@@ -73,21 +73,21 @@ fn store(blobs: &Blobs, counter: u64, content: &[u8]) {
 }
 
 struct Holder {
-    node: Running,
+    node: Daemon,
     _directory: tempfile::TempDir,
 }
 
 /// Starts a node that holds these blobs.
 fn holder(contents: &[(u64, Vec<u8>)]) -> Holder {
-    let at = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let name = NodeId::new("holder").expect("a valid name");
-    drop(DataDirectory::open(at.path(), &name, true, StorageId(9)).expect("opened"));
-    let (blobs, _) = Blobs::open(at.path()).expect("opened");
+    drop(DataDirectory::open(dir.path(), &name, true, StorageId(9)).expect("opened"));
+    let (blobs, _) = BlobStore::open(dir.path()).expect("opened");
     for (counter, content) in contents {
         store(&blobs, *counter, content);
     }
-    let node = start_node("holder", at.path()).expect("started");
-    Holder { node, _directory: at }
+    let node = start_node("holder", dir.path()).expect("started");
+    Holder { node, _directory: dir }
 }
 
 fn keyring() -> Keyring {
@@ -95,17 +95,17 @@ fn keyring() -> Keyring {
 }
 
 /// Starts a node that does not join.
-fn start_node(name: &str, at: &Path) -> Result<Running, StartError> {
+fn start_node(name: &str, dir: &Path) -> Result<Daemon, StartError> {
     let mut arguments = NodeArguments::parse_from(["node", "--scrub=0", "--name", name]);
-    arguments.data_dir = Some(at.into());
+    arguments.data_dir = Some(dir.into());
     let bound = bind(([127, 0, 0, 1], 0).into()).expect("bound");
-    let classifier = Box::new(BrightnessClassifier::default());
+    let loader = Box::new(BrightnessLoader::default());
     let directory = open_directory(&mut arguments, &bound)?;
-    start(&arguments, directory, keyring(), bound, classifier)
+    start(&arguments, directory, keyring(), bound, loader)
 }
 
-fn target(name: &str, addr: SocketAddr) -> Member {
-    let Server { node, storage } = server(name);
+fn member(name: &str, addr: SocketAddr) -> Member {
+    let ServerId { node, storage } = server_id(name);
     Member {
         node,
         storage,
@@ -113,7 +113,7 @@ fn target(name: &str, addr: SocketAddr) -> Member {
         addr,
         joined: WallTime(0),
         state: MemberState::Alive,
-        condition: Condition::default(),
+        health: Health::default(),
     }
 }
 
@@ -122,8 +122,8 @@ fn unused_address() -> SocketAddr {
     ([127, 0, 0, 1], 1).into()
 }
 
-fn located(counter: u64, content: &[u8], sources: Vec<Member>) -> Located {
-    Located {
+fn located(counter: u64, content: &[u8], sources: Vec<Member>) -> LocatedBlob {
+    LocatedBlob {
         blob: Blob {
             id: blob(counter),
             name: FileName::new("f").expect("a valid name"),
@@ -136,44 +136,44 @@ fn located(counter: u64, content: &[u8], sources: Vec<Member>) -> Located {
 
 /// Loads stub models that classify images as dark or bright, and counts the loads.
 #[derive(Default)]
-struct BrightnessClassifier(Arc<AtomicUsize>);
+struct BrightnessLoader(Arc<AtomicUsize>);
 
-impl NetworkLoader for BrightnessClassifier {
-    fn load(&mut self, m: &Manifest, w: &[u8]) -> Result<Box<dyn Network>, String> {
+impl BackendLoader for BrightnessLoader {
+    fn load(&mut self, manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Backend>, String> {
         self.0.fetch_add(1, Ordering::SeqCst);
-        match w {
-            b"weights" => Ok(Box::new(BrightnessNetwork(m.input.len()))),
+        match weights {
+            b"weights" => Ok(Box::new(BrightnessBackend(manifest.input.len()))),
             _ => Err("invalid weights".into()),
         }
     }
 
-    fn images_at_once(&self) -> u16 {
+    fn parallelism(&self) -> u16 {
         1
     }
 }
 
 /// A stub backend. The field is the length of one input tensor.
-pub(crate) struct BrightnessNetwork(pub(crate) usize);
+pub(crate) struct BrightnessBackend(pub(crate) usize);
 
-impl Network for BrightnessNetwork {
+impl Backend for BrightnessBackend {
     fn classify(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
         assert_eq!(pixels.len(), count * self.0);
         // A grey image yields NaN.
-        let answer = |input: &[f32]| match input[0] {
+        let probabilities = |input: &[f32]| match input[0] {
             0.2..0.4 => vec![f32::NAN, 0.5],
             0.5.. => vec![0.25, 0.75],
             _ => vec![0.75, 0.25],
         };
-        Ok(pixels.chunks(self.0).map(answer).collect())
+        Ok(pixels.chunks(self.0).map(probabilities).collect())
     }
 
-    fn features(&self, _: &[f32], _: usize) -> Result<Vec<Vec<f32>>, String> {
+    fn embed(&self, _: &[f32], _: usize) -> Result<Vec<Vec<f32>>, String> {
         Err("the stub model has no embeddings".into())
     }
 }
 
 #[test]
-fn copies_come_from_the_first_source_that_has_the_right_bytes() {
+fn fetch_uses_the_first_source_with_a_matching_digest() {
     let contents: Vec<(u64, Vec<u8>)> = [(1, 10), (2, 0), (3, 2_000_000), (4, 700)]
         .map(|(counter, length)| (counter, vec![counter as u8; length]))
         .into();
@@ -182,39 +182,39 @@ fn copies_come_from_the_first_source_that_has_the_right_bytes() {
     let wrong: Vec<(u64, Vec<u8>)> =
         contents.iter().map(|(counter, content)| (*counter, vec![99; content.len()])).collect();
     let bad = holder(&wrong);
-    let at = tempfile::tempdir().expect("a temporary directory");
-    let (blobs, _) = Blobs::open(at.path()).expect("opened");
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (blobs, _) = BlobStore::open(dir.path()).expect("opened");
     let blobs = Arc::new(blobs);
-    let (shared, _endings) = shared("me");
+    let (shared, _exit_reasons) = shared("me");
     let sources = vec![
-        target("dead", unused_address()),
-        target("bad", bad.node.addr()),
-        target("good", good.node.addr()),
-        target("me", unused_address()),
+        member("dead", unused_address()),
+        member("bad", bad.node.addr()),
+        member("good", good.node.addr()),
+        member("me", unused_address()),
     ];
-    let mut order: Vec<Located> = contents
+    let mut request: Vec<LocatedBlob> = contents
         .iter()
         .map(|(counter, content)| located(*counter, content, sources.clone()))
         .collect();
     let mut huge = located(5, b"no disk has room for it", sources);
     huge.blob.bytes = 1 << 50;
-    order.push(huge);
-    order.push(located(6, b"no sources", vec![]));
-    let (orders, ordered) = bounded(1);
+    request.push(huge);
+    request.push(located(6, b"no sources", vec![]));
+    let (requests, request_queue) = bounded(1);
     let (results, done) = bounded(1);
-    orders.send(order).expect("sent");
-    drop(orders);
-    fetch::run(ordered, blobs.clone(), shared, 100, results).expect("ended");
+    requests.send(request).expect("sent");
+    drop(requests);
+    fetch::run(request_queue, blobs.clone(), shared, 100, results).expect("ended");
     let Ok(NodeEvent::Fetched(fetched)) = done.recv() else {
         panic!("no report");
     };
-    let wanted = [(1, true), (2, true), (3, true), (4, true), (5, false), (6, false)];
-    assert_eq!(fetched, wanted.map(|(counter, ok)| (blob(counter), ok)));
+    let expected = [(1, true), (2, true), (3, true), (4, true), (5, false), (6, false)];
+    assert_eq!(fetched, expected.map(|(counter, ok)| (blob(counter), ok)));
     for (counter, content) in contents {
         assert_eq!(blobs.read(blob(counter)).expect("stored"), content);
     }
     assert!(blobs.read(blob(5)).is_err());
-    let incoming = std::fs::read_dir(at.path().join("incoming")).expect("listed");
+    let incoming = std::fs::read_dir(dir.path().join("incoming")).expect("listed");
     assert_eq!(incoming.count(), 0);
 }
 
@@ -243,20 +243,20 @@ pub(crate) fn manifest() -> Manifest {
 
 /// A preprocessing stage that reads from `blobs`, with the receivers of its task results and of its
 /// lost-replica reports.
-fn prepare_thread(
-    blobs: Arc<Blobs>,
-    infer: Sender<Task>,
-) -> (PrepareThread, Receiver<NodeEvent>, Receiver<CoreRequest>) {
+fn preprocess_thread(
+    blobs: Arc<BlobStore>,
+    infer: Sender<DecodedTask>,
+) -> (PreprocessThread, Receiver<NodeEvent>, Receiver<DriverRequest>) {
     let (shared, _) = shared("me");
     let (results, done) = bounded(node_driver::RESULTS_MAX);
-    let (core_requests, reports) = bounded(4);
-    let copies = CopyChecker { blobs, shared: shared.clone(), core_requests };
-    let thread = PrepareThread {
-        reader: Reader::new(&copies),
+    let (driver_requests, reports) = bounded(4);
+    let scrubber = Scrubber { blobs, shared: shared.clone(), driver_requests };
+    let thread = PreprocessThread {
+        reader: ReplicaReader::new(&scrubber),
         shared,
         results,
         infer,
-        networks: Networks::default(),
+        models: ModelCache::default(),
         prefetcher: Default::default(),
     };
     (thread, done, reports)
@@ -267,31 +267,31 @@ struct Workers {
     tasks: Sender<(Assignment, Time)>,
     results: Receiver<NodeEvent>,
     loads: Arc<AtomicUsize>,
-    reports: Receiver<CoreRequest>,
+    reports: Receiver<DriverRequest>,
     shared: Arc<Shared>,
 }
 
 /// Starts the `load`, `preprocess` and `infer` threads on `blobs`.
-fn workers(blobs: Arc<Blobs>) -> Workers {
+fn workers(blobs: Arc<BlobStore>) -> Workers {
     let (load, commands) = bounded(1);
     let (tasks, assignments) = bounded(1);
     let (infer, decoded) = bounded(1);
-    let (preparing, done, reports) = prepare_thread(blobs, infer);
-    let (shared, results) = (preparing.shared.clone(), preparing.results.clone());
-    let classifier = BrightnessClassifier::default();
-    let loads = classifier.0.clone();
-    let loading = LoadThread {
-        reader: Reader::new(&preparing.reader.copies),
-        loader: Box::new(classifier),
-        networks: preparing.networks.clone(),
+    let (preprocessor, done, reports) = preprocess_thread(blobs, infer);
+    let (shared, results) = (preprocessor.shared.clone(), preprocessor.results.clone());
+    let loader = BrightnessLoader::default();
+    let loads = loader.0.clone();
+    let load_thread = LoadThread {
+        reader: ReplicaReader::new(&preprocessor.reader.scrubber),
+        loader: Box::new(loader),
+        models: preprocessor.models.clone(),
         results: results.clone(),
     };
-    let (supervisor, counted) = (&shared.supervisor, shared.clone());
-    let networks = preparing.networks.clone();
+    let (supervisor, infer_shared) = (&shared.supervisor, shared.clone());
+    let models = preprocessor.models.clone();
     let started = [
-        supervisor.spawn("load", move || loading.run(commands)),
-        supervisor.spawn("preprocess", move || preparing.run(assignments)),
-        supervisor.spawn("infer", move || infer::run(decoded, results, &networks, &counted)),
+        supervisor.spawn("load", move || load_thread.run(commands)),
+        supervisor.spawn("preprocess", move || preprocessor.run(assignments)),
+        supervisor.spawn("infer", move || infer::run(decoded, results, &models, &infer_shared)),
     ];
     assert!(started.iter().all(Result::is_ok));
     Workers { load, tasks, results: done, loads, reports, shared }
@@ -304,7 +304,7 @@ fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
         job: JobId(0),
         model: ("m".into(), Digest::of(b"weights")),
         inputs,
-        wanted: Wanted::Label,
+        output_kind: OutputKind::Label,
         hints: Vec::new(),
         holders,
     }
@@ -325,28 +325,28 @@ fn load(weights: &[u8], counters: (u64, u64)) -> LoadCommand {
 }
 
 #[test]
-fn a_task_gets_one_row_for_each_input_wherever_its_bytes_are() {
+fn task_yields_one_row_per_local_remote_or_failed_input() {
     let remote = holder(&[(30, png(255)), (31, png(0))]);
-    let at = tempfile::tempdir().expect("a temporary directory");
-    let (blobs, _) = Blobs::open(at.path()).expect("opened");
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (blobs, _) = BlobStore::open(dir.path()).expect("opened");
     store(&blobs, 1, MANIFEST.as_bytes());
     store(&blobs, 2, b"weights");
     store(&blobs, 10, &png(0));
     store(&blobs, 11, b"text, named .png");
     store(&blobs, 12, &png(200));
     store(&blobs, 13, &png(80));
-    let corrupt = at.path().join("blobs/0c/2-12");
+    let corrupt = dir.path().join("blobs/0c/2-12");
     let mut bytes = std::fs::read(&corrupt).expect("read");
     bytes[20] ^= 1;
     std::fs::write(&corrupt, bytes).expect("written");
     let workers = workers(Arc::new(blobs));
     workers.load.send(load(b"weights", (1, 2))).expect("sent");
-    let loaded = workers.results.recv_timeout(PATIENCE).expect("a load result");
+    let loaded = workers.results.recv_timeout(TIMEOUT).expect("a load result");
     assert!(
-        matches!(&loaded, NodeEvent::ModelLoaded { network, result: Ok(_), .. } if network.0 == "m"),
+        matches!(&loaded, NodeEvent::ModelLoaded { model, result: Ok(_), .. } if model.0 == "m"),
         "{loaded:?}"
     );
-    let holders = vec![target("dead", unused_address()), target("holder", remote.node.addr())];
+    let holders = vec![member("dead", unused_address()), member("holder", remote.node.addr())];
     let inputs = vec![
         assigned(7, 10, &png(0), vec![]),
         assigned(3, 30, &png(255), vec![0, 1]),
@@ -358,10 +358,10 @@ fn a_task_gets_one_row_for_each_input_wherever_its_bytes_are() {
     ];
     let task = (assignment(inputs, holders), Time(0));
     workers.tasks.send(task).expect("sent");
-    let healed = workers.reports.recv_timeout(PATIENCE).expect("a report");
-    assert!(matches!(healed, CoreRequest::Corrupt(id) if id == blob(12)));
+    let report = workers.reports.recv_timeout(TIMEOUT).expect("a report");
+    assert!(matches!(report, DriverRequest::Corrupt(id) if id == blob(12)));
     let Ok(NodeEvent::TaskDone(TaskResult { rows, waited, .. })) =
-        workers.results.recv_timeout(PATIENCE)
+        workers.results.recv_timeout(TIMEOUT)
     else {
         panic!("no rows");
     };
@@ -370,8 +370,8 @@ fn a_task_gets_one_row_for_each_input_wherever_its_bytes_are() {
     assert_eq!(rows.len(), 7, "{rows:?}");
     assert_eq!(rows[0], (3, label("bright")));
     assert!(matches!(&rows[1], (4, Outcome::Error(e)) if e.contains("not an image")));
-    assert!(matches!(&rows[2], (5, Outcome::Unread(e)) if e.contains("is damaged")));
-    assert!(matches!(&rows[3], (6, Outcome::Unread(e)) if e.contains("no replica")));
+    assert!(matches!(&rows[2], (5, Outcome::Unavailable(e)) if e.contains("is damaged")));
+    assert!(matches!(&rows[3], (6, Outcome::Unavailable(e)) if e.contains("no replica")));
     assert_eq!(rows[4], (7, label("dark")));
     assert_eq!(rows[5], (8, label("dark")));
     // A non-finite output fails only its own row, not the rest of the batch.
@@ -379,20 +379,20 @@ fn a_task_gets_one_row_for_each_input_wherever_its_bytes_are() {
 }
 
 #[test]
-fn what_a_task_may_ask_for_next_is_read_and_decoded_ahead() {
-    let at = tempfile::tempdir().expect("a temporary directory");
-    let (blobs, _) = Blobs::open(at.path()).expect("opened");
+fn hinted_inputs_are_prefetched() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (blobs, _) = BlobStore::open(dir.path()).expect("opened");
     for (counter, brightness) in [(10, 0), (11, 80), (12, 255)] {
         store(&blobs, counter, &png(brightness));
     }
     let blobs = Arc::new(blobs);
     let (infer, tasks) = bounded(2);
-    let (mut prepare, _results, _reports) = prepare_thread(blobs.clone(), infer);
+    let (mut preprocessor, _results, _reports) = preprocess_thread(blobs.clone(), infer);
     let key = ("m".to_string(), Digest::of(b"weights"));
-    let loaded = Loaded { network: Box::new(BrightnessNetwork(4)), manifest: manifest() };
-    prepare.networks.insert(key.clone(), Time(0), loaded);
+    let loaded = LoadedModel { backend: Box::new(BrightnessBackend(4)), manifest: manifest() };
+    preprocessor.models.insert(key.clone(), Time(0), loaded);
     let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
-    first.hints = vec![Hint {
+    first.hints = vec![PrefetchHint {
         model: key,
         inputs: vec![
             assigned(1, 11, &png(80), vec![]),
@@ -400,15 +400,15 @@ fn what_a_task_may_ask_for_next_is_read_and_decoded_ahead() {
             assigned(3, 99, b"nowhere", vec![]),
         ],
     }];
-    assert!(prepare.prepare(first, Time(0)));
+    assert!(preprocessor.preprocess(first, Time(0)));
     let (waiting, next) = bounded(1);
     let task = (assignment(vec![], vec![]), Time(0));
     waiting.send(task).expect("the channel is empty");
-    prepare.prefetch(&next);
-    assert!(!prepare.prefetcher.is_idle(), "prefetching must yield to a waiting task");
+    preprocessor.prefetch(&next);
+    assert!(!preprocessor.prefetcher.is_idle(), "prefetching must yield to a waiting task");
     next.recv().expect("the task is queued");
-    prepare.prefetch(&next);
-    assert!(prepare.prefetcher.is_idle());
+    preprocessor.prefetch(&next);
+    assert!(preprocessor.prefetcher.is_idle());
     // Remove the replicas to prove that they are not read again.
     blobs.remove(&[blob(11), blob(12)]).expect("removed");
     let inputs = vec![
@@ -416,26 +416,26 @@ fn what_a_task_may_ask_for_next_is_read_and_decoded_ahead() {
         assigned(3, 99, b"nowhere", vec![]),
         assigned(1, 11, &png(80), vec![]),
     ];
-    assert!(prepare.prepare(assignment(inputs, vec![]), Time(0)));
-    let Task { indices, pixels, result, .. } = tasks.try_iter().last().expect("a task");
+    assert!(preprocessor.preprocess(assignment(inputs, vec![]), Time(0)));
+    let DecodedTask { indices, pixels, result, .. } = tasks.try_iter().last().expect("a task");
     assert_eq!((&indices[..], pixels.len()), (&[2, 1][..], 8));
     assert!(pixels[0] > pixels[4], "{pixels:?}");
-    assert!(matches!(&result.rows[..], [(3, Outcome::Unread(_))]));
+    assert!(matches!(&result.rows[..], [(3, Outcome::Unavailable(_))]));
 }
 
 #[test]
-fn jobs_whose_accuracy_is_computed_leave_room_for_networks() {
-    let (shared, _endings) = shared("me");
-    let start = Start {
-        me: server("me"),
-        wall: WallTime(0),
-        recovered: Recovered::default(),
-        held: vec![],
+fn accuracy_commands_leave_capacity_for_model_loads() {
+    let (shared, _exit_reasons) = shared("me");
+    let start = StartupState {
+        me: server_id("me"),
+        wall_time: WallTime(0),
+        recovered: PersistentState::default(),
+        local_blobs: vec![],
         seed: 1,
         snapshot_bytes: 1 << 20,
-        images: 1,
+        parallelism: 1,
     };
-    let inputs = Inputs {
+    let inputs = InputChannels {
         stop: never(),
         events: never(),
         views: never(),
@@ -445,7 +445,7 @@ fn jobs_whose_accuracy_is_computed_leave_room_for_networks() {
     };
     let (log, _writes) = bounded(writers::WRITES_MAX);
     let (load, commands) = bounded(load::COMMANDS_MAX);
-    let devices = Devices {
+    let outputs = OutputChannels {
         ping: PingHandle::new().expect("an eventfd").0,
         log,
         disk: bounded(1).0,
@@ -453,10 +453,10 @@ fn jobs_whose_accuracy_is_computed_leave_room_for_networks() {
         fetch_new: bounded(1).0,
         result_files: bounded(1).0,
         load,
-        prepare: bounded(1).0,
+        preprocess: bounded(1).0,
         results: bounded(1).0,
     };
-    let mut driver = NodeDriver::new(Node::new(start, Time(0)), shared, inputs, devices);
+    let mut driver = NodeDriver::new(Node::new(start, Time(0)), shared, inputs, outputs);
     let mut jobs = Jobs::default();
     for _ in 0..20 {
         let job = jobs.submit(&model("m"), "x", 1, 1, WallTime(0), Arc::default());
@@ -465,28 +465,28 @@ fn jobs_whose_accuracy_is_computed_leave_room_for_networks() {
             labels: located(1, b"", vec![]),
         };
         driver.handle_output(compute).expect("queued");
-        driver.carry_out().expect("sent");
+        driver.drain_outputs().expect("sent");
     }
     let LoadCommand::Load(files, needed) = self::load(b"weights", (1, 2)) else {
         panic!("expected a load command");
     };
-    let network = Output::Load { files, needed };
-    driver.handle_output(network).expect("capacity for a model load");
+    let output = Output::Load { files, needed };
+    driver.handle_output(output).expect("capacity for a model load");
     let (mut computed, mut loaded) = (0, 0);
     while let Ok(command) = commands.try_recv() {
         match command {
             LoadCommand::ComputeAccuracy(..) => computed += 1,
             LoadCommand::Load(..) => loaded += 1,
         }
-        driver.carry_out().expect("sent");
+        driver.drain_outputs().expect("sent");
     }
     assert_eq!((computed, loaded), (20, 1));
 }
 
 #[test]
-fn a_network_that_cannot_be_loaded_says_why_and_its_tasks_are_tried_again() {
-    let at = tempfile::tempdir().expect("a temporary directory");
-    let (blobs, _) = Blobs::open(at.path()).expect("opened");
+fn failed_model_load_reports_its_reason_and_leaves_tasks_retryable() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (blobs, _) = BlobStore::open(dir.path()).expect("opened");
     store(&blobs, 1, MANIFEST.as_bytes());
     store(&blobs, 2, b"rubbish");
     store(&blobs, 10, &png(0));
@@ -496,7 +496,7 @@ fn a_network_that_cannot_be_loaded_says_why_and_its_tasks_are_tried_again() {
         (load(b"weights", (1, 3)), "no replica could be read"),
     ] {
         workers.load.send(command).expect("sent");
-        let loaded = workers.results.recv_timeout(PATIENCE).expect("a load result");
+        let loaded = workers.results.recv_timeout(TIMEOUT).expect("a load result");
         assert!(
             matches!(&loaded, NodeEvent::ModelLoaded { result: Err(error), .. } if error.reason().contains(reason)),
             "{loaded:?}"
@@ -505,49 +505,49 @@ fn a_network_that_cannot_be_loaded_says_why_and_its_tasks_are_tried_again() {
     assert_eq!(workers.loads.load(Ordering::SeqCst), 1);
     let task = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
     workers.tasks.send((task, Time(0))).expect("sent");
-    let done = workers.results.recv_timeout(PATIENCE).expect("rows");
+    let done = workers.results.recv_timeout(TIMEOUT).expect("rows");
     let NodeEvent::TaskDone(TaskResult { rows, .. }) = done else {
         panic!("{done:?}");
     };
-    assert!(matches!(&rows[..], [(0, Outcome::Unread(e))] if e.contains("not loaded")));
+    assert!(matches!(&rows[..], [(0, Outcome::Unavailable(e))] if e.contains("not loaded")));
     workers.shared.supervisor.set_stopping();
     drop((workers.load, workers.tasks));
-    assert_eq!(workers.shared.supervisor.join("", PATIENCE), [""; 0]);
+    assert_eq!(workers.shared.supervisor.join("", TIMEOUT), [""; 0]);
 }
 
 #[test]
-fn a_thread_that_dies_ends_the_process_with_its_name() {
-    for (name, body, wanted) in [
+fn thread_failure_stops_the_process_and_names_the_thread() {
+    for (name, body, expected) in [
         ("panics", (|| panic!("on purpose")) as fn() -> Result<(), String>, "panicked"),
         ("fails", || Err("disk on fire".into()), "disk on fire"),
         ("returns", || Ok(()), "exited unexpectedly"),
     ] {
-        let (supervisor, endings) = ThreadSupervisor::new(Clock::start());
+        let (supervisor, exit_reasons) = ThreadSupervisor::new(Clock::start());
         supervisor.spawn(name, body).expect("started");
-        let ending = endings.recv_timeout(PATIENCE).expect("an exit reason");
-        let Ending::Failed(error) = ending else {
-            panic!("{ending:?}");
+        let reason = exit_reasons.recv_timeout(TIMEOUT).expect("an exit reason");
+        let ExitReason::Failed(error) = reason else {
+            panic!("{reason:?}");
         };
-        assert!(error.contains(name) && error.contains(wanted), "{error}");
+        assert!(error.contains(name) && error.contains(expected), "{error}");
     }
-    let (supervisor, endings) = ThreadSupervisor::new(Clock::start());
+    let (supervisor, exit_reasons) = ThreadSupervisor::new(Clock::start());
     supervisor.spawn_temporary("passes", || Ok(())).expect("started");
-    assert_eq!(supervisor.join("", PATIENCE), [""; 0]);
+    assert_eq!(supervisor.join("", TIMEOUT), [""; 0]);
     supervisor.set_stopping();
     supervisor.spawn("stops", || Ok(())).expect("started");
-    assert_eq!(supervisor.join("", PATIENCE), [""; 0]);
-    assert!(endings.try_recv().is_err());
+    assert_eq!(supervisor.join("", TIMEOUT), [""; 0]);
+    assert!(exit_reasons.try_recv().is_err());
 }
 
 #[test]
-fn a_peer_gets_messages_in_order_and_its_end_is_told_at_once() {
+fn peer_messages_are_ordered_and_disconnects_are_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
     let addr = listener.local_addr().expect("an address");
-    let (shared, _endings) = shared("me");
-    let (ping, told) = PingHandle::new().expect("an eventfd");
+    let (shared, _exit_reasons) = shared("me");
+    let (ping, events) = PingHandle::new().expect("an eventfd");
     let peer = peers::PeerHandle::start(
         1,
-        server("other"),
+        server_id("other"),
         addr,
         ClusterId(1),
         (ping, bounded(1).0),
@@ -557,29 +557,29 @@ fn a_peer_gets_messages_in_order_and_its_end_is_told_at_once() {
     let (stream, _) = listener.accept().expect("accepted");
     let mut channel = accept(stream, &keyring()).expect("a key");
     let hello: Hello = read_message(&mut channel).expect("a hello");
-    let wanted = Purpose::Peer { cluster: ClusterId(1), from: server("me"), to: server("other") };
-    assert_eq!(hello.purpose, wanted);
+    let expected = Purpose::Peer { cluster: ClusterId(1), from: server_id("me"), to: server_id("other") };
+    assert_eq!(hello.purpose, expected);
     for token in 0..100 {
         peer.send(PeerMessage::Retry { token }, &shared);
     }
-    for wanted in 0..100 {
+    for expected in 0..100 {
         let message: PeerMessage = read_message(&mut channel).expect("a message");
-        assert_eq!(message, PeerMessage::Retry { token: wanted });
+        assert_eq!(message, PeerMessage::Retry { token: expected });
     }
     drop((channel, listener));
-    let command = told.recv_timeout(PATIENCE).expect("a notification");
-    assert!(matches!(command, PingCommand::ConnectionClosed(node) if node == server("other").node));
+    let command = events.recv_timeout(TIMEOUT).expect("a notification");
+    assert!(matches!(command, PingCommand::ConnectionClosed(node) if node == server_id("other").node));
     // While the connection is down, messages are dropped.
     for token in 0..2 * peers::MESSAGES_MAX as u64 {
         peer.send(PeerMessage::Retry { token }, &shared);
     }
     drop(peer);
-    assert_eq!(shared.supervisor.join("peer", PATIENCE), [""; 0]);
+    assert_eq!(shared.supervisor.join("peer", TIMEOUT), [""; 0]);
 }
 
 #[test]
-fn a_node_starts_on_a_full_disk_unless_it_is_a_new_one() {
-    let Some((_folder, disk)) = small_disk() else {
+fn only_an_existing_node_starts_on_a_full_disk() {
+    let Some((_temp_dir, disk)) = small_disk() else {
         return;
     };
     let (old, new) = (disk.path().join("old"), disk.path().join("new"));
@@ -590,61 +590,61 @@ fn a_node_starts_on_a_full_disk_unless_it_is_a_new_one() {
         _ => panic!("creating a data directory on a full disk must fail"),
     }
     let node = start_node("n1", &old).expect("started");
-    let has_life = |number| {
+    let has_incarnation = |number| {
         let identity = std::fs::read_to_string(old.join("identity.json")).expect("read");
         identity.contains(&format!("\"incarnation\": {number},"))
     };
-    assert!(has_life(1));
+    assert!(has_incarnation(1));
     disk.clear();
     let clock = Clock::start();
-    while !has_life(2) {
-        assert!(clock.now() < Time(0) + PATIENCE, "not saved");
+    while !has_incarnation(2) {
+        assert!(clock.now() < Time(0) + TIMEOUT, "not saved");
         std::thread::sleep(Duration::from_millis(50));
     }
-    node.stopper().stop();
-    assert_eq!(node.wait(), Ending::Requested);
+    node.stop_handle().stop();
+    assert_eq!(node.wait(), ExitReason::Requested);
 }
 
 #[test]
-fn thread_disk_notes_the_identity_once_a_full_disk_has_room() {
-    let Some((_folder, disk)) = small_disk() else {
+fn identity_is_saved_once_a_full_disk_has_space() {
+    let Some((_temp_dir, disk)) = small_disk() else {
         return;
     };
     let me = NodeId::new("me").expect("a valid name");
     let open = || DataDirectory::open(&disk.path(), &me, true, StorageId(1)).expect("opened");
     drop(open());
-    let (blobs, _) = Blobs::open(&disk.path()).expect("opened");
+    let (blobs, _) = BlobStore::open(&disk.path()).expect("opened");
     store(&blobs, 1, &vec![1; 60 << 20]);
     disk.fill();
     let (commands, received) = bounded(writers::COMMANDS_MAX);
-    let (results, told) = bounded(node_driver::RESULTS_MAX);
+    let (results, events) = bounded(node_driver::RESULTS_MAX);
     let directory = open();
-    let (ping, commanded) = PingHandle::new().expect("an eventfd");
-    let (shared, _endings) = shared("me");
+    let (ping, ping_commands) = PingHandle::new().expect("an eventfd");
+    let (shared, _exit_reasons) = shared("me");
     let thread = std::thread::spawn(move || {
         writers::run_disk(directory, Arc::new(blobs), received, &shared, results, ping)
     });
     let is_full = || loop {
-        match told.recv_timeout(PATIENCE) {
+        match events.recv_timeout(TIMEOUT) {
             Ok(NodeEvent::Disk(state)) => return state == dlc_protocol::types::DiskState::Full,
             Ok(NodeEvent::Removed(_)) => {}
             other => panic!("{other:?}"),
         }
     };
     assert!(is_full());
-    let incarnation = DiskCommand::Incarnation(Incarnation(70));
-    let cluster = DiskCommand::Cluster(ClusterId(5));
+    let incarnation = DiskCommand::SaveIncarnation(Incarnation(70));
+    let cluster = DiskCommand::SaveCluster(ClusterId(5));
     for command in [incarnation, cluster, DiskCommand::Remove(vec![])] {
         commands.send(command).expect("sent");
     }
-    let early = commanded.recv_timeout(Duration::from_millis(1500));
+    let early = ping_commands.recv_timeout(Duration::from_millis(1500));
     assert!(early.is_err(), "the cluster id is not durable yet");
     commands.send(DiskCommand::Remove(vec![blob(1)])).expect("sent");
-    let noted = commanded.recv_timeout(PATIENCE).expect("a notification");
-    assert!(matches!(noted, PingCommand::Entered(ClusterId(5))));
+    let notification = ping_commands.recv_timeout(TIMEOUT).expect("a notification");
+    assert!(matches!(notification, PingCommand::ClusterSaved(ClusterId(5))));
     // The space just freed is reserved for the log.
-    let has_room = |event: NodeEvent| matches!(event, NodeEvent::Disk(_));
-    assert!(!told.try_iter().any(has_room));
+    let is_disk_event = |event: NodeEvent| matches!(event, NodeEvent::Disk(_));
+    assert!(!events.try_iter().any(is_disk_event));
     disk.clear();
     assert!(!is_full());
     drop(commands);
@@ -656,13 +656,13 @@ fn thread_disk_notes_the_identity_once_a_full_disk_has_room() {
 }
 
 #[test]
-fn a_log_goes_on_where_the_disk_has_no_room_for_its_snapshot() {
-    let Some((_folder, disk)) = small_disk() else {
+fn log_skips_compaction_on_a_full_disk() {
+    let Some((_temp_dir, disk)) = small_disk() else {
         return;
     };
     let (mut journal, _) = Journal::open(&disk.path()).expect("opened");
-    let (blobs, _) = Blobs::open(&disk.path()).expect("opened");
-    let (shared, _endings) = shared("me");
+    let (blobs, _) = BlobStore::open(&disk.path()).expect("opened");
+    let (shared, _exit_reasons) = shared("me");
     let entry = |index| Entry {
         term: Term(1),
         index: Index(index),
@@ -677,21 +677,21 @@ fn a_log_goes_on_where_the_disk_has_no_room_for_its_snapshot() {
         voters: vec![],
         state: vec![1; 20 << 20].into(),
     };
-    let own = LogWrite {
+    let compaction = LogWrite {
         snapshot: Some(Arc::new(snapshot)),
         truncate_from: Some(Index(2)),
         ..write(2, vec![entry(2), entry(3)])
     };
     let (writes, written) = bounded(writers::WRITES_MAX);
-    let (results, told) = bounded(node_driver::RESULTS_MAX);
-    for write in [own.clone(), write(3, vec![entry(4)])] {
+    let (results, events) = bounded(node_driver::RESULTS_MAX);
+    for write in [compaction.clone(), write(3, vec![entry(4)])] {
         writes.send(write).expect("sent");
     }
     drop(writes);
     let thread =
         std::thread::spawn(move || writers::run_log(journal, written, &blobs, &shared, results));
     for ticket in [2, 3] {
-        let done = told.recv_timeout(PATIENCE);
+        let done = events.recv_timeout(TIMEOUT);
         assert!(matches!(done, Ok(NodeEvent::Persisted(it)) if it == ticket));
     }
     assert_eq!(thread.join().expect("no panic"), Ok(()));
@@ -699,15 +699,15 @@ fn a_log_goes_on_where_the_disk_has_no_room_for_its_snapshot() {
     assert_eq!(recovered.snapshot, None);
     assert_eq!(recovered.entries, [1, 2, 3, 4].map(entry));
     disk.clear();
-    journal.append(&own).expect("written");
-    assert_eq!(journal.reserve(), FREE_BYTES_MIN + (100 << 20));
+    journal.append(&compaction).expect("written");
+    assert_eq!(journal.reserved_bytes(), FREE_BYTES_MIN + (100 << 20));
 }
 
 #[test]
-fn an_unread_view_is_replaced_by_the_newest() {
+fn unread_view_is_replaced_by_the_latest() {
     let (sender, receiver) = bounded(1);
     for number in 0..5 {
-        ping::send_newest(&sender, &receiver, number);
+        ping::send_latest(&sender, &receiver, number);
     }
     assert_eq!(receiver.try_recv(), Ok(4));
     assert!(receiver.try_recv().is_err());

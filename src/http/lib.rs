@@ -1,7 +1,7 @@
 //! A node's HTTP server: the dashboard, `/metrics`, `/healthz`, `/api` and the photo sorter page.
 //!
 //! The server is an ordinary client of its own node, which it reaches through an in-process
-//! [`Handle`](dlc_protocol::client::Handle). Responses are cached for about a second, so many open
+//! [`RequestHandler`](dlc_protocol::client::Handle). Responses are cached for about a second, so many open
 //! dashboards cost the cluster no more than one.
 //!
 //! | module | responsibility |
@@ -27,9 +27,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dlc_client::Client;
-use dlc_protocol::client::{PageAddresses, PageWish};
+use dlc_protocol::client::{PageUrls, PageAction};
 use dlc_transport::secure::tls_provider;
-use dlc_transport::{host_name, listen_everywhere};
+use dlc_transport::{host_name, listen_on_wildcard};
 use parking_lot::Mutex;
 use rcgen::CertifiedKey;
 use ring::digest::{SHA256, digest};
@@ -37,31 +37,31 @@ use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
 
 pub use self::application::{Application, PAGE_HEAD};
-use self::auth::{Access, hex};
-use self::routes::{Commands, Pages};
-use self::server::{Listener, Site};
+use self::auth::{Authenticator, hex};
+use self::routes::{CommandRunner, Routes};
+use self::server::{Listener, Handler};
 
 /// The address that local browsers use.
-const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// The default port for local HTTP.
-const PORT: u16 = 6080;
+const HTTP_PORT: u16 = 6080;
 /// The default port for HTTPS, which serves the sorter page to other machines.
-const OPEN_PORT: u16 = 6443;
+const HTTPS_PORT: u16 = 6443;
 /// How many further ports to try if the default is taken. A machine may run several nodes.
-const MORE_PORTS: u16 = 100;
+const FALLBACK_PORTS: u16 = 100;
 
 /// A running web server.
-pub struct Web {
-    access: Arc<Access>,
-    site: Arc<Site>,
+pub struct WebServer {
+    auth: Arc<Authenticator>,
+    handler: Arc<Handler>,
     /// The endpoint that is open for the lifetime of the server.
-    own: Door,
+    primary: Endpoint,
     /// The HTTPS endpoint for other machines, open between `page` and `page off`.
-    open: Mutex<Option<Door>>,
+    remote: Mutex<Option<Endpoint>>,
 }
 
 /// A listening socket. Dropping it closes the socket.
-struct Door {
+struct Endpoint {
     /// The address to put in URLs.
     addr: SocketAddr,
     /// The SHA-256 fingerprint of the TLS certificate. `None` for a loopback endpoint.
@@ -79,75 +79,75 @@ struct Door {
 ///
 /// Fails if the address cannot be bound, or if the certificate or the thread cannot be created.
 pub fn start(
-    at: Option<SocketAddr>,
-    outside: Option<IpAddr>,
+    listen_addr: Option<SocketAddr>,
+    external_ip: Option<IpAddr>,
     client: Client,
-    commands: Commands,
+    commands: CommandRunner,
     application: Arc<dyn Application>,
-) -> Result<Web, String> {
-    let bound = match at {
-        Some(addr) if addr.ip().is_unspecified() => listen_everywhere(addr.port()),
+) -> Result<WebServer, String> {
+    let bound = match listen_addr {
+        Some(addr) if addr.ip().is_unspecified() => listen_on_wildcard(addr.port()),
         Some(addr) => TcpListener::bind(addr),
-        None => listen(PORT, |port| TcpListener::bind((HERE, port))),
+        None => bind_first_free(HTTP_PORT, |port| TcpListener::bind((LOCALHOST, port))),
     };
     let listener = bound.map_err(|error| {
-        let addr = at.unwrap_or((HERE, PORT).into());
+        let addr = listen_addr.unwrap_or((LOCALHOST, HTTP_PORT).into());
         format!(
             "the dashboard cannot listen on {addr}: {error}: choose another address with --http, \
              or use --http off"
         )
     })?;
-    let access = Arc::new(Access::new(client.keyring().clone()));
-    let site = Arc::new(Site { pages: Pages::new(client, commands), application });
-    let own = Door::open(listener, outside.unwrap_or(HERE), &access, &site);
-    let own = own.map_err(|error| format!("cannot start the dashboard: {error}"))?;
-    Ok(Web { access, site, own, open: Mutex::default() })
+    let auth = Arc::new(Authenticator::new(client.keyring().clone()));
+    let handler = Arc::new(Handler { pages: Routes::new(client, commands), application });
+    let primary = Endpoint::open(listener, external_ip.unwrap_or(LOCALHOST), &auth, &handler);
+    let primary = primary.map_err(|error| format!("cannot start the dashboard: {error}"))?;
+    Ok(WebServer { auth, handler, primary, remote: Mutex::default() })
 }
 
-impl Door {
+impl Endpoint {
     /// Serves `listener`, with TLS unless it is bound to loopback. If it is bound to the wildcard
     /// address, URLs and the certificate use `external_ip`.
     fn open(
         listener: TcpListener,
-        outside: IpAddr,
-        access: &Arc<Access>,
-        site: &Arc<Site>,
-    ) -> anyhow::Result<Door> {
-        let own = listener.local_addr()?;
+        external_ip: IpAddr,
+        auth: &Arc<Authenticator>,
+        handler: &Arc<Handler>,
+    ) -> anyhow::Result<Endpoint> {
+        let bound_addr = listener.local_addr()?;
         let addr =
-            if own.ip().is_unspecified() { SocketAddr::new(outside, own.port()) } else { own };
+            if bound_addr.ip().is_unspecified() { SocketAddr::new(external_ip, bound_addr.port()) } else { bound_addr };
         let (tls, fingerprint) =
-            (!own.ip().is_loopback()).then(|| certify(addr.ip())).transpose()?.unzip();
-        let _listener = server::start(listener, tls, access.clone(), site.clone())?;
-        Ok(Door { addr, fingerprint, _listener })
+            (!bound_addr.ip().is_loopback()).then(|| self_signed_tls(addr.ip())).transpose()?.unzip();
+        let _listener = server::start(listener, tls, auth.clone(), handler.clone())?;
+        Ok(Endpoint { addr, fingerprint, _listener })
     }
 
-    fn link(&self) -> String {
+    fn base_url(&self) -> String {
         format!("{}://{}/", if self.fingerprint.is_some() { "https" } else { "http" }, self.addr)
     }
 }
 
 /// Binds the first free port from `first`. If none is free, returns the error for `first`.
-fn listen(first: u16, bind: impl Fn(u16) -> io::Result<TcpListener>) -> io::Result<TcpListener> {
-    let mut listeners = (first..=first + MORE_PORTS).map(&bind);
+fn bind_first_free(first: u16, bind: impl Fn(u16) -> io::Result<TcpListener>) -> io::Result<TcpListener> {
+    let mut listeners = (first..=first + FALLBACK_PORTS).map(&bind);
     listeners.find(Result::is_ok).unwrap_or_else(|| bind(first))
 }
 
-impl Web {
+impl WebServer {
     /// Returns the dashboard's URL, followed by instructions for remote access if it is not on
     /// loopback. `token_file` is the file that holds the API token.
-    pub fn dashboard(&self, token: &Path) -> String {
-        let (link, token) = (self.own.link(), token.display());
-        match &self.own.fingerprint {
-            None => link,
-            Some(_) if self.own.addr.ip().is_loopback() => {
+    pub fn dashboard_banner(&self, token_file: &Path) -> String {
+        let (url, token_file) = (self.primary.base_url(), token_file.display());
+        match &self.primary.fingerprint {
+            None => url,
+            Some(_) if self.primary.addr.ip().is_loopback() => {
                 format!(
-                    "{link}\nThis machine has no route to other machines, so they cannot open the \
+                    "{url}\nThis machine has no route to other machines, so they cannot open the \
                      dashboard"
                 )
             }
-            Some(print) => format!(
-                "{link}\nAppend ?token= and the contents of {token}. Certificate fingerprint: {print}"
+            Some(fingerprint) => format!(
+                "{url}\nAppend ?token= and the contents of {token_file}. Certificate fingerprint: {fingerprint}"
             ),
         }
     }
@@ -158,34 +158,34 @@ impl Web {
     /// # Errors
     ///
     /// Fails if the HTTPS endpoint cannot be opened.
-    pub fn page(&self, wish: PageWish, outside: Option<IpAddr>) -> Result<PageAddresses, String> {
-        let mut open = self.open.lock();
-        if wish == PageWish::Off {
+    pub fn set_page_access(&self, action: PageAction, external_ip: Option<IpAddr>) -> Result<PageUrls, String> {
+        let mut remote = self.remote.lock();
+        if action == PageAction::Close {
             // Dropping the listener closes it.
-            *open = None;
-            self.access.replace_page_token();
+            *remote = None;
+            self.auth.rotate_page_token();
         }
         // The certificate is issued for the IP address, which may have changed.
-        if wish == PageWish::Everywhere && open.as_ref().map(|door| door.addr.ip()) != outside {
-            *open = None;
+        if action == PageAction::Open && remote.as_ref().map(|endpoint| endpoint.addr.ip()) != external_ip {
+            *remote = None;
             let start = |ip| {
-                Door::open(listen(OPEN_PORT, listen_everywhere)?, ip, &self.access, &self.site)
+                Endpoint::open(bind_first_free(HTTPS_PORT, listen_on_wildcard)?, ip, &self.auth, &self.handler)
             };
-            let door = outside.map(start).transpose();
-            *open = door
-                .map_err(|error| format!("cannot open port {OPEN_PORT} for the page: {error}"))?;
+            let endpoint = external_ip.map(start).transpose();
+            *remote = endpoint
+                .map_err(|error| format!("cannot open port {HTTPS_PORT} for the page: {error}"))?;
         }
-        let path = self.site.application.page_path();
-        let link =
-            |door: &Door| format!("{}{path}?token={}", door.link(), self.access.page_token());
-        let fingerprint = open.as_ref().and_then(|door| door.fingerprint.clone());
-        Ok(PageAddresses { here: link(&self.own), elsewhere: open.as_ref().map(link), fingerprint })
+        let path = self.handler.application.page_path();
+        let page_url =
+            |endpoint: &Endpoint| format!("{}{path}?token={}", endpoint.base_url(), self.auth.page_token());
+        let fingerprint = remote.as_ref().and_then(|endpoint| endpoint.fingerprint.clone());
+        Ok(PageUrls { local_url: page_url(&self.primary), remote_url: remote.as_ref().map(page_url), fingerprint })
     }
 }
 
 /// Creates a TLS configuration with a new self-signed certificate for this host and `ip`. Also
 /// returns the certificate's SHA-256 fingerprint, in the format that browsers display.
-fn certify(ip: IpAddr) -> anyhow::Result<(Arc<ServerConfig>, String)> {
+fn self_signed_tls(ip: IpAddr) -> anyhow::Result<(Arc<ServerConfig>, String)> {
     let names = vec![host_name().to_string(), ip.to_string()];
     let CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(names)?;
     let key = PrivateKeyDer::Pkcs8(signing_key.serialize_der().into());

@@ -9,7 +9,7 @@ use dlc_protocol::client::Refusal;
 use serde_json::{Value, json};
 
 /// The maximum size of the request line and headers, in bytes.
-const HEAD_MAX: usize = 8 << 10;
+const HEAD_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
 
 /// The supported request methods.
@@ -35,19 +35,19 @@ pub struct Request {
     pub host: Option<String>,
     /// The `Origin` header.
     pub origin: Option<String>,
-    /// Whether the browser sent `Sec-Fetch-Site: cross-site`.
+    /// Whether the browser sent `Sec-Fetch-Handler: cross-site`.
     pub is_cross_site: bool,
     /// The query parameter `token`, or else the bearer token in the `Authorization` header.
     pub token: Option<String>,
-    /// The `Content-Length` header, in bytes.
-    pub length: Option<u64>,
+    /// The `Content-InvalidLength` header, in bytes.
+    pub content_length: Option<u64>,
     /// Whether the client waits for `100 Continue` before it sends the body.
-    pub waits: bool,
+    pub expects_continue: bool,
 }
 
 /// An error response of the JSON API.
 #[derive(Clone)]
-pub struct Refused(
+pub struct HttpError(
     /// The status code.
     pub u16,
     /// The body: an object with at least the field `error`.
@@ -55,13 +55,13 @@ pub struct Refused(
 );
 
 /// Creates an error response with the body `{"error": reason}`.
-pub fn refuse(status: u16, why: impl ToString) -> Refused {
-    Refused(status, json!({ "error": why.to_string() }))
+pub fn http_error(status: u16, reason: impl ToString) -> HttpError {
+    HttpError(status, json!({ "error": reason.to_string() }))
 }
 
-impl From<ClientError> for Refused {
+impl From<ClientError> for HttpError {
     /// Chooses the status code so that scripts can tell whether to retry (503) or not (4xx).
-    fn from(error: ClientError) -> Refused {
+    fn from(error: ClientError) -> HttpError {
         let status = match error {
             ClientError::Refused(Refusal::UnknownModel { .. }) => 404,
             ClientError::Refused(_)
@@ -69,7 +69,7 @@ impl From<ClientError> for Refused {
             | ClientError::ConnectionLost { .. } => 503,
             _ => 400,
         };
-        refuse(status, error)
+        http_error(status, error)
     }
 }
 
@@ -79,16 +79,16 @@ pub struct Response {
     /// The status code.
     pub status: u16,
     /// The `Content-Type` header.
-    pub kind: &'static str,
+    pub content_type: &'static str,
     /// The response body.
     pub body: Arc<[u8]>,
 }
 
 impl Response {
     /// Creates a response with any content type.
-    pub fn new(status: u16, kind: &'static str, body: impl Into<Vec<u8>>) -> Response {
+    pub fn new(status: u16, content_type: &'static str, body: impl Into<Vec<u8>>) -> Response {
         let body = body.into().into();
-        Response { status, kind, body }
+        Response { status, content_type, body }
     }
 
     /// Creates an `application/json` response.
@@ -103,7 +103,7 @@ impl Response {
 
     /// Formats the status line and headers, including the terminating blank line.
     pub fn head(&self) -> String {
-        let Response { status, kind, body } = self;
+        let Response { status, content_type, body } = self;
         let reason = match status {
             200 => "OK",
             400 => "Bad Request",
@@ -121,7 +121,7 @@ impl Response {
         // Pages inline their CSS and JavaScript, so the policy forbids loading anything else.
         // `no-referrer` is needed because a page's URL may contain the token.
         format!(
-            "HTTP/1.1 {status} {reason}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\nConnection: close\r\n\
+            "HTTP/1.1 {status} {reason}\r\nContent-Type: {content_type}\r\nContent-Length: {}\r\nConnection: close\r\n\
          Cache-Control: no-store\r\nReferrer-Policy: no-referrer\r\nX-Content-Type-Options: nosniff\r\n\
          Content-Security-Policy: default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; \
          connect-src 'self'; img-src data: blob:; frame-ancestors 'none'\r\n\r\n",
@@ -142,18 +142,18 @@ pub fn read_head(stream: &mut impl Read) -> io::Result<(Result<Request, Response
     loop {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
-        let refusal = match request.parse(&head) {
+        let rejection = match request.parse(&head) {
             Ok(httparse::Status::Complete(end)) => {
-                return Ok((understand(&request), head[end..].to_vec()));
+                return Ok((parse_request(&request), head[end..].to_vec()));
             }
-            Ok(httparse::Status::Partial) if head.len() < HEAD_MAX => None,
+            Ok(httparse::Status::Partial) if head.len() < HEAD_BYTES_MAX => None,
             Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => {
                 Some(Response::text(431, "the request headers are too large\n"))
             }
             Err(_) => Some(Response::text(400, "malformed HTTP request\n")),
         };
-        if let Some(refusal) = refusal {
-            return Ok((Err(refusal), Vec::new()));
+        if let Some(rejection) = rejection {
+            return Ok((Err(rejection), Vec::new()));
         }
         match stream.read(&mut buffer)? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -162,7 +162,7 @@ pub fn read_head(stream: &mut impl Read) -> io::Result<(Result<Request, Response
     }
 }
 
-fn understand(request: &httparse::Request) -> Result<Request, Response> {
+fn parse_request(request: &httparse::Request) -> Result<Request, Response> {
     let method = match request.method {
         Some("GET") => Method::Get,
         Some("HEAD") => Method::Head,
@@ -178,25 +178,25 @@ fn understand(request: &httparse::Request) -> Result<Request, Response> {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
     let query: BTreeMap<String, String> =
-        pairs.map(|(name, value)| (name.into(), unescape(value))).collect();
+        pairs.map(|(name, value)| (name.into(), percent_decode(value))).collect();
     let bearer = || Some(header("authorization")?.strip_prefix("Bearer ")?.into());
     let segments = path.split('/').filter(|segment| !segment.is_empty());
     Ok(Request {
         method,
-        path: segments.map(unescape).collect(),
+        path: segments.map(percent_decode).collect(),
         host: header("host"),
         origin: header("origin"),
         is_cross_site: header("sec-fetch-site").is_some_and(|site| site == "cross-site"),
         token: query.get("token").cloned().or_else(bearer),
         query,
-        length: header("content-length").and_then(|length| length.parse().ok()),
-        waits: header("expect").is_some(),
+        content_length: header("content-length").and_then(|length| length.parse().ok()),
+        expects_continue: header("expect").is_some(),
     })
 }
 
 /// Decodes percent-encoding (RFC 3986, section 2.1). Malformed escapes are kept literally, and
 /// invalid UTF-8 becomes U+FFFD.
-fn unescape(segment: &str) -> String {
+fn percent_decode(segment: &str) -> String {
     let mut bytes = Vec::with_capacity(segment.len());
     let mut rest = segment.as_bytes();
     while let [first, others @ ..] = rest {
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn escapes_stand_for_bytes() {
+    fn percent_decoding_handles_valid_and_malformed_escapes() {
         for (segment, expected) in [
             ("a%20b", "a b"),
             ("d%C3%BCne%2F1.png", "düne/1.png"),
@@ -223,7 +223,7 @@ mod tests {
             ("%zz%4%+4", "%zz%4%+4"),
             ("%FF", "\u{fffd}"),
         ] {
-            assert_eq!(unescape(segment), expected);
+            assert_eq!(percent_decode(segment), expected);
         }
     }
 }

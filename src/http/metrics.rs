@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 /// One time series: the suffix or labels that follow the metric name, and the key of its value.
-type Line = (&'static str, &'static str);
+type Series = (&'static str, &'static str);
 
 const VERSION: &str = concat!("{version=\"", env!("CARGO_PKG_VERSION"), "\"}");
 
 /// The name, type, help text and series of each metric.
 #[rustfmt::skip]
-const METRICS: &[(&str, &str, &str, &[Line])] = &[
+const METRICS: &[(&str, &str, &str, &[Series])] = &[
     ("dlc_build_info", "gauge", "The version of this node", &[(VERSION, "one")]),
     ("dlc_queries_total", "counter", "Images classified by this node", &[("", "images_classified")]),
     ("dlc_received_file_bytes_total", "counter", "File bytes received and stored", &[("", "blob_bytes_stored")]),
@@ -39,15 +39,15 @@ const METRICS: &[(&str, &str, &str, &[Line])] = &[
 
 /// Renders all metrics. Values whose keys end in `_us` are converted from microseconds to seconds.
 /// A missing key is exported as 0.
-pub fn page(figures: &BTreeMap<String, u64>) -> String {
-    let mut page = String::new();
-    for (name, kind, meaning, lines) in METRICS {
-        page += &format!("# HELP {name} {meaning}\n# TYPE {name} {kind}\n");
-        for (rest, figure) in *lines {
-            let unit = if figure.ends_with("_us") { 1e6 } else { 1.0 };
-            let value = figures.get(*figure).copied().unwrap_or_default() as f64 / unit;
-            page += &format!("{name}{rest} {value}\n");
+pub fn render(values: &BTreeMap<String, u64>) -> String {
+    let mut text = String::new();
+    for (name, kind, help, series) in METRICS {
+        text += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
+        for (suffix, key) in *series {
+            let unit = if key.ends_with("_us") { 1e6 } else { 1.0 };
+            let value = values.get(*key).copied().unwrap_or_default() as f64 / unit;
+            text += &format!("{name}{suffix} {value}\n");
         }
     }
-    page
+    text
 }

@@ -16,92 +16,92 @@ use crate::metrics;
 
 const DASHBOARD: &str = include_str!("web/dashboard.html");
 /// How long a response is served from the cache.
-const FRESH: Duration = Duration::from_millis(900);
+const CACHE_TTL: Duration = Duration::from_millis(900);
 /// How long the total size of stored files is cached. Computing it is slow with many files.
-const STORED_FRESH: Duration = Duration::from_secs(10);
-const ANSWERS_MAX: usize = 100;
+const STORED_BYTES_TTL: Duration = Duration::from_secs(10);
+const CACHE_ENTRIES_MAX: usize = 100;
 
 /// A cached response and its creation time. The request that computes it holds the lock, and
 /// concurrent requests wait for the result.
-type Kept = Arc<Mutex<Option<(Instant, Response)>>>;
+type CachedResponse = Arc<Mutex<Option<(Instant, Response)>>>;
 
 /// Runs the command named by a path below `/api`, and returns the status code and JSON body. The
 /// flag says whether the request has a token; without one, file names and labels are redacted.
-pub type Commands = fn(&mut Client, &[String], bool) -> (u16, Value);
+pub type CommandRunner = fn(&mut Client, &[String], bool) -> (u16, Value);
 
 /// Handles `GET` and `HEAD` requests.
-pub struct Pages {
-    commands: Commands,
+pub struct Routes {
+    run_command: CommandRunner,
     client: Client,
-    answers: Mutex<HashMap<(Vec<String>, bool), Kept>>,
-    stored: Mutex<Option<(Instant, u64)>>,
+    cache: Mutex<HashMap<(Vec<String>, bool), CachedResponse>>,
+    stored_bytes: Mutex<Option<(Instant, u64)>>,
 }
 
-impl Pages {
+impl Routes {
     /// Creates the routes for the node that `client` is connected to.
-    pub fn new(client: Client, commands: Commands) -> Pages {
-        Pages { commands, client, answers: Mutex::default(), stored: Mutex::default() }
+    pub fn new(client: Client, run_command: CommandRunner) -> Routes {
+        Routes { run_command, client, cache: Mutex::default(), stored_bytes: Mutex::default() }
     }
 
     /// Returns the response for `path`, given as decoded segments.
-    pub fn answer(&self, path: &[String], has_token: bool) -> Response {
+    pub fn respond(&self, path: &[String], has_token: bool) -> Response {
         let key = (path.to_vec(), has_token);
-        let words: Vec<&str> = path.iter().map(String::as_str).collect();
-        match words[..] {
+        let segments: Vec<&str> = path.iter().map(String::as_str).collect();
+        match segments[..] {
             [] => document(DASHBOARD),
-            ["api", _, ..] => self.fresh(key, |client| {
-                let (status, json) = (self.commands)(client, path, has_token);
+            ["api", _, ..] => self.cached(key, |client| {
+                let (status, json) = (self.run_command)(client, path, has_token);
                 Response::json(status, &json)
             }),
-            ["metrics"] => self.fresh(key, |client| self.metrics(client)),
-            ["healthz"] => self.fresh(key, health),
+            ["metrics"] => self.cached(key, |client| self.metrics(client)),
+            ["healthz"] => self.cached(key, health),
             _ => Response::text(404, "not found: use /, /metrics, /healthz or /api/COMMAND\n"),
         }
     }
 
     /// Returns the cached response for `key`, or computes and caches it if there is no fresh one.
-    fn fresh(
+    fn cached(
         &self,
         key: (Vec<String>, bool),
-        make: impl FnOnce(&mut Client) -> Response,
+        compute: impl FnOnce(&mut Client) -> Response,
     ) -> Response {
-        let kept = {
-            let mut answers = self.answers.lock();
+        let entry = {
+            let mut cache = self.cache.lock();
             // Evict expired entries eagerly, because they may be large.
-            let is_fresh = |kept: &Kept| {
-                kept.try_lock()
-                    .is_none_or(|it| matches!(&*it, Some((at, _)) if at.elapsed() < FRESH))
+            let is_fresh = |entry: &CachedResponse| {
+                entry.try_lock()
+                    .is_none_or(|it| matches!(&*it, Some((created, _)) if created.elapsed() < CACHE_TTL))
             };
-            answers.retain(|_, kept| Arc::strong_count(kept) > 1 || is_fresh(kept));
-            if answers.len() >= ANSWERS_MAX {
+            cache.retain(|_, entry| Arc::strong_count(entry) > 1 || is_fresh(entry));
+            if cache.len() >= CACHE_ENTRIES_MAX {
                 return Response::text(503, "too many concurrent requests: try again\n");
             }
-            answers.entry(key).or_default().clone()
+            cache.entry(key).or_default().clone()
         };
-        let mut kept = kept.lock();
-        if let Some((at, response)) = &*kept
-            && at.elapsed() < FRESH
+        let mut entry = entry.lock();
+        if let Some((created, response)) = &*entry
+            && created.elapsed() < CACHE_TTL
         {
             return response.clone();
         }
-        let response = make(&mut self.client.clone());
-        *kept = Some((Instant::now(), response.clone()));
+        let response = compute(&mut self.client.clone());
+        *entry = Some((Instant::now(), response.clone()));
         response
     }
 
     fn metrics(&self, client: &mut Client) -> Response {
-        match self.figures(client) {
-            Ok(figures) => {
-                let kind = "text/plain; version=0.0.4; charset=utf-8";
-                Response::new(200, kind, metrics::page(&figures))
+        match self.collect_metrics(client) {
+            Ok(values) => {
+                let content_type = "text/plain; version=0.0.4; charset=utf-8";
+                Response::new(200, content_type, metrics::render(&values))
             }
             Err(error) => Response::text(503, &format!("{error}\n")),
         }
     }
 
     /// Returns the counters of `stats`, plus the gauges that [`metrics`] exports.
-    fn figures(&self, client: &mut Client) -> Result<BTreeMap<String, u64>, ClientError> {
-        let mut figures = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
+    fn collect_metrics(&self, client: &mut Client) -> Result<BTreeMap<String, u64>, ClientError> {
+        let mut values = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
         let members = match ask!(client.request(NodeRequest::Members), Reply::Members) {
             Err(ClientError::Refused(Refusal::NotJoined | Refusal::Joining(_))) => Vec::new(),
             members => members?,
@@ -109,9 +109,9 @@ impl Pages {
         let id = client.request(NodeRequest::Identity)?;
         let coordinator = members.iter().find(|it| it.role == Role::Coordinator);
         let count = |state| members.iter().filter(|it| it.state == state).count() as u64;
-        let others = [
+        let gauges = [
             ("one", 1),
-            ("stored", self.stored(client)?),
+            ("stored", self.stored_bytes(client)?),
             ("alive", count(MemberState::Alive)),
             ("suspect", count(MemberState::Suspect)),
             ("has_coordinator", coordinator.is_some().into()),
@@ -120,19 +120,19 @@ impl Pages {
                 coordinator.is_some_and(|it| id == Reply::Identity(it.id.clone())).into(),
             ),
         ];
-        figures.extend(others.map(|(name, figure)| (name.into(), figure)));
-        Ok(figures)
+        values.extend(gauges.map(|(name, value)| (name.into(), value)));
+        Ok(values)
     }
 
     /// Returns the total size of the replicas on this node's disk, in bytes.
-    fn stored(&self, client: &mut Client) -> Result<u64, ClientError> {
-        let mut stored = self.stored.lock();
-        if let Some((_, bytes)) = stored.filter(|(at, _)| at.elapsed() < STORED_FRESH) {
+    fn stored_bytes(&self, client: &mut Client) -> Result<u64, ClientError> {
+        let mut stored_bytes = self.stored_bytes.lock();
+        if let Some((_, bytes)) = stored_bytes.filter(|(created, _)| created.elapsed() < STORED_BYTES_TTL) {
             return Ok(bytes);
         }
-        let files = ask!(client.request(NodeRequest::Holdings), Reply::Holdings)?;
+        let files = ask!(client.request(NodeRequest::StoredVersions), Reply::StoredVersions)?;
         let bytes = files.iter().map(|(_, blob)| blob.bytes).sum();
-        *stored = Some((Instant::now(), bytes));
+        *stored_bytes = Some((Instant::now(), bytes));
         Ok(bytes)
     }
 }

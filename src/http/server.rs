@@ -11,23 +11,23 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use socket2::SockRef;
 
 use crate::application::{Application, document};
-use crate::auth::{Access, Way};
+use crate::auth::{Authenticator, ConnectionInfo};
 use crate::message::{Method, Request, Response, read_head};
-use crate::routes::Pages;
-use crate::slots::{START_TIME, Slot, Slots};
+use crate::routes::Routes;
+use crate::slots::{INITIAL_TIMEOUT, Slot, Slots};
 
 /// The size of each read from a request body, in bytes.
-const PART_BYTES: usize = 64 << 10;
+const READ_CHUNK_BYTES: usize = 64 << 10;
 /// The size of each write of a response body, in bytes.
-const ANSWER_BYTES: usize = 8 << 10;
+const WRITE_CHUNK_BYTES: usize = 8 << 10;
 /// How long to drain the socket after the response (a lingering close).
-const REST_TIME: Duration = Duration::from_millis(500);
+const LINGER_TIME: Duration = Duration::from_millis(500);
 /// The first byte of a TLS connection: the record type `handshake`.
-const TLS_START: u8 = 22;
+const TLS_HANDSHAKE: u8 = 22;
 
 /// The request handlers.
-pub struct Site {
-    pub pages: Pages,
+pub struct Handler {
+    pub pages: Routes,
     pub application: Arc<dyn Application>,
 }
 
@@ -44,8 +44,8 @@ impl Drop for Listener {
 struct Server {
     /// `None` if the server listens on loopback only.
     tls: Option<Arc<ServerConfig>>,
-    access: Arc<Access>,
-    site: Arc<Site>,
+    auth: Arc<Authenticator>,
+    handler: Arc<Handler>,
     slots: Slots,
 }
 
@@ -54,19 +54,19 @@ struct Server {
 pub fn start(
     listener: TcpListener,
     tls: Option<Arc<ServerConfig>>,
-    access: Arc<Access>,
-    site: Arc<Site>,
+    auth: Arc<Authenticator>,
+    handler: Arc<Handler>,
 ) -> io::Result<Listener> {
-    let (own, slots) = (listener.try_clone()?, Slots::default());
-    let server = Arc::new(Server { tls, access, site, slots });
-    Builder::new().name("http".into()).spawn(move || server.accept(&own))?;
+    let (accepting, slots) = (listener.try_clone()?, Slots::default());
+    let server = Arc::new(Server { tls, auth, handler, slots });
+    Builder::new().name("http".into()).spawn(move || server.accept(&accepting))?;
     Ok(Listener(listener))
 }
 
 impl Server {
     fn accept(self: Arc<Server>, listener: &TcpListener) {
         for stream in listener.incoming() {
-            match stream.map(|stream| self.slots.take(stream)) {
+            match stream.map(|stream| self.slots.acquire(stream)) {
                 Ok(Some(slot)) => {
                     let server = self.clone();
                     // If no thread can be spawned, shed load by dropping the connection.
@@ -85,56 +85,56 @@ impl Server {
 
     /// Serves one connection. Fails if the client disconnects or is too slow.
     fn serve(&self, slot: &Slot) -> io::Result<()> {
-        let (own, other) = (slot.stream.local_addr()?, slot.stream.peer_addr()?.ip());
-        let is_here = other.to_canonical().is_loopback() || other == own.ip();
-        let way = Way { is_local: self.tls.is_none(), is_private: is_here, port: own.port() };
+        let (local, peer) = (slot.stream.local_addr()?, slot.stream.peer_addr()?.ip());
+        let is_local_peer = peer.to_canonical().is_loopback() || peer == local.ip();
+        let info = ConnectionInfo { is_loopback_only: self.tls.is_none(), is_confidential: is_local_peer, port: local.port() };
         if let Some(tls) = self.tls.clone()
-            && slot.peek()? == TLS_START
+            && slot.peek()? == TLS_HANDSHAKE
         {
             let connection = ServerConnection::new(tls).map_err(io::Error::other)?;
             let mut stream = StreamOwned::new(connection, slot);
-            self.exchange(&mut stream, slot, Way { is_private: true, ..way })?;
+            self.handle_request(&mut stream, slot, ConnectionInfo { is_confidential: true, ..info })?;
             stream.conn.send_close_notify();
             stream.flush()?;
         } else {
-            self.exchange(&mut { slot }, slot, way)?;
+            self.handle_request(&mut { slot }, slot, info)?;
         }
         // Closing with unread data would send a TCP reset, and the client could lose the response.
         slot.stream.shutdown(Shutdown::Write)?;
-        slot.allow(Some(REST_TIME));
+        slot.set_timeout(Some(LINGER_TIME));
         io::copy(&mut { slot }, &mut io::sink()).map(drop)
     }
 
-    fn exchange(&self, stream: &mut (impl Read + Write), slot: &Slot, way: Way) -> io::Result<()> {
+    fn handle_request(&self, stream: &mut (impl Read + Write), slot: &Slot, info: ConnectionInfo) -> io::Result<()> {
         let (request, mut body) = read_head(stream)?;
         let is_head = request.as_ref().is_ok_and(|it| it.method == Method::Head);
         let response = request.and_then(|request| {
-            let has_token = self.access.check(&request, way)?;
+            let has_token = self.auth.authorize(&request, info)?;
             if request.method == Method::Post {
                 self.read_body(stream, slot, &request, &mut body)?;
             }
-            slot.allow(None);
+            slot.set_timeout(None);
             Ok(self.route(&request, body, has_token))
         });
-        let response = response.unwrap_or_else(|refusal| refusal);
-        slot.allow(Some(START_TIME));
+        let response = response.unwrap_or_else(|rejection| rejection);
+        slot.set_timeout(Some(INITIAL_TIMEOUT));
         stream.write_all(response.head().as_bytes())?;
-        for part in response.body.chunks(ANSWER_BYTES).filter(|_| !is_head) {
-            stream.write_all(part)?;
-            slot.reward(part.len());
+        for chunk in response.body.chunks(WRITE_CHUNK_BYTES).filter(|_| !is_head) {
+            stream.write_all(chunk)?;
+            slot.extend_deadline(chunk.len());
         }
         Ok(())
     }
 
     fn route(&self, request: &Request, body: Vec<u8>, has_token: bool) -> Response {
-        let Site { pages, application } = &*self.site;
+        let Handler { pages, application } = &*self.handler;
         match request.method {
             Method::Post if request.path == ["api", "key"] => {
-                Response::json(200, &self.access.kept_key(&body))
+                Response::json(200, &self.auth.storage_key(&body))
             }
             Method::Post => application.post(request, body),
             _ if request.path == [application.page_path()] => document(application.page()),
-            _ => pages.answer(&request.path, has_token),
+            _ => pages.respond(&request.path, has_token),
         }
     }
 
@@ -146,30 +146,30 @@ impl Server {
         request: &Request,
         body: &mut Vec<u8>,
     ) -> Result<(), Response> {
-        let unknown = "the Content-Length header is missing: send one image as the body\n";
-        let length = request.length.ok_or_else(|| Response::text(411, unknown))?;
-        let most = self.site.application.body_bytes_max(request);
-        if length > most {
-            let reason = format!("the image is larger than the limit of {} MiB\n", most >> 20);
+        let missing_length = "the Content-Length header is missing: send one image as the body\n";
+        let length = request.content_length.ok_or_else(|| Response::text(411, missing_length))?;
+        let limit = self.handler.application.body_bytes_max(request);
+        if length > limit {
+            let reason = format!("the image is larger than the limit of {} MiB\n", limit >> 20);
             return Err(Response::text(413, &reason));
         }
-        let late = |_| Response::text(408, "the upload timed out: send the image again\n");
-        if request.waits {
-            let asked = stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n");
-            asked.and_then(|()| stream.flush()).map_err(late)?;
+        let timed_out = |_| Response::text(408, "the upload timed out: send the image again\n");
+        if request.expects_continue {
+            let written = stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n");
+            written.and_then(|()| stream.flush()).map_err(timed_out)?;
         }
-        let (mut part, mut count) = (vec![0; PART_BYTES], body.len());
+        let (mut chunk, mut count) = (vec![0; READ_CHUNK_BYTES], body.len());
         // The buffer grows as bytes arrive, so a false Content-Length costs no memory.
-        while self.slots.admit(slot, count) {
+        while self.slots.admit_body_bytes(slot, count) {
             if body.len() as u64 >= length {
                 body.truncate(length as usize);
                 return Ok(());
             }
-            count = stream.read(&mut part).map_err(late)?;
+            count = stream.read(&mut chunk).map_err(timed_out)?;
             if count == 0 {
                 return Err(Response::text(400, "the connection closed during the upload\n"));
             }
-            body.extend_from_slice(&part[..count]);
+            body.extend_from_slice(&chunk[..count]);
         }
         Err(Response::text(503, "too many uploads at once: send the image again\n"))
     }

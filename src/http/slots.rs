@@ -13,15 +13,15 @@ use std::time::{Duration, Instant};
 use dlc_model::preprocess::FILE_BYTES_MAX;
 use parking_lot::Mutex;
 
-const SLOTS: usize = 256;
+const CONNECTIONS_MAX: usize = 256;
 /// Slots reserved for the dashboard: requests that wait for inference cannot occupy them.
-const SPARE: usize = 56;
+const RESERVED_SLOTS: usize = 56;
 /// The limit on all buffered request bodies together, in bytes.
-const BODIES_MAX: u64 = 8 * FILE_BYTES_MAX;
+const BUFFERED_BYTES_MAX: u64 = 8 * FILE_BYTES_MAX;
 /// The minimum transfer rate, in bytes per second.
-const SPEED_MIN: u32 = 2_000;
+const BYTES_PER_SECOND_MIN: u32 = 2_000;
 /// The time a client has to send the request head, and later to start reading the response.
-pub const START_TIME: Duration = Duration::from_secs(5);
+pub const INITIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest a connection may stall, however fast it was before.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
@@ -41,27 +41,27 @@ struct State {
     /// `None` while the request is being handled.
     deadline: Option<Instant>,
     /// Request body bytes received so far.
-    body: u64,
+    body_bytes: u64,
 }
 
 impl Slots {
     /// Admits a connection, evicting the one with the earliest deadline if necessary. Returns
     /// `None` if every slot holds a request that is being handled.
-    pub fn take(&self, stream: TcpStream) -> Option<Arc<Slot>> {
+    pub fn acquire(&self, stream: TcpStream) -> Option<Arc<Slot>> {
         let mut slots = self.0.lock();
         slots.retain(|slot| slot.strong_count() > 0);
-        if slots.len() >= SLOTS {
+        if slots.len() >= CONNECTIONS_MAX {
             let open = slots.iter().map(Weak::upgrade).enumerate();
             let deadlines =
-                open.filter_map(|(place, slot)| Some((slot?.state.lock().deadline?, place)));
-            let (_, place) = deadlines.min()?;
-            if let Some(slowest) = slots.swap_remove(place).upgrade() {
+                open.filter_map(|(index, slot)| Some((slot?.state.lock().deadline?, index)));
+            let (_, index) = deadlines.min()?;
+            if let Some(slowest) = slots.swap_remove(index).upgrade() {
                 // This ends the connection's thread.
                 let _ = slowest.stream.shutdown(Shutdown::Both);
             }
         }
-        let deadline = Some(Instant::now() + START_TIME);
-        let state = Mutex::new(State { deadline, body: 0 });
+        let deadline = Some(Instant::now() + INITIAL_TIMEOUT);
+        let state = Mutex::new(State { deadline, body_bytes: 0 });
         let slot = Arc::new(Slot { stream, state });
         slots.push(Arc::downgrade(&slot));
         Some(slot)
@@ -69,26 +69,26 @@ impl Slots {
 
     /// Accounts for `bytes` more of the request body of `slot`, and extends its deadline. Returns
     /// `false` if the server is overloaded.
-    pub fn admit(&self, slot: &Slot, bytes: usize) -> bool {
-        slot.state.lock().body += bytes as u64;
-        slot.reward(bytes);
+    pub fn admit_body_bytes(&self, slot: &Slot, bytes: usize) -> bool {
+        slot.state.lock().body_bytes += bytes as u64;
+        slot.extend_deadline(bytes);
         let slots = self.0.lock();
         let states = slots.iter().filter_map(|slot| Some(*slot.upgrade()?.state.lock()));
         let waiting = states.clone().filter(|state| state.deadline.is_none());
-        waiting.count() < SLOTS - SPARE && states.map(|state| state.body).sum::<u64>() <= BODIES_MAX
+        waiting.count() < CONNECTIONS_MAX - RESERVED_SLOTS && states.map(|state| state.body_bytes).sum::<u64>() <= BUFFERED_BYTES_MAX
     }
 }
 
 impl Slot {
     /// Sets the deadline to `timeout` from now. With `None`, the connection cannot be evicted.
-    pub fn allow(&self, time: Option<Duration>) {
-        self.state.lock().deadline = time.map(|time| Instant::now() + time);
+    pub fn set_timeout(&self, timeout: Option<Duration>) {
+        self.state.lock().deadline = timeout.map(|timeout| Instant::now() + timeout);
     }
 
     /// Extends the deadline by the time that `bytes` would take at the minimum rate.
-    pub fn reward(&self, bytes: usize) {
+    pub fn extend_deadline(&self, bytes: usize) {
         if let Some(deadline) = &mut self.state.lock().deadline {
-            let earned = Duration::from_secs(bytes as u64) / SPEED_MIN;
+            let earned = Duration::from_secs(bytes as u64) / BYTES_PER_SECOND_MIN;
             *deadline = (*deadline + earned).min(Instant::now() + STALL_MAX);
         }
     }
@@ -134,25 +134,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strangers_replace_each_other_and_no_upload() {
+    fn idle_connections_evict_each_other_but_not_an_upload() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let slots = Slots::default();
-        let take = || slots.take(stream.try_clone().unwrap());
-        let has =
+        let take = || slots.acquire(stream.try_clone().unwrap());
+        let is_admitted =
             |slot: &Arc<Slot>| slots.0.lock().iter().any(|it| it.as_ptr() == Arc::as_ptr(slot));
         let [upload, waiting, silent] = [(); 3].map(|()| take().unwrap());
-        assert!(slots.admit(&upload, 100_000));
+        assert!(slots.admit_body_bytes(&upload, 100_000));
         assert!(
-            upload.time_left().unwrap().is_some_and(|left| left > START_TIME && left <= STALL_MAX)
+            upload.time_left().unwrap().is_some_and(|left| left > INITIAL_TIMEOUT && left <= STALL_MAX)
         );
-        waiting.allow(None);
-        let strangers: Vec<_> = (0..SLOTS).map(|_| take().unwrap()).collect();
-        assert_eq!([&upload, &waiting, &silent].map(has), [true, true, false]);
-        assert!(!slots.admit(&upload, BODIES_MAX as usize));
-        strangers.iter().chain([&upload]).for_each(|slot| slot.allow(None));
+        waiting.set_timeout(None);
+        let idle: Vec<_> = (0..CONNECTIONS_MAX).map(|_| take().unwrap()).collect();
+        assert_eq!([&upload, &waiting, &silent].map(is_admitted), [true, true, false]);
+        assert!(!slots.admit_body_bytes(&upload, BUFFERED_BYTES_MAX as usize));
+        idle.iter().chain([&upload]).for_each(|slot| slot.set_timeout(None));
         assert!(take().is_none());
-        silent.allow(Some(Duration::ZERO));
+        silent.set_timeout(Some(Duration::ZERO));
         assert!(silent.time_left().is_err());
     }
 }

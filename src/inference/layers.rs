@@ -26,14 +26,14 @@ pub(super) struct Layer {
 
 impl Layer {
     /// Loads the layer `name`, whose weight must have the given shape.
-    pub(super) fn take(weights: &mut Weights, name: &str, shape: &[i64]) -> Result<Layer> {
+    pub(super) fn load(weights: &mut Weights, name: &str, shape: &[i64]) -> Result<Layer> {
         let weight = weights.take(&format!("{name}.weight"), shape)?;
         let bias = weights.take(&format!("{name}.bias"), &weight.size()[..1])?;
         Ok(Layer { weight: weights.to_device(&weight)?, bias: weights.to_device(&bias)? })
     }
 
     /// Loads the bias-free convolution `name`, and folds the batch norm `norm` into it.
-    pub(super) fn fold(
+    pub(super) fn load_folded(
         weights: &mut Weights,
         name: &str,
         norm: &str,
@@ -49,7 +49,7 @@ impl Layer {
 
     pub(super) fn convolve(
         &self,
-        maps: &Tensor,
+        input: &Tensor,
         stride: i64,
         padding: i64,
     ) -> Result<Tensor, TchError> {
@@ -57,14 +57,14 @@ impl Layer {
         if (self.weight.size()[2], stride, padding) == (1, 1, 0) {
             // Run a 1 x 1 convolution as one matrix product over the whole batch. `conv2d` computes
             // one per image, which is slower.
-            let (pixels, weight) = (maps.f_permute([0, 2, 3, 1])?, self.weight.f_flatten(1, -1)?);
+            let (pixels, weight) = (input.f_permute([0, 2, 3, 1])?, self.weight.f_flatten(1, -1)?);
             return pixels.f_linear(&weight, bias)?.f_permute([0, 3, 1, 2]);
         }
-        maps.f_conv2d(&self.weight, bias, [stride; 2], [padding; 2], [1, 1], 1)
+        input.f_conv2d(&self.weight, bias, [stride; 2], [padding; 2], [1, 1], 1)
     }
 
-    pub(super) fn linear(&self, features: &Tensor) -> Result<Tensor, TchError> {
-        features.f_linear(&self.weight, Some(&self.bias))
+    pub(super) fn linear(&self, input: &Tensor) -> Result<Tensor, TchError> {
+        input.f_linear(&self.weight, Some(&self.bias))
     }
 }
 
@@ -73,6 +73,6 @@ pub(super) fn channels_last(tensor: &Tensor) -> Result<Tensor, TchError> {
     let pixels = tensor.f_permute([0, 2, 3, 1])?;
     // Unlike `contiguous`, flattening also resets the stride of a channel dimension of size 1, from
     // which libtorch infers the memory format.
-    let numbers = pixels.f_flatten(0, -1)?;
-    numbers.f_view_as(&pixels)?.f_permute([0, 3, 1, 2])
+    let flat = pixels.f_flatten(0, -1)?;
+    flat.f_view_as(&pixels)?.f_permute([0, 3, 1, 2])
 }

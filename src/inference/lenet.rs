@@ -36,18 +36,18 @@ impl LeNet {
 impl Module for LeNet {
     fn embed(&self, images: &Tensor) -> Result<Tensor, TchError> {
         // Max pooling and ReLU commute, and pooling first leaves ReLU a quarter of the work.
-        let halve = |maps: Tensor| maps.f_max_pool2d(2, 2, 0, 1, false)?.f_relu();
-        let maps = halve(self.conv1.convolve(&channels_last(images)?, 1, 2)?)?;
-        let maps = halve(self.conv2.convolve(&maps, 1, 0)?)?;
-        let features = self.fc1.linear(&maps.f_flatten(1, -1)?)?.f_relu()?;
-        self.fc2.linear(&features)?.f_relu()
+        let pool = |activations: Tensor| activations.f_max_pool2d(2, 2, 0, 1, false)?.f_relu();
+        let activations = pool(self.conv1.convolve(&channels_last(images)?, 1, 2)?)?;
+        let activations = pool(self.conv2.convolve(&activations, 1, 0)?)?;
+        let hidden = self.fc1.linear(&activations.f_flatten(1, -1)?)?.f_relu()?;
+        self.fc2.linear(&hidden)?.f_relu()
     }
 
     fn head(&self) -> &Layer {
         &self.fc3
     }
 
-    fn images_together(&self) -> usize {
+    fn batch_size_max(&self) -> usize {
         16
     }
 }

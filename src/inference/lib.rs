@@ -16,31 +16,31 @@ pub mod training;
 mod weights;
 
 use anyhow::{Error, Result, ensure};
-use dlc_model::backend::{Network, NetworkLoader};
+use dlc_model::backend::{Backend, BackendLoader};
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_protocol::types::Digest;
-use dlc_util::memory::{has_room_for_network, is_limit_hidden};
+use dlc_util::memory::{has_room_for_model, is_limit_hidden};
 
-use self::onnx::OnnxLoader;
-use self::sandboxed::IsolatedNetwork;
-pub use self::text_encoder::Texts;
-use self::torch::Engine;
+use self::onnx::OrtLoader;
+use self::sandboxed::SandboxedBackend;
+pub use self::text_encoder::TextEncoder;
+use self::torch::TorchBackend;
 
 /// Loads each model into the backend for its architecture.
-pub struct Engines {
+pub struct ModelLoader {
     device: tch::Device,
-    onnx: OnnxLoader,
+    onnx: OrtLoader,
 }
 
-impl Engines {
+impl ModelLoader {
     /// Creates a loader. `device` is the value of `--device`: `auto`, `cpu` or `cuda:N`.
     ///
     /// # Errors
     ///
     /// Fails if the device name is invalid or the GPU is not available.
-    pub fn new(device: &str) -> Result<Engines> {
-        let (device, onnx) = (torch::device(device)?, OnnxLoader::default());
-        Ok(Engines { device, onnx })
+    pub fn new(device: &str) -> Result<ModelLoader> {
+        let (device, onnx) = (torch::device(device)?, OrtLoader::default());
+        Ok(ModelLoader { device, onnx })
     }
 
     /// Loads a model and warms it up. An ONNX model runs in a sandbox unless `is_trusted` is set.
@@ -48,62 +48,62 @@ impl Engines {
     /// # Errors
     ///
     /// Fails if the weights are invalid or do not match the manifest.
-    pub fn start(
+    pub fn load_backend(
         &mut self,
         manifest: &Manifest,
         weights: &[u8],
         is_trusted: bool,
-    ) -> Result<Box<dyn Network>> {
+    ) -> Result<Box<dyn Backend>> {
         let digest = Digest::of(weights);
-        let wanted = manifest.weights_digest().unwrap_or(digest);
+        let expected = manifest.weights_digest().unwrap_or(digest);
         ensure!(
-            wanted == digest,
-            "the weights have digest {digest} instead of {wanted}: fetch or train them again"
+            expected == digest,
+            "the weights have digest {digest} instead of {expected}: fetch or train them again"
         );
-        let network: Box<dyn Network> = match manifest.architecture {
+        let backend: Box<dyn Backend> = match manifest.architecture {
             Architecture::Onnx if is_trusted => {
                 Box::new(self.onnx.load(manifest.input, weights, digest)?)
             }
-            Architecture::Onnx => Box::new(IsolatedNetwork::start(weights, manifest.input)?),
-            _ => Box::new(Engine::start(manifest, weights, self.device)?),
+            Architecture::Onnx => Box::new(SandboxedBackend::start(weights, manifest.input)?),
+            _ => Box::new(TorchBackend::start(manifest, weights, self.device)?),
         };
-        checked(network, manifest)
+        warm_up(backend, manifest)
     }
 }
 
 /// Runs a model on one blank image, and checks its output against the manifest.
-fn checked(network: Box<dyn Network>, manifest: &Manifest) -> Result<Box<dyn Network>> {
+fn warm_up(backend: Box<dyn Backend>, manifest: &Manifest) -> Result<Box<dyn Backend>> {
     let image = vec![0.0; manifest.input.len()];
-    let (wanted, answer) = match &manifest.layer {
-        Some(layer) => (layer.weights.columns, network.features(&image, 1)),
-        None => (manifest.labels.len(), network.classify(&image, 1)),
+    let (expected, output) = match &manifest.head {
+        Some(layer) => (layer.weights.columns, backend.embed(&image, 1)),
+        None => (manifest.labels.len(), backend.classify(&image, 1)),
     };
-    let numbers = answer.map_err(Error::msg)?.concat();
+    let values = output.map_err(Error::msg)?.concat();
     ensure!(
-        numbers.iter().all(|number| number.is_finite()),
+        values.iter().all(|value| value.is_finite()),
         "the output for a blank image contains NaN or infinity: retrain the model, or correct its \
          mean and standard deviation"
     );
-    let found = numbers.len();
+    let actual = values.len();
     ensure!(
-        [0, found].contains(&wanted),
-        "the manifest expects {wanted} outputs, but the model has {found}: correct the labels, or \
+        [0, actual].contains(&expected),
+        "the manifest expects {expected} outputs, but the model has {actual}: correct the labels, or \
          retrain the linear head"
     );
-    Ok(network)
+    Ok(backend)
 }
 
-impl NetworkLoader for Engines {
-    fn load(&mut self, manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Network>, String> {
-        let is_own = manifest.has_own_weights();
-        let is_safe = has_room_for_network(weights.len() as u64) && !is_limit_hidden();
-        let needs_trial = is_own && !is_safe && !self.onnx.has(&Digest::of(weights));
-        let tried = if needs_trial { sandboxed::try_own(manifest, weights) } else { Ok(()) };
-        let loaded = tried.and_then(|()| self.start(manifest, weights, is_own));
+impl BackendLoader for ModelLoader {
+    fn load(&mut self, manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Backend>, String> {
+        let is_builtin = manifest.is_builtin();
+        let has_room = has_room_for_model(weights.len() as u64) && !is_limit_hidden();
+        let needs_dry_run = is_builtin && !has_room && !self.onnx.is_loaded(&Digest::of(weights));
+        let dry_run = if needs_dry_run { sandboxed::dry_run_builtin(manifest, weights) } else { Ok(()) };
+        let loaded = dry_run.and_then(|()| self.load_backend(manifest, weights, is_builtin));
         loaded.map_err(|error| format!("model {}: {error}", manifest.name))
     }
 
-    fn images_at_once(&self) -> u16 {
-        torch::images_at_once(self.device)
+    fn parallelism(&self) -> u16 {
+        torch::parallelism(self.device)
     }
 }

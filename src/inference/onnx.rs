@@ -9,13 +9,13 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
-use dlc_model::backend::Network;
-use dlc_model::manifest::{Input, LABELS_MAX};
+use dlc_model::backend::Backend;
+use dlc_model::manifest::{InputSpec, LABELS_MAX};
 use dlc_model::onnx;
 use dlc_model::outputs::softmax;
 use dlc_protocol::types::{Digest, Rng};
-use dlc_util::memory::{free_memory, own_memory};
-use dlc_util::sandbox::TimeLimit;
+use dlc_util::memory::{available_memory, process_memory};
+use dlc_util::sandbox::CpuTimeLimit;
 use ort::environment::Environment;
 use ort::session::Session;
 use ort::value::{Outlet, TensorElementType, TensorRef, ValueType};
@@ -24,18 +24,18 @@ use rayon::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::error::first_line;
-use crate::torch::lanes;
+use crate::torch::compute_threads;
 
 const LIBRARY: &str = "libonnxruntime.so";
 /// A model's sessions may use the available memory divided by this.
-const MEMORY_SHARE: u64 = 2;
+const MEMORY_DIVISOR: u64 = 2;
 /// Maximum number of sessions that are created concurrently.
-const STARTING_MAX: usize = 4;
+const CONCURRENT_STARTS_MAX: usize = 4;
 /// Maximum number of images in one session run.
-const TOGETHER: usize = 8;
+const BATCH_SIZE_MAX: usize = 8;
 /// In a sandbox, batches are reduced until they are expected to need at most this time and memory.
-const TOGETHER_TIME: Duration = Duration::from_millis(250);
-const TOGETHER_BYTES: u64 = 256 << 20;
+const BATCH_TIME_TARGET: Duration = Duration::from_millis(250);
+const BATCH_BYTES_TARGET: u64 = 256 << 20;
 /// In a sandbox, a batch may use these multiples of the time and memory measured during warm-up.
 const TIME_FACTOR: u32 = 8;
 const MEMORY_FACTOR: u64 = 4;
@@ -43,31 +43,31 @@ const MEMORY_FACTOR: u64 = 4;
 /// reuses freed memory.
 const IMAGE_BYTES_MIN: u64 = 4 << 20;
 /// Added to the time limit of every batch.
-const TIME_MIN: Duration = Duration::from_millis(300);
+const TIME_SLACK: Duration = Duration::from_millis(300);
 /// Name of the embedding output. A model without one uses its first output as the embedding.
-const FEATURES: &str = "features";
+const EMBEDDING_OUTPUT: &str = "features";
 
 /// Loads ONNX models in this process. Models with the same file share their sessions.
 #[derive(Default)]
-pub struct OnnxLoader {
-    loaded: HashMap<Digest, Weak<Sessions>>,
+pub struct OrtLoader {
+    loaded: HashMap<Digest, Weak<SessionPool>>,
 }
 
 /// A model that runs on ONNX Runtime in this process.
-pub struct OnnxNetwork {
-    pub(super) input: Input,
-    pub(super) sessions: Arc<Sessions>,
+pub struct OrtBackend {
+    pub(super) input: InputSpec,
+    pub(super) sessions: Arc<SessionPool>,
 }
 
 /// The sessions for one ONNX file, and the resource use measured during warm-up.
-pub(super) struct Sessions {
+pub(super) struct SessionPool {
     /// Uses all compute threads, for batches that are too small to split.
-    wide: Mutex<Session>,
+    shared: Mutex<Session>,
     /// Sessions that run in parallel. Empty if there is one compute thread, or no memory for two.
-    narrow: Vec<Mutex<Session>>,
+    per_thread: Vec<Mutex<Session>>,
     /// Maximum number of images in one session run.
-    together: usize,
-    gives_probabilities: bool,
+    batch_size: usize,
+    outputs_probabilities: bool,
     /// Memory per session, excluding activations.
     session_bytes: u64,
     /// Memory per image during warm-up.
@@ -75,12 +75,12 @@ pub(super) struct Sessions {
     /// CPU time per image during warm-up, summed over all threads.
     image_time: Duration,
     /// Whether exceeding a batch's time limit kills this process.
-    is_limited: bool,
+    has_time_limit: bool,
 }
 
-impl OnnxLoader {
+impl OrtLoader {
     /// Returns whether the file with this digest is loaded.
-    pub fn has(&self, digest: &Digest) -> bool {
+    pub fn is_loaded(&self, digest: &Digest) -> bool {
         self.loaded.get(digest).is_some_and(|it| it.strong_count() > 0)
     }
 
@@ -89,149 +89,149 @@ impl OnnxLoader {
     /// # Errors
     ///
     /// Fails if the file is invalid, or if the model's input or output is unsupported.
-    pub fn load(&mut self, input: Input, file: &[u8], digest: Digest) -> Result<OnnxNetwork> {
+    pub fn load(&mut self, input: InputSpec, file: &[u8], digest: Digest) -> Result<OrtBackend> {
         let sessions = match self.loaded.get(&digest).and_then(Weak::upgrade) {
             Some(sessions) => sessions,
             None => {
-                let mut sessions = Sessions::start(file, &input)?;
-                sessions.add_lanes(file)?;
+                let mut sessions = SessionPool::start(file, &input)?;
+                sessions.add_sessions(file)?;
                 Arc::new(sessions)
             }
         };
         self.loaded.retain(|_, sessions| sessions.strong_count() > 0);
         self.loaded.insert(digest, Arc::downgrade(&sessions));
-        Ok(OnnxNetwork { input, sessions })
+        Ok(OrtBackend { input, sessions })
     }
 }
 
-impl Network for OnnxNetwork {
+impl Backend for OrtBackend {
     fn classify(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
-        let mut answers = self.compute(pixels, count, Output::Answers);
-        if !self.sessions.gives_probabilities {
-            answers.iter_mut().flatten().for_each(|it| softmax(it));
+        let mut scores = self.compute(pixels, count, Output::Scores);
+        if !self.sessions.outputs_probabilities {
+            scores.iter_mut().flatten().for_each(|it| softmax(it));
         }
-        answers.map_err(|error| error.to_string())
+        scores.map_err(|error| error.to_string())
     }
 
-    fn features(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
-        let features = self.compute(pixels, count, Output::Features);
-        features.map_err(|error| error.to_string())
+    fn embed(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
+        let embeddings = self.compute(pixels, count, Output::Embedding);
+        embeddings.map_err(|error| error.to_string())
     }
 }
 
-impl OnnxNetwork {
+impl OrtBackend {
     fn compute(&self, batch: &[f32], count: usize, output: Output) -> Result<Vec<Vec<f32>>> {
-        let (each, narrow) = (self.input.len(), &self.sessions.narrow);
-        if narrow.is_empty() || count < narrow.len() {
-            let mut session = self.sessions.wide.lock();
-            let parts = batch.chunks(self.sessions.together * each);
-            let numbers = parts.map(|images| self.run(&mut session, images, output));
-            return Ok(numbers.collect::<Result<Vec<_>>>()?.concat());
+        let (image_length, per_thread) = (self.input.len(), &self.sessions.per_thread);
+        if per_thread.is_empty() || count < per_thread.len() {
+            let mut session = self.sessions.shared.lock();
+            let chunks = batch.chunks(self.sessions.batch_size * image_length);
+            let values = chunks.map(|images| self.run(&mut session, images, output));
+            return Ok(values.collect::<Result<Vec<_>>>()?.concat());
         }
         // Guided self-scheduling: chunks shrink, so that all threads finish at about the same time.
         let next = Mutex::new(0..count);
         let take = || {
             let mut rest = next.lock();
-            let together = (rest.len() / (2 * narrow.len())).clamp(1, self.sessions.together);
-            let part = rest.start..count.min(rest.start + together);
-            rest.start = part.end;
-            (!part.is_empty()).then_some(part)
+            let chunk_size = (rest.len() / (2 * per_thread.len())).clamp(1, self.sessions.batch_size);
+            let chunk = rest.start..count.min(rest.start + chunk_size);
+            rest.start = chunk.end;
+            (!chunk.is_empty()).then_some(chunk)
         };
-        let compute = |lane: usize| {
-            let mut session = narrow[lane].lock();
-            let parts = std::iter::from_fn(take).map(|part| {
-                let images = &batch[part.start * each..part.end * each];
-                Ok((part.start, self.run(&mut session, images, output)?))
+        let compute = |index: usize| {
+            let mut session = per_thread[index].lock();
+            let chunks = std::iter::from_fn(take).map(|chunk| {
+                let images = &batch[chunk.start * image_length..chunk.end * image_length];
+                Ok((chunk.start, self.run(&mut session, images, output)?))
             });
-            parts.collect::<Result<Vec<_>>>()
+            chunks.collect::<Result<Vec<_>>>()
         };
-        let lanes = (0..narrow.len()).into_par_iter().with_max_len(1);
-        let mut parts = lanes.map(compute).collect::<Result<Vec<_>>>()?.concat();
-        parts.sort_by_key(|(first, _)| *first);
-        Ok(parts.into_iter().flat_map(|(_, numbers)| numbers).collect())
+        let indices = (0..per_thread.len()).into_par_iter().with_max_len(1);
+        let mut chunks = indices.map(compute).collect::<Result<Vec<_>>>()?.concat();
+        chunks.sort_by_key(|(first, _)| *first);
+        Ok(chunks.into_iter().flat_map(|(_, values)| values).collect())
     }
 
     fn run(&self, session: &mut Session, images: &[f32], output: Output) -> Result<Vec<Vec<f32>>> {
         let count = (images.len() / self.input.len()) as u32;
-        let time = TIME_MIN + TIME_FACTOR * count * self.sessions.image_time;
-        let _limit = self.sessions.is_limited.then(|| TimeLimit::of_thread(time)).transpose()?;
+        let time = TIME_SLACK + TIME_FACTOR * count * self.sessions.image_time;
+        let _limit = self.sessions.has_time_limit.then(|| CpuTimeLimit::for_thread(time)).transpose()?;
         run(session, images, &self.input, output)
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Output {
-    Answers,
-    Features,
+    Scores,
+    Embedding,
 }
 
-impl Sessions {
+impl SessionPool {
     /// Creates the shared session, and warms it up on two noise images to measure its time and
     /// memory use.
     ///
     /// # Errors
     ///
     /// Fails if the file is invalid, or if the model's input or output is unsupported.
-    pub(super) fn start(file: &[u8], input: &Input) -> Result<Sessions> {
-        let refuse = |external: onnx::External| {
+    pub(super) fn start(file: &[u8], input: &InputSpec) -> Result<SessionPool> {
+        let reject = |external: onnx::ExternalData| {
             Err(format!(
                 "the weights are in an external file, {:?}: publish the model with \
                  `classify --model FILE.onnx`, which inlines them",
                 external.file
             ))
         };
-        onnx::pack(file, &mut { refuse }).map_err(anyhow::Error::msg)?;
+        onnx::inline_external_data(file, &mut { reject }).map_err(anyhow::Error::msg)?;
         let description = onnx::describe(file).map_err(anyhow::Error::msg)?;
-        let before = own_memory("VmRSS:");
-        let mut wide = start_session(file, lanes())?;
+        let before = process_memory("VmRSS:");
+        let mut shared = start_session(file, compute_threads())?;
         // A session holds two copies of the weights while it is being created.
-        let session_bytes = own_memory("VmRSS:").saturating_sub(before).max(2 * file.len() as u64);
+        let session_bytes = process_memory("VmRSS:").saturating_sub(before).max(2 * file.len() as u64);
         release_freed_memory();
-        let is_single = check_input(wide.inputs(), input)?;
-        let mut random = Rng::new(2);
-        let images: Vec<f32> = (0..2 * input.len()).map(|_| 4.0 * random.unit() - 2.0).collect();
-        let mut run = |images: &[f32]| run(&mut wide, images, input, Output::Answers);
-        let (bytes, time) = (own_memory("VmData:"), own_time());
+        let is_batch_size_one = check_input(shared.inputs(), input)?;
+        let mut rng = Rng::new(2);
+        let images: Vec<f32> = (0..2 * input.len()).map(|_| 4.0 * rng.next_f32() - 2.0).collect();
+        let mut run = |images: &[f32]| run(&mut shared, images, input, Output::Scores);
+        let (bytes, time) = (process_memory("VmData:"), process_cpu_time());
         let (first, second) = images.split_at(input.len());
-        let together = if is_single { None } else { run(&images).ok() };
-        let most = if together.is_some() { TOGETHER } else { 1 };
-        let answers = match together {
-            Some(answers) => answers,
+        let batched_scores = if is_batch_size_one { None } else { run(&images).ok() };
+        let batch_size = if batched_scores.is_some() { BATCH_SIZE_MAX } else { 1 };
+        let scores = match batched_scores {
+            Some(scores) => scores,
             None => match run(first)? {
-                answers if is_distribution(&answers[0]) => [answers, run(second)?].concat(),
-                answers => answers,
+                scores if is_distribution(&scores[0]) => [scores, run(second)?].concat(),
+                scores => scores,
             },
         };
-        let image_bytes = own_memory("VmData:").saturating_sub(bytes).max(IMAGE_BYTES_MIN);
-        let image_time = (own_time() - time) / answers.len() as u32;
-        let gives_probabilities =
-            description.gives_probabilities || answers.iter().all(|it| is_distribution(it));
+        let image_bytes = process_memory("VmData:").saturating_sub(bytes).max(IMAGE_BYTES_MIN);
+        let image_time = (process_cpu_time() - time) / scores.len() as u32;
+        let outputs_probabilities =
+            description.outputs_probabilities || scores.iter().all(|it| is_distribution(it));
         ensure!(
-            answers[0].len() > 1 || gives_probabilities,
+            scores[0].len() > 1 || outputs_probabilities,
             "the model has a single output, so every image would get the same label: export it \
              with one output per label"
         );
-        Ok(Sessions {
-            wide: Mutex::new(wide),
-            narrow: Vec::new(),
-            together: most,
-            gives_probabilities,
+        Ok(SessionPool {
+            shared: Mutex::new(shared),
+            per_thread: Vec::new(),
+            batch_size: batch_size,
+            outputs_probabilities,
             session_bytes,
             image_bytes,
             image_time,
-            is_limited: false,
+            has_time_limit: false,
         })
     }
 
     /// Creates one session per compute thread, or as many as fit in memory.
-    pub(super) fn add_lanes(&mut self, file: &[u8]) -> Result<()> {
-        let each = self.session_bytes + self.image_bytes;
-        let room = free_memory().map_or(u64::MAX, |free| free / MEMORY_SHARE / each);
-        let (copies, narrow) = (lanes().min(room as usize), &mut self.narrow);
-        while copies > 1 && narrow.len() < copies {
-            let next = (narrow.len()..copies.min(narrow.len() + STARTING_MAX)).into_par_iter();
-            let next = next.map(|_| start_session(file, lanes() / copies).map(Mutex::new));
-            narrow.extend(next.collect::<Result<Vec<_>>>()?);
+    pub(super) fn add_sessions(&mut self, file: &[u8]) -> Result<()> {
+        let bytes_per_session = self.session_bytes + self.image_bytes;
+        let capacity = available_memory().map_or(u64::MAX, |free| free / MEMORY_DIVISOR / bytes_per_session);
+        let (session_count, per_thread) = (compute_threads().min(capacity as usize), &mut self.per_thread);
+        while session_count > 1 && per_thread.len() < session_count {
+            let next = (per_thread.len()..session_count.min(per_thread.len() + CONCURRENT_STARTS_MAX)).into_par_iter();
+            let next = next.map(|_| start_session(file, compute_threads() / session_count).map(Mutex::new));
+            per_thread.extend(next.collect::<Result<Vec<_>>>()?);
             release_freed_memory();
         }
         Ok(())
@@ -239,12 +239,12 @@ impl Sessions {
 
     /// Enables the time limit for batches, and reduces the batch size accordingly. Returns the
     /// memory budget in bytes for the activations of all sessions.
-    pub(super) fn limit(&mut self) -> u64 {
-        let fitting = TOGETHER_TIME.div_duration_f32(self.image_time) as usize;
-        self.together =
-            fitting.min((TOGETHER_BYTES / self.image_bytes) as usize).clamp(1, self.together);
-        self.is_limited = true;
-        MEMORY_FACTOR * self.image_bytes * (self.together * (self.narrow.len() + 1)) as u64
+    pub(super) fn enable_limits(&mut self) -> u64 {
+        let within_time = BATCH_TIME_TARGET.div_duration_f32(self.image_time) as usize;
+        self.batch_size =
+            within_time.min((BATCH_BYTES_TARGET / self.image_bytes) as usize).clamp(1, self.batch_size);
+        self.has_time_limit = true;
+        MEMORY_FACTOR * self.image_bytes * (self.batch_size * (self.per_thread.len() + 1)) as u64
     }
 }
 
@@ -254,15 +254,15 @@ fn release_freed_memory() {
 }
 
 /// Returns the CPU time that this process has used.
-fn own_time() -> Duration {
+fn process_cpu_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
 /// Returns whether the values are non-negative and sum to 1, as after a softmax, however the graph
 /// computes it. The tolerance allows for 8-bit quantization.
-fn is_distribution(answer: &[f32]) -> bool {
-    let sum: f32 = answer.iter().sum();
-    answer.len() > 1 && answer.iter().all(|it| *it >= 0.0) && (sum - 1.0).abs() < 0.02
+fn is_distribution(scores: &[f32]) -> bool {
+    let sum: f32 = scores.iter().sum();
+    scores.len() > 1 && scores.iter().all(|it| *it >= 0.0) && (sum - 1.0).abs() < 0.02
 }
 
 pub(super) fn start_session(file: &[u8], threads: usize) -> Result<Session> {
@@ -272,8 +272,8 @@ pub(super) fn start_session(file: &[u8], threads: usize) -> Result<Session> {
         let environment = library.with_telemetry(false).build();
         environment.map_err(|error| error.to_string())
     });
-    let environment = environment.as_ref().map_err(|why| {
-        anyhow!("cannot load ONNX Runtime ({why}): run `make libtorch`, or reinstall this node")
+    let environment = environment.as_ref().map_err(|reason| {
+        anyhow!("cannot load ONNX Runtime ({reason}): run `make libtorch`, or reinstall this node")
     })?;
     let start = || {
         // Spin-waiting threads would take CPU time from other processes.
@@ -286,7 +286,7 @@ pub(super) fn start_session(file: &[u8], threads: usize) -> Result<Session> {
 }
 
 /// Checks the model's input against the manifest. Returns whether its batch size is fixed at 1.
-fn check_input(inputs: &[Outlet], input: &Input) -> Result<bool> {
+fn check_input(inputs: &[Outlet], input: &InputSpec) -> Result<bool> {
     let [outlet] = inputs else {
         bail!(
             "the model has {} inputs: export it with images as its only input. For Keras, export a \
@@ -294,14 +294,14 @@ fn check_input(inputs: &[Outlet], input: &Input) -> Result<bool> {
             inputs.len()
         );
     };
-    let wanted = [1, input.channels, input.height, input.width].map(i64::from);
+    let expected = [1, input.channels, input.height, input.width].map(i64::from);
     let ValueType::Tensor { ty: TensorElementType::Float32, shape, .. } = outlet.dtype() else {
         bail!("the model's input is {}: export it with a float32 input", outlet.dtype());
     };
-    let fits = |(found, wanted): (&i64, i64)| [-1, wanted].contains(found);
+    let is_match = |(actual, expected): (&i64, i64)| [-1, expected].contains(actual);
     ensure!(
-        shape.len() == 4 && shape.iter().zip(wanted).all(fits),
-        "the model's input has shape {shape:?} instead of {wanted:?} (batch, channels, height, \
+        shape.len() == 4 && shape.iter().zip(expected).all(is_match),
+        "the model's input has shape {shape:?} instead of {expected:?} (batch, channels, height, \
          width): export it with a batch size of 1 or a dynamic one"
     );
     Ok(shape[0] == 1)
@@ -311,40 +311,40 @@ fn check_input(inputs: &[Outlet], input: &Input) -> Result<bool> {
 fn run(
     session: &mut Session,
     images: &[f32],
-    input: &Input,
+    input: &InputSpec,
     output: Output,
 ) -> Result<Vec<Vec<f32>>> {
     let count = images.len() / input.len();
-    let failed = |error: ort::Error| match error.message() {
-        why if why.contains("Failed to allocate") || why.contains("bad_alloc") => {
+    let convert_error = |error: ort::Error| match error.message() {
+        reason if reason.contains("Failed to allocate") || reason.contains("bad_alloc") => {
             anyhow!("inference needs too much memory")
         }
-        why => anyhow!("ONNX Runtime failed: {}", first_line(why)),
+        reason => anyhow!("ONNX Runtime failed: {}", first_line(reason)),
     };
     let [channels, height, width] =
         [input.channels, input.height, input.width].map(|it| it as usize);
     let tensor =
-        TensorRef::from_array_view(([count, channels, height, width], images)).map_err(failed)?;
-    let results = session.run(ort::inputs![tensor]).map_err(failed)?;
+        TensorRef::from_array_view(([count, channels, height, width], images)).map_err(convert_error)?;
+    let outputs = session.run(ort::inputs![tensor]).map_err(convert_error)?;
     let result = match output {
-        Output::Answers => &results[0],
-        Output::Features => results.get(FEATURES).unwrap_or(&results[0]),
+        Output::Scores => &outputs[0],
+        Output::Embedding => outputs.get(EMBEDDING_OUTPUT).unwrap_or(&outputs[0]),
     };
-    let unusable = || {
+    let invalid_output = || {
         anyhow!(
             "the model returns {} instead of one float32 per label: export a classifier",
             result.dtype()
         )
     };
-    let (shape, numbers) = result.try_extract_tensor::<f32>().map_err(|_| unusable())?;
+    let (shape, values) = result.try_extract_tensor::<f32>().map_err(|_| invalid_output())?;
     ensure!(
         shape.len() >= 2
             && shape[0] == count as i64
             && (1..=LABELS_MAX as i64).contains(&shape[1])
-            && shape[2..].iter().all(|side| *side == 1),
-        unusable()
+            && shape[2..].iter().all(|size| *size == 1),
+        invalid_output()
     );
-    Ok(numbers.chunks(numbers.len() / count).map(<[f32]>::to_vec).collect())
+    Ok(values.chunks(values.len() / count).map(<[f32]>::to_vec).collect())
 }
 
 #[cfg(test)]

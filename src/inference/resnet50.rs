@@ -18,7 +18,7 @@ const WIDTH: i64 = 64;
 const EXPANSION: i64 = 4;
 
 /// A bottleneck block: 1 x 1, 3 x 3 and 1 x 1 convolutions with a residual connection.
-struct Block {
+struct Bottleneck {
     reduce: Layer,
     spatial: Layer,
     expand: Layer,
@@ -27,20 +27,20 @@ struct Block {
     stride: i64,
 }
 
-impl Block {
-    fn take(
+impl Bottleneck {
+    fn load(
         weights: &mut Weights,
         name: &str,
         inputs: i64,
         width: i64,
         stride: i64,
-    ) -> Result<Block> {
+    ) -> Result<Bottleneck> {
         let outputs = width * EXPANSION;
         let mut fold = |convolution: &str, norm: &str, shape| {
             let [convolution, norm] = [convolution, norm].map(|part| format!("{name}.{part}"));
-            Layer::fold(weights, &convolution, &norm, shape)
+            Layer::load_folded(weights, &convolution, &norm, shape)
         };
-        Ok(Block {
+        Ok(Bottleneck {
             reduce: fold("conv1", "bn1", [width, inputs, 1, 1])?,
             spatial: fold("conv2", "bn2", [width, width, 3, 3])?,
             expand: fold("conv3", "bn3", [outputs, width, 1, 1])?,
@@ -51,13 +51,13 @@ impl Block {
         })
     }
 
-    fn forward(&self, maps: Tensor) -> Result<Tensor, TchError> {
-        let inner = self.reduce.convolve(&maps, 1, 0)?.f_relu_()?;
+    fn forward(&self, activations: Tensor) -> Result<Tensor, TchError> {
+        let inner = self.reduce.convolve(&activations, 1, 0)?.f_relu_()?;
         let inner = self.spatial.convolve(&inner, self.stride, 1)?.f_relu_()?;
         let mut sum = self.expand.convolve(&inner, 1, 0)?;
         let residual = match &self.shortcut {
-            Some(layer) => layer.convolve(&maps, self.stride, 0)?,
-            None => maps,
+            Some(layer) => layer.convolve(&activations, self.stride, 0)?,
+            None => activations,
         };
         sum.f_add_(&residual)?.f_relu_()
     }
@@ -65,44 +65,44 @@ impl Block {
 
 pub(super) struct ResNet50 {
     stem: Layer,
-    blocks: Vec<Block>,
-    last: Layer,
+    blocks: Vec<Bottleneck>,
+    head: Layer,
 }
 
 impl ResNet50 {
     /// Loads the model. The number of classes is taken from the weights.
-    pub(super) fn take(weights: &mut Weights) -> Result<ResNet50> {
-        let stem = Layer::fold(weights, "conv1", "bn1", [WIDTH, 3, 7, 7])?;
+    pub(super) fn load(weights: &mut Weights) -> Result<ResNet50> {
+        let stem = Layer::load_folded(weights, "conv1", "bn1", [WIDTH, 3, 7, 7])?;
         let (mut blocks, mut inputs) = (Vec::new(), WIDTH);
         for (stage, count) in STAGES.into_iter().enumerate() {
             let width = WIDTH << stage;
             for block in 0..count {
                 let name = format!("layer{}.{block}", stage + 1);
                 let stride = if stage > 0 && block == 0 { 2 } else { 1 };
-                blocks.push(Block::take(weights, &name, inputs, width, stride)?);
+                blocks.push(Bottleneck::load(weights, &name, inputs, width, stride)?);
                 inputs = width * EXPANSION;
             }
         }
-        let last = Layer::take(weights, "fc", &[-1, inputs])?;
-        Ok(ResNet50 { stem, blocks, last })
+        let head = Layer::load(weights, "fc", &[-1, inputs])?;
+        Ok(ResNet50 { stem, blocks, head })
     }
 }
 
 impl Module for ResNet50 {
     fn embed(&self, images: &Tensor) -> Result<Tensor, TchError> {
-        let maps = self.stem.convolve(&channels_last(images)?, 2, 3)?;
-        let mut maps = maps.f_max_pool2d(3, 2, 1, 1, false)?.f_relu_()?;
+        let activations = self.stem.convolve(&channels_last(images)?, 2, 3)?;
+        let mut activations = activations.f_max_pool2d(3, 2, 1, 1, false)?.f_relu_()?;
         for block in &self.blocks {
-            maps = block.forward(maps)?;
+            activations = block.forward(activations)?;
         }
-        maps.f_mean_dim([2, 3].as_slice(), false, None)
+        activations.f_mean_dim([2, 3].as_slice(), false, None)
     }
 
     fn head(&self) -> &Layer {
-        &self.last
+        &self.head
     }
 
-    fn images_together(&self) -> usize {
+    fn batch_size_max(&self) -> usize {
         4
     }
 }

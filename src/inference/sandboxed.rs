@@ -14,76 +14,76 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Error, Result, bail};
 use bytemuck::{cast_slice, pod_collect_to_vec};
-use dlc_model::backend::{Encoder, Network};
+use dlc_model::backend::{TextEncoderFn, Backend};
 use dlc_model::heif;
-use dlc_model::manifest::{Input, Manifest};
-use dlc_util::memory::free_memory;
-use dlc_util::sandbox::{FLAG, Isolated, TimeLimit, limit_memory, serve};
+use dlc_model::manifest::{InputSpec, Manifest};
+use dlc_util::memory::available_memory;
+use dlc_util::sandbox::{SANDBOX_FLAG, Sandbox, CpuTimeLimit, limit_memory, serve};
 
-use crate::Engines;
-use crate::onnx::{OnnxNetwork, Sessions};
-use crate::text_encoder::Texts;
-use crate::torch::lanes;
+use crate::ModelLoader;
+use crate::onnx::{OrtBackend, SessionPool};
+use crate::text_encoder::TextEncoder;
+use crate::torch::compute_threads;
 
 /// CPU time limit for loading and warming up a model. It grows by one second for every
 /// [`FILE_BYTES_PER_SECOND`] of the file.
-const TRIAL_TIME: Duration = Duration::from_secs(8);
-const TRIAL_BYTES: u64 = 5 << 20;
+const WARM_UP_TIME: Duration = Duration::from_secs(8);
+const FILE_BYTES_PER_SECOND: u64 = 5 << 20;
 /// A sandbox may use the available memory divided by this.
-const MEMORY_SHARE: u64 = 2;
+const MEMORY_DIVISOR: u64 = 2;
 /// The dry run of a built-in model aborts below this much free memory, to preempt the OOM killer.
-const FREE_MIN: u64 = 48 << 20;
-const WATCH_PERIOD: Duration = Duration::from_millis(2);
+const AVAILABLE_BYTES_MIN: u64 = 48 << 20;
+const MEMORY_POLL_PERIOD: Duration = Duration::from_millis(2);
 /// Limits for the `text` and `heif` workloads, enough for an image of 64 megapixels.
 const FIXED_TIME: Duration = Duration::from_secs(60);
 const FIXED_BYTES: u64 = 2 << 30;
 /// Batches are split into requests of about this size at most.
-const QUESTION_BYTES: usize = 64 << 20;
+const REQUEST_BYTES_MAX: usize = 64 << 20;
 
 /// If this process was started as a sandbox, runs its workload and exits. Otherwise returns
 /// immediately. `main` must call this first.
-pub fn run_if_isolated() {
+pub fn run_if_sandboxed() {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(|it| it.to_str().unwrap_or_default()).collect();
     // Every workload returns an error once the node closes the socket.
     let _ = match arguments[..] {
-        [FLAG, "onnx", lanes, input] => serve_network(lanes, input),
-        [FLAG, "builtin", lanes, length] => serve_own(lanes, length),
-        [FLAG, "text", lanes, models] => serve_texts(lanes, models),
-        [FLAG, "heif"] => {
-            serve_fixed(|file| heif::to_jpeg(&file).map_err(Error::msg)).map_err(Error::from)
+        [SANDBOX_FLAG, "onnx", threads, input] => serve_onnx(threads, input),
+        [SANDBOX_FLAG, "builtin", threads, length] => serve_builtin(threads, length),
+        [SANDBOX_FLAG, "text", threads, models] => serve_text(threads, models),
+        [SANDBOX_FLAG, "heif"] => {
+            serve_with_fixed_limits(|file| heif::to_jpeg(&file).map_err(Error::msg)).map_err(Error::from)
         }
         _ => return,
     };
     dlc_util::process::exit(0)
 }
 
-fn start_lanes(count: &str) -> Result<()> {
+fn start_compute_threads(count: &str) -> Result<()> {
     Ok(rayon::ThreadPoolBuilder::new().num_threads(count.parse()?).build_global()?)
 }
 
-fn serve_fixed(work: impl Fn(Vec<u8>) -> Result<Vec<u8>>) -> std::io::Result<()> {
+fn serve_with_fixed_limits(handle: impl Fn(Vec<u8>) -> Result<Vec<u8>>) -> std::io::Result<()> {
     // Allow for the threads that native libraries spawn, each of which has an 8 MiB stack.
     let stacks = std::thread::available_parallelism()?.get() as u64 * (64 << 20);
     limit_memory(Some(FIXED_BYTES + stacks));
-    serve(|question| {
-        let _limit = TimeLimit::of_process(FIXED_TIME)?;
-        work(question)
+    serve(|request| {
+        let _limit = CpuTimeLimit::for_process(FIXED_TIME)?;
+        handle(request)
     })
 }
 
 /// Returns a function that embeds texts in a sandbox, using the text encoder in the directory
 /// `models`.
-pub fn encoder(models: &Path) -> Encoder {
-    let process = Isolated::new(&["text", &lanes().to_string(), &models.to_string_lossy()]);
-    let encode = move |text: &String| Ok(pod_collect_to_vec(&process.ask(&[text.as_bytes()])?));
+pub fn text_encoder(models: &Path) -> TextEncoderFn {
+    let sandbox = Sandbox::new(&["text", &compute_threads().to_string(), &models.to_string_lossy()]);
+    let encode = move |text: &String| Ok(pod_collect_to_vec(&sandbox.request(&[text.as_bytes()])?));
     Box::new(move |texts| texts.iter().map(&encode).collect())
 }
 
-fn serve_texts(lanes: &str, models: &str) -> Result<()> {
-    start_lanes(lanes)?;
-    let texts = Texts::new(models.into());
-    Ok(serve_fixed(|text| Ok(cast_slice(&texts.encode(str::from_utf8(&text)?)?).into()))?)
+fn serve_text(threads: &str, models: &str) -> Result<()> {
+    start_compute_threads(threads)?;
+    let encoder = TextEncoder::new(models.into());
+    Ok(serve_with_fixed_limits(|text| Ok(cast_slice(&encoder.encode(str::from_utf8(&text)?)?).into()))?)
 }
 
 /// Checks that a built-in model fits in memory by running it in a sandbox, where running out of
@@ -92,12 +92,12 @@ fn serve_texts(lanes: &str, models: &str) -> Result<()> {
 /// # Errors
 ///
 /// Fails if the model does not fit or cannot be loaded.
-pub fn try_own(manifest: &Manifest, weights: &[u8]) -> Result<()> {
+pub fn dry_run_builtin(manifest: &Manifest, weights: &[u8]) -> Result<()> {
     let text = manifest.to_bytes();
-    let process = Isolated::new(&["builtin", &lanes().to_string(), &text.len().to_string()]);
-    match process.ask(&[&text, weights]) {
+    let sandbox = Sandbox::new(&["builtin", &compute_threads().to_string(), &text.len().to_string()]);
+    match sandbox.request(&[&text, weights]) {
         Ok(_) => Ok(()),
-        Err(why) if process.is_running() => bail!(why),
+        Err(reason) if sandbox.is_running() => bail!(reason),
         Err(_) => bail!(
             "not enough free memory on this machine: close other programs, or use a larger machine \
              or a smaller model"
@@ -106,108 +106,108 @@ pub fn try_own(manifest: &Manifest, weights: &[u8]) -> Result<()> {
 }
 
 /// Serves a dry run. The request is a manifest of `length` bytes, followed by the weights.
-fn serve_own(count: &str, length: &str) -> Result<()> {
-    start_lanes(count)?;
+fn serve_builtin(threads: &str, length: &str) -> Result<()> {
+    start_compute_threads(threads)?;
     // Poll instead of setting an rlimit: libtorch reserves much address space that it never uses.
     std::thread::Builder::new().spawn(|| {
-        while free_memory().is_none_or(|free| free >= FREE_MIN) {
-            std::thread::sleep(WATCH_PERIOD);
+        while available_memory().is_none_or(|free| free >= AVAILABLE_BYTES_MIN) {
+            std::thread::sleep(MEMORY_POLL_PERIOD);
         }
         dlc_util::process::exit(1)
     })?;
-    Ok(serve(|question| {
+    Ok(serve(|request| {
         let (manifest, weights) =
-            question.split_at_checked(length.parse()?).context("the request has no manifest")?;
+            request.split_at_checked(length.parse()?).context("the request has no manifest")?;
         let manifest = Manifest::parse(manifest, "the manifest")?;
-        let network = Engines::new("cpu")?.start(&manifest, weights, true)?;
-        drop(question);
+        let backend = ModelLoader::new("cpu")?.load_backend(&manifest, weights, true)?;
+        drop(request);
         // The task size that `classify` uses.
-        let images = 4 * lanes();
-        let compute = if manifest.layer.is_some() { Network::features } else { Network::classify };
-        compute(&*network, &vec![0.5; images * manifest.input.len()], images)
+        let batch_size = 4 * compute_threads();
+        let compute = if manifest.head.is_some() { Backend::embed } else { Backend::classify };
+        compute(&*backend, &vec![0.5; batch_size * manifest.input.len()], batch_size)
             .map_err(Error::msg)?;
         Ok(Vec::new())
     })?)
 }
 
 /// A proxy for an untrusted ONNX model that runs in its own sandbox process.
-pub struct IsolatedNetwork {
-    process: Isolated,
-    input: Input,
+pub struct SandboxedBackend {
+    sandbox: Sandbox,
+    input: InputSpec,
 }
 
-impl IsolatedNetwork {
+impl SandboxedBackend {
     /// Starts a sandbox, and loads and warms up the model in it.
     ///
     /// # Errors
     ///
     /// Fails if the model is invalid, or exceeds the time or memory limit during warm-up.
-    pub fn start(file: &[u8], input: Input) -> Result<IsolatedNetwork> {
-        let process = Isolated::new(&["onnx", &lanes().to_string(), &toml::to_string(&input)?]);
-        match process.ask(&[file]) {
-            Ok(_) => Ok(IsolatedNetwork { process, input }),
-            Err(why) if process.is_running() => bail!(why),
-            Err(why) => bail!("{why}: export a smaller model, or one without loops"),
+    pub fn start(file: &[u8], input: InputSpec) -> Result<SandboxedBackend> {
+        let sandbox = Sandbox::new(&["onnx", &compute_threads().to_string(), &toml::to_string(&input)?]);
+        match sandbox.request(&[file]) {
+            Ok(_) => Ok(SandboxedBackend { sandbox, input }),
+            Err(reason) if sandbox.is_running() => bail!(reason),
+            Err(reason) => bail!("{reason}: export a smaller model, or one without loops"),
         }
     }
 
-    fn compute(&self, pixels: &[f32], wants_features: bool) -> Result<Vec<Vec<f32>>, String> {
-        let (each, mut rows) = (self.input.len(), Vec::new());
-        let images = (QUESTION_BYTES / size_of::<f32>() / each).max(1);
-        for part in pixels.chunks(images * each) {
-            let answer = self.process.ask(&[cast_slice(part), &[wants_features.into()]]);
-            let numbers: Vec<f32> = pod_collect_to_vec(&answer.map_err(|why| {
-                format!("{why}. The model passed its warm-up, so report this image to its authors")
+    fn compute(&self, pixels: &[f32], wants_embeddings: bool) -> Result<Vec<Vec<f32>>, String> {
+        let (image_length, mut rows) = (self.input.len(), Vec::new());
+        let images_per_request = (REQUEST_BYTES_MAX / size_of::<f32>() / image_length).max(1);
+        for chunk in pixels.chunks(images_per_request * image_length) {
+            let response = self.sandbox.request(&[cast_slice(chunk), &[wants_embeddings.into()]]);
+            let values: Vec<f32> = pod_collect_to_vec(&response.map_err(|reason| {
+                format!("{reason}. The model passed its warm-up, so report this image to its authors")
             })?);
-            let length = numbers.len() / (part.len() / each);
-            rows.extend(numbers.chunks(length.max(1)).map(<[f32]>::to_vec));
+            let length = values.len() / (chunk.len() / image_length);
+            rows.extend(values.chunks(length.max(1)).map(<[f32]>::to_vec));
         }
         Ok(rows)
     }
 }
 
-impl Network for IsolatedNetwork {
+impl Backend for SandboxedBackend {
     fn classify(&self, pixels: &[f32], _: usize) -> Result<Vec<Vec<f32>>, String> {
         self.compute(pixels, false)
     }
 
-    fn features(&self, pixels: &[f32], _: usize) -> Result<Vec<Vec<f32>>, String> {
+    fn embed(&self, pixels: &[f32], _: usize) -> Result<Vec<Vec<f32>>, String> {
         self.compute(pixels, true)
     }
 
-    fn has_ended(&self) -> bool {
-        !self.process.is_running()
+    fn has_exited(&self) -> bool {
+        !self.sandbox.is_running()
     }
 }
 
-fn serve_network(lanes: &str, input: &str) -> Result<()> {
-    start_lanes(lanes)?;
-    let (input, mut loaded): (Input, _) = (toml::from_str(input)?, None);
-    Ok(serve(|mut question| {
-        let Some(network): &Option<OnnxNetwork> = &loaded else {
-            loaded = Some(try_network(&question, input)?);
+fn serve_onnx(threads: &str, input: &str) -> Result<()> {
+    start_compute_threads(threads)?;
+    let (input, mut loaded): (InputSpec, _) = (toml::from_str(input)?, None);
+    Ok(serve(|mut request| {
+        let Some(backend): &Option<OrtBackend> = &loaded else {
+            loaded = Some(load_with_limits(&request, input)?);
             return Ok(Vec::new());
         };
-        let wants_features = question.pop().context("the request is empty")? == 1;
-        let pixels: Vec<f32> = pod_collect_to_vec(&question);
-        let compute = if wants_features { Network::features } else { Network::classify };
-        let rows = compute(network, &pixels, pixels.len() / input.len()).map_err(Error::msg)?;
+        let wants_embeddings = request.pop().context("the request is empty")? == 1;
+        let pixels: Vec<f32> = pod_collect_to_vec(&request);
+        let compute = if wants_embeddings { Backend::embed } else { Backend::classify };
+        let rows = compute(backend, &pixels, pixels.len() / input.len()).map_err(Error::msg)?;
         Ok(cast_slice(&rows.concat()).into())
     })?)
 }
 
 /// Loads and warms up a model under generous limits, then tightens them based on the measurements.
-fn try_network(file: &[u8], input: Input) -> Result<OnnxNetwork> {
-    let share = || free_memory().map(|bytes| bytes / MEMORY_SHARE);
-    limit_memory(share());
-    let time = TRIAL_TIME + Duration::from_secs(file.len() as u64 / TRIAL_BYTES);
-    let limit = TimeLimit::of_thread(time)?;
-    let mut sessions = Sessions::start(file, &input)?;
+fn load_with_limits(file: &[u8], input: InputSpec) -> Result<OrtBackend> {
+    let memory_budget = || available_memory().map(|bytes| bytes / MEMORY_DIVISOR);
+    limit_memory(memory_budget());
+    let time = WARM_UP_TIME + Duration::from_secs(file.len() as u64 / FILE_BYTES_PER_SECOND);
+    let limit = CpuTimeLimit::for_thread(time)?;
+    let mut sessions = SessionPool::start(file, &input)?;
     drop(limit);
     // The other sessions only repeat what the first has done, so they need no limit.
     limit_memory(None);
-    sessions.add_lanes(file)?;
-    let wanted = sessions.limit() + 4 * QUESTION_BYTES as u64;
-    limit_memory(Some(share().map_or(wanted, |share| share.min(wanted))));
-    Ok(OnnxNetwork { input, sessions: sessions.into() })
+    sessions.add_sessions(file)?;
+    let required = sessions.enable_limits() + 4 * REQUEST_BYTES_MAX as u64;
+    limit_memory(Some(memory_budget().map_or(required, |memory_budget| memory_budget.min(required))));
+    Ok(OrtBackend { input, sessions: sessions.into() })
 }

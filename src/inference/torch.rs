@@ -5,9 +5,9 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use anyhow::{Result, anyhow};
-use dlc_model::backend::Network;
-use dlc_model::manifest::{Architecture, Input, Manifest};
-use dlc_util::process::LIBRARIES;
+use dlc_model::backend::Backend;
+use dlc_model::manifest::{Architecture, InputSpec, Manifest};
+use dlc_util::process::LIBRARY_ENV;
 use rayon::prelude::*;
 use tch::{Cuda, Device, Kind, TchError, Tensor};
 
@@ -18,7 +18,7 @@ use crate::resnet50::ResNet50;
 use crate::weights::Weights;
 
 /// The batch size that saturates a GPU.
-const GPU_IMAGES: u16 = 32;
+const GPU_BATCH_SIZE: u16 = 32;
 
 /// A model architecture: a backbone followed by a linear head.
 pub(super) trait Module: Send {
@@ -42,7 +42,7 @@ pub(super) trait Module: Send {
 
     /// Returns the maximum batch size per compute thread. Larger batches amortize the overhead of
     /// each operator, but their activations should fit in the CPU cache.
-    fn images_together(&self) -> usize;
+    fn batch_size_max(&self) -> usize;
 }
 
 #[derive(Clone, Copy)]
@@ -52,8 +52,8 @@ enum Output {
 }
 
 /// A model that runs on libtorch in this process.
-pub(super) struct Engine {
-    input: Input,
+pub(super) struct TorchBackend {
+    input: InputSpec,
     /// The data type and the device of the weights.
     target: (Kind, Device),
     module: Box<dyn Module>,
@@ -61,48 +61,48 @@ pub(super) struct Engine {
 
 // SAFETY: the weights are never modified after loading, and libtorch allows concurrent reads of a
 // tensor.
-unsafe impl Sync for Engine {}
+unsafe impl Sync for TorchBackend {}
 
-impl Engine {
+impl TorchBackend {
     /// Loads LeNet or ResNet-50 from a safetensors file. On a GPU, it uses half precision.
-    pub(super) fn start(manifest: &Manifest, file: &[u8], device: Device) -> Result<Engine> {
-        keep_freed_memory();
+    pub(super) fn start(manifest: &Manifest, file: &[u8], device: Device) -> Result<TorchBackend> {
+        retain_freed_memory();
         let kind = if device.is_cuda() { Kind::Half } else { Kind::Float };
-        Engine::load(manifest, file, (kind, device))
+        TorchBackend::load(manifest, file, (kind, device))
     }
 
-    fn load(manifest: &Manifest, file: &[u8], target: (Kind, Device)) -> Result<Engine> {
+    fn load(manifest: &Manifest, file: &[u8], target: (Kind, Device)) -> Result<TorchBackend> {
         let mut weights = Weights::read(file, target)?;
         let module: Box<dyn Module> = if manifest.architecture == Architecture::Lenet {
-            let layer = |name: &str, shape: &[i64]| Layer::take(&mut weights, name, shape);
+            let layer = |name: &str, shape: &[i64]| Layer::load(&mut weights, name, shape);
             Box::new(LeNet::new(layer)?)
         } else {
-            Box::new(ResNet50::take(&mut weights)?)
+            Box::new(ResNet50::load(&mut weights)?)
         };
         weights.finish()?;
-        Ok(Engine { input: manifest.input, target, module })
+        Ok(TorchBackend { input: manifest.input, target, module })
     }
 
     /// Splits a batch across the compute threads, which is faster than intra-op parallelism. Falls
     /// back to the latter if there are fewer images than threads.
-    fn compute_on_lanes(
+    fn compute_parallel(
         &self,
         pixels: &[f32],
         count: usize,
         output: Output,
     ) -> Result<Vec<Vec<f32>>, TchError> {
-        let (lanes, (_, device)) = (lanes(), self.target);
-        if count < lanes || device.is_cuda() {
-            return self.compute(pixels, lanes, output);
+        let (threads, (_, device)) = (compute_threads(), self.target);
+        if count < threads || device.is_cuda() {
+            return self.compute(pixels, threads, output);
         }
         // Give each thread the same number of near-equal chunks, so that all finish together.
-        let parts = count.div_ceil(self.module.images_together()).next_multiple_of(lanes);
-        let start = |part: usize| part * count / parts * self.input.len();
+        let chunks = count.div_ceil(self.module.batch_size_max()).next_multiple_of(threads);
+        let start = |chunk: usize| chunk * count / chunks * self.input.len();
         // One Rayon job per chunk, so that idle threads can steal work from a slow core.
-        let parts = (0..parts).into_par_iter().with_max_len(1);
-        let answers =
-            parts.map(|part| self.compute(&pixels[start(part)..start(part + 1)], 1, output));
-        Ok(answers.collect::<Result<Vec<_>, _>>()?.concat())
+        let chunks = (0..chunks).into_par_iter().with_max_len(1);
+        let outputs =
+            chunks.map(|chunk| self.compute(&pixels[start(chunk)..start(chunk + 1)], 1, output));
+        Ok(outputs.collect::<Result<Vec<_>, _>>()?.concat())
     }
 
     /// Runs a batch on the calling thread, with up to `threads` intra-op threads.
@@ -112,8 +112,8 @@ impl Engine {
         threads: usize,
         output: Output,
     ) -> Result<Vec<Vec<f32>>, TchError> {
-        use_threads(threads);
-        let Input { channels, height, width, .. } = self.input;
+        set_intra_op_threads(threads);
+        let InputSpec { channels, height, width, .. } = self.input;
         let shape = [-1, channels.into(), height.into(), width.into()];
         let images = Tensor::f_from_slice(pixels)?.f_view(shape)?;
         let images = images.f_to_dtype_layout(self.target, false, false)?;
@@ -125,25 +125,25 @@ impl Engine {
     }
 }
 
-impl Network for Engine {
+impl Backend for TorchBackend {
     fn classify(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
-        let answers = self.compute_on_lanes(pixels, count, Output::Probabilities);
-        answers.map_err(|error| torch_error(error).to_string())
+        let outputs = self.compute_parallel(pixels, count, Output::Probabilities);
+        outputs.map_err(|error| torch_error(error).to_string())
     }
 
-    fn features(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
-        let embeddings = self.compute_on_lanes(pixels, count, Output::Embeddings);
+    fn embed(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
+        let embeddings = self.compute_parallel(pixels, count, Output::Embeddings);
         embeddings.map_err(|error| torch_error(error).to_string())
     }
 }
 
 /// Returns the number of images that this machine processes in parallel on `device`.
-pub(super) fn images_at_once(device: Device) -> u16 {
-    if device.is_cuda() { GPU_IMAGES } else { lanes().try_into().unwrap_or(u16::MAX) }
+pub(super) fn parallelism(device: Device) -> u16 {
+    if device.is_cuda() { GPU_BATCH_SIZE } else { compute_threads().try_into().unwrap_or(u16::MAX) }
 }
 
 /// Returns the size of the current Rayon thread pool, which runs all inference.
-pub(super) fn lanes() -> usize {
+pub(super) fn compute_threads() -> usize {
     rayon::current_num_threads()
 }
 
@@ -166,18 +166,18 @@ pub(super) fn device(text: &str) -> Result<Device> {
             Ok(device)
         }
         _ => {
-            let number = text.strip_prefix("cuda:").ok_or_else(unknown)?;
-            let number: usize = number.parse().map_err(|_| unknown())?;
-            if !Cuda::is_available() || number as i64 >= Cuda::device_count() {
+            let index = text.strip_prefix("cuda:").ok_or_else(unknown)?;
+            let index: usize = index.parse().map_err(|_| unknown())?;
+            if !Cuda::is_available() || index as i64 >= Cuda::device_count() {
                 return Err(unknown());
             }
-            Ok(Device::Cuda(number))
+            Ok(Device::Cuda(index))
         }
     }
 }
 
 /// Sets the number of intra-op threads (at least 1) for operators called from this thread.
-pub(super) fn use_threads(threads: usize) {
+pub(super) fn set_intra_op_threads(threads: usize) {
     let threads = i32::try_from(threads.max(1)).unwrap_or(i32::MAX);
     if tch::get_num_threads() != threads {
         tch::set_num_threads(threads);
@@ -190,9 +190,9 @@ pub(super) fn use_threads(threads: usize) {
 /// # Errors
 ///
 /// Fails if `exec` fails. The process can continue, but inference is slower.
-pub fn restart_with_settings() -> io::Result<()> {
+pub fn reexec_with_library_env() -> io::Result<()> {
     let is_set = |name: &str| std::env::var_os(name).is_some();
-    if LIBRARIES.iter().all(|(name, _)| is_set(name)) {
+    if LIBRARY_ENV.iter().all(|(name, _)| is_set(name)) {
         return Ok(());
     }
     let mut arguments = std::env::args_os();
@@ -201,13 +201,13 @@ pub fn restart_with_settings() -> io::Result<()> {
         command.arg0(name);
     }
     command.args(arguments);
-    command.envs(LIBRARIES.into_iter().filter(|(name, _)| !is_set(name)));
+    command.envs(LIBRARY_ENV.into_iter().filter(|(name, _)| !is_set(name)));
     Err(command.exec())
 }
 
 /// Makes glibc's allocator retain up to 256 MiB of freed memory for the next batch. Returning it to
 /// the kernel after each batch costs up to a sixth of the throughput.
-fn keep_freed_memory() {
+fn retain_freed_memory() {
     #[cfg(target_env = "gnu")]
     {
         const MIB: libc::c_int = 1 << 20;

@@ -17,26 +17,26 @@ use tch::{Device, Tensor};
 
 use crate::layers::Layer;
 use crate::lenet::LeNet;
-use crate::torch::{Module as _, use_threads};
+use crate::torch::{Module as _, set_intra_op_threads};
 
 /// The NCHW shape of a batch of digits.
-const DIGITS: [i64; 4] = [-1, 1, 28, 28];
-const BATCH: i64 = 128;
+const BATCH_SHAPE: [i64; 4] = [-1, 1, 28, 28];
+const BATCH_SIZE: i64 = 128;
 const LEARNING_RATE: f64 = 3e-3;
 /// Fraction of the steps used for learning rate warm-up.
-const WARM_UP: f64 = 0.05;
+const WARM_UP_FRACTION: f64 = 0.05;
 /// Maximum rotation, in degrees.
-const ROTATION: f64 = 10.0;
+const ROTATION_MAX: f64 = 10.0;
 /// Maximum relative change of scale.
-const SCALING: f64 = 0.1;
+const SCALE_CHANGE_MAX: f64 = 0.1;
 /// Maximum horizontal shear factor.
-const SHEAR: f64 = 0.1;
+const SHEAR_MAX: f64 = 0.1;
 /// Maximum translation, in normalized coordinates: 2 of the 14 pixels from the center to the edge.
-const SHIFT: f64 = 2.0 / 14.0;
+const TRANSLATION_MAX: f64 = 2.0 / 14.0;
 
 /// Options for training LeNet.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Recipe {
+pub struct TrainOptions {
     /// Directory that contains the MNIST files
     #[arg(long, default_value = "data/mnist")]
     data: PathBuf,
@@ -61,30 +61,30 @@ pub struct Recipe {
 ///
 /// Fails if the manifest or MNIST cannot be read, if training diverges, or if the weights cannot be
 /// written.
-pub fn train(recipe: &Recipe) -> Result<f64> {
-    let path = recipe.models.join("lenet.toml");
+pub fn train(options: &TrainOptions) -> Result<f64> {
+    let path = options.models.join("lenet.toml");
     let manifest = Manifest::read(&path)?;
     let (mean, std) = (f64::from(manifest.mean[0]), f64::from(manifest.std[0]));
-    use_threads(recipe.threads.into());
-    let digits = read_mnist(&recipe.data)?;
-    tch::manual_seed(recipe.seed);
+    set_intra_op_threads(options.threads.into());
+    let digits = read_mnist(&options.data)?;
+    tch::manual_seed(options.seed);
     let store = VarStore::new(Device::Cpu);
-    let network = LeNet::new(|name, shape| {
+    let model = LeNet::new(|name, shape| {
         let layer = store.root() / name;
         let weight = layer.f_kaiming_uniform("weight", shape)?;
         let bias = layer.f_zeros("bias", &shape[..1])?;
         Ok(Layer { weight, bias })
     })?;
-    let logits = |images: &Tensor| network.forward(&((images - mean) / std));
-    let mut optimiser = AdamW::default().beta2(0.99).build(&store, LEARNING_RATE)?;
-    let (epochs, steps) = (recipe.epochs, (digits.train_labels.size()[0] / BATCH) as f64);
+    let logits = |images: &Tensor| model.forward(&((images - mean) / std));
+    let mut optimizer = AdamW::default().beta2(0.99).build(&store, LEARNING_RATE)?;
+    let (epochs, steps) = (options.epochs, (digits.train_labels.size()[0] / BATCH_SIZE) as f64);
     for epoch in 0..epochs {
         let mut mean_loss = 0.0;
-        for (step, (images, labels)) in digits.train_iter(BATCH).shuffle().enumerate() {
-            let done = (f64::from(epoch) + (step + 1) as f64 / steps) / f64::from(epochs);
-            optimiser.set_lr(learning_rate(done));
+        for (step, (images, labels)) in digits.train_iter(BATCH_SIZE).shuffle().enumerate() {
+            let progress = (f64::from(epoch) + (step + 1) as f64 / steps) / f64::from(epochs);
+            optimizer.set_lr(learning_rate(progress));
             let loss = logits(&augment(&images))?.cross_entropy_for_logits(&labels);
-            optimiser.backward_step(&loss);
+            optimizer.backward_step(&loss);
             mean_loss += loss.double_value(&[]) / steps;
         }
         println!("epoch {}/{epochs}: loss {mean_loss:.4}", epoch + 1);
@@ -94,26 +94,26 @@ pub fn train(recipe: &Recipe) -> Result<f64> {
              `mean` and `std` in lenet.toml"
         );
     }
-    let answers = tch::no_grad(|| logits(&digits.test_images))?;
-    let accuracy = answers.accuracy_for_logits(&digits.test_labels);
+    let test_logits = tch::no_grad(|| logits(&digits.test_images))?;
+    let accuracy = test_logits.accuracy_for_logits(&digits.test_labels);
     save(&store, &manifest, &path).with_context(|| {
-        let models = recipe.models.display();
+        let models = options.models.display();
         format!("{models}: cannot write the weights: check permissions and free space")
     })?;
     Ok(accuracy.double_value(&[]))
 }
 
 /// Loads MNIST. The images have the shape [`BATCH_SHAPE`] and pixel values from 0 to 1.
-fn read_mnist(folder: &Path) -> Result<Dataset> {
+fn read_mnist(directory: &Path) -> Result<Dataset> {
     let advice =
         "cannot read MNIST: run `make data`, or specify the directory of its uncompressed files";
-    let mut digits = mnist::load_dir(folder).context(advice)?;
-    digits.train_images = digits.train_images.f_view(DIGITS).context(advice)?;
-    digits.test_images = digits.test_images.f_view(DIGITS).context(advice)?;
+    let mut digits = mnist::load_dir(directory).context(advice)?;
+    digits.train_images = digits.train_images.f_view(BATCH_SHAPE).context(advice)?;
+    digits.test_images = digits.test_images.f_view(BATCH_SHAPE).context(advice)?;
     ensure!(
-        digits.train_labels.size()[0] >= BATCH,
-        "{}: training needs at least {BATCH} images: add more",
-        folder.display()
+        digits.train_labels.size()[0] >= BATCH_SIZE,
+        "{}: training needs at least {BATCH_SIZE} images: add more",
+        directory.display()
     );
     Ok(digits)
 }
@@ -121,27 +121,27 @@ fn read_mnist(folder: &Path) -> Result<Dataset> {
 /// Returns the learning rate at `progress` (0 to 1): linear warm-up, then cosine annealing to 0.
 ///
 /// See Loshchilov and Hutter, "SGDR", 2016, equation 5, without restarts.
-fn learning_rate(done: f64) -> f64 {
-    if done < WARM_UP {
-        return LEARNING_RATE * done / WARM_UP;
+fn learning_rate(progress: f64) -> f64 {
+    if progress < WARM_UP_FRACTION {
+        return LEARNING_RATE * progress / WARM_UP_FRACTION;
     }
-    let angle = PI * (done - WARM_UP) / (1.0 - WARM_UP);
+    let angle = PI * (progress - WARM_UP_FRACTION) / (1.0 - WARM_UP_FRACTION);
     LEARNING_RATE * (1.0 + angle.cos()) / 2.0
 }
 
 /// Applies an independent small random rotation, scale, shear and translation to each image.
 fn augment(images: &Tensor) -> Tensor {
     const BILINEAR: i64 = 0;
-    const ZEROS_OUTSIDE: i64 = 0;
+    const PADDING_ZEROS: i64 = 0;
     let count = images.size()[0];
-    let up_to = |limit: f64| Tensor::zeros(count, tch::kind::FLOAT_CPU).uniform_(-limit, limit);
-    let (angle, scale) = (up_to(ROTATION.to_radians()), up_to(SCALING) + 1.0);
+    let uniform = |limit: f64| Tensor::zeros(count, tch::kind::FLOAT_CPU).uniform_(-limit, limit);
+    let (angle, scale) = (uniform(ROTATION_MAX.to_radians()), uniform(SCALE_CHANGE_MAX) + 1.0);
     let (sine, cosine) = (angle.sin() * &scale, angle.cos() * &scale);
-    let slant = up_to(SHEAR) * scale - &sine;
-    let matrix = [&cosine, &slant, &up_to(SHIFT), &sine, &cosine, &up_to(SHIFT)];
+    let slant = uniform(SHEAR_MAX) * scale - &sine;
+    let matrix = [&cosine, &slant, &uniform(TRANSLATION_MAX), &sine, &cosine, &uniform(TRANSLATION_MAX)];
     let transforms = Tensor::stack(&matrix, 1).view([count, 2, 3]);
     let grid = Tensor::affine_grid_generator(&transforms, images.size(), false);
-    images.grid_sampler(&grid, BILINEAR, ZEROS_OUTSIDE, false)
+    images.grid_sampler(&grid, BILINEAR, PADDING_ZEROS, false)
 }
 
 /// Writes the weights next to the manifest at `path`. If the manifest has a digest, it is replaced

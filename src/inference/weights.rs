@@ -14,7 +14,7 @@ use crate::error::torch_error;
 
 /// torchvision saves these batch norm counters, which inference does not need.
 const IGNORED_SUFFIX: &str = ".num_batches_tracked";
-const OTHER_ARCHITECTURE: &str = "the weights belong to another architecture; correct `weights` or `architecture` in the manifest";
+const ARCHITECTURE_MISMATCH: &str = "the weights belong to another architecture; correct `weights` or `architecture` in the manifest";
 
 /// The tensors of a weights file that have not been taken yet.
 pub(super) struct Weights<'a> {
@@ -51,13 +51,13 @@ impl<'a> Weights<'a> {
     /// Fails if the tensor is missing, has another shape, or contains integers, NaN or infinity.
     pub(super) fn take(&mut self, name: &str, shape: &[i64]) -> Result<Tensor> {
         let Some(view) = self.tensors.remove(name) else {
-            bail!("the weights have no tensor {name}: {OTHER_ARCHITECTURE}");
+            bail!("the weights have no tensor {name}: {ARCHITECTURE_MISMATCH}");
         };
-        let found: Vec<i64> = view.shape().iter().map(|side| *side as i64).collect();
-        let fits = |(found, wanted): (&i64, &i64)| *wanted == -1 || found == wanted;
+        let actual: Vec<i64> = view.shape().iter().map(|size| *size as i64).collect();
+        let is_match = |(actual, expected): (&i64, &i64)| *expected == -1 || actual == expected;
         ensure!(
-            found.len() == shape.len() && found.iter().zip(shape).all(fits),
-            "tensor {name} has shape {found:?} instead of {shape:?}: {OTHER_ARCHITECTURE}"
+            actual.len() == shape.len() && actual.iter().zip(shape).all(is_match),
+            "tensor {name} has shape {actual:?} instead of {shape:?}: {ARCHITECTURE_MISMATCH}"
         );
         let kind = match view.dtype() {
             Dtype::F16 => Kind::Half,
@@ -66,7 +66,7 @@ impl<'a> Weights<'a> {
             Dtype::F64 => Kind::Double,
             other => bail!("tensor {name} has type {other:?}: save the weights as floats"),
         };
-        let tensor = Tensor::f_from_data_size(view.data(), &found, kind);
+        let tensor = Tensor::f_from_data_size(view.data(), &actual, kind);
         let tensor = tensor.and_then(|tensor| tensor.f_to_kind(Kind::Float));
         let tensor = tensor.map_err(torch_error)?;
         ensure!(
@@ -85,7 +85,7 @@ impl<'a> Weights<'a> {
     /// Checks that every tensor was taken.
     pub(super) fn finish(self) -> Result<()> {
         if let Some(name) = self.tensors.into_keys().next() {
-            bail!("the weights have an unknown tensor {name}: {OTHER_ARCHITECTURE}");
+            bail!("the weights have an unknown tensor {name}: {ARCHITECTURE_MISMATCH}");
         }
         Ok(())
     }

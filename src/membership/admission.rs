@@ -16,7 +16,7 @@ use crate::{ExchangeError, ExchangePurpose, INCARNATION_MAX, Membership, Phase, 
 
 /// A pending or cached check of whether this member can connect to a joining node.
 #[derive(Clone, Debug)]
-pub(super) struct Check {
+pub(super) struct ReachabilityCheck {
     /// The join time, which identifies the process.
     joined: WallTime,
     /// When the check started or completed.
@@ -28,8 +28,8 @@ pub(super) struct Check {
 impl Membership {
     /// Handles a join request.
     pub(super) fn admit(&mut self, now: Time, request: JoinRequest) -> MembershipReply {
-        let JoinRequest { mut member, cluster: shown, .. } = request;
-        if let Some(refusal) = self.find_copy(now, &member) {
+        let JoinRequest { mut member, cluster: claimed, .. } = request;
+        if let Some(refusal) = self.reject_duplicate(now, &member) {
             return refusal;
         }
         let Some(cluster) = self.cluster.filter(|_| self.is_member()) else {
@@ -39,13 +39,13 @@ impl Membership {
             self.stats.invalid += 1;
             return MembershipReply::Refused(JoinRefusal::Invalid);
         }
-        if let Some(own) = shown.filter(|own| *own != cluster) {
+        if let Some(own) = claimed.filter(|own| *own != cluster) {
             let served = cluster;
             return MembershipReply::Refused(JoinRefusal::WrongCluster { own, served });
         }
-        if !self.me.reaches(&member) {
-            self.outsider = Some(member.addr);
-            return MembershipReply::Wait(WaitReason::OtherNetwork {
+        if !self.me.can_reach(&member) {
+            self.unroutable_joiner = Some(member.addr);
+            return MembershipReply::Wait(WaitReason::NetworkMismatch {
                 own: member.addr,
                 member: self.me.addr,
             });
@@ -63,44 +63,44 @@ impl Membership {
         if self.members.view().members.len() >= config::MEMBERS_MAX {
             return MembershipReply::Wait(WaitReason::Busy);
         }
-        let gets_datagrams = match self.check(now, &member) {
-            Ok(gets_datagrams) => gets_datagrams,
+        let receives_datagrams = match self.check_reachability(now, &member) {
+            Ok(receives_datagrams) => receives_datagrams,
             Err(WaitReason::Unreachable(_)) => {
-                let others = self.members.after(&self.me.node).map(|other| other.addr);
-                let others = others.take(config::OTHERS_ASKED).collect();
+                let others = self.members.successors_of(&self.me.node).map(|other| other.addr);
+                let others = others.take(config::REFERRALS_MAX).collect();
                 return MembershipReply::Unreachable { others };
             }
             Err(reason) => return MembershipReply::Wait(reason),
         };
-        if shown.is_none() {
-            return MembershipReply::Enter { cluster };
+        if claimed.is_none() {
+            return MembershipReply::SaveCluster { cluster };
         }
         let incarnation = member.incarnation;
         self.checks.remove(&member.addr);
-        self.apply_updates(now, vec![Update::own(&member)]);
+        self.apply_updates(now, vec![Update::about_self(&member)]);
         MembershipReply::Welcome {
             cluster,
             incarnation,
             updates: self.members.updates(),
-            gets_datagrams,
+            gets_datagrams: receives_datagrams,
         }
     }
 
     /// Rejects a node with this node's name or a clone of its data directory. This node may itself
     /// still be joining.
-    fn find_copy(&mut self, now: Time, member: &Member) -> Option<MembershipReply> {
+    fn reject_duplicate(&mut self, now: Time, member: &Member) -> Option<MembershipReply> {
         let is_running = matches!(self.phase, Phase::Joining | Phase::Member);
         if member.node != self.me.node || !is_running {
             return None;
         }
-        let is_copy = member.storage == self.me.storage;
+        let is_clone = member.storage == self.me.storage;
         // A node whose address has changed may reach itself at the old one.
-        if is_copy && member.addr == self.me.addr {
+        if is_clone && member.addr == self.me.addr {
             return Some(MembershipReply::Absent);
         }
         // Another node may take the name as long as this one is not a member.
-        (is_copy || self.is_member()).then(|| {
-            let refusal = self.refuse_name(now, &member.node, self.me.addr, is_copy);
+        (is_clone || self.is_member()).then(|| {
+            let refusal = self.refuse_name(now, &member.node, self.me.addr, is_clone);
             MembershipReply::Refused(refusal)
         })
     }
@@ -111,16 +111,16 @@ impl Membership {
         now: Time,
         taken: &NodeId,
         holder: SocketAddr,
-        is_copy: bool,
+        is_clone: bool,
     ) -> JoinRefusal {
-        self.promised_names.retain(|_, at| now.since(*at) < config::CHECK_LIFETIME);
+        self.suggested_names.retain(|_, at| now.since(*at) < config::CHECK_LIFETIME);
         let free = self.free_name(taken);
         // Reserve it, so that machines starting together get different suggestions.
-        self.promised_names.insert(free.clone(), now);
-        if is_copy {
-            JoinRefusal::Copy { holder, free }
+        self.suggested_names.insert(free.clone(), now);
+        if is_clone {
+            JoinRefusal::ClonedDataDirectory { holder, suggested_name: free }
         } else {
-            JoinRefusal::NameInUse { holder, free }
+            JoinRefusal::NameInUse { holder, suggested_name: free }
         }
     }
 
@@ -128,7 +128,7 @@ impl Membership {
     fn free_name(&self, taken: &NodeId) -> NodeId {
         let numbered = taken.as_str().rsplit_once('-');
         let base = numbered.filter(|(base, number)| {
-            number.parse::<u32>().is_ok() && NodeId::new(base).is_ok_and(|it| self.has_name(&it))
+            number.parse::<u32>().is_ok() && NodeId::new(base).is_ok_and(|it| self.is_name_taken(&it))
         });
         let base = base.map_or(taken.as_str(), |(base, _)| base);
         let names = (2..=u32::MAX).map(|number| {
@@ -136,14 +136,14 @@ impl Membership {
             let length = base.len().min(NodeId::LENGTH_MAX - number.len());
             NodeId::new(&format!("{}{number}", &base[..length])).expect("a valid name")
         });
-        let mut free = names.filter(|name| !self.has_name(name));
+        let mut free = names.filter(|name| !self.is_name_taken(name));
         free.next().expect("there are fewer members than names")
     }
 
-    fn has_name(&self, name: &NodeId) -> bool {
+    fn is_name_taken(&self, name: &NodeId) -> bool {
         *name == self.me.node
             || self.members.record(name).is_some()
-            || self.promised_names.contains_key(name)
+            || self.suggested_names.contains_key(name)
     }
 
     /// Handles a join under a name that a live member with another address or data directory holds.
@@ -151,17 +151,17 @@ impl Membership {
     fn probe_holder(&mut self, now: Time, holder: &Member, newcomer: &Member) -> MembershipReply {
         let since = self.holder_probes.get(&holder.node).copied();
         let since = since.filter(|since| now.since(*since) < config::CHECK_LIFETIME);
-        let answered = self.detector.answered_at(&holder.node);
-        if since.is_some_and(|since| answered.is_some_and(|at| at > since)) {
+        let acked_at = self.detector.acked_at(&holder.node);
+        if since.is_some_and(|since| acked_at.is_some_and(|at| at > since)) {
             self.holder_probes.remove(&holder.node);
-            let is_copy = holder.storage == newcomer.storage;
-            let refusal = self.refuse_name(now, &holder.node, holder.addr, is_copy);
+            let is_clone = holder.storage == newcomer.storage;
+            let refusal = self.refuse_name(now, &holder.node, holder.addr, is_clone);
             return MembershipReply::Refused(refusal);
         }
         if since.is_none() {
             self.holder_probes.retain(|_, since| now.since(*since) < config::CHECK_LIFETIME);
             self.holder_probes.insert(holder.node.clone(), now);
-            let server = holder.server();
+            let server = holder.server_id();
             self.detector.probe_now(now, &server, true, None);
             self.run_detector(now);
         }
@@ -170,25 +170,25 @@ impl Membership {
 
     /// Checks that this member can connect to `member`, and returns whether `member` receives
     /// datagrams. Fails with the reason to wait while the check is pending or if it cannot connect.
-    pub(super) fn check(&mut self, now: Time, member: &Member) -> Result<bool, WaitReason> {
+    pub(super) fn check_reachability(&mut self, now: Time, member: &Member) -> Result<bool, WaitReason> {
         let addr = member.addr;
         self.checks.retain(|_, check| now.since(check.at) < config::CHECK_LIFETIME);
         match self.checks.get(&addr) {
             Some(check) if check.joined == member.joined => check.result.clone(),
             None if self.checks.len() >= config::CHECKS_MAX => Err(WaitReason::Busy),
             _ => {
-                let check = Check {
+                let check = ReachabilityCheck {
                     joined: member.joined,
                     at: now,
                     result: Err(WaitReason::Connecting(addr)),
                 };
                 self.checks.insert(addr, check);
                 let request = MembershipRequest::Probe {
-                    target: member.server(),
+                    target: member.server_id(),
                     joined: member.joined,
                     is_new: true,
                 };
-                self.exchange(now, addr, request, ExchangePurpose::Check);
+                self.start_exchange(now, addr, request, ExchangePurpose::Check);
                 Err(WaitReason::Connecting(addr))
             }
         }
@@ -203,7 +203,7 @@ impl Membership {
         if let Some(check) = self.checks.get_mut(&addr) {
             check.at = now;
             check.result = match result {
-                Ok(MembershipReply::Present { gets_datagrams, .. }) => Ok(gets_datagrams),
+                Ok(MembershipReply::Present { gets_datagrams: receives_datagrams, .. }) => Ok(receives_datagrams),
                 _ => Err(WaitReason::Unreachable(addr)),
             };
         }

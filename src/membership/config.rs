@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dlc_protocol::types::SUCCESSORS;
 
-use crate::introducer::FORMING_TIMEOUT;
+use crate::introducer::BOOTSTRAP_TIMEOUT;
 
 const fn millis(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -27,13 +27,13 @@ pub const PROBE_WINDOW: Duration = millis(1750);
 pub const CONNECT_INTERVAL: Duration = millis(600);
 /// A monitor that received nothing from anyone during a probe may be the faulty one itself. It
 /// extends the probe by this long before it accuses.
-pub const SELF_DOUBT_SPAN: Duration = millis(300);
+pub const ISOLATION_GRACE: Duration = millis(300);
 /// Each point of the local health score lengthens the probe window by this much. The score rises
 /// with each pause of this process and each probe during which it received nothing (Lifeguard,
 /// section 3.1).
-pub const HEALTH_STEP: Duration = millis(100);
+pub const LOCAL_HEALTH_STEP: Duration = millis(100);
 /// Maximum local health score.
-pub const HEALTH_MAX: u32 = 3;
+pub const LOCAL_HEALTH_MAX: u32 = 3;
 /// A suspect is removed after this time unless it refutes the suspicion. A second accusation
 /// removes it immediately.
 pub const SUSPICION_TIMEOUT: Duration = millis(1500);
@@ -62,13 +62,13 @@ pub const JOIN_BACKOFF_MAX: Duration = millis(1000);
 /// A node that reaches no member of its cluster starts alone after a random time between this and
 /// twice this. That lets other machines boot after a power outage, and lets the original of a
 /// cloned data directory respond.
-pub const ALONE_AFTER: Duration = millis(2000);
+pub const START_ALONE_AFTER: Duration = millis(2000);
 /// Maximum number of former members not seen since startup that are saved for the next start.
-pub const FORMER_MEMBERS_KEPT: usize = 10;
+pub const FORMER_MEMBERS_SAVED_MAX: usize = 10;
 /// Number of former members that a joining node contacts in each round.
-pub const FORMER_MEMBERS_ASKED: usize = 5;
+pub const FORMER_MEMBERS_PER_ROUND: usize = 5;
 /// Number of other members that try to connect to a joining node if the first one cannot.
-pub const OTHERS_ASKED: usize = 2;
+pub const REFERRALS_MAX: usize = 2;
 /// Interval at which a joining node polls a member for the result of its check.
 pub const CHECK_INTERVAL: Duration = millis(100);
 /// How long a member caches a reachability check, so that repeated join requests are cheap.
@@ -88,7 +88,7 @@ pub const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of live members. Updates about further ones are dropped and counted.
 pub const MEMBERS_MAX: usize = 4096;
 /// Maximum number of concurrent indirect probes. Further requests are dropped and counted.
-pub const REQUESTED_PROBES_MAX: usize = 32;
+pub const INDIRECT_PROBES_MAX: usize = 32;
 /// Maximum number of events buffered for `Membership::take_events`. The oldest is dropped first.
 pub const EVENTS_MAX: usize = 1000;
 /// Number of pings and acks on which a member piggybacks each update: enough to reach each of its
@@ -103,13 +103,13 @@ const DETECTION_MAX: Duration = millis(5000);
 const _: () = {
     let detection = PROBE_PERIOD.as_millis()
         + PROBE_WINDOW.as_millis()
-        + HEALTH_STEP.as_millis() * HEALTH_MAX as u128
-        + SELF_DOUBT_SPAN.as_millis()
+        + LOCAL_HEALTH_STEP.as_millis() * LOCAL_HEALTH_MAX as u128
+        + ISOLATION_GRACE.as_millis()
         + SUSPICION_TIMEOUT.as_millis();
     assert!(detection <= DETECTION_MAX.as_millis());
     assert!(SUSPICION_TIMEOUT_SHORT.as_millis() <= SUSPICION_TIMEOUT.as_millis());
     assert!(RETRY_INTERVAL.as_millis() < ACK_TIMEOUT.as_millis());
     assert!(ACK_TIMEOUT.as_millis() < PROBE_WINDOW.as_millis());
     // Otherwise a node could act on an expired permission to bootstrap a cluster.
-    assert!(EXCHANGE_TIMEOUT.as_millis() < FORMING_TIMEOUT.as_millis());
+    assert!(EXCHANGE_TIMEOUT.as_millis() < BOOTSTRAP_TIMEOUT.as_millis());
 };

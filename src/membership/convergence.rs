@@ -11,15 +11,15 @@ use std::time::Duration;
 use dlc_protocol::membership::{MembershipRequest, Message, ViewDigest};
 use dlc_protocol::types::{Member, MemberState, NodeId, SUCCESSORS, Time};
 
-use crate::members::Record;
-use crate::{DIFFERING_VIEWS_MAX, ExchangePurpose, Membership, config};
+use crate::members::MemberRecord;
+use crate::{DIVERGENT_VIEWS_MAX, ExchangePurpose, Membership, config};
 
 /// Reconnection attempts are more frequent for this long after startup or the latest removal.
 const RECONNECT_EAGER: Duration = Duration::from_secs(60);
 
 /// A member whose view digest differs from this node's.
 #[derive(Clone, Debug)]
-pub(super) struct DifferingView {
+pub(super) struct DivergentView {
     pub(super) since: Time,
     pub(super) digest: ViewDigest,
     pub(super) addr: SocketAddr,
@@ -34,48 +34,48 @@ impl Membership {
         digest: ViewDigest,
     ) {
         let record = self.members.record(&sender.node);
-        let is_older = |record: &Record| record.member.incarnation < sender.incarnation;
+        let is_older = |record: &MemberRecord| record.member.incarnation < sender.incarnation;
         let unknown = record.is_none_or(is_older);
         let leaving = record.is_some_and(|record| record.member.state == MemberState::Left);
         if !unknown && (leaving || digest == self.members.digest()) {
-            self.differing_views.remove(&sender.node);
+            self.divergent_views.remove(&sender.node);
             return;
         }
-        let room = self.differing_views.len() < DIFFERING_VIEWS_MAX;
+        let has_room = self.divergent_views.len() < DIVERGENT_VIEWS_MAX;
         // A sync with an unknown member is due immediately.
         let since = if unknown { now - config::SYNC_AFTER } else { now };
-        let known = self.differing_views.get(&sender.node).map(|it| it.since);
-        if room || known.is_some() {
+        let known = self.divergent_views.get(&sender.node).map(|it| it.since);
+        if has_room || known.is_some() {
             let (since, addr) = (known.unwrap_or(since), from);
-            let differing = DifferingView { since, digest, addr };
-            self.differing_views.insert(sender.node.clone(), differing);
+            let divergent = DivergentView { since, digest, addr };
+            self.divergent_views.insert(sender.node.clone(), divergent);
         }
     }
 
     pub(super) fn sync_due(&self) -> Option<Time> {
-        let since = self.differing_views.values().map(|it| it.since).min()?;
+        let since = self.divergent_views.values().map(|it| it.since).min()?;
         (!self.is_exchanging(ExchangePurpose::Sync)).then(|| since + config::SYNC_AFTER)
     }
 
     /// Syncs with the member whose view has differed the longest. Only one sync runs at a time.
-    pub(super) fn synchronise(&mut self, now: Time) {
+    pub(super) fn sync_if_due(&mut self, now: Time) {
         if self.sync_due().is_none_or(|due| due > now) {
             return;
         }
         let digest = self.members.digest();
-        self.differing_views.retain(|_, peer| peer.digest != digest);
-        let longest = self.differing_views.iter().min_by_key(|(_, peer)| peer.since);
+        self.divergent_views.retain(|_, peer| peer.digest != digest);
+        let longest = self.divergent_views.iter().min_by_key(|(_, peer)| peer.since);
         let due = longest.filter(|(_, peer)| peer.since + config::SYNC_AFTER <= now);
         let Some((node, addr)) = due.map(|(node, peer)| (node.clone(), peer.addr)) else {
             return;
         };
         // If the sync fails, the next ping or ack with a different digest schedules another.
-        self.differing_views.remove(&node);
-        self.synchronise_with(now, addr);
+        self.divergent_views.remove(&node);
+        self.sync_with(now, addr);
     }
 
     /// Starts a full state sync with the member at `addr`, unless one is already running.
-    pub(super) fn synchronise_with(&mut self, now: Time, addr: SocketAddr) {
+    pub(super) fn sync_with(&mut self, now: Time, addr: SocketAddr) {
         let is_running = self.is_exchanging(ExchangePurpose::Sync);
         let Some(cluster) = self.cluster.filter(|_| !is_running) else {
             return;
@@ -86,7 +86,7 @@ impl Membership {
             from: self.me.node.clone(),
             updates: self.members.updates(),
         };
-        self.exchange(now, addr, request, ExchangePurpose::Sync);
+        self.start_exchange(now, addr, request, ExchangePurpose::Sync);
     }
 
     /// Pings one removed member, to heal partitions. Only its ring predecessors do so, which keeps
@@ -110,18 +110,18 @@ impl Membership {
             let chosen = self.rng.below(failed.len() as u64) as usize;
             self.ping(&failed[chosen], 0);
         }
-        let next = self.members.after(&self.me.node).next();
-        if let Some(addr) = next.map(|next| next.addr).filter(|_| !self.gets_datagrams) {
-            let request = MembershipRequest::Check(self.me.clone());
-            self.exchange(now, addr, request, ExchangePurpose::CheckSelf);
+        let next = self.members.successors_of(&self.me.node).next();
+        if let Some(addr) = next.map(|next| next.addr).filter(|_| !self.receives_datagrams) {
+            let request = MembershipRequest::CheckDatagrams(self.me.clone());
+            self.start_exchange(now, addr, request, ExchangePurpose::CheckSelf);
         }
         // A node that started alone has no records of the others, only their addresses.
         let members = &self.members.view().members;
-        let lost = &mut self.contacts.former_members;
-        lost.retain(|addr| members.values().all(|member| member.addr != *addr));
-        if !lost.is_empty() {
-            let chosen = lost[self.rng.below(lost.len() as u64) as usize];
-            self.synchronise_with(now, chosen);
+        let former = &mut self.contacts.former_members;
+        former.retain(|addr| members.values().all(|member| member.addr != *addr));
+        if !former.is_empty() {
+            let chosen = former[self.rng.below(former.len() as u64) as usize];
+            self.sync_with(now, chosen);
         }
     }
 
@@ -129,16 +129,16 @@ impl Membership {
     pub(super) fn announce(&mut self, now: Time) {
         self.next_announce = now + config::ANNOUNCE_PERIOD;
         let (addr, digest) = (self.me.addr, self.members.digest());
-        self.tell_introducers(&Message::Announce { addr, digest });
+        self.send_to_introducers(&Message::Announce { addr, digest });
     }
 
     /// Sends `message` to each configured introducer, and to the same ports on this machine, where
     /// an introducer may have been started without this node's knowledge.
-    pub(super) fn tell_introducers(&mut self, message: &Message) {
-        let given = self.contacts.introducers.iter();
-        let here = |addr: &SocketAddr| SocketAddr::new(self.me.addr.ip(), addr.port());
+    pub(super) fn send_to_introducers(&mut self, message: &Message) {
+        let configured = self.contacts.introducers.iter();
+        let on_this_machine = |addr: &SocketAddr| SocketAddr::new(self.me.addr.ip(), addr.port());
         let introducers: BTreeSet<SocketAddr> =
-            given.flat_map(|addr| [*addr, here(addr)]).collect();
+            configured.flat_map(|addr| [*addr, on_this_machine(addr)]).collect();
         for introducer in introducers {
             self.transmit(introducer, None, message.clone(), Vec::new());
         }

@@ -6,30 +6,30 @@
 use std::net::SocketAddr;
 
 use dlc_protocol::membership::{
-    Address, Datagram, MemberDatagram, Message, Tag, Update, ViewDigest,
+    RecipientTag, Datagram, MemberDatagram, Message, SenderTag, Update, ViewDigest,
 };
 use dlc_protocol::types::{Member, MemberState, NodeId, Time};
 
-use crate::members::Record;
+use crate::members::MemberRecord;
 use crate::{Membership, Output, Phase};
 
 impl Membership {
     /// Handles a datagram. Invalid and misaddressed ones are dropped and counted.
     pub fn handle_datagram(&mut self, now: Time, from: SocketAddr, datagram: Datagram) {
-        self.notice_pause(now);
+        self.detect_pause(now);
         if !matches!(self.phase, Phase::Member | Phase::Leaving { .. }) {
             self.stats.not_member += 1;
             return;
         }
         match datagram {
             Datagram::Member(datagram) => self.handle_member_datagram(now, from, datagram),
-            Datagram::Meet(member) => self.synchronise_with(now, member),
+            Datagram::SyncWith(member) => self.sync_with(now, member),
         }
         self.finish_input(now);
     }
 
     fn handle_member_datagram(&mut self, now: Time, from: SocketAddr, datagram: MemberDatagram) {
-        let own = |cluster| Address::of(cluster, Some(&self.me.node));
+        let own = |cluster| RecipientTag::of(cluster, Some(&self.me.node));
         if self.cluster.map(own) != Some(datagram.to) {
             self.stats.wrong_destination += 1;
             return;
@@ -40,7 +40,7 @@ impl Membership {
         // An unknown sender may have introduced itself with an update.
         let Some(record) = self.members.by_tag(datagram.from) else {
             self.stats.unknown_senders += 1;
-            return self.synchronise_with(now, from);
+            return self.sync_with(now, from);
         };
         if record.member.node == self.me.node {
             // Another process uses this node's name. The other members will notify one of the two.
@@ -68,7 +68,7 @@ impl Membership {
             Message::Ack { sequence, digest } => {
                 let digest = digest.unwrap_or_else(|| self.members.digest());
                 self.compare_digest(now, from, sender, digest);
-                self.detector.handle_answer(now, &sender.server(), sequence);
+                self.detector.handle_ack(now, &sender.server_id(), sequence);
                 self.run_probe_actions(now);
             }
             Message::PingReq { sequence, target, connect } => {
@@ -77,15 +77,15 @@ impl Membership {
                     && let Some(member) = self.members.live(&target)
                 {
                     let requester = (sender.node.clone(), from, sequence);
-                    let server = member.server();
+                    let server = member.server_id();
                     self.detector.probe_now(now, &server, connect, Some(requester));
                 }
             }
-            Message::Answered { sequence, target } => {
-                self.detector.handle_answer(now, &target, sequence);
+            Message::IndirectAck { sequence, target } => {
+                self.detector.handle_ack(now, &target, sequence);
                 self.run_probe_actions(now);
             }
-            Message::News => {}
+            Message::Gossip => {}
             // These are for introducers.
             Message::Announce { .. } | Message::Leave { .. } => self.stats.invalid += 1,
         }
@@ -95,7 +95,7 @@ impl Membership {
     fn correction(&self, sender: &Member) -> Vec<Update> {
         let record = self.members.record(&sender.node);
         let stale = record.filter(|record| is_stale(&record.member, sender));
-        stale.map(Record::update).into_iter().collect()
+        stale.map(MemberRecord::update).into_iter().collect()
     }
 
     /// Acks a ping. `ping_digest` is the view digest that the ping carried.
@@ -104,13 +104,13 @@ impl Membership {
         to: SocketAddr,
         sender: &Member,
         sequence: u64,
-        asked: Option<ViewDigest>,
+        ping_digest: Option<ViewDigest>,
     ) {
         let mut extra = self.correction(sender);
         if matches!(self.phase, Phase::Leaving { .. }) {
-            extra.push(Update::own(&self.me));
+            extra.push(Update::about_self(&self.me));
         }
-        let digest = Some(self.members.digest()).filter(|digest| asked != Some(*digest));
+        let digest = Some(self.members.digest()).filter(|digest| ping_digest != Some(*digest));
         let message = Message::Ack { sequence, digest };
         self.transmit(to, Some(&sender.node), message, extra);
     }
@@ -122,8 +122,8 @@ impl Membership {
             return;
         };
         let addr = record.member.addr;
-        let bad = record.member.state != MemberState::Alive;
-        let extra = bad.then(|| record.update()).into_iter().collect();
+        let is_not_alive = record.member.state != MemberState::Alive;
+        let extra = is_not_alive.then(|| record.update()).into_iter().collect();
         let digest = self.members.digest();
         let message = Message::Ping { sequence, digest };
         self.transmit(addr, Some(target), message, extra);
@@ -143,8 +143,8 @@ impl Membership {
         };
         let carries_updates = matches!(message, Message::Ping { .. } | Message::Ack { .. });
         let mut datagram = MemberDatagram {
-            to: Address::of(cluster, node),
-            from: Tag::of(&self.me.server()),
+            to: RecipientTag::of(cluster, node),
+            from: SenderTag::of(&self.me.server_id()),
             incarnation: self.me.incarnation,
             message,
             updates,
@@ -158,7 +158,7 @@ impl Membership {
 }
 
 /// Returns whether the cluster knows a newer incarnation or a worse state than `sender` claims.
-fn is_stale(believed: &Member, sender: &Member) -> bool {
-    believed.incarnation > sender.incarnation
-        || believed.incarnation == sender.incarnation && believed.state != MemberState::Alive
+fn is_stale(recorded: &Member, sender: &Member) -> bool {
+    recorded.incarnation > sender.incarnation
+        || recorded.incarnation == sender.incarnation && recorded.state != MemberState::Alive
 }

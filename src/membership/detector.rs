@@ -22,14 +22,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dlc_protocol::types::{NodeId, Rng, Server, Time};
+use dlc_protocol::types::{NodeId, Rng, ServerId, Time};
 
 use crate::config;
-use crate::evidence::Miss;
+use crate::evidence::ProbeFailure;
 
 /// How long the result of an indirect probe is retained. A failure confirms any accusation that
 /// arrives within this time.
-const FINDING_LIFETIME: Duration = Duration::from_secs(2);
+const RESULT_LIFETIME: Duration = Duration::from_secs(2);
 /// Delay before a refused connection is retried. It takes two refusals to fail a probe.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// Sequence numbers cycle from 1 to this value, so that they encode as a single byte.
@@ -37,7 +37,7 @@ const SEQUENCE_MAX: u64 = 250;
 /// Maximum number of members waiting for the result of one probe. Further ones are ignored.
 const REQUESTERS_MAX: usize = 8;
 /// Number of recent round-trip times used for the statistics.
-const ROUND_TRIPS_KEPT: usize = 256;
+const ROUND_TRIP_SAMPLES: usize = 256;
 
 /// An action for the owner of a [`Detector`] to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub enum Action {
         sequence: u64,
     },
     /// Ask the next helpers to probe the target indirectly.
-    AskHelpers {
+    RequestIndirectProbes {
         /// The member to probe.
         target: NodeId,
         /// Sequence number of the probe.
@@ -63,22 +63,22 @@ pub enum Action {
     /// Probe the target over TCP.
     Connect {
         /// The server to connect to.
-        target: Server,
+        target: ServerId,
         /// Sequence number of the probe.
         sequence: u64,
     },
     /// A probe failed: the target did not ack within the window, or refused connections.
-    Missed {
+    ProbeFailed {
         /// The member that was probed.
         target: NodeId,
         /// How the probe failed.
-        miss: Miss,
+        failure: ProbeFailure,
         /// Whether this node may be the first to accuse the target. True if it monitors the target,
         /// or if the target's host refused two connections.
         accuse: bool,
     },
     /// The target of an indirect probe responded. Relay that to the requester.
-    Answered {
+    RelayAck {
         /// The member that requested the probe.
         requester: NodeId,
         /// The requester's address.
@@ -86,7 +86,7 @@ pub enum Action {
         /// Sequence number of the requester's own probe.
         sequence: u64,
         /// The server that responded.
-        target: Server,
+        target: ServerId,
     },
 }
 
@@ -106,7 +106,7 @@ struct Probe {
     /// Request indirect probes with the very first ping, because the target closed its connection
     /// to this node. Never set on behalf of another member: two helpers would ask each other
     /// forever.
-    asks_at_once: bool,
+    indirect_immediately: bool,
     /// The deadline has been extended once, because this node may be isolated.
     extended: bool,
     /// Members to relay an ack to, each with its address and the sequence number of its request.
@@ -114,22 +114,22 @@ struct Probe {
 }
 
 #[derive(Clone, Debug)]
-struct Watch {
-    server: Server,
+struct ProbeTarget {
+    server: ServerId,
     monitored: bool,
     next_probe: Time,
     /// When to start the second probe. Cleared once the first one succeeds.
     second_probe: Option<Time>,
     probe: Option<Probe>,
-    missed_at: Option<Time>,
+    failed_at: Option<Time>,
     /// The last probe failed with refused connections: the host is up, but the process is not.
     refused: bool,
-    answered_at: Option<Time>,
+    acked_at: Option<Time>,
 }
 
 /// Counters and round-trip statistics of a [`Detector`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ProbeCounts {
+pub struct ProbeStats {
     /// Probes started.
     pub probes: u64,
     /// Probes that needed more than one ping.
@@ -147,16 +147,16 @@ pub struct ProbeCounts {
 /// The state of all of a node's probes.
 #[derive(Clone, Debug, Default)]
 pub struct Detector {
-    watches: BTreeMap<NodeId, Watch>,
+    targets: BTreeMap<NodeId, ProbeTarget>,
     sequence: u64,
     /// The local health score, where 0 is healthy (see `config::LOCAL_HEALTH_STEP`).
-    health: u32,
+    local_health: u32,
     /// The last two distinct members that this node heard from, most recent first. Two are enough
     /// to tell when it last heard from anyone other than a given member.
     heard: [Option<(NodeId, Time)>; 2],
     /// Pending actions, oldest first.
     actions: Vec<Action>,
-    counts: ProbeCounts,
+    counts: ProbeStats,
     /// Recent round-trip times, oldest first.
     round_trips: VecDeque<Duration>,
 }
@@ -168,10 +168,10 @@ impl Detector {
     }
 
     /// Returns the current counters and round-trip statistics.
-    pub fn counts(&self) -> ProbeCounts {
+    pub fn counts(&self) -> ProbeStats {
         let mut sorted: Vec<Duration> = self.round_trips.iter().copied().collect();
         sorted.sort();
-        ProbeCounts {
+        ProbeStats {
             round_trip_median: sorted.get(sorted.len() / 2).copied().unwrap_or_default(),
             round_trip_max: sorted.last().copied().unwrap_or_default(),
             ..self.counts
@@ -180,33 +180,33 @@ impl Detector {
 
     /// Returns the members that are probed periodically.
     pub fn monitored(&self) -> impl Iterator<Item = &NodeId> {
-        let monitored = |(_, watch): &(&NodeId, &Watch)| watch.monitored;
-        self.watches.iter().filter(monitored).map(|(node, _)| node)
+        let monitored = |(_, target): &(&NodeId, &ProbeTarget)| target.monitored;
+        self.targets.iter().filter(monitored).map(|(node, _)| node)
     }
 
     /// Sets the monitored members to exactly `successors`.
     ///
     /// New ones are pinged immediately, because they may have failed while they had no monitor.
-    pub fn monitor(&mut self, now: Time, successors: &[Server], rng: &mut Rng) {
+    pub fn monitor(&mut self, now: Time, successors: &[ServerId], rng: &mut Rng) {
         for server in successors {
-            if let Some(watch) = watch_of(&mut self.watches, server) {
-                if !watch.monitored {
-                    watch.monitored = true;
-                    watch.next_probe = now;
+            if let Some(target) = target_mut(&mut self.targets, server) {
+                if !target.monitored {
+                    target.monitored = true;
+                    target.next_probe = now;
                 }
                 continue;
             }
-            let mut watch = Watch::new(server.clone(), true, now);
+            let mut target = ProbeTarget::new(server.clone(), true, now);
             // The second probe starts at a random offset within the period, so that a member's
             // monitors do not all ping it at the same moment.
-            watch.second_probe = Some(now + rng.span(Duration::ZERO, config::PROBE_PERIOD));
-            self.watches.insert(server.node.clone(), watch);
+            target.second_probe = Some(now + rng.duration_between(Duration::ZERO, config::PROBE_PERIOD));
+            self.targets.insert(server.node.clone(), target);
         }
         let chosen: BTreeSet<&NodeId> = successors.iter().map(|server| &server.node).collect();
-        for (node, watch) in &mut self.watches {
-            watch.monitored &= chosen.contains(node);
+        for (node, target) in &mut self.targets {
+            target.monitored &= chosen.contains(node);
         }
-        self.drop_idle_watches(now);
+        self.drop_idle_targets(now);
     }
 
     /// Starts a probe of `server` immediately, unless one is already running.
@@ -216,26 +216,26 @@ impl Detector {
     pub fn probe_now(
         &mut self,
         now: Time,
-        server: &Server,
+        server: &ServerId,
         connect: bool,
         requester: Option<(NodeId, SocketAddr, u64)>,
     ) {
-        let requested = self.watches.len() - self.monitored().count();
-        let known = self.watches.get(&server.node);
-        if known.is_none_or(|watch| watch.server != *server) {
-            if known.is_none() && requested >= config::REQUESTED_PROBES_MAX {
+        let requested = self.targets.len() - self.monitored().count();
+        let known = self.targets.get(&server.node);
+        if known.is_none_or(|target| target.server != *server) {
+            if known.is_none() && requested >= config::INDIRECT_PROBES_MAX {
                 self.counts.ignored += 1;
                 return;
             }
-            let monitored = known.is_some_and(|watch| watch.monitored);
-            let watch = Watch::new(server.clone(), monitored, now);
-            self.watches.insert(server.node.clone(), watch);
+            let monitored = known.is_some_and(|target| target.monitored);
+            let target = ProbeTarget::new(server.clone(), monitored, now);
+            self.targets.insert(server.node.clone(), target);
         }
         let sequence = next_sequence(&mut self.sequence);
-        let watch = watch_of(&mut self.watches, server).expect("inserted above");
-        let probe = watch.probe.get_or_insert_with(|| {
+        let target = target_mut(&mut self.targets, server).expect("inserted above");
+        let probe = target.probe.get_or_insert_with(|| {
             self.counts.probes += 1;
-            Probe::new(now, sequence, watch.monitored, self.health)
+            Probe::new(now, sequence, target.monitored, self.local_health)
         });
         if connect && !probe.urgent {
             // Use a new sequence number: the target may have acked an earlier ping before it died.
@@ -244,7 +244,7 @@ impl Detector {
             probe.connect_at = now;
             probe.next_ping = now;
         }
-        probe.asks_at_once |= connect && requester.is_none();
+        probe.indirect_immediately |= connect && requester.is_none();
         if let Some((node, addr, sequence)) = requester
             && (probe.requesters.len() < REQUESTERS_MAX || probe.requesters.contains_key(&node))
         {
@@ -261,44 +261,44 @@ impl Detector {
     }
 
     /// Handles an ack from `server` for probe `sequence`: direct, relayed, or over TCP.
-    pub fn handle_answer(&mut self, now: Time, server: &Server, sequence: u64) {
-        let Some(watch) = watch_of(&mut self.watches, server) else {
+    pub fn handle_ack(&mut self, now: Time, server: &ServerId, sequence: u64) {
+        let Some(target) = target_mut(&mut self.targets, server) else {
             return;
         };
-        let Some(probe) = watch.probe.take_if(|it| it.sequence == sequence) else {
+        let Some(probe) = target.probe.take_if(|it| it.sequence == sequence) else {
             return;
         };
-        watch.missed_at = None;
-        watch.refused = false;
-        watch.answered_at = Some(now);
-        let due = watch.second_probe.take().unwrap_or(probe.started + config::PROBE_PERIOD);
-        watch.next_probe = now.max(due);
+        target.failed_at = None;
+        target.refused = false;
+        target.acked_at = Some(now);
+        let due = target.second_probe.take().unwrap_or(probe.started + config::PROBE_PERIOD);
+        target.next_probe = now.max(due);
         let span = now.since(probe.started);
         if span < config::ACK_TIMEOUT {
-            self.health = self.health.saturating_sub(1);
-            if self.round_trips.len() >= ROUND_TRIPS_KEPT {
+            self.local_health = self.local_health.saturating_sub(1);
+            if self.round_trips.len() >= ROUND_TRIP_SAMPLES {
                 self.round_trips.pop_front();
             }
             self.round_trips.push_back(span);
         }
         for (requester, (addr, sequence)) in probe.requesters {
-            self.actions.push(Action::Answered {
+            self.actions.push(Action::RelayAck {
                 requester,
                 addr,
                 sequence,
                 target: server.clone(),
             });
         }
-        self.drop_idle_watches(now);
+        self.drop_idle_targets(now);
     }
 
     /// Handles a refused TCP probe: the host of `server` refused the connection, or a different
     /// process responded. The second refusal fails the probe.
-    pub fn handle_refusal(&mut self, now: Time, server: &Server, sequence: u64) {
-        let Some(watch) = watch_of(&mut self.watches, server) else {
+    pub fn handle_refusal(&mut self, now: Time, server: &ServerId, sequence: u64) {
+        let Some(target) = target_mut(&mut self.targets, server) else {
             return;
         };
-        let Some(probe) = watch.probe.as_mut().filter(|it| it.sequence == sequence) else {
+        let Some(probe) = target.probe.as_mut().filter(|it| it.sequence == sequence) else {
             return;
         };
         probe.refused += 1;
@@ -307,47 +307,47 @@ impl Detector {
             return;
         }
         self.counts.missed += 1;
-        self.actions.push(watch.fail(now, Miss::Refused));
+        self.actions.push(target.fail(now, ProbeFailure::Refused));
     }
 
     /// Returns when `node` last acked one of this node's probes, if that is still recorded.
-    pub fn answered_at(&self, node: &NodeId) -> Option<Time> {
-        self.watches.get(node).and_then(|watch| watch.answered_at)
+    pub fn acked_at(&self, node: &NodeId) -> Option<Time> {
+        self.targets.get(node).and_then(|target| target.acked_at)
     }
 
     /// Returns whether a probe of `node` failed recently, with no ack since.
-    pub fn missed_recently(&self, now: Time, node: &NodeId) -> bool {
-        let missed_at = self.watches.get(node).and_then(|watch| watch.missed_at);
-        missed_at.is_some_and(|at| now.since(at) < FINDING_LIFETIME)
+    pub fn failed_recently(&self, now: Time, node: &NodeId) -> bool {
+        let failed_at = self.targets.get(node).and_then(|target| target.failed_at);
+        failed_at.is_some_and(|at| now.since(at) < RESULT_LIFETIME)
     }
 
     /// Returns whether the host of `node` refused connections, with no ack since.
     pub fn was_refused(&self, node: &NodeId) -> bool {
-        self.watches.get(node).is_some_and(|watch| watch.refused)
+        self.targets.get(node).is_some_and(|target| target.refused)
     }
 
     /// Returns whether an ack from `node` is overdue, or a probe of it failed recently.
     pub fn is_unresponsive(&self, now: Time, node: &NodeId) -> bool {
-        let probe = self.watches.get(node).and_then(|watch| watch.probe.as_ref());
+        let probe = self.targets.get(node).and_then(|target| target.probe.as_ref());
         probe.is_some_and(|probe| now.since(probe.started) >= config::ACK_TIMEOUT)
-            || self.missed_recently(now, node)
+            || self.failed_recently(now, node)
     }
 
     /// Restarts all running probes after a pause of this process.
     pub fn handle_pause(&mut self, now: Time) {
-        self.health = (self.health + 1).min(config::HEALTH_MAX);
-        for watch in self.watches.values_mut() {
-            watch.restart(now, self.health);
+        self.local_health = (self.local_health + 1).min(config::LOCAL_HEALTH_MAX);
+        for target in self.targets.values_mut() {
+            target.restart(now, self.local_health);
         }
     }
 
     /// Handles a new incarnation of `server`, discarding earlier evidence against it and all state
     /// about a previous server of the same name.
-    pub fn handle_new_incarnation(&mut self, now: Time, server: &Server) {
-        match self.watches.get_mut(&server.node) {
-            Some(watch) if watch.server == *server => watch.restart(now, self.health),
+    pub fn handle_new_incarnation(&mut self, now: Time, server: &ServerId) {
+        match self.targets.get_mut(&server.node) {
+            Some(target) if target.server == *server => target.restart(now, self.local_health),
             _ => {
-                self.watches.remove(&server.node);
+                self.targets.remove(&server.node);
             }
         }
     }
@@ -358,45 +358,45 @@ impl Detector {
     /// Only then does total silence suggest that this node is isolated.
     pub fn handle_timeout(&mut self, now: Time, has_other_members: bool) {
         let due: Vec<NodeId> = self
-            .watches
+            .targets
             .iter()
-            .filter(|(_, watch)| watch.due() <= now)
+            .filter(|(_, target)| target.due() <= now)
             .map(|(node, _)| node.clone())
             .collect();
         for node in due {
             self.advance(now, &node, has_other_members);
         }
-        self.drop_idle_watches(now);
+        self.drop_idle_targets(now);
     }
 
     /// Returns when to call [`Detector::handle_timeout`] next, or `None` if there are no targets.
     pub fn poll_timeout(&self) -> Option<Time> {
-        self.watches.values().map(Watch::due).min()
+        self.targets.values().map(ProbeTarget::due).min()
     }
 
     fn advance(&mut self, now: Time, node: &NodeId, has_other_members: bool) {
         let last_heard = self.last_heard_except(node);
-        let Some(watch) = self.watches.get_mut(node) else {
+        let Some(target) = self.targets.get_mut(node) else {
             return;
         };
-        if watch.probe.is_none() && watch.monitored && watch.next_probe <= now {
+        if target.probe.is_none() && target.monitored && target.next_probe <= now {
             self.counts.probes += 1;
             let sequence = next_sequence(&mut self.sequence);
-            watch.probe = Some(Probe::new(now, sequence, true, self.health));
+            target.probe = Some(Probe::new(now, sequence, true, self.local_health));
         }
-        let Some(probe) = &mut watch.probe else {
+        let Some(probe) = &mut target.probe else {
             return;
         };
         if probe.deadline <= now {
-            let deaf = has_other_members && last_heard < probe.started;
-            if watch.monitored && deaf && !probe.extended {
+            let is_isolated = has_other_members && last_heard < probe.started;
+            if target.monitored && is_isolated && !probe.extended {
                 probe.extended = true;
-                probe.deadline = now + config::SELF_DOUBT_SPAN;
-                self.health = (self.health + 1).min(config::HEALTH_MAX);
+                probe.deadline = now + config::ISOLATION_GRACE;
+                self.local_health = (self.local_health + 1).min(config::LOCAL_HEALTH_MAX);
             } else {
                 self.counts.missed += 1;
                 let (span, pings) = (now.since(probe.started), probe.rounds);
-                self.actions.push(watch.fail(now, Miss::Silent { span, pings }));
+                self.actions.push(target.fail(now, ProbeFailure::Silent { duration: span, pings }));
                 return;
             }
         }
@@ -404,12 +404,12 @@ impl Detector {
             if probe.rounds == 1 {
                 self.counts.retried += 1;
             }
-            probe.send_ping(now, node, watch.monitored, &mut self.actions);
+            probe.send_ping(now, node, target.monitored, &mut self.actions);
         }
         if probe.connect_at <= now {
             probe.connect_at = now + config::CONNECT_INTERVAL;
             self.actions
-                .push(Action::Connect { target: watch.server.clone(), sequence: probe.sequence });
+                .push(Action::Connect { target: target.server.clone(), sequence: probe.sequence });
         }
     }
 
@@ -420,18 +420,18 @@ impl Detector {
     }
 
     /// Drops targets that are unmonitored and have neither a running probe nor a recent result.
-    fn drop_idle_watches(&mut self, now: Time) {
-        self.watches.retain(|_, watch| {
-            let kept = |at: Time| now.since(at) < FINDING_LIFETIME;
-            let found = watch.missed_at.or(watch.answered_at);
-            watch.monitored || watch.probe.is_some() || found.is_some_and(kept)
+    fn drop_idle_targets(&mut self, now: Time) {
+        self.targets.retain(|_, target| {
+            let is_recent = |at: Time| now.since(at) < RESULT_LIFETIME;
+            let result_at = target.failed_at.or(target.acked_at);
+            target.monitored || target.probe.is_some() || result_at.is_some_and(is_recent)
         });
     }
 }
 
 /// Looks up the state of a server. A different server of the same name does not match.
-fn watch_of<'a>(watches: &'a mut BTreeMap<NodeId, Watch>, of: &Server) -> Option<&'a mut Watch> {
-    watches.get_mut(&of.node).filter(|it| it.server == *of)
+fn target_mut<'a>(targets: &'a mut BTreeMap<NodeId, ProbeTarget>, server: &ServerId) -> Option<&'a mut ProbeTarget> {
+    targets.get_mut(&server.node).filter(|it| it.server == *server)
 }
 
 fn next_sequence(last: &mut u64) -> u64 {
@@ -439,61 +439,61 @@ fn next_sequence(last: &mut u64) -> u64 {
     *last
 }
 
-impl Watch {
-    fn new(server: Server, monitored: bool, next_probe: Time) -> Watch {
-        Watch {
+impl ProbeTarget {
+    fn new(server: ServerId, monitored: bool, next_probe: Time) -> ProbeTarget {
+        ProbeTarget {
             server,
             monitored,
             next_probe,
             second_probe: None,
             probe: None,
-            missed_at: None,
+            failed_at: None,
             refused: false,
-            answered_at: None,
+            acked_at: None,
         }
     }
 
     /// Ends the probe as failed.
-    fn fail(&mut self, now: Time, miss: Miss) -> Action {
+    fn fail(&mut self, now: Time, failure: ProbeFailure) -> Action {
         self.probe = None;
-        self.missed_at = Some(now);
-        self.refused = miss == Miss::Refused;
-        self.next_probe = match miss {
-            Miss::Refused => now + config::RETRY_INTERVAL,
-            Miss::Silent { .. } => now,
+        self.failed_at = Some(now);
+        self.refused = failure == ProbeFailure::Refused;
+        self.next_probe = match failure {
+            ProbeFailure::Refused => now + config::RETRY_INTERVAL,
+            ProbeFailure::Silent { .. } => now,
         };
-        Action::Missed {
+        Action::ProbeFailed {
             target: self.server.node.clone(),
-            miss,
+            failure,
             accuse: self.refused || self.monitored,
         }
     }
 
     /// Clears any recorded failure, and restarts the probe if one is running.
-    fn restart(&mut self, now: Time, health: u32) {
-        self.missed_at = None;
+    fn restart(&mut self, now: Time, local_health: u32) {
+        self.failed_at = None;
         self.refused = false;
         if let Some(old) = self.probe.take() {
-            let probe = Probe::new(now, old.sequence, self.monitored, health);
+            let probe = Probe::new(now, old.sequence, self.monitored, local_health);
             self.probe = Some(Probe { requesters: old.requesters, ..probe });
         }
     }
 
     fn due(&self) -> Time {
-        match (&self.probe, self.missed_at.or(self.answered_at)) {
+        match (&self.probe, self.failed_at.or(self.acked_at)) {
             (Some(probe), _) => probe.next_ping.min(probe.deadline).min(probe.connect_at),
             (None, _) if self.monitored => self.next_probe,
-            (None, Some(found)) => found + FINDING_LIFETIME,
+            (None, Some(result_at)) => result_at + RESULT_LIFETIME,
             (None, None) => Time::MAX,
         }
     }
 }
 
 impl Probe {
-    fn new(now: Time, sequence: u64, monitored: bool, health: u32) -> Probe {
+    fn new(now: Time, sequence: u64, monitored: bool, local_health: u32) -> Probe {
         // The requester has already waited for the ack timeout.
         let window = if monitored {
-            config::PROBE_WINDOW + config::HEALTH_STEP * health
+            config::PROBE_WINDOW + config::LOCAL_HEALTH_STEP * local_health
         } else {
             config::PROBE_WINDOW.saturating_sub(config::ACK_TIMEOUT)
         };
@@ -506,7 +506,7 @@ impl Probe {
             rounds: 0,
             refused: 0,
             urgent: false,
-            asks_at_once: false,
+            indirect_immediately: false,
             extended: false,
             requesters: BTreeMap::new(),
         }
@@ -522,8 +522,8 @@ impl Probe {
     ) {
         actions.push(Action::Ping { target: target.clone(), sequence: self.sequence });
         let overdue = now.since(self.started) >= config::ACK_TIMEOUT;
-        if monitored && (overdue || self.asks_at_once) {
-            actions.push(Action::AskHelpers {
+        if monitored && (overdue || self.indirect_immediately) {
+            actions.push(Action::RequestIndirectProbes {
                 target: target.clone(),
                 sequence: self.sequence,
                 round: self.rounds,

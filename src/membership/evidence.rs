@@ -8,11 +8,11 @@ use dlc_protocol::types::{Incarnation, NodeId, WallTime};
 
 /// Why a probe failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Miss {
+pub enum ProbeFailure {
     /// The target acked none of the pings.
     Silent {
         /// Time since the first unacknowledged ping.
-        span: Duration,
+        duration: Duration,
         /// Number of pings sent.
         pings: u32,
     },
@@ -32,7 +32,7 @@ pub enum RemovalReason {
 }
 
 impl RemovalReason {
-    fn text(&self, by: &NodeId) -> String {
+    fn describe(&self, by: &NodeId) -> String {
         match self {
             RemovalReason::Agreement(accusers) => {
                 let names: Vec<&str> = accusers.iter().map(NodeId::as_str).collect();
@@ -52,7 +52,7 @@ pub enum EventKind {
     /// It joined and took over the name of the process at this address.
     TookOver(SocketAddr),
     /// This node's probe of it failed.
-    Missed(Miss),
+    ProbeFailed(ProbeFailure),
     /// It was accused by [`Event::by`].
     Suspected,
     /// It refuted a suspicion with a higher incarnation.
@@ -89,27 +89,27 @@ pub struct Event {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Event { member, by, .. } = self;
-        let what = match &self.kind {
+        let description = match &self.kind {
             EventKind::Joined => format!("{member} joined"),
             EventKind::TookOver(old) => {
                 format!("{member} joined and took over the name from the process at {old}")
             }
-            EventKind::Missed(Miss::Silent { span, pings }) => {
-                let millis = span.as_millis();
+            EventKind::ProbeFailed(ProbeFailure::Silent { duration, pings }) => {
+                let millis = duration.as_millis();
                 format!("{by} got no answer from {member}: {pings} pings in {millis} ms")
             }
-            EventKind::Missed(Miss::Refused) => {
+            EventKind::ProbeFailed(ProbeFailure::Refused) => {
                 format!("{by} could not reach {member}: connection refused twice")
             }
             EventKind::Suspected => format!("{by} suspects {member}"),
             EventKind::Refuted => format!("{member} refuted the suspicion"),
             EventKind::Returned => format!("{member} was removed and came back"),
-            EventKind::Removed(reason) => format!("{member} was removed: {}", reason.text(by)),
+            EventKind::Removed(reason) => format!("{member} was removed: {}", reason.describe(by)),
             EventKind::Left => format!("{member} left"),
             EventKind::Moved(addr) => format!("{member} has the new address {addr}"),
-            EventKind::Paused(span) => format!("{member} was paused for {} ms", span.as_millis()),
+            EventKind::Paused(duration) => format!("{member} was paused for {} ms", duration.as_millis()),
             EventKind::Evicted => format!("{member} ended: a newer process took over its name"),
         };
-        write!(f, "{what} (incarnation {})", self.incarnation.0)
+        write!(f, "{description} (incarnation {})", self.incarnation.0)
     }
 }

@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 
 use dlc_protocol::datagram_size;
-use dlc_protocol::membership::{DATAGRAM_PAYLOAD, MemberDatagram, Update};
+use dlc_protocol::membership::{DATAGRAM_PAYLOAD_MAX, MemberDatagram, Update};
 use dlc_protocol::types::{NodeId, Time};
 
 use crate::config::PIGGYBACK_MAX;
 
 #[derive(Clone, Debug)]
-struct Queued {
+struct QueuedUpdate {
     update: Update,
     since: Time,
     sent: u32,
@@ -23,14 +23,14 @@ struct Queued {
 /// Queue of the latest update about each member, held until it has been sent often enough.
 #[derive(Clone, Debug, Default)]
 pub struct Gossip {
-    queue: BTreeMap<NodeId, Queued>,
+    queue: BTreeMap<NodeId, QueuedUpdate>,
 }
 
 impl Gossip {
     /// Queues `update`, replacing any older update about the same member.
     pub fn push(&mut self, now: Time, update: Update) {
         let node = update.member.node.clone();
-        let new = Queued { update, since: now, sent: 0 };
+        let new = QueuedUpdate { update, since: now, sent: 0 };
         self.queue.insert(node, new);
     }
 
@@ -46,15 +46,15 @@ impl Gossip {
     pub fn piggyback(&mut self, datagram: &mut MemberDatagram) {
         // One byte is the tag of `Datagram::Member`.
         let mut size = 1 + datagram_size(datagram);
-        let mut waiting: Vec<&mut Queued> = self.queue.values_mut().collect();
+        let mut waiting: Vec<&mut QueuedUpdate> = self.queue.values_mut().collect();
         waiting.sort_by_key(|queued| queued.sent);
-        for Queued { update, sent, .. } in waiting {
+        for QueuedUpdate { update, sent, .. } in waiting {
             let mut others = datagram.updates.iter();
             if others.any(|other| other.member.node == update.member.node) {
                 continue;
             }
             size += datagram_size(update);
-            if size > DATAGRAM_PAYLOAD {
+            if size > DATAGRAM_PAYLOAD_MAX {
                 break;
             }
             datagram.updates.push(update.clone());

@@ -15,10 +15,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use dlc_protocol::membership::{
-    Address, Datagram, JoinRequest, MemberDatagram, MembershipReply, MembershipRequest, Message,
+    RecipientTag, Datagram, JoinRequest, MemberDatagram, MembershipReply, MembershipRequest, Message,
     ViewDigest, WaitReason,
 };
-use dlc_protocol::types::{Rng, Server, Time};
+use dlc_protocol::types::{Rng, ServerId, Time};
 
 /// Grace period after startup for existing members to announce themselves.
 const STARTUP_WAIT: Duration = Duration::from_secs(3);
@@ -26,17 +26,17 @@ const STARTUP_WAIT: Duration = Duration::from_secs(3);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Once a node is authorized to bootstrap a cluster, no other node is for this long. By then, it
 /// must have persisted the new cluster's log and id.
-pub(super) const FORMING_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of addresses stored. The one that has been silent longest is evicted first.
 const MEMBERS_MAX: usize = 5000;
 /// Maximum number of members returned to a joining node.
-const NAMED_MAX: usize = 5;
+const REFERRALS_MAX: usize = 5;
 
 /// A member's latest announcement.
 #[derive(Clone, Copy, Debug)]
-struct Entry {
+struct Announcement {
     /// The announcement's destination hash, which is derived from the cluster id and identifies it.
-    cluster: Address,
+    cluster: RecipientTag,
     /// Digest of the member's view.
     digest: ViewDigest,
     heard: Time,
@@ -46,9 +46,9 @@ struct Entry {
 #[derive(Clone, Debug)]
 pub struct Introducer {
     started: Time,
-    members: BTreeMap<SocketAddr, Entry>,
+    members: BTreeMap<SocketAddr, Announcement>,
     /// The node authorized to bootstrap a cluster, and when that authorization expires.
-    forming: Option<(Server, Time)>,
+    bootstrapping: Option<(ServerId, Time)>,
     rng: Rng,
     outputs: VecDeque<(SocketAddr, Datagram)>,
 }
@@ -59,7 +59,7 @@ impl Introducer {
         Introducer {
             started: now,
             members: BTreeMap::new(),
-            forming: None,
+            bootstrapping: None,
             rng: Rng::new(seed),
             outputs: VecDeque::new(),
         }
@@ -85,13 +85,13 @@ impl Introducer {
                          the larger one. Stop one cluster, or give its nodes another --introducer"
                     );
                 }
-                self.forming = None;
+                self.bootstrapping = None;
                 self.add(addr, to, digest, now);
                 // Heal a partition whose sides do not know each other, such as after a full
                 // restart.
-                let differs = |_, entry: &Entry| entry.cluster == to && entry.digest != digest;
+                let differs = |_, entry: &Announcement| entry.cluster == to && entry.digest != digest;
                 if let Some(other) = self.choose(now, 1, differs).pop() {
-                    self.outputs.push_back((from, Datagram::Meet(other)));
+                    self.outputs.push_back((from, Datagram::SyncWith(other)));
                 }
             }
             Message::Leave { addr } => drop(self.members.remove(&addr)),
@@ -112,7 +112,7 @@ impl Introducer {
         let MembershipRequest::Join(request) = request else {
             return MembershipReply::Absent;
         };
-        let own = request.cluster.map(|cluster| Address::of(cluster, None));
+        let own = request.cluster.map(|cluster| RecipientTag::of(cluster, None));
         let members = self.members_for(now, own, request.member.addr);
         if !members.is_empty() {
             return MembershipReply::Members(members);
@@ -124,11 +124,11 @@ impl Introducer {
         if own.is_some() {
             return MembershipReply::Members(Vec::new());
         }
-        match self.refuse_new_cluster(now, &request, is_local) {
+        match self.bootstrap_refusal(now, &request, is_local) {
             Some(reason) => MembershipReply::Wait(reason),
             None => {
-                self.forming = Some((request.member.server(), now + FORMING_TIMEOUT));
-                MembershipReply::Form
+                self.bootstrapping = Some((request.member.server_id(), now + BOOTSTRAP_TIMEOUT));
+                MembershipReply::Bootstrap
             }
         }
     }
@@ -138,28 +138,28 @@ impl Introducer {
     fn members_for(
         &mut self,
         now: Time,
-        own: Option<Address>,
-        asker: SocketAddr,
+        own: Option<RecipientTag>,
+        requester: SocketAddr,
     ) -> Vec<SocketAddr> {
-        let is_own = |addr: SocketAddr, entry: &Entry| addr != asker && own == Some(entry.cluster);
-        let members = self.choose(now, NAMED_MAX, is_own);
+        let is_own = |addr: SocketAddr, entry: &Announcement| addr != requester && own == Some(entry.cluster);
+        let members = self.choose(now, REFERRALS_MAX, is_own);
         if !members.is_empty() {
             return members;
         }
-        let mut sizes: BTreeMap<Address, usize> = BTreeMap::new();
+        let mut sizes: BTreeMap<RecipientTag, usize> = BTreeMap::new();
         let is_other =
-            |(addr, entry): &(&SocketAddr, &Entry)| **addr != asker && is_live(entry, now);
+            |(addr, entry): &(&SocketAddr, &Announcement)| **addr != requester && is_live(entry, now);
         for (_, entry) in self.members.iter().filter(is_other) {
             *sizes.entry(entry.cluster).or_default() += 1;
         }
         let largest = sizes.into_iter().max_by_key(|(_, size)| *size);
         largest.map_or_else(Vec::new, |(cluster, _)| {
-            let is_wanted = |addr, entry: &Entry| addr != asker && entry.cluster == cluster;
-            self.choose(now, NAMED_MAX, is_wanted)
+            let is_in_largest = |addr, entry: &Announcement| addr != requester && entry.cluster == cluster;
+            self.choose(now, REFERRALS_MAX, is_in_largest)
         })
     }
 
-    fn refuse_new_cluster(
+    fn bootstrap_refusal(
         &self,
         now: Time,
         request: &JoinRequest,
@@ -168,15 +168,15 @@ impl Introducer {
         let others = self.members.iter();
         let others = others.filter(|(addr, _)| **addr != request.member.addr);
         let last = others.max_by_key(|(_, entry)| entry.heard);
-        let forming = self.forming.as_ref();
+        let bootstrapping = self.bootstrapping.as_ref();
         let is_other =
-            |(server, until): &&(Server, Time)| *until > now && *server != request.member.server();
+            |(server, until): &&(ServerId, Time)| *until > now && *server != request.member.server_id();
         if let Some((last, _)) = last {
             Some(WaitReason::MembersSilent { last: *last })
-        } else if !request.first || !is_local {
+        } else if !request.is_first_introducer || !is_local {
             Some(WaitReason::NoMembers)
         } else {
-            forming.filter(is_other).map(|_| WaitReason::Forming)
+            bootstrapping.filter(is_other).map(|_| WaitReason::Forming)
         }
     }
 
@@ -185,11 +185,11 @@ impl Introducer {
         &mut self,
         now: Time,
         count: usize,
-        is_wanted: impl Fn(SocketAddr, &Entry) -> bool,
+        predicate: impl Fn(SocketAddr, &Announcement) -> bool,
     ) -> Vec<SocketAddr> {
-        let wanted =
-            |(addr, entry): &(&SocketAddr, &Entry)| is_live(entry, now) && is_wanted(**addr, entry);
-        let found = self.members.iter().filter(wanted);
+        let matches =
+            |(addr, entry): &(&SocketAddr, &Announcement)| is_live(entry, now) && predicate(**addr, entry);
+        let found = self.members.iter().filter(matches);
         let mut found: Vec<SocketAddr> = found.map(|(addr, _)| *addr).collect();
         let mut chosen = Vec::new();
         while chosen.len() < count && !found.is_empty() {
@@ -199,8 +199,8 @@ impl Introducer {
         chosen
     }
 
-    fn add(&mut self, addr: SocketAddr, cluster: Address, digest: ViewDigest, heard: Time) {
-        let entry = Entry { cluster, digest, heard };
+    fn add(&mut self, addr: SocketAddr, cluster: RecipientTag, digest: ViewDigest, heard: Time) {
+        let entry = Announcement { cluster, digest, heard };
         self.members.insert(addr, entry);
         if self.members.len() > MEMBERS_MAX {
             let silent = self.members.iter().min_by_key(|(_, entry)| entry.heard);
@@ -210,6 +210,6 @@ impl Introducer {
     }
 }
 
-fn is_live(entry: &Entry, now: Time) -> bool {
+fn is_live(entry: &Announcement, now: Time) -> bool {
     now.since(entry.heard) < SILENCE_TIMEOUT
 }

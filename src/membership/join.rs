@@ -25,7 +25,7 @@ pub(super) struct Contacts {
     pub(super) introducers: Vec<SocketAddr>,
     /// Whether the first introducer may authorize a new cluster. False if the first configured
     /// introducer has no address and is missing from the list.
-    pub(super) first_permits: bool,
+    pub(super) first_may_bootstrap: bool,
     /// Members from before this start. Includes this node's previous address if it has changed: a
     /// process that responds there reveals this data directory as a clone.
     pub(super) former_members: Vec<SocketAddr>,
@@ -35,9 +35,9 @@ pub(super) struct Contacts {
 
 /// State of a join in progress.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Joining {
+pub(super) struct JoinState {
     /// The user requested a new cluster.
-    is_new: bool,
+    is_new_cluster: bool,
     /// From this time on, a node that reaches no member of its cluster starts alone.
     pub(super) alone_at: Time,
     pub(super) next_at: Time,
@@ -45,9 +45,9 @@ pub(super) struct Joining {
     /// Contacts still to try in this round.
     queue: VecDeque<SocketAddr>,
     /// Contacts already tried in this round.
-    asked: BTreeSet<SocketAddr>,
+    tried: BTreeSet<SocketAddr>,
     /// In this round, the first introducer authorized a new cluster.
-    may_form: bool,
+    may_bootstrap: bool,
     /// In this round, a process that may know the cluster told this node to wait.
     must_wait: bool,
     /// In this round, a member of another cluster replied. Other contacts may serve the right one.
@@ -55,7 +55,7 @@ pub(super) struct Joining {
     /// For each contact, the latest reason why it did not admit this node.
     reasons: BTreeMap<SocketAddr, WaitReason>,
     /// The driver is persisting the cluster id.
-    saving_cluster: bool,
+    saving_cluster_id: bool,
 }
 
 impl Membership {
@@ -63,23 +63,23 @@ impl Membership {
     ///
     /// The node retries until it is admitted or refused. Does nothing on a member or on a node that
     /// has left.
-    pub fn handle_join(&mut self, now: Time, is_new: bool) {
+    pub fn handle_join(&mut self, now: Time, is_new_cluster: bool) {
         match self.phase {
             Phase::Idle => {
                 self.phase = Phase::Joining;
-                self.me.joined = self.wall(now);
-                self.joining = Joining { is_new, alone_at: now, ..Joining::default() };
+                self.me.joined = self.wall_time(now);
+                self.joining = JoinState { is_new_cluster, alone_at: now, ..JoinState::default() };
                 if !self.contacts.former_members.is_empty() {
                     // Randomized, so that after a power outage one node starts first and admits the
                     // rest.
-                    let wait = self.rng.span(config::ALONE_AFTER, 2 * config::ALONE_AFTER);
+                    let wait = self.rng.duration_between(config::START_ALONE_AFTER, 2 * config::START_ALONE_AFTER);
                     self.joining.alone_at = now + wait;
                 }
                 self.start_round();
                 self.advance_join(now);
             }
-            Phase::Joining if is_new => {
-                self.joining.is_new = true;
+            Phase::Joining if is_new_cluster => {
+                self.joining.is_new_cluster = true;
                 self.joining.next_at = now;
                 self.advance_join(now);
             }
@@ -106,11 +106,11 @@ impl Membership {
     }
 
     /// Describes to the user what the join is waiting for, or returns `None` if none is running.
-    pub fn status(&self) -> Option<String> {
+    pub fn join_status(&self) -> Option<String> {
         if !matches!(self.phase, Phase::Joining) {
             return None;
         }
-        if self.joining.saving_cluster {
+        if self.joining.saving_cluster_id {
             return Some("waiting for this node's disk to save the cluster id".into());
         }
         if self.me.addr.ip().is_unspecified() {
@@ -142,9 +142,9 @@ impl Membership {
         let mut former = self.contacts.former_members.clone();
         let joining = &mut self.joining;
         joining.queue = self.contacts.introducers.iter().copied().collect();
-        joining.asked.clear();
+        joining.tried.clear();
         // Try only a sample: waiting for many unresponsive machines would take too long.
-        for _ in 0..config::FORMER_MEMBERS_ASKED.min(former.len()) {
+        for _ in 0..config::FORMER_MEMBERS_PER_ROUND.min(former.len()) {
             let chosen = self.rng.below(former.len() as u64) as usize;
             joining.queue.push_back(former.swap_remove(chosen));
         }
@@ -152,8 +152,8 @@ impl Membership {
 
     /// Sends the next join request if one is due.
     pub(super) fn advance_join(&mut self, now: Time) {
-        let is_asking = self.is_exchanging(ExchangePurpose::Join);
-        if is_asking || self.joining.saving_cluster || self.joining.next_at > now {
+        let is_request_pending = self.is_exchanging(ExchangePurpose::Join);
+        if is_request_pending || self.joining.saving_cluster_id || self.joining.next_at > now {
             return;
         }
         if self.me.addr.ip().is_unspecified() {
@@ -161,30 +161,30 @@ impl Membership {
             self.joining.next_at = Time::MAX;
             return;
         }
-        if self.joining.is_new && self.cluster.is_none() {
-            return self.form_cluster();
+        if self.joining.is_new_cluster && self.cluster.is_none() {
+            return self.bootstrap_cluster();
         }
         let Some(to) = self.joining.queue.pop_front() else {
             return self.end_round(now);
         };
-        self.joining.asked.insert(to);
+        self.joining.tried.insert(to);
         let contacts = &self.contacts;
         let request = JoinRequest {
             member: self.me.clone(),
             cluster: self.cluster,
-            first: contacts.first_permits && contacts.introducers.first() == Some(&to),
+            is_first_introducer: contacts.first_may_bootstrap && contacts.introducers.first() == Some(&to),
         };
         // No timer is needed until this attempt completes.
         self.joining.next_at = now + config::EXCHANGE_TIMEOUT;
         let request = MembershipRequest::Join(request);
-        self.exchange(now, to, request, ExchangePurpose::Join);
+        self.start_exchange(now, to, request, ExchangePurpose::Join);
     }
 
     /// Ends a round in which no contact admitted this node.
     fn end_round(&mut self, now: Time) {
         let joining = &mut self.joining;
         let wrong_cluster = joining.wrong_cluster.take();
-        let may_form = std::mem::take(&mut joining.may_form);
+        let may_bootstrap = std::mem::take(&mut joining.may_bootstrap);
         if !std::mem::take(&mut joining.must_wait) {
             // A node that knows other members of its own cluster stays with that cluster.
             let knows_others = self.contacts.knows_others;
@@ -192,7 +192,7 @@ impl Membership {
                 return self.abort_join(reason);
             }
             match self.cluster {
-                None if may_form => return self.form_cluster(),
+                None if may_bootstrap => return self.bootstrap_cluster(),
                 Some(cluster) if joining.alone_at <= now => {
                     if knows_others {
                         log::warn!(
@@ -210,7 +210,7 @@ impl Membership {
         let backoff = backoff.min(config::JOIN_BACKOFF_MAX);
         joining.rounds += 1;
         // Jitter keeps nodes that started together from retrying in lockstep.
-        joining.next_at = now + self.rng.span(backoff / 2, backoff);
+        joining.next_at = now + self.rng.duration_between(backoff / 2, backoff);
         self.start_round();
     }
 
@@ -221,7 +221,7 @@ impl Membership {
         to: SocketAddr,
         result: Result<MembershipReply, ExchangeError>,
     ) {
-        if !matches!(self.phase, Phase::Joining) || self.joining.saving_cluster {
+        if !matches!(self.phase, Phase::Joining) || self.joining.saving_cluster_id {
             return;
         }
         let joining = &mut self.joining;
@@ -233,20 +233,20 @@ impl Membership {
             Ok(MembershipReply::Welcome { cluster, incarnation, updates, gets_datagrams })
                 if self.cluster == Some(cluster) =>
             {
-                self.gets_datagrams = gets_datagrams;
+                self.receives_datagrams = gets_datagrams;
                 return self.become_member(now, cluster, incarnation, updates);
             }
-            Ok(MembershipReply::Members(members)) => self.ask_too(members),
+            Ok(MembershipReply::Members(members)) => self.try_next(members),
             Ok(MembershipReply::Unreachable { others }) => {
                 let reason = WaitReason::Unreachable(self.me.addr);
                 joining.reasons.insert(to, reason);
                 joining.must_wait = true;
-                self.ask_too(others);
+                self.try_next(others);
             }
-            Ok(MembershipReply::Form) => joining.may_form = true,
-            Ok(MembershipReply::Enter { cluster }) if self.cluster.is_none() => {
+            Ok(MembershipReply::Bootstrap) => joining.may_bootstrap = true,
+            Ok(MembershipReply::SaveCluster { cluster }) if self.cluster.is_none() => {
                 joining.queue.push_front(to);
-                return self.save_cluster(cluster, false);
+                return self.save_cluster_id(cluster, false);
             }
             Ok(MembershipReply::Wait(reason)) => {
                 joining.reasons.insert(to, last.unwrap_or(reason.clone()));
@@ -272,33 +272,33 @@ impl Membership {
     }
 
     /// Moves `members` to the front of the queue, except those already tried in this round.
-    fn ask_too(&mut self, members: Vec<SocketAddr>) {
+    fn try_next(&mut self, members: Vec<SocketAddr>) {
         let (own, joining) = (self.me.addr, &mut self.joining);
-        let is_new = |addr: &SocketAddr| *addr != own && !joining.asked.contains(addr);
-        for addr in members.into_iter().filter(is_new) {
+        let is_untried = |addr: &SocketAddr| *addr != own && !joining.tried.contains(addr);
+        for addr in members.into_iter().filter(is_untried) {
             joining.queue.retain(|other| *other != addr);
             joining.queue.push_front(addr);
         }
     }
 
-    fn form_cluster(&mut self) {
+    fn bootstrap_cluster(&mut self) {
         // The founder needs no admission.
-        self.joining = Joining::default();
+        self.joining = JoinState::default();
         let cluster = ClusterId(self.rng.next_u128());
-        self.save_cluster(cluster, true);
+        self.save_cluster_id(cluster, true);
     }
 
-    fn save_cluster(&mut self, cluster: ClusterId, begins: bool) {
-        self.joining.saving_cluster = true;
+    fn save_cluster_id(&mut self, cluster: ClusterId, is_founder: bool) {
+        self.joining.saving_cluster_id = true;
         self.joining.next_at = Time::MAX;
-        self.outputs.push_back(Output::Enter { cluster, begins });
+        self.outputs.push_back(Output::SaveClusterId { cluster, is_founder });
     }
 
     /// Reports that the id from [`Output::SaveClusterId`] is on disk, and resumes the join with it.
-    pub fn handle_entered(&mut self, now: Time, cluster: ClusterId) {
-        self.notice_pause(now);
-        if matches!(self.phase, Phase::Joining) && self.joining.saving_cluster {
-            self.joining.saving_cluster = false;
+    pub fn handle_cluster_id_saved(&mut self, now: Time, cluster: ClusterId) {
+        self.detect_pause(now);
+        if matches!(self.phase, Phase::Joining) && self.joining.saving_cluster_id {
+            self.joining.saving_cluster_id = false;
             self.joining.next_at = now;
             self.cluster = Some(cluster);
             self.advance_join(now);
@@ -320,26 +320,26 @@ impl Membership {
     ) {
         if incarnation > self.me.incarnation && incarnation < INCARNATION_MAX {
             self.me.incarnation = incarnation;
-            self.outputs.push_back(Output::Incarnation(incarnation));
+            self.outputs.push_back(Output::SaveIncarnation(incarnation));
         }
         self.phase = Phase::Member;
         self.next_announce = now;
         self.next_reconnect = now + config::RECONNECT_PERIOD;
         self.outputs.push_back(Output::Joined { member: self.me.clone(), cluster });
-        let own = Update::own(&self.me);
+        let own = Update::about_self(&self.me);
         self.members.merge(now, own.clone());
         self.gossip.push(now, own);
-        self.record_own(now, EventKind::Joined);
+        self.record_own_event(now, EventKind::Joined);
         let recorded = self.events.len();
         self.apply_updates(now, updates);
         // The other members were there first, so they get no join events.
-        let mut news = self.events.split_off(recorded);
-        news.retain(|event| event.kind != EventKind::Joined);
-        self.events.append(&mut news);
+        let mut new_events = self.events.split_off(recorded);
+        new_events.retain(|event| event.kind != EventKind::Joined);
+        self.events.append(&mut new_events);
         if !self.is_member() {
             return;
         }
-        self.broadcast(&Update::own(&self.me));
+        self.broadcast(&Update::about_self(&self.me));
         self.announce(now);
     }
 
@@ -357,8 +357,8 @@ impl Membership {
         }
         *rounds += 1;
         *next_at = now + config::LEAVE_INTERVAL;
-        self.broadcast(&Update::own(&self.me));
+        self.broadcast(&Update::about_self(&self.me));
         let addr = self.me.addr;
-        self.tell_introducers(&Message::Leave { addr });
+        self.send_to_introducers(&Message::Leave { addr });
     }
 }

@@ -63,18 +63,18 @@ use std::net::SocketAddr;
 
 use dlc_protocol::membership::{Datagram, JoinRefusal, MembershipReply, MembershipRequest};
 use dlc_protocol::types::{
-    ClusterId, Condition, Identity, Incarnation, Member, MemberState, NodeId, Rng, Server, Time,
+    ClusterId, Health, Identity, Incarnation, Member, MemberState, NodeId, Rng, ServerId, Time,
     View, WallTime,
 };
 
-use self::admission::Check;
-use self::convergence::DifferingView;
-use self::detector::{Detector, ProbeCounts};
+use self::admission::ReachabilityCheck;
+use self::convergence::DivergentView;
+use self::detector::{Detector, ProbeStats};
 pub use self::evidence::{Event, EventKind};
 use self::gossip::Gossip;
 pub use self::introducer::Introducer;
-use self::join::{Contacts, Joining};
-use self::members::{Members, is_live};
+use self::join::{Contacts, JoinState};
+use self::members::{MemberTable, is_live};
 
 /// Incarnations from this value on are invalid. No node restarts or refutes that often, and an
 /// incarnation near `u64::MAX` could not be incremented.
@@ -82,9 +82,9 @@ pub const INCARNATION_MAX: Incarnation = Incarnation(1 << 62);
 /// Maximum number of updates applied from one datagram or sync. The rest are dropped and counted.
 pub const UPDATES_MAX: usize = 8192;
 /// Maximum number of tracked members with a divergent view. Others are detected again later.
-const DIFFERING_VIEWS_MAX: usize = 64;
+const DIVERGENT_VIEWS_MAX: usize = 64;
 /// The view of a node that is not a member.
-static EMPTY_VIEW: View = View { number: 0, members: BTreeMap::new(), failed: BTreeSet::new() };
+static EMPTY_VIEW: View = View { revision: 0, members: BTreeMap::new(), failed: BTreeSet::new() };
 
 /// Identifies a request-response exchange over TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -124,11 +124,11 @@ pub enum Output {
     ViewChanged,
     /// This node may join its first cluster. Persist the cluster id, then call
     /// [`Membership::handle_cluster_id_saved`]. A node is admitted only once the id is on its disk.
-    Enter {
+    SaveClusterId {
         /// The id to persist.
         cluster: ClusterId,
         /// This node founds the cluster. Create its Raft log before persisting the id.
-        begins: bool,
+        is_founder: bool,
     },
     /// This node has become a member.
     Joined {
@@ -150,7 +150,7 @@ pub enum Output {
         reason: JoinRefusal,
     },
     /// Persist this incarnation. The next start must use a higher one.
-    Incarnation(Incarnation),
+    SaveIncarnation(Incarnation),
 }
 
 /// Counters for the `stats` command.
@@ -179,7 +179,7 @@ pub struct Stats {
     /// Detected pauses of this process.
     pub pauses: u64,
     /// Counters of the failure detector.
-    pub probes: ProbeCounts,
+    pub probes: ProbeStats,
 }
 
 #[derive(Clone, Debug)]
@@ -204,7 +204,7 @@ enum ExchangePurpose {
     CheckSelf,
     Sync,
     Probe {
-        target: Server,
+        target: ServerId,
         sequence: u64,
     },
 }
@@ -222,30 +222,30 @@ pub struct Membership {
     me: Member,
     cluster: Option<ClusterId>,
     phase: Phase,
-    joining: Joining,
+    joining: JoinState,
     contacts: Contacts,
     rng: Rng,
-    members: Members,
+    members: MemberTable,
     detector: Detector,
     gossip: Gossip,
     events: VecDeque<Event>,
     outputs: VecDeque<Output>,
     exchanges: BTreeMap<ExchangeId, PendingExchange>,
     exchange_counter: u64,
-    differing_views: BTreeMap<NodeId, DifferingView>,
+    divergent_views: BTreeMap<NodeId, DivergentView>,
     /// Reachability checks of joining nodes, by address.
-    checks: BTreeMap<SocketAddr, Check>,
+    checks: BTreeMap<SocketAddr, ReachabilityCheck>,
     /// For each name claimed by a joining node, when the probe of its current holder began.
     holder_probes: BTreeMap<NodeId, Time>,
     /// Alternative names suggested to refused nodes, with the time of the suggestion.
-    promised_names: BTreeMap<NodeId, Time>,
+    suggested_names: BTreeMap<NodeId, Time>,
     /// A node that could not join because this node's address is local to its machine.
-    outsider: Option<SocketAddr>,
+    unroutable_joiner: Option<SocketAddr>,
     /// Whether this node receives unsolicited datagrams, as determined at admission.
-    gets_datagrams: bool,
+    receives_datagrams: bool,
     /// When this node last refuted a report of a live process with its storage id at another
     /// address.
-    rival_at: Option<Time>,
+    clone_seen_at: Option<Time>,
     next_announce: Time,
     next_reconnect: Time,
     /// When [`Membership::handle_timeout`] was due. If that is long past, the process was paused.
@@ -268,17 +268,17 @@ impl Membership {
             addr,
             joined: wall,
             state: MemberState::Alive,
-            condition: Condition::default(),
+            health: Health::default(),
         };
         Membership {
-            members: Members::default(),
+            members: MemberTable::default(),
             detector: Detector::default(),
             gossip: Gossip::default(),
             events: VecDeque::new(),
             me: member,
             cluster: me.cluster,
             phase: Phase::Idle,
-            joining: Joining::default(),
+            joining: JoinState::default(),
             contacts: Contacts {
                 knows_others: me.members.len() > 1,
                 former_members: me.members.into_iter().filter(|it| *it != addr).collect(),
@@ -288,13 +288,13 @@ impl Membership {
             outputs: VecDeque::new(),
             exchanges: BTreeMap::new(),
             exchange_counter: 0,
-            differing_views: BTreeMap::new(),
+            divergent_views: BTreeMap::new(),
             checks: BTreeMap::new(),
             holder_probes: BTreeMap::new(),
-            promised_names: BTreeMap::new(),
-            outsider: None,
-            gets_datagrams: true,
-            rival_at: None,
+            suggested_names: BTreeMap::new(),
+            unroutable_joiner: None,
+            receives_datagrams: true,
+            clone_seen_at: None,
             next_announce: Time::MAX,
             next_reconnect: Time::MAX,
             timer_due: Time::MAX,
@@ -305,7 +305,7 @@ impl Membership {
     }
 
     /// Corrects the wall-clock time, which may have been wrong at startup.
-    pub fn set_wall(&mut self, now: Time, wall: WallTime) {
+    pub fn set_wall_time(&mut self, now: Time, wall: WallTime) {
         self.clock_origin = (now, wall);
     }
 
@@ -313,14 +313,14 @@ impl Membership {
     ///
     /// `first_may_bootstrap` says whether the first address may authorize a new cluster. Pass
     /// `false` if the first configured introducer has no address and is missing from the list.
-    pub fn set_introducers(&mut self, introducers: Vec<SocketAddr>, first_permits: bool) {
+    pub fn set_introducers(&mut self, introducers: Vec<SocketAddr>, first_may_bootstrap: bool) {
         self.contacts.introducers = introducers;
-        self.contacts.first_permits = first_permits;
+        self.contacts.first_may_bootstrap = first_may_bootstrap;
     }
 
     /// Reports that this machine's address has changed. The node keeps its identity.
-    pub fn handle_address(&mut self, now: Time, addr: SocketAddr) {
-        self.notice_pause(now);
+    pub fn handle_address_change(&mut self, now: Time, addr: SocketAddr) {
+        self.detect_pause(now);
         if addr == self.me.addr {
             return;
         }
@@ -328,7 +328,7 @@ impl Membership {
         match self.phase {
             Phase::Member => {
                 self.raise_incarnation(now, self.me.incarnation);
-                self.record_own(now, EventKind::Moved(addr));
+                self.record_own_event(now, EventKind::Moved(addr));
                 self.announce(now);
             }
             Phase::Joining => {
@@ -341,10 +341,10 @@ impl Membership {
     }
 
     /// Reports this node's health, which is broadcast if it has changed.
-    pub fn handle_condition(&mut self, now: Time, condition: Condition) {
-        self.notice_pause(now);
-        if self.is_member() && self.me.condition != condition {
-            self.me.condition = condition;
+    pub fn handle_health(&mut self, now: Time, health: Health) {
+        self.detect_pause(now);
+        if self.is_member() && self.me.health != health {
+            self.me.health = health;
             self.raise_incarnation(now, self.me.incarnation);
         }
         self.finish_input(now);
@@ -352,35 +352,35 @@ impl Membership {
 
     /// Returns a peer that this node's address should be routable to, or `None` if it knows no
     /// peer.
-    pub fn correspondent(&self) -> Option<SocketAddr> {
+    pub fn routing_peer(&self) -> Option<SocketAddr> {
         let own = &self.me.node;
         let mut members = self.members.view().members.values();
         let other = members.find(|member| member.node != *own);
-        let other = other.map(|member| member.addr).or(self.outsider);
+        let other = other.map(|member| member.addr).or(self.unroutable_joiner);
         other.or(self.contacts.former_members.first().copied())
     }
 
     /// Returns whether this node receives unsolicited datagrams, as tested by another member.
-    pub fn gets_datagrams(&self) -> bool {
-        self.gets_datagrams
+    pub fn receives_datagrams(&self) -> bool {
+        self.receives_datagrams
     }
 
     /// Handles a request that arrived over TCP and returns the reply.
     pub fn handle_request(&mut self, now: Time, request: MembershipRequest) -> MembershipReply {
-        self.notice_pause(now);
+        self.detect_pause(now);
         let reply = match request {
             MembershipRequest::Join(request) => self.admit(now, request),
             MembershipRequest::Probe { target, joined, .. } => {
                 let is_running = matches!(self.phase, Phase::Joining | Phase::Member);
-                if is_running && (target, joined) == (self.me.server(), self.me.joined) {
+                if is_running && (target, joined) == (self.me.server_id(), self.me.joined) {
                     MembershipReply::Present { digest: self.members.digest(), gets_datagrams: true }
                 } else {
                     MembershipReply::Absent
                 }
             }
-            MembershipRequest::Check(member) => match self.check(now, &member) {
-                Ok(gets_datagrams) => {
-                    MembershipReply::Present { digest: self.members.digest(), gets_datagrams }
+            MembershipRequest::CheckDatagrams(member) => match self.check_reachability(now, &member) {
+                Ok(receives_datagrams) => {
+                    MembershipReply::Present { digest: self.members.digest(), gets_datagrams: receives_datagrams }
                 }
                 Err(reason) => MembershipReply::Wait(reason),
             },
@@ -403,20 +403,20 @@ impl Membership {
     }
 
     /// Reports the result of an [`Output::Exchange`]. Results after its timeout are ignored.
-    pub fn handle_exchanged(
+    pub fn handle_exchange_result(
         &mut self,
         now: Time,
         exchange: ExchangeId,
         result: Result<MembershipReply, ExchangeError>,
     ) {
-        self.notice_pause(now);
+        self.detect_pause(now);
         if let Some(pending) = self.exchanges.remove(&exchange) {
             match pending.purpose {
                 ExchangePurpose::Join => self.handle_join_reply(now, pending.to, result),
                 ExchangePurpose::Check => self.handle_check_result(now, pending.to, result),
                 ExchangePurpose::CheckSelf => {
-                    if let Ok(MembershipReply::Present { gets_datagrams, .. }) = result {
-                        self.gets_datagrams = gets_datagrams;
+                    if let Ok(MembershipReply::Present { gets_datagrams: receives_datagrams, .. }) = result {
+                        self.receives_datagrams = receives_datagrams;
                     }
                 }
                 ExchangePurpose::Sync => {
@@ -436,12 +436,12 @@ impl Membership {
     ///
     /// If this node is one of its ring predecessors, it probes `node` immediately.
     pub fn handle_connection_closed(&mut self, now: Time, node: &NodeId) {
-        self.notice_pause(now);
+        self.detect_pause(now);
         if self.is_member()
             && let Some(member) = self.members.live(node)
             && self.is_predecessor(node, config::HELPER_CANDIDATES)
         {
-            let server = member.server();
+            let server = member.server_id();
             self.detector.probe_now(now, &server, true, None);
             self.run_detector(now);
         }
@@ -450,13 +450,13 @@ impl Membership {
 
     /// Returns whether this node is among the `count` nearest ring predecessors of `node`.
     fn is_predecessor(&self, node: &NodeId, count: usize) -> bool {
-        let mut near = self.members.after(node).rev().take(count);
+        let mut near = self.members.successors_of(node).rev().take(count);
         near.any(|member| member.node == self.me.node)
     }
 
     /// Fires all timers that are due. May be called at any time.
     pub fn handle_timeout(&mut self, now: Time) {
-        self.notice_pause(now);
+        self.detect_pause(now);
         self.timer_due = now;
         self.expire_exchanges(now);
         match self.phase {
@@ -466,10 +466,10 @@ impl Membership {
             Phase::Member => {
                 self.run_detector(now);
                 self.expire_suspicions(now);
-                self.synchronise(now);
+                self.sync_if_due(now);
                 if self.next_announce <= now {
                     self.gossip.expire(now - config::PIGGYBACK_LIFETIME);
-                    self.members.forget_tombstones(now);
+                    self.members.expire_tombstones(now);
                     self.announce(now);
                 }
                 if self.next_reconnect <= now {
@@ -530,10 +530,10 @@ impl Membership {
     /// Returns the addresses to persist as contacts for the next start: this node, the other live
     /// members, and some former members that have not been seen since startup.
     pub fn member_addrs(&self) -> Vec<SocketAddr> {
-        let members = self.members.after(&self.me.node).map(|other| other.addr);
-        let lost = self.contacts.former_members.iter().copied();
-        let lost = lost.take(config::FORMER_MEMBERS_KEPT);
-        std::iter::once(self.me.addr).chain(members).chain(lost).collect()
+        let members = self.members.successors_of(&self.me.node).map(|other| other.addr);
+        let former = self.contacts.former_members.iter().copied();
+        let former = former.take(config::FORMER_MEMBERS_SAVED_MAX);
+        std::iter::once(self.me.addr).chain(members).chain(former).collect()
     }
 
     /// Returns the events since the last call, oldest first.
@@ -564,12 +564,12 @@ impl Membership {
         let monitored: Vec<NodeId> = self.detector.monitored().cloned().collect();
         assert_eq!(monitored, successors, "exactly the successors are monitored");
         assert!(self.events.len() <= config::EVENTS_MAX);
-        assert!(self.differing_views.len() <= DIFFERING_VIEWS_MAX);
+        assert!(self.divergent_views.len() <= DIVERGENT_VIEWS_MAX);
     }
 
     /// Detects a pause of this process from an overdue timer. Other members may have replied during
     /// the pause, so their apparent silence is not evidence of failure.
-    fn notice_pause(&mut self, now: Time) {
+    fn detect_pause(&mut self, now: Time) {
         if !self.is_member() {
             self.timer_due = now;
             return;
@@ -584,12 +584,12 @@ impl Membership {
             self.stats.pauses += 1;
             self.detector.handle_pause(now);
             self.members.postpone_suspicions(late);
-            self.differing_views.clear();
-            self.record_own(now, EventKind::Paused(late));
+            self.divergent_views.clear();
+            self.record_own_event(now, EventKind::Paused(late));
         }
     }
 
-    fn exchange(
+    fn start_exchange(
         &mut self,
         now: Time,
         to: SocketAddr,
@@ -613,21 +613,21 @@ impl Membership {
         let expired: Vec<ExchangeId> =
             exchanges.filter(|(_, pending)| pending.expires <= now).map(|(id, _)| *id).collect();
         for id in expired {
-            self.handle_exchanged(now, id, Err(ExchangeError::TimedOut));
+            self.handle_exchange_result(now, id, Err(ExchangeError::TimedOut));
         }
     }
 
-    fn wall(&self, now: Time) -> WallTime {
+    fn wall_time(&self, now: Time) -> WallTime {
         let (start, wall) = self.clock_origin;
         WallTime(wall.0 + now.since(start).as_millis() as u64)
     }
 
-    fn record(&mut self, now: Time, member: &Member, by: NodeId, kind: EventKind) {
+    fn record_event(&mut self, now: Time, member: &Member, by: NodeId, kind: EventKind) {
         if self.events.len() >= config::EVENTS_MAX {
             self.events.pop_front();
         }
         self.events.push_back(Event {
-            at: self.wall(now),
+            at: self.wall_time(now),
             member: member.node.clone(),
             incarnation: member.incarnation,
             by,
@@ -636,8 +636,8 @@ impl Membership {
     }
 
     /// Records an event about this node.
-    fn record_own(&mut self, now: Time, kind: EventKind) {
-        self.record(now, &self.me.clone(), self.me.node.clone(), kind);
+    fn record_own_event(&mut self, now: Time, kind: EventKind) {
+        self.record_event(now, &self.me.clone(), self.me.node.clone(), kind);
     }
 
     /// Must be called after handling each input.
@@ -649,13 +649,13 @@ impl Membership {
 
     /// Emits [`Output::ViewChanged`] if needed, at most once per input.
     fn report_view_change(&mut self, now: Time) {
-        if !self.is_member() || self.reported_view == self.members.view().number {
+        if !self.is_member() || self.reported_view == self.members.view().revision {
             return;
         }
         // A removal can give this node a new successor, which must be pinged immediately.
         self.run_detector(now);
-        self.reported_view = self.members.view().number;
-        self.differing_views
+        self.reported_view = self.members.view().revision;
+        self.divergent_views
             .retain(|node, _| self.members.record(node).is_none_or(|r| is_live(r.member.state)));
         self.outputs.push_back(Output::ViewChanged);
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dlc_protocol::membership::{Tag, Update, ViewDigest};
+use dlc_protocol::membership::{SenderTag, Update, ViewDigest};
 use dlc_protocol::types::{
     Incarnation, Member, MemberState, NodeId, StorageId, Time, View, WallTime, ring_position,
 };
@@ -51,7 +51,7 @@ pub const fn is_live(state: MemberState) -> bool {
 
 /// A node's latest knowledge about one member name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct MemberRecord {
     /// The member, with its state and incarnation.
     pub member: Member,
     /// The author of the update: the member itself, or the one that accused or removed it.
@@ -65,18 +65,18 @@ pub struct Record {
     pub was_live: bool,
 }
 
-impl Record {
+impl MemberRecord {
     /// Returns this record as an update for other members.
     pub fn update(&self) -> Update {
-        Update { member: self.member.clone(), by: self.by.clone() }
+        Update { member: self.member.clone(), source: self.by.clone() }
     }
 }
 
 /// The records of all known members, live and removed.
 #[derive(Clone, Debug, Default)]
-pub struct Members {
-    records: BTreeMap<NodeId, Record>,
-    tags: BTreeMap<Tag, NodeId>,
+pub struct MemberTable {
+    records: BTreeMap<NodeId, MemberRecord>,
+    tags: BTreeMap<SenderTag, NodeId>,
     /// The live members, ordered by ring position.
     ring: BTreeSet<(u64, NodeId)>,
     view: View,
@@ -85,12 +85,12 @@ pub struct Members {
     digest: u64,
 }
 
-impl Members {
+impl MemberTable {
     /// Merges `update` and returns whether anything changed.
     ///
     /// A new live member is ignored if the table is full.
     pub fn merge(&mut self, now: Time, update: Update) -> bool {
-        let Update { member, by } = update;
+        let Update { member, source: by } = update;
         if let Some(old) = self.records.get_mut(&member.node)
             && !supersedes(&old.member, &member)
         {
@@ -113,7 +113,7 @@ impl Members {
             accusers.insert(by.clone());
         }
         let old = self.records.get(&node);
-        let record = Record {
+        let record = MemberRecord {
             member: member.clone(),
             by,
             since: now,
@@ -126,22 +126,22 @@ impl Members {
                 self.digest = self.digest.wrapping_sub(fingerprint(&old.member));
             }
             self.tombstones.remove(&(old.since, node.clone()));
-            self.tags.remove(&Tag::of(&old.member.server()));
+            self.tags.remove(&SenderTag::of(&old.member.server_id()));
         }
-        self.tags.insert(Tag::of(&member.server()), node.clone());
+        self.tags.insert(SenderTag::of(&member.server_id()), node.clone());
         let state = member.state;
-        let place = (ring_position(node.as_str()), node.clone());
+        let ring_key = (ring_position(node.as_str()), node.clone());
         self.suspects.remove(&node);
-        self.view.number += 1;
+        self.view.revision += 1;
         if is_live(member.state) {
             self.digest = self.digest.wrapping_add(fingerprint(&member));
-            self.ring.insert(place);
+            self.ring.insert(ring_key);
             if member.state == MemberState::Suspect {
                 self.suspects.insert(node.clone());
             }
             self.view.members.insert(node.clone(), member);
         } else {
-            self.ring.remove(&place);
+            self.ring.remove(&ring_key);
             self.view.members.remove(&node);
             self.tombstones.insert((now, node.clone()));
         }
@@ -152,7 +152,7 @@ impl Members {
     }
 
     /// Drops tombstones that are too old or too many, oldest first.
-    pub fn forget_tombstones(&mut self, now: Time) {
+    pub fn expire_tombstones(&mut self, now: Time) {
         while let Some((since, node)) = self.tombstones.first().cloned() {
             if self.tombstones.len() <= TOMBSTONES_MAX && now.since(since) < TOMBSTONE_LIFETIME {
                 break;
@@ -160,7 +160,7 @@ impl Members {
             self.tombstones.pop_first();
             self.view.failed.remove(&node);
             if let Some(record) = self.records.remove(&node) {
-                self.tags.remove(&Tag::of(&record.member.server()));
+                self.tags.remove(&SenderTag::of(&record.member.server_id()));
             }
         }
     }
@@ -183,20 +183,20 @@ impl Members {
     /// Iterates over the other live members in ring order, starting at the successor of `node`.
     ///
     /// In reverse, it starts at the predecessor. `node` itself need not be live.
-    pub fn after(&self, node: &NodeId) -> impl DoubleEndedIterator<Item = &Member> {
+    pub fn successors_of(&self, node: &NodeId) -> impl DoubleEndedIterator<Item = &Member> {
         let own = (ring_position(node.as_str()), node.clone());
         let after = self.ring.range(own.clone()..);
         let all = after.chain(self.ring.range(..own.clone()));
-        all.filter(move |place| **place != own).map(|(_, name)| &self.view.members[name])
+        all.filter(move |ring_key| **ring_key != own).map(|(_, name)| &self.view.members[name])
     }
 
     /// Returns the record of `node`, live or removed.
-    pub fn record(&self, node: &NodeId) -> Option<&Record> {
+    pub fn record(&self, node: &NodeId) -> Option<&MemberRecord> {
         self.records.get(node)
     }
 
     /// Returns the record of the member with `tag`, live or removed.
-    pub fn by_tag(&self, tag: Tag) -> Option<&Record> {
+    pub fn by_tag(&self, tag: SenderTag) -> Option<&MemberRecord> {
         self.tags.get(&tag).and_then(|node| self.records.get(node))
     }
 
@@ -206,7 +206,7 @@ impl Members {
     }
 
     /// Iterates over the records of all suspects.
-    pub fn suspects(&self) -> impl Iterator<Item = &Record> {
+    pub fn suspects(&self) -> impl Iterator<Item = &MemberRecord> {
         self.suspects.iter().filter_map(|node| self.records.get(node))
     }
 
@@ -225,8 +225,8 @@ impl Members {
     /// Tombstones of members that this node never saw live are omitted. Each node retains a
     /// tombstone for a day after learning of it, so passing those on could keep them alive forever.
     pub fn updates(&self) -> Vec<Update> {
-        let news = self.records.values().filter(|record| record.was_live);
-        news.map(Record::update).collect()
+        let records = self.records.values().filter(|record| record.was_live);
+        records.map(MemberRecord::update).collect()
     }
 
     /// Returns a digest that is equal on nodes with the same live members and incarnations.
@@ -250,8 +250,8 @@ impl Members {
             assert_eq!(suspect, self.suspects.contains(node));
             assert_eq!(suspect, !record.accusers.is_empty());
             let is_live = is_live(record.member.state);
-            let place = (ring_position(node.as_str()), node.clone());
-            assert_eq!(self.ring.contains(&place), is_live);
+            let ring_key = (ring_position(node.as_str()), node.clone());
+            assert_eq!(self.ring.contains(&ring_key), is_live);
             assert_eq!(self.tombstones.contains(&(record.since, node.clone())), !is_live);
             if is_live {
                 live += 1;
@@ -271,12 +271,12 @@ impl Members {
 
 /// Adds an accuser to a member that is already suspect in the same incarnation. Returns whether it
 /// was added.
-fn add_accuser(old: &mut Record, new: &Member, by: NodeId) -> bool {
+fn add_accuser(old: &mut MemberRecord, new: &Member, by: NodeId) -> bool {
     let same = precedence(&old.member) == precedence(new);
     let suspect =
         old.member.state == MemberState::Suspect && new.state == MemberState::Suspect && same;
-    let room = old.accusers.len() < ACCUSERS_MAX;
-    suspect && room && old.accusers.insert(by)
+    let has_room = old.accusers.len() < ACCUSERS_MAX;
+    suspect && has_room && old.accusers.insert(by)
 }
 
 /// Returns the member's contribution to the view digest.

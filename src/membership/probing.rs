@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 
 use dlc_protocol::membership::{MembershipReply, MembershipRequest, Message};
-use dlc_protocol::types::{MemberState, NodeId, Server, Time};
+use dlc_protocol::types::{MemberState, NodeId, ServerId, Time};
 
 use crate::detector::Action;
 use crate::{ExchangeError, ExchangePurpose, Membership, config};
@@ -22,22 +22,22 @@ impl Membership {
         for action in self.detector.take_actions() {
             match action {
                 Action::Ping { target, sequence } => self.ping(&target, sequence),
-                Action::AskHelpers { target, sequence, round, connect } => {
-                    self.ask_helpers(now, &target, sequence, round, connect)
+                Action::RequestIndirectProbes { target, sequence, round, connect } => {
+                    self.request_indirect_probes(now, &target, sequence, round, connect)
                 }
-                Action::Connect { target, sequence } => self.connect(now, target, sequence),
-                Action::Missed { target, miss, accuse } => {
-                    self.handle_miss(now, &target, miss, accuse)
+                Action::Connect { target, sequence } => self.probe_over_tcp(now, target, sequence),
+                Action::ProbeFailed { target, failure, accuse } => {
+                    self.handle_probe_failure(now, &target, failure, accuse)
                 }
-                Action::Answered { requester, addr, sequence, target } => {
-                    let message = Message::Answered { sequence, target };
+                Action::RelayAck { requester, addr, sequence, target } => {
+                    let message = Message::IndirectAck { sequence, target };
                     self.transmit(addr, Some(&requester), message, Vec::new());
                 }
             }
         }
     }
 
-    fn ask_helpers(
+    fn request_indirect_probes(
         &mut self,
         now: Time,
         target: &NodeId,
@@ -45,28 +45,28 @@ impl Membership {
         round: u32,
         connect: bool,
     ) {
-        let near: Vec<(NodeId, SocketAddr)> = self
+        let candidates: Vec<(NodeId, SocketAddr)> = self
             .members
-            .after(target)
+            .successors_of(target)
             .rev()
             .filter(|member| member.state == MemberState::Alive && member.node != self.me.node)
             .filter(|member| !self.detector.is_unresponsive(now, &member.node))
             .take(config::HELPER_CANDIDATES)
             .map(|member| (member.node.clone(), member.addr))
             .collect();
-        if near.is_empty() {
+        if candidates.is_empty() {
             // No helper is available, so send another direct ping instead.
             self.ping(target, sequence);
         }
-        let count = config::HELPERS.min(near.len());
-        for turn in 0..count {
-            let (helper, addr) = near[(round as usize * count + turn) % near.len()].clone();
+        let count = config::HELPERS.min(candidates.len());
+        for offset in 0..count {
+            let (helper, addr) = candidates[(round as usize * count + offset) % candidates.len()].clone();
             let message = Message::PingReq { sequence, target: target.clone(), connect };
             self.transmit(addr, Some(&helper), message, Vec::new());
         }
     }
 
-    fn connect(&mut self, now: Time, target: Server, sequence: u64) {
+    fn probe_over_tcp(&mut self, now: Time, target: ServerId, sequence: u64) {
         let Some(member) = self.members.live(&target.node) else {
             return;
         };
@@ -77,7 +77,7 @@ impl Membership {
             is_new: false,
         };
         let purpose = ExchangePurpose::Probe { target, sequence };
-        self.exchange(now, addr, request, purpose);
+        self.start_exchange(now, addr, request, purpose);
     }
 
     /// Handles the result of a TCP probe.
@@ -85,14 +85,14 @@ impl Membership {
         &mut self,
         now: Time,
         addr: SocketAddr,
-        target: &Server,
+        target: &ServerId,
         sequence: u64,
         result: Result<MembershipReply, ExchangeError>,
     ) {
         match result {
             Ok(MembershipReply::Present { digest, .. }) => {
                 self.detector.record_heard(now, &target.node);
-                self.detector.handle_answer(now, target, sequence);
+                self.detector.handle_ack(now, target, sequence);
                 // This lets the two views converge even if no datagrams get through.
                 if let Some(member) = self.members.live(&target.node).cloned() {
                     self.compare_digest(now, addr, &member, digest);

@@ -8,16 +8,16 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
+use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::membership::{Message, Update};
-use dlc_protocol::types::{Incarnation, Member, MemberState, NodeId, SUCCESSORS, Server, Time};
+use dlc_protocol::types::{Incarnation, Member, MemberState, NodeId, SUCCESSORS, ServerId, Time};
 
-use crate::evidence::{EventKind, Miss, RemovalReason};
-use crate::members::{Record, is_live, precedence};
+use crate::evidence::{EventKind, ProbeFailure, RemovalReason};
+use crate::members::{MemberRecord, is_live, precedence};
 use crate::{INCARNATION_MAX, Membership, Output, Phase, UPDATES_MAX, config};
 
 /// A live process on a clone of this node's data directory counters a refutation within this time.
-const RIVAL_SPAN: Duration = Duration::from_secs(60);
+const CLONE_DETECTION_WINDOW: Duration = Duration::from_secs(60);
 
 impl Membership {
     /// Applies updates from `sender`, if known. A removed member cannot remove others, because it
@@ -56,7 +56,7 @@ impl Membership {
             return;
         }
         // A removed member cannot accuse others, because it may be the isolated one.
-        if update.member.state == MemberState::Suspect && self.members.live(&update.by).is_none() {
+        if update.member.state == MemberState::Suspect && self.members.live(&update.source).is_none() {
             return;
         }
         let (node, state) = (update.member.node.clone(), update.member.state);
@@ -68,7 +68,7 @@ impl Membership {
     /// Merges an update about another member, queues it for gossip, records the event and
     /// recomputes the successors. Returns whether anything changed.
     fn merge(&mut self, now: Time, update: Update, reason: RemovalReason) -> bool {
-        let (member, by) = (update.member.clone(), update.by.clone());
+        let (member, by) = (update.member.clone(), update.source.clone());
         let old = self.members.record(&member.node);
         let old = old.map(|record| record.member.clone());
         if !self.members.merge(now, update.clone()) {
@@ -83,28 +83,28 @@ impl Membership {
             self.gossip.push(now, update);
         }
         if member.state == MemberState::Alive {
-            self.detector.handle_new_incarnation(now, &member.server());
+            self.detector.handle_new_incarnation(now, &member.server_id());
         }
-        if let Some(kind) = event(old.as_ref(), &member, reason) {
+        if let Some(kind) = event_for_change(old.as_ref(), &member, reason) {
             match kind {
                 EventKind::Removed(_) => self.stats.removals += 1,
                 EventKind::Returned => self.stats.flaps += 1,
                 _ => {}
             }
-            self.record(now, &member, by, kind);
+            self.record_event(now, &member, by, kind);
         }
         self.monitor_successors(now);
         true
     }
 
     /// Returns the members that this node monitors: its nearest ring successors.
-    pub(super) fn successors(&self) -> impl Iterator<Item = Server> {
-        let after = self.members.after(&self.me.node);
-        after.map(Member::server).take(SUCCESSORS)
+    pub(super) fn successors(&self) -> impl Iterator<Item = ServerId> {
+        let after = self.members.successors_of(&self.me.node);
+        after.map(Member::server_id).take(SUCCESSORS)
     }
 
     pub(super) fn monitor_successors(&mut self, now: Time) {
-        let successors: Vec<Server> = self.successors().collect();
+        let successors: Vec<ServerId> = self.successors().collect();
         self.detector.monitor(now, &successors, &mut self.rng);
     }
 
@@ -117,17 +117,17 @@ impl Membership {
         };
         if record.accusers.len() >= 2 {
             self.remove(now, node);
-        } else if self.detector.missed_recently(now, node) {
+        } else if self.detector.failed_recently(now, node) {
             self.accuse(now, node);
         } else if self.detector.monitored().any(|name| name == node) {
-            let server = record.member.server();
+            let server = record.member.server_id();
             self.detector.probe_now(now, &server, false, None);
         }
     }
 
     /// Handles a failed probe of `node`. An indirect probe only confirms another member's
     /// accusation, either an existing one or one that arrives soon.
-    pub(super) fn handle_miss(&mut self, now: Time, node: &NodeId, miss: Miss, accuse: bool) {
+    pub(super) fn handle_probe_failure(&mut self, now: Time, node: &NodeId, failure: ProbeFailure, accuse: bool) {
         let Some(record) = self.members.record(node) else {
             return;
         };
@@ -135,7 +135,7 @@ impl Membership {
             return;
         }
         let member = record.member.clone();
-        self.record(now, &member, self.me.node.clone(), EventKind::Missed(miss));
+        self.record_event(now, &member, self.me.node.clone(), EventKind::ProbeFailed(failure));
         if accuse || member.state == MemberState::Suspect {
             self.accuse(now, node);
         }
@@ -149,16 +149,16 @@ impl Membership {
         let mut member = member.clone();
         member.state = MemberState::Suspect;
         let (addr, by) = (member.addr, self.me.node.clone());
-        let update = Update { member, by };
+        let update = Update { member, source: by };
         if !self.merge(now, update.clone(), RemovalReason::Reported) {
             // Already accused by this node. Resend in case the target missed it.
-            self.transmit(addr, Some(node), Message::News, vec![update]);
+            self.transmit(addr, Some(node), Message::Gossip, vec![update]);
             return;
         }
         self.stats.accusations += 1;
         self.broadcast(&update);
         let accusers = self.members.record(node).map(|r| r.accusers.len());
-        if accusers.is_some_and(|count| count >= 2 || failpoints::is(Bug::RemovalWithoutAgreement))
+        if accusers.is_some_and(|count| count >= 2 || failpoints::is_active(Failpoint::RemovalWithoutAgreement))
         {
             self.remove(now, node);
         }
@@ -175,7 +175,7 @@ impl Membership {
         let mut member = record.member.clone();
         member.state = MemberState::Failed;
         let by = self.me.node.clone();
-        let update = Update { member, by };
+        let update = Update { member, source: by };
         let reason = match accusers.len() {
             0 | 1 => RemovalReason::Expired,
             _ => RemovalReason::Agreement(accusers),
@@ -186,14 +186,14 @@ impl Membership {
     }
 
     /// Returns when a suspect is removed unless it refutes the suspicion first.
-    pub(super) fn suspicion_expiry(&self, record: &Record) -> Time {
+    pub(super) fn suspicion_expiry(&self, record: &MemberRecord) -> Time {
         let node = &record.member.node;
         let certain = self.members.alive_count() <= 1 || self.detector.was_refused(node);
-        let span =
+        let timeout =
             if certain { config::SUSPICION_TIMEOUT_SHORT } else { config::SUSPICION_TIMEOUT };
         // A member that still acks has probably not received the accusation yet.
-        let answered = self.detector.answered_at(node);
-        record.since.max(answered.unwrap_or(record.since)) + span
+        let acked_at = self.detector.acked_at(node);
+        record.since.max(acked_at.unwrap_or(record.since)) + timeout
     }
 
     pub(super) fn expire_suspicions(&mut self, now: Time) {
@@ -224,16 +224,16 @@ impl Membership {
         // No other process can be live at this node's own address. Such an update stems from an
         // earlier join request of this process, or from a process that has since exited.
         let other_process = claim.addr != self.me.addr && newer && is_live(claim.state);
-        let is_copy = claim.storage == self.me.storage;
+        let is_clone = claim.storage == self.me.storage;
         // A stale update about this node at its former address looks like a process on a clone of
         // its data directory. Only a real clone raises the incarnation again soon afterwards.
-        let rival_at = self.rival_at.filter(|at| now.since(*at) < RIVAL_SPAN);
-        if other_process && is_copy {
-            self.rival_at = Some(now);
+        let clone_seen_at = self.clone_seen_at.filter(|at| now.since(*at) < CLONE_DETECTION_WINDOW);
+        if other_process && is_clone {
+            self.clone_seen_at = Some(now);
         }
-        if other_process && (!is_copy || rival_at.is_some()) {
-            let reason = self.refuse_name(now, &claim.node, claim.addr, is_copy);
-            self.record(now, &update.member, update.by, EventKind::Evicted);
+        if other_process && (!is_clone || clone_seen_at.is_some()) {
+            let reason = self.refuse_name(now, &claim.node, claim.addr, is_clone);
+            self.record_event(now, &update.member, update.source, EventKind::Evicted);
             self.phase = Phase::Ended;
             self.exchanges.clear();
             self.outputs.push_back(Output::Evicted { reason });
@@ -243,7 +243,7 @@ impl Membership {
         self.stats.refutations += 1;
         self.raise_incarnation(now, claim.incarnation);
         let me = self.me.clone();
-        self.record(now, &me, update.by, kind);
+        self.record_event(now, &me, update.source, kind);
     }
 
     /// Broadcasts this node's record with an incarnation above `known`, the highest that other
@@ -251,8 +251,8 @@ impl Membership {
     pub(super) fn raise_incarnation(&mut self, now: Time, known: Incarnation) {
         let incarnation = Incarnation(known.0 + 1);
         self.me.incarnation = incarnation;
-        self.outputs.push_back(Output::Incarnation(incarnation));
-        let own = Update::own(&self.me);
+        self.outputs.push_back(Output::SaveIncarnation(incarnation));
+        let own = Update::about_self(&self.me);
         self.members.merge(now, own.clone());
         self.gossip.push(now, own.clone());
         self.broadcast(&own);
@@ -269,14 +269,14 @@ impl Membership {
             to.push((update.member.node.clone(), update.member.addr));
         }
         for (node, addr) in to {
-            self.transmit(addr, Some(&node), Message::News, vec![update.clone()]);
+            self.transmit(addr, Some(&node), Message::Gossip, vec![update.clone()]);
         }
     }
 }
 
 /// Returns the event to record when `new` replaces `old`, or `None` if the change is not
 /// noteworthy, such as the removal of a member that was not live here.
-fn event(old: Option<&Member>, new: &Member, reason: RemovalReason) -> Option<EventKind> {
+fn event_for_change(old: Option<&Member>, new: &Member, reason: RemovalReason) -> Option<EventKind> {
     let process = |member: &Member| (member.storage, member.joined);
     let same_process = old.filter(|old| process(old) == process(new));
     let live = old.filter(|old| is_live(old.state));

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use dlc_protocol::membership::{
-    Address, DATAGRAM_PAYLOAD, JoinRequest, MemberDatagram, Message, Tag, Update, WaitReason,
+    RecipientTag, DATAGRAM_PAYLOAD_MAX, JoinRequest, MemberDatagram, Message, SenderTag, Update, WaitReason,
 };
 use dlc_protocol::types::{DiskState, StorageId, ring_position};
 use dlc_protocol::{datagram_size, encode_datagram};
 
 use super::detector::{Action, Detector};
-use super::evidence::Miss;
+use super::evidence::ProbeFailure;
 use super::members::supersedes;
 use super::*;
 
@@ -37,7 +37,7 @@ fn member(text: &str, storage: u128, incarnation: u64, state: MemberState) -> Me
         addr: addr(1),
         joined: WallTime(0),
         state,
-        condition: Condition::default(),
+        health: Health::default(),
     }
 }
 
@@ -49,12 +49,12 @@ fn failed(text: &str) -> Member {
     member(text, 1, 1, MemberState::Failed)
 }
 
-fn server(text: &str) -> Server {
-    alive(text).server()
+fn server(text: &str) -> ServerId {
+    alive(text).server_id()
 }
 
 /// Creates a node named `own` that has started to join.
-fn joining(now: Time, first_permits: bool) -> Membership {
+fn joining(now: Time, first_may_bootstrap: bool) -> Membership {
     let me = Identity {
         node: name("own"),
         storage: StorageId(7),
@@ -62,36 +62,36 @@ fn joining(now: Time, first_permits: bool) -> Membership {
         cluster: None,
         members: Vec::new(),
     };
-    let mut core = Membership::new(me, addr(0), 1, now, WallTime(0));
-    core.set_introducers(vec![addr(99)], first_permits);
-    core.handle_join(now, false);
-    core
+    let mut membership = Membership::new(me, addr(0), 1, now, WallTime(0));
+    membership.set_introducers(vec![addr(99)], first_may_bootstrap);
+    membership.handle_join(now, false);
+    membership
 }
 
 /// Creates the only member of a new cluster.
 fn single_member(now: Time) -> Membership {
-    let mut core = joining(now, true);
-    let asked = |core: &mut Membership| match core.poll_output() {
+    let mut membership = joining(now, true);
+    let asked = |membership: &mut Membership| match membership.poll_output() {
         Some(Output::Exchange { id, .. }) => id,
         other => panic!("expected a request to the introducer, got {other:?}"),
     };
-    let id = asked(&mut core);
-    core.handle_exchanged(now, id, Ok(MembershipReply::Form));
-    let Some(Output::Enter { cluster, begins }) = core.poll_output() else {
+    let id = asked(&mut membership);
+    membership.handle_exchange_result(now, id, Ok(MembershipReply::Bootstrap));
+    let Some(Output::SaveClusterId { cluster, is_founder }) = membership.poll_output() else {
         panic!("expected a request to save the cluster id");
     };
-    assert!(begins && !core.is_member());
-    core.handle_entered(now, cluster);
-    assert!(core.is_member());
-    core
+    assert!(is_founder && !membership.is_member());
+    membership.handle_cluster_id_saved(now, cluster);
+    assert!(membership.is_member());
+    membership
 }
 
 /// Builds a datagram from the member `from` to `membership`.
-fn datagram(core: &Membership, from: &Member, message: Message, updates: Vec<Update>) -> Datagram {
-    let cluster = core.cluster().expect("a member");
+fn datagram(membership: &Membership, from: &Member, message: Message, updates: Vec<Update>) -> Datagram {
+    let cluster = membership.cluster().expect("a member");
     Datagram::Member(MemberDatagram {
-        to: Address::of(cluster, Some(&core.me().node)),
-        from: Tag::of(&from.server()),
+        to: RecipientTag::of(cluster, Some(&membership.me().node)),
+        from: SenderTag::of(&from.server_id()),
         incarnation: from.incarnation,
         message,
         updates,
@@ -99,10 +99,10 @@ fn datagram(core: &Membership, from: &Member, message: Message, updates: Vec<Upd
 }
 
 /// Builds a datagram from member `a` with no updates. If `to` is `None`, it is for an introducer.
-fn bare(cluster: ClusterId, to: Option<&NodeId>, message: Message) -> MemberDatagram {
+fn bare_datagram(cluster: ClusterId, to: Option<&NodeId>, message: Message) -> MemberDatagram {
     MemberDatagram {
-        to: Address::of(cluster, to),
-        from: Tag::of(&server("a")),
+        to: RecipientTag::of(cluster, to),
+        from: SenderTag::of(&server("a")),
         incarnation: Incarnation(1),
         message,
         updates: Vec::new(),
@@ -114,15 +114,15 @@ fn join(node: &str, cluster: Option<u128>) -> MembershipRequest {
     MembershipRequest::Join(JoinRequest {
         member: alive(node),
         cluster: cluster.map(ClusterId),
-        first: true,
+        is_first_introducer: true,
     })
 }
 
 /// Delivers `updates` to `membership`.
-fn send_updates(core: &mut Membership, now: Time, updates: Vec<Update>) {
+fn send_updates(membership: &mut Membership, now: Time, updates: Vec<Update>) {
     let sender = member("sender", 99, 1, MemberState::Alive);
-    let datagram = datagram(core, &sender, Message::News, updates);
-    core.handle_datagram(now, addr(99), datagram);
+    let datagram = datagram(membership, &sender, Message::Gossip, updates);
+    membership.handle_datagram(now, addr(99), datagram);
 }
 
 #[test]
@@ -159,37 +159,37 @@ fn updates_are_totally_ordered_as_in_swim() {
 #[test]
 fn a_removed_member_cannot_remove_others() {
     let now = Time(1);
-    let mut core = single_member(now);
+    let mut membership = single_member(now);
     let returned = member("deaf", 1, 2, MemberState::Alive);
-    for (sender, is_believed) in [(failed("deaf"), false), (returned, true)] {
-        let known = vec![Update::own(&sender), Update::own(&alive("well"))];
-        send_updates(&mut core, now, known);
-        let removal = vec![Update::own(&failed("well"))];
-        let datagram = datagram(&core, &sender, Message::News, removal);
-        core.handle_datagram(now, addr(1), datagram);
-        assert_eq!(core.view().failed.contains(&name("well")), is_believed);
+    for (sender, is_applied) in [(failed("deaf"), false), (returned, true)] {
+        let known = vec![Update::about_self(&sender), Update::about_self(&alive("well"))];
+        send_updates(&mut membership, now, known);
+        let removal = vec![Update::about_self(&failed("well"))];
+        let datagram = datagram(&membership, &sender, Message::Gossip, removal);
+        membership.handle_datagram(now, addr(1), datagram);
+        assert_eq!(membership.view().failed.contains(&name("well")), is_applied);
     }
 }
 
 #[test]
-fn foreign_and_impossible_input_is_counted_and_changes_nothing() {
+fn misaddressed_and_invalid_input_is_counted_and_ignored() {
     let now = Time(1);
-    let mut core = single_member(now);
-    let own = core.cluster().expect("a member");
-    let stranger = alive("stranger");
+    let mut membership = single_member(now);
+    let own = membership.cluster().expect("a member");
+    let unknown = alive("stranger");
     for (cluster, to) in [(ClusterId(5), "own"), (own, "other")] {
-        let mut news = bare(cluster, Some(&name(to)), Message::News);
-        news.updates.push(Update::own(&stranger));
-        core.handle_datagram(now, addr(1), Datagram::Member(news));
+        let mut packet = bare_datagram(cluster, Some(&name(to)), Message::Gossip);
+        packet.updates.push(Update::about_self(&unknown));
+        membership.handle_datagram(now, addr(1), Datagram::Member(packet));
     }
-    assert_eq!(core.stats().wrong_destination, 2);
+    assert_eq!(membership.stats().wrong_destination, 2);
     let too_high = member("stranger", 1, u64::MAX, MemberState::Alive);
-    send_updates(&mut core, now, vec![Update::own(&too_high)]);
-    assert_eq!(core.stats().invalid, 1);
-    let reply = core.handle_request(now, join("stranger", Some(5)));
+    send_updates(&mut membership, now, vec![Update::about_self(&too_high)]);
+    assert_eq!(membership.stats().invalid, 1);
+    let reply = membership.handle_request(now, join("stranger", Some(5)));
     let served = JoinRefusal::WrongCluster { own: ClusterId(5), served: own };
     assert_eq!(reply, MembershipReply::Refused(served));
-    assert_eq!(core.view().members.len(), 1);
+    assert_eq!(membership.view().members.len(), 1);
 }
 
 /// Returns the distance from `from` forward to `to` on the ring.
@@ -198,15 +198,15 @@ fn distance(from: &NodeId, to: &NodeId) -> u64 {
 }
 
 #[test]
-fn the_ring_goes_once_round_from_any_name() {
-    let mut members = Members::default();
+fn ring_iteration_visits_each_member_once() {
+    let mut members = MemberTable::default();
     let names: Vec<NodeId> = (0..7).map(|index| name(&format!("n{index}"))).collect();
     for node in &names {
         let alive = alive(node.as_str());
-        assert!(members.merge(Time(0), Update::own(&alive)));
+        assert!(members.merge(Time(0), Update::about_self(&alive)));
     }
     for from in names.iter().chain([&name("somebody-else")]) {
-        let after: Vec<&NodeId> = members.after(from).map(|member| &member.node).collect();
+        let after: Vec<&NodeId> = members.successors_of(from).map(|member| &member.node).collect();
         let mut expected: Vec<&NodeId> = names.iter().filter(|node| *node != from).collect();
         expected.sort_by_key(|node| distance(from, node));
         assert_eq!(after, expected);
@@ -216,51 +216,51 @@ fn the_ring_goes_once_round_from_any_name() {
 #[test]
 fn datagrams_stay_small_among_a_thousand_members_with_long_names() {
     let now = Time(0);
-    let mut core = single_member(now);
+    let mut membership = single_member(now);
     let update = |index: u16| {
         let mut member = alive(&format!("{index:0>63}"));
         member.storage = StorageId(u128::MAX - u128::from(index));
         member.incarnation = Incarnation(1 << 61);
         member.addr = SocketAddr::from(([0xffff; 8], 60_000 - index));
         member.joined = WallTime(u64::MAX);
-        Update::own(&member)
+        Update::about_self(&member)
     };
-    send_updates(&mut core, now, (0..1000).map(update).collect());
-    assert_eq!(core.view().members.len(), 1001);
+    send_updates(&mut membership, now, (0..1000).map(update).collect());
+    assert_eq!(membership.view().members.len(), 1001);
     let mut largest = 0;
     let mut carried = 0;
     for _ in 0..200 {
-        for datagram in sent(&mut core) {
+        for datagram in sent(&mut membership) {
             carried += datagram.updates.len();
             let bytes = encode_datagram(&Datagram::Member(datagram)).unwrap();
             largest = largest.max(bytes.len());
         }
-        let now = core.poll_timeout().unwrap();
-        core.handle_timeout(now);
+        let now = membership.poll_timeout().unwrap();
+        membership.handle_timeout(now);
     }
     println!("largest datagram {largest} bytes, {carried} updates carried");
-    assert!(largest <= DATAGRAM_PAYLOAD && largest > 900, "{largest}");
+    assert!(largest <= DATAGRAM_PAYLOAD_MAX && largest > 900, "{largest}");
     assert!(carried > 1000);
 }
 
 #[test]
 fn members_tombstones_and_events_are_bounded() {
     let now = Time(0);
-    let mut core = single_member(now);
+    let mut membership = single_member(now);
     let updates = (0..8_000).map(|index| {
         let state = match index % 4 {
             0 => MemberState::Failed,
             _ => MemberState::Alive,
         };
-        Update::own(&member(&format!("x{index}"), 1, 1, state))
+        Update::about_self(&member(&format!("x{index}"), 1, 1, state))
     });
-    send_updates(&mut core, now, updates.collect());
-    assert_eq!(core.view().members.len(), 4_096);
-    assert_eq!(core.stats().refused_members, 1_905);
-    assert_eq!(core.take_events().len(), 1_000);
-    core.members.forget_tombstones(now);
-    assert_eq!(core.members.tombstones().count(), 1_000);
-    core.check_invariants();
+    send_updates(&mut membership, now, updates.collect());
+    assert_eq!(membership.view().members.len(), 4_096);
+    assert_eq!(membership.stats().refused_members, 1_905);
+    assert_eq!(membership.take_events().len(), 1_000);
+    membership.members.expire_tombstones(now);
+    assert_eq!(membership.members.tombstones().count(), 1_000);
+    membership.check_invariants();
 }
 
 #[test]
@@ -270,12 +270,12 @@ fn an_introducer_lets_only_one_node_on_its_machine_form_a_cluster() {
     for (milliseconds, node, is_local, reply) in [
         (2_999, "a", true, wait(WaitReason::Starting)),
         (3_000, "b", false, wait(WaitReason::NoMembers)),
-        (3_000, "a", true, MembershipReply::Form),
+        (3_000, "a", true, MembershipReply::Bootstrap),
         (3_100, "b", true, wait(WaitReason::Forming)),
         // The same node may retry, because the reply may have been lost.
-        (3_200, "a", true, MembershipReply::Form),
+        (3_200, "a", true, MembershipReply::Bootstrap),
         // "a" never bootstrapped the cluster, so its authorization expires.
-        (33_300, "b", true, MembershipReply::Form),
+        (33_300, "b", true, MembershipReply::Bootstrap),
     ] {
         let now = Time(0) + millis(milliseconds);
         let got = introducer.handle_request(now, join(node, None), is_local);
@@ -284,20 +284,20 @@ fn an_introducer_lets_only_one_node_on_its_machine_form_a_cluster() {
 }
 
 /// Delivers a message from a member of `cluster` to the introducer, one second after its start.
-fn tell(introducer: &mut Introducer, cluster: u128, message: Message) {
-    let datagram = Datagram::Member(bare(ClusterId(cluster), None, message));
+fn send_to_introducer(introducer: &mut Introducer, cluster: u128, message: Message) {
+    let datagram = Datagram::Member(bare_datagram(ClusterId(cluster), None, message));
     introducer.handle_datagram(Time(0) + secs(1), addr(50), datagram);
 }
 
 #[test]
-fn an_introducer_answers_by_the_members_that_it_knows() {
+fn introducer_refers_nodes_to_known_members() {
     let mut introducer = Introducer::new(1, Time(0));
     for (cluster, index, digest) in [(5, 2, 0), (5, 3, 0), (6, 4, 0), (5, 5, 1)] {
         assert_eq!(introducer.poll_output(), None, "equal views need no sync");
         let (addr, digest) = (addr(index), [digest; 8]);
-        tell(&mut introducer, cluster, Message::Announce { addr, digest });
+        send_to_introducer(&mut introducer, cluster, Message::Announce { addr, digest });
     }
-    let meetings = [2, 3].map(|other| Some((addr(50), Datagram::Meet(addr(other)))));
+    let meetings = [2, 3].map(|other| Some((addr(50), Datagram::SyncWith(addr(other)))));
     assert!(meetings.contains(&introducer.poll_output()));
     let members = |all: &[u8]| MembershipReply::Members(all.iter().copied().map(addr).collect());
     let silent = WaitReason::MembersSilent { last: addr(5) };
@@ -313,35 +313,35 @@ fn an_introducer_answers_by_the_members_that_it_knows() {
     ] {
         let now = Time(0) + secs(seconds);
         let mut reply = introducer.handle_request(now, join("new", cluster), true);
-        if let MembershipReply::Members(named) = &mut reply {
-            named.sort();
+        if let MembershipReply::Members(referrals) = &mut reply {
+            referrals.sort();
         }
         assert_eq!(reply, expected, "{cluster:?} after {seconds} s");
     }
     for addr in (2..=5).map(addr) {
-        tell(&mut introducer, 5, Message::Leave { addr });
+        send_to_introducer(&mut introducer, 5, Message::Leave { addr });
     }
     let reply = introducer.handle_request(Time(0) + secs(8), join("new", None), true);
-    assert_eq!(reply, MembershipReply::Form, "all members have left");
+    assert_eq!(reply, MembershipReply::Bootstrap, "all members have left");
 }
 
 /// Advances `detector` to `now` and returns its actions.
-fn due(detector: &mut Detector, now: Time) -> Vec<Action> {
+fn run_due(detector: &mut Detector, now: Time) -> Vec<Action> {
     detector.handle_timeout(now, true);
     detector.take_actions()
 }
 
 /// Otherwise two monitors of one member would exchange thousands of requests per second.
 #[test]
-fn a_requested_probe_asks_no_further_helpers() {
+fn indirect_probe_uses_no_further_helpers() {
     let target = server("target");
     let asks = |requester: Option<(NodeId, SocketAddr, u64)>| {
         let mut detector = Detector::default();
         let now = Time(0) + secs(7);
         detector.monitor(now, std::slice::from_ref(&target), &mut Rng::new(1));
         detector.probe_now(now, &target, true, requester);
-        let mut actions = due(&mut detector, now).into_iter();
-        actions.any(|it| matches!(it, Action::AskHelpers { .. }))
+        let mut actions = run_due(&mut detector, now).into_iter();
+        actions.any(|it| matches!(it, Action::RequestIndirectProbes { .. }))
     };
     assert!(asks(None), "this node's own connection was closed");
     assert!(!asks(Some((name("other"), addr(1), 5))));
@@ -355,25 +355,25 @@ fn new_successors_are_probed_at_once() {
     for (sequence, new) in (1..).zip(&successors) {
         detector.monitor(now, &successors[..sequence as usize], &mut rng);
         let target = new.node.clone();
-        assert_eq!(due(&mut detector, now), [Action::Ping { target, sequence }]);
-        detector.handle_answer(now, new, sequence);
+        assert_eq!(run_due(&mut detector, now), [Action::Ping { target, sequence }]);
+        detector.handle_ack(now, new, sequence);
     }
 }
 
 /// Otherwise traffic would grow with the age of the cluster.
 #[test]
-fn the_number_of_a_probe_always_takes_one_byte() {
+fn probe_sequence_number_always_encodes_as_one_byte() {
     let target = server("a");
     let mut detector = Detector::default();
     detector.monitor(Time(0), std::slice::from_ref(&target), &mut Rng::new(1));
     for second in 0..1000 {
         let now = Time(0) + secs(second);
-        let actions = due(&mut detector, now);
+        let actions = run_due(&mut detector, now);
         let [Action::Ping { sequence, .. }] = actions[..] else {
             panic!("expected one ping, got {actions:?}");
         };
         assert_eq!(datagram_size(&sequence), 1);
-        detector.handle_answer(now, &target, sequence);
+        detector.handle_ack(now, &target, sequence);
     }
 }
 
@@ -384,13 +384,13 @@ fn only_a_second_refused_connection_counts_as_a_failure() {
     let target = server("a");
     detector.probe_now(now, &target, true, None);
     let connect = Action::Connect { target: target.clone(), sequence: 1 };
-    assert!(due(&mut detector, now).contains(&connect), "at once");
+    assert!(run_due(&mut detector, now).contains(&connect), "at once");
     detector.handle_refusal(now, &target, 1);
     // The result of another probe is ignored.
     detector.handle_refusal(now, &target, 99);
-    assert_eq!(due(&mut detector, now + millis(50)), [connect]);
+    assert_eq!(run_due(&mut detector, now + millis(50)), [connect]);
     detector.handle_refusal(now + millis(51), &target, 1);
-    let expected = Action::Missed { target: name("a"), miss: Miss::Refused, accuse: true };
+    let expected = Action::ProbeFailed { target: name("a"), failure: ProbeFailure::Refused, accuse: true };
     assert_eq!(detector.take_actions(), [expected]);
 }
 
@@ -399,10 +399,10 @@ fn only_a_second_refused_connection_counts_as_a_failure() {
 fn a_probe_ends_when_another_server_takes_the_name() {
     let now = Time(0) + secs(7);
     let mut detector = Detector::default();
-    let (old, new) = (server("a"), member("a", 2, 1, MemberState::Alive).server());
+    let (old, new) = (server("a"), member("a", 2, 1, MemberState::Alive).server_id());
     detector.probe_now(now, &old, false, None);
-    detector.handle_answer(now, &new, 1);
-    assert_eq!(detector.answered_at(&old.node), None);
+    detector.handle_ack(now, &new, 1);
+    assert_eq!(detector.acked_at(&old.node), None);
     detector.handle_new_incarnation(now, &old);
     assert_eq!(detector.poll_timeout(), Some(now), "the probe starts again");
     detector.handle_new_incarnation(now, &new);
@@ -410,44 +410,44 @@ fn a_probe_ends_when_another_server_takes_the_name() {
 }
 
 #[test]
-fn a_new_condition_is_broadcast_once_with_a_higher_incarnation() {
+fn health_change_is_broadcast_once_with_a_higher_incarnation() {
     let now = Time(0) + secs(1);
-    let mut core = single_member(now);
+    let mut membership = single_member(now);
     let other = alive("a");
-    send_updates(&mut core, now, vec![Update::own(&other)]);
-    while core.poll_output().is_some() {}
-    let before = core.me().clone();
-    let leaving = Condition { is_leaving: true, disk: DiskState::Full, is_slow: true };
-    core.handle_condition(now, leaving);
-    core.handle_condition(now, leaving);
-    let news = core.view().members[&before.node].clone();
-    assert!(news.condition == leaving && supersedes(&before, &news));
-    assert_eq!(sent(&mut core).len(), 1);
+    send_updates(&mut membership, now, vec![Update::about_self(&other)]);
+    while membership.poll_output().is_some() {}
+    let before = membership.me().clone();
+    let leaving = Health { is_leaving: true, disk: DiskState::Full, is_slow: true };
+    membership.handle_health(now, leaving);
+    membership.handle_health(now, leaving);
+    let updated = membership.view().members[&before.node].clone();
+    assert!(updated.health == leaving && supersedes(&before, &updated));
+    assert_eq!(sent(&mut membership).len(), 1);
 }
 
 #[test]
 fn a_new_successor_is_pinged_in_the_same_step_as_the_removal() {
     let now = Time(0) + secs(1);
-    let mut core = single_member(now);
+    let mut membership = single_member(now);
     let mut order = ["a", "b", "c", "d"].map(name);
-    order.sort_by_key(|node| distance(&core.me.node, node));
+    order.sort_by_key(|node| distance(&membership.me.node, node));
     // In ring order, so that the last one is not a successor before the removal.
     for node in &order {
         let alive = alive(node.as_str());
-        send_updates(&mut core, now, vec![Update::own(&alive)]);
+        send_updates(&mut membership, now, vec![Update::about_self(&alive)]);
     }
-    while core.poll_output().is_some() {}
+    while membership.poll_output().is_some() {}
     let failed = failed(order[1].as_str());
-    send_updates(&mut core, now, vec![Update::own(&failed)]);
-    let mut pinged = sent(&mut core);
+    send_updates(&mut membership, now, vec![Update::about_self(&failed)]);
+    let mut pinged = sent(&mut membership);
     pinged.retain(|it| matches!(it.message, Message::Ping { .. }));
-    let last = Address::of(core.cluster().unwrap(), Some(&order[3]));
+    let last = RecipientTag::of(membership.cluster().unwrap(), Some(&order[3]));
     assert!(pinged.iter().any(|it| it.to == last), "{pinged:?}");
 }
 
 /// Returns the datagrams that `membership` has sent since the last call.
-fn sent(core: &mut Membership) -> Vec<MemberDatagram> {
-    std::iter::from_fn(|| core.poll_output())
+fn sent(membership: &mut Membership) -> Vec<MemberDatagram> {
+    std::iter::from_fn(|| membership.poll_output())
         .filter_map(|output| match output {
             Output::Transmit { datagram: Datagram::Member(datagram), .. } => Some(datagram),
             _ => None,
@@ -458,35 +458,35 @@ fn sent(core: &mut Membership) -> Vec<MemberDatagram> {
 #[test]
 fn a_ping_gets_a_short_ack_and_an_unknown_sender_an_exchange() {
     let now = Time(0) + secs(1);
-    let mut core = single_member(now);
+    let mut membership = single_member(now);
     let alive = alive("a");
-    let own = vec![Update::own(&alive)];
-    let introduction = datagram(&core, &alive, Message::News, own);
-    core.handle_datagram(now, addr(1), introduction);
+    let own = vec![Update::about_self(&alive)];
+    let introduction = datagram(&membership, &alive, Message::Gossip, own);
+    membership.handle_datagram(now, addr(1), introduction);
     // Without queued updates, an ack is short.
-    core.gossip = Gossip::default();
-    sent(&mut core);
-    let digest = core.members.digest();
-    let ping = |core: &Membership, from: &Member, digest| {
+    membership.gossip = Gossip::default();
+    sent(&mut membership);
+    let digest = membership.members.digest();
+    let ping = |membership: &Membership, from: &Member, digest| {
         let message = Message::Ping { sequence: 7, digest };
-        datagram(core, from, message, Vec::new())
+        datagram(membership, from, message, Vec::new())
     };
-    let mut answer = |digest| {
-        let ping = ping(&core, &alive, digest);
-        core.handle_datagram(now, addr(1), ping);
-        sent(&mut core).pop().expect("an answer")
+    let mut reply_to = |digest| {
+        let ping = ping(&membership, &alive, digest);
+        membership.handle_datagram(now, addr(1), ping);
+        sent(&mut membership).pop().expect("an answer")
     };
     let ack = |digest| Message::Ack { sequence: 7, digest };
-    let same = answer(digest);
+    let same = reply_to(digest);
     assert_eq!(same.message, ack(None));
     assert!(encode_datagram(&Datagram::Member(same)).unwrap().len() <= 24);
     // If the digests differ, the ack carries this node's digest.
-    assert_eq!(answer([0; 8]).message, ack(Some(digest)));
+    assert_eq!(reply_to([0; 8]).message, ack(Some(digest)));
     // A process with a different disk is unknown, even though it uses the same name.
-    let stranger = member("a", 2, 1, MemberState::Alive);
-    let ping = ping(&core, &stranger, digest);
-    core.handle_datagram(now, addr(1), ping);
-    let asked = std::iter::from_fn(|| core.poll_output());
+    let unknown = member("a", 2, 1, MemberState::Alive);
+    let ping = ping(&membership, &unknown, digest);
+    membership.handle_datagram(now, addr(1), ping);
+    let asked = std::iter::from_fn(|| membership.poll_output());
     let is_sync = |output: &Output| {
         matches!(output, Output::Exchange { to, request: MembershipRequest::Sync { .. }, .. }
             if *to == addr(1))
@@ -497,9 +497,9 @@ fn a_ping_gets_a_short_ack_and_an_unknown_sender_an_exchange() {
 #[test]
 fn updates_are_piggybacked_a_limited_number_of_times() {
     let mut gossip = Gossip::default();
-    let update = |text: &str| Update::own(&alive(text));
+    let update = |text: &str| Update::about_self(&alive(text));
     let carried = |gossip: &mut Gossip| {
-        let mut datagram = bare(ClusterId(1), None, Message::News);
+        let mut datagram = bare_datagram(ClusterId(1), None, Message::Gossip);
         gossip.piggyback(&mut datagram);
         datagram.updates.len()
     };
@@ -517,41 +517,41 @@ fn updates_are_piggybacked_a_limited_number_of_times() {
 #[test]
 fn a_suspicion_that_expires_early_is_not_taken_for_a_pause() {
     let start = Time(0) + secs(1);
-    let mut core = single_member(start);
+    let mut membership = single_member(start);
     let suspect = |text: &str, by: &str| Update {
         member: member(text, 1, 1, MemberState::Suspect),
-        by: name(by),
+        source: name(by),
     };
-    let alive = ["b", "c"].map(|text| Update::own(&alive(text)));
-    send_updates(&mut core, start, alive.to_vec());
-    send_updates(&mut core, start, vec![suspect("b", "c")]);
-    let run = |core: &mut Membership, end: Time| {
+    let alive = ["b", "c"].map(|text| Update::about_self(&alive(text)));
+    send_updates(&mut membership, start, alive.to_vec());
+    send_updates(&mut membership, start, vec![suspect("b", "c")]);
+    let run = |membership: &mut Membership, end: Time| {
         let mut now = start;
-        while core.poll_timeout().is_some_and(|due| due <= end) {
-            now = now.max(core.poll_timeout().expect("a timer is due"));
-            core.handle_timeout(now);
+        while membership.poll_timeout().is_some_and(|deadline| deadline <= end) {
+            now = now.max(membership.poll_timeout().expect("a timer is due"));
+            membership.handle_timeout(now);
         }
     };
     // b is suspect, and c could still confirm that. Then c becomes suspect too. With nobody left to
     // confirm, the short timeout applies: it has already expired for b, and starts now for c.
     let later = start + millis(1_000);
-    run(&mut core, later);
-    send_updates(&mut core, later, vec![suspect("c", "b")]);
-    assert_eq!(core.view().members.len(), 3);
-    core.handle_timeout(later);
-    assert_eq!(core.view().members.len(), 2, "b is removed");
-    run(&mut core, later + config::SUSPICION_TIMEOUT_SHORT);
-    assert_eq!(core.view().members.len(), 1, "c is removed");
-    assert_eq!(core.stats().pauses, 0);
+    run(&mut membership, later);
+    send_updates(&mut membership, later, vec![suspect("c", "b")]);
+    assert_eq!(membership.view().members.len(), 3);
+    membership.handle_timeout(later);
+    assert_eq!(membership.view().members.len(), 2, "b is removed");
+    run(&mut membership, later + config::SUSPICION_TIMEOUT_SHORT);
+    assert_eq!(membership.view().members.len(), 1, "c is removed");
+    assert_eq!(membership.stats().pauses, 0);
 }
 
 #[test]
 fn without_the_first_introducer_no_join_request_may_form_a_cluster() {
-    for first_permits in [true, false] {
-        let asked = joining(Time(0), first_permits).poll_output();
+    for first_may_bootstrap in [true, false] {
+        let asked = joining(Time(0), first_may_bootstrap).poll_output();
         assert!(
             matches!(&asked, Some(Output::Exchange { request: MembershipRequest::Join(request), .. })
-                if request.first == first_permits),
+                if request.is_first_introducer == first_may_bootstrap),
             "{asked:?}"
         );
     }
@@ -560,34 +560,34 @@ fn without_the_first_introducer_no_join_request_may_form_a_cluster() {
 /// Each node retains a tombstone for a day after learning of it. If nodes passed second-hand
 /// tombstones on to new nodes, no failed member would ever be forgotten.
 #[test]
-fn a_removal_is_only_told_to_those_who_may_not_know_it() {
+fn second_hand_tombstones_are_not_propagated() {
     let now = Time(0);
-    let mut core = single_member(now);
+    let mut membership = single_member(now);
     let failed = failed("old");
-    send_updates(&mut core, now, vec![Update::own(&failed)]);
-    assert!(core.view().failed.contains(&failed.node));
-    let mut is_told = |updates| {
+    send_updates(&mut membership, now, vec![Update::about_self(&failed)]);
+    assert!(membership.view().failed.contains(&failed.node));
+    let mut is_included = |updates| {
         let request =
-            MembershipRequest::Sync { cluster: core.cluster().unwrap(), from: name("a"), updates };
-        match core.handle_request(now, request) {
-            MembershipReply::Synced { updates, .. } => updates.contains(&Update::own(&failed)),
+            MembershipRequest::Sync { cluster: membership.cluster().unwrap(), from: name("a"), updates };
+        match membership.handle_request(now, request) {
+            MembershipReply::Synced { updates, .. } => updates.contains(&Update::about_self(&failed)),
             other => panic!("expected updates, got {other:?}"),
         }
     };
-    assert!(!is_told(Vec::new()));
+    assert!(!is_included(Vec::new()));
     let missed_it = alive("old");
-    assert!(is_told(vec![Update::own(&missed_it)]));
+    assert!(is_included(vec![Update::about_self(&missed_it)]));
 }
 
 #[test]
 fn events_have_the_right_time_after_the_clock_was_corrected() {
     let now = Time(0) + secs(9);
-    let mut core = single_member(now);
-    let process = core.me().process_id();
-    core.set_wall(now, WallTime(1_000_000));
+    let mut membership = single_member(now);
+    let process = membership.me().process_id();
+    membership.set_wall_time(now, WallTime(1_000_000));
     let alive = alive("a");
-    send_updates(&mut core, now + secs(1), vec![Update::own(&alive)]);
-    let last = core.take_events().pop_back().expect("an event");
+    send_updates(&mut membership, now + secs(1), vec![Update::about_self(&alive)]);
+    let last = membership.take_events().pop_back().expect("an event");
     assert_eq!(last.at, WallTime(1_001_000));
-    assert_eq!(core.me().process_id(), process);
+    assert_eq!(membership.me().process_id(), process);
 }

@@ -6,20 +6,20 @@
 use crate::manifest::Manifest;
 
 /// Creates a [`Backend`] for each model that a node loads.
-pub trait NetworkLoader: Send {
+pub trait BackendLoader: Send {
     /// Loads a model and warms it up, so that its first task is as fast as later ones.
     ///
     /// # Errors
     ///
     /// Fails if the weights are invalid, do not match the manifest, or do not fit in memory.
-    fn load(&mut self, manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Network>, String>;
+    fn load(&mut self, manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Backend>, String>;
 
     /// Returns the number of images that this machine processes in parallel.
-    fn images_at_once(&self) -> u16;
+    fn parallelism(&self) -> u16;
 }
 
 /// A loaded model, ready for inference.
-pub trait Network: Send + Sync {
+pub trait Backend: Send + Sync {
     /// Returns the class probabilities of each of `count` images.
     ///
     /// `pixels` has the shape `[count, channels, height, width]`.
@@ -33,13 +33,13 @@ pub trait Network: Send + Sync {
     /// Returns the embedding of each of `count` images, that is, the input of the last layer.
     ///
     /// The input and the errors are the same as for [`Backend::classify`].
-    fn features(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String>;
+    fn embed(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String>;
 
     /// Returns whether the model's sandbox process has exited, in which case it must be reloaded.
-    fn has_ended(&self) -> bool {
+    fn has_exited(&self) -> bool {
         false
     }
 }
 
 /// Embeds texts in the image embedding space, one vector per text.
-pub type Encoder = Box<dyn Fn(&[String]) -> Result<Vec<Vec<f32>>, String> + Send + Sync>;
+pub type TextEncoderFn = Box<dyn Fn(&[String]) -> Result<Vec<Vec<f32>>, String> + Send + Sync>;

@@ -7,33 +7,33 @@ use std::sync::LazyLock;
 use image::RgbaImage;
 use libloading::Library;
 
-use crate::preprocess::{check_size, put_on_white};
+use crate::preprocess::{check_size, composite_on_white};
 
 static LIBRARY: LazyLock<Option<Library>> = LazyLock::new(|| {
     // SAFETY: loading libheif runs no initialization code with side effects.
     unsafe { Library::new("libheif.so.1") }.ok()
 });
 
-const MISSING: &str = "this machine cannot decode HEIC and AVIF images: install libheif (package \
+const LIBRARY_MISSING: &str = "this machine cannot decode HEIC and AVIF images: install libheif (package \
                        libheif1 on Debian and Ubuntu), then try again";
 
 /// Images are stored as tiles, which may extend this many pixels past the edge.
 const TILE_SIDE: u32 = 1024;
 
 // Values of `heif_colorspace`, `heif_channel` and `heif_chroma`.
-const RGB: c_int = 1;
-const INTERLEAVED: c_int = 10;
-const INTERLEAVED_RGBA: c_int = 11;
+const COLORSPACE_RGB: c_int = 1;
+const CHANNEL_INTERLEAVED: c_int = 10;
+const CHROMA_INTERLEAVED_RGBA: c_int = 11;
 
 /// `heif_error`, which most libheif functions return. `code` is 0 on success.
 #[repr(C)]
-struct Failure {
+struct HeifError {
     code: c_int,
-    detail: c_int,
+    subcode: c_int,
     message: *const c_char,
 }
 
-impl Failure {
+impl HeifError {
     fn check(&self) -> Result<(), String> {
         if self.code == 0 {
             return Ok(());
@@ -45,21 +45,21 @@ impl Failure {
 }
 
 /// An owned libheif object, and the name of the function that releases it.
-struct Object<'a>(*mut c_void, &'a [u8]);
+struct HeifObject<'a>(*mut c_void, &'a [u8]);
 
-impl Drop for Object<'_> {
+impl Drop for HeifObject<'_> {
     fn drop(&mut self) {
         // SAFETY: the named function is the destructor for this type of object.
-        let release = function::<unsafe extern "C" fn(*mut c_void)>(self.1);
+        let release = symbol::<unsafe extern "C" fn(*mut c_void)>(self.1);
         release.map(|release| unsafe { release(self.0) }).ok();
     }
 }
 
-fn function<T: Copy>(name: &[u8]) -> Result<T, String> {
-    let library = LIBRARY.as_ref().ok_or(MISSING)?;
+fn symbol<T: Copy>(name: &[u8]) -> Result<T, String> {
+    let library = LIBRARY.as_ref().ok_or(LIBRARY_MISSING)?;
     // SAFETY: all callers instantiate `T` with the symbol's signature in libheif 1.
-    let function = unsafe { library.get::<T>(name) };
-    function.map(|function| *function).map_err(|error| error.to_string())
+    let symbol = unsafe { library.get::<T>(name) };
+    symbol.map(|symbol| *symbol).map_err(|error| error.to_string())
 }
 
 /// Transcodes the primary image of a HEIC or AVIF file to JPEG, which every node can decode.
@@ -70,52 +70,52 @@ fn function<T: Copy>(name: &[u8]) -> Result<T, String> {
 pub fn to_jpeg(bytes: &[u8]) -> Result<Vec<u8>, String> {
     decode(bytes, |image| {
         let mut image = image.into();
-        put_on_white(&mut image);
-        crate::jpeg_encoder::to_jpeg(image, crate::jpeg_encoder::QUALITY)
+        composite_on_white(&mut image);
+        crate::jpeg_encoder::to_jpeg(image, crate::jpeg_encoder::TRANSCODE_QUALITY)
     })
 }
 
 /// Decodes the primary image, applies its orientation, and passes it to `consume` while the memory
 /// permit is held.
-fn decode<T>(bytes: &[u8], then: impl FnOnce(RgbaImage) -> T) -> Result<T, String> {
-    type Read = unsafe extern "C" fn(*mut c_void, *const u8, usize, *const c_void) -> Failure;
-    type Get = unsafe extern "C" fn(*mut c_void, *mut *mut c_void) -> Failure;
+fn decode<T>(bytes: &[u8], consume: impl FnOnce(RgbaImage) -> T) -> Result<T, String> {
+    type Read = unsafe extern "C" fn(*mut c_void, *const u8, usize, *const c_void) -> HeifError;
+    type Get = unsafe extern "C" fn(*mut c_void, *mut *mut c_void) -> HeifError;
     type Decode =
-        unsafe extern "C" fn(*mut c_void, *mut *mut c_void, c_int, c_int, *const c_void) -> Failure;
-    type Side = unsafe extern "C" fn(*mut c_void, c_int) -> c_int;
+        unsafe extern "C" fn(*mut c_void, *mut *mut c_void, c_int, c_int, *const c_void) -> HeifError;
+    type Dimension = unsafe extern "C" fn(*mut c_void, c_int) -> c_int;
     type Plane = unsafe extern "C" fn(*mut c_void, c_int, *mut c_int) -> *const u8;
-    let create: unsafe extern "C" fn() -> *mut c_void = function(b"heif_context_alloc")?;
-    let read: Read = function(b"heif_context_read_from_memory_without_copy")?;
-    let get: Get = function(b"heif_context_get_primary_image_handle")?;
-    let decode: Decode = function(b"heif_decode_image")?;
+    let create: unsafe extern "C" fn() -> *mut c_void = symbol(b"heif_context_alloc")?;
+    let read: Read = symbol(b"heif_context_read_from_memory_without_copy")?;
+    let get: Get = symbol(b"heif_context_get_primary_image_handle")?;
+    let decode: Decode = symbol(b"heif_decode_image")?;
     let limit: unsafe extern "C" fn(*mut c_void, c_int) =
-        function(b"heif_context_set_maximum_image_size_limit")?;
-    let stated: [unsafe extern "C" fn(*mut c_void) -> c_int; 2] =
-        [function(b"heif_image_handle_get_width")?, function(b"heif_image_handle_get_height")?];
-    let width: Side = function(b"heif_image_get_width")?;
-    let height: Side = function(b"heif_image_get_height")?;
-    let plane: Plane = function(b"heif_image_get_plane_readonly")?;
+        symbol(b"heif_context_set_maximum_image_size_limit")?;
+    let declared_size: [unsafe extern "C" fn(*mut c_void) -> c_int; 2] =
+        [symbol(b"heif_image_handle_get_width")?, symbol(b"heif_image_handle_get_height")?];
+    let width: Dimension = symbol(b"heif_image_get_width")?;
+    let height: Dimension = symbol(b"heif_image_get_height")?;
+    let plane: Plane = symbol(b"heif_image_get_plane_readonly")?;
     // SAFETY: `bytes` outlives the context, and the calls are in the order that libheif requires.
     // Each row spans `stride` bytes, which include four bytes per pixel.
     unsafe {
-        let context = Object(create(), b"heif_context_free");
+        let context = HeifObject(create(), b"heif_context_free");
         read(context.0, bytes.as_ptr(), bytes.len(), null()).check()?;
-        let mut handle = Object(null_mut(), b"heif_image_handle_release");
+        let mut handle = HeifObject(null_mut(), b"heif_image_handle_release");
         get(context.0, &mut handle.0).check()?;
-        let size = stated.map(|side| side(handle.0) as u32);
+        let size = declared_size.map(|dimension| dimension(handle.0) as u32);
         let bytes = (u64::from(size[0]) * u64::from(size[1])).saturating_mul(8);
-        let _turn = check_size(size.into(), bytes).map_err(|error| error.to_string())?;
+        let _permit = check_size(size.into(), bytes).map_err(|error| error.to_string())?;
         // The coded tiles may be larger than the declared size.
         limit(context.0, (size[0].max(size[1]) + TILE_SIDE) as c_int);
-        let mut image = Object(null_mut(), b"heif_image_release");
-        decode(handle.0, &mut image.0, RGB, INTERLEAVED_RGBA, null()).check()?;
-        let size = [width, height].map(|side| side(image.0, INTERLEAVED) as usize);
-        let mut length = 0;
-        let pixels = plane(image.0, INTERLEAVED, &mut length);
-        let row = |row| std::slice::from_raw_parts(pixels.add(row * length as usize), 4 * size[0]);
-        let pixels = (0..size[1]).flat_map(|number| row(number).iter().copied());
+        let mut image = HeifObject(null_mut(), b"heif_image_release");
+        decode(handle.0, &mut image.0, COLORSPACE_RGB, CHROMA_INTERLEAVED_RGBA, null()).check()?;
+        let size = [width, height].map(|dimension| dimension(image.0, CHANNEL_INTERLEAVED) as usize);
+        let mut stride = 0;
+        let pixels = plane(image.0, CHANNEL_INTERLEAVED, &mut stride);
+        let row = |row| std::slice::from_raw_parts(pixels.add(row * stride as usize), 4 * size[0]);
+        let pixels = (0..size[1]).flat_map(|index| row(index).iter().copied());
         let image = RgbaImage::from_raw(size[0] as u32, size[1] as u32, pixels.collect());
-        Ok(then(image.expect("the buffer matches the dimensions")))
+        Ok(consume(image.expect("the buffer matches the dimensions")))
     }
 }
 
@@ -124,30 +124,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn colours_and_transparency_are_those_of_the_file() {
+    fn decodes_color_and_alpha() {
         if LIBRARY.is_none() {
             return test_support::skipped("libheif is not installed");
         }
         let image = decode(include_bytes!("../../data/fixtures/half-red.heic"), |it| it)
             .expect("a good file");
         assert_eq!(image.dimensions(), (16, 8));
-        let [red, nothing] = [2, 13].map(|column| image.get_pixel(column, 4).0);
+        let [red, transparent] = [2, 13].map(|column| image.get_pixel(column, 4).0);
         assert!(red[0] > 240 && red[1] < 15 && red[3] == 255, "{red:?}");
-        assert_eq!(nothing[3], 0);
+        assert_eq!(transparent[3], 0);
     }
 
     #[test]
-    fn more_than_64_megapixels_are_refused_before_they_are_decoded() {
+    fn rejects_more_than_64_megapixels_before_decoding() {
         if LIBRARY.is_none() {
             return test_support::skipped("libheif is not installed");
         }
         let mut file = include_bytes!("../../data/fixtures/half-red.heic").to_vec();
-        for place in 0..file.len() - 16 {
+        for offset in 0..file.len() - 16 {
             // `ispe` is the image size, and `clap` the clean aperture (crop).
-            if file[place..].starts_with(b"ispe") {
-                file[place + 8..place + 16].copy_from_slice(&9000u32.to_be_bytes().repeat(2));
-            } else if file[place..].starts_with(b"clap") {
-                file[place + 4..place + 20]
+            if file[offset..].starts_with(b"ispe") {
+                file[offset + 8..offset + 16].copy_from_slice(&9000u32.to_be_bytes().repeat(2));
+            } else if file[offset..].starts_with(b"clap") {
+                file[offset + 4..offset + 20]
                     .copy_from_slice(&[9000, 1].map(u32::to_be_bytes).concat().repeat(2));
             }
         }

@@ -4,7 +4,7 @@ use image::DynamicImage;
 use image::codecs::jpeg::JpegEncoder;
 
 /// JPEG quality (1 to 100) for images that are transcoded before inference.
-pub const QUALITY: u8 = 95;
+pub const TRANSCODE_QUALITY: u8 = 95;
 
 /// Encodes an image as an RGB JPEG with the given quality (1 to 100). Alpha is discarded.
 ///

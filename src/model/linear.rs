@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::outputs::softmax;
 
 /// Gradient descent iterations. More do not improve accuracy.
-const STEPS: usize = 100;
+const ITERATIONS: usize = 100;
 /// Weight of the summed loss relative to the L2 penalty (`C` in scikit-learn). It barely affects
 /// the top label, but raises the probabilities: on the flowers dataset, 99.7 % of the predictions
 /// above 0.9 are correct.
@@ -20,42 +20,42 @@ const LOSS_WEIGHT: f32 = 0.02;
 /// This raises one-shot accuracy on the flowers dataset from 80 % to 93 %.
 const STRETCH: f32 = 10.0;
 /// Lower bound on a feature's standard deviation, so that near-constant features are not amplified.
-const DEVIATION_MIN: f32 = 1e-3;
+const STD_MIN: f32 = 1e-3;
 
 /// A dense matrix of 32-bit floats in row-major order.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(try_from = "Vec<Row>", into = "Vec<Row>")]
+#[serde(try_from = "Vec<EncodedRow>", into = "Vec<EncodedRow>")]
 pub struct Matrix {
     /// Number of rows.
     pub rows: usize,
     /// Number of columns.
     pub columns: usize,
     /// The `rows * columns` elements.
-    pub numbers: Vec<f32>,
+    pub data: Vec<f32>,
 }
 
 /// A matrix row as stored in a manifest: little-endian 32-bit floats in Base64. Parsing decimal
 /// text would slow down every command.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
-struct Row(String);
+struct EncodedRow(String);
 
-impl TryFrom<Vec<Row>> for Matrix {
+impl TryFrom<Vec<EncodedRow>> for Matrix {
     type Error = &'static str;
 
-    fn try_from(rows: Vec<Row>) -> Result<Matrix, &'static str> {
-        let unpack = |Row(text)| {
+    fn try_from(rows: Vec<EncodedRow>) -> Result<Matrix, &'static str> {
+        let decode_row = |EncodedRow(text)| {
             let bytes = BASE64_STANDARD.decode(text).or(Err("a matrix row is not valid Base64"))?;
             Ok(bytes.as_chunks().0.iter().map(|it| f32::from_le_bytes(*it)).collect())
         };
-        rows.into_iter().map(unpack).collect::<Result<Vec<Vec<f32>>, Self::Error>>()?.try_into()
+        rows.into_iter().map(decode_row).collect::<Result<Vec<Vec<f32>>, Self::Error>>()?.try_into()
     }
 }
 
-impl From<Matrix> for Vec<Row> {
-    fn from(matrix: Matrix) -> Vec<Row> {
+impl From<Matrix> for Vec<EncodedRow> {
+    fn from(matrix: Matrix) -> Vec<EncodedRow> {
         let bytes = |row| Vec::from_iter(matrix.row(row).iter().flat_map(|it| it.to_le_bytes()));
-        (0..matrix.rows).map(|row| Row(BASE64_STANDARD.encode(bytes(row)))).collect()
+        (0..matrix.rows).map(|row| EncodedRow(BASE64_STANDARD.encode(bytes(row)))).collect()
     }
 }
 
@@ -67,7 +67,7 @@ impl TryFrom<Vec<Vec<f32>>> for Matrix {
         if rows.iter().any(|row| row.len() != columns) {
             return Err("the matrix rows differ in length");
         }
-        Ok(Matrix { rows: rows.len(), columns, numbers: rows.concat() })
+        Ok(Matrix { rows: rows.len(), columns, data: rows.concat() })
     }
 }
 
@@ -81,8 +81,8 @@ impl From<Matrix> for Vec<Vec<f32>> {
 impl Matrix {
     /// Creates a matrix filled with zeros.
     pub fn zeros(rows: usize, columns: usize) -> Matrix {
-        let numbers = vec![0.0; rows * columns];
-        Matrix { rows, columns, numbers }
+        let data = vec![0.0; rows * columns];
+        Matrix { rows, columns, data }
     }
 
     /// Returns a matrix of the rows with the given indices.
@@ -91,8 +91,8 @@ impl Matrix {
     ///
     /// Panics if an index is out of bounds.
     pub fn select(&self, rows: &[usize]) -> Matrix {
-        let numbers = rows.iter().flat_map(|row| self.row(*row)).copied();
-        Matrix { rows: rows.len(), columns: self.columns, numbers: numbers.collect() }
+        let values = rows.iter().flat_map(|row| self.row(*row)).copied();
+        Matrix { rows: rows.len(), columns: self.columns, data: values.collect() }
     }
 
     /// Returns the row with the given index.
@@ -101,7 +101,7 @@ impl Matrix {
     ///
     /// Panics if the index is out of bounds.
     pub fn row(&self, row: usize) -> &[f32] {
-        &self.numbers[row * self.columns..][..self.columns]
+        &self.data[row * self.columns..][..self.columns]
     }
 
     /// Computes `self * otherᵀ`.
@@ -109,45 +109,45 @@ impl Matrix {
     /// # Panics
     ///
     /// Panics if the matrices have different numbers of columns.
-    pub fn times_transposed(&self, other: &Matrix) -> Matrix {
+    pub fn mul_transposed(&self, other: &Matrix) -> Matrix {
         assert_eq!(self.columns, other.columns);
         let strides = (1, other.columns);
-        self.times(false, other, strides, other.rows)
+        self.multiply(false, other, strides, other.rows)
     }
 
     /// Computes `self * (I + STRETCH * directionsᵀ * directions)`, which amplifies each row's
     /// components along the rows of `directions`.
-    fn stretched(&self, others: &Matrix) -> Matrix {
-        let along = self.times_transposed(others);
-        let mut stretched = along.times(false, others, (others.columns, 1), others.columns);
-        let numbers = stretched.numbers.iter_mut().zip(&self.numbers);
-        numbers.for_each(|(sum, number)| *sum = number + STRETCH * *sum);
+    fn stretched(&self, directions: &Matrix) -> Matrix {
+        let projections = self.mul_transposed(directions);
+        let mut stretched = projections.multiply(false, directions, (directions.columns, 1), directions.columns);
+        let values = stretched.data.iter_mut().zip(&self.data);
+        values.for_each(|(sum, value)| *sum = value + STRETCH * *sum);
         stretched
     }
 
     /// Subtracts the mean row from every row.
-    fn centred(&self) -> Matrix {
+    fn centered(&self) -> Matrix {
         let mut mean = vec![0.0; self.columns];
         for row in 0..self.rows {
-            let numbers = mean.iter_mut().zip(self.row(row));
-            numbers.for_each(|(mean, number)| *mean += number / self.rows as f32);
+            let values = mean.iter_mut().zip(self.row(row));
+            values.for_each(|(mean, value)| *mean += value / self.rows as f32);
         }
-        let numbers = self.numbers.iter().zip(mean.iter().cycle());
-        Matrix { numbers: numbers.map(|(number, mean)| number - mean).collect(), ..*self }
+        let values = self.data.iter().zip(mean.iter().cycle());
+        Matrix { data: values.map(|(value, mean)| value - mean).collect(), ..*self }
     }
 
     /// Computes `selfᵀ * other`.
-    fn transposed_times(&self, other: &Matrix) -> Matrix {
-        self.times(true, other, (other.columns, 1), other.columns)
+    fn transposed_mul(&self, other: &Matrix) -> Matrix {
+        self.multiply(true, other, (other.columns, 1), other.columns)
     }
 
     /// Multiplies `self`, optionally transposed, by `other`, which is read with the given row and
     /// column strides. The product has `columns` columns.
-    fn times(
+    fn multiply(
         &self,
         is_transposed: bool,
         other: &Matrix,
-        (row, column): (usize, usize),
+        (row_stride, column_stride): (usize, usize),
         columns: usize,
     ) -> Matrix {
         let (rows, inner, strides) = if is_transposed {
@@ -156,7 +156,7 @@ impl Matrix {
             (self.rows, self.columns, (self.columns, 1))
         };
         for matrix in [self, other] {
-            assert_eq!(matrix.numbers.len(), matrix.rows * matrix.columns);
+            assert_eq!(matrix.data.len(), matrix.rows * matrix.columns);
         }
         let mut product = Matrix::zeros(rows, columns);
         // SAFETY: every index implied by the dimensions and strides is within the three buffers.
@@ -166,14 +166,14 @@ impl Matrix {
                 inner,
                 columns,
                 1.0,
-                self.numbers.as_ptr(),
+                self.data.as_ptr(),
                 strides.0 as isize,
                 strides.1 as isize,
-                other.numbers.as_ptr(),
-                row as isize,
-                column as isize,
+                other.data.as_ptr(),
+                row_stride as isize,
+                column_stride as isize,
                 0.0,
-                product.numbers.as_mut_ptr(),
+                product.data.as_mut_ptr(),
                 columns as isize,
                 1,
             );
@@ -185,16 +185,16 @@ impl Matrix {
 /// A linear layer that maps an embedding to one logit per class.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Layer {
+pub struct LinearHead {
     /// Shape `[classes, dimensions]`.
     pub weights: Matrix,
     /// One bias per class.
     pub biases: Vec<f32>,
 }
 
-impl Layer {
-    fn zeros(classes: usize, features: usize) -> Layer {
-        Layer { weights: Matrix::zeros(classes, features), biases: vec![0.0; classes] }
+impl LinearHead {
+    fn zeros(classes: usize, dimensions: usize) -> LinearHead {
+        LinearHead { weights: Matrix::zeros(classes, dimensions), biases: vec![0.0; classes] }
     }
 
     /// Trains a linear probe.
@@ -208,51 +208,51 @@ impl Layer {
     ///
     /// Panics if the matrices have different numbers of columns, or if a class index is out of
     /// bounds.
-    pub fn train(features: &Matrix, labels: &[usize], names: &Matrix) -> Layer {
-        let names = names.centred();
-        let mut layer = Layer::fit(&features.stretched(&names), labels, names.rows);
+    pub fn train(embeddings: &Matrix, labels: &[usize], label_embeddings: &Matrix) -> LinearHead {
+        let label_embeddings = label_embeddings.centered();
+        let mut head = LinearHead::fit(&embeddings.stretched(&label_embeddings), labels, label_embeddings.rows);
         // Fold the stretch into the weights, so that the head accepts unmodified embeddings.
-        layer.weights = layer.weights.stretched(&names);
-        layer
+        head.weights = head.weights.stretched(&label_embeddings);
+        head
     }
 
-    fn fit(features: &Matrix, labels: &[usize], classes: usize) -> Layer {
-        let (samples, moments) = standardised(features);
+    fn fit(embeddings: &Matrix, labels: &[usize], classes: usize) -> LinearHead {
+        let (samples, moments) = standardize(embeddings);
         let mut counts = vec![0.0; classes];
         labels.iter().for_each(|label| counts[*label] += 1.0);
         let weight = |label: &usize| 1.0 / (classes as f32 * counts[*label]);
-        let weights: Vec<f32> = labels.iter().map(weight).collect();
+        let sample_weights: Vec<f32> = labels.iter().map(weight).collect();
         let decay = 1.0 / (LOSS_WEIGHT * labels.len() as f32);
-        let step = 1.0 / (0.5 * largest_eigenvalue(&samples, &weights) + decay);
-        let mut layer = Layer::zeros(classes, features.columns);
+        let step = 1.0 / (0.5 * largest_eigenvalue(&samples, &sample_weights) + decay);
+        let mut head = LinearHead::zeros(classes, embeddings.columns);
         // Nesterov's lookahead point, at which the gradient is evaluated.
-        let mut ahead = Layer::zeros(classes, features.columns);
-        for count in 0..STEPS {
-            let mut errors = ahead.probabilities(&samples);
-            let rows = errors.numbers.chunks_mut(classes);
-            for ((row, label), weight) in rows.zip(labels).zip(&weights) {
+        let mut lookahead = LinearHead::zeros(classes, embeddings.columns);
+        for iteration in 0..ITERATIONS {
+            let mut residuals = lookahead.probabilities(&samples);
+            let rows = residuals.data.chunks_mut(classes);
+            for ((row, label), weight) in rows.zip(labels).zip(&sample_weights) {
                 row[*label] -= 1.0;
-                row.iter_mut().for_each(|error| *error *= weight);
+                row.iter_mut().for_each(|residual| *residual *= weight);
             }
-            let gradient = errors.transposed_times(&samples);
-            let momentum = count as f32 / (count + 3) as f32;
-            let advance = |place: &mut f32, ahead: &mut f32, slope: f32, step: f32| {
-                let next = *ahead - step * slope;
-                (*ahead, *place) = (next + momentum * (next - *place), next);
+            let gradient = residuals.transposed_mul(&samples);
+            let momentum = iteration as f32 / (iteration + 3) as f32;
+            let advance = |parameter: &mut f32, lookahead: &mut f32, derivative: f32, step: f32| {
+                let next = *lookahead - step * derivative;
+                (*lookahead, *parameter) = (next + momentum * (next - *parameter), next);
             };
-            let places = layer.weights.numbers.iter_mut();
-            let places = places.zip(&mut ahead.weights.numbers);
-            for ((weight, ahead), slope) in places.zip(&gradient.numbers) {
-                let slope = slope + decay * *ahead;
-                advance(weight, ahead, slope, step);
+            let parameters = head.weights.data.iter_mut();
+            let parameters = parameters.zip(&mut lookahead.weights.data);
+            for ((weight, lookahead), derivative) in parameters.zip(&gradient.data) {
+                let derivative = derivative + decay * *lookahead;
+                advance(weight, lookahead, derivative, step);
             }
             for class in 0..classes {
-                let slope = errors.numbers[class..].iter().step_by(classes).sum();
-                advance(&mut layer.biases[class], &mut ahead.biases[class], slope, 1.0);
+                let derivative = residuals.data[class..].iter().step_by(classes).sum();
+                advance(&mut head.biases[class], &mut lookahead.biases[class], derivative, 1.0);
             }
         }
-        layer.undo_standardisation(&moments);
-        layer
+        head.fold_standardization(&moments);
+        head
     }
 
     /// Returns the class probabilities of each sample, with the shape `[samples, classes]`.
@@ -261,20 +261,20 @@ impl Layer {
     ///
     /// Panics if the samples and the weights have different numbers of columns.
     pub fn probabilities(&self, samples: &Matrix) -> Matrix {
-        let mut shares = samples.times_transposed(&self.weights);
-        for row in shares.numbers.chunks_mut(self.biases.len()) {
+        let mut probabilities = samples.mul_transposed(&self.weights);
+        for row in probabilities.data.chunks_mut(self.biases.len()) {
             row.iter_mut().zip(&self.biases).for_each(|(logit, bias)| *logit += bias);
             softmax(row);
         }
-        shares
+        probabilities
     }
 
     /// Folds the standardization into the weights and biases.
-    fn undo_standardisation(&mut self, moments: &[(f32, f32)]) {
-        let rows = self.weights.numbers.chunks_mut(moments.len());
+    fn fold_standardization(&mut self, moments: &[(f32, f32)]) {
+        let rows = self.weights.data.chunks_mut(moments.len());
         for (row, bias) in rows.zip(&mut self.biases) {
-            for (weight, (mean, deviation)) in row.iter_mut().zip(moments) {
-                *weight /= deviation;
+            for (weight, (mean, std)) in row.iter_mut().zip(moments) {
+                *weight /= std;
                 *bias -= *weight * mean;
             }
         }
@@ -283,25 +283,25 @@ impl Layer {
 
 /// Standardizes each column to mean 0 and variance 1. Also returns the original mean and standard
 /// deviation of each column.
-fn standardised(features: &Matrix) -> (Matrix, Vec<(f32, f32)>) {
-    let count = features.rows as f32;
-    let mut moments = vec![(0.0, 0.0); features.columns];
-    for row in features.numbers.chunks(features.columns) {
-        for ((sum, squares), number) in moments.iter_mut().zip(row) {
-            *sum += number;
-            *squares += number * number;
+fn standardize(embeddings: &Matrix) -> (Matrix, Vec<(f32, f32)>) {
+    let count = embeddings.rows as f32;
+    let mut moments = vec![(0.0, 0.0); embeddings.columns];
+    for row in embeddings.data.chunks(embeddings.columns) {
+        for ((sum, squares), value) in moments.iter_mut().zip(row) {
+            *sum += value;
+            *squares += value * value;
         }
     }
-    for (mean, deviation) in &mut moments {
+    for (mean, std) in &mut moments {
         *mean /= count;
-        let variance = *deviation / count - *mean * *mean;
-        *deviation = variance.max(0.0).sqrt().max(DEVIATION_MIN);
+        let variance = *std / count - *mean * *mean;
+        *std = variance.max(0.0).sqrt().max(STD_MIN);
     }
-    let scaled = features.numbers.chunks(features.columns).flat_map(|row| {
-        let numbers = row.iter().zip(&moments);
-        numbers.map(|(number, (mean, deviation))| (number - mean) / deviation)
+    let scaled = embeddings.data.chunks(embeddings.columns).flat_map(|row| {
+        let values = row.iter().zip(&moments);
+        values.map(|(value, (mean, std))| (value - mean) / std)
     });
-    let samples = Matrix { numbers: scaled.collect(), ..*features };
+    let samples = Matrix { data: scaled.collect(), ..*embeddings };
     (samples, moments)
 }
 
@@ -310,18 +310,18 @@ fn standardised(features: &Matrix) -> (Matrix, Vec<(f32, f32)>) {
 fn largest_eigenvalue(samples: &Matrix, weights: &[f32]) -> f32 {
     let mut vector = Matrix::zeros(1, samples.columns);
     // Any initial vector works unless it is orthogonal to the dominant eigenvector.
-    vector.numbers = (0..samples.columns).map(|n| 1.0 + (n % 7) as f32).collect();
-    let mut length = 0.0;
+    vector.data = (0..samples.columns).map(|n| 1.0 + (n % 7) as f32).collect();
+    let mut norm = 0.0;
     for _ in 0..20 {
-        let mut projected = samples.times_transposed(&vector);
-        let weighted = projected.numbers.iter_mut().zip(weights);
-        weighted.for_each(|(number, weight)| *number *= weight);
-        vector = projected.transposed_times(samples);
-        let squares: f32 = vector.numbers.iter().map(|number| number * number).sum();
-        length = squares.sqrt().max(f32::MIN_POSITIVE);
-        vector.numbers.iter_mut().for_each(|number| *number /= length);
+        let mut projected = samples.mul_transposed(&vector);
+        let weighted = projected.data.iter_mut().zip(weights);
+        weighted.for_each(|(value, weight)| *value *= weight);
+        vector = projected.transposed_mul(samples);
+        let squares: f32 = vector.data.iter().map(|value| value * value).sum();
+        norm = squares.sqrt().max(f32::MIN_POSITIVE);
+        vector.data.iter_mut().for_each(|value| *value /= norm);
     }
-    length
+    norm
 }
 
 #[cfg(test)]
@@ -331,32 +331,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_written_as_base64() {
-        let weights = Matrix { rows: 2, columns: 2, numbers: vec![1.5, -2.0, 0.0, 1e-3] };
-        let layer = Layer { weights, biases: vec![0.0; 2] };
-        let text = toml::to_string(&layer).unwrap();
+    fn rows_are_serialized_as_base64() {
+        let weights = Matrix { rows: 2, columns: 2, data: vec![1.5, -2.0, 0.0, 1e-3] };
+        let head = LinearHead { weights, biases: vec![0.0; 2] };
+        let text = toml::to_string(&head).unwrap();
         assert!(text.contains("AADAPwAAAMA="), "{text}");
-        assert_eq!(toml::from_str(&text), Ok(layer));
+        assert_eq!(toml::from_str(&text), Ok(head));
     }
 
     #[test]
-    fn it_finds_the_features_that_tell_the_classes_apart() {
-        let mut random = Rng::new(3);
+    fn training_finds_the_discriminative_features() {
+        let mut rng = Rng::new(3);
         let labels: Vec<usize> = (0..300).map(|sample| sample % 3).collect();
         // Feature 0 is constant, features 1 to 3 each indicate one class, and 4 is large noise.
-        let numbers = labels.iter().flat_map(|label| {
-            let mut raised = |class| f32::from(u8::from(*label == class)) + 0.5 * random.unit();
-            let mut features = vec![7.0, raised(0), raised(1), raised(2)];
-            features.push(100.0 * random.unit());
+        let values = labels.iter().flat_map(|label| {
+            let mut indicator = |class| f32::from(u8::from(*label == class)) + 0.5 * rng.next_f32();
+            let mut features = vec![7.0, indicator(0), indicator(1), indicator(2)];
+            features.push(100.0 * rng.next_f32());
             features
         });
-        let features = Matrix { rows: 300, columns: 5, numbers: numbers.collect() };
-        let layer = Layer::train(&features, &labels, &Matrix::zeros(3, 5));
-        let shares = layer.probabilities(&features);
+        let features = Matrix { rows: 300, columns: 5, data: values.collect() };
+        let head = LinearHead::train(&features, &labels, &Matrix::zeros(3, 5));
+        let probabilities = head.probabilities(&features);
         for (sample, label) in labels.iter().enumerate() {
-            let shares = shares.row(sample);
-            let best = shares.iter().copied().fold(0.0, f32::max);
-            assert_eq!(shares[*label], best, "{shares:?}");
+            let probabilities = probabilities.row(sample);
+            let best = probabilities.iter().copied().fold(0.0, f32::max);
+            assert_eq!(probabilities[*label], best, "{probabilities:?}");
         }
     }
 }

@@ -12,7 +12,7 @@ use anyhow::{Result, anyhow, ensure};
 use dlc_protocol::types::{Digest, ModelFile, ModelName};
 use serde::{Deserialize, Serialize};
 
-use crate::linear::Layer;
+use crate::linear::LinearHead;
 use crate::outputs::rank;
 
 /// Maximum size of a manifest in bytes, enough for a linear head with 1,000 classes.
@@ -20,16 +20,16 @@ pub const MANIFEST_BYTES_MAX: u64 = 32 << 20;
 /// The abstention label, predicted when no other label matches an image.
 pub const NOT_SURE: &str = "not sure";
 /// A lower-ranked label also matches if its probability is within this factor of the top one.
-const FITTING_SHARES: f32 = 10.0;
+const MATCH_RATIO: f32 = 10.0;
 /// Label lists up to this length are treated as mutually exclusive. Longer ones usually contain
 /// near-synonyms.
-const RIVALS_MAX: usize = 20;
+const EXCLUSIVE_LABELS_MAX: usize = 20;
 /// Among mutually exclusive labels, the top one needs this multiple of the runner-up's probability.
 /// This halves the misclassifications on the flowers dataset.
-const LEAD: f32 = 3.0;
+const MARGIN_RATIO: f32 = 3.0;
 /// A label with this multiple of the probability of [`NOT_SURE`] needs no margin over the
 /// runner-up: an image can show both a dog and a beach.
-const CLEAR_SHARES: f32 = 50.0;
+const CONFIDENT_RATIO: f32 = 50.0;
 const INPUT_SIDE_MAX: u32 = 4096;
 /// Bounds memory use: a node holds the preprocessed images of several tasks, at 12 bytes per pixel.
 const INPUT_PIXELS_MAX: u32 = 2 << 20;
@@ -76,7 +76,7 @@ impl Architecture {
 /// The shape of one input tensor, and how an image is resized and center-cropped to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Input {
+pub struct InputSpec {
     /// 1 (grayscale) or 3 (RGB).
     pub channels: u32,
     /// Height of the crop in pixels.
@@ -126,7 +126,7 @@ pub enum Filter {
     Linear,
 }
 
-impl Input {
+impl InputSpec {
     /// Returns the number of elements in one input tensor.
     pub fn len(&self) -> usize {
         self.channels as usize * self.height as usize * self.width as usize
@@ -138,9 +138,9 @@ impl Input {
     }
 
     /// Returns the `resize` field, or its default.
-    pub fn scaling(&self) -> Resize {
-        let larger = Resize::Shorter(self.height.max(self.width));
-        self.resize.unwrap_or(larger)
+    pub fn effective_resize(&self) -> Resize {
+        let default = Resize::Shorter(self.height.max(self.width));
+        self.resize.unwrap_or(default)
     }
 }
 
@@ -158,7 +158,7 @@ pub struct Manifest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
     /// Input shape and resizing.
-    pub input: Input,
+    pub input: InputSpec,
     /// Per-channel mean, subtracted from pixel values in the range 0 to 1.
     pub mean: Vec<f32>,
     /// Per-channel standard deviation, by which the centered values are divided.
@@ -172,7 +172,7 @@ pub struct Manifest {
     /// A linear head on the model's embeddings, which replaces the model's own outputs. Its TOML
     /// key is `layer`.
     #[serde(rename = "layer", default, skip_serializing_if = "Option::is_none")]
-    pub layer: Option<Layer>,
+    pub head: Option<LinearHead>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -186,13 +186,13 @@ impl Manifest {
     ///
     /// Fails on invalid UTF-8, TOML or field values. The message names the line or the field.
     pub fn parse(bytes: &[u8], path: &str) -> Result<Manifest> {
-        let syntax = |cause: String| anyhow!("{path}: {cause}: correct the manifest");
+        let syntax_error = |cause: String| anyhow!("{path}: {cause}: correct the manifest");
         let text = std::str::from_utf8(bytes)
-            .map_err(|error| syntax(format!("the file is not valid UTF-8 ({error})")))?;
+            .map_err(|error| syntax_error(format!("the file is not valid UTF-8 ({error})")))?;
         let manifest: Manifest = toml::from_str(text).map_err(|error| {
             let start = error.span().map_or(0, |span| span.start);
             let line = 1 + text.bytes().take(start).filter(|byte| *byte == b'\n').count();
-            syntax(format!("line {line}: {}", error.message().replace('\n', " ")))
+            syntax_error(format!("line {line}: {}", error.message().replace('\n', " ")))
         })?;
         manifest.validate(path)?;
         Ok(manifest)
@@ -211,19 +211,19 @@ impl Manifest {
     /// Fails if the file is unreadable, too large or invalid, or if it is not named after the
     /// model.
     pub fn read(path: &Path) -> Result<Manifest> {
-        let shown = path.display().to_string();
+        let display_path = path.display().to_string();
         let length = std::fs::metadata(path).map_err(read_error(path))?.len();
         ensure!(
             length <= MANIFEST_BYTES_MAX,
-            "{shown}: the file has {length} bytes, but the limit is {MANIFEST_BYTES_MAX}: correct the manifest"
+            "{display_path}: the file has {length} bytes, but the limit is {MANIFEST_BYTES_MAX}: correct the manifest"
         );
         let bytes = std::fs::read(path).map_err(read_error(path))?;
-        let manifest = Manifest::parse(&bytes, &shown)?;
+        let manifest = Manifest::parse(&bytes, &display_path)?;
         let stem = path.file_stem().unwrap_or_default();
         let name = &manifest.name;
         ensure!(
             stem == name.as_str(),
-            "{shown}: field `name`: {name} does not match the file name: rename the file to {name}.toml or change the field"
+            "{display_path}: field `name`: {name} does not match the file name: rename the file to {name}.toml or change the field"
         );
         Ok(manifest)
     }
@@ -237,7 +237,7 @@ impl Manifest {
             ("std", self.check_channels("std", &self.std)),
             ("std", self.check_std()),
             ("labels", self.check_labels()),
-            ("layer", self.check_layer()),
+            ("layer", self.check_head()),
         ];
         for (field, check) in checks {
             check.map_err(|problem| anyhow!("{path}: field `{field}`: {problem}"))?;
@@ -246,9 +246,9 @@ impl Manifest {
     }
 
     fn check_weights(&self) -> Result<(), String> {
-        let wanted = self.architecture.extension();
-        if self.weights.extension() != wanted {
-            return Err(format!("{}: this architecture needs a .{wanted} file", self.weights));
+        let expected = self.architecture.extension();
+        if self.weights.extension() != expected {
+            return Err(format!("{}: this architecture needs a .{expected} file", self.weights));
         }
         Ok(())
     }
@@ -263,7 +263,7 @@ impl Manifest {
     }
 
     fn check_input(&self) -> Result<(), String> {
-        let Input { channels, height, width, .. } = self.input;
+        let InputSpec { channels, height, width, .. } = self.input;
         if channels != 1 && channels != 3 {
             return Err(format!("channels = {channels}: use 1 (grayscale) or 3 (RGB)"));
         }
@@ -275,14 +275,14 @@ impl Manifest {
         if height * width > INPUT_PIXELS_MAX {
             return Err(format!("{width} x {height}: use at most 2 megapixels"));
         }
-        let sides = match self.input.scaling() {
+        let sides = match self.input.effective_resize() {
             Resize::Shorter(side) => [side; 2],
             Resize::Exact(sides) => sides,
         };
-        for (resize, least) in sides.into_iter().zip([height, width]) {
-            if !(least..=INPUT_SIDE_MAX).contains(&resize) {
+        for (resize, minimum) in sides.into_iter().zip([height, width]) {
+            if !(minimum..=INPUT_SIDE_MAX).contains(&resize) {
                 return Err(format!(
-                    "resize = {resize}: use {least} to {INPUT_SIDE_MAX}, so that the crop fits within the resized image"
+                    "resize = {resize}: use {minimum} to {INPUT_SIDE_MAX}, so that the crop fits within the resized image"
                 ));
             }
         }
@@ -319,8 +319,8 @@ impl Manifest {
     }
 
     fn check_labels(&self) -> Result<(), String> {
-        let may_lack = self.architecture == Architecture::Onnx && self.layer.is_none();
-        if (self.labels.is_empty() && !may_lack) || self.labels.len() > LABELS_MAX {
+        let are_optional = self.architecture == Architecture::Onnx && self.head.is_none();
+        if (self.labels.is_empty() && !are_optional) || self.labels.len() > LABELS_MAX {
             return Err(format!(
                 "{} labels: give one label per model output, 1 to {LABELS_MAX} in total",
                 self.labels.len()
@@ -329,13 +329,13 @@ impl Manifest {
         self.labels.iter().try_for_each(|label| check_label(label))
     }
 
-    fn check_layer(&self) -> Result<(), String> {
-        let Some(Layer { weights, biases }) = &self.layer else {
+    fn check_head(&self) -> Result<(), String> {
+        let Some(LinearHead { weights, biases }) = &self.head else {
             return Ok(());
         };
-        let mut numbers = weights.numbers.iter().chain(biases);
+        let mut values = weights.data.iter().chain(biases);
         if [weights.rows, biases.len()] != [self.labels.len(); 2]
-            || !numbers.all(|number| number.is_finite())
+            || !values.all(|value| value.is_finite())
         {
             return Err(
                 "the linear head does not match the labels or is not finite: create it with `train NAME FOLDER`"
@@ -353,51 +353,51 @@ impl Manifest {
     /// # Errors
     ///
     /// Fails if `probabilities` is empty or not finite, or if a top output has no label.
-    pub fn rank(&self, shares: &[f32]) -> Result<Vec<(String, f32)>, String> {
+    pub fn rank(&self, probabilities: &[f32]) -> Result<Vec<(String, f32)>, String> {
         let name = &self.name;
-        let ranked = rank(shares).filter(|ranked| !ranked.is_empty());
+        let ranked = rank(probabilities).filter(|ranked| !ranked.is_empty());
         let ranked = ranked.ok_or_else(|| {
             format!("model {name} produced no finite output for this image: train the model again")
         })?;
-        let named = ranked.into_iter().map(|(number, share)| {
-            let label = match self.labels.get(number) {
-                _ if self.labels.is_empty() => number.to_string(),
+        let labeled = ranked.into_iter().map(|(class, probability)| {
+            let label = match self.labels.get(class) {
+                _ if self.labels.is_empty() => class.to_string(),
                 Some(label) => label.clone(),
                 None => {
                     return Err(format!(
-                        "model {name} predicted class {number}, which has no label: correct the labels"
+                        "model {name} predicted class {class}, which has no label: correct the labels"
                     ));
                 }
             };
-            Ok((label, share))
+            Ok((label, probability))
         });
-        let mut named: Vec<_> = named.collect::<Result<_, _>>()?;
-        if self.knows_none() {
-            self.keep_fitting(&mut named, shares[shares.len() - 1]);
+        let mut labeled: Vec<_> = labeled.collect::<Result<_, _>>()?;
+        if self.can_abstain() {
+            self.retain_matches(&mut labeled, probabilities[probabilities.len() - 1]);
         }
-        Ok(named)
+        Ok(labeled)
     }
 
     /// Returns whether the model can abstain, that is, whether its last label is [`NOT_SURE`].
-    pub fn knows_none(&self) -> bool {
+    pub fn can_abstain(&self) -> bool {
         self.labels.last().is_some_and(|it| it == NOT_SURE)
     }
 
     /// Removes the labels that do not match. `not_sure` is the probability of [`NOT_SURE`].
-    fn keep_fitting(&self, ranked: &mut Vec<(String, f32)>, none: f32) {
-        let (best, second) = (ranked[0].1, ranked.get(1).filter(|it| it.0 != NOT_SURE));
-        let is_close = second.is_some_and(|(_, share)| best < LEAD * share);
-        if is_close && self.labels.len() <= RIVALS_MAX && best < CLEAR_SHARES * none {
-            *ranked = vec![(NOT_SURE.into(), none)];
+    fn retain_matches(&self, ranked: &mut Vec<(String, f32)>, not_sure: f32) {
+        let (best, runner_up) = (ranked[0].1, ranked.get(1).filter(|it| it.0 != NOT_SURE));
+        let is_close = runner_up.is_some_and(|(_, probability)| best < MARGIN_RATIO * probability);
+        if is_close && self.labels.len() <= EXCLUSIVE_LABELS_MAX && best < CONFIDENT_RATIO * not_sure {
+            *ranked = vec![(NOT_SURE.into(), not_sure)];
         }
         // Drop labels that are merely similar: a daisy also scores a little as a dahlia.
-        let fits =
-            |(label, share): &&(String, f32)| label != NOT_SURE && *share >= best / FITTING_SHARES;
-        ranked.truncate(ranked.iter().take_while(fits).count().max(1));
+        let is_match =
+            |(label, probability): &&(String, f32)| label != NOT_SURE && *probability >= best / MATCH_RATIO;
+        ranked.truncate(ranked.iter().take_while(is_match).count().max(1));
     }
 
     /// Returns whether the weights are built in. User files are never published under such a name.
-    pub fn has_own_weights(&self) -> bool {
+    pub fn is_builtin(&self) -> bool {
         self.weights.is_builtin()
     }
 

@@ -12,9 +12,9 @@ mod protobuf;
 
 use std::borrow::Cow;
 
-pub use self::adapt::{Wishes, adapt};
-pub use self::describe::{Description, Scaling, describe};
-use self::protobuf::{MALFORMED, Value, fields, header, last};
+pub use self::adapt::{AdaptOptions, adapt};
+pub use self::describe::{GraphInfo, PixelRange, describe};
+use self::protobuf::{MALFORMED, Value, fields, encode_header, get_bytes};
 
 /// Maximum size of an ONNX file in bytes, which is the limit for a protobuf message.
 pub const FILE_BYTES_MAX: u64 = i32::MAX as u64;
@@ -23,7 +23,7 @@ const DEPTH_MAX: usize = 100;
 
 /// The protobuf messages that can contain tensors.
 #[derive(Clone, Copy)]
-enum Kind {
+enum MessageType {
     Model,
     Training,
     Function,
@@ -34,18 +34,18 @@ enum Kind {
     Tensor,
 }
 
-impl Kind {
+impl MessageType {
     /// Returns the message type of the field with this number, if it can contain tensors.
-    fn field(self, number: u64) -> Option<Kind> {
+    fn field_type(self, number: u64) -> Option<MessageType> {
         Some(match (self, number) {
-            (Kind::Model, 7) | (Kind::Training, 1 | 2) | (Kind::Attribute, 6 | 11) => Kind::Graph,
-            (Kind::Model, 20) => Kind::Training,
-            (Kind::Model, 25) => Kind::Function,
-            (Kind::Graph, 1) | (Kind::Function, 7) => Kind::Node,
-            (Kind::Node, 5) | (Kind::Function, 11) => Kind::Attribute,
-            (Kind::Graph, 15) | (Kind::Attribute, 22 | 23) => Kind::SparseTensor,
-            (Kind::Graph, 5) | (Kind::Attribute, 5 | 10) | (Kind::SparseTensor, 1 | 2) => {
-                Kind::Tensor
+            (MessageType::Model, 7) | (MessageType::Training, 1 | 2) | (MessageType::Attribute, 6 | 11) => MessageType::Graph,
+            (MessageType::Model, 20) => MessageType::Training,
+            (MessageType::Model, 25) => MessageType::Function,
+            (MessageType::Graph, 1) | (MessageType::Function, 7) => MessageType::Node,
+            (MessageType::Node, 5) | (MessageType::Function, 11) => MessageType::Attribute,
+            (MessageType::Graph, 15) | (MessageType::Attribute, 22 | 23) => MessageType::SparseTensor,
+            (MessageType::Graph, 5) | (MessageType::Attribute, 5 | 10) | (MessageType::SparseTensor, 1 | 2) => {
+                MessageType::Tensor
             }
             _ => return None,
         })
@@ -54,7 +54,7 @@ impl Kind {
 
 /// A reference to tensor data in another file.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct External {
+pub struct ExternalData {
     /// Path relative to the directory of the ONNX file. It is untrusted and has not been validated.
     pub file: String,
     /// Start of the data in the file, in bytes.
@@ -64,8 +64,8 @@ pub struct External {
 }
 
 /// A rewritten file as a sequence of chunks, most of which borrow from the original.
-pub type Parts<'a> = Vec<Cow<'a, [u8]>>;
-type Read<'r> = &'r mut dyn FnMut(External) -> Result<Vec<u8>, String>;
+pub type Chunks<'a> = Vec<Cow<'a, [u8]>>;
+type ReadExternal<'r> = &'r mut dyn FnMut(ExternalData) -> Result<Vec<u8>, String>;
 
 /// Replaces each external data reference with the bytes that `read` returns for it. Returns `None`
 /// if the file has no such references.
@@ -73,68 +73,68 @@ type Read<'r> = &'r mut dyn FnMut(External) -> Result<Vec<u8>, String>;
 /// # Errors
 ///
 /// Fails if the file is malformed or nested too deeply, or if `read` fails.
-pub fn pack<'a>(file: &'a [u8], read: Read) -> Result<Option<Parts<'a>>, String> {
-    pack_message(file, Kind::Model, DEPTH_MAX, read)
+pub fn inline_external_data<'a>(file: &'a [u8], read: ReadExternal) -> Result<Option<Chunks<'a>>, String> {
+    inline_in_message(file, MessageType::Model, DEPTH_MAX, read)
 }
 
-fn pack_message<'a>(
+fn inline_in_message<'a>(
     message: &'a [u8],
-    kind: Kind,
+    message_type: MessageType,
     depth: usize,
-    read: Read,
-) -> Result<Option<Parts<'a>>, String> {
-    if let Kind::Tensor = kind {
-        return pack_tensor(message, read);
+    read: ReadExternal,
+) -> Result<Option<Chunks<'a>>, String> {
+    if let MessageType::Tensor = message_type {
+        return inline_in_tensor(message, read);
     }
-    let (mut parts, mut copied) = (Parts::new(), 0);
+    let (mut chunks, mut copied) = (Chunks::new(), 0);
     for field in fields(message) {
         let field = field?;
-        let (Some(inner), Value::Bytes(bytes)) = (kind.field(field.number), field.value) else {
+        let (Some(inner), Value::Bytes(bytes)) = (message_type.field_type(field.number), field.value) else {
             continue;
         };
         let depth = depth.checked_sub(1).ok_or(MALFORMED)?;
-        if let Some(packed) = pack_message(bytes, inner, depth, read)? {
-            let length = packed.iter().map(|part| part.len()).sum();
-            parts.push(message[copied..field.begin].into());
-            parts.push(header(field.number, length).into());
-            parts.extend(packed);
+        if let Some(inlined) = inline_in_message(bytes, inner, depth, read)? {
+            let length = inlined.iter().map(|chunk| chunk.len()).sum();
+            chunks.push(message[copied..field.start].into());
+            chunks.push(encode_header(field.number, length).into());
+            chunks.extend(inlined);
             copied = field.end;
         }
     }
-    if parts.is_empty() {
+    if chunks.is_empty() {
         return Ok(None);
     }
-    parts.push(message[copied..].into());
-    Ok(Some(parts))
+    chunks.push(message[copied..].into());
+    Ok(Some(chunks))
 }
 
-fn pack_tensor<'a>(tensor: &'a [u8], read: Read) -> Result<Option<Parts<'a>>, String> {
+fn inline_in_tensor<'a>(tensor: &'a [u8], read: ReadExternal) -> Result<Option<Chunks<'a>>, String> {
     const RAW_DATA: u64 = 9;
-    let (mut parts, mut external, mut is_external) = (Parts::new(), External::default(), false);
+    let (mut chunks, mut external, mut is_external) = (Chunks::new(), ExternalData::default(), false);
     for field in fields(tensor) {
         let field = field?;
         match (field.number, field.value) {
             (13, Value::Bytes(entry)) => {
-                let [key, value] = [last(entry, 1)?, last(entry, 2)?].map(String::from_utf8_lossy);
-                let number = || value.parse().map_err(|_| String::from(MALFORMED));
+                let [key, value] = [get_bytes(entry, 1)?, get_bytes(entry, 2)?].map(String::from_utf8_lossy);
+                let parse_integer = || value.parse().map_err(|_| String::from(MALFORMED));
                 match &key[..] {
                     "location" => external.file = value.into(),
-                    "offset" => external.offset = number()?,
-                    "length" => external.length = Some(number()?),
+                    "offset" => external.offset = parse_integer()?,
+                    "length" => external.length = Some(parse_integer()?),
                     _ => {}
                 }
             }
-            (14, Value::Number(place)) => is_external = place == 1,
-            _ => parts.push(tensor[field.begin..field.end].into()),
+            (14, Value::Varint(data_location)) => is_external = data_location == 1,
+            _ => chunks.push(tensor[field.start..field.end].into()),
         }
     }
     if !is_external {
         return Ok(None);
     }
     let content = read(external)?;
-    parts.push(header(RAW_DATA, content.len()).into());
-    parts.push(content.into());
-    Ok(Some(parts))
+    chunks.push(encode_header(RAW_DATA, content.len()).into());
+    chunks.push(content.into());
+    Ok(Some(chunks))
 }
 
 #[cfg(test)]
@@ -143,13 +143,13 @@ mod tests {
 
     use super::*;
 
-    fn refuse(external: External) -> Result<Vec<u8>, String> {
+    fn reject(external: ExternalData) -> Result<Vec<u8>, String> {
         Err(external.file)
     }
 
     #[test]
-    fn a_description_has_the_sides_the_labels_and_the_kind_of_the_answers() {
-        let network = |last: &str| {
+    fn describe_reports_shapes_and_output_activation() {
+        let model = |last: &str| {
             let nodes = [
                 node("Conv", &["x", "w"], &["y"], &[]),
                 node(last, &["y"], &["z"], &[]),
@@ -160,17 +160,17 @@ mod tests {
             let outputs = [value("out", 1, &[-1, 37]), value("more", 1, &[5])];
             file(graph(&nodes, &[weights("w", 1, &[7], vec![0; 28])], &inputs, &outputs))
         };
-        let file = network("Relu");
-        let found = describe(&file).expect("valid");
-        assert_eq!(found.input, [None, Some(3), Some(96), Some(128)]);
-        assert_eq!((found.outputs, found.gives_probabilities), (Some(37), false));
+        let file = model("Relu");
+        let description = describe(&file).expect("valid");
+        assert_eq!(description.input_shape, [None, Some(3), Some(96), Some(128)]);
+        assert_eq!((description.output_count, description.outputs_probabilities), (Some(37), false));
         for last in ["Softmax", "Sigmoid"] {
-            assert!(describe(&network(last)).expect("valid").gives_probabilities);
+            assert!(describe(&model(last)).expect("valid").outputs_probabilities);
         }
     }
 
     #[test]
-    fn smaller_numbers_hide_neither_the_scaling_nor_the_sigmoid() {
+    fn describe_handles_half_precision_and_quantized_operators() {
         let nodes = [
             node("Mul", &["x", "c"], &["a"], &[]),
             node("QLinearSigmoid", &["a"], &["b"], &[]),
@@ -184,52 +184,52 @@ mod tests {
             &[value("x", 10, &[1, 3, 9, 9])],
             &[value("y", 1, &[1, 1])],
         ));
-        let found = describe(&file).expect("valid");
-        assert_eq!((found.scaling, found.gives_probabilities), (Some(Scaling::Bytes), true));
+        let description = describe(&file).expect("valid");
+        assert_eq!((description.pixel_range, description.outputs_probabilities), (Some(PixelRange::Bytes), true));
     }
 
     #[test]
-    fn weights_in_other_files_are_packed_wherever_they_are() {
+    fn external_data_is_inlined_in_subgraphs() {
         let inner = |tensor: Vec<u8>| {
             let body = graph(&[], &[tensor], &[], &[]);
             let branch = node("If", &["c"], &["y"], &[subgraph("then_branch", body)]);
             file(graph(&[branch], &[weights("a", 1, &[1], vec![1; 4])], &[], &[]))
         };
-        let separate = inner(external("w", &[2], "data.bin", 8));
-        let mut asked = Vec::new();
-        let packed = pack(&separate, &mut |external| {
-            asked.push(external);
+        let with_external_data = inner(external("w", &[2], "data.bin", 8));
+        let mut requested = Vec::new();
+        let inlined = inline_external_data(&with_external_data, &mut |external| {
+            requested.push(external);
             Ok(vec![7; 8])
         });
-        let packed = packed.expect("valid").expect("changed").concat();
+        let inlined = inlined.expect("valid").expect("changed").concat();
         let (file, offset, length) = ("data.bin".into(), 8, None);
-        let wanted = External { file, offset, length };
-        assert_eq!(asked, [wanted]);
+        let expected = ExternalData { file, offset, length };
+        assert_eq!(requested, [expected]);
         // Identical except for the order of the fields.
-        assert_eq!(packed.len(), inner(weights("w", 1, &[2], vec![7; 8])).len());
-        assert_eq!(pack(&packed, &mut refuse), Ok(None));
-        assert_eq!(pack(&separate, &mut refuse), Err("data.bin".into()));
+        assert_eq!(inlined.len(), inner(weights("w", 1, &[2], vec![7; 8])).len());
+        assert_eq!(inline_external_data(&inlined, &mut reject), Ok(None));
+        assert_eq!(inline_external_data(&with_external_data, &mut reject), Err("data.bin".into()));
     }
 
     #[test]
-    fn no_bytes_make_it_panic_or_take_long() {
-        let whole = columns(3, 4);
-        assert_eq!(pack(&whole, &mut refuse), Ok(None));
-        for length in 0..whole.len() {
-            let _ = (pack(&whole[..length], &mut refuse), describe(&whole[..length]));
+    fn malformed_input_neither_panics_nor_hangs() {
+        let valid = columns(3, 4);
+        assert_eq!(inline_external_data(&valid, &mut reject), Ok(None));
+        for length in 0..valid.len() {
+            let _ = (inline_external_data(&valid[..length], &mut reject), describe(&valid[..length]));
         }
-        for place in 0..whole.len() {
+        for index in 0..valid.len() {
             for flip in [1, 0x80, 0xff] {
-                let mut bytes = whole.clone();
-                bytes[place] ^= flip;
-                let _ = (pack(&bytes, &mut refuse), describe(&bytes));
+                let mut bytes = valid.clone();
+                bytes[index] ^= flip;
+                let _ = (inline_external_data(&bytes, &mut reject), describe(&bytes));
             }
         }
         let mut deep = graph(&[], &[], &[], &[]);
         for _ in 0..1_000 {
             deep = graph(&[node("If", &[], &[], &[subgraph("b", deep)])], &[], &[], &[]);
         }
-        assert_eq!(pack(&file(deep), &mut refuse), Err(MALFORMED.into()));
+        assert_eq!(inline_external_data(&file(deep), &mut reject), Err(MALFORMED.into()));
         assert!(describe(b"a text").is_err() && describe(b"").is_err());
     }
 }

@@ -11,12 +11,12 @@
 //! [`ImageError`] ends up in a row of `JOB.csv`, so it is one short line that says what to do.
 
 use dlc_resize::{FilterType, ResizeAlg};
-use dlc_util::memory::free_memory;
+use dlc_util::memory::available_memory;
 use image::DynamicImage;
 use image::metadata::Orientation;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::manifest::{Filter, Input, Manifest, Resize};
+use crate::manifest::{Filter, InputSpec, Manifest, Resize};
 
 mod decode;
 mod jpeg;
@@ -27,12 +27,12 @@ mod raw;
 pub use self::decode::{Format, decode};
 pub use self::orientation::tiff_value;
 use self::pixels::from_pixels;
-pub use self::pixels::put_on_white;
-pub use self::raw::{end, preview, segments};
+pub use self::pixels::composite_on_white;
+pub use self::raw::{jpeg_end, extract_preview, jpeg_segments};
 
 /// Version of the decoding pipeline. Increment it whenever some file decodes to different pixels,
 /// to invalidate cached results.
-pub const DECODING: u32 = 2;
+pub const DECODER_VERSION: u32 = 2;
 /// Maximum size of an image file in bytes.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum width or height of an image in pixels.
@@ -43,7 +43,7 @@ pub const PIXELS_MAX: u64 = 64 << 20;
 /// [`PIXELS_MAX`] pixels at 16 bytes each.
 pub const DECODED_BYTES_MAX: u64 = 32 * PIXELS_MAX;
 /// Images that need more memory than this are decoded one at a time.
-const LARGE_BYTES: u64 = PIXELS_MAX;
+const LARGE_IMAGE_BYTES: u64 = PIXELS_MAX;
 /// A JPEG is decoded at no less than this multiple of the target size, so that the resampling
 /// filter rather than DCT scaling determines the result. Equivalent to Pillow's `reducing_gap`.
 const REDUCING_GAP: u32 = 2;
@@ -61,7 +61,7 @@ pub enum ImageError {
     UnsupportedFormat(&'static str),
     /// The file uses a feature of the named format that the decoder lacks.
     #[error("this {0} variant is not supported: convert the file to PNG or JPEG")]
-    UnsupportedKind(&'static str),
+    UnsupportedVariant(&'static str),
     /// The file is HEIC or AVIF, and must be transcoded with [`crate::heif`] first.
     #[error(
         "nodes do not decode HEIC and AVIF images: use `classify`, which converts them, or \
@@ -90,13 +90,13 @@ pub enum ImageError {
         "decoding needs {0} MiB of memory, which is more than is free: close other programs, or \
          convert the file to JPEG"
     )]
-    NoMemory(u64),
+    OutOfMemory(u64),
     /// A file of the named format ends before its pixel data is complete.
     #[error("the {0} file is truncated: use the complete file")]
     Truncated(&'static str),
     /// The decoder rejected the file or panicked.
     #[error("the {format} file is corrupt ({reason}): use an intact copy")]
-    Damaged {
+    Corrupt {
         /// Name of the format.
         format: &'static str,
         /// The decoder's message, shortened to one line.
@@ -104,12 +104,12 @@ pub enum ImageError {
     },
     /// Resizing failed, for the given reason.
     #[error("the image cannot be resized ({0}): convert it to another size")]
-    Unscalable(String),
+    ResizeFailed(String),
 }
 
 /// Held while a large image is in memory, so that a process has only one at a time. `None` for
 /// small images.
-pub type Turn = Option<MutexGuard<'static, ()>>;
+pub type DecodePermit = Option<MutexGuard<'static, ()>>;
 
 /// Checks an image's dimensions before its pixels are decoded. `bytes` is the peak memory that
 /// decoding needs. For a large image, this blocks until no other one is in memory.
@@ -118,28 +118,28 @@ pub type Turn = Option<MutexGuard<'static, ()>>;
 ///
 /// [`ImageError::TooLarge`] if a limit is exceeded, or [`ImageError::OutOfMemory`] if too little
 /// memory is free.
-pub fn check_size((width, height): (u32, u32), bytes: u64) -> Result<Turn, ImageError> {
-    static LARGE: Mutex<()> = Mutex::new(());
+pub fn check_size((width, height): (u32, u32), bytes: u64) -> Result<DecodePermit, ImageError> {
+    static LARGE_IMAGE_LOCK: Mutex<()> = Mutex::new(());
     let pixels = u64::from(width) * u64::from(height);
     if width.max(height) > SIDE_MAX || pixels > PIXELS_MAX || bytes > DECODED_BYTES_MAX {
         return Err(ImageError::TooLarge { width, height });
     }
-    let turn = (bytes > LARGE_BYTES).then(|| LARGE.lock());
-    if turn.is_some() && free_memory().is_some_and(|free| free < bytes) {
-        return Err(ImageError::NoMemory(bytes >> 20));
+    let permit = (bytes > LARGE_IMAGE_BYTES).then(|| LARGE_IMAGE_LOCK.lock());
+    if permit.is_some() && available_memory().is_some_and(|free| free < bytes) {
+        return Err(ImageError::OutOfMemory(bytes >> 20));
     }
-    Ok(turn)
+    Ok(permit)
 }
 
 /// Builds an [`ImageError::Corrupt`], reducing the decoder's message to one short line.
-fn damaged(format: &'static str, message: &str) -> ImageError {
+fn corrupt(format: &'static str, message: &str) -> ImageError {
     let reason = message
         .trim()
         .chars()
         .map(|c| if c.is_control() || c == '"' { ' ' } else { c })
         .take(REASON_LENGTH_MAX)
         .collect();
-    ImageError::Damaged { format, reason }
+    ImageError::Corrupt { format, reason }
 }
 
 /// Decodes an image file and converts it to the input tensor that `manifest` describes.
@@ -149,10 +149,10 @@ fn damaged(format: &'static str, message: &str) -> ImageError {
 /// # Errors
 ///
 /// Fails if the file is not a supported image, is corrupt, or is too large.
-pub fn prepare(bytes: &[u8], manifest: &Manifest) -> Result<Vec<f32>, ImageError> {
-    let mut numbers = Vec::with_capacity(manifest.input.len());
-    prepare_into(bytes, manifest, &mut numbers)?;
-    Ok(numbers)
+pub fn preprocess_image(bytes: &[u8], manifest: &Manifest) -> Result<Vec<f32>, ImageError> {
+    let mut tensor = Vec::with_capacity(manifest.input.len());
+    preprocess_into(bytes, manifest, &mut tensor)?;
+    Ok(tensor)
 }
 
 /// Like [`preprocess_image`], but appends to `tensor`.
@@ -160,15 +160,15 @@ pub fn prepare(bytes: &[u8], manifest: &Manifest) -> Result<Vec<f32>, ImageError
 /// # Errors
 ///
 /// As for [`preprocess_image`]. On error, `tensor` is unchanged.
-pub fn prepare_into(
+pub fn preprocess_into(
     bytes: &[u8],
     manifest: &Manifest,
-    numbers: &mut Vec<f32>,
+    tensor: &mut Vec<f32>,
 ) -> Result<(), ImageError> {
     let image = crop(bytes, &manifest.input)?;
     let channels = image.color().channel_count();
     let Manifest { mean, std, .. } = manifest;
-    append_planes(image.as_bytes(), channels, mean, std, numbers);
+    append_planes(image.as_bytes(), channels, mean, std, tensor);
     Ok(())
 }
 
@@ -177,37 +177,37 @@ pub fn prepare_into(
 /// # Errors
 ///
 /// As for [`preprocess_image`].
-pub fn crop(bytes: &[u8], input: &Input) -> Result<DynamicImage, ImageError> {
+pub fn crop(bytes: &[u8], input: &InputSpec) -> Result<DynamicImage, ImageError> {
     let decoded = decode::decode_as_stored(bytes, Some(input))?;
     // Hold the permit until the full-size image has been dropped.
-    let _turn = decoded.turn;
-    fit(decoded.image, decoded.size, decoded.orientation, input)
+    let _permit = decoded.permit;
+    resize_and_crop(decoded.image, decoded.original_size, decoded.orientation, input)
 }
 
 /// Appends one normalized plane per element of `mean`.
 ///
 /// Alpha, the last of 2 or 4 channels, is dropped. A grayscale image is replicated to all planes.
 /// Color is converted to grayscale here, after resizing, because there are fewer pixels by then.
-fn append_planes(pixels: &[u8], channels: u8, mean: &[f32], std: &[f32], numbers: &mut Vec<f32>) {
-    for (plane, (mean_of_plane, std)) in mean.iter().zip(std).enumerate() {
+fn append_planes(pixels: &[u8], channels: u8, mean: &[f32], std: &[f32], tensor: &mut Vec<f32>) {
+    for (plane, (plane_mean, std)) in mean.iter().zip(std).enumerate() {
         // (value / 255 - mean) / std, rearranged to avoid slow divisions. The result differs by one
         // or two ulps.
         let scale = 1.0 / (255.0 * std);
-        let shift = -mean_of_plane / std;
-        let number = |value: u8| f32::from(value) * scale + shift;
+        let shift = -plane_mean / std;
+        let normalize = |value: u8| f32::from(value) * scale + shift;
         let plane = plane.min(2);
         let bits = 8 * plane as u32;
-        let threes = pixels.as_chunks::<3>().0.iter();
-        let fours = pixels.as_chunks::<4>().0.iter();
+        let rgb = pixels.as_chunks::<3>().0.iter();
+        let rgba = pixels.as_chunks::<4>().0.iter();
         match (channels, mean.len()) {
-            (1, _) => numbers.extend(pixels.iter().map(|pixel| number(*pixel))),
-            (2, _) => numbers.extend(pixels.iter().step_by(2).map(|pixel| number(*pixel))),
-            (3, 1) => numbers.extend(threes.map(|pixel| number(to_grey(pixel)))),
-            (3, _) => numbers.extend(threes.map(|pixel| number(pixel[plane]))),
-            (_, 1) => numbers.extend(fours.map(|pixel| number(to_grey(pixel)))),
+            (1, _) => tensor.extend(pixels.iter().map(|pixel| normalize(*pixel))),
+            (2, _) => tensor.extend(pixels.iter().step_by(2).map(|pixel| normalize(*pixel))),
+            (3, 1) => tensor.extend(rgb.map(|pixel| normalize(to_luma(pixel)))),
+            (3, _) => tensor.extend(rgb.map(|pixel| normalize(pixel[plane]))),
+            (_, 1) => tensor.extend(rgba.map(|pixel| normalize(to_luma(pixel)))),
             // Extracting the channel from a 32-bit word with an unchecked shift lets the compiler
             // vectorize the loop.
-            (_, _) => numbers.extend(fours.map(|pixel| {
+            (_, _) => tensor.extend(rgba.map(|pixel| {
                 let value = u32::from_le_bytes(*pixel).wrapping_shr(bits) & 0xff;
                 value as i32 as f32 * scale + shift
             })),
@@ -217,7 +217,7 @@ fn append_planes(pixels: &[u8], channels: u8, mean: &[f32], std: &[f32], numbers
 
 /// Converts RGB to luma with the ITU-R BT.601 weights, as Pillow and JPEG do. The `image` crate
 /// uses BT.709 instead.
-fn to_grey<const N: usize>(pixel: &[u8; N]) -> u8 {
+fn to_luma<const N: usize>(pixel: &[u8; N]) -> u8 {
     let [red, green, blue] = [pixel[0], pixel[1], pixel[2]].map(u32::from);
     // The result is below 256, because the weights sum to 65,536.
     ((red * 19_595 + green * 38_470 + blue * 7_471 + 0x8000) >> 16) as u8
@@ -226,54 +226,54 @@ fn to_grey<const N: usize>(pixel: &[u8; N]) -> u8 {
 /// A fractional range of pixels along one axis of an image.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Span {
-    from: f64,
+    start: f64,
     length: f64,
 }
 
 impl Span {
-    fn all(side: u32) -> Span {
-        Span { from: 0.0, length: side.into() }
+    fn full(side: u32) -> Span {
+        Span { start: 0.0, length: side.into() }
     }
 
     /// Returns the source range that becomes the central `crop` pixels when an axis of `extent`
     /// pixels is resized to `resized`.
-    fn middle(whole: u32, scaled: u32, wanted: u32, rounds_down: bool) -> Span {
-        let scale = f64::from(whole) / f64::from(scaled);
-        let margin =
-            if rounds_down { scaled.saturating_sub(wanted) / 2 } else { margin(scaled, wanted) };
-        let from = f64::from(margin) * scale;
-        Span { from, length: f64::from(wanted) * scale }.within(whole)
+    fn center_crop(extent: u32, resized: u32, crop: u32, rounds_down: bool) -> Span {
+        let scale = f64::from(extent) / f64::from(resized);
+        let offset =
+            if rounds_down { resized.saturating_sub(crop) / 2 } else { crop_offset(resized, crop) };
+        let start = f64::from(offset) * scale;
+        Span { start, length: f64::from(crop) * scale }.clamped(extent)
     }
 
     /// Returns the same range, measured from the opposite edge.
-    fn mirrored(self, whole: u32) -> Span {
-        let from = f64::from(whole) - self.from - self.length;
-        Span { from, ..self }.within(whole)
+    fn mirrored(self, extent: u32) -> Span {
+        let start = f64::from(extent) - self.start - self.length;
+        Span { start, ..self }.clamped(extent)
     }
 
     /// Clamps the range to the image, which rounding errors can make it overshoot.
-    fn within(self, whole: u32) -> Span {
-        let whole = f64::from(whole);
-        let from = self.from.max(0.0);
-        let mut length = self.length.min(whole - from);
-        if from + length > whole {
+    fn clamped(self, extent: u32) -> Span {
+        let extent = f64::from(extent);
+        let start = self.start.max(0.0);
+        let mut length = self.length.min(extent - start);
+        if start + length > extent {
             length = length.next_down();
         }
-        Span { from, length }
+        Span { start, length }
     }
 }
 
 /// Returns the offset of a centered crop. Halves round to even, like Python's `round`, which
 /// torchvision's `CenterCrop` uses.
-fn margin(whole: u32, wanted: u32) -> u32 {
-    let surplus = whole.saturating_sub(wanted);
+fn crop_offset(extent: u32, crop: u32) -> u32 {
+    let surplus = extent.saturating_sub(crop);
     let half = surplus / 2;
     half + (surplus % 2) * (half % 2)
 }
 
 /// Returns the width and height after resizing the shorter side to `side`. The longer side is
 /// rounded down, as in torchvision's `Resize`.
-fn scaled_size(width: u32, height: u32, side: u32) -> (u32, u32) {
+fn resized_size(width: u32, height: u32, side: u32) -> (u32, u32) {
     let shorter = width.min(height).max(1);
     let scaled = |pixels: u32| {
         let scaled = u64::from(pixels) * u64::from(side) / u64::from(shorter);
@@ -284,7 +284,7 @@ fn scaled_size(width: u32, height: u32, side: u32) -> (u32, u32) {
 
 /// Decomposes an EXIF orientation into `(transposed, columns_reversed, rows_reversed)`, where
 /// columns and rows are those of the stored image.
-fn transformation(orientation: Orientation) -> (bool, bool, bool) {
+fn decompose_orientation(orientation: Orientation) -> (bool, bool, bool) {
     match orientation {
         Orientation::NoTransforms => (false, false, false),
         Orientation::FlipHorizontal => (false, true, false),
@@ -298,8 +298,8 @@ fn transformation(orientation: Orientation) -> (bool, bool, bool) {
 }
 
 /// Returns the minimum length of the shorter side at which an image may be decoded for `input`.
-fn side_min(input: &Input) -> u32 {
-    let side = match input.scaling() {
+fn decoded_side_min(input: &InputSpec) -> u32 {
+    let side = match input.effective_resize() {
         // These filters sample individual source pixels, so they need the full resolution.
         _ if matches!(input.filter, Filter::Nearest | Filter::Linear) => u32::MAX,
         Resize::Shorter(side) => side,
@@ -312,70 +312,70 @@ fn side_min(input: &Input) -> u32 {
 ///
 /// The crop is computed on the upright image and then mapped back to the stored orientation.
 /// `decoded_size` is smaller than `original_size` if the file was decoded at a reduced scale.
-fn kept(
-    stored: (u32, u32),
-    size: (u32, u32),
+fn crop_region(
+    decoded_size: (u32, u32),
+    original_size: (u32, u32),
     orientation: Orientation,
-    input: &Input,
+    input: &InputSpec,
 ) -> [Span; 2] {
-    let (transposed, columns_reversed, rows_reversed) = transformation(orientation);
-    let upright = turned(stored, transposed);
-    let size = turned(size, transposed);
-    let scaled = match input.scaling() {
-        Resize::Shorter(side) => scaled_size(size.0, size.1, side),
+    let (transposed, columns_reversed, rows_reversed) = decompose_orientation(orientation);
+    let upright = swap_if(decoded_size, transposed);
+    let original_size = swap_if(original_size, transposed);
+    let resized = match input.effective_resize() {
+        Resize::Shorter(side) => resized_size(original_size.0, original_size.1, side),
         Resize::Exact([height, width]) => (width, height),
     };
-    let across = Span::middle(upright.0, scaled.0, input.width, input.rounds_down);
-    let down = Span::middle(upright.1, scaled.1, input.height, input.rounds_down);
-    let (mut columns, mut rows) = turned((across, down), transposed);
+    let horizontal = Span::center_crop(upright.0, resized.0, input.width, input.rounds_down);
+    let vertical = Span::center_crop(upright.1, resized.1, input.height, input.rounds_down);
+    let (mut columns, mut rows) = swap_if((horizontal, vertical), transposed);
     if columns_reversed {
-        columns = columns.mirrored(stored.0);
+        columns = columns.mirrored(decoded_size.0);
     }
     if rows_reversed {
-        rows = rows.mirrored(stored.1);
+        rows = rows.mirrored(decoded_size.1);
     }
     [columns, rows]
 }
 
-fn turned<T>((across, down): (T, T), transposed: bool) -> (T, T) {
-    if transposed { (down, across) } else { (across, down) }
+fn swap_if<T>((horizontal, vertical): (T, T), transposed: bool) -> (T, T) {
+    if transposed { (vertical, horizontal) } else { (horizontal, vertical) }
 }
 
 /// Returns how many rows must be decoded to cover the crop. The arguments are the same as for
 /// [`crop_region`].
 fn rows_needed(
-    stored: (u32, u32),
-    size: (u32, u32),
+    decoded_size: (u32, u32),
+    original_size: (u32, u32),
     orientation: Orientation,
-    input: &Input,
+    input: &InputSpec,
 ) -> u32 {
-    let [_, rows] = kept(stored, size, orientation, input);
+    let [_, rows] = crop_region(decoded_size, original_size, orientation, input);
     // The widest filter (Lanczos) has a radius of 3 pixels in the coarser of the two images.
     let scale = rows.length / f64::from(input.height.min(input.width));
-    let end = rows.from + rows.length + 3.0 * scale.max(1.0);
-    stored.1.min(end.ceil() as u32 + 1)
+    let end = rows.start + rows.length + 3.0 * scale.max(1.0);
+    decoded_size.1.min(end.ceil() as u32 + 1)
 }
 
 /// Resizes, center-crops and orients an image. Only the cropped region is resized and rotated.
 /// `original_size` is the size declared in the file, which may be larger than `image`.
-fn fit(
+fn resize_and_crop(
     image: DynamicImage,
-    size: (u32, u32),
+    original_size: (u32, u32),
     orientation: Orientation,
-    input: &Input,
+    input: &InputSpec,
 ) -> Result<DynamicImage, ImageError> {
-    let stored = (image.width(), image.height());
-    let transposed = transformation(orientation).0;
-    let kept = kept(stored, size, orientation, input);
-    let wanted = turned((input.width, input.height), transposed);
-    let all = [stored.0, stored.1].map(Span::all);
-    let mut fitted = if kept == all && stored == wanted {
+    let decoded_size = (image.width(), image.height());
+    let transposed = decompose_orientation(orientation).0;
+    let region = crop_region(decoded_size, original_size, orientation, input);
+    let target_size = swap_if((input.width, input.height), transposed);
+    let full = [decoded_size.0, decoded_size.1].map(Span::full);
+    let mut cropped = if region == full && decoded_size == target_size {
         image
     } else {
-        scale(&image, kept, wanted, transposed, input.filter)?
+        scale(&image, region, target_size, transposed, input.filter)?
     };
-    fitted.apply_orientation(orientation);
-    Ok(fitted)
+    cropped.apply_orientation(orientation);
+    Ok(cropped)
 }
 
 /// Resizes a region of an image to `size`.
@@ -401,15 +401,15 @@ fn scale(
     };
     let scale = |image: &DynamicImage, columns: Span, rows: Span, size| {
         let channels = image.color().channel_count();
-        let stored = dlc_resize::Image {
+        let source = dlc_resize::Image {
             pixels: image.as_bytes(),
             channels,
             size: (image.width(), image.height()),
         };
-        let from = (columns.from, rows.from);
+        let start = (columns.start, rows.start);
         let length = (columns.length, rows.length);
-        let pixels = dlc_resize::scale(&stored, from, length, algorithm, size);
-        let pixels = pixels.map_err(|error| ImageError::Unscalable(error.to_string()))?;
+        let pixels = dlc_resize::resize(&source, start, length, algorithm, size);
+        let pixels = pixels.map_err(|error| ImageError::ResizeFailed(error.to_string()))?;
         Ok(from_pixels(channels, size, pixels).expect("the buffer matches the dimensions"))
     };
     if !matches!(filter, Filter::Bicubic | Filter::Lanczos) {
@@ -417,11 +417,11 @@ fn scale(
     }
     let (width, height) = (image.width(), image.height());
     if is_transposed {
-        let first = scale(image, Span::all(width), rows, (width, size.1))?;
-        return scale(&first, columns, Span::all(size.1), size);
+        let intermediate = scale(image, Span::full(width), rows, (width, size.1))?;
+        return scale(&intermediate, columns, Span::full(size.1), size);
     }
-    let first = scale(image, columns, Span::all(height), (size.0, height))?;
-    scale(&first, Span::all(size.0), rows, size)
+    let intermediate = scale(image, columns, Span::full(height), (size.0, height))?;
+    scale(&intermediate, Span::full(size.0), rows, size)
 }
 
 #[cfg(test)]

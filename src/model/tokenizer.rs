@@ -8,84 +8,84 @@ use std::collections::HashMap;
 use unicode_normalization::UnicodeNormalization as _;
 
 /// The text encoder's fixed sequence length, in tokens.
-pub const LENGTH: usize = 64;
+pub const SEQUENCE_LENGTH: usize = 64;
 /// The end-of-sequence token, which also serves as padding.
-const END: i64 = 1;
+const EOS: i64 = 1;
 /// Marks the start of each word, including the first.
-const SPACE: char = '\u{2581}';
+const WORD_BOUNDARY: char = '\u{2581}';
 /// An out-of-vocabulary character scores this much below the lowest-scoring piece. It is encoded as
 /// one token per UTF-8 byte.
-const UNKNOWN: f64 = 10.0;
+const UNKNOWN_PENALTY: f64 = 10.0;
 
 /// Converts text to token IDs.
-pub struct Tokens {
+pub struct Tokenizer {
     /// The token ID and the score of each piece.
     pieces: HashMap<String, (i64, f64)>,
     /// Length of the longest piece, in characters.
-    longest: usize,
-    lowest: f64,
+    piece_length_max: usize,
+    score_min: f64,
 }
 
-impl Tokens {
+impl Tokenizer {
     /// Parses a vocabulary with one `SCORE<tab>PIECE` line per token, in the order of token IDs.
     /// Returns `None` if it is empty or malformed.
-    pub fn parse(table: &str) -> Option<Tokens> {
-        let pieces = table.lines().zip(0..).map(|(line, number)| {
+    pub fn parse(vocabulary: &str) -> Option<Tokenizer> {
+        let pieces = vocabulary.lines().zip(0..).map(|(line, id)| {
             let (score, piece) = line.split_once('\t')?;
-            Some((piece.into(), (number, score.parse().ok()?)))
+            Some((piece.into(), (id, score.parse().ok()?)))
         });
         let pieces: HashMap<String, (i64, f64)> = pieces.collect::<Option<_>>()?;
-        let longest = pieces.keys().map(|piece| piece.chars().count()).max()?;
+        let piece_length_max = pieces.keys().map(|piece| piece.chars().count()).max()?;
         let scores = pieces.values().map(|(_, score)| *score);
-        Some(Tokens { longest, lowest: scores.fold(0.0, f64::min), pieces })
+        Some(Tokenizer { piece_length_max, score_min: scores.fold(0.0, f64::min), pieces })
     }
 
     /// Tokenizes a text, using the Viterbi algorithm to find the highest-scoring segmentation.
     ///
     /// The text is first lowercased, stripped of ASCII punctuation and normalized to NFKC. The
     /// result is truncated or padded, and always ends with the end-of-sequence token.
-    pub fn of(&self, text: &str) -> [i64; LENGTH] {
+    pub fn encode(&self, text: &str) -> [i64; SEQUENCE_LENGTH] {
         let text = text.to_lowercase();
         let text = text.chars().filter(|it| !it.is_ascii_punctuation());
         let text: String = text.nfkc().collect();
         let words =
-            text.split_whitespace().flat_map(|word| std::iter::once(SPACE).chain(word.chars()));
-        let letters: Vec<char> = words.collect();
+            text.split_whitespace().flat_map(|word| std::iter::once(WORD_BOUNDARY).chain(word.chars()));
+        let chars: Vec<char> = words.collect();
         // For each prefix: its best total score, and the start of its last piece.
         let mut best = vec![(0.0, 0)];
-        for end in 1..=letters.len() {
-            let begins = end.saturating_sub(self.longest)..end;
-            let known = begins.filter_map(|begin| {
-                let (_, score) = self.piece(&letters[begin..end])?;
-                Some((best[begin].0 + score, begin))
+        for end in 1..=chars.len() {
+            let starts = end.saturating_sub(self.piece_length_max)..end;
+            let known = starts.filter_map(|start| {
+                let (_, score) = self.piece(&chars[start..end])?;
+                Some((best[start].0 + score, start))
             });
-            let unknown = (best[end - 1].0 + self.lowest - UNKNOWN, end - 1);
+            let unknown = (best[end - 1].0 + self.score_min - UNKNOWN_PENALTY, end - 1);
             best.push(known.fold(unknown, |a, b| if b.0 > a.0 { b } else { a }));
         }
-        let (mut end, mut parts) = (letters.len(), Vec::new());
+        let (mut end, mut segments) = (chars.len(), Vec::new());
         while end > 0 {
-            let begin = best[end].1;
-            parts.push(&letters[begin..end]);
-            end = begin;
+            let start = best[end].1;
+            segments.push(&chars[start..end]);
+            end = start;
         }
-        let mut tokens = [END; LENGTH];
-        let numbers = parts.into_iter().rev().flat_map(|part| self.numbers(part));
-        for (token, number) in tokens[..LENGTH - 1].iter_mut().zip(numbers) {
-            *token = number;
+        let mut tokens = [EOS; SEQUENCE_LENGTH];
+        let ids = segments.into_iter().rev().flat_map(|segment| self.ids(segment));
+        for (token, id) in tokens[..SEQUENCE_LENGTH - 1].iter_mut().zip(ids) {
+            *token = id;
         }
         tokens
     }
 
-    fn piece(&self, letters: &[char]) -> Option<(i64, f64)> {
-        self.pieces.get(&letters.iter().collect::<String>()).copied()
+    fn piece(&self, chars: &[char]) -> Option<(i64, f64)> {
+        self.pieces.get(&chars.iter().collect::<String>()).copied()
     }
 
     /// Returns the token ID of a piece, or the byte-fallback IDs of an unknown character.
-    fn numbers(&self, part: &[char]) -> Vec<i64> {
-        if let Some((number, _)) = self.piece(part) {
-            return vec![number];
+    fn ids(&self, segment: &[char]) -> Vec<i64> {
+        if let Some((id, _)) = self.piece(segment) {
+            return vec![id];
         }
-        let bytes = part.iter().collect::<String>().into_bytes();
+        let bytes = segment.iter().collect::<String>().into_bytes();
         let byte = |byte| self.pieces.get(&format!("<0x{byte:02X}>"));
         bytes.into_iter().filter_map(byte).map(|it| it.0).collect()
     }
@@ -96,19 +96,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_becomes_the_pieces_with_the_best_sum() {
-        let table = "0\t<pad>\n0\t</s>\n-3\t\u{2581}a\n-9\t\u{2581}\n-4\t\u{2581}rose\n-5\tro\n-6\tse\n-1\t<0xC3>\n-1\t<0x9F>\n-2\ts";
-        let tokens = Tokens::parse(table).expect("valid");
-        let of = |text: &str| {
-            let all = tokens.of(text);
-            let end = all.iter().position(|it| *it == END).expect("an end-of-sequence token");
-            assert!(all[end..].iter().all(|it| *it == END));
-            all[..end].to_vec()
+    fn encode_picks_the_highest_scoring_segmentation() {
+        let vocabulary = "0\t<pad>\n0\t</s>\n-3\t\u{2581}a\n-9\t\u{2581}\n-4\t\u{2581}rose\n-5\tro\n-6\tse\n-1\t<0xC3>\n-1\t<0x9F>\n-2\ts";
+        let tokenizer = Tokenizer::parse(vocabulary).expect("valid");
+        let encode = |text: &str| {
+            let ids = tokenizer.encode(text);
+            let end = ids.iter().position(|it| *it == EOS).expect("an end-of-sequence token");
+            assert!(ids[end..].iter().all(|it| *it == EOS));
+            ids[..end].to_vec()
         };
-        assert_eq!(of("A  rose!"), [2, 4]);
-        assert_eq!(of("roses"), [4, 9]);
-        assert_eq!(of("ß"), [3, 7, 8]);
-        assert!(of("").is_empty());
-        assert_eq!(of(&"a ".repeat(99)).len(), LENGTH - 1);
+        assert_eq!(encode("A  rose!"), [2, 4]);
+        assert_eq!(encode("roses"), [4, 9]);
+        assert_eq!(encode("ß"), [3, 7, 8]);
+        assert!(encode("").is_empty());
+        assert_eq!(encode(&"a ".repeat(99)).len(), SEQUENCE_LENGTH - 1);
     }
 }

@@ -8,77 +8,77 @@ use std::time::Duration;
 use dlc_protocol::client::{Refusal, Reply};
 use dlc_protocol::peer::{Change, LogCommand, PeerMessage};
 use dlc_protocol::scheduler::{Model, ModelFiles};
-use dlc_protocol::sdfs::{Located, StoreMessage};
-use dlc_protocol::types::{FileName, RequestId, Server, Time, Version, View, WallTime};
-use dlc_raft::Consensus;
+use dlc_protocol::sdfs::{LocatedBlob, SdfsMessage};
+use dlc_protocol::types::{FileName, RequestId, ServerId, Time, Version, View, WallTime};
+use dlc_raft::Raft;
 use dlc_sdfs::catalog::VersionRecord;
 
 use crate::io::{Output, RequestToken};
-use crate::state::State;
+use crate::state::ReplicatedState;
 
 /// The part of a node that its coordinator borrows on every call.
 pub struct Context {
     /// This node's identity.
-    pub me: Server,
+    pub me: ServerId,
     /// The time of the latest event. It never goes backwards.
     pub now: Time,
     /// One instant on both the monotonic and the wall clock.
-    pub(super) wall: (Time, WallTime),
+    pub(super) clock_origin: (Time, WallTime),
     /// When the last log entry was applied.
-    pub(super) applied: Time,
+    pub(super) applied_at: Time,
     /// This node's Raft instance.
-    pub consensus: Consensus,
+    pub raft: Raft,
     /// The state as of the last applied entry.
-    pub state: State,
+    pub state: ReplicatedState,
     /// The latest membership view.
     pub view: View,
     /// The members that this node cannot connect to.
-    pub unreachable: BTreeSet<Server>,
+    pub unreachable: BTreeSet<ServerId>,
     /// During a graceful shutdown: the waiting client and its deadline.
     pub stopping: Option<(RequestToken, Time)>,
     /// The outputs that the driver has not polled yet.
     pub outputs: VecDeque<Output>,
     /// This node's messages to itself.
-    pub(super) local: VecDeque<PeerMessage>,
+    pub(super) loopback: VecDeque<PeerMessage>,
 }
 
 impl Context {
     /// Returns the current wall-clock time, for display only.
     pub fn wall_now(&self) -> WallTime {
-        WallTime(self.wall.1.0 + self.now.since(self.wall.0).as_millis() as u64)
+        WallTime(self.clock_origin.1.0 + self.now.since(self.clock_origin.0).as_millis() as u64)
     }
 
     /// Returns the cluster's uptime. A new leader continues from the last applied entry.
     pub fn uptime(&self) -> Duration {
-        self.state.jobs.uptime + self.now.since(self.applied)
+        self.state.jobs.uptime + self.now.since(self.applied_at)
     }
 
     /// Proposes a change to the log. The proposal is dropped silently if this node has just lost
     /// its leadership, which Raft reports separately.
     pub fn propose(&mut self, request: Option<RequestId>, change: impl Into<Change>) {
-        let command = self.command(request, change.into());
-        let _ = self.consensus.propose(self.now, command);
+        let command = self.encode_command(request, change.into());
+        let _ = self.raft.propose(self.now, command);
     }
 
     /// Encodes a change as the payload of a log entry.
-    pub(super) fn command(&self, request: Option<RequestId>, change: Change) -> Arc<[u8]> {
+    pub(super) fn encode_command(&self, request: Option<RequestId>, change: Change) -> Arc<[u8]> {
         let uptime = self.uptime();
         LogCommand { request, uptime, change }.encode()
     }
 
     /// Queues a message for a member, which may be this node itself.
-    pub fn send(&mut self, to: Server, message: PeerMessage) {
+    pub fn send(&mut self, to: ServerId, message: PeerMessage) {
         if to == self.me {
-            self.local.push_back(message);
+            self.loopback.push_back(message);
         } else {
             self.outputs.push_back(Output::Send { to, message });
         }
     }
 
     /// Sends a report about local replicas to the coordinator, if one is known.
-    pub(super) fn report(&mut self, report: StoreMessage) {
-        if let Some(leader) = self.consensus.leader().cloned() {
-            self.send(leader, PeerMessage::Store(report));
+    pub(super) fn report(&mut self, report: SdfsMessage) {
+        if let Some(leader) = self.raft.leader().cloned() {
+            self.send(leader, PeerMessage::Sdfs(report));
         }
     }
 
@@ -88,18 +88,18 @@ impl Context {
     }
 
     /// Returns the blob of `record` with its live holders.
-    pub fn located(&self, record: &VersionRecord) -> Located {
-        Located::at(&record.blob, &record.replicas, &self.view)
+    pub fn locate_blob(&self, record: &VersionRecord) -> LocatedBlob {
+        LocatedBlob::from_holders(&record.blob, &record.replicas, &self.view)
     }
 
     /// Like [`Context::locate_blob`], with the version number.
-    pub fn located_version(&self, record: &VersionRecord) -> (Version, Located) {
-        (record.version, self.located(record))
+    pub fn locate_version(&self, record: &VersionRecord) -> (Version, LocatedBlob) {
+        (record.version, self.locate_blob(record))
     }
 
     /// Locates the files of a published model. Returns `None` if the catalog no longer has them.
     pub fn model_files(&self, model: &Model) -> Option<ModelFiles> {
-        let located = |blob| Some(self.located(self.state.catalog.record(blob)?));
+        let located = |blob| Some(self.locate_blob(self.state.catalog.record(blob)?));
         Some(ModelFiles {
             name: model.name.clone(),
             digest: model.digest,
@@ -109,8 +109,8 @@ impl Context {
     }
 
     /// Locates the newest versions of a file, according to this node's state.
-    pub fn locate(&self, name: &FileName, newest: u64) -> Reply {
-        let versions = self.state.catalog.versions(name, newest);
+    pub fn locate(&self, name: &FileName, max_versions: u64) -> Reply {
+        let versions = self.state.catalog.versions(name, max_versions);
         if versions.is_empty() {
             return match name.job().and_then(|id| self.state.jobs.job(id)) {
                 Some(job) if !self.state.catalog.has_been_put(name) => {
@@ -119,13 +119,13 @@ impl Context {
                 _ => Reply::Refused(Refusal::NotFound(name.clone())),
             };
         }
-        let located = versions.iter().map(|record| self.located_version(record));
-        let located: Vec<(Version, Located)> = located.collect();
+        let located = versions.iter().map(|record| self.locate_version(record));
+        let located: Vec<(Version, LocatedBlob)> = located.collect();
         let lost = located.iter().position(|(_, it)| it.sources.is_empty());
         match lost.map(|at| versions[at]) {
             Some(record) => {
                 let holders = record.replicas.iter();
-                Reply::Refused(Refusal::NoCopies {
+                Reply::Refused(Refusal::NoReplicas {
                     name: name.clone(),
                     version: record.version,
                     holders: holders.map(|server| server.node.clone()).collect(),

@@ -6,37 +6,37 @@
 //! surviving catalog has never contained, and the coordinator adopts them as the newest versions.
 
 use dlc_protocol::client::PUT_FILES_MAX;
-use dlc_protocol::sdfs::StoreMessage;
+use dlc_protocol::sdfs::SdfsMessage;
 use dlc_sdfs::catalog::{Catalog, VersionRecord};
 
 use crate::Node;
 
 impl Node {
     /// Remembers the files of the `previous` catalog, which is being discarded with its log.
-    pub(super) fn keep_discarded(&mut self, former: &Catalog) {
+    pub(super) fn salvage_files(&mut self, previous: &Catalog) {
         log::warn!(
             "this node's log has diverged from the cluster's and is being replaced. Files known \
              only to this node become the newest versions; its own deletions and jobs are lost"
         );
         // Skip result files: a job of the cluster may have the same id, and needs that file name.
         let is_file = |record: &&VersionRecord| !record.deleted && !record.blob.name.is_reserved();
-        let files = former.records().filter(is_file);
-        self.discarded.extend(files.map(|record| self.ctx.located_version(record)));
+        let files = previous.records().filter(is_file);
+        self.discarded.extend(files.map(|record| self.ctx.locate_version(record)));
     }
 
     /// Reports the salvaged files that the coordinator's catalog has never contained.
     pub(super) fn report_discarded(&mut self) {
         // The local catalog is incomplete until an entry of the leader's term has been applied.
-        if self.ctx.consensus.leader().is_none() || self.ctx.state.term != self.ctx.consensus.term()
+        if self.ctx.raft.leader().is_none() || self.ctx.state.term != self.ctx.raft.term()
         {
             return;
         }
         let catalog = &self.ctx.state.catalog;
-        self.discarded.retain(|(version, file)| !catalog.has_had(*version, &file.blob));
+        self.discarded.retain(|(version, file)| !catalog.has_ever_contained(*version, &file.blob));
         if self.discarded.is_empty() {
             return;
         }
         let files = self.discarded.iter().take(PUT_FILES_MAX).cloned();
-        self.ctx.report(StoreMessage::Discarded(files.collect()));
+        self.ctx.report(SdfsMessage::Discarded(files.collect()));
     }
 }

@@ -7,46 +7,46 @@ use std::time::Duration;
 
 use dlc_protocol::client::{Refusal, Reply, Request};
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
+use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::types::{DiskState, NodeId, Server, Time};
+use dlc_protocol::types::{DiskState, NodeId, ServerId, Time};
 
 use crate::Node;
 use crate::io::RequestToken;
 
 /// How long a request waits for the coordinator's reply.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request waits while no leader is known. Long enough for several elections.
-const LEADERLESS_PATIENCE: Duration = Duration::from_secs(4);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(4);
 /// A request without a reply is retransmitted after this time, in case either was lost.
-const RESEND: Duration = Duration::from_millis(1000);
+const RESEND_INTERVAL: Duration = Duration::from_millis(1000);
 /// The delay before retrying a request that the coordinator was not ready for.
-const NOT_READY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of pending requests per node. Further ones are refused as busy (backpressure).
 const PENDING_MAX: usize = 1024;
 
 #[derive(Clone, Debug)]
-struct Pending {
+struct PendingRequest {
     client: RequestToken,
     request: Request,
-    since: Time,
+    enqueued_at: Time,
     send_at: Time,
 }
 
-impl Pending {
+impl PendingRequest {
     /// Returns when the request times out, which is sooner while no leader is known.
     fn deadline(&self, leaderless_since: Option<Time>) -> Time {
-        let deadline = self.since + PATIENCE;
+        let deadline = self.enqueued_at + REQUEST_TIMEOUT;
         leaderless_since
-            .map_or(deadline, |since| deadline.min(self.since.max(since) + LEADERLESS_PATIENCE))
+            .map_or(deadline, |since| deadline.min(self.enqueued_at.max(since) + LEADERLESS_TIMEOUT))
     }
 }
 
 /// The requests of this node's clients that wait for the leader.
 #[derive(Clone, Debug)]
 pub struct Gateway {
-    next: u64,
-    pending: BTreeMap<u64, Pending>,
+    last_token: u64,
+    pending: BTreeMap<u64, PendingRequest>,
     leaderless_since: Option<Time>,
 }
 
@@ -54,7 +54,7 @@ impl Gateway {
     /// Creates a gateway that knows no leader. Tokens count up from `base`, which must be random so
     /// that replies meant for an earlier process are ignored.
     pub fn new(base: u64, now: Time) -> Gateway {
-        Gateway { next: base, pending: BTreeMap::new(), leaderless_since: Some(now) }
+        Gateway { last_token: base, pending: BTreeMap::new(), leaderless_since: Some(now) }
     }
 
     /// Queues a request. Returns false if the queue is full.
@@ -62,15 +62,15 @@ impl Gateway {
         if self.pending.len() >= PENDING_MAX {
             return false;
         }
-        self.next = self.next.wrapping_add(1);
-        let pending = Pending { client, request, since: now, send_at: now };
-        self.pending.insert(self.next, pending);
+        self.last_token = self.last_token.wrapping_add(1);
+        let pending = PendingRequest { client, request, enqueued_at: now, send_at: now };
+        self.pending.insert(self.last_token, pending);
         true
     }
 
     /// Handles a leader change: all requests are retransmitted as soon as a leader is known.
-    pub fn handle_leader(&mut self, now: Time, is_known: bool) {
-        self.leaderless_since = if is_known { None } else { self.leaderless_since.or(Some(now)) };
+    pub fn handle_leader(&mut self, now: Time, has_leader: bool) {
+        self.leaderless_since = if has_leader { None } else { self.leaderless_since.or(Some(now)) };
         for pending in self.pending.values_mut() {
             pending.send_at = now;
         }
@@ -79,7 +79,7 @@ impl Gateway {
     /// Schedules a retry, because the receiver was not the leader or was not ready.
     pub fn handle_retry(&mut self, now: Time, token: u64) {
         if let Some(pending) = self.pending.get_mut(&token) {
-            pending.send_at = now + NOT_READY;
+            pending.send_at = now + RETRY_DELAY;
         }
     }
 
@@ -89,20 +89,20 @@ impl Gateway {
     }
 
     /// Completes a request and returns its client, or `None` if it is no longer pending.
-    pub fn handle_answer(&mut self, token: u64) -> Option<RequestToken> {
+    pub fn handle_reply(&mut self, token: u64) -> Option<RequestToken> {
         self.pending.remove(&token).map(|pending| pending.client)
     }
 
     /// Returns the requests to send now, and schedules their retransmission. Call it only while a
     /// leader is known.
-    pub fn due(&mut self, now: Time) -> Vec<(u64, Request)> {
+    pub fn poll_due(&mut self, now: Time) -> Vec<(u64, Request)> {
         let mut due = Vec::new();
         for (token, pending) in &mut self.pending {
             if pending.send_at <= now {
-                pending.send_at = if failpoints::is(Bug::ResentAtOnce) {
+                pending.send_at = if failpoints::is_active(Failpoint::ResendWithoutDelay) {
                     now + Duration::from_micros(1)
                 } else {
-                    now + RESEND
+                    now + RESEND_INTERVAL
                 };
                 due.push((*token, pending.request.clone()));
             }
@@ -111,9 +111,9 @@ impl Gateway {
     }
 
     /// Removes the requests that have timed out, and returns their clients.
-    pub fn expired(&mut self, now: Time) -> Vec<RequestToken> {
+    pub fn take_expired(&mut self, now: Time) -> Vec<RequestToken> {
         let leaderless_since = self.leaderless_since;
-        let is_expired = |_: &u64, pending: &mut Pending| pending.deadline(leaderless_since) <= now;
+        let is_expired = |_: &u64, pending: &mut PendingRequest| pending.deadline(leaderless_since) <= now;
         let expired = self.pending.extract_if(.., is_expired);
         expired.map(|(_, pending)| pending.client).collect()
     }
@@ -122,11 +122,11 @@ impl Gateway {
     ///
     /// `has_leader` is Raft's current knowledge. If this node's disk hangs, Raft may lose its
     /// leader before [`Gateway::handle_leader`] is called.
-    pub fn poll_timeout(&self, is_known: bool) -> Option<Time> {
-        let is_sent = is_known && self.leaderless_since.is_none();
-        let next = |pending: &Pending| {
+    pub fn poll_timeout(&self, has_leader: bool) -> Option<Time> {
+        let can_send = has_leader && self.leaderless_since.is_none();
+        let next = |pending: &PendingRequest| {
             let deadline = pending.deadline(self.leaderless_since);
-            if is_sent { deadline.min(pending.send_at) } else { deadline }
+            if can_send { deadline.min(pending.send_at) } else { deadline }
         };
         self.pending.values().map(next).min()
     }
@@ -136,13 +136,13 @@ impl Node {
     /// Sends the requests that are due, and refuses those that have timed out.
     pub(super) fn forward_requests(&mut self) {
         let now = self.ctx.now;
-        if let Some(leader) = self.ctx.consensus.leader().cloned() {
-            for (token, request) in self.gateway.due(now) {
+        if let Some(leader) = self.ctx.raft.leader().cloned() {
+            for (token, request) in self.gateway.poll_due(now) {
                 let message = PeerMessage::Forward { token, request };
                 self.ctx.send(leader.clone(), message);
             }
         }
-        for client in self.gateway.expired(now) {
+        for client in self.gateway.take_expired(now) {
             let refusal = Refusal::NoQuorum(self.missing_voters());
             self.ctx.reply(client, Reply::Refused(refusal));
         }
@@ -151,17 +151,17 @@ impl Node {
     /// Returns the voters that may be missing from a quorum: those that have failed, did not reply
     /// to a candidate, or have a hanging disk.
     fn missing_voters(&self) -> Vec<NodeId> {
-        let (consensus, view) = (&self.ctx.consensus, &self.ctx.view);
-        let is_missing = |voter: &&Server| {
-            view.server(voter).is_none_or(|it| it.condition.disk == DiskState::Hanging)
+        let (raft, view) = (&self.ctx.raft, &self.ctx.view);
+        let is_missing = |voter: &&ServerId| {
+            view.live_member(voter).is_none_or(|it| it.health.disk == DiskState::Hanging)
         };
-        let missing = consensus.voters().iter().filter(is_missing);
+        let missing = raft.voters().iter().filter(is_missing);
         let mut missing: BTreeSet<NodeId> = missing.map(|voter| voter.node.clone()).collect();
         // Only a voter hears from the other voters.
-        if consensus.leader().is_none() && consensus.voters().contains(&self.ctx.me) {
-            missing.extend(consensus.unreachable(self.ctx.now).into_iter().map(|voter| voter.node));
+        if raft.leader().is_none() && raft.voters().contains(&self.ctx.me) {
+            missing.extend(raft.unreachable_voters(self.ctx.now).into_iter().map(|voter| voter.node));
         }
-        if consensus.voters().is_empty() {
+        if raft.voters().is_empty() {
             // Without the log this node knows no voters, but they are among the failed members.
             missing.extend(view.failed.iter().cloned());
         }
@@ -178,27 +178,27 @@ mod tests {
 
     fn locate(name: &str) -> Request {
         let name = FileName::new(name).unwrap();
-        ReadRequest::Locate { name, newest: 1 }.into()
+        ReadRequest::Locate { name, max_versions: 1 }.into()
     }
 
     #[test]
-    fn nothing_is_due_that_cannot_be_sent() {
+    fn no_send_is_scheduled_without_a_leader() {
         let mut gateway = Gateway::new(0, Time(0));
         gateway.handle_leader(Time(0), true);
         gateway.enqueue(Time(1), RequestToken(1), locate("file"));
         assert_eq!(gateway.poll_timeout(true), Some(Time(1)));
-        assert_eq!(gateway.poll_timeout(false), Some(Time(1) + PATIENCE));
+        assert_eq!(gateway.poll_timeout(false), Some(Time(1) + REQUEST_TIMEOUT));
     }
 
     #[test]
     fn a_reply_to_an_earlier_process_is_ignored() {
-        let mut former = Gateway::new(1 << 40, Time(0));
-        let mut this = Gateway::new(u64::MAX, Time(0));
-        former.enqueue(Time(0), RequestToken(1), locate("old"));
-        this.enqueue(Time(0), RequestToken(1), locate("new"));
-        let (sent, _) = former.due(Time(0)).remove(0);
-        assert_eq!(this.handle_answer(sent), None);
-        let (sent, _) = this.due(Time(0)).remove(0);
-        assert_eq!(this.handle_answer(sent), Some(RequestToken(1)));
+        let mut previous = Gateway::new(1 << 40, Time(0));
+        let mut current = Gateway::new(u64::MAX, Time(0));
+        previous.enqueue(Time(0), RequestToken(1), locate("old"));
+        current.enqueue(Time(0), RequestToken(1), locate("new"));
+        let (sent, _) = previous.poll_due(Time(0)).remove(0);
+        assert_eq!(current.handle_reply(sent), None);
+        let (sent, _) = current.poll_due(Time(0)).remove(0);
+        assert_eq!(current.handle_reply(sent), Some(RequestToken(1)));
     }
 }

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::types::{Condition, DiskState, Server};
+use dlc_protocol::types::{Health, DiskState, ServerId};
 
 use crate::Node;
 use crate::io::Output;
@@ -15,50 +15,50 @@ use crate::io::Output;
 /// A disk counts as failing while it has lost this many replicas within [`LOSS_WINDOW`].
 const LOSSES_MAX: usize = 5;
 /// Long enough for the scrubber to read every replica twice.
-const LOSSES_TIME: Duration = Duration::from_secs(48 * 3600);
+const LOSS_WINDOW: Duration = Duration::from_secs(48 * 3600);
 
 impl Node {
-    fn condition(&self) -> Condition {
-        let first_loss = self.losses.get(LOSSES_MAX - 1);
-        let disk = if self.ctx.consensus.is_disk_failing(self.ctx.now) {
+    fn health(&self) -> Health {
+        let first_loss = self.loss_times.get(LOSSES_MAX - 1);
+        let disk = if self.ctx.raft.is_disk_stalled(self.ctx.now) {
             DiskState::Hanging
         } else if self.disk == DiskState::Ok
-            && first_loss.is_some_and(|at| self.ctx.now < *at + LOSSES_TIME)
+            && first_loss.is_some_and(|at| self.ctx.now < *at + LOSS_WINDOW)
         {
             DiskState::Failing
         } else {
             self.disk
         };
-        Condition { is_leaving: self.leaving.is_some(), disk, is_slow: self.is_slow }
+        Health { is_leaving: self.leaving.is_some(), disk, is_slow: self.is_slow }
     }
 
     /// Records that a local replica was found corrupt or missing.
-    pub(super) fn count_loss(&mut self) {
-        self.lost_copies += 1;
-        self.losses.push_front(self.ctx.now);
-        self.losses.truncate(LOSSES_MAX);
+    pub(super) fn record_loss(&mut self) {
+        self.lost_replicas += 1;
+        self.loss_times.push_front(self.ctx.now);
+        self.loss_times.truncate(LOSSES_MAX);
     }
 
     /// Announces this node's health if it has changed. A view that was already in flight may still
     /// show the previous value and trigger another announcement, which is harmless.
-    pub(super) fn announce_condition(&mut self) {
-        let condition = self.condition();
+    pub(super) fn announce_health(&mut self) {
+        let health = self.health();
         if let Some(me) = &mut self.joining.member
-            && me.condition != condition
+            && me.health != health
         {
-            me.condition = condition;
-            self.ctx.outputs.push_back(Output::Condition(condition));
+            me.health = health;
+            self.ctx.outputs.push_back(Output::Health(health));
         }
     }
 
     /// Records that this node has connected to a member, or has failed to for some time.
-    pub(super) fn handle_connection(&mut self, to: Server, is_reachable: bool) {
+    pub(super) fn handle_reachability(&mut self, to: ServerId, is_reachable: bool) {
         let unreachable = &mut self.ctx.unreachable;
         if is_reachable {
             if unreachable.remove(&to) {
                 log::info!("{} is reachable again", to.node);
             }
-        } else if self.ctx.view.server(&to).is_some() && unreachable.insert(to.clone()) {
+        } else if self.ctx.view.live_member(&to).is_some() && unreachable.insert(to.clone()) {
             log::warn!("cannot connect to {}: run `list_mem` for advice", to.node);
         }
     }

@@ -11,11 +11,11 @@ use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::{
     Accuracy, Assignment, LoadFailure, ModelFiles, ModelKey, TaskResult,
 };
-use dlc_protocol::sdfs::{Located, UploadedFile};
+use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{
-    BlobId, ClusterId, Condition, DiskState, JobId, Member, Server, View, WallTime,
+    BlobId, ClusterId, Health, DiskState, JobId, Member, ServerId, View, WallTime,
 };
-use dlc_raft::{LogWrite, Recovered};
+use dlc_raft::{LogWrite, PersistentState};
 use dlc_scheduler::jobs::Job;
 
 /// Matches a client request to its [`Output::Reply`]. The driver chooses it.
@@ -24,22 +24,22 @@ pub struct RequestToken(pub u64);
 
 /// The recovered state and the settings that a node starts with.
 #[derive(Clone, Debug)]
-pub struct Start {
+pub struct StartupState {
     /// This node's identity.
-    pub me: Server,
+    pub me: ServerId,
     /// The wall-clock time at startup, for display only.
-    pub wall: WallTime,
+    pub wall_time: WallTime,
     /// The Raft state recovered from disk.
-    pub recovered: Recovered,
+    pub recovered: PersistentState,
     /// The blobs that are complete on disk.
-    pub held: Vec<BlobId>,
+    pub local_blobs: Vec<BlobId>,
     /// Seeds all of the node's randomness.
     pub seed: u64,
     /// The log size, in bytes, that triggers a snapshot. A larger value slows down startup; a
     /// smaller one writes the state more often.
     pub snapshot_bytes: usize,
     /// The number of images that this machine processes concurrently.
-    pub images: u16,
+    pub parallelism: u16,
 }
 
 /// An event that the driver delivers to the node.
@@ -47,11 +47,11 @@ pub struct Start {
 pub enum NodeEvent {
     /// This node is about to join its first cluster. It responds with [`Output::SaveCluster`] once
     /// its log is ready.
-    Enter {
+    PrepareJoin {
         /// The cluster to join.
         cluster: ClusterId,
         /// This node creates the cluster, and must therefore bootstrap its log.
-        begins: bool,
+        bootstrap: bool,
     },
     /// This node has become a member.
     Joined {
@@ -61,9 +61,9 @@ pub enum NodeEvent {
         cluster: ClusterId,
     },
     /// Whether this node receives unsolicited datagrams. Initially true; sent on every change.
-    Datagrams(bool),
+    ReceivesDatagrams(bool),
     /// The join is taking long, for this reason.
-    JoinWaits(String),
+    JoinDelayed(String),
     /// The join was refused, for this reason.
     JoinRefused(String),
     /// The latest membership view. The driver may skip intermediate ones.
@@ -73,14 +73,14 @@ pub enum NodeEvent {
     /// A message from a member.
     Message {
         /// The sender, as authenticated by its connection.
-        from: Server,
+        from: ServerId,
         /// The message.
         message: PeerMessage,
     },
     /// The reachability of a live member.
-    Connection {
+    Reachability {
         /// The member.
-        to: Server,
+        to: ServerId,
         /// True if the driver has connected to it; false if it has failed to for some time.
         is_reachable: bool,
     },
@@ -102,7 +102,7 @@ pub enum NodeEvent {
     Persisted(u64),
     /// An [`Output::Fetch`] has received this many more bytes. Sent about twice a second while data
     /// arrives.
-    Fetching(u64),
+    FetchProgress(u64),
     /// Completes an [`Output::Fetch`]: whether each blob is on disk with the correct digest.
     Fetched(Vec<(BlobId, bool)>),
     /// Completes an [`Output::PushResult`]: the file, and the targets that have stored it.
@@ -128,12 +128,12 @@ pub enum NodeEvent {
     /// Completes an [`Output::Load`].
     ModelLoaded {
         /// The model.
-        network: ModelKey,
+        model: ModelKey,
         /// Whether it is loaded now.
         result: Result<(), LoadFailure>,
     },
     /// These models were evicted to make room for another one.
-    Unloaded(Vec<ModelKey>),
+    ModelsEvicted(Vec<ModelKey>),
     /// The event loop was blocked for this long by the previous events. Delivered before the events
     /// that queued up in the meantime.
     Stalled(Duration),
@@ -147,7 +147,7 @@ pub enum Output {
     /// Send a message to a member. Drop it if the connection is down or its queue is full.
     Send {
         /// The recipient.
-        to: Server,
+        to: ServerId,
         /// The message.
         message: PeerMessage,
     },
@@ -166,7 +166,7 @@ pub enum Output {
     /// Completes with [`NodeEvent::Fetched`].
     Fetch {
         /// The blobs and their sources.
-        blobs: Vec<Located>,
+        blobs: Vec<LocatedBlob>,
         /// They belong to an uncommitted upload, so a client is waiting for these replicas.
         are_new: bool,
     },
@@ -183,7 +183,7 @@ pub enum Output {
         /// The job, with its rows.
         job: Box<Job>,
         /// The file with the ground-truth labels of its dataset.
-        labels: Located,
+        labels: LocatedBlob,
     },
     /// Fetch, load and warm up a model. Completes with [`NodeEvent::ModelLoaded`].
     Load {
@@ -198,7 +198,7 @@ pub enum Output {
         is_new: bool,
     },
     /// Have membership gossip this node's health. Later views reflect it.
-    Condition(Condition),
+    Health(Health),
     /// Tell membership to leave. Completes with [`NodeEvent::Left`].
     Leave,
     /// This node has left: exit the process with status 0.

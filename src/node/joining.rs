@@ -13,7 +13,7 @@ use crate::Node;
 use crate::io::{Output, RequestToken};
 
 /// How long a client waits for `join`. The node keeps trying afterwards.
-const PATIENCE: Duration = Duration::from_secs(10);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Joining {
@@ -42,16 +42,16 @@ impl Joining {
 impl Node {
     /// Handles a client's request to join.
     pub(super) fn join(&mut self, client: RequestToken, is_new: bool) {
-        let deadline = self.ctx.now + PATIENCE;
+        let deadline = self.ctx.now + JOIN_TIMEOUT;
         self.joining.clients.push((client, deadline));
         if self.joining.member.is_none() {
             self.ctx.outputs.push_back(Output::Join { is_new });
         }
     }
 
-    pub(super) fn handle_enter(&mut self, cluster: ClusterId, begins: bool) {
-        if begins {
-            self.ctx.consensus.bootstrap(self.ctx.now);
+    pub(super) fn handle_prepare_join(&mut self, cluster: ClusterId, bootstrap: bool) {
+        if bootstrap {
+            self.ctx.raft.bootstrap(self.ctx.now);
         }
         self.joining.cluster = Some(cluster);
     }
@@ -74,20 +74,20 @@ impl Node {
     pub(super) fn advance_join(&mut self) {
         // A node that bootstraps the cluster must persist the log first. Otherwise a crash could
         // leave a cluster without a log.
-        let consensus = &self.ctx.consensus;
-        let is_ready = consensus.last_index() == Index(0) || consensus.role() == Role::Leader;
+        let raft = &self.ctx.raft;
+        let is_ready = raft.last_index() == Index(0) || raft.role() == Role::Leader;
         if let Some(cluster) = self.joining.cluster.take_if(|_| is_ready) {
             self.ctx.outputs.push_back(Output::SaveCluster(cluster));
         }
-        if let Some(leader) = self.ctx.consensus.leader() {
+        if let Some(leader) = self.ctx.raft.leader() {
             self.joining.coordinator = Some((leader.node.clone(), self.ctx.now));
         }
         if self.joining.clients.is_empty() {
             return;
         }
-        let lacks_log = self.lacks_log();
+        let missing_log_reason = self.missing_log_reason();
         if let Some(member) = &self.joining.member
-            && lacks_log.is_none()
+            && missing_log_reason.is_none()
         {
             let id = member.process_id();
             for (client, _) in std::mem::take(&mut self.joining.clients) {
@@ -95,14 +95,14 @@ impl Node {
             }
         }
         let now = self.ctx.now;
-        let is_late = |(_, deadline): &mut (RequestToken, Time)| *deadline <= now;
-        for (client, _) in self.joining.clients.extract_if(.., is_late) {
-            let why = match &self.joining.member {
-                Some(_) => lacks_log.clone(),
+        let is_expired = |(_, deadline): &mut (RequestToken, Time)| *deadline <= now;
+        for (client, _) in self.joining.clients.extract_if(.., is_expired) {
+            let reason = match &self.joining.member {
+                Some(_) => missing_log_reason.clone(),
                 None => self.joining.status.clone(),
             };
-            let why = why.unwrap_or("no introducer has answered yet".into());
-            let refusal = Refusal::JoinRefused(format!("{why}. This node keeps trying"));
+            let reason = reason.unwrap_or("no introducer has answered yet".into());
+            let refusal = Refusal::JoinRefused(format!("{reason}. This node keeps trying"));
             self.ctx.reply(client, Reply::Refused(refusal));
         }
     }
@@ -112,12 +112,12 @@ impl Node {
     ///
     /// `rebuild` can discard committed changes, so it is suggested only if there is no coordinator
     /// and members have failed. Without the log, this node cannot tell whether those were voters.
-    fn lacks_log(&self) -> Option<String> {
-        if self.ctx.consensus.commit() > Index(0) {
+    fn missing_log_reason(&self) -> Option<String> {
+        if self.ctx.raft.commit() > Index(0) {
             return None;
         }
         if let Some((coordinator, known_at)) = &self.joining.coordinator
-            && self.ctx.now.since(*known_at) < PATIENCE
+            && self.ctx.now.since(*known_at) < JOIN_TIMEOUT
         {
             return Some(format!(
                 "it is still receiving the cluster's state from the coordinator {coordinator}, \

@@ -13,19 +13,19 @@ use crate::io::{Output, RequestToken};
 
 /// The node leaves anyway after this long without progress. The coordinator reassigns a stalled
 /// pull to another member sooner than that.
-const PATIENCE: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between checks of the remaining replicas.
-const CHECK_PERIOD: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// After this time a waiting client gets a progress reply, and sends its request again.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The local replicas that the cluster still depends on.
 #[derive(Clone, Copy, Default)]
-struct NeededCopies {
+struct NeededReplicas {
     /// The number of versions that would have too few replicas on the members that stay.
-    short: usize,
+    under_replicated: usize,
     /// The number of versions that no other live member has on a responsive disk.
-    only_here: usize,
+    sole_replicas: usize,
     /// The size of the `under_replicated` versions, in bytes.
     bytes: u64,
 }
@@ -34,29 +34,29 @@ struct NeededCopies {
 pub(super) struct Leaving {
     /// The waiting clients, and when each one is due a progress reply.
     clients: Vec<(RequestToken, Time)>,
-    copies: NeededCopies,
+    needed: NeededReplicas,
     /// See [`Reply::Leaving`].
-    moved: u64,
+    copied_bytes: u64,
     check_at: Time,
     /// The node leaves at this time even if some files are still under-replicated.
-    give_up: Time,
+    deadline: Time,
     /// Membership has been told to leave.
-    is_told: bool,
+    is_announced: bool,
 }
 
 impl Leaving {
     /// Records that some member has pulled `bytes` more bytes, which extends the deadline.
-    pub(super) fn handle_copying(&mut self, now: Time, bytes: u64) {
-        if self.copies.short > 0 {
-            (self.moved, self.give_up) = (self.moved.saturating_add(bytes), now + PATIENCE);
+    pub(super) fn handle_pull_progress(&mut self, now: Time, bytes: u64) {
+        if self.needed.under_replicated > 0 {
+            (self.copied_bytes, self.deadline) = (self.copied_bytes.saturating_add(bytes), now + STALL_TIMEOUT);
         }
     }
 
     /// Returns when the next step is due.
     pub(super) fn poll_timeout(&self) -> Option<Time> {
-        let answer = self.clients.iter().map(|(_, at)| *at).min();
-        let steps = [Some(self.check_at), Some(self.give_up), answer];
-        steps.into_iter().flatten().min().filter(|_| !self.is_told)
+        let next_reply = self.clients.iter().map(|(_, at)| *at).min();
+        let steps = [Some(self.check_at), Some(self.deadline), next_reply];
+        steps.into_iter().flatten().min().filter(|_| !self.is_announced)
     }
 }
 
@@ -65,47 +65,47 @@ impl Node {
     pub(super) fn leave(&mut self, client: RequestToken) {
         if self.joining.member.is_none() {
             // The node is not a member, so there is nobody to notify.
-            let left = Reply::Left { short: 0, only_here: 0 };
+            let left = Reply::Left { under_replicated: 0, sole_replicas: 0 };
             self.ctx.reply(client, left);
             return self.ctx.outputs.push_back(Output::Exit);
         }
         let now = self.ctx.now;
         let leaving = self.leaving.get_or_insert(Leaving {
             clients: Vec::new(),
-            copies: NeededCopies { short: usize::MAX, ..NeededCopies::default() },
-            moved: 0,
+            needed: NeededReplicas { under_replicated: usize::MAX, ..NeededReplicas::default() },
+            copied_bytes: 0,
             check_at: now,
-            give_up: now + PATIENCE,
-            is_told: false,
+            deadline: now + STALL_TIMEOUT,
+            is_announced: false,
         });
-        leaving.clients.push((client, now + ANSWER_TIME));
+        leaving.clients.push((client, now + PROGRESS_INTERVAL));
     }
 
     /// Leaves once nothing depends on this node any more, or the handoff has stalled.
     pub(super) fn advance_leave(&mut self) {
         let now = self.ctx.now;
-        let Some(mut leaving) = self.leaving.take_if(|leaving| !leaving.is_told) else {
+        let Some(mut leaving) = self.leaving.take_if(|leaving| !leaving.is_announced) else {
             return;
         };
         if leaving.check_at <= now {
-            leaving.check_at = now + CHECK_PERIOD;
-            let copies = self.needed_copies();
-            if copies.short < leaving.copies.short {
-                leaving.give_up = now + PATIENCE;
+            leaving.check_at = now + CHECK_INTERVAL;
+            let needed = self.needed_replicas();
+            if needed.under_replicated < leaving.needed.under_replicated {
+                leaving.deadline = now + STALL_TIMEOUT;
             }
-            leaving.copies = copies;
+            leaving.needed = needed;
         }
         let is_due = |(_, at): &mut (RequestToken, Time)| *at <= now;
         for (client, _) in leaving.clients.extract_if(.., is_due) {
             self.ctx
-                .reply(client, Reply::Leaving { left: leaving.copies.bytes, moved: leaving.moved });
+                .reply(client, Reply::Leaving { remaining_bytes: leaving.needed.bytes, copied_bytes: leaving.copied_bytes });
         }
         // The coordinator transfers this node's vote to another member.
-        let is_voter = self.ctx.consensus.voters().contains(&self.ctx.me);
+        let is_voter = self.ctx.raft.voters().contains(&self.ctx.me);
         let is_needed = is_voter && self.ctx.view.members.len() > 1;
-        let is_free = leaving.copies.short == 0 && !is_needed;
-        if is_free || leaving.give_up <= now {
-            leaving.is_told = true;
+        let can_leave = leaving.needed.under_replicated == 0 && !is_needed;
+        if can_leave || leaving.deadline <= now {
+            leaving.is_announced = true;
             self.ctx.outputs.push_back(Output::Leave);
         }
         self.leaving = Some(leaving);
@@ -115,8 +115,8 @@ impl Node {
     pub(super) fn handle_left(&mut self) {
         if let Some(leaving) = self.leaving.take() {
             let left = Reply::Left {
-                short: leaving.copies.short as u64,
-                only_here: leaving.copies.only_here as u64,
+                under_replicated: leaving.needed.under_replicated as u64,
+                sole_replicas: leaving.needed.sole_replicas as u64,
             };
             for (client, _) in leaving.clients {
                 self.ctx.reply(client, left.clone());
@@ -126,20 +126,20 @@ impl Node {
         self.ctx.outputs.push_back(Output::Exit);
     }
 
-    fn needed_copies(&self) -> NeededCopies {
+    fn needed_replicas(&self) -> NeededReplicas {
         let (me, view) = (&self.ctx.me, &self.ctx.view);
         let staying =
-            view.members.values().filter(|it| it.node != me.node && it.keeps_copies()).count();
-        let mut needed = NeededCopies::default();
+            view.members.values().filter(|it| it.node != me.node && it.retains_replicas()).count();
+        let mut needed = NeededReplicas::default();
         for record in self.ctx.state.catalog.held_by(me) {
             let others =
-                || record.replicas.iter().filter(|it| *it != me).filter_map(|it| view.server(it));
-            let is_only_here = others().all(|it| it.condition.disk == DiskState::Hanging);
-            needed.only_here += usize::from(is_only_here);
-            if others().filter(|it| it.keeps_copies()).count()
-                < record.blob.name.replicas().min(staying)
+                || record.replicas.iter().filter(|it| *it != me).filter_map(|it| view.live_member(it));
+            let is_sole_replica = others().all(|it| it.health.disk == DiskState::Hanging);
+            needed.sole_replicas += usize::from(is_sole_replica);
+            if others().filter(|it| it.retains_replicas()).count()
+                < record.blob.name.replication_factor().min(staying)
             {
-                needed.short += 1;
+                needed.under_replicated += 1;
                 needed.bytes += record.blob.bytes;
             }
         }

@@ -42,23 +42,23 @@ use std::collections::{BTreeSet, VecDeque};
 
 use dlc_protocol::client::Reply;
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
+use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::ScheduleMessage;
-use dlc_protocol::sdfs::Located;
+use dlc_protocol::scheduler::SchedulerMessage;
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{
-    BlobId, DiskState, Member, SLOW_LINK, Server, Term, Time, Version, View,
+    BlobId, DiskState, Member, SLOW_LINK_WARNING, ServerId, Term, Time, Version, View,
 };
-use dlc_raft::{Consensus, DAMAGED_LOG_ADVICE};
+use dlc_raft::{Raft, CORRUPT_LOG_ADVICE};
 use dlc_scheduler::worker::Worker;
-use dlc_sdfs::local_replicas::LocalCopies;
+use dlc_sdfs::local_replicas::LocalReplicas;
 
 use self::context::Context;
 use self::gateway::Gateway;
-use self::io::{NodeEvent, Output, RequestToken, Start};
+use self::io::{NodeEvent, Output, RequestToken, StartupState};
 use self::joining::Joining;
 use self::leaving::Leaving;
-use self::state::State;
+use self::state::ReplicatedState;
 use crate::coordinator::Coordinator;
 
 /// The state machine of one node. The crate documentation describes how to drive it.
@@ -69,21 +69,21 @@ pub struct Node {
     joining: Joining,
     leaving: Option<Leaving>,
     /// The clients that wait for this node's `rebuild`.
-    rebuilding: Vec<RequestToken>,
+    rebuild_waiters: Vec<RequestToken>,
     worker: Worker,
     gateway: Gateway,
-    copies: LocalCopies,
+    replicas: LocalReplicas,
     /// When to next report missing and unlisted replicas to the leader.
     report_at: Time,
     /// The id of the last report of unlisted replicas. It starts at a random value, so that replies
     /// meant for an earlier process are ignored.
-    question: u64,
+    report_id: u64,
     /// The number of replicas found corrupt or missing since the start.
-    lost_copies: u64,
+    lost_replicas: u64,
     /// The times of the most recent of those losses, newest first.
-    losses: VecDeque<Time>,
+    loss_times: VecDeque<Time>,
     /// The files of a discarded log that the cluster's catalog may never have contained.
-    discarded: Vec<(Version, Located)>,
+    discarded: Vec<(Version, LocatedBlob)>,
     /// The last [`NodeEvent::Disk`].
     disk: DiskState,
     /// The last [`NodeEvent::SlowLink`].
@@ -97,11 +97,11 @@ pub struct Node {
 /// # Panics
 /// If the snapshot cannot be decoded. It came from this node's disk or from the leader, and without
 /// it this node's state would diverge from the others'.
-fn restore(snapshot: &dlc_raft::Snapshot) -> State {
+fn decode_snapshot(snapshot: &dlc_raft::Snapshot) -> ReplicatedState {
     if snapshot.index.0 == 0 {
-        return State::default();
+        return ReplicatedState::default();
     }
-    match State::decode(&snapshot.state) {
+    match ReplicatedState::decode(&snapshot.state) {
         Ok(mut state) => {
             state.catalog.intern_all();
             state
@@ -119,45 +119,45 @@ impl Node {
     ///
     /// # Panics
     /// If the recovered snapshot cannot be decoded.
-    pub fn new(start: Start, now: Time) -> Node {
+    pub fn new(start: StartupState, now: Time) -> Node {
         let mut seeds = dlc_protocol::types::Rng::new(start.seed);
         let config = dlc_raft::Config {
             retained_bytes: start.snapshot_bytes / 4,
             ..dlc_raft::Config::default()
         };
         let snapshot = start.recovered.snapshot.as_ref();
-        let state = snapshot.map_or_else(State::default, |snapshot| restore(snapshot));
-        let copies = LocalCopies::new(start.me.clone(), start.held);
+        let state = snapshot.map_or_else(ReplicatedState::default, |snapshot| decode_snapshot(snapshot));
+        let replicas = LocalReplicas::new(start.me.clone(), start.local_blobs);
         let recovered = start.recovered;
-        let consensus = Consensus::new(config, start.me.clone(), recovered, seeds.next_u64(), now);
+        let raft = Raft::new(config, start.me.clone(), recovered, seeds.next_u64(), now);
         let mut node = Node {
             coordinator: None,
             joining: Joining::default(),
             leaving: None,
-            rebuilding: Vec::new(),
-            worker: Worker::new(start.images),
+            rebuild_waiters: Vec::new(),
+            worker: Worker::new(start.parallelism),
             gateway: Gateway::new(seeds.next_u64(), now),
-            copies,
+            replicas,
             report_at: now,
-            question: seeds.next_u64(),
-            lost_copies: 0,
+            report_id: seeds.next_u64(),
+            lost_replicas: 0,
             discarded: Vec::new(),
-            losses: VecDeque::new(),
+            loss_times: VecDeque::new(),
             disk: DiskState::Ok,
             is_slow: false,
             snapshot_bytes: start.snapshot_bytes,
             ctx: Context {
                 me: start.me,
                 now,
-                wall: (now, start.wall),
-                applied: now,
-                consensus,
+                clock_origin: (now, start.wall_time),
+                applied_at: now,
+                raft,
                 state,
                 view: View::default(),
                 unreachable: BTreeSet::new(),
                 stopping: None,
                 outputs: VecDeque::new(),
-                local: VecDeque::new(),
+                loopback: VecDeque::new(),
             },
         };
         node.remove_deleted();
@@ -165,54 +165,54 @@ impl Node {
     }
 
     /// Handles one event. Its effects are returned by the following [`Node::poll_output`] calls.
-    pub fn handle(&mut self, now: Time, input: NodeEvent) {
+    pub fn handle(&mut self, now: Time, event: NodeEvent) {
         self.ctx.now = self.ctx.now.max(now);
         let now = self.ctx.now;
-        match input {
-            NodeEvent::Enter { cluster, begins } => self.handle_enter(cluster, begins),
+        match event {
+            NodeEvent::PrepareJoin { cluster, bootstrap: begins } => self.handle_prepare_join(cluster, begins),
             NodeEvent::Joined { member, .. } => self.handle_joined(member),
-            NodeEvent::Datagrams(arrive) => self.joining.lacks_datagrams = !arrive,
-            NodeEvent::JoinWaits(status) => self.joining.status = Some(status),
+            NodeEvent::ReceivesDatagrams(are_received) => self.joining.lacks_datagrams = !are_received,
+            NodeEvent::JoinDelayed(status) => self.joining.status = Some(status),
             NodeEvent::JoinRefused(reason) => self.handle_join_refused(reason),
             NodeEvent::View(view) => self.handle_view(view),
             NodeEvent::Left => self.handle_left(),
             NodeEvent::Message { from, message } => self.handle_message(from, message),
-            NodeEvent::Connection { to, is_reachable } => self.handle_connection(to, is_reachable),
+            NodeEvent::Reachability { to, is_reachable } => self.handle_reachability(to, is_reachable),
             NodeEvent::Request { token, request } => self.handle_request(token, request),
             NodeEvent::Stored { token, blobs } => {
                 for blob in blobs {
-                    self.copies.handle_stored(blob);
+                    self.replicas.handle_stored(blob);
                 }
                 self.ctx.reply(token, Reply::Done);
             }
-            NodeEvent::Persisted(ticket) => self.ctx.consensus.handle_persisted(now, ticket),
-            NodeEvent::Fetching(bytes) => self.handle_fetching(bytes),
+            NodeEvent::Persisted(ticket) => self.ctx.raft.handle_persisted(now, ticket),
+            NodeEvent::FetchProgress(bytes) => self.handle_fetch_progress(bytes),
             NodeEvent::Fetched(results) => self.handle_fetched(results),
-            NodeEvent::Pushed(file) => self.as_leader(|it, ctx| it.handle_pushed(ctx, file)),
-            NodeEvent::Removed(blobs) => self.copies.handle_removed(&blobs),
-            NodeEvent::Corrupt(_) if failpoints::is(Bug::DecayIgnored) => {}
+            NodeEvent::Pushed(file) => self.with_coordinator(|it, ctx| it.handle_pushed(ctx, file)),
+            NodeEvent::Removed(blobs) => self.replicas.handle_removed(&blobs),
+            NodeEvent::Corrupt(_) if failpoints::is_active(Failpoint::CorruptionIgnored) => {}
             NodeEvent::Corrupt(blob) => {
-                if self.copies.handle_corrupt(blob) {
-                    self.count_loss();
+                if self.replicas.handle_corrupt(blob) {
+                    self.record_loss();
                     self.report_missing(vec![blob]);
                 }
             }
             NodeEvent::Disk(state) => self.disk = state,
             NodeEvent::SlowLink(is_slow) => self.is_slow = is_slow,
             NodeEvent::AccuracyComputed { job, accuracy } => {
-                self.as_leader(|coordinator, ctx| coordinator.end_job(ctx, job, accuracy))
+                self.with_coordinator(|coordinator, ctx| coordinator.end_job(ctx, job, accuracy))
             }
             NodeEvent::TaskDone(result) => self.worker.handle_result(result),
-            NodeEvent::ModelLoaded { network, result } => {
-                self.worker.networks.handle_loaded(now, network, result);
-                self.worker.report_at_once();
+            NodeEvent::ModelLoaded { model, result } => {
+                self.worker.models.handle_loaded(now, model, result);
+                self.worker.report_now();
             }
-            NodeEvent::Unloaded(networks) => {
-                self.worker.networks.handle_unloaded(&networks);
-                self.worker.report_at_once();
+            NodeEvent::ModelsEvicted(models) => {
+                self.worker.models.handle_unloaded(&models);
+                self.worker.report_now();
             }
-            NodeEvent::Stalled(span) => self.ctx.consensus.handle_stall(now, span),
-            NodeEvent::Timeout => self.ctx.consensus.handle_timeout(now),
+            NodeEvent::Stalled(duration) => self.ctx.raft.handle_stall(now, duration),
+            NodeEvent::Timeout => self.ctx.raft.handle_timeout(now),
         }
     }
 
@@ -222,45 +222,45 @@ impl Node {
     /// If a committed log entry or a snapshot cannot be decoded.
     pub fn poll_output(&mut self) -> Option<Output> {
         if self.ctx.outputs.is_empty() {
-            self.settle();
+            self.run_until_idle();
         }
         self.ctx.outputs.pop_front()
     }
 
     /// Returns the time by which the driver must deliver [`NodeEvent::Timeout`].
     pub fn poll_timeout(&self) -> Option<Time> {
-        let consensus = &self.ctx.consensus;
-        let disk_deadline = consensus.disk_deadline();
+        let raft = &self.ctx.raft;
+        let disk_deadline = raft.disk_deadline();
         let coordinator = self.coordinator.as_ref();
         let times = [
-            consensus.poll_timeout(),
+            raft.poll_timeout(),
             // Once this deadline has passed, the disk is already known to hang.
             disk_deadline.filter(|deadline| *deadline > self.ctx.now),
             self.worker.poll_timeout(),
-            self.gateway.poll_timeout(consensus.leader().is_some()),
+            self.gateway.poll_timeout(raft.leader().is_some()),
             self.joining.poll_timeout(),
             self.leaving.as_ref().and_then(Leaving::poll_timeout),
             self.ctx.stopping.map(|(_, deadline)| deadline),
-            self.has_copies_to_report().then_some(self.report_at),
+            self.has_replicas_to_report().then_some(self.report_at),
             coordinator.and_then(|coordinator| coordinator.poll_timeout(&self.ctx)),
         ];
         times.into_iter().flatten().min()
     }
 
     /// Returns the replicated state, for invariant checkers and metrics.
-    pub fn state(&self) -> &State {
+    pub fn state(&self) -> &ReplicatedState {
         &self.ctx.state
     }
 
     /// Returns the Raft instance, for invariant checkers and metrics.
-    pub fn consensus(&self) -> &Consensus {
-        &self.ctx.consensus
+    pub fn raft(&self) -> &Raft {
+        &self.ctx.raft
     }
 
     /// Returns the number of client requests pending here, in the gateway and in the coordinator.
-    pub fn waiting(&self) -> usize {
+    pub fn pending_requests(&self) -> usize {
         let coordinator = self.coordinator.as_ref();
-        self.gateway.len() + coordinator.map_or(0, Coordinator::waiting)
+        self.gateway.len() + coordinator.map_or(0, Coordinator::pending_requests)
     }
 
     /// Returns whether the catalog lists `blob` or may still come to list it. Only the leader can
@@ -275,9 +275,9 @@ impl Node {
     /// # Panics
     /// If an invariant is violated.
     pub fn check_invariants(&self) {
-        self.ctx.consensus.check_invariants();
+        self.ctx.raft.check_invariants();
         self.ctx.state.catalog.check_invariants();
-        self.copies.check_invariants(&self.ctx.state.catalog);
+        self.replicas.check_invariants(&self.ctx.state.catalog);
         if let Some(coordinator) = &self.coordinator {
             coordinator.check_invariants(&self.ctx.state);
         }
@@ -285,30 +285,30 @@ impl Node {
 
     /// Routes messages and outputs between the components until none are left. `handle` only
     /// records an event; the resulting work happens here.
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         loop {
             self.advance();
-            let mut moved = false;
-            while let Some(message) = self.ctx.local.pop_front() {
-                moved = true;
+            let mut made_progress = false;
+            while let Some(message) = self.ctx.loopback.pop_front() {
+                made_progress = true;
                 self.handle_message(self.ctx.me.clone(), message);
             }
             if let Some((leader, report)) = self.worker.poll_output(self.ctx.now)
-                && let Some(leader) = self.ctx.view.members.get(&leader).map(Member::server)
+                && let Some(leader) = self.ctx.view.members.get(&leader).map(Member::server_id)
             {
-                moved = true;
-                let message = ScheduleMessage::Report(report);
-                self.ctx.send(leader, PeerMessage::Schedule(message));
+                made_progress = true;
+                let message = SchedulerMessage::WorkerReport(report);
+                self.ctx.send(leader, PeerMessage::Scheduler(message));
             }
-            if moved {
+            if made_progress {
                 continue;
             }
             // Raft goes last, so that all proposals of this iteration share one log write.
-            while let Some(output) = self.ctx.consensus.poll_output() {
-                moved = true;
-                self.handle_consensus_output(output);
+            while let Some(output) = self.ctx.raft.poll_output() {
+                made_progress = true;
+                self.handle_raft_output(output);
             }
-            if !moved {
+            if !made_progress {
                 return;
             }
         }
@@ -319,25 +319,25 @@ impl Node {
         // This comes first: the node may already lead a later term that Raft has not announced yet.
         let deposed = self.coordinator.take_if(|coordinator| coordinator.is_deposed(&self.ctx));
         if let Some(deposed) = deposed {
-            deposed.dismiss(&mut self.ctx);
+            deposed.step_down(&mut self.ctx);
         }
-        self.announce_condition();
+        self.announce_health();
         self.forward_requests();
-        self.report_copies();
-        self.load_next_network();
+        self.report_replicas();
+        self.load_next_model();
         self.advance_join();
-        self.as_leader(|coordinator, ctx| coordinator.advance(ctx));
-        self.answer_rebuilding();
+        self.with_coordinator(|coordinator, ctx| coordinator.advance(ctx));
+        self.reply_to_rebuild_waiters();
         self.advance_leave();
         self.advance_stop();
         self.compact_log();
     }
 
     /// Starts loading the next model that is needed, if any.
-    fn load_next_network(&mut self) {
+    fn load_next_model(&mut self) {
         let ctx = &self.ctx;
-        let networks = &mut self.worker.networks;
-        let next = networks.next(ctx.now, &ctx.state.jobs, |model| ctx.model_files(model));
+        let models = &mut self.worker.models;
+        let next = models.next_load(ctx.now, &ctx.state.jobs, |model| ctx.model_files(model));
         if let Some((files, needed)) = next {
             self.ctx.outputs.push_back(Output::Load { files, needed });
         }
@@ -346,15 +346,15 @@ impl Node {
     /// Compacts the log into a snapshot once it is large enough. It must also be twice the size of
     /// the state, so that all snapshots together write no more bytes than the log does.
     fn compact_log(&mut self) {
-        let (log, state) = self.ctx.consensus.log_bytes();
+        let (log, state) = self.ctx.raft.log_bytes();
         if log >= self.snapshot_bytes.max(2 * state) {
             let state = &self.ctx.state;
-            self.ctx.consensus.compact(state.applied, state.encode());
+            self.ctx.raft.compact(state.applied, state.encode());
         }
     }
 
     /// Calls the coordinator, if this node is the leader.
-    fn as_leader(&mut self, call: impl FnOnce(&mut Coordinator, &mut Context)) {
+    fn with_coordinator(&mut self, call: impl FnOnce(&mut Coordinator, &mut Context)) {
         if let Some(coordinator) = &mut self.coordinator {
             call(coordinator, &mut self.ctx);
         }
@@ -362,26 +362,26 @@ impl Node {
 
     fn handle_view(&mut self, view: View) {
         let members = || view.members.values();
-        let live = members().map(Member::server).collect();
-        self.ctx.consensus.handle_members(self.ctx.now, live);
+        let live = members().map(Member::server_id).collect();
+        self.ctx.raft.handle_members(self.ctx.now, live);
         let hangs = |member: &&Member| {
-            member.condition.disk == DiskState::Hanging && !failpoints::is(Bug::BadDisksAwaited)
+            member.health.disk == DiskState::Hanging && !failpoints::is_active(Failpoint::WaitForBadDisks)
         };
-        let hanging = members().filter(hangs).map(Member::server).collect();
-        self.ctx.consensus.handle_hanging_disks(hanging);
-        let slow = members().filter(|it| it.condition.is_slow && view.avoids(it));
-        self.ctx.consensus.handle_slow_links(slow.map(Member::server).collect());
-        for (node, Member { condition: new, .. }) in &view.members {
-            let old = self.ctx.view.members.get(node).map(|it| it.condition).unwrap_or_default();
+        let hanging = members().filter(hangs).map(Member::server_id).collect();
+        self.ctx.raft.handle_stalled_disks(hanging);
+        let slow = members().filter(|it| it.health.is_slow && view.should_avoid(it));
+        self.ctx.raft.handle_slow_links(slow.map(Member::server_id).collect());
+        for (node, Member { health: new, .. }) in &view.members {
+            let old = self.ctx.view.members.get(node).map(|it| it.health).unwrap_or_default();
             if new.disk != old.disk {
                 log::warn!("the disk of {node} {}", new.disk);
             }
             if new.is_slow != old.is_slow {
-                log::warn!("{node} {}", if new.is_slow { SLOW_LINK } else { "is no longer slow" });
+                log::warn!("{node} {}", if new.is_slow { SLOW_LINK_WARNING } else { "is no longer slow" });
             }
         }
         let unreachable = &mut self.ctx.unreachable;
-        unreachable.retain(|server| view.server(server).is_some());
+        unreachable.retain(|server| view.live_member(server).is_some());
         if let Some(member) = view.members.get(&self.ctx.me.node)
             && let Some(own) = &mut self.joining.member
         {
@@ -389,21 +389,21 @@ impl Node {
         }
         self.ctx.view = view;
         // The last report was dropped if this node or the leader was not a member.
-        self.worker.report_at_once();
-        self.as_leader(|coordinator, ctx| coordinator.handle_view(ctx));
+        self.worker.report_now();
+        self.with_coordinator(|coordinator, ctx| coordinator.handle_view(ctx));
     }
 
-    fn handle_message(&mut self, from: Server, message: PeerMessage) {
+    fn handle_message(&mut self, from: ServerId, message: PeerMessage) {
         let now = self.ctx.now;
         match message {
-            PeerMessage::Consensus(message) => {
-                self.ctx.consensus.handle_message(now, from, message);
+            PeerMessage::Raft(message) => {
+                self.ctx.raft.handle_message(now, from, message);
             }
-            PeerMessage::Store(message) => self.handle_store_message(from, message),
-            PeerMessage::Schedule(ScheduleMessage::Report(report)) => {
-                self.as_leader(|it, ctx| it.handle_worker_report(ctx, &from, report))
+            PeerMessage::Sdfs(message) => self.handle_sdfs_message(from, message),
+            PeerMessage::Scheduler(SchedulerMessage::WorkerReport(report)) => {
+                self.with_coordinator(|it, ctx| it.handle_worker_report(ctx, &from, report))
             }
-            PeerMessage::Schedule(ScheduleMessage::Assign(assignment)) => {
+            PeerMessage::Scheduler(SchedulerMessage::Assign(assignment)) => {
                 if self.worker.accept(now, &from.node, &assignment) {
                     self.ctx.outputs.push_back(Output::Run(assignment));
                 }
@@ -416,8 +416,8 @@ impl Node {
             },
             // The driver sends and stores audit entries.
             PeerMessage::Audit(_) => {}
-            PeerMessage::Answer { token, reply } => {
-                if let Some(client) = self.gateway.handle_answer(token) {
+            PeerMessage::ForwardReply { token, reply } => {
+                if let Some(client) = self.gateway.handle_reply(token) {
                     self.ctx.reply(client, *reply);
                 }
             }
@@ -425,24 +425,24 @@ impl Node {
         }
     }
 
-    fn handle_consensus_output(&mut self, output: dlc_raft::Output) {
+    fn handle_raft_output(&mut self, output: dlc_raft::Output) {
         match output {
             dlc_raft::Output::Send { to, message } => {
-                self.ctx.send(to, PeerMessage::Consensus(message));
+                self.ctx.send(to, PeerMessage::Raft(message));
             }
             dlc_raft::Output::Persist(write) => {
                 self.ctx.outputs.push_back(Output::Persist(write));
             }
             dlc_raft::Output::Apply(entry) => self.apply(&entry),
-            dlc_raft::Output::Restore(snapshot) => self.restore(&snapshot),
+            dlc_raft::Output::Restore(snapshot) => self.install_snapshot(&snapshot),
             dlc_raft::Output::Durable(index) => {
-                self.as_leader(|coordinator, ctx| coordinator.handle_durable(ctx, index))
+                self.with_coordinator(|coordinator, ctx| coordinator.handle_durable(ctx, index))
             }
             dlc_raft::Output::ReadReady { id } => {
-                self.as_leader(|coordinator, ctx| coordinator.handle_confirmation(ctx, id, true))
+                self.with_coordinator(|coordinator, ctx| coordinator.handle_confirmation(ctx, id, true))
             }
             dlc_raft::Output::ReadFailed { id } => {
-                self.as_leader(|coordinator, ctx| coordinator.handle_confirmation(ctx, id, false))
+                self.with_coordinator(|coordinator, ctx| coordinator.handle_confirmation(ctx, id, false))
             }
             dlc_raft::Output::Leader { term, leader } => self.handle_leader(term, leader),
         }
@@ -455,26 +455,26 @@ impl Node {
         let outcome = self.ctx.state.apply(entry).unwrap_or_else(|error| {
             panic!(
                 "log entry {} cannot be decoded ({error}), so this node stops. Check that all \
-                 nodes run the same version. If they do, {DAMAGED_LOG_ADVICE}",
+                 nodes run the same version. If they do, {CORRUPT_LOG_ADVICE}",
                 entry.index.0
             )
         });
-        self.ctx.applied = self.ctx.now;
+        self.ctx.applied_at = self.ctx.now;
         self.remove_deleted();
-        self.as_leader(|coordinator, ctx| coordinator.handle_applied(ctx, entry, outcome));
+        self.with_coordinator(|coordinator, ctx| coordinator.handle_applied(ctx, entry, outcome));
     }
 
-    fn restore(&mut self, snapshot: &dlc_raft::Snapshot) {
-        let former = std::mem::replace(&mut self.ctx.state, restore(snapshot));
-        self.ctx.applied = self.ctx.now;
+    fn install_snapshot(&mut self, snapshot: &dlc_raft::Snapshot) {
+        let previous = std::mem::replace(&mut self.ctx.state, decode_snapshot(snapshot));
+        self.ctx.applied_at = self.ctx.now;
         if snapshot.index.0 == 0 {
-            self.keep_discarded(&former.catalog);
+            self.salvage_files(&previous.catalog);
         }
-        self.copies.handle_restored();
+        self.replicas.handle_restored();
         self.remove_deleted();
     }
 
-    fn handle_leader(&mut self, term: Term, leader: Option<Server>) {
+    fn handle_leader(&mut self, term: Term, leader: Option<ServerId>) {
         let now = self.ctx.now;
         match &leader {
             Some(leader) => log::info!("{} is the coordinator, term {}", leader.node, term.0),

@@ -2,7 +2,7 @@
 //! to the gateway.
 
 use dlc_protocol::client::{
-    FolderCopies, LogState, MemberInfo, NodeRequest, Refusal, Reply, Request, Role, SURVEY_FOLDERS,
+    ShardReplicas, LogState, MemberInfo, NodeRequest, Refusal, Reply, Request, Role, BLOB_SHARDS,
 };
 use dlc_protocol::peer::Change;
 use dlc_protocol::sdfs::CatalogCommand;
@@ -28,17 +28,17 @@ impl Node {
                 Reply::Identity(member.map(Member::process_id).unwrap_or_default())
             }
             Request::Node(NodeRequest::Members) => Reply::Members(self.members()),
-            Request::Node(NodeRequest::Holdings) => Reply::Holdings(self.holdings()),
-            Request::Node(NodeRequest::LocateStale { name, newest }) => {
+            Request::Node(NodeRequest::StoredVersions) => Reply::StoredVersions(self.stored_versions()),
+            Request::Node(NodeRequest::LocateStale { name, max_versions: newest }) => {
                 self.ctx.locate(&name, newest)
             }
             Request::Node(NodeRequest::LogState) => Reply::LogState(self.log_state()),
             Request::Node(NodeRequest::ForceNewCluster) => return self.rebuild(token),
             Request::Node(NodeRequest::TryModel(files)) => {
-                self.worker.networks.try_model(self.ctx.now, *files)
+                self.worker.models.try_model(self.ctx.now, *files)
             }
-            Request::Node(NodeRequest::FolderCopies(folder)) => {
-                Reply::FolderCopies(self.folder_copies(folder))
+            Request::Node(NodeRequest::ShardReplicas(shard)) => {
+                Reply::ShardReplicas(self.shard_replicas(shard))
             }
             Request::Upload(_) | Request::Read(_) | Request::Change(..) => {
                 // The gateway forwards it at the end of this iteration.
@@ -54,9 +54,9 @@ impl Node {
     }
 
     fn members(&self) -> Vec<MemberInfo> {
-        let (voters, leader) = (self.ctx.consensus.voters(), self.ctx.consensus.leader());
+        let (voters, leader) = (self.ctx.raft.voters(), self.ctx.raft.leader());
         let info = |member: &Member| {
-            let server = member.server();
+            let server = member.server_id();
             let role = if leader == Some(&server) {
                 Role::Coordinator
             } else if voters.contains(&server) {
@@ -71,8 +71,8 @@ impl Node {
                 state: member.state,
                 incarnation: member.incarnation,
                 role,
-                disk: member.condition.disk,
-                slow: member.condition.is_slow,
+                disk: member.health.disk,
+                slow: member.health.is_slow,
                 reachable: !self.ctx.unreachable.contains(&server),
                 gets_datagrams: !self.joining.lacks_datagrams || server != self.ctx.me,
             }
@@ -81,16 +81,16 @@ impl Node {
     }
 
     fn log_state(&self) -> LogState {
-        let (consensus, catalog) = (&self.ctx.consensus, &self.ctx.state.catalog);
-        let voters = consensus.voters().iter();
-        let missing = voters.filter(|voter| self.ctx.view.server(voter).is_none());
+        let (raft, catalog) = (&self.ctx.raft, &self.ctx.state.catalog);
+        let voters = raft.voters().iter();
+        let missing = voters.filter(|voter| self.ctx.view.live_member(voter).is_none());
         LogState {
-            last_term: consensus.last_term(),
-            last_index: consensus.last_index(),
+            last_term: raft.last_term(),
+            last_index: raft.last_index(),
             files: catalog.file_count() as u64,
-            newest: catalog.newest_blob(),
-            has_quorum: consensus.quorum_reachable(self.ctx.now),
-            missing: missing.map(|voter| voter.node.clone()).collect(),
+            newest_blob: catalog.newest_blob(),
+            has_quorum: raft.is_quorum_reachable(self.ctx.now),
+            missing_voters: missing.map(|voter| voter.node.clone()).collect(),
             is_rebuilding: self.ctx.state.is_rebuilding,
         }
     }
@@ -103,53 +103,53 @@ impl Node {
         if self.coordinator.is_some() && self.ctx.state.is_rebuilding {
             return self.ctx.reply(token, Reply::Done);
         }
-        let rebuilding = Change::Catalog(CatalogCommand::Rebuilding);
+        let begin_rebuild = Change::Catalog(CatalogCommand::BeginRebuild);
         if self.coordinator.is_some() && self.ctx.state.catalog.revision() == 0 {
-            self.ctx.propose(None, rebuilding);
-        } else if self.coordinator.is_some() || self.ctx.consensus.quorum_reachable(self.ctx.now) {
+            self.ctx.propose(None, begin_rebuild);
+        } else if self.coordinator.is_some() || self.ctx.raft.is_quorum_reachable(self.ctx.now) {
             let refusal = Reply::Refused(Refusal::HasQuorum);
             return self.ctx.reply(token, refusal);
         } else {
-            let command = self.ctx.command(None, rebuilding);
-            self.ctx.consensus.rebuild(self.ctx.now, command);
+            let command = self.ctx.encode_command(None, begin_rebuild);
+            self.ctx.raft.rebuild(self.ctx.now, command);
         }
-        self.rebuilding.push(token);
+        self.rebuild_waiters.push(token);
     }
 
     /// Replies to the clients that wait for `rebuild`, once it has succeeded or failed.
-    pub(super) fn answer_rebuilding(&mut self) {
-        let consensus = &self.ctx.consensus;
-        if self.rebuilding.is_empty() || consensus.is_rebuilding() {
+    pub(super) fn reply_to_rebuild_waiters(&mut self) {
+        let raft = &self.ctx.raft;
+        if self.rebuild_waiters.is_empty() || raft.is_rebuilding() {
             return;
         }
-        let reply = match consensus.role() {
+        let reply = match raft.role() {
             LogRole::Leader if self.ctx.state.is_rebuilding => Reply::Done,
             LogRole::Leader => return,
             _ => Reply::Refused(Refusal::NotAgreed),
         };
-        for token in std::mem::take(&mut self.rebuilding) {
+        for token in std::mem::take(&mut self.rebuild_waiters) {
             self.ctx.reply(token, reply.clone());
         }
     }
 
-    fn holdings(&self) -> Vec<(Version, Blob)> {
-        let named = self.ctx.state.catalog.held_by(&self.ctx.me);
-        let held = named.filter(|record| !record.deleted && self.copies.holds(&record.blob.id));
-        let mut holdings: Vec<(Version, Blob)> =
+    fn stored_versions(&self) -> Vec<(Version, Blob)> {
+        let listed = self.ctx.state.catalog.held_by(&self.ctx.me);
+        let held = listed.filter(|record| !record.deleted && self.replicas.holds(&record.blob.id));
+        let mut stored_versions: Vec<(Version, Blob)> =
             held.map(|record| (record.version, record.blob.clone())).collect();
-        holdings.sort_by(|a, b| (&a.1.name, a.0).cmp(&(&b.1.name, b.0)));
-        holdings
+        stored_versions.sort_by(|a, b| (&a.1.name, a.0).cmp(&(&b.1.name, b.0)));
+        stored_versions
     }
 
     /// Lists the local replicas in one shard.
-    fn folder_copies(&self, folder: u8) -> FolderCopies {
-        let folders = u64::from(SURVEY_FOLDERS);
-        let blobs = self.copies.held();
-        let mut held = FolderCopies { lost: self.lost_copies, ..FolderCopies::default() };
-        for blob in blobs.filter(|blob| blob.counter % folders == u64::from(folder)) {
+    fn shard_replicas(&self, shard: u8) -> ShardReplicas {
+        let shards = u64::from(BLOB_SHARDS);
+        let blobs = self.replicas.held();
+        let mut held = ShardReplicas { lost: self.lost_replicas, ..ShardReplicas::default() };
+        for blob in blobs.filter(|blob| blob.counter % shards == u64::from(shard)) {
             let record = self.ctx.state.catalog.record(&blob);
             match record.filter(|record| record.replicas.contains(&self.ctx.me)) {
-                Some(record) => held.copies.push((blob, record.blob.bytes)),
+                Some(record) => held.replicas.push((blob, record.blob.bytes)),
                 None => held.orphaned += 1,
             }
         }

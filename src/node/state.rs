@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use dlc_protocol::client::{JobStatus, Refusal};
-use dlc_protocol::failpoints::Bug;
+use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::peer::{Change, LogCommand};
 use dlc_protocol::scheduler::{JobCommand, JobControl, Model};
 use dlc_protocol::sdfs::CatalogCommand;
@@ -26,7 +26,7 @@ const OUTCOMES_MAX: usize = 100_000;
 
 /// The outcome of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Applied {
+pub enum ApplyOutcome {
     /// The name, blob and version of each file that was put.
     Put(Vec<(FileName, BlobId, Version)>),
     /// The number of deleted versions.
@@ -43,11 +43,11 @@ pub enum Applied {
     Refused(Refusal),
 }
 
-impl Applied {
+impl ApplyOutcome {
     /// Returns how much it counts towards [`OUTCOMES_MAX`].
     fn weight(&self) -> usize {
         match self {
-            Applied::Put(files) => files.len().max(1),
+            ApplyOutcome::Put(files) => files.len().max(1),
             _ => 1,
         }
     }
@@ -55,7 +55,7 @@ impl Applied {
 
 /// The state that the log determines. A snapshot is its encoding.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct State {
+pub struct ReplicatedState {
     /// The files, their versions and their replica sets.
     pub catalog: Catalog,
     /// The jobs and the published models.
@@ -70,14 +70,14 @@ pub struct State {
     /// adopted ones, and an interrupted `rebuild` resumes after the newest of them.
     pub is_rebuilding: bool,
     /// The deduplication cache: the outcome of each request, and the entry that executed it.
-    outcomes: BTreeMap<RequestId, (Index, Applied)>,
+    outcomes: BTreeMap<RequestId, (Index, ApplyOutcome)>,
     /// The keys of `outcomes`, oldest first.
-    order: VecDeque<RequestId>,
+    outcome_order: VecDeque<RequestId>,
     /// The total weight of `outcomes`.
-    weight: usize,
+    outcomes_weight: usize,
 }
 
-impl State {
+impl ReplicatedState {
     /// Encodes the state for a snapshot.
     pub fn encode(&self) -> Arc<[u8]> {
         dlc_protocol::encode(self).into()
@@ -87,7 +87,7 @@ impl State {
     ///
     /// # Errors
     /// The bytes are corrupt or have another format.
-    pub fn decode(bytes: &[u8]) -> Result<State, WireError> {
+    pub fn decode(bytes: &[u8]) -> Result<ReplicatedState, WireError> {
         dlc_protocol::decode_large(bytes)
     }
 
@@ -98,7 +98,7 @@ impl State {
     pub fn apply(
         &mut self,
         entry: &Entry,
-    ) -> Result<Option<(Option<RequestId>, Applied)>, WireError> {
+    ) -> Result<Option<(Option<RequestId>, ApplyOutcome)>, WireError> {
         let command: Option<LogCommand> = match &entry.payload {
             Payload::Command(bytes) => Some(dlc_protocol::decode_large(bytes)?),
             Payload::Empty | Payload::Voters(_) => None,
@@ -108,120 +108,120 @@ impl State {
         Ok(command.map(|command| (command.request, self.apply_command(entry.index, command))))
     }
 
-    fn apply_command(&mut self, index: Index, command: LogCommand) -> Applied {
+    fn apply_command(&mut self, index: Index, command: LogCommand) -> ApplyOutcome {
         self.jobs.uptime = self.jobs.uptime.max(command.uptime);
-        if let Some((_, outcome)) = command.request.and_then(|id| self.outcome(&id)) {
+        if let Some((_, outcome)) = command.request.and_then(|id| self.cached_outcome(&id)) {
             return outcome.clone();
         }
-        let is_by_rebuild = matches!(
+        let is_rebuild_step = matches!(
             command.change,
-            Change::Catalog(CatalogCommand::Adopt(_) | CatalogCommand::Rebuilt)
+            Change::Catalog(CatalogCommand::Adopt(_) | CatalogCommand::EndRebuild)
         );
         let outcome = match command.change {
-            _ if self.is_rebuilding && command.request.is_some() && !is_by_rebuild => {
+            _ if self.is_rebuilding && command.request.is_some() && !is_rebuild_step => {
                 Err(rebuild_refusal())
             }
             Change::Catalog(change) => self.apply_catalog(&change),
             Change::Job(change) => self.apply_job(change),
         };
-        let outcome = outcome.unwrap_or_else(Applied::Refused);
+        let outcome = outcome.unwrap_or_else(ApplyOutcome::Refused);
         if let Some(id) = command.request {
-            self.remember(id, index, outcome.clone());
+            self.record_outcome(id, index, outcome.clone());
         }
         outcome
     }
 
     /// Returns the cached outcome of an earlier request, and the entry that executed it.
-    pub fn outcome(&self, id: &RequestId) -> Option<&(Index, Applied)> {
-        let forgotten = failpoints::is(Bug::RequestTwice);
+    pub fn cached_outcome(&self, id: &RequestId) -> Option<&(Index, ApplyOutcome)> {
+        let forgotten = failpoints::is_active(Failpoint::RequestTwice);
         self.outcomes.get(id).filter(|_| !forgotten)
     }
 
-    fn remember(&mut self, id: RequestId, index: Index, outcome: Applied) {
-        self.weight += outcome.weight();
-        self.order.push_back(id);
+    fn record_outcome(&mut self, id: RequestId, index: Index, outcome: ApplyOutcome) {
+        self.outcomes_weight += outcome.weight();
+        self.outcome_order.push_back(id);
         self.outcomes.insert(id, (index, outcome));
-        while self.weight > OUTCOMES_MAX && self.order.len() > 1 {
-            let oldest = self.order.pop_front();
+        while self.outcomes_weight > OUTCOMES_MAX && self.outcome_order.len() > 1 {
+            let oldest = self.outcome_order.pop_front();
             let forgotten = oldest.and_then(|id| self.outcomes.remove(&id));
-            self.weight -= forgotten.map_or(0, |(_, outcome)| outcome.weight());
+            self.outcomes_weight -= forgotten.map_or(0, |(_, outcome)| outcome.weight());
         }
     }
 
-    fn apply_catalog(&mut self, change: &CatalogCommand) -> Result<Applied, Refusal> {
+    fn apply_catalog(&mut self, change: &CatalogCommand) -> Result<ApplyOutcome, Refusal> {
         if let CatalogCommand::Delete(names) = change
-            && let Some(job) = self.writer_of(names)
+            && let Some(job) = self.unfinished_owner(names)
         {
-            return Err(Refusal::JobRuns(job));
+            return Err(Refusal::JobRunning(job));
         }
         let versions = self.catalog.apply(change);
         match change {
             CatalogCommand::Put(uploads) => {
                 let blobs = uploads.iter().map(|file| &file.blob).zip(versions);
                 let files = blobs.map(|(blob, version)| (blob.name.clone(), blob.id, version));
-                return Ok(Applied::Put(files.collect()));
+                return Ok(ApplyOutcome::Put(files.collect()));
             }
             CatalogCommand::Delete(names) => match (versions.len(), names.first()) {
                 (0, Some(name)) => return Err(Refusal::NotFound(name.clone())),
                 (0, None) => {}
-                (count, _) => return Ok(Applied::Deleted(count as u64)),
+                (count, _) => return Ok(ApplyOutcome::Deleted(count as u64)),
             },
             CatalogCommand::Adopt(files) => {
                 // New jobs must not reuse the ids of lost jobs whose result files are adopted.
                 for job in files.iter().filter_map(|file| file.blob.name.job()) {
-                    self.jobs.skip(job);
+                    self.jobs.reserve_id(job);
                 }
             }
-            CatalogCommand::Rebuilding => self.is_rebuilding = true,
-            CatalogCommand::Rebuilt => self.is_rebuilding = false,
-            CatalogCommand::Replicas(_) | CatalogCommand::Keep(_) => {}
+            CatalogCommand::BeginRebuild => self.is_rebuilding = true,
+            CatalogCommand::EndRebuild => self.is_rebuilding = false,
+            CatalogCommand::ChangeReplicas(_) | CatalogCommand::SetRetention(_) => {}
         }
-        Ok(Applied::Done)
+        Ok(ApplyOutcome::Done)
     }
 
     /// Returns the unfinished job that owns one of these files as its result file, if any.
-    fn writer_of(&self, names: &[FileName]) -> Option<JobId> {
+    fn unfinished_owner(&self, names: &[FileName]) -> Option<JobId> {
         let mut jobs = names.iter().filter_map(FileName::job);
         jobs.find(|job| self.jobs.unfinished().any(|it| it.id == *job))
     }
 
-    fn apply_job(&mut self, change: JobCommand) -> Result<Applied, Refusal> {
+    fn apply_job(&mut self, change: JobCommand) -> Result<ApplyOutcome, Refusal> {
         match change {
             JobCommand::Publish { model, is_new } => return self.publish(model, is_new),
-            JobCommand::Remove(name) => {
+            JobCommand::RemoveModel(name) => {
                 let before = self.jobs.model_blobs();
-                if !self.jobs.remove(&name) {
+                if !self.jobs.remove_model(&name) {
                     return Err(self.unknown_model(&name));
                 }
                 self.pin_models(&before);
             }
             JobCommand::Submit { model, dataset, batch, weight, at } => {
                 let model = self.model_for_job(&model)?;
-                let inputs = self.find_inputs(&dataset)?;
+                let inputs = self.resolve_inputs(&dataset)?;
                 let job = self.jobs.submit(&model, &dataset, batch, weight, at, inputs);
-                return Ok(Applied::Submitted(job));
+                return Ok(ApplyOutcome::Submitted(job));
             }
-            JobCommand::Attend { model, wanted, title, inputs, batch, at } => {
+            JobCommand::SubmitEphemeral { model, output_kind: wanted, title, inputs, batch, at } => {
                 let published = self.model_for_job(&model.0)?;
                 if published.digest != model.1 {
                     return Err(Refusal::ModelReplaced(published.name));
                 }
-                self.check_room(true, inputs.len())?;
+                self.check_capacity(true, inputs.len())?;
                 let inputs = self.catalog.put_inputs(&inputs).into();
                 let job = self.jobs.submit(&published, &title, batch, 1, at, inputs);
-                self.jobs.attend(job, wanted);
-                return Ok(Applied::Submitted(job));
+                self.jobs.mark_ephemeral(job, wanted);
+                return Ok(ApplyOutcome::Submitted(job));
             }
-            JobCommand::Finished(tasks) => {
+            JobCommand::TasksFinished(tasks) => {
                 for task in &tasks {
-                    self.jobs.finish(task);
+                    self.jobs.record_rows(task);
                 }
             }
             JobCommand::Control { job, control } => {
-                return self.jobs.control(job, control).map(Applied::Controlled);
+                return self.jobs.control(job, control).map(ApplyOutcome::Controlled);
             }
-            JobCommand::Finish(job) => {
-                self.jobs.job(job).filter(|it| it.is_attended).ok_or(Refusal::UnknownJob(job))?;
+            JobCommand::Release(job) => {
+                self.jobs.job(job).filter(|it| it.is_ephemeral).ok_or(Refusal::UnknownJob(job))?;
                 self.jobs.control(job, JobControl::Cancel)?;
             }
             JobCommand::CancelAll => {
@@ -239,10 +239,10 @@ impl State {
                 }
             }
         }
-        Ok(Applied::Done)
+        Ok(ApplyOutcome::Done)
     }
 
-    fn publish(&mut self, model: Model, is_new: bool) -> Result<Applied, Refusal> {
+    fn publish(&mut self, model: Model, is_new: bool) -> Result<ApplyOutcome, Refusal> {
         let known = self.jobs.model(&model.name).filter(|_| is_new);
         if known.is_some_and(|known| known.model.digest != model.digest) {
             return Err(Refusal::ModelReplaced(model.name));
@@ -260,17 +260,17 @@ impl State {
             )));
         };
         self.pin_models(&before);
-        Ok(Applied::Published(version))
+        Ok(ApplyOutcome::Published(version))
     }
 
     /// Pins the model files that are needed now but were not `before`, and unpins those that are no
     /// longer needed. A restarted node can thus load a model whose files were deleted or replaced.
     fn pin_models(&mut self, before: &BTreeSet<BlobId>) {
-        let now = self.jobs.model_blobs();
-        let new: Vec<BlobId> = now.difference(before).copied().collect();
+        let current = self.jobs.model_blobs();
+        let new: Vec<BlobId> = current.difference(before).copied().collect();
         self.catalog.pin(&new);
-        let gone: Vec<BlobId> = before.difference(&now).copied().collect();
-        self.catalog.unpin(&gone);
+        let obsolete: Vec<BlobId> = before.difference(&current).copied().collect();
+        self.catalog.unpin(&obsolete);
     }
 
     fn unknown_model(&self, model: &str) -> Refusal {
@@ -284,8 +284,8 @@ impl State {
         Ok(published.model.clone())
     }
 
-    fn check_room(&self, is_attended: bool, inputs: usize) -> Result<(), Refusal> {
-        if self.jobs.has_room(is_attended, inputs as u64) {
+    fn check_capacity(&self, is_ephemeral: bool, inputs: usize) -> Result<(), Refusal> {
+        if self.jobs.has_room(is_ephemeral, inputs as u64) {
             return Ok(());
         }
         Err(Refusal::BadArgument(format!(
@@ -295,15 +295,15 @@ impl State {
     }
 
     /// Resolves `dataset` to the newest versions of its files, in natural order, and pins them.
-    fn find_inputs(&mut self, dataset: &str) -> Result<Arc<[Blob]>, Refusal> {
+    fn resolve_inputs(&mut self, dataset: &str) -> Result<Arc<[Blob]>, Refusal> {
         let blobs = self.catalog.matching(dataset);
-        let (count, most) = (blobs.len() as u64, INPUTS_MAX as u64);
+        let (count, limit) = (blobs.len() as u64, INPUTS_MAX as u64);
         if count == 0 {
             return Err(Refusal::EmptyDataset(dataset.into()));
-        } else if count > most {
-            return Err(Refusal::DatasetTooLarge(dataset.into(), count, most));
+        } else if count > limit {
+            return Err(Refusal::DatasetTooLarge(dataset.into(), count, limit));
         }
-        self.check_room(false, blobs.len())?;
+        self.check_capacity(false, blobs.len())?;
         // The first job over a file list pins its blobs. The last job to finish unpins them.
         Ok(match self.jobs.shared_inputs(&blobs) {
             Some(list) => list,
@@ -314,9 +314,9 @@ impl State {
 
 /// Returns the refusal that client writes get while a `rebuild` is in progress.
 pub fn rebuild_refusal() -> Refusal {
-    let why = "`rebuild` has not added all files to the catalog yet: wait until it ends, or run \
+    let reason = "`rebuild` has not added all files to the catalog yet: wait until it ends, or run \
                it again if it was interrupted";
-    Refusal::Failed(why.into())
+    Refusal::Failed(reason.into())
 }
 
 #[cfg(test)]
@@ -343,8 +343,8 @@ mod tests {
     }
 
     /// Returns a state with a published model and some files.
-    fn stocked() -> State {
-        let mut state = State::default();
+    fn populated_state() -> ReplicatedState {
+        let mut state = ReplicatedState::default();
         let manifest = (name("m.toml"), blob(1, 100));
         let weights = (name("m.safetensors"), blob(1, 101));
         state.jobs.publish(model(manifest, weights));
@@ -354,7 +354,7 @@ mod tests {
         state
     }
 
-    fn submit(state: &mut State) -> JobId {
+    fn submit(state: &mut ReplicatedState) -> JobId {
         let outcome = state.apply_job(JobCommand::Submit {
             model: "m".into(),
             dataset: "x.png".into(),
@@ -363,12 +363,12 @@ mod tests {
             at: WallTime(0),
         });
         match outcome {
-            Ok(Applied::Submitted(job)) => job,
+            Ok(ApplyOutcome::Submitted(job)) => job,
             other => panic!("{other:?}"),
         }
     }
 
-    fn end(state: &mut State, job: JobId) {
+    fn end(state: &mut ReplicatedState, job: JobId) {
         let control = JobControl::Cancel;
         state.apply_job(JobCommand::Control { job, control }).unwrap();
         let (at, accuracy) = (WallTime(0), None);
@@ -376,18 +376,18 @@ mod tests {
     }
 
     #[test]
-    fn deleted_files_stay_known_until_the_last_job_over_them_has_ended() {
-        let mut state = stocked();
+    fn deleted_inputs_stay_pinned_until_their_last_job_ends() {
+        let mut state = populated_state();
         let jobs = [(); 3].map(|()| submit(&mut state));
         for counter in 0..FILES {
             let name = name(&format!("x{counter}.png"));
             state.apply_catalog(&CatalogCommand::Delete(vec![name])).unwrap();
         }
-        let known = |state: &State| state.catalog.records().count() as u64;
+        let known = |state: &ReplicatedState| state.catalog.records().count() as u64;
         // The jobs end out of order, and a snapshot is restored in between.
         end(&mut state, jobs[1]);
         assert_eq!(known(&state), FILES);
-        let mut state = State::decode(&state.encode()).expect("the state round-trips");
+        let mut state = ReplicatedState::decode(&state.encode()).expect("the state round-trips");
         end(&mut state, jobs[0]);
         assert_eq!(known(&state), FILES);
         end(&mut state, jobs[2]);
@@ -396,17 +396,17 @@ mod tests {
 
     #[test]
     fn the_result_file_of_a_job_can_be_deleted_once_the_job_has_ended() {
-        let mut state = stocked();
+        let mut state = populated_state();
         let job = submit(&mut state);
-        let file = FileName::of_job(job);
+        let file = FileName::for_job_results(job);
         let delete = CatalogCommand::Delete(vec![file.clone()]);
-        let refused = Err(Refusal::JobRuns(job));
+        let refused = Err(Refusal::JobRunning(job));
         assert_eq!(state.apply_catalog(&delete), refused);
         let result = |counter| put(file.as_str(), blob(1, counter), &[]);
         state.apply_catalog(&result(50)).unwrap();
         assert_eq!(state.apply_catalog(&delete), refused, "the job has not ended");
         end(&mut state, job);
-        assert_eq!(state.apply_catalog(&delete), Ok(Applied::Deleted(1)));
+        assert_eq!(state.apply_catalog(&delete), Ok(ApplyOutcome::Deleted(1)));
         // Another coordinator has written the file too.
         state.apply_catalog(&result(51)).unwrap();
         let gone = Err(Refusal::NotFound(file));
@@ -414,13 +414,13 @@ mod tests {
     }
 
     #[test]
-    fn uptime_goes_on_when_the_leader_changes() {
-        let mut state = State::default();
+    fn uptime_is_monotonic_across_leader_changes() {
+        let mut state = ReplicatedState::default();
         let mut apply = |seconds, index| {
             let command = LogCommand {
                 request: None,
                 uptime: Duration::from_secs(seconds),
-                change: Change::Catalog(CatalogCommand::Rebuilt),
+                change: Change::Catalog(CatalogCommand::EndRebuild),
             };
             let payload = Payload::Command(command.encode());
             state.apply(&Entry { index: Index(index), term: Term(index), payload }).unwrap();
@@ -430,11 +430,11 @@ mod tests {
     }
 
     #[test]
-    fn a_network_keeps_its_files_for_as_long_as_it_may_be_loaded() {
-        let mut state = stocked();
-        state.apply_catalog(&CatalogCommand::Keep(Some(1))).unwrap();
+    fn model_files_stay_pinned_while_the_model_may_be_loaded() {
+        let mut state = populated_state();
+        state.apply_catalog(&CatalogCommand::SetRetention(Some(1))).unwrap();
         // Puts a new version of both model files, and publishes them.
-        let publish = |state: &mut State, first: u64| {
+        let publish = |state: &mut ReplicatedState, first: u64| {
             state.apply_catalog(&put("m.toml", blob(1, first), &[])).unwrap();
             state.apply_catalog(&put("m.pt", blob(1, first + 1), &[])).unwrap();
             let manifest = (name("m.toml"), blob(1, first));
@@ -442,19 +442,19 @@ mod tests {
             let (model, is_new) = (model(manifest, weights), false);
             state.apply_job(JobCommand::Publish { model, is_new })
         };
-        let is_known = |state: &State, first: u64| {
+        let is_known = |state: &ReplicatedState, first: u64| {
             let records = [first, first + 1].map(|counter| state.catalog.record(&blob(1, counter)));
             records.iter().all(|record| record.is_some())
         };
-        assert!(matches!(publish(&mut state, 10), Ok(Applied::Published(1))));
+        assert!(matches!(publish(&mut state, 10), Ok(ApplyOutcome::Published(1))));
         let job = submit(&mut state);
         for (first, version) in [(20, 2), (30, 3)] {
             let published = publish(&mut state, first);
-            assert!(matches!(published, Ok(Applied::Published(number)) if number == version));
+            assert!(matches!(published, Ok(ApplyOutcome::Published(number)) if number == version));
         }
         assert!(is_known(&state, 10), "a job needs it");
         assert!(!is_known(&state, 20));
-        let mut state = State::decode(&state.encode()).expect("the state round-trips");
+        let mut state = ReplicatedState::decode(&state.encode()).expect("the state round-trips");
         end(&mut state, job);
         assert!(!is_known(&state, 10));
         assert!(is_known(&state, 30));
@@ -465,7 +465,7 @@ mod tests {
         let taken = state.apply_job(publish(other, true));
         assert!(matches!(taken, Err(Refusal::ModelReplaced(_))));
         assert!(is_known(&state, 30));
-        assert!(matches!(state.apply_job(JobCommand::Remove("m".into())), Ok(Applied::Done)));
+        assert!(matches!(state.apply_job(JobCommand::RemoveModel("m".into())), Ok(ApplyOutcome::Done)));
         assert!(!is_known(&state, 30));
         let gone = model((name("m.toml"), blob(1, 20)), (name("m.pt"), blob(1, 21)));
         let refused = state.apply_job(publish(gone, false));
@@ -473,8 +473,8 @@ mod tests {
     }
 
     #[test]
-    fn a_job_after_the_last_one_pins_the_files_again() {
-        let mut state = stocked();
+    fn a_later_job_pins_the_same_files_again() {
+        let mut state = populated_state();
         for _ in 0..2 {
             let job = submit(&mut state);
             assert_eq!(state.catalog.record(&blob(1, 0)).map(|it| it.pins), Some(1));

@@ -13,13 +13,13 @@ use crate::Node;
 use crate::io::RequestToken;
 
 /// The node stops after this time even if it is still the sole voter.
-const PATIENCE: Duration = Duration::from_secs(3);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Node {
     pub(super) fn prepare_stop(&mut self, client: RequestToken) {
         let ctx = &mut self.ctx;
-        if ctx.stopping.is_none() && ctx.consensus.voters() == [ctx.me.clone()] {
-            ctx.stopping = Some((client, ctx.now + PATIENCE));
+        if ctx.stopping.is_none() && ctx.raft.voters() == [ctx.me.clone()] {
+            ctx.stopping = Some((client, ctx.now + HANDOVER_TIMEOUT));
         } else {
             ctx.reply(client, Reply::Done);
         }
@@ -29,9 +29,9 @@ impl Node {
         let ctx = &mut self.ctx;
         // A leader that has removed itself from the voters leads until that change is committed.
         let is_needed =
-            ctx.consensus.role() == Role::Leader || ctx.consensus.voters().contains(&ctx.me);
-        let is_free = !is_needed || ctx.view.members.len() < 2;
-        if let Some((client, _)) = ctx.stopping.take_if(|it| is_free || it.1 <= ctx.now) {
+            ctx.raft.role() == Role::Leader || ctx.raft.voters().contains(&ctx.me);
+        let can_stop = !is_needed || ctx.view.members.len() < 2;
+        if let Some((client, _)) = ctx.stopping.take_if(|it| can_stop || it.1 <= ctx.now) {
             ctx.reply(client, Reply::Done);
         }
     }

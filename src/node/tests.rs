@@ -9,34 +9,34 @@ use dlc_protocol::client::{NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request, 
 use dlc_protocol::peer::{Change, LogCommand, PeerMessage};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{BlobId, ClusterId, Index, MemberState, RequestId, Term, Time, WallTime};
-use dlc_raft::{Content, Entry, Message, Payload, Recovered};
+use dlc_raft::{MessageBody, Entry, Message, Payload, PersistentState};
 use test_fixtures::{blob, member, name, server, upload, view};
 
 use super::Node;
-use super::io::{NodeEvent, Output, RequestToken, Start};
+use super::io::{NodeEvent, Output, RequestToken, StartupState};
 
 /// Longer than an election and several replica reports.
-const SOON: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 struct Cluster {
     node: Node,
     now: Time,
-    log: Recovered,
+    log: PersistentState,
     /// The replicas on the disk.
-    held: BTreeSet<BlobId>,
+    local_blobs: BTreeSet<BlobId>,
     reply: Option<Reply>,
     requests: u64,
 }
 
 impl Cluster {
-    fn new(held: &[BlobId]) -> Cluster {
-        let held: BTreeSet<BlobId> = held.iter().copied().collect();
-        let log = Recovered::default();
+    fn new(local_blobs: &[BlobId]) -> Cluster {
+        let local_blobs: BTreeSet<BlobId> = local_blobs.iter().copied().collect();
+        let log = PersistentState::default();
         let mut cluster = Cluster {
-            node: start(Time(0), &log, &held),
+            node: start(Time(0), &log, &local_blobs),
             now: Time(0),
             log,
-            held,
+            local_blobs,
             reply: None,
             requests: 0,
         };
@@ -45,9 +45,9 @@ impl Cluster {
     }
 
     fn restart(&mut self) {
-        self.node = start(self.now, &self.log, &self.held);
+        self.node = start(self.now, &self.log, &self.local_blobs);
         self.join();
-        self.run(SOON);
+        self.run(SETTLE_TIME);
     }
 
     fn join(&mut self) {
@@ -65,7 +65,7 @@ impl Cluster {
                     self.log.apply(write).expect("the log has no gap");
                     self.node.handle(self.now, persisted);
                 }
-                Output::Remove(blobs) => self.held.retain(|blob| !blobs.contains(blob)),
+                Output::Remove(blobs) => self.local_blobs.retain(|blob| !blobs.contains(blob)),
                 Output::Reply { reply, .. } => self.reply = Some(reply),
                 _ => {}
             }
@@ -73,8 +73,8 @@ impl Cluster {
         self.node.check_invariants();
     }
 
-    fn run(&mut self, span: Duration) {
-        let end = self.now + span;
+    fn run(&mut self, duration: Duration) {
+        let end = self.now + duration;
         while let Some(due) = self.node.poll_timeout().filter(|due| *due <= end) {
             self.now = self.now.max(due);
             self.handle(NodeEvent::Timeout);
@@ -82,20 +82,20 @@ impl Cluster {
         self.now = end;
     }
 
-    fn ask(&mut self, request: impl Into<Request>) -> Reply {
+    fn request(&mut self, request: impl Into<Request>) -> Reply {
         self.requests += 1;
         self.reply = None;
         let (token, request) = (RequestToken(self.requests), request.into());
         self.handle(NodeEvent::Request { token, request });
         if self.reply.is_none() {
-            self.run(SOON);
+            self.run(SETTLE_TIME);
         }
         self.reply.take().expect("a reply")
     }
 
     fn adopt(&mut self, files: &[UploadedFile]) -> Reply {
         let change = if files.is_empty() {
-            CatalogCommand::Rebuilt
+            CatalogCommand::EndRebuild
         } else {
             CatalogCommand::Adopt(files.to_vec())
         };
@@ -104,35 +104,35 @@ impl Cluster {
 
     fn change(&mut self, change: impl Into<Change>) -> Reply {
         let request = RequestId { client: 1, sequence: self.requests };
-        self.ask(Request::Change(request, change.into()))
+        self.request(Request::Change(request, change.into()))
     }
 }
 
-fn begin(text: &str) -> UploadRequest {
+fn put_begin(text: &str) -> UploadRequest {
     UploadRequest::PutBegin { names: vec![name(text)], failed: Vec::new() }
 }
 
-fn start(now: Time, log: &Recovered, held: &BTreeSet<BlobId>) -> Node {
-    let start = Start {
+fn start(now: Time, log: &PersistentState, local_blobs: &BTreeSet<BlobId>) -> Node {
+    let start = StartupState {
         me: server(0),
-        wall: WallTime(0),
+        wall_time: WallTime(0),
         recovered: log.clone(),
-        held: held.iter().copied().collect(),
+        local_blobs: local_blobs.iter().copied().collect(),
         seed: 1,
         snapshot_bytes: usize::MAX / 2,
-        images: 1,
+        parallelism: 1,
     };
     Node::new(start, now)
 }
 
 /// Otherwise the node would look healthy although no command works.
 #[test]
-fn a_member_of_a_cluster_without_voters_says_whom_it_waits_for() {
+fn join_names_the_failed_members_when_no_voter_is_live() {
     let mut cluster = Cluster::new(&[]);
     let mut members = view(2, &[0], &[]);
     members.failed = [server(1).node].into();
     cluster.handle(NodeEvent::View(members));
-    let Reply::Refused(refusal) = cluster.ask(NodeRequest::Join { is_new: false }) else {
+    let Reply::Refused(refusal) = cluster.request(NodeRequest::Join { is_new: false }) else {
         panic!("the join succeeded without a log");
     };
     let text = refusal.to_string();
@@ -148,16 +148,16 @@ fn a_new_node_that_receives_a_large_snapshot_does_not_advise_rebuild() {
     let request = NodeRequest::Join { is_new: false }.into();
     cluster.handle(NodeEvent::Request { token: RequestToken(0), request });
     for offset in 0..4 {
-        let content = Content::Snapshot {
+        let content = MessageBody::Snapshot {
             index: Index(100),
             last_term: Term(1),
             voters: vec![server(1)],
             bytes: 1 << 30,
             offset,
-            part: vec![0].into(),
+            chunk: vec![0].into(),
             round: offset,
         };
-        let message = PeerMessage::Consensus(Message { term: Term(1), content });
+        let message = PeerMessage::Raft(Message { term: Term(1), body: content });
         cluster.handle(NodeEvent::Message { from: server(1), message });
         // Longer than an election timeout, as on a slow link.
         cluster.run(Duration::from_secs(4));
@@ -172,7 +172,7 @@ fn a_new_node_that_receives_a_large_snapshot_does_not_advise_rebuild() {
     let mut members = view(3, &[0], &[]);
     members.failed = [server(1).node, server(2).node].into();
     cluster.handle(NodeEvent::View(members));
-    let reply = cluster.ask(NodeRequest::Join { is_new: false });
+    let reply = cluster.request(NodeRequest::Join { is_new: false });
     assert!(format!("{reply:?}").contains("`rebuild`"), "{reply:?}");
 }
 
@@ -180,7 +180,7 @@ fn a_new_node_that_receives_a_large_snapshot_does_not_advise_rebuild() {
 fn a_new_node_does_not_advise_rebuild_while_no_member_has_failed() {
     let mut cluster = Cluster::new(&[]);
     cluster.handle(NodeEvent::View(view(2, &[0, 1], &[])));
-    let text = format!("{:?}", cluster.ask(NodeRequest::Join { is_new: false }));
+    let text = format!("{:?}", cluster.request(NodeRequest::Join { is_new: false }));
     assert!(text.contains("`list_mem`") && !text.contains("rebuild"), "{text}");
 }
 
@@ -191,22 +191,22 @@ fn an_interrupted_rebuild_loses_nothing_and_can_continue() {
     let all = [listed, unlisted, found, unknown];
     let file = |text: &str, blob| upload(text, blob, &[0]);
     let mut cluster = Cluster::new(&all);
-    assert_eq!(cluster.ask(NodeRequest::ForceNewCluster), Reply::Done);
+    assert_eq!(cluster.request(NodeRequest::ForceNewCluster), Reply::Done);
     assert_eq!(cluster.adopt(&[file("a", listed)]), Reply::Done);
     // The client is gone, and the coordinator changes.
     cluster.restart();
-    assert_eq!(cluster.held, all.into());
-    let put = cluster.ask(begin("b"));
-    assert!(matches!(put, Reply::Refused(Refusal::Failed(why)) if why.contains("`rebuild`")));
+    assert_eq!(cluster.local_blobs, all.into());
+    let put = cluster.request(put_begin("b"));
+    assert!(matches!(put, Reply::Refused(Refusal::Failed(reason)) if reason.contains("`rebuild`")));
 
-    assert_eq!(cluster.ask(NodeRequest::ForceNewCluster), Reply::Done);
+    assert_eq!(cluster.request(NodeRequest::ForceNewCluster), Reply::Done);
     let rest = [file("a", unlisted), file("b", found)];
     assert_eq!(cluster.adopt(&rest), Reply::Done);
     assert_eq!(cluster.adopt(&[]), Reply::Done);
     assert!(matches!(cluster.adopt(&rest), Reply::Refused(_)), "the rebuild has ended");
-    cluster.run(SOON);
-    assert_eq!(cluster.held, [listed, unlisted, found].into());
-    let put = cluster.ask(begin("b"));
+    cluster.run(SETTLE_TIME);
+    assert_eq!(cluster.local_blobs, [listed, unlisted, found].into());
+    let put = cluster.request(put_begin("b"));
     assert!(matches!(put, Reply::Placements(_)));
 }
 
@@ -214,44 +214,44 @@ fn an_interrupted_rebuild_loses_nothing_and_can_continue() {
 fn an_empty_catalog_deletes_only_its_own_abandoned_uploads() {
     let found = blob(1, 1000);
     let mut cluster = Cluster::new(&[found]);
-    cluster.handle(NodeEvent::Enter { cluster: ClusterId(1), begins: true });
-    let Reply::Placements(placements) = cluster.ask(begin("a")) else {
+    cluster.handle(NodeEvent::PrepareJoin { cluster: ClusterId(1), bootstrap: true });
+    let Reply::Placements(placements) = cluster.request(put_begin("a")) else {
         panic!("PutBegin was refused");
     };
     let uploaded = placements[0].blob;
-    cluster.held.insert(uploaded);
+    cluster.local_blobs.insert(uploaded);
     cluster.handle(NodeEvent::Stored { token: RequestToken(0), blobs: vec![uploaded] });
-    cluster.run(SOON);
-    assert_eq!(cluster.held, [found, uploaded].into());
-    assert_eq!(cluster.ask(UploadRequest::PutAbort(vec![uploaded])), Reply::Done);
-    cluster.run(SOON);
-    assert_eq!(cluster.held, [found].into());
+    cluster.run(SETTLE_TIME);
+    assert_eq!(cluster.local_blobs, [found, uploaded].into());
+    assert_eq!(cluster.request(UploadRequest::PutAbort(vec![uploaded])), Reply::Done);
+    cluster.run(SETTLE_TIME);
+    assert_eq!(cluster.local_blobs, [found].into());
 }
 
 /// A single voter leads as soon as it starts. Before it has joined, it knows no other holder.
 #[test]
-fn a_coordinator_that_has_not_joined_permits_no_deletion() {
+fn a_coordinator_that_has_not_joined_releases_no_replica() {
     let id = blob(7, 0);
     let mut cluster = Cluster::new(&[id]);
-    assert_eq!(cluster.ask(NodeRequest::ForceNewCluster), Reply::Done);
+    assert_eq!(cluster.request(NodeRequest::ForceNewCluster), Reply::Done);
     assert_eq!(cluster.adopt(&[upload("a", id, &[1])]), Reply::Done);
     assert_eq!(cluster.adopt(&[]), Reply::Done);
-    cluster.node = start(cluster.now, &cluster.log, &cluster.held);
-    cluster.run(SOON);
-    assert_eq!(cluster.held, [id].into());
+    cluster.node = start(cluster.now, &cluster.log, &cluster.local_blobs);
+    cluster.run(SETTLE_TIME);
+    assert_eq!(cluster.local_blobs, [id].into());
     cluster.join();
-    cluster.run(SOON);
+    cluster.run(SETTLE_TIME);
     let catalog = &cluster.node.state().catalog;
-    assert!(catalog.lists(&id, &server(0)), "the last copy counts");
+    assert!(catalog.lists_replica(&id, &server(0)), "the last copy counts");
 }
 
 #[test]
 fn an_undecodable_entry_stops_the_node_before_later_entries_are_applied() {
     let mut cluster = Cluster::new(&[]);
-    cluster.handle(NodeEvent::Enter { cluster: ClusterId(1), begins: true });
+    cluster.handle(NodeEvent::PrepareJoin { cluster: ClusterId(1), bootstrap: true });
     let last_good = cluster.log.last_index();
     let term = cluster.log.hard_state.term;
-    let change = CatalogCommand::Keep(Some(1)).into();
+    let change = CatalogCommand::SetRetention(Some(1)).into();
     let later = LogCommand { request: None, uptime: Duration::ZERO, change };
     for command in [[0xff].into(), later.encode()] {
         let index = Index(cluster.log.last_index().0 + 1);
@@ -267,7 +267,7 @@ fn an_undecodable_entry_stops_the_node_before_later_entries_are_applied() {
 #[test]
 fn a_change_that_would_not_decode_never_enters_the_log() {
     let mut cluster = Cluster::new(&[]);
-    assert_eq!(cluster.ask(NodeRequest::ForceNewCluster), Reply::Done);
+    assert_eq!(cluster.request(NodeRequest::ForceNewCluster), Reply::Done);
     let mut impossible = upload("a", blob(7, 0), &[0]);
     impossible.blob.bytes = u64::MAX;
     // Its request fits into a frame, but an `Append` with its entry does not.

@@ -5,16 +5,16 @@
 
 use std::ops::Range;
 
-use dlc_model::preprocess::{end, segments, tiff_value};
+use dlc_model::preprocess::{jpeg_end, jpeg_segments, tiff_value};
 
 use crate::xmp;
 
 /// The signature at the start of an XMP segment.
-const XMP: &[u8] = b"http://ns.adobe.com/xap/1.0/\0";
+const XMP_SIGNATURE: &[u8] = b"http://ns.adobe.com/xap/1.0/\0";
 /// The maximum payload of a JPEG segment.
 const SEGMENT_BYTES_MAX: usize = 65_533;
 /// The start-of-scan marker, which precedes the compressed image data.
-const PIXELS: u8 = 0xda;
+const START_OF_SCAN: u8 = 0xda;
 /// The markers of application segments, which hold metadata.
 const APP1: u8 = 0xe1;
 const APP2: u8 = 0xe2;
@@ -22,12 +22,12 @@ const APP11: u8 = 0xeb;
 const APP13: u8 = 0xed;
 /// A legacy metadata field: its IPTC dataset number or EXIF tag, the equivalent XMP property, and
 /// that property's RDF array type (empty for a simple value).
-type Note = (u32, &'static str, &'static str);
+type LegacyField = (u32, &'static str, &'static str);
 /// The IPTC and EXIF fields that are carried over into XMP, keywords first. Programs ignore them
 /// when the XMP property exists.
 #[rustfmt::skip]
-pub const NOTES: [Note; 10] = [
-    (KEYWORD, "dc:subject", "Bag"),
+pub const LEGACY_FIELDS: [LegacyField; 10] = [
+    (IPTC_KEYWORDS, "dc:subject", "Bag"),
     (5, "dc:title", "Alt"),
     (120, "dc:description", "Alt"),
     (80, "dc:creator", "Seq"),
@@ -36,15 +36,15 @@ pub const NOTES: [Note; 10] = [
     (90, "photoshop:City", ""),
     (95, "photoshop:State", ""),
     (101, "photoshop:Country", ""),
-    (RATING, "xmp:Rating", ""),
+    (EXIF_RATING, "xmp:Rating", ""),
 ];
-const KEYWORD: u32 = 25;
+const IPTC_KEYWORDS: u32 = 25;
 /// EXIF tags that Windows writes: `Rating` and `XPKeywords`.
-const RATING: u32 = 0x4746;
-const KEYWORDS: u32 = 0x9c9e;
+const EXIF_RATING: u32 = 0x4746;
+const EXIF_XP_KEYWORDS: u32 = 0x9c9e;
 /// The EXIF tags `ImageDescription`, `UserComment`, `Artist` and `Copyright`, each with the
 /// equivalent IPTC dataset number.
-const TEXTS: [(u32, u32); 4] = [(0x10e, 120), (0x9286, 120), (0x13b, 80), (0x8298, 116)];
+const EXIF_TEXT_TAGS: [(u32, u32); 4] = [(0x10e, 120), (0x9286, 120), (0x13b, 80), (0x8298, 116)];
 /// The TIFF tags that hold XMP and IPTC data.
 const XMP_TAG: u32 = 700;
 const IPTC_TAG: u32 = 33_723;
@@ -55,41 +55,41 @@ const IPTC_TAG: u32 = 33_723;
 ///
 /// Fails if the file is corrupt, the packet does not fit in a segment, or the change would break a
 /// C2PA signature or the offset of a second image.
-pub fn replace(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, String> {
-    let heads = heads(jpeg)?;
-    let has = |marker, start: &[u8]| {
-        let mut heads = heads.iter().filter(|it| it.0 == marker);
-        heads.find(|it| jpeg[it.1.clone()].starts_with(start))
+pub fn replace_xmp(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, String> {
+    let headers = header_segments(jpeg)?;
+    let find_segment = |marker, start: &[u8]| {
+        let mut headers = headers.iter().filter(|it| it.0 == marker);
+        headers.find(|it| jpeg[it.1.clone()].starts_with(start))
     };
     // Include the four bytes of marker and length.
-    let old = has(APP1, XMP).map(|it| it.1.start - 4..it.1.end);
-    let place = old.unwrap_or_else(|| {
-        let first = heads.iter().take_while(|it| matches!(it.0, 0xe0 | APP1));
+    let old = find_segment(APP1, XMP_SIGNATURE).map(|it| it.1.start - 4..it.1.end);
+    let range = old.unwrap_or_else(|| {
+        let first = headers.iter().take_while(|it| matches!(it.0, 0xe0 | APP1));
         let at = first.last().map_or(2, |it| it.1.end);
         at..at
     });
-    let pictures = has(APP2, b"MPF\0").map(|it| it.1.start);
-    let rest = &jpeg[end(jpeg)..];
+    let mpf_offset = find_segment(APP2, b"MPF\0").map(|it| it.1.start);
+    let remainder = &jpeg[jpeg_end(jpeg)..];
     let new = match xmp {
-        Some(xmp) => [XMP, xmp.as_bytes()].concat(),
+        Some(xmp) => [XMP_SIGNATURE, xmp.as_bytes()].concat(),
         None => Vec::new(),
     };
     if new.len() > SEGMENT_BYTES_MAX {
         return Err("has no space for more keywords".into());
     }
-    if heads.iter().any(|it| it.0 == APP11 && jpeg[it.1.clone()].windows(4).any(|it| it == b"c2pa"))
+    if headers.iter().any(|it| it.0 == APP11 && jpeg[it.1.clone()].windows(4).any(|it| it == b"c2pa"))
     {
         return Err("has a C2PA signature, which any change would invalidate".into());
     }
     // Multi-Picture Format offsets are relative to the MPF segment, so resizing a later segment
     // breaks them. Without that segment, we cannot tell where an appended image's offset is stored.
-    if pictures.map_or(rest.starts_with(b"\xff\xd8"), |it| it < place.start) {
+    if mpf_offset.map_or(remainder.starts_with(b"\xff\xd8"), |it| it < range.start) {
         return Err("contains a second image, which cameras could no longer locate".into());
     }
     let length = (new.len() as u16 + 2).to_be_bytes();
     let head = [0xff, APP1, length[0], length[1]];
     let head = if xmp.is_some() { &head[..] } else { &[] };
-    Ok([&jpeg[..place.start], head, &new, &jpeg[place.end..]].concat())
+    Ok([&jpeg[..range.start], head, &new, &jpeg[range.end..]].concat())
 }
 
 /// Returns the XMP packet embedded in a photo of any format, if it has one.
@@ -97,18 +97,18 @@ pub fn replace(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, String> {
 /// # Errors
 ///
 /// Fails if a JPEG is corrupt, or the packet has an unsupported encoding or location.
-pub fn xmp_data(photograph: &[u8]) -> Result<Option<String>, String> {
-    let data = if is_jpeg(photograph) {
-        let parts = parts(photograph, APP1)?;
-        let data = parts.iter().find_map(|part| part.strip_prefix(XMP));
+pub fn read_xmp(photo: &[u8]) -> Result<Option<String>, String> {
+    let data = if is_jpeg(photo) {
+        let payloads = segment_payloads(photo, APP1)?;
+        let data = payloads.iter().find_map(|part| part.strip_prefix(XMP_SIGNATURE));
         // Lenient readers accept XMP without the signature, and a new packet would hide it.
         let is_hidden = |part: &&[u8]| find(part, b"rdf-syntax-ns").is_some();
-        if data.is_none() && parts.iter().any(is_hidden) {
+        if data.is_none() && payloads.iter().any(is_hidden) {
             return Err("has metadata in a format that `dlc` does not support".into());
         }
         data
     } else {
-        tiff_value(photograph, XMP_TAG).or_else(|| packet(photograph))
+        tiff_value(photo, XMP_TAG).or_else(|| largest_packet(photo))
     };
     let text = data.map(|data| Ok(xmp::decode(data)?.0));
     text.transpose()
@@ -119,34 +119,34 @@ pub fn xmp_data(photograph: &[u8]) -> Result<Option<String>, String> {
 /// # Errors
 ///
 /// Fails if no scan is found, because the list may then be incomplete.
-fn heads(jpeg: &[u8]) -> Result<Vec<(u8, Range<usize>)>, String> {
-    let mut all: Vec<_> = segments(jpeg).collect();
-    let pixels = all.iter().position(|it| it.0 == PIXELS);
-    all.truncate(pixels.ok_or("is corrupt")?);
+fn header_segments(jpeg: &[u8]) -> Result<Vec<(u8, Range<usize>)>, String> {
+    let mut all: Vec<_> = jpeg_segments(jpeg).collect();
+    let scan = all.iter().position(|it| it.0 == START_OF_SCAN);
+    all.truncate(scan.ok_or("is corrupt")?);
     Ok(all)
 }
 
 /// Returns the payloads of the header segments with this marker.
-fn parts(jpeg: &[u8], marker: u8) -> Result<Vec<&[u8]>, String> {
-    let heads = heads(jpeg)?.into_iter();
-    let wanted = heads.filter(|it| it.0 == marker);
-    Ok(wanted.map(|it| &jpeg[it.1]).collect())
+fn segment_payloads(jpeg: &[u8], marker: u8) -> Result<Vec<&[u8]>, String> {
+    let headers = header_segments(jpeg)?.into_iter();
+    let matching = headers.filter(|it| it.0 == marker);
+    Ok(matching.map(|it| &jpeg[it.1]).collect())
 }
 
 /// Returns the parts of a JPEG file that are not metadata. Other formats are returned whole.
-pub fn pixels(photograph: &[u8]) -> Vec<&[u8]> {
-    let Ok(heads) = heads(photograph) else {
-        return vec![photograph];
+pub fn image_data(photo: &[u8]) -> Vec<&[u8]> {
+    let Ok(headers) = header_segments(photo) else {
+        return vec![photo];
     };
-    let end = heads.last().map_or(0, |it| it.1.end);
-    let parts = heads.into_iter().filter(|it| it.0 < 0xe0);
-    let parts = parts.map(|it| &photograph[it.1]);
-    parts.chain([&photograph[end..]]).collect()
+    let end = headers.last().map_or(0, |it| it.1.end);
+    let tables = headers.into_iter().filter(|it| it.0 < 0xe0);
+    let tables = tables.map(|it| &photo[it.1]);
+    tables.chain([&photo[end..]]).collect()
 }
 
 /// Whether the bytes start with the JPEG signature.
-pub fn is_jpeg(photograph: &[u8]) -> bool {
-    photograph.starts_with(b"\xff\xd8\xff")
+pub fn is_jpeg(photo: &[u8]) -> bool {
+    photo.starts_with(b"\xff\xd8\xff")
 }
 
 fn find(bytes: &[u8], part: &[u8]) -> Option<usize> {
@@ -155,46 +155,46 @@ fn find(bytes: &[u8], part: &[u8]) -> Option<usize> {
 
 /// Scans a file of any format for its largest XMP packet. Embedded previews and videos may have
 /// smaller ones.
-fn packet(file: &[u8]) -> Option<&[u8]> {
+fn largest_packet(file: &[u8]) -> Option<&[u8]> {
     const END: &[u8] = b"</x:xmpmeta>";
-    let (mut rest, mut largest) = (file, None::<&[u8]>);
-    while let Some(start) = find(rest, b"<x:xmpmeta") {
-        let Some(length) = find(&rest[start..], END) else {
+    let (mut remainder, mut largest) = (file, None::<&[u8]>);
+    while let Some(start) = find(remainder, b"<x:xmpmeta") {
+        let Some(length) = find(&remainder[start..], END) else {
             break;
         };
-        let (packet, after) = rest[start..].split_at(length + END.len());
+        let (packet, after) = remainder[start..].split_at(length + END.len());
         if packet.len() > largest.map_or(0, <[u8]>::len) {
             largest = Some(packet);
         }
-        rest = after;
+        remainder = after;
     }
     largest
 }
 
 /// Converts the given IPTC and EXIF `fields` of a photo to an XMP packet.
-pub fn notes(photograph: &[u8], notes: &[Note]) -> String {
-    let (exif, iptc) = if is_jpeg(photograph) {
-        let named = |marker, name: &[u8]| -> Vec<&[u8]> {
-            let parts = parts(photograph, marker).unwrap_or_default();
-            parts.iter().filter_map(|it| it.strip_prefix(name)).collect()
+pub fn legacy_fields_to_xmp(photo: &[u8], fields: &[LegacyField]) -> String {
+    let (exif, iptc) = if is_jpeg(photo) {
+        let payloads_with_signature = |marker, name: &[u8]| -> Vec<&[u8]> {
+            let payloads = segment_payloads(photo, marker).unwrap_or_default();
+            payloads.iter().filter_map(|it| it.strip_prefix(name)).collect()
         };
-        let resources = named(APP13, b"Photoshop 3.0\0").concat();
-        let exif = named(APP1, b"Exif\0\0").first().copied();
+        let resources = payloads_with_signature(APP13, b"Photoshop 3.0\0").concat();
+        let exif = payloads_with_signature(APP1, b"Exif\0\0").first().copied();
         let exif = exif.unwrap_or_default();
-        (exif, resource(&resources).unwrap_or_default().to_vec())
+        (exif, iptc_resource(&resources).unwrap_or_default().to_vec())
     } else {
-        let iptc = tiff_value(photograph, IPTC_TAG).unwrap_or_default();
-        (photograph, iptc.to_vec())
+        let iptc = tiff_value(photo, IPTC_TAG).unwrap_or_default();
+        (photo, iptc.to_vec())
     };
     let mut found: Vec<(u32, String)> = Vec::new();
-    for (number, text) in iptc_notes(&iptc).into_iter().chain(exif_notes(exif)) {
+    for (number, text) in iptc_fields(&iptc).into_iter().chain(exif_fields(exif)) {
         let text = text.replace(|c: char| c.is_control() && c != '\n', "");
-        let note = (number, xmp::escape(text.trim()));
-        if !note.1.is_empty() && !found.contains(&note) {
-            found.push(note);
+        let field = (number, xmp::escape(text.trim()));
+        if !field.1.is_empty() && !found.contains(&field) {
+            found.push(field);
         }
     }
-    let property = |(number, name, kind): &Note| {
+    let property = |(number, name, kind): &LegacyField| {
         let mut values = found.iter().filter(|it| it.0 == *number).map(|it| &it.1);
         let Some(first) = values.next() else {
             return String::new();
@@ -210,7 +210,7 @@ pub fn notes(photograph: &[u8], notes: &[Note]) -> String {
             }
         }
     };
-    let properties: String = notes.iter().map(property).collect();
+    let properties: String = fields.iter().map(property).collect();
     format!(
         "<rdf:RDF xmlns:rdf=\"http://www.w3.org/1999/02/22-rdf-syntax-ns#\"><rdf:Description \
          xmlns:dc=\"http://purl.org/dc/elements/1.1/\" xmlns:photoshop=\"http://ns.adobe.com/photoshop/1.0/\" \
@@ -219,49 +219,49 @@ pub fn notes(photograph: &[u8], notes: &[Note]) -> String {
 }
 
 /// Extracts the keywords, text fields and rating from EXIF data.
-fn exif_notes(exif: &[u8]) -> Vec<(u32, String)> {
+fn exif_fields(exif: &[u8]) -> Vec<(u32, String)> {
     let value = |tag| tiff_value(exif, tag).unwrap_or_default();
-    let keywords = value(KEYWORDS).as_chunks::<2>().0.iter();
+    let keywords = value(EXIF_XP_KEYWORDS).as_chunks::<2>().0.iter();
     let keywords: Vec<u16> = keywords.map(|it| u16::from_le_bytes(*it)).collect();
     let keywords = String::from_utf16_lossy(&keywords);
-    let mut notes: Vec<_> = keywords.split(';').map(|it| (KEYWORD, it.to_string())).collect();
-    for (tag, number) in TEXTS {
+    let mut fields: Vec<_> = keywords.split(';').map(|it| (IPTC_KEYWORDS, it.to_string())).collect();
+    for (tag, number) in EXIF_TEXT_TAGS {
         // `UserComment` starts with an 8-byte character code.
         let text = value(tag);
-        notes.push((number, decode(text.strip_prefix(b"ASCII\0\0\0").unwrap_or(text))));
+        fields.push((number, decode_text(text.strip_prefix(b"ASCII\0\0\0").unwrap_or(text))));
     }
     // The rating is at most 5, so it is the only nonzero byte in either byte order.
-    let stars = value(RATING).iter().find(|it| **it > 0);
-    notes.extend(stars.map(|stars| (RATING, stars.to_string())));
-    notes
+    let stars = value(EXIF_RATING).iter().find(|it| **it > 0);
+    fields.extend(stars.map(|stars| (EXIF_RATING, stars.to_string())));
+    fields
 }
 
 /// Decodes text as UTF-8, or else as Latin-1. Files often fail to declare their encoding.
-fn decode(text: &[u8]) -> String {
-    let known = String::from_utf8(text.into());
-    known.unwrap_or_else(|_| text.iter().copied().map(char::from).collect())
+fn decode_text(text: &[u8]) -> String {
+    let utf8 = String::from_utf8(text.into());
+    utf8.unwrap_or_else(|_| text.iter().copied().map(char::from).collect())
 }
 
 /// Parses the IPTC datasets of record 2 (the application record). Each dataset starts with a tag
 /// marker, a record number, a dataset number and a length.
-fn iptc_notes(mut data: &[u8]) -> Vec<(u32, String)> {
-    let mut notes = Vec::new();
+fn iptc_fields(mut data: &[u8]) -> Vec<(u32, String)> {
+    let mut fields = Vec::new();
     while let [0x1c, record, number, high, low, after @ ..] = data {
         let length = u16::from_be_bytes([*high, *low]);
         let Some((value, next)) = after.split_at_checked(length.into()) else {
             break;
         };
-        notes.extend((*record == 2).then(|| (u32::from(*number), decode(value))));
+        fields.extend((*record == 2).then(|| (u32::from(*number), decode_text(value))));
         data = next;
     }
-    notes
+    fields
 }
 
 /// Finds the IPTC data among Photoshop image resources. Each resource starts with an ID, a name
 /// that is padded to an even length, and a size.
-fn resource(list: &[u8]) -> Option<&[u8]> {
-    const NUMBER: &[u8] = b"8BIM\x04\x04";
-    let at = find(list, NUMBER)? + NUMBER.len();
+fn iptc_resource(list: &[u8]) -> Option<&[u8]> {
+    const RESOURCE_ID: &[u8] = b"8BIM\x04\x04";
+    let at = find(list, RESOURCE_ID)? + RESOURCE_ID.len();
     let name = usize::from(*list.get(at)?) | 1;
     list.get(at + 1 + name + 4..)
 }

@@ -17,19 +17,19 @@ use dlc_util::atomic_file::AtomicFile;
 use dlc_util::signals::Interruptible;
 use dlc_util::{progress, terminal};
 
-use crate::jpeg_metadata::NOTES;
-use crate::xmp::{EMPTY, SEAL};
+use crate::jpeg_metadata::LEGACY_FIELDS;
+use crate::xmp::{EMPTY_PACKET, SEAL};
 use crate::{jpeg_metadata, xmp};
 
 /// Larger sidecars are left alone.
 const SIDECAR_BYTES_MAX: u64 = 64 << 20;
 /// The property that gives the extension of the raw file to which an `IMG.xmp` belongs.
-const ENDING: xmp::Name =
+const SIDECAR_FOR_EXTENSION: xmp::PropertyName =
     ("http://ns.adobe.com/photoshop/1.0/", "photoshop", "SidecarForExtension");
 
 /// Where `--keywords` writes. The variant names are the option's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Place {
+pub enum KeywordTarget {
     /// In a sidecar file.
     Beside,
     /// In the photo itself if it is a JPEG file, otherwise in a sidecar.
@@ -39,21 +39,21 @@ pub enum Place {
 }
 
 /// Writes keywords for the photos below the paths on the command line.
-pub struct Keywords {
-    place: Place,
+pub struct KeywordWriter {
+    target: KeywordTarget,
     /// The canonical paths that the user named. Nothing outside them is touched, even via symlinks.
-    named: Vec<PathBuf>,
+    allowed_paths: Vec<PathBuf>,
 }
 
-impl Keywords {
+impl KeywordWriter {
     /// Creates a writer that is confined to `paths` and, for a file, to its directory.
-    pub fn new(place: Place, paths: &[PathBuf]) -> Keywords {
-        let real = |path: &Path| path.canonicalize().ok();
-        let folder = |path: &PathBuf| real(std::path::absolute(path).ok()?.parent()?);
+    pub fn new(target: KeywordTarget, paths: &[PathBuf]) -> KeywordWriter {
+        let canonicalize = |path: &Path| path.canonicalize().ok();
+        let folder = |path: &PathBuf| canonicalize(std::path::absolute(path).ok()?.parent()?);
         // A file's sidecar is in the same directory.
         let folders = paths.iter().filter(|path| path.is_file()).filter_map(folder);
-        let named = paths.iter().filter_map(|path| real(path));
-        Keywords { place, named: named.chain(folders).collect() }
+        let allowed_paths = paths.iter().filter_map(|path| canonicalize(path));
+        KeywordWriter { target, allowed_paths: allowed_paths.chain(folders).collect() }
     }
 
     /// Replaces the keywords that earlier runs gave the photo at `path` with `keywords`. Returns
@@ -62,63 +62,63 @@ impl Keywords {
     /// # Errors
     ///
     /// The message names the file that was left unchanged, and the reason.
-    pub fn write(&self, path: &Path, words: &[&str]) -> Result<Option<Digest>, String> {
+    pub fn write(&self, path: &Path, keywords: &[&str]) -> Result<Option<Digest>, String> {
         let mut name = OsString::from(path);
         name.push(".xmp");
         let sidecar = Path::new(&name);
-        let is_inside = self.place != Place::Beside && is_jpeg(path);
-        let about = |path: &Path| {
+        let is_inside = self.target != KeywordTarget::Beside && is_jpeg(path);
+        let error_for = |path: &Path| {
             let path = path.display().to_string();
-            move |why: String| format!("{path} {why}: it was left unchanged")
+            move |reason: String| format!("{path} {reason}: it was left unchanged")
         };
         let changed = match is_inside {
-            true => self.write_inside(path, words).map_err(about(path))?,
+            true => self.write_embedded(path, keywords).map_err(error_for(path))?,
             false => None,
         };
         // An existing sidecar overrides the embedded metadata, so it needs the keywords too.
         if !is_inside || sidecar.exists() {
-            self.write_beside(path, sidecar, words).map_err(about(sidecar))?;
+            self.write_sidecar(path, sidecar, keywords).map_err(error_for(sidecar))?;
         }
         Ok(changed)
     }
 
-    fn write_beside(&self, path: &Path, sidecar: &Path, words: &[&str]) -> Result<(), String> {
+    fn write_sidecar(&self, path: &Path, sidecar: &Path, keywords: &[&str]) -> Result<(), String> {
         let old = self.read(sidecar, SIDECAR_BYTES_MAX)?;
         // A full disk can leave an empty file behind; treat it as missing.
         let old = old.filter(|old| !old.is_empty());
         let old = old.map(|old| xmp::decode(&old)).transpose()?;
-        let (old, wide) = old.map_or((None, None), |(text, wide)| (Some(text), wide));
-        let start = || self.said(path);
-        let new = change(old.as_deref(), start, words)?;
+        let (old, encoding) = old.map_or((None, None), |(text, encoding)| (Some(text), encoding));
+        let initial = || self.existing_metadata(path);
+        let new = update_packet(old.as_deref(), initial, keywords)?;
         match &new {
             _ if new == old => Ok(()),
             None => std::fs::remove_file(sidecar).map_err(|error| error.to_string()),
-            Some(new) => save(sidecar, &xmp::encode(new, wide), path),
+            Some(new) => save(sidecar, &xmp::encode(new, encoding), path),
         }
     }
 
     /// Rewrites the XMP segment of a JPEG file, and preserves all other bytes.
-    fn write_inside(&self, path: &Path, words: &[&str]) -> Result<Option<Digest>, String> {
+    fn write_embedded(&self, path: &Path, keywords: &[&str]) -> Result<Option<Digest>, String> {
         let jpeg = self.read(path, UNCONVERTED_BYTES_MAX)?;
         let jpeg = jpeg.ok_or("no longer exists")?;
-        let mut old = jpeg_metadata::xmp_data(&jpeg)?;
+        let mut old = jpeg_metadata::read_xmp(&jpeg)?;
         // Readers ignore IPTC and EXIF keywords once the XMP packet has any, so carry them over.
-        let hidden = jpeg_metadata::notes(&jpeg, &NOTES[..1]);
+        let legacy_keywords = jpeg_metadata::legacy_fields_to_xmp(&jpeg, &LEGACY_FIELDS[..1]);
         if let Some(text) = &mut old
-            && !words.is_empty()
-            && !text.contains(xmp::OWN)
+            && !keywords.is_empty()
+            && !text.contains(xmp::DLC_NAMESPACE)
         {
-            *text = xmp::merge(text, &hidden)?;
+            *text = xmp::merge(text, &legacy_keywords)?;
         }
-        let new = change(old.as_deref(), || xmp::merge(EMPTY, &hidden), words)?;
+        let new = update_packet(old.as_deref(), || xmp::merge(EMPTY_PACKET, &legacy_keywords), keywords)?;
         if new == old {
             return Ok(None);
         }
         if path.metadata().is_ok_and(|it| it.permissions().readonly()) {
             return Err("is read-only".into());
         }
-        let changed = jpeg_metadata::replace(&jpeg, new.as_deref())?;
-        if jpeg_metadata::xmp_data(&changed)? != new {
+        let changed = jpeg_metadata::replace_xmp(&jpeg, new.as_deref())?;
+        if jpeg_metadata::read_xmp(&changed)? != new {
             return Err("cannot store embedded keywords".into());
         }
         save(path, &changed, path)?;
@@ -127,24 +127,24 @@ impl Keywords {
 
     /// Collects the metadata of a photo that has no sidecar yet into one XMP packet: embedded XMP,
     /// IPTC and EXIF, and an Adobe-style `IMG.xmp`.
-    fn said(&self, path: &Path) -> Result<String, String> {
-        let photograph = self.read(path, UNCONVERTED_BYTES_MAX)?;
-        let photograph = photograph.ok_or("belongs to a photo that no longer exists")?;
-        let inside = xmp::merge(
-            jpeg_metadata::xmp_data(&photograph)?.as_deref().unwrap_or(EMPTY),
-            &jpeg_metadata::notes(&photograph, &NOTES),
+    fn existing_metadata(&self, path: &Path) -> Result<String, String> {
+        let photo = self.read(path, UNCONVERTED_BYTES_MAX)?;
+        let photo = photo.ok_or("belongs to a photo that no longer exists")?;
+        let embedded = xmp::merge(
+            jpeg_metadata::read_xmp(&photo)?.as_deref().unwrap_or(EMPTY_PACKET),
+            &jpeg_metadata::legacy_fields_to_xmp(&photo, &LEGACY_FIELDS),
         )?;
-        let Some(older) = self.read(&path.with_extension("xmp"), SIDECAR_BYTES_MAX)? else {
-            return xmp::complete(&inside);
+        let Some(adobe_sidecar) = self.read(&path.with_extension("xmp"), SIDECAR_BYTES_MAX)? else {
+            return xmp::sync_keyword_lists(&embedded);
         };
-        let older = xmp::decode(&older)?.0;
+        let adobe_sidecar = xmp::decode(&adobe_sidecar)?.0;
         // `IMG.xmp` may belong to a raw file with the same stem.
-        let ending = path.extension().unwrap_or_default();
-        let is_other = |it: &String| !ending.eq_ignore_ascii_case(it);
-        if xmp::words(&older, ENDING)?.iter().any(is_other) {
-            return xmp::complete(&inside);
+        let extension = path.extension().unwrap_or_default();
+        let is_other = |it: &String| !extension.eq_ignore_ascii_case(it);
+        if xmp::values(&adobe_sidecar, SIDECAR_FOR_EXTENSION)?.iter().any(is_other) {
+            return xmp::sync_keyword_lists(&embedded);
         }
-        xmp::complete(&xmp::merge(&older, &inside)?)
+        xmp::sync_keyword_lists(&xmp::merge(&adobe_sidecar, &embedded)?)
     }
 
     /// Reads a file, or returns `None` if it does not exist.
@@ -153,23 +153,23 @@ impl Keywords {
     ///
     /// Fails if it is outside the allowed paths, not a regular file, too large or unreadable.
     fn read(&self, path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>, String> {
-        let failed = |error: std::io::Error| format!("cannot be read ({error})");
+        let read_error = |error: std::io::Error| format!("cannot be read ({error})");
         let folder = path.parent().filter(|it| *it != Path::new(""));
         let folder = folder.unwrap_or(Path::new(".")).canonicalize();
-        let real = match path.canonicalize() {
+        let canonical = match path.canonicalize() {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            real => real.map_err(failed)?,
+            canonical => canonical.map_err(read_error)?,
         };
-        let is_named = |path: &Path| self.named.iter().any(|it| path.starts_with(it));
-        if !is_named(&real) || !is_named(&folder.map_err(failed)?) {
+        let is_allowed = |path: &Path| self.allowed_paths.iter().any(|it| path.starts_with(it));
+        if !is_allowed(&canonical) || !is_allowed(&folder.map_err(read_error)?) {
             return Err("is behind a symlink that leads outside the given folders".into());
         }
-        let found = real.metadata().map_err(failed)?;
+        let metadata = canonical.metadata().map_err(read_error)?;
         // Reading a FIFO would block, and reading a device might never end.
-        if !found.is_file() || found.len() > bytes_max {
+        if !metadata.is_file() || metadata.len() > bytes_max {
             return Err("is too large or not a regular file".into());
         }
-        std::fs::read(&real).map(Some).map_err(failed)
+        std::fs::read(&canonical).map(Some).map_err(read_error)
     }
 }
 
@@ -181,50 +181,50 @@ impl Keywords {
 /// not be updated. Each of those is reported on the terminal.
 pub fn remove(paths: &[PathBuf]) -> Result<usize, ClientError> {
     let mut files = files::find(paths)?;
-    files.retain(|file| files::is_photograph(&file.path));
+    files.retain(|file| files::has_image_extension(&file.path));
     let (bar, mut failed) = (progress::files(files.len() as u64, "remove keywords"), 0);
-    let (keywords, interruptible) = (Keywords::new(Place::Remove, paths), Interruptible::begin());
+    let (writer, interruptible) = (KeywordWriter::new(KeywordTarget::Remove, paths), Interruptible::begin());
     for file in &files {
         interruptible.check()?;
-        if let Err(why) = keywords.write(&file.path, &[]) {
+        if let Err(reason) = writer.write(&file.path, &[]) {
             failed += 1;
-            bar.suspend(|| terminal::notice(&why));
+            bar.suspend(|| terminal::notice(&reason));
         }
         bar.inc(1);
     }
-    let photographs = files.len();
+    let photos = files.len();
     if failed > 0 {
-        let why = format!(
-            "{failed} of {photographs} photos may still have keywords: see the errors above"
+        let reason = format!(
+            "{failed} of {photos} photos may still have keywords: see the errors above"
         );
-        return Err(ClientError::Other(why));
+        return Err(ClientError::Other(reason));
     }
-    Ok(photographs)
+    Ok(photos)
 }
 
 /// Returns the XMP packet `old` with its keywords updated, or `None` if no packet is needed.
 ///
 /// A packet that we created is sealed with its own digest. While the seal matches, nobody else has
 /// edited it, so it is rebuilt from `initial` like a missing one. Others are edited in place.
-fn change(
+fn update_packet(
     old: Option<&str>,
-    start: impl FnOnce() -> Result<String, String>,
-    words: &[&str],
+    initial: impl FnOnce() -> Result<String, String>,
+    keywords: &[&str],
 ) -> Result<Option<String>, String> {
     let digest = |text: &str| Digest::of(text.as_bytes()).to_string();
     if let Some(old) = old {
         let unsealed = xmp::seal(old, None)?;
-        if xmp::words(old, SEAL)? != [digest(&unsealed)] {
-            let text = if words.is_empty() { &unsealed } else { old };
-            return xmp::set_keywords(text, words).map(Some);
+        if xmp::values(old, SEAL)? != [digest(&unsealed)] {
+            let text = if keywords.is_empty() { &unsealed } else { old };
+            return xmp::set_keywords(text, keywords).map(Some);
         }
     }
-    if words.is_empty() {
+    if keywords.is_empty() {
         return Ok(None);
     }
-    let start = start()?;
-    let new = xmp::set_keywords(&start, words)?;
-    let seal = (new != start).then(|| xmp::seal(&new, Some(digest(&new))));
+    let initial = initial()?;
+    let new = xmp::set_keywords(&initial, keywords)?;
+    let seal = (new != initial).then(|| xmp::seal(&new, Some(digest(&new))));
     seal.transpose()
 }
 
@@ -232,10 +232,10 @@ fn change(
 /// of the photo at `path`. If `target` is that photo, it keeps its modification time.
 fn save(target: &Path, bytes: &[u8], path: &Path) -> Result<(), String> {
     let write = || {
-        let photograph = path.metadata()?;
-        let modified = FileTimes::new().set_modified(photograph.modified()?);
+        let photo = path.metadata()?;
+        let modified = FileTimes::new().set_modified(photo.modified()?);
         let is_new = !target.exists();
-        let new = AtomicFile::new(target)?.like(photograph);
+        let new = AtomicFile::new(target)?.inherit_from(photo);
         let mut file = new.create()?;
         file.write_all(bytes)?;
         if target == path {
@@ -250,9 +250,9 @@ fn save(target: &Path, bytes: &[u8], path: &Path) -> Result<(), String> {
 }
 
 fn is_jpeg(path: &Path) -> bool {
-    let mut start = [0; 3];
-    let read = File::open(path).and_then(|mut file| file.read_exact(&mut start));
-    read.is_ok() && jpeg_metadata::is_jpeg(&start)
+    let mut magic = [0; 3];
+    let read = File::open(path).and_then(|mut file| file.read_exact(&mut magic));
+    read.is_ok() && jpeg_metadata::is_jpeg(&magic)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use dlc_client::ClientError;
 use dlc_client::images::files;
-use dlc_client::images::files::{Content, Found};
+use dlc_client::images::files::{FileContent, InputFile};
 use dlc_http::PAGE_HEAD;
 use dlc_util::atomic_file::AtomicFile;
 use dlc_util::progress;
@@ -16,21 +16,21 @@ use serde_json::{Value, json};
 
 const TEMPLATE: &str = include_str!("web/report.html");
 /// The first bytes of every report. They identify a file as a report that may be overwritten.
-pub const START: &str = "<!doctype html><!-- a report of `dlc classify` -->";
+pub const SIGNATURE: &str = "<!doctype html><!-- a report of `dlc classify` -->";
 /// The template's placeholder for the JSON data.
-const DATA: &str = "DATA";
+const PLACEHOLDER: &str = "DATA";
 /// The side of a thumbnail, in pixels. 10,000 thumbnails take about 60 MB.
-const SIDE: u32 = 144;
-const QUALITY: u8 = 50;
+const THUMBNAIL_SIDE: u32 = 144;
+const JPEG_QUALITY: u8 = 50;
 /// How many thumbnails are held in memory at once.
-const TOGETHER: usize = 256;
+const CHUNK_IMAGES: usize = 256;
 
 /// An image and its classification result.
-pub struct Shown<'a> {
+pub struct ClassifiedImage<'a> {
     /// The image file.
-    pub file: &'a Found,
+    pub file: &'a InputFile,
     /// The top label and its probability, or the reason why classification failed.
-    pub best: Result<&'a (String, f32), &'a str>,
+    pub prediction: Result<&'a (String, f32), &'a str>,
 }
 
 /// Writes the report atomically. `model` names the model that produced the labels.
@@ -41,58 +41,58 @@ pub struct Shown<'a> {
 pub fn write(
     target: &AtomicFile,
     model: &str,
-    images: &[Shown],
+    images: &[ClassifiedImage],
     interruptible: &Interruptible,
 ) -> Result<(), ClientError> {
     let bar = progress::files(images.len() as u64, "report");
     let mut file = BufWriter::new(target.create()?);
-    let (start, end) = TEMPLATE.split_once(DATA).expect("the template has the placeholder");
+    let (start, end) = TEMPLATE.split_once(PLACEHOLDER).expect("the template has the placeholder");
     // The page resolves relative image paths against this URL.
-    let folder = std::env::current_dir().unwrap_or_default();
-    let folder = format!("file://{}/", folder.display());
+    let base_url = std::env::current_dir().unwrap_or_default();
+    let base_url = format!("file://{}/", base_url.display());
     let start = format!(
-        "{START}{PAGE_HEAD}{start}{{\"folder\":{},\"model\":{},\"images\":[",
-        escaped(&json!(folder)),
-        escaped(&json!(model))
+        "{SIGNATURE}{PAGE_HEAD}{start}{{\"folder\":{},\"model\":{},\"images\":[",
+        to_script_json(&json!(base_url)),
+        to_script_json(&json!(model))
     );
-    let failed = |error| target.error(error);
-    file.write_all(start.as_bytes()).map_err(failed)?;
-    for (number, part) in images.chunks(TOGETHER).enumerate() {
+    let write_error = |error| target.error(error);
+    file.write_all(start.as_bytes()).map_err(write_error)?;
+    for (index, chunk) in images.chunks(CHUNK_IMAGES).enumerate() {
         interruptible.check()?;
         let describe = |image| {
-            let text = escaped(&describe(image));
+            let text = to_script_json(&describe(image));
             bar.inc(1);
             text
         };
-        let texts: Vec<String> = part.par_iter().with_max_len(1).map(describe).collect();
-        let comma = if number > 0 { "," } else { "" };
-        write!(file, "{comma}{}", texts.join(",")).map_err(failed)?;
+        let texts: Vec<String> = chunk.par_iter().with_max_len(1).map(describe).collect();
+        let comma = if index > 0 { "," } else { "" };
+        write!(file, "{comma}{}", texts.join(",")).map_err(write_error)?;
     }
-    write!(file, "]}}{end}").map_err(failed)?;
-    file.flush().map_err(failed)?;
+    write!(file, "]}}{end}").map_err(write_error)?;
+    file.flush().map_err(write_error)?;
     Ok(target.commit()?)
 }
 
 /// Serializes JSON so that it is safe to embed in a `script` element.
-fn escaped(json: &Value) -> String {
+fn to_script_json(json: &Value) -> String {
     json.to_string().replace('<', "\\u003c")
 }
 
-fn describe(image: &Shown) -> Value {
-    let path = files::readable(&image.file.path);
-    match image.best {
-        Ok((label, share)) => json!({
-            "file": path, "label": label, "share": share, "thumbnail": thumbnail(image.file),
+fn describe(image: &ClassifiedImage) -> Value {
+    let path = files::escape_path(&image.file.path);
+    match image.prediction {
+        Ok((label, probability)) => json!({
+            "file": path, "label": label, "share": probability, "thumbnail": thumbnail(image.file),
         }),
-        Err(why) => json!({ "file": path, "error": why }),
+        Err(reason) => json!({ "file": path, "error": reason }),
     }
 }
 
 /// Returns a Base64-encoded JPEG thumbnail, or `None` if the file can no longer be decoded.
-fn thumbnail(file: &Found) -> Option<String> {
-    let Content::Image(image) = files::read(file) else {
+fn thumbnail(file: &InputFile) -> Option<String> {
+    let FileContent::Image(image) = files::read(file) else {
         return None;
     };
-    let copy = files::small_copy(&image.bytes, SIDE, QUALITY).ok()?;
-    Some(BASE64_STANDARD.encode(copy))
+    let jpeg = files::square_thumbnail(&image.bytes, THUMBNAIL_SIDE, JPEG_QUALITY).ok()?;
+    Some(BASE64_STANDARD.encode(jpeg))
 }

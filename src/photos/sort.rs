@@ -25,43 +25,43 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use dlc_client::ClientError;
-use dlc_client::images::files::RECORD;
-use dlc_util::file_lock::Locked;
+use dlc_client::images::files::SORT_RECORD_FILE;
+use dlc_util::file_lock::FileLock;
 use dlc_util::signals::Interruptible;
 use dlc_util::{progress, terminal};
 use walkdir::WalkDir;
 
-use self::companions::{Photograph, is_sidecar, stem, with_endings};
-use self::copies::{is_linked, is_same, is_same_picture, make_folder, stamp};
-use self::index::{Copies, Copy};
-use self::labels::{Folders, numbered, small};
-use crate::report::Shown;
+use self::companions::{Photo, is_sidecar, stem, with_extensions_of};
+use self::copies::{is_linked, has_same_content, has_same_image_data, create_folder, stamp};
+use self::index::{Index, IndexEntry};
+use self::labels::{LabelFolders, numbered, fold_case};
+use crate::report::ClassifiedImage;
 
 /// How often the index is saved, which bounds the work that a crash can lose.
-const SAVE_TIME: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// How many failures are reported individually. The rest are only counted.
-const FAILURES_MAX: usize = 10;
-const NO_ROOM: &str = "free some space, choose a folder on another disk, or use --link to create \
+const REPORTED_FAILURES_MAX: usize = 10;
+const NO_SPACE_HINT: &str = "free some space, choose a folder on another disk, or use --link to create \
                        links instead of copies";
 
 /// An open and locked output folder.
-pub struct Sorted {
+pub struct OutputFolder {
     /// The folder as the user typed it, for messages.
-    shown: String,
+    display_name: String,
     folder: PathBuf,
     /// An exclusive lock on the folder.
-    lock: Locked,
-    has_links: bool,
-    copies: Copies,
+    lock: FileLock,
+    use_links: bool,
+    copies: Index,
     /// Maps each lowercase stem in the output folder to the stem of its original, or to `None` if
     /// some file with that stem was not created by us.
-    names: HashMap<String, Option<PathBuf>>,
-    folders: Folders,
+    stem_owners: HashMap<String, Option<PathBuf>>,
+    folders: LabelFolders,
     /// The number of photos that were skipped because the user has touched their copies.
     left_alone: usize,
 }
 
-impl Sorted {
+impl OutputFolder {
     /// Creates and locks the output `folder` for the images under `paths`, and loads its index.
     /// With `use_links`, photos are linked instead of copied.
     ///
@@ -69,39 +69,39 @@ impl Sorted {
     ///
     /// Fails if the folder contains one of `paths`, is locked by another command, or is not
     /// writable.
-    pub fn open(folder: &Path, paths: &[PathBuf], has_links: bool) -> Result<Sorted, ClientError> {
-        let refuse = |why: &str| ClientError::local(folder, why);
-        let failed = |error: io::Error| refuse(&error.to_string());
-        make_folder(folder).map_err(failed)?;
-        let real = folder.canonicalize().map_err(failed)?;
-        let is_inside = |path: &PathBuf| path.canonicalize().is_ok_and(|it| it.starts_with(&real));
+    pub fn open(folder: &Path, paths: &[PathBuf], use_links: bool) -> Result<OutputFolder, ClientError> {
+        let error_for = |reason: &str| ClientError::local(folder, reason);
+        let io_error = |error: io::Error| error_for(&error.to_string());
+        create_folder(folder).map_err(io_error)?;
+        let canonical = folder.canonicalize().map_err(io_error)?;
+        let is_inside = |path: &PathBuf| path.canonicalize().is_ok_and(|it| it.starts_with(&canonical));
         if paths.iter().any(is_inside) {
-            let why = "contains the images to be sorted: choose another folder for --sort-into";
-            return Err(refuse(why));
+            let reason = "contains the images to be sorted: choose another folder for --sort-into";
+            return Err(error_for(reason));
         }
-        let lock = File::open(&real).map_err(failed)?;
+        let lock = File::open(&canonical).map_err(io_error)?;
         // Other errors are ignored, because some network file systems do not support locks.
         if matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
-            let why = "another command is sorting photos into this folder: wait for it to finish";
-            return Err(refuse(why));
+            let reason = "another command is sorting photos into this folder: wait for it to finish";
+            return Err(error_for(reason));
         }
-        let sorted = Sorted {
-            shown: folder.display().to_string(),
-            copies: index::read(&real).map_err(failed)?,
-            folder: real,
-            lock: Locked(lock),
-            has_links,
-            names: HashMap::new(),
-            folders: Folders::default(),
+        let sorted = OutputFolder {
+            display_name: folder.display().to_string(),
+            copies: index::read(&canonical).map_err(io_error)?,
+            folder: canonical,
+            lock: FileLock(lock),
+            use_links,
+            stem_owners: HashMap::new(),
+            folders: LabelFolders::default(),
             left_alone: 0,
         };
         // Once the index exists, directory scans for images skip this folder.
-        sorted.save()?;
+        sorted.save_index()?;
         Ok(sorted)
     }
 
     /// Fills `stem_owners` from the index and the files on disk.
-    fn find_names(&mut self) {
+    fn scan_stems(&mut self) {
         let mut owners = HashMap::new();
         for (original, copy) in &self.copies {
             owners.insert(&copy.path, stem(original));
@@ -112,7 +112,7 @@ impl Sorted {
             let path = file.path().strip_prefix(&self.folder);
             let path = path.expect("the walk stays below the folder").to_path_buf();
             let owner = owners.get(&path);
-            let name = self.names.entry(small(&stem(&path)));
+            let name = self.stem_owners.entry(fold_case(&stem(&path)));
             let name = name.or_insert_with(|| owner.cloned());
             if name.as_ref() != owner {
                 *name = None;
@@ -127,27 +127,27 @@ impl Sorted {
     ///
     /// Fails if the disk is too small, the index cannot be written, or the user interrupts the
     /// command.
-    pub fn sort(mut self, images: &[Shown], waiting: &Interruptible) -> Result<usize, ClientError> {
-        let mut photographs = companions::collect(images);
+    pub fn sort(mut self, images: &[ClassifiedImage], interruptible: &Interruptible) -> Result<usize, ClientError> {
+        let mut photos = companions::group(images);
         // An input may have been reached through a symlink into the output folder.
-        photographs.retain(|it| !it.files[0].starts_with(&self.folder));
-        let around = self.original(Path::new(""));
-        for file in photographs.iter_mut().flat_map(|it| &mut it.files) {
-            if let Ok(path) = file.strip_prefix(&around) {
+        photos.retain(|it| !it.files[0].starts_with(&self.folder));
+        let parent = self.original_path(Path::new(""));
+        for file in photos.iter_mut().flat_map(|it| &mut it.files) {
+            if let Ok(path) = file.strip_prefix(&parent) {
                 *file = path.into();
             }
         }
-        let files = photographs.iter().flat_map(|it| &it.files);
-        index::follow(&mut self.copies, files, &around);
-        self.find_names();
-        if !self.has_links {
-            self.check_room(&photographs)?;
+        let files = photos.iter().flat_map(|it| &it.files);
+        index::track_moves(&mut self.copies, files, &parent);
+        self.scan_stems();
+        if !self.use_links {
+            self.check_free_space(&photos)?;
         }
-        let result = self.add_all(&photographs, waiting);
-        let saved = self.save();
+        let result = self.add_all(&photos, interruptible);
+        let saved = self.save_index();
         let failed = result?;
         saved?;
-        let (count, folder) = (photographs.len() - failed, &self.shown);
+        let (count, folder) = (photos.len() - failed, &self.display_name);
         let mut text = format!("Photos sorted into {folder}: {count}");
         if self.left_alone > 0 {
             let count = self.left_alone;
@@ -161,26 +161,26 @@ impl Sorted {
 
     fn add_all(
         &mut self,
-        photographs: &[Photograph],
-        waiting: &Interruptible,
+        photos: &[Photo],
+        interruptible: &Interruptible,
     ) -> Result<usize, ClientError> {
-        let bar = progress::files(photographs.len() as u64, "sort");
+        let bar = progress::files(photos.len() as u64, "sort");
         let (mut failed, mut saved) = (0, Instant::now());
-        for photograph in photographs {
-            waiting.check()?;
-            if let Err(error) = self.add(photograph) {
+        for photo in photos {
+            interruptible.check()?;
+            if let Err(error) = self.add(photo) {
                 if let ErrorKind::StorageFull | ErrorKind::QuotaExceeded = error.kind() {
-                    return Err(self.refuse(format!("{error}: {NO_ROOM}")));
+                    return Err(self.error(format!("{error}: {NO_SPACE_HINT}")));
                 }
                 failed += 1;
-                if failed <= FAILURES_MAX {
-                    let file = self.original(&photograph.files[0]);
+                if failed <= REPORTED_FAILURES_MAX {
+                    let file = self.original_path(&photo.files[0]);
                     let text = format!("{}: cannot be sorted: {error}", file.display());
                     bar.suspend(|| terminal::notice(&text));
                 }
             }
-            if saved.elapsed() > SAVE_TIME {
-                self.save()?;
+            if saved.elapsed() > SAVE_INTERVAL {
+                self.save_index()?;
                 saved = Instant::now();
             }
             bar.inc(1);
@@ -189,46 +189,46 @@ impl Sorted {
     }
 
     /// Places all files of a photo in its label's folder, unless the user has touched its copies.
-    fn add(&mut self, photograph: &Photograph) -> io::Result<()> {
-        let files = &photograph.files;
-        if files.iter().any(|file| self.is_other_picture(file)) {
-            self.give_up(&stem(&files[0]));
+    fn add(&mut self, photo: &Photo) -> io::Result<()> {
+        let files = &photo.files;
+        if files.iter().any(|file| self.was_replaced(file)) {
+            self.disown(&stem(&files[0]));
         }
         if !files.iter().all(|file| self.is_unchanged(file)) {
             self.left_alone += 1;
             return Ok(());
         }
-        let (folder, owner) = (self.folders.of(photograph.label()), stem(&files[0]));
+        let (folder, owner) = (self.folders.folder_for(photo.label()), stem(&files[0]));
         let known = files.iter().filter_map(|file| self.copies.get(file));
         let mut names = known.map(|copy| stem(&copy.path));
         let name = names.find(|name| name.starts_with(&folder));
-        let name = name.unwrap_or_else(|| self.free_name(&folder, photograph));
-        let taken = self.names.entry(small(&name)).or_default();
+        let name = name.unwrap_or_else(|| self.unused_stem(&folder, photo));
+        let taken = self.stem_owners.entry(fold_case(&name)).or_default();
         if taken.as_ref().is_some_and(|other| *other != owner) {
             // A duplicate of this photo from another source folder is already there.
             return Ok(());
         }
         *taken = Some(owner);
-        make_folder(&self.folder.join(&folder))?;
+        create_folder(&self.folder.join(&folder))?;
         let mut files = files.iter();
-        files.try_for_each(|file| self.place(file, with_endings(&name, file)))
+        files.try_for_each(|file| self.place(file, with_extensions_of(&name, file)))
     }
 
     /// Whether `file` now holds a different picture than the one that was copied. Cameras reuse
     /// file names after the card is erased, so the copy may be all that is left of the old one.
-    fn is_other_picture(&self, file: &Path) -> bool {
+    fn was_replaced(&self, file: &Path) -> bool {
         let Some(copy) = self.copies.get(file).filter(|_| !is_sidecar(file)) else {
             return false;
         };
-        let (original, path) = (self.original(file), self.folder.join(&copy.path));
-        let is_current = stamp(&original).is_ok_and(|stamp| stamp == copy.original);
-        !is_current && is_same_picture(&original, &path).is_ok_and(|is_same| !is_same)
+        let (original, path) = (self.original_path(file), self.folder.join(&copy.path));
+        let is_current = stamp(&original).is_ok_and(|stamp| stamp == copy.original_stamp);
+        !is_current && has_same_image_data(&original, &path).is_ok_and(|is_same| !is_same)
     }
 
     /// Drops a photo and its sidecars from the index, so that their copies count as the user's.
-    fn give_up(&mut self, owner: &Path) {
+    fn disown(&mut self, owner: &Path) {
         self.copies.retain(|file, _| stem(file) != owner);
-        let names = self.names.values_mut();
+        let names = self.stem_owners.values_mut();
         names.filter(|it| it.as_deref() == Some(owner)).for_each(|it| *it = None);
     }
 
@@ -238,22 +238,22 @@ impl Sorted {
             return true;
         };
         let path = self.folder.join(&copy.path);
-        let has_stamp = stamp(&path).is_ok_and(|stamp| stamp == copy.own);
+        let has_stamp = stamp(&path).is_ok_and(|stamp| stamp == copy.copy_stamp);
         // An unknown file with the same stem may be a sidecar that someone created for the copy.
-        let is_alone = self.names.get(&small(&stem(&copy.path))) == Some(&Some(stem(file)));
+        let is_alone = self.stem_owners.get(&fold_case(&stem(&copy.path))) == Some(&Some(stem(file)));
         // Fall back to comparing contents, because some file systems round modification times.
-        is_alone && (has_stamp || is_same(&self.original(file), &path).unwrap_or(false))
+        is_alone && (has_stamp || has_same_content(&self.original_path(file), &path).unwrap_or(false))
     }
 
     /// Picks an unused stem in `folder` for a photo. Collisions are common, because many cameras
     /// restart at `IMG_0001`.
-    fn free_name(&self, folder: &str, photograph: &Photograph) -> PathBuf {
-        let owner = stem(&photograph.files[0]);
-        let is_new = !photograph.files.iter().any(|it| self.copies.contains_key(it));
-        let is_free = |name: &PathBuf| match self.names.get(&small(name)) {
+    fn unused_stem(&self, folder: &str, photo: &Photo) -> PathBuf {
+        let owner = stem(&photo.files[0]);
+        let is_new = !photo.files.iter().any(|it| self.copies.contains_key(it));
+        let is_free = |name: &PathBuf| match self.stem_owners.get(&fold_case(name)) {
             None => true,
             Some(Some(other)) if *other == owner => true,
-            Some(_) => is_new && self.has_copy(name, photograph),
+            Some(_) => is_new && self.has_copy(name, photo),
         };
         let name = Path::new(folder).join(owner.file_name().unwrap_or_default());
         let mut names = (1..).map(|number| numbered(&name, number));
@@ -262,11 +262,11 @@ impl Sorted {
 
     /// Whether the files with the stem `name` are copies of `photo`. After a crash, they may be
     /// missing from the index.
-    fn has_copy(&self, name: &Path, photograph: &Photograph) -> bool {
-        let images = photograph.files.iter().filter(|file| !is_sidecar(file));
+    fn has_copy(&self, name: &Path, photo: &Photo) -> bool {
+        let images = photo.files.iter().filter(|file| !is_sidecar(file));
         let compare = |file: &PathBuf| {
-            let copy = self.folder.join(with_endings(name, file));
-            is_same(&self.original(file), &copy).ok()
+            let copy = self.folder.join(with_extensions_of(name, file));
+            has_same_content(&self.original_path(file), &copy).ok()
         };
         let found: Vec<bool> = images.filter_map(compare).collect();
         !found.is_empty() && found.iter().all(|is_same| *is_same)
@@ -274,87 +274,87 @@ impl Sorted {
 
     /// Moves the existing copy of `file` to `path`, or creates one. Replaces a stale copy.
     fn place(&mut self, file: &Path, path: PathBuf) -> io::Result<()> {
-        let (original, target) = (self.original(file), self.folder.join(&path));
+        let (original, target) = (self.original_path(file), self.folder.join(&path));
         let mut old = self.copies.get_mut(file);
         if let Some(old) = old.as_mut().filter(|old| old.path != path) {
             let before = self.folder.join(&old.path);
-            copies::rename(&before, &target)?;
+            copies::rename_no_replace(&before, &target)?;
             // This only succeeds if the label's folder is now empty.
             let _ = std::fs::remove_dir(before.parent().expect("a copy is in a label's folder"));
             old.path = path.clone();
         }
-        let make = match self.has_links {
+        let make = match self.use_links {
             true => copies::link,
             false => copies::copy,
         };
-        let (now, folder) = (stamp(&original)?, target.parent().expect("a label's folder"));
+        let (current_stamp, folder) = (stamp(&original)?, target.parent().expect("a label's folder"));
         if !target.exists() {
             make(&original, folder)?.persist_noclobber(&target)?;
-        } else if old.is_none() && !is_same(&original, &target)? {
+        } else if old.is_none() && !has_same_content(&original, &target)? {
             // The target is a sidecar that we did not create.
             return Ok(());
         } else {
-            let is_current = old.is_some_and(|old| old.original == now) || stamp(&target)? == now;
-            if !is_current || is_linked(&original, &target)? != self.has_links {
+            let is_current = old.is_some_and(|old| old.original_stamp == current_stamp) || stamp(&target)? == current_stamp;
+            if !is_current || is_linked(&original, &target)? != self.use_links {
                 make(&original, folder)?.persist(&target)?;
             }
         }
-        let copy = Copy { path, original: now, own: stamp(&target)? };
+        let copy = IndexEntry { path, original_stamp: current_stamp, copy_stamp: stamp(&target)? };
         self.copies.insert(file.into(), copy);
         Ok(())
     }
 
     /// Fails if the copies would not fit on the disk. Reflinks count as free.
-    fn check_room(&mut self, photographs: &[Photograph]) -> Result<(), ClientError> {
-        let (mut needed, mut shares) = (0, HashMap::new());
-        for photograph in photographs {
-            let folder = PathBuf::from(self.folders.of(photograph.label()));
-            for file in &photograph.files {
-                let original = self.original(file);
+    fn check_free_space(&mut self, photos: &[Photo]) -> Result<(), ClientError> {
+        let (mut needed, mut reflinks) = (0, HashMap::new());
+        for photo in photos {
+            let folder = PathBuf::from(self.folders.folder_for(photo.label()));
+            for file in &photo.files {
+                let original = self.original_path(file);
                 let Ok(metadata) = original.metadata() else {
                     continue;
                 };
                 let known = self.copies.get(file).map(|copy| copy.path.clone());
                 let name = || folder.join(file.file_name().unwrap_or_default());
                 let copy = self.folder.join(known.clone().unwrap_or_else(name));
-                let is_there = match copy.metadata() {
+                let is_present = match copy.metadata() {
                     Ok(copy) => copy.len() == metadata.len() && copy.ino() != metadata.ino(),
                     // A copy that the user has deleted is not created again.
                     Err(_) => known.is_some(),
                 };
-                let shares = shares.entry(metadata.dev());
-                let share = || copies::shares_blocks(&original, &self.folder);
-                if !is_there && !*shares.or_insert_with(share) {
+                let reflinks = reflinks.entry(metadata.dev());
+                let can_reflink = || copies::can_reflink(&original, &self.folder);
+                if !is_present && !*reflinks.or_insert_with(can_reflink) {
                     needed += metadata.len();
                 }
             }
         }
         let space = rustix::fs::statvfs(&self.folder);
-        let space = space.map_err(|error| self.refuse(error.to_string()))?;
+        let space = space.map_err(|error| self.error(error.to_string()))?;
         let free = space.f_bavail.saturating_mul(space.f_frsize);
         // Some network file systems report a size of zero.
         if needed > free && space.f_blocks > 0 {
             let (needed, free) = (needed.div_ceil(1_000_000), free / 1_000_000);
-            let why = format!("the copies need {needed} MB, but only {free} MB is free: {NO_ROOM}");
-            return Err(self.refuse(why));
+            let reason = format!("the copies need {needed} MB, but only {free} MB is free: {NO_SPACE_HINT}");
+            return Err(self.error(reason));
         }
         Ok(())
     }
 
     /// Resolves an original's path in the index, which may be relative to the folder's parent.
-    fn original(&self, file: &Path) -> PathBuf {
+    fn original_path(&self, file: &Path) -> PathBuf {
         self.folder.parent().unwrap_or(&self.folder).join(file)
     }
 
-    fn refuse(&self, why: String) -> ClientError {
-        ClientError::local(&self.shown, why)
+    fn error(&self, reason: String) -> ClientError {
+        ClientError::local(&self.display_name, reason)
     }
 
-    fn save(&self) -> Result<(), ClientError> {
+    fn save_index(&self) -> Result<(), ClientError> {
         // The copies must be durable before the index that refers to them.
         let _ = rustix::fs::syncfs(&*self.lock);
         let written = index::write(&self.folder, &self.copies);
-        written.map_err(|error| self.refuse(format!("cannot write {RECORD}: {error}")))
+        written.map_err(|error| self.error(format!("cannot write {SORT_RECORD_FILE}: {error}")))
     }
 }
 

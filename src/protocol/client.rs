@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::peer::Change;
 use crate::scheduler::{Accuracy, Model, ModelFiles, Outcome};
-use crate::sdfs::Located;
+use crate::sdfs::LocatedBlob;
 use crate::types::{
     Blob, BlobId, Digest, DiskState, FileName, Incarnation, Index, JobId, Member, MemberState,
-    ModelFile, ModelName, NodeId, RequestId, Server, Term, Version,
+    ModelFile, ModelName, NodeId, RequestId, ServerId, Term, Version,
 };
 
 /// Serves the requests of an in-process client, which needs no connection.
-pub type Handle = Arc<dyn Fn(Request) -> Reply + Send + Sync>;
+pub type RequestHandler = Arc<dyn Fn(Request) -> Reply + Send + Sync>;
 
 /// A request to a node.
 ///
@@ -64,7 +64,7 @@ pub enum ConnectionRequest {
     /// Lists the models in this node's model directory.
     LocalModels,
     /// Opens or closes the sorter page, and returns its URLs.
-    Page(PageWish),
+    Page(PageAction),
     /// Reads up to [`crate::CHUNK_MAX`] bytes of a file in the model directory.
     ReadLocalModel {
         /// The manifest or weights file.
@@ -74,9 +74,9 @@ pub enum ConnectionRequest {
     },
     /// Computes text embeddings in the image embedding space. Takes at most [`TEXTS_MAX`] texts of
     /// at most [`TEXT_MAX`](crate::scheduler::TEXT_MAX) bytes each.
-    Encode(Vec<String>),
+    EmbedTexts(Vec<String>),
     /// Lists the blobs in one of the [`BLOB_SHARDS`] shard directories on this node's disk.
-    Survey(u8),
+    ListShard(u8),
     /// Reads and verifies all replicas on this node's disk. The replies are `Verifying` about once
     /// a second, and then `Verified`.
     Verify,
@@ -98,13 +98,13 @@ pub enum NodeRequest {
     /// Returns this node's process id.
     Identity,
     /// Lists the file versions on this node's disk.
-    Holdings,
+    StoredVersions,
     /// Like [`ReadRequest::Locate`], but served from this node's own state, which may be stale.
     LocateStale {
         /// The file.
         name: FileName,
         /// How many of its newest versions to locate.
-        newest: u64,
+        max_versions: u64,
     },
     /// Describes this node's replica of the log.
     LogState,
@@ -114,7 +114,7 @@ pub enum NodeRequest {
     /// `Pending` if the client must send the request again.
     TryModel(Box<ModelFiles>),
     /// Lists the replicas in one of the [`BLOB_SHARDS`] shards, according to the state machine.
-    FolderCopies(u8),
+    ShardReplicas(u8),
     /// Prepares a graceful shutdown. The reply is `Done` once the cluster no longer needs this
     /// node's vote, or after 3 s.
     PrepareStop,
@@ -128,7 +128,7 @@ pub enum UploadRequest {
         /// The names of the files.
         names: Vec<FileName>,
         /// The targets that have failed in earlier attempts.
-        failed: Vec<Server>,
+        failed: Vec<ServerId>,
     },
     /// Abandons these uploads.
     PutAbort(Vec<BlobId>),
@@ -142,11 +142,11 @@ pub enum ReadRequest {
         /// The file.
         name: FileName,
         /// How many versions to locate.
-        newest: u64,
+        max_versions: u64,
     },
     /// Locates the newest version of each file of a dataset, in pages of [`LOCATED_MAX`] files in
     /// bytewise name order. Result files are included.
-    LocateData {
+    LocateDataset {
         /// The dataset pattern. An empty one matches all files.
         dataset: String,
         /// The last name of the previous page.
@@ -157,7 +157,7 @@ pub enum ReadRequest {
     /// Lists the versions that have too few replicas.
     UnderReplicated,
     /// Returns how many versions of each file are retained.
-    Kept,
+    Retention,
     /// Lists the published models.
     Models,
     /// Lists the names that `models remove` has removed and that have not been published since.
@@ -165,7 +165,7 @@ pub enum ReadRequest {
     /// Lists all jobs.
     Jobs,
     /// Lists the nodes that make no progress on a job.
-    LateNodes,
+    Stragglers,
     /// Returns result rows of a job in input order, skipping inputs that have no row yet. Renews
     /// the lease of an ephemeral job.
     Rows {
@@ -207,11 +207,11 @@ impl_from_groups!(
 /// Maximum number of rows in one reply.
 pub const ROWS_MAX: u32 = 10_000;
 /// Maximum number of files in the reply to `UnderReplicated`.
-pub const UNDER_MAX: usize = 10_000;
+pub const UNDER_REPLICATED_MAX: usize = 10_000;
 /// Maximum number of texts in one `EmbedTexts`.
 pub const TEXTS_MAX: usize = 16;
 /// The number of shard directories that the blobs on a node's disk are spread over.
-pub const SURVEY_FOLDERS: u16 = 256;
+pub const BLOB_SHARDS: u16 = 256;
 /// Maximum number of files in the reply to `LocateDataset`.
 pub const LOCATED_MAX: usize = 1_000;
 /// Maximum number of files in one `PutBegin`, `Put`, `SubmitEphemeral` or `Adopt`.
@@ -219,7 +219,7 @@ pub const PUT_FILES_MAX: usize = 1_000;
 
 /// An ephemeral job is cancelled if its client has not polled for rows for this long. The client
 /// polls several times a second, but may have to fail over to another node first.
-pub const SILENCE_MAX: Duration = Duration::from_secs(15);
+pub const LEASE_TTL: Duration = Duration::from_secs(15);
 
 /// A row of `list_mem`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -267,7 +267,7 @@ pub struct Placement {
     /// used only if another one fails.
     pub targets: Vec<Member>,
     /// The target number of replicas. The SDFS planner decides how many suffice for a commit.
-    pub copies: u8,
+    pub replicas: u8,
 }
 
 /// The replication status of SDFS, as `under` and `status` show it.
@@ -278,13 +278,13 @@ pub struct UnderReplicated {
     /// The number of under-replicated versions.
     pub total: u64,
     /// The total size of the missing replicas, in bytes.
-    pub bytes: u64,
+    pub missing_bytes: u64,
     /// The current repair throughput, in bytes per second.
     pub rate: u64,
     /// The number of all versions, under-replicated or not.
     pub versions: u64,
     /// The size of all versions in bytes, counting each version once.
-    pub stored: u64,
+    pub stored_bytes: u64,
     /// The members whose disks are unhealthy.
     pub disks: Vec<(NodeId, DiskState)>,
     /// The members whose links are slow.
@@ -297,7 +297,7 @@ impl UnderReplicated {
     /// Estimates the remaining repair time at the current rate. Returns `None` if repair is making
     /// no progress.
     pub fn seconds_left(&self) -> Option<u64> {
-        match (self.total, self.bytes, self.rate) {
+        match (self.total, self.missing_bytes, self.rate) {
             (0, ..) => Some(0),
             (_, 0, _) | (_, _, 0) => None,
             (_, bytes, rate) => Some(bytes.div_ceil(rate)),
@@ -314,17 +314,17 @@ pub struct UnderReplicatedFile {
     pub version: Version,
     /// The number of replicas on live members that are not leaving.
     #[serde(rename = "copies")]
-    pub copies: u64,
+    pub replicas: u64,
     /// The number of replicas that it should have.
     #[serde(rename = "wanted")]
-    pub wanted: u64,
+    pub target: u64,
 }
 
 /// The replicas in one shard directory of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FolderCopies {
+pub struct ShardReplicas {
     /// The replicas that the catalog lists, with their sizes in bytes.
-    pub copies: Vec<(BlobId, u64)>,
+    pub replicas: Vec<(BlobId, u64)>,
     /// The number of replicas that it does not list.
     pub orphaned: u64,
     /// The number of replicas, in all shards, found corrupt or missing since the node started.
@@ -335,7 +335,7 @@ pub struct FolderCopies {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verified {
     /// The number of replicas that were read.
-    pub copies: u64,
+    pub replicas: u64,
     /// Their total size in bytes.
     pub bytes: u64,
     /// [`ShardReplicas::lost`] after the verification.
@@ -355,36 +355,36 @@ pub struct LogState {
     /// The number of files in the node's catalog.
     pub files: u64,
     /// The newest blob in the node's catalog.
-    pub newest: Option<BlobId>,
+    pub newest_blob: Option<BlobId>,
     /// Whether the node can reach a majority of the voters.
     pub has_quorum: bool,
     /// The voters that are not live members.
-    pub missing: Vec<NodeId>,
+    pub missing_voters: Vec<NodeId>,
     /// Whether a `rebuild` has begun and not ended.
     pub is_rebuilding: bool,
 }
 
 /// What to do with the sorter page before returning its URLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PageWish {
+pub enum PageAction {
     /// Changes nothing.
-    Here,
+    Show,
     /// Opens the page to other machines.
-    Everywhere,
+    Open,
     /// Closes it to other machines, and revokes all URLs issued so far.
-    Off,
+    Close,
 }
 
 /// The URLs of the sorter page, including the access token. The JSON field names are part of
 /// `page --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PageAddresses {
+pub struct PageUrls {
     /// The URL for this machine.
     #[serde(rename = "here")]
-    pub here: String,
+    pub local_url: String,
     /// The URL for other machines, if the page is open to them.
     #[serde(rename = "elsewhere")]
-    pub elsewhere: Option<String>,
+    pub remote_url: Option<String>,
     /// The SHA-256 fingerprint of the TLS certificate at `remote_url`.
     pub fingerprint: Option<String>,
 }
@@ -406,9 +406,9 @@ pub struct PublishedModel {
     /// Counts the publications under this name, from 0.
     pub version: u64,
     /// The manifest file.
-    pub manifest: Located,
+    pub manifest: LocatedBlob,
     /// The weights file.
-    pub weights: Located,
+    pub weights: LocatedBlob,
 }
 
 /// The lifecycle state of a job.
@@ -491,14 +491,14 @@ pub struct JobStats {
 
 /// A node that makes no progress on a job. The JSON field names are part of `status --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LateNode {
+pub struct Straggler {
     /// The node's name.
     pub name: NodeId,
     /// The time since its task was assigned; 0 if it has no task.
     pub seconds: u64,
     /// Completes a sentence that starts with the node's name: "waits for files …".
     #[serde(rename = "why")]
-    pub why: String,
+    pub reason: String,
 }
 
 /// A result row.
@@ -517,7 +517,7 @@ impl Row {
     /// Formats the row as a line of the result file, with RFC 4180 quoting and a line break.
     pub fn to_csv(&self) -> String {
         let (label, confidence, error) = match self.outcome.label() {
-            Ok((label, confidence)) => (csv_label(label), format!("{confidence:.6}"), ""),
+            Ok((label, confidence)) => (escape_csv_label(label), format!("{confidence:.6}"), ""),
             Err(error) => (String::new(), String::new(), error),
         };
         let line = csv_line([self.file.as_str(), &label, &confidence, error]);
@@ -527,7 +527,7 @@ impl Row {
 
 /// Escapes a label against CSV injection: an untrusted model may have labels that a spreadsheet
 /// would evaluate as formulas.
-pub fn csv_label(label: &str) -> String {
+pub fn escape_csv_label(label: &str) -> String {
     let text = label.trim_start();
     let is_formula =
         text.starts_with('=') || text.starts_with(['+', '-', '@']) && text.contains(['(', '|']);
@@ -554,21 +554,21 @@ pub enum Reply {
     /// To `Leave`: the node has left.
     Left {
         /// The number of versions that are now under-replicated.
-        short: u64,
+        under_replicated: u64,
         /// The number of versions that have no replica on another live node.
-        only_here: u64,
+        sole_replicas: u64,
     },
     /// To `Leave`: the handoff is still in progress; send the request again.
     Leaving {
         /// The size in bytes of the versions that must still be replicated.
-        left: u64,
+        remaining_bytes: u64,
         /// The bytes that members have pulled since the leave began, including partial replicas.
-        moved: u64,
+        copied_bytes: u64,
     },
     /// To `Members`.
     Members(Vec<MemberInfo>),
     /// To `StoredVersions`: sorted by name and version.
-    Holdings(Vec<(Version, Blob)>),
+    StoredVersions(Vec<(Version, Blob)>),
     /// To `Stats`: the counters by name.
     Stats(BTreeMap<String, u64>),
     /// To `Why`: one line for each event, oldest first.
@@ -576,13 +576,13 @@ pub enum Reply {
     /// To `LocalModels`.
     LocalModels(Vec<LocalModel>),
     /// To `Page`.
-    Page(PageAddresses),
+    Page(PageUrls),
     /// To `LogState`.
     LogState(LogState),
     /// To `ListShard`: the node, and its blobs in that shard.
-    Survey(Server, Vec<Blob>),
+    ShardBlobs(ServerId, Vec<Blob>),
     /// To `ShardReplicas`.
-    FolderCopies(FolderCopies),
+    ShardReplicas(ShardReplicas),
     /// To `Verify`: the number of shards verified so far.
     Verifying(u64),
     /// To `Verify`: the final result.
@@ -590,14 +590,14 @@ pub enum Reply {
     /// To `UnderReplicated`.
     UnderReplicated(UnderReplicated),
     /// To `Retention`: the number of retained versions; `None` means all.
-    Kept(Option<u64>),
+    Retention(Option<u64>),
     /// To `ReadLocalModel`: the bytes from the offset on; empty at the end of the file.
     Bytes(#[serde(with = "serde_bytes")] Vec<u8>),
     /// To `EmbedTexts`: one embedding per text.
-    Encoded(Vec<Vec<f32>>),
+    Embeddings(Vec<Vec<f32>>),
     /// To `Locate` and `LocateStale`: newest first. To `LocateDataset`: empty after the last file.
     /// To `Replicas`: the newest version. To `Put`: in the order of the files.
-    Located(Vec<(Version, Located)>),
+    Located(Vec<(Version, LocatedBlob)>),
     /// To `Locate` for the result file of a job that has not ended. Use `Rows` to read its rows.
     LocatedJob {
         /// The job that will write the file.
@@ -625,11 +625,11 @@ pub enum Reply {
     /// To `Jobs` and `Progress`.
     Jobs(Vec<(JobInfo, JobStats)>),
     /// To `Stragglers`.
-    LateNodes(Vec<LateNode>),
+    Stragglers(Vec<Straggler>),
     /// To `Rows` and `Tail`.
     Rows(Vec<Row>),
     /// To `Rows` and `Tail` for a job that has ended: read its result file instead.
-    RowsFiled,
+    RowsInResultFile,
     /// The request failed.
     Refused(Refusal),
 }
@@ -681,7 +681,7 @@ pub enum Refusal {
         .version.0,
         list(.holders)
     )]
-    NoCopies {
+    NoReplicas {
         /// The file.
         name: FileName,
         /// The unavailable version.
@@ -706,7 +706,7 @@ pub enum Refusal {
         "only {stored} of {wanted} replicas of {name:?} could be stored: `list_mem` shows full \
          disks and unreachable nodes. Free some space, or add a node"
     )]
-    TooFewCopies {
+    TooFewReplicas {
         /// The file.
         name: FileName,
         /// The number of replicas on live members.
@@ -746,7 +746,7 @@ pub enum Refusal {
     UnknownJob(JobId),
     /// The result file of an unfinished job cannot be deleted.
     #[error("job {0} has not ended, so its result file is incomplete: `cancel {0}` ends it")]
-    JobRuns(JobId),
+    JobRunning(JobId),
     /// The job has all its rows, or was cancelled.
     #[error("job {0} has ended: its rows are final")]
     JobEnded(JobId),
@@ -784,7 +784,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_refusal_keeps_the_position_that_it_has_on_disk() {
+    fn the_last_refusal_keeps_its_on_disk_discriminant() {
         let bytes = crate::encode(&Refusal::Failed(String::new()));
         assert_eq!(bytes[..4], 22u32.to_le_bytes());
     }

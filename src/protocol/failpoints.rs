@@ -8,7 +8,7 @@
 /// A bug that can be injected. P1 to P17 are the guarantees in `bin/deploy/README.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "failpoints", derive(clap::ValueEnum))]
-pub enum Bug {
+pub enum Failpoint {
     /// A voter acknowledges log entries before they are on disk (violates P3, P10).
     AckBeforeFsync,
     /// The suspicion of a single monitor removes a member (violates P2).
@@ -29,7 +29,7 @@ pub enum Bug {
     WipedVoterVotes,
     /// A leader changes the voters before it knows which entries are committed, or while another
     /// change is pending.
-    VotersInHaste,
+    PrematureVoterChange,
     /// A server acknowledges a snapshot before it is on disk.
     SnapshotBeforeFsync,
     /// A retried client request is executed again.
@@ -41,66 +41,66 @@ pub enum Bug {
     /// The leader does not replace lost replicas (violates P5).
     NoRepair,
     /// A node does not report a corrupt replica (violates P5, P6).
-    DecayIgnored,
+    CorruptionIgnored,
     /// An upload is committed with too few replicas (violates P3).
-    CommitShort,
+    CommitUnderReplicated,
     /// A node deletes replicas that its catalog does not list yet (violates P3).
-    SweptInHaste,
+    PrematureSweep,
     /// The leader releases a replica while a replica set change is unapplied (violates P3).
-    ReleasedInHaste,
+    PrematureRelease,
     /// A file's version numbers restart at 0 after a delete (violates P4).
-    NumberedAnew,
+    VersionsRestart,
     /// A leader whose disk hangs does not step down (violates P13).
     HangingLeaderStays,
     /// Clients wait for disks that hang or are full (violates P13).
-    BadDisksAwaited,
+    WaitForBadDisks,
     /// The leader does not replace a voter that is about to leave (violates P13).
-    VoteLeftBehind,
+    LeavingVoterNotReplaced,
     /// A put is acknowledged once its entry is committed, before it is on four disks (violates P3).
-    AnsweredAtCommit,
+    AckAtCommit,
     /// The leader never frees the reads that it has served.
-    ReadsKept,
+    ReadsLeaked,
     /// The leader queues every retransmission of a request separately, without a bound.
     WaitersPileUp,
     /// A node retransmits a request without delay until it gets a reply.
-    ResentAtOnce,
+    ResendWithoutDelay,
     /// Files retain one version fewer than the user has configured (violates P3).
-    KeptShort,
+    RetentionOffByOne,
     /// An ephemeral job keeps running after its lease has expired.
-    ClientAwaited,
+    LeaseNeverExpires,
     /// When a node of a replication chain fails, the downstream nodes get no more data and are
     /// never reported.
-    ChainForgotten,
+    ChainNotRepaired,
     /// A sender attributes a chain's replies by arrival order instead of by position (violates P3).
-    AnswersInOrder,
+    ChainRepliesByArrival,
 }
 
 #[cfg(not(feature = "failpoints"))]
 #[inline(always)]
-pub fn is(_bug: Bug) -> bool {
+pub fn is_active(_failpoint: Failpoint) -> bool {
     false
 }
 
 #[cfg(feature = "failpoints")]
-pub use active::{is, plant};
+pub use active::{is_active, activate};
 
 #[cfg(feature = "failpoints")]
 mod active {
     use std::cell::Cell;
 
-    use super::Bug;
+    use super::Failpoint;
 
     thread_local! {
-        static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
+        static ACTIVE: Cell<Option<Failpoint>> = const { Cell::new(None) };
     }
 
     /// Activates `failpoint` for this thread, and deactivates the previous one.
-    pub fn plant(bug: Option<Bug>) {
-        PLANTED.set(bug);
+    pub fn activate(failpoint: Option<Failpoint>) {
+        ACTIVE.set(failpoint);
     }
 
     /// Returns whether `failpoint` is active on this thread.
-    pub fn is(bug: Bug) -> bool {
-        PLANTED.get() == Some(bug)
+    pub fn is_active(failpoint: Failpoint) -> bool {
+        ACTIVE.get() == Some(failpoint)
     }
 }

@@ -8,7 +8,7 @@ use bincode::config::{Config, Configuration, Fixint, Limit, LittleEndian};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::membership::{DATAGRAM_PAYLOAD, Datagram};
+use crate::membership::{DATAGRAM_PAYLOAD_MAX, Datagram};
 
 /// The version of the wire protocol. Increment it whenever a message format changes.
 pub const PROTOCOL_VERSION: u8 = 33;
@@ -45,7 +45,7 @@ pub enum WireError {
     KeyRefused(PathBuf),
     /// The peer failed to authenticate.
     #[error("the peer does not have the cluster key")]
-    Stranger,
+    Unauthenticated,
     /// The connection was redirected. Carries the dialed address and the one where it arrived.
     #[error(
         "the connection was meant for {0} but arrived at {1}: address and port translation (NAT) \
@@ -54,13 +54,13 @@ pub enum WireError {
     Redirected(SocketAddr, SocketAddr),
     /// The frame's kind is unknown, or not allowed here.
     #[error("unexpected frame kind {0}")]
-    Kind(u8),
+    UnexpectedKind(u8),
     /// The peer uses this other protocol version.
     #[error(
         "the peer speaks protocol version {0}, but this process speaks {PROTOCOL_VERSION}: run \
          the same release everywhere"
     )]
-    Version(u8),
+    VersionMismatch(u8),
 }
 
 /// The payload of a TCP frame.
@@ -133,8 +133,8 @@ pub fn encode_datagram(datagram: &Datagram) -> Result<Vec<u8>, WireError> {
     let compact = bincode::config::standard();
     let bytes = bincode::serde::encode_to_vec(datagram, compact)
         .map_err(|error| WireError::Malformed(error.to_string()))?;
-    if bytes.len() > DATAGRAM_PAYLOAD {
-        Err(WireError::TooLarge(bytes.len(), DATAGRAM_PAYLOAD))
+    if bytes.len() > DATAGRAM_PAYLOAD_MAX {
+        Err(WireError::TooLarge(bytes.len(), DATAGRAM_PAYLOAD_MAX))
     } else {
         Ok(bytes)
     }
@@ -146,79 +146,79 @@ pub fn encode_datagram(datagram: &Datagram) -> Result<Vec<u8>, WireError> {
 /// [`WireError::Malformed`] unless `bytes` is exactly one datagram.
 pub fn decode_datagram(bytes: &[u8]) -> Result<Datagram, WireError> {
     let compact = bincode::config::standard();
-    decode_with(bytes, compact.with_limit::<DATAGRAM_PAYLOAD>())
+    decode_with(bytes, compact.with_limit::<DATAGRAM_PAYLOAD_MAX>())
 }
 
-fn write_frame(to: &mut impl Write, kind: u8, payload: &[u8]) -> Result<(), WireError> {
+fn write_frame(writer: &mut impl Write, kind: u8, payload: &[u8]) -> Result<(), WireError> {
     if payload.len() > FRAME_MAX {
         return Err(WireError::TooLarge(payload.len(), FRAME_MAX));
     }
     let mut header = [0; HEADER_BYTES];
     header[..4].copy_from_slice(&(payload.len() as u32).to_le_bytes());
     header[4] = kind;
-    to.write_all(&header)?;
-    Ok(to.write_all(payload)?)
+    writer.write_all(&header)?;
+    Ok(writer.write_all(payload)?)
 }
 
 /// Writes `message` as one frame, without flushing.
 ///
 /// # Errors
 /// The write fails, or the encoded message exceeds [`FRAME_MAX`] bytes.
-pub fn write_message<T: Serialize>(to: &mut impl Write, message: &T) -> Result<(), WireError> {
-    write_frame(to, KIND_MESSAGE, &encode(message))
+pub fn write_message<T: Serialize>(writer: &mut impl Write, message: &T) -> Result<(), WireError> {
+    write_frame(writer, KIND_MESSAGE, &encode(message))
 }
 
 /// Writes `message` as one frame, and flushes.
 ///
 /// # Errors
 /// As for [`write_message`].
-pub fn send_message<T: Serialize>(to: &mut impl Write, message: &T) -> Result<(), WireError> {
-    write_message(to, message)?;
-    Ok(to.flush()?)
+pub fn send_message<T: Serialize>(writer: &mut impl Write, message: &T) -> Result<(), WireError> {
+    write_message(writer, message)?;
+    Ok(writer.flush()?)
 }
 
 /// Writes blob data as one frame, without flushing.
 ///
 /// # Errors
 /// The write fails, or `chunk` exceeds [`CHUNK_MAX`] bytes.
-pub fn write_chunk(to: &mut impl Write, chunk: &[u8]) -> Result<(), WireError> {
+pub fn write_chunk(writer: &mut impl Write, chunk: &[u8]) -> Result<(), WireError> {
     if chunk.len() > CHUNK_MAX {
         return Err(WireError::TooLarge(chunk.len(), CHUNK_MAX));
     }
-    write_frame(to, KIND_CHUNK, chunk)
+    write_frame(writer, KIND_CHUNK, chunk)
 }
 
 /// Reads the next frame.
 ///
 /// # Errors
 /// The read fails, or the header has an unknown kind or a length above the limit.
-pub fn read_frame(from: &mut impl Read) -> Result<Frame, WireError> {
-    read_frame_into(from, Vec::new())
+pub fn read_frame(reader: &mut impl Read) -> Result<Frame, WireError> {
+    read_frame_into(reader, Vec::new())
 }
 
 /// Reads the next frame, reusing `payload` as its buffer.
 ///
 /// # Errors
 /// As for [`read_frame`].
-pub fn read_frame_into(from: &mut impl Read, mut payload: Vec<u8>) -> Result<Frame, WireError> {
+pub fn read_frame_into(reader: &mut impl Read, mut payload: Vec<u8>) -> Result<Frame, WireError> {
     let mut header = [0; HEADER_BYTES];
-    from.read_exact(&mut header)?;
+    reader.read_exact(&mut header)?;
     let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
     let (limit, frame): (_, fn(Vec<u8>) -> Frame) = match header[4] {
         KIND_MESSAGE => (FRAME_MAX, Frame::Message),
         KIND_CHUNK => (CHUNK_MAX, Frame::Chunk),
-        kind => return Err(WireError::Kind(kind)),
+        kind => return Err(WireError::UnexpectedKind(kind)),
     };
     if length > limit {
         return Err(WireError::TooLarge(length, limit));
     }
-    let mut got = 0;
+    let mut received = 0;
     // Grow the buffer as bytes arrive, because the length may be corrupt or malicious.
-    while got < length {
-        let end = length.min(got + CHUNK_MAX);
+    while received < length {
+        let end = length.min(received + CHUNK_MAX);
         payload.resize(end, 0);
-        from.read_exact(&mut payload[got..])?;
-        got = end;
+        reader.read_exact(&mut payload[received..])?;
+        received = end;
     }
     payload.truncate(length);
     Ok(frame(payload))
@@ -228,10 +228,10 @@ pub fn read_frame_into(from: &mut impl Read, mut payload: Vec<u8>) -> Result<Fra
 ///
 /// # Errors
 /// As for [`read_frame`] and [`decode`]; also if the frame is a chunk.
-pub fn read_message<T: DeserializeOwned>(from: &mut impl Read) -> Result<T, WireError> {
-    match read_frame(from)? {
+pub fn read_message<T: DeserializeOwned>(reader: &mut impl Read) -> Result<T, WireError> {
+    match read_frame(reader)? {
         Frame::Message(bytes) => decode(&bytes),
-        Frame::Chunk(_) => Err(WireError::Kind(KIND_CHUNK)),
+        Frame::Chunk(_) => Err(WireError::UnexpectedKind(KIND_CHUNK)),
     }
 }
 
@@ -241,11 +241,11 @@ mod tests {
     use crate::types::{FileName, NodeId};
 
     #[test]
-    fn names_are_checked_when_they_arrive() {
+    fn names_are_validated_when_decoded() {
         let name = |text: &str| encode(&text.to_string());
         assert!(decode::<NodeId>(&name("n1")).is_ok() && decode::<FileName>(&name("a b")).is_ok());
-        for wrong in ["", "..", "a/b", "\u{1b}[2J"] {
-            assert!(decode::<NodeId>(&name(wrong)).is_err(), "{wrong:?}");
+        for invalid in ["", "..", "a/b", "\u{1b}[2J"] {
+            assert!(decode::<NodeId>(&name(invalid)).is_err(), "{invalid:?}");
         }
         assert!(decode::<FileName>(&name("\u{1b}[2J")).is_err());
     }

@@ -8,14 +8,14 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{ClusterId, Incarnation, Member, NodeId, Server, WallTime};
+use crate::types::{ClusterId, Incarnation, Member, NodeId, ServerId, WallTime};
 
 /// Maximum datagram size in bytes. It fits the minimum IPv6 MTU of 1,280 without fragmentation.
 pub const DATAGRAM_MAX: usize = 1200;
 /// Bytes that encryption adds to a datagram.
 pub const OVERHEAD_BYTES: usize = 19;
 /// Maximum size of a datagram before encryption, in bytes.
-pub const DATAGRAM_PAYLOAD: usize = DATAGRAM_MAX - OVERHEAD_BYTES;
+pub const DATAGRAM_PAYLOAD_MAX: usize = DATAGRAM_MAX - OVERHEAD_BYTES;
 
 /// A gossiped claim about one member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,52 +23,52 @@ pub struct Update {
     /// The member's record.
     pub member: Member,
     /// The origin of the claim: the member itself, or the node that suspected or removed it.
-    pub by: NodeId,
+    pub source: NodeId,
 }
 
 impl Update {
     /// Creates the update that `member` makes about itself.
-    pub fn own(member: &Member) -> Update {
-        Update { member: member.clone(), by: member.node.clone() }
+    pub fn about_self(member: &Member) -> Update {
+        Update { member: member.clone(), source: member.node.clone() }
     }
 }
 
 /// Identifies the sender of a datagram by a hash of its name and storage id. The probability of a
 /// collision among 4,096 members is about 10^-12.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Tag([u8; 8]);
+pub struct SenderTag([u8; 8]);
 
-impl Tag {
+impl SenderTag {
     /// Computes the tag of `server`.
-    pub fn of(server: &Server) -> Tag {
+    pub fn of(server: &ServerId) -> SenderTag {
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"member ");
         hasher.update(server.node.as_str().as_bytes());
         hasher.update(&server.storage.0.to_be_bytes());
-        Tag(first_bytes(&hasher))
+        SenderTag(truncated_hash(&hasher))
     }
 }
 
 /// Identifies the recipient of a datagram by a hash of its name and cluster. Without it, a process
 /// of another cluster, or one that took over a dead member's port, would reply in its place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Address([u8; 4]);
+pub struct RecipientTag([u8; 4]);
 
-impl Address {
+impl RecipientTag {
     /// Computes the tag of the node `to` in `cluster`. `None` stands for an introducer.
-    pub fn of(cluster: ClusterId, to: Option<&NodeId>) -> Address {
+    pub fn of(cluster: ClusterId, to: Option<&NodeId>) -> RecipientTag {
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"receiver ");
         hasher.update(&cluster.0.to_be_bytes());
         hasher.update(to.map_or("", NodeId::as_str).as_bytes());
-        Address(first_bytes(&hasher))
+        RecipientTag(truncated_hash(&hasher))
     }
 }
 
-fn first_bytes<const N: usize>(hasher: &blake3::Hasher) -> [u8; N] {
-    let mut first = [0; N];
-    first.copy_from_slice(&hasher.finalize().as_bytes()[..N]);
-    first
+fn truncated_hash<const N: usize>(hasher: &blake3::Hasher) -> [u8; N] {
+    let mut prefix = [0; N];
+    prefix.copy_from_slice(&hasher.finalize().as_bytes()[..N]);
+    prefix
 }
 
 /// A hash of a membership view. Members with the same view have the same digest.
@@ -80,7 +80,7 @@ pub enum Datagram {
     /// From a member.
     Member(MemberDatagram),
     /// From an introducer: sync with the member at this address, whose view of the cluster differs.
-    Meet(SocketAddr),
+    SyncWith(SocketAddr),
 }
 
 /// A datagram from a member to another member or to an introducer. A recipient that does not know
@@ -88,9 +88,9 @@ pub enum Datagram {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberDatagram {
     /// The intended recipient.
-    pub to: Address,
+    pub to: RecipientTag,
     /// The sender.
-    pub from: Tag,
+    pub from: SenderTag,
     /// The sender's incarnation.
     pub incarnation: Incarnation,
     /// The probe, reply or announcement.
@@ -133,14 +133,14 @@ pub enum Message {
         connect: bool,
     },
     /// From a helper: the target of a `PingReq` has replied.
-    Answered {
+    IndirectAck {
         /// Echoed from the `PingReq`.
         sequence: u64,
         /// The member that replied.
-        target: Server,
+        target: ServerId,
     },
     /// Carries only the piggybacked updates.
-    News,
+    Gossip,
     /// A periodic heartbeat from a member to an introducer.
     Announce {
         /// The address at which other members reach the sender.
@@ -162,7 +162,7 @@ pub enum MembershipRequest {
     Join(JoinRequest),
     /// From a member that was admitted although it received no datagrams: tests whether it does
     /// now. The reply is `Present` or `Wait`.
-    Check(Member),
+    CheckDatagrams(Member),
     /// Push-pull anti-entropy: two members exchange their full state, including removed members.
     Sync {
         /// The sender's cluster.
@@ -175,7 +175,7 @@ pub enum MembershipRequest {
     /// Asks whether the receiver is a particular process.
     Probe {
         /// The expected server.
-        target: Server,
+        target: ServerId,
         /// The join time of the expected process.
         joined: WallTime,
         /// The target is asking for admission, so the prober also tests whether datagrams reach it.
@@ -192,7 +192,7 @@ pub struct JoinRequest {
     pub cluster: Option<ClusterId>,
     /// The request is addressed to the first introducer in the node's list. Only that one may
     /// authorize a new cluster, and only for a node on its own machine.
-    pub first: bool,
+    pub is_first_introducer: bool,
 }
 
 /// The reply to a [`MembershipRequest`].
@@ -212,9 +212,9 @@ pub enum MembershipReply {
     /// From an introducer: ask these members. Empty if it knows no member of the node's cluster.
     Members(Vec<SocketAddr>),
     /// From an introducer: bootstrap a new cluster.
-    Form,
+    Bootstrap,
     /// Persist the cluster id, then repeat the request with it.
-    Enter {
+    SaveCluster {
         /// The id to persist.
         cluster: ClusterId,
     },
@@ -289,7 +289,7 @@ pub enum WaitReason {
         "this node listens at {own} and the member at {member}, which cannot reach each other: \
          start both with --listen addresses in the same network"
     )]
-    OtherNetwork {
+    NetworkMismatch {
         /// The joining node's address.
         own: SocketAddr,
         /// The member's address.
@@ -310,7 +310,7 @@ pub enum WaitReason {
         "it refuses the cluster key in {0}. Copy this file again from a working machine of the \
          cluster"
     )]
-    OtherKey(String),
+    KeyMismatch(String),
 }
 
 /// Why a node may not join.
@@ -325,18 +325,18 @@ pub enum JoinRefusal {
         /// The address of that member.
         holder: SocketAddr,
         /// A similar name that is not in use.
-        free: NodeId,
+        suggested_name: NodeId,
     },
     /// A live member has the same storage id: the data directory was copied.
     #[error(
         "this data directory was copied from the live node at {holder}, so this node joins as a \
          new one. Files that exist only here become the newest versions"
     )]
-    Copy {
+    ClonedDataDirectory {
         /// The address of that member.
         holder: SocketAddr,
         /// A similar name that is not in use.
-        free: NodeId,
+        suggested_name: NodeId,
     },
     /// The node belongs to another cluster.
     #[error(

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::client::{Reply, Request};
 use crate::raft;
-use crate::scheduler::{JobCommand, ScheduleMessage};
-use crate::sdfs::{CatalogCommand, StoreMessage, UploadedFile};
-use crate::types::{BlobId, ClusterId, FileName, NodeId, RequestId, Server, WallTime};
+use crate::scheduler::{JobCommand, SchedulerMessage};
+use crate::sdfs::{CatalogCommand, SdfsMessage, UploadedFile};
+use crate::types::{BlobId, ClusterId, FileName, NodeId, RequestId, ServerId, WallTime};
 
 /// The first frame of every TCP connection, sent by the connecting side.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,9 +34,9 @@ pub enum Purpose {
         /// The sender's cluster.
         cluster: ClusterId,
         /// The sender.
-        from: Server,
+        from: ServerId,
         /// The intended receiver. Any other server that now has its address closes the connection.
-        to: Server,
+        to: ServerId,
     },
     /// One [`crate::membership::MembershipRequest`] and its reply.
     Membership,
@@ -72,11 +72,11 @@ impl fmt::Display for AuditEntry {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PeerMessage {
     /// Log replication and leader election.
-    Consensus(raft::Message),
+    Raft(raft::Message),
     /// File replication.
-    Store(StoreMessage),
+    Sdfs(SdfsMessage),
     /// Task assignments and worker reports.
-    Schedule(ScheduleMessage),
+    Scheduler(SchedulerMessage),
     /// From the node that received the request. All members record it, because that node may stop.
     Audit(AuditEntry),
     /// To the leader: a client request.
@@ -87,7 +87,7 @@ pub enum PeerMessage {
         request: Request,
     },
     /// The leader's reply to a `Forward`.
-    Answer {
+    ForwardReply {
         /// Echoed from the `Forward`.
         token: u64,
         /// The reply for the client.
@@ -141,7 +141,7 @@ impl Change {
     pub fn uploads(&self) -> &[UploadedFile] {
         match self {
             Change::Catalog(CatalogCommand::Put(files))
-            | Change::Job(JobCommand::Attend { inputs: files, .. }) => files,
+            | Change::Job(JobCommand::SubmitEphemeral { inputs: files, .. }) => files,
             _ => &[],
         }
     }
@@ -149,7 +149,7 @@ impl Change {
     /// Replaces the files that [`Change::uploads`] returns. Other changes are returned as they are.
     pub fn with_uploads(mut self, uploads: Vec<UploadedFile>) -> Change {
         if let Change::Catalog(CatalogCommand::Put(files))
-        | Change::Job(JobCommand::Attend { inputs: files, .. }) = &mut self
+        | Change::Job(JobCommand::SubmitEphemeral { inputs: files, .. }) = &mut self
         {
             *files = uploads;
         }
@@ -176,9 +176,9 @@ pub enum BlobRequest {
         /// The blobs, in the order of their bytes.
         blobs: Vec<BlobHeader>,
         /// The nodes after the receiver in the chain.
-        next: Vec<SocketAddr>,
+        downstream: Vec<SocketAddr>,
         /// How many of the `downstream` nodes should store the blobs too.
-        copies: u8,
+        replicas: u8,
     },
     /// Reads blobs. For each one, in order, the reply is either [`BlobReply::Sending`] followed by
     /// chunks, or [`BlobReply::Refused`].
@@ -187,7 +187,7 @@ pub enum BlobRequest {
     /// There is no reply.
     Check(Vec<BlobId>),
     /// Asks for chunks of filler bytes, so that the sender can measure its inbound bandwidth.
-    Sample,
+    BandwidthProbe,
 }
 
 /// Announces one blob of a [`BlobRequest::Store`].
@@ -198,7 +198,7 @@ pub struct BlobHeader {
     /// The SDFS name. Stored with the bytes, so that `rebuild` can restore a lost catalog.
     pub name: FileName,
     /// The size in bytes.
-    #[serde(deserialize_with = "crate::types::file_bytes")]
+    #[serde(deserialize_with = "crate::types::deserialize_file_size")]
     pub bytes: u64,
 }
 

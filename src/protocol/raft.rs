@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Index, Server, Term};
+use crate::types::{Index, ServerId, Term};
 
 /// The content of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,7 +16,7 @@ pub enum Payload {
     /// The no-op that a new leader appends to commit entries of earlier terms (Raft, section 8).
     Empty,
     /// A configuration change: the voters from this entry on, sorted and without duplicates.
-    Voters(Vec<Server>),
+    Voters(Vec<ServerId>),
     /// An encoded [`crate::peer::LogCommand`].
     Command(#[serde(with = "crate::bytes")] Arc<[u8]>),
 }
@@ -51,7 +51,7 @@ pub struct Snapshot {
     /// The term of that entry.
     pub term: Term,
     /// The voters as of that entry, sorted.
-    pub voters: Vec<Server>,
+    pub voters: Vec<ServerId>,
     /// The encoded state machines.
     #[serde(with = "crate::bytes")]
     pub state: Arc<[u8]>,
@@ -72,7 +72,7 @@ pub struct HardState {
     /// The highest term that the server has seen.
     pub term: Term,
     /// The candidate that it voted for in that term.
-    pub vote: Option<Server>,
+    pub vote: Option<ServerId>,
 }
 
 /// A Raft message between two servers.
@@ -81,12 +81,12 @@ pub struct Message {
     /// The sender's current term, which it has persisted.
     pub term: Term,
     /// The request or reply.
-    pub content: Content,
+    pub body: MessageBody,
 }
 
 /// Describes a candidate's log. A voter whose log is more up to date refuses its vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Candidacy {
+pub struct VoteRequest {
     /// The index of the candidate's last entry.
     pub last_index: Index,
     /// The term of that entry.
@@ -95,19 +95,19 @@ pub struct Candidacy {
 
 /// The body of a [`Message`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Content {
+pub enum MessageBody {
     /// Asks for a vote in the term after [`Message::term`], without starting an election (thesis,
     /// section 9.6).
-    PreVote(Candidacy),
+    PreVote(VoteRequest),
     /// The reply to [`MessageBody::PreVote`]. It is not binding.
     PreVoteReply {
         /// The term of the `PreVote`.
-        asked: Term,
+        request_term: Term,
         /// Whether the sender would grant its vote.
         granted: bool,
     },
     /// Asks for a vote in [`Message::term`] (Raft, section 5.2).
-    Vote(Candidacy),
+    Vote(VoteRequest),
     /// The reply to [`MessageBody::Vote`].
     VoteReply {
         /// Whether the vote is granted. If so, the voter has persisted it.
@@ -129,7 +129,7 @@ pub enum Content {
         round: u64,
     },
     /// The follower's log matches the leader's.
-    Appended {
+    AppendAccepted {
         /// The logs match up to this index, **and** the follower has synced these entries.
         matched: Index,
         /// The logs match up to this index. A crash may lose the entries after `matched`.
@@ -145,14 +145,14 @@ pub enum Content {
         /// The term of that entry.
         last_term: Term,
         /// The voters as of that entry.
-        voters: Vec<Server>,
+        voters: Vec<ServerId>,
         /// The size of the whole state, in bytes.
         bytes: u64,
         /// The byte offset of `chunk` in the state.
         offset: u64,
         /// The bytes from `offset` on.
         #[serde(with = "crate::bytes")]
-        part: Arc<[u8]>,
+        chunk: Arc<[u8]>,
         /// The heartbeat round, as in [`MessageBody::Append`].
         round: u64,
     },
@@ -167,7 +167,7 @@ pub enum Content {
     },
     /// The follower has no entry that matches `previous_index` and `previous_term`, or it is in a
     /// later term.
-    Rejected {
+    AppendRejected {
         /// Echoed from the rejected `Append`.
         previous_index: Index,
         /// The last index at which the logs may match.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::sdfs::{Located, UploadedFile};
+use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::types::{Blob, BlobId, Digest, FileName, JobId, Member, NodeId, Term, WallTime};
 
 /// Identifies one version of a model by its name and digest.
@@ -46,7 +46,7 @@ impl Model {
 /// Maximum length of a label or error message from a worker, in bytes. Longer ones are truncated.
 pub const TEXT_MAX: usize = 1_024;
 /// Maximum size of an [`Outcome::Embedding`] in bytes, at two bytes per dimension.
-pub const FEATURES_MAX: usize = 4 * TEXT_MAX;
+pub const EMBEDDING_BYTES_MAX: usize = 4 * TEXT_MAX;
 /// Maximum number of labels in an [`Outcome::Ranking`].
 pub const RANKING_MAX: usize = 5;
 
@@ -64,22 +64,22 @@ pub enum Outcome {
     Error(String),
     /// No replica of the input could be read, for this reason. This never becomes a row: the
     /// coordinator retries the input, and records an `Error` if it keeps failing for too long.
-    Unread(String),
+    Unavailable(String),
     /// The top-k labels with their confidences, best first.
     Ranking(Vec<(String, f32)>),
     /// The quantized activations before the model's last layer.
-    Features(#[serde(with = "serde_bytes")] Vec<u8>),
+    Embedding(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
 /// The kind of [`Outcome`] that a job computes for each input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Wanted {
+pub enum OutputKind {
     /// An [`Outcome::Label`].
     Label,
     /// An [`Outcome::Ranking`]. Only for ephemeral jobs.
     Ranking,
     /// An [`Outcome::Embedding`]. Only for ephemeral jobs.
-    Features,
+    Embedding,
 }
 
 impl Outcome {
@@ -94,17 +94,17 @@ impl Outcome {
                 Some((label, confidence)) => Ok((label, *confidence)),
                 None => Err("the model has no labels"),
             },
-            Outcome::Features(_) => Ok(("features", 1.0)),
-            Outcome::Error(why) | Outcome::Unread(why) => Err(why),
+            Outcome::Embedding(_) => Ok(("features", 1.0)),
+            Outcome::Error(reason) | Outcome::Unavailable(reason) => Err(reason),
         }
     }
 
     /// Returns an upper bound on its size, in units of [`TEXT_MAX`] bytes.
-    pub fn size(&self) -> usize {
+    pub fn size_in_units(&self) -> usize {
         match self {
             Outcome::Ranking(labels) => labels.len(),
-            Outcome::Features(numbers) => numbers.len().div_ceil(TEXT_MAX),
-            Outcome::Label { .. } | Outcome::Error(_) | Outcome::Unread(_) => 1,
+            Outcome::Embedding(bytes) => bytes.len().div_ceil(TEXT_MAX),
+            Outcome::Label { .. } | Outcome::Error(_) | Outcome::Unavailable(_) => 1,
         }
     }
 }
@@ -133,7 +133,7 @@ pub enum JobCommand {
         is_new: bool,
     },
     /// Removes the model with this name.
-    Remove(String),
+    RemoveModel(String),
     /// Starts a job. Its inputs are the files that match `dataset` when this is applied.
     Submit {
         /// The name of a published model.
@@ -148,7 +148,7 @@ pub enum JobCommand {
         at: WallTime,
     },
     /// Records the rows of finished tasks. Only the coordinator proposes it.
-    Finished(Vec<FinishedTask>),
+    TasksFinished(Vec<FinishedTask>),
     /// Pauses, resumes, cancels or reweights a job.
     Control {
         /// The job.
@@ -168,11 +168,11 @@ pub enum JobCommand {
     },
     /// Starts an ephemeral job: its client holds a lease on it by polling for rows, and its inputs
     /// are deleted with it.
-    Attend {
+    SubmitEphemeral {
         /// Includes the digest, because all of a client's rows must come from the same model.
         model: ModelKey,
         /// What to compute for each input.
-        wanted: Wanted,
+        output_kind: OutputKind,
         /// What `job_info` shows as its dataset.
         title: String,
         /// The inputs, which were uploaded for this job alone.
@@ -183,7 +183,7 @@ pub enum JobCommand {
         at: WallTime,
     },
     /// Ends an ephemeral job, because its client is done or its lease has expired.
-    Finish(JobId),
+    Release(JobId),
     /// Cancels all unfinished jobs.
     CancelAll,
 }
@@ -192,15 +192,15 @@ pub enum JobCommand {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accuracy {
     /// The number of rows with the correct label.
-    pub right: u64,
+    pub correct: u64,
     /// The number of rows that have a ground-truth label, including error rows.
     pub labelled: u64,
 }
 
 impl Accuracy {
     /// Returns the fraction of correct rows, or `None` if no row has a ground-truth label.
-    pub fn share(self) -> Option<f64> {
-        (self.labelled > 0).then(|| self.right as f64 / self.labelled as f64)
+    pub fn ratio(self) -> Option<f64> {
+        (self.labelled > 0).then(|| self.correct as f64 / self.labelled as f64)
     }
 }
 
@@ -241,7 +241,7 @@ pub struct AssignedInput {
 /// Inputs that the worker will probably get as its next task, so that it can prefetch them. Another
 /// node may get them instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hint {
+pub struct PrefetchHint {
     /// The model that the inputs are for.
     pub model: ModelKey,
     /// The inputs to prefetch.
@@ -271,11 +271,11 @@ pub struct Assignment {
     /// The model to run.
     pub model: ModelKey,
     /// What to compute for each input.
-    pub wanted: Wanted,
+    pub output_kind: OutputKind,
     /// The inputs; at most as many as the job's batch size.
     pub inputs: Vec<AssignedInput>,
     /// The prefetch hints that the worker has not received yet.
-    pub hints: Vec<Hint>,
+    pub hints: Vec<PrefetchHint>,
     /// The members that hold the inputs of the task and of the hints.
     pub holders: Vec<Member>,
 }
@@ -295,14 +295,14 @@ pub struct WorkerStatus {
     /// The models that failed to load.
     pub failed_models: BTreeMap<ModelKey, LoadFailure>,
     /// The number of images that the node processes concurrently. A smaller task underutilizes it.
-    pub images: u16,
+    pub parallelism: u16,
 }
 
 /// Why a node failed to load a model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LoadFailure {
     /// Its files could not be read. This is transient, because their holders may come back.
-    Unread(String),
+    Unavailable(String),
     /// The model was rejected, and a retry will probably fail too.
     Refused(String),
 }
@@ -311,14 +311,14 @@ impl LoadFailure {
     /// Returns the error message.
     pub fn reason(&self) -> &str {
         match self {
-            LoadFailure::Unread(reason) | LoadFailure::Refused(reason) => reason,
+            LoadFailure::Unavailable(reason) | LoadFailure::Refused(reason) => reason,
         }
     }
 }
 
 /// A worker's report to the leader.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Report {
+pub struct WorkerReport {
     /// The worker's current state.
     pub status: WorkerStatus,
     /// The result of the task that has finished since the last report, if any.
@@ -327,11 +327,11 @@ pub struct Report {
 
 /// A message between the leader and a worker.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum ScheduleMessage {
+pub enum SchedulerMessage {
     /// To a worker. Retransmitted until the worker's status shows the task.
     Assign(Assignment),
     /// To the leader.
-    Report(Report),
+    WorkerReport(WorkerReport),
 }
 
 /// A model, and where a node can read its files.
@@ -342,9 +342,9 @@ pub struct ModelFiles {
     /// See [`Model::digest_of`].
     pub digest: Digest,
     /// The manifest file.
-    pub manifest: Located,
+    pub manifest: LocatedBlob,
     /// The weights file.
-    pub weights: Located,
+    pub weights: LocatedBlob,
 }
 
 impl ModelFiles {

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Blob, BlobId, FileName, Member, Server, Term, Version, View};
+use crate::types::{Blob, BlobId, FileName, Member, ServerId, Term, Version, View};
 
 /// A file whose upload has finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -11,7 +11,7 @@ pub struct UploadedFile {
     /// The uploaded content.
     pub blob: Blob,
     /// Exactly those servers that have synced the blob to disk.
-    pub replicas: Vec<Server>,
+    pub replicas: Vec<ServerId>,
 }
 
 /// A change to the replica set of a blob.
@@ -20,10 +20,10 @@ pub struct ReplicaChange {
     /// The blob whose replica set changes.
     pub blob: BlobId,
     /// Servers that have synced a replica to disk.
-    pub add: Vec<Server>,
+    pub add: Vec<ServerId>,
     /// Servers whose replicas no longer count: the server was replaced, or its replica is lost or
     /// surplus.
-    pub remove: Vec<Server>,
+    pub remove: Vec<ServerId>,
 }
 
 /// A change to the catalog. Every member applies it in log order.
@@ -34,36 +34,36 @@ pub enum CatalogCommand {
     /// Deletes all versions of these files. A later put continues their version numbers.
     Delete(Vec<FileName>),
     /// Updates replica sets. Only the coordinator proposes it.
-    Replicas(Vec<ReplicaChange>),
+    ChangeReplicas(Vec<ReplicaChange>),
     /// Ends a `rebuild`, which has adopted every file that it found.
-    Rebuilt,
+    EndRebuild,
     /// Adds files that members still have on disk and that the catalog may have lost.
     Adopt(Vec<UploadedFile>),
     /// From now on, retains only this many of the newest versions of each file. `None` retains all.
-    Keep(Option<u64>),
+    SetRetention(Option<u64>),
     /// Begins a `rebuild`. The catalog may be incomplete, so until `EndRebuild` client writes are
     /// refused, and no member deletes a replica of a blob that the catalog does not know.
-    Rebuilding,
+    BeginRebuild,
 }
 
 /// A blob and the members that it can be read from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Located {
+pub struct LocatedBlob {
     /// The blob's metadata.
     pub blob: Blob,
     /// The live members that hold a replica.
     pub sources: Vec<Member>,
 }
 
-impl Located {
+impl LocatedBlob {
     /// Locates `blob` at those of its `holders` that are live in `view`.
-    pub fn at<'a>(
+    pub fn from_holders<'a>(
         blob: &Blob,
-        holders: impl IntoIterator<Item = &'a Server>,
+        holders: impl IntoIterator<Item = &'a ServerId>,
         view: &View,
-    ) -> Located {
-        let live = holders.into_iter().filter_map(|server| view.server(server));
-        Located { blob: blob.clone(), sources: live.cloned().collect() }
+    ) -> LocatedBlob {
+        let live = holders.into_iter().filter_map(|server| view.live_member(server));
+        LocatedBlob { blob: blob.clone(), sources: live.cloned().collect() }
     }
 }
 
@@ -72,13 +72,13 @@ impl Located {
 /// Messages are retransmitted until the catalog reflects their effect. The leader's messages carry
 /// its term as a fencing token: a member ignores them if it knows a later term.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StoreMessage {
+pub enum SdfsMessage {
     /// To a member: replicate these blobs to your disk. The reply is `Stored` or `Missing`.
     Pull {
         /// The leader's term.
         term: Term,
         /// The blobs and their sources.
-        blobs: Vec<Located>,
+        blobs: Vec<LocatedBlob>,
     },
     /// To the leader: these pulled blobs are verified and synced to the sender's disk. Uploads are
     /// not reported this way: the client names their holders when it commits the put.
@@ -87,18 +87,18 @@ pub enum StoreMessage {
     /// permission to delete them.
     Unlisted {
         /// Identifies this report. `Release` echoes it.
-        question: u64,
+        report_id: u64,
         /// The blobs of the unlisted replicas.
         blobs: Vec<BlobId>,
     },
     /// To the leader: files from the sender's discarded log that the catalog has never contained.
-    Discarded(Vec<(Version, Located)>),
+    Discarded(Vec<(Version, LocatedBlob)>),
     /// To a member: the reply to `Unlisted`.
     Release {
         /// The leader's term.
         term: Term,
         /// Echoed from `Unlisted`.
-        question: u64,
+        report_id: u64,
         /// The blobs whose replicas the member may delete.
         blobs: Vec<BlobId>,
     },
@@ -106,5 +106,5 @@ pub enum StoreMessage {
     /// that is not on its disk.
     Missing(Vec<BlobId>),
     /// To the leader and to leaving members: the sender has pulled this many more bytes.
-    Copying(u64),
+    PullProgress(u64),
 }

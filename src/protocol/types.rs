@@ -7,16 +7,16 @@ mod model_names;
 mod rng;
 mod time;
 
-pub use self::file::{Blob, BlobId, Digest, FileName, REPLICAS, Version, file_bytes};
+pub use self::file::{Blob, BlobId, Digest, FileName, REPLICAS, Version, deserialize_file_size};
 pub use self::ids::{
-    ClusterId, Incarnation, Index, JobId, NodeId, RequestId, Server, StorageId, Term,
+    ClusterId, Incarnation, Index, JobId, NodeId, RequestId, ServerId, StorageId, Term,
 };
 pub use self::member::{
-    Condition, DiskState, Identity, Member, MemberState, SLOW_LINK, SUCCESSORS, View, ring_position,
+    Health, DiskState, Identity, Member, MemberState, SLOW_LINK_WARNING, SUCCESSORS, View, ring_position,
 };
 pub use self::model_names::{ModelFile, ModelName};
 pub use self::rng::Rng;
-pub use self::time::{RecentRate, Time, WallTime};
+pub use self::time::{SlidingWindowRate, Time, WallTime};
 
 /// A name failed validation. The variants carry the rejected name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

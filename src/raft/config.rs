@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Interval between the leader's heartbeats. Heartbeats also trigger retransmission.
-pub(super) const HEARTBEAT: Duration = Duration::from_millis(100);
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// Lower bound of the randomized election timeout. A follower that has heard from its leader within
 /// this time refuses all votes (leader stickiness).
 pub(super) const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(600);
@@ -11,13 +11,13 @@ pub(super) const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(600);
 pub(super) const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(1200);
 /// Delay between the voters' staggered elections after the failure detector reports the leader as
 /// failed. Usually long enough for one vote, including its disk write.
-pub(super) const SUCCESSION_STEP: Duration = Duration::from_millis(50);
+pub(super) const ELECTION_STAGGER: Duration = Duration::from_millis(50);
 /// A disk that completes no write for this long is considered stalled: its server steps down as
 /// leader, and clients do not wait for its replica. Long enough for slow disks to participate.
-pub(super) const DISK_PATIENCE: Duration = Duration::from_secs(4);
+pub(super) const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 // A single lost heartbeat must not trigger an election.
-const _: () = assert!(HEARTBEAT.as_millis() * 3 <= ELECTION_TIMEOUT_MIN.as_millis());
+const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 3 <= ELECTION_TIMEOUT_MIN.as_millis());
 // Without randomization, two candidates could split the vote indefinitely.
 const _: () = assert!(ELECTION_TIMEOUT_MIN.as_millis() < ELECTION_TIMEOUT_MAX.as_millis());
 
@@ -31,14 +31,14 @@ pub struct Config {
     /// Maximum number of outstanding disk writes. Further changes are batched into the next one.
     pub writes_max: usize,
     /// A server that lags by more entries than this cannot be promoted to voter.
-    pub caught_up_entries: u64,
+    pub promotion_lag_max: u64,
     /// Bytes of entries retained in memory after compaction, so that a slightly lagging server can
     /// catch up without a snapshot.
     pub retained_bytes: usize,
     /// Maximum size of a snapshot chunk, in bytes.
-    pub part_bytes: usize,
+    pub chunk_bytes: usize,
     /// A snapshot chunk is retransmitted if it is not acknowledged within this time.
-    pub part_timeout: Duration,
+    pub chunk_timeout: Duration,
 }
 
 impl Default for Config {
@@ -47,10 +47,10 @@ impl Default for Config {
             entries_bytes_max: 1 << 20,
             in_flight_max: 16,
             writes_max: 2,
-            caught_up_entries: 64,
+            promotion_lag_max: 64,
             retained_bytes: 4 << 20,
-            part_bytes: 256 << 10,
-            part_timeout: Duration::from_secs(2),
+            chunk_bytes: 256 << 10,
+            chunk_timeout: Duration::from_secs(2),
         }
     }
 }

@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
-use dlc_protocol::types::{Index, Rng, Server, Term, Time};
+use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::types::{Index, Rng, ServerId, Term, Time};
 
-use crate::config::{DISK_PATIENCE, ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN, SUCCESSION_STEP};
-use crate::quorum::{majority, reached_by};
+use crate::config::{DISK_STALL_TIMEOUT, ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN, ELECTION_STAGGER};
+use crate::quorum::{majority, quorum_value};
 use crate::recovery::PendingRebuild;
-use crate::{Candidacy, Consensus, Content, Role};
+use crate::{VoteRequest, Raft, MessageBody, Role};
 
 #[derive(Debug)]
 pub(super) struct Election {
@@ -27,13 +27,13 @@ pub(super) struct Election {
     /// contact.
     pub(super) leader_lost: Option<Time>,
     /// The servers that granted this pre-candidate a pre-vote.
-    pub(super) pre_votes: BTreeSet<Server>,
+    pub(super) pre_votes: BTreeSet<ServerId>,
     /// The votes received in this term, or `None` if this server is not a candidate in it. Late
     /// votes still count, because a slow disk can take longer than an election timeout.
-    pub(super) votes: Option<BTreeSet<Server>>,
+    pub(super) votes: Option<BTreeSet<ServerId>>,
     pub(super) rebuild: Option<PendingRebuild>,
     /// The term and leader last reported to the driver.
-    pub(super) announced: (Term, Option<Server>),
+    pub(super) announced: (Term, Option<ServerId>),
 }
 
 impl Election {
@@ -51,17 +51,17 @@ impl Election {
     }
 }
 
-impl Consensus {
+impl Raft {
     /// Resets the election timer.
-    pub(super) fn rearm_election(&mut self, now: Time) {
-        let wait = match self.succession_rank(now) {
+    pub(super) fn reset_election_timer(&mut self, now: Time) {
+        let wait = match self.election_rank(now) {
             Some(rank) => {
-                let step = SUCCESSION_STEP;
-                step * rank + self.election.rng.span(step / 2, step)
+                let step = ELECTION_STAGGER;
+                step * rank + self.election.rng.duration_between(step / 2, step)
             }
             None => {
                 let latest = self.longest_election_timeout();
-                self.election.rng.span(ELECTION_TIMEOUT_MIN, latest)
+                self.election.rng.duration_between(ELECTION_TIMEOUT_MIN, latest)
             }
         };
         self.election.deadline = now + wait;
@@ -70,14 +70,14 @@ impl Consensus {
     /// A vote requires a write on both the candidate and the voter. The timeout therefore grows
     /// with write latency, or candidates with slow disks would keep preempting each other.
     fn longest_election_timeout(&self) -> Duration {
-        ELECTION_TIMEOUT_MAX + self.writes.last_duration * 4
+        ELECTION_TIMEOUT_MAX + self.writes.last_latency * 4
     }
 
     /// Records the latency of a write. A write that stalled does not predict the next one, so it
     /// does not lengthen the election timeout.
-    pub(super) fn record_write_time(&mut self, now: Time, span: Duration) {
-        if span < DISK_PATIENCE {
-            self.writes.last_duration = span;
+    pub(super) fn record_write_latency(&mut self, now: Time, duration: Duration) {
+        if duration < DISK_STALL_TIMEOUT {
+            self.writes.last_latency = duration;
         }
         let latest = now + self.longest_election_timeout();
         self.election.deadline = self.election.deadline.min(latest);
@@ -87,8 +87,8 @@ impl Consensus {
     ///
     /// It cannot tell which peers were silent in that time, so all timeouts are extended by as
     /// much.
-    pub fn handle_stall(&mut self, now: Time, span: Duration) {
-        let later = |heard: Time| now.min(heard + span);
+    pub fn handle_stall(&mut self, now: Time, duration: Duration) {
+        let later = |heard: Time| now.min(heard + duration);
         self.election.leader_heard = self.election.leader_heard.map(later);
         for progress in self.leader_state.peers.values_mut() {
             progress.replied = later(progress.replied);
@@ -96,7 +96,7 @@ impl Consensus {
         self.writes.busy_since = self.writes.busy_since.map(later);
         if self.election.leader_lost.is_none() {
             let latest = now + ELECTION_TIMEOUT_MAX;
-            let deadline = latest.min(self.election.deadline + span);
+            let deadline = latest.min(self.election.deadline + duration);
             self.election.deadline = self.election.deadline.max(deadline);
         }
     }
@@ -105,15 +105,15 @@ impl Consensus {
     ///
     /// The report affects only failover time, not safety: if it is wrong, the voters follow the
     /// leader again as soon as it makes contact.
-    pub(super) fn handle_lost_leader(&mut self, now: Time) {
+    pub(super) fn handle_leader_failure(&mut self, now: Time) {
         self.election.leader_lost = Some(now);
         self.election.leader_heard = None;
-        self.rearm_election(now);
+        self.reset_election_timer(now);
     }
 
     /// Returns this server's rank among the live voters in a staggered election, or `None` if no
     /// leader failed within the last election timeout.
-    fn succession_rank(&self, now: Time) -> Option<u32> {
+    fn election_rank(&self, now: Time) -> Option<u32> {
         let lost = self.election.leader_lost?;
         if now.since(lost) >= ELECTION_TIMEOUT_MAX {
             return None;
@@ -153,11 +153,11 @@ impl Consensus {
     pub(super) fn start_pre_vote(&mut self, now: Time) {
         self.role = Role::PreCandidate;
         self.election.pre_votes = [self.me.clone()].into();
-        self.rearm_election(now);
+        self.reset_election_timer(now);
         if self.is_elected_by(&self.election.pre_votes) {
             self.campaign(now)
         } else {
-            self.ask_voters(Content::PreVote(self.candidacy()))
+            self.send_to_voters(MessageBody::PreVote(self.candidacy()))
         }
     }
 
@@ -171,42 +171,42 @@ impl Consensus {
         self.set_hard_state(self.term, Some(self.me.clone()));
         self.role = Role::Candidate;
         self.election.votes = Some(BTreeSet::new());
-        self.rearm_election(now);
-        self.ask_voters(Content::Vote(self.candidacy()));
+        self.reset_election_timer(now);
+        self.send_to_voters(MessageBody::Vote(self.candidacy()));
     }
 
-    fn candidacy(&self) -> Candidacy {
-        Candidacy { last_index: self.log.last_index(), last_term: self.log.last_term() }
+    fn candidacy(&self) -> VoteRequest {
+        VoteRequest { last_index: self.log.last_index(), last_term: self.log.last_term() }
     }
 
     /// Returns whether the candidate's log is at least as up-to-date as the local one.
-    fn is_up_to_date(&self, candidacy: Candidacy) -> bool {
+    fn is_up_to_date(&self, candidacy: VoteRequest) -> bool {
         self.log.is_up_to_date(candidacy.last_index, candidacy.last_term)
-            || failpoints::is(Bug::VoteForShorterLog)
+            || failpoints::is_active(Failpoint::VoteForShorterLog)
     }
 
-    fn ask_voters(&mut self, question: Content) {
-        let mut voters: BTreeSet<Server> = self.log.voters().iter().cloned().collect();
+    fn send_to_voters(&mut self, request: MessageBody) {
+        let mut voters: BTreeSet<ServerId> = self.log.voters().iter().cloned().collect();
         if self.election.rebuild.is_some() {
             voters.extend(self.members.live.iter().cloned());
         }
         voters.remove(&self.me);
         for voter in voters {
-            let namesake = self.members.live.iter().find(|server| server.node == voter.node);
-            let namesake = namesake.filter(|_| failpoints::is(Bug::WipedVoterVotes));
-            let voter = namesake.cloned().unwrap_or(voter);
-            self.send(voter, question.clone());
+            let same_name = self.members.live.iter().find(|server| server.node == voter.node);
+            let same_name = same_name.filter(|_| failpoints::is_active(Failpoint::WipedVoterVotes));
+            let voter = same_name.cloned().unwrap_or(voter);
+            self.send(voter, request.clone());
         }
     }
 
-    pub(super) fn has_majority(&self, ballots: &BTreeSet<Server>) -> bool {
+    pub(super) fn has_majority(&self, ballots: &BTreeSet<ServerId>) -> bool {
         let voters = self.log.voters();
-        let wiped = failpoints::is(Bug::WipedVoterVotes);
-        let has_granted = |voter: &&Server| {
+        let wiped = failpoints::is_active(Failpoint::WipedVoterVotes);
+        let has_granted = |voter: &&ServerId| {
             ballots.contains(*voter) || wiped && ballots.iter().any(|from| from.node == voter.node)
         };
         let granted = voters.iter().filter(has_granted).count();
-        let twice = failpoints::is(Bug::VoteTwice) && ballots.len() > 1;
+        let twice = failpoints::is_active(Failpoint::VoteTwice) && ballots.len() > 1;
         granted + usize::from(twice) >= majority(voters.len())
     }
 
@@ -223,11 +223,11 @@ impl Consensus {
     }
 
     /// Becomes a follower of `leader`. A leader that steps down fails its pending reads.
-    pub(super) fn become_follower(&mut self, now: Time, leader: Option<Server>) {
+    pub(super) fn become_follower(&mut self, now: Time, leader: Option<ServerId>) {
         if self.role == Role::Leader {
             self.reads.failed.extend(self.reads.pending.drain(..).map(|read| read.id));
             self.leader_state.peers.clear();
-            self.rearm_election(now);
+            self.reset_election_timer(now);
         }
         self.role = Role::Follower;
         self.leader = leader;
@@ -237,30 +237,30 @@ impl Consensus {
     pub(super) fn handle_pre_vote(
         &mut self,
         now: Time,
-        from: Server,
+        from: ServerId,
         term: Term,
-        candidacy: Candidacy,
+        candidacy: VoteRequest,
     ) {
         // A pre-vote changes no state, not even the term.
         let granted =
             term >= self.term && !self.has_live_leader(now) && self.is_up_to_date(candidacy);
-        let asked = term;
-        self.send(from, Content::PreVoteReply { asked, granted });
+        let request_term = term;
+        self.send(from, MessageBody::PreVoteReply { request_term, granted });
     }
 
     pub(super) fn handle_pre_vote_reply(
         &mut self,
         now: Time,
-        from: Server,
+        from: ServerId,
         term: Term,
-        asked: Term,
+        request_term: Term,
         granted: bool,
     ) {
         if term > self.term {
             self.enter_term(now, term);
             return;
         }
-        if self.role != Role::PreCandidate || asked != self.term || !granted {
+        if self.role != Role::PreCandidate || request_term != self.term || !granted {
             return;
         }
         self.election.pre_votes.insert(from);
@@ -272,9 +272,9 @@ impl Consensus {
     pub(super) fn handle_vote(
         &mut self,
         now: Time,
-        from: Server,
+        from: ServerId,
         term: Term,
-        candidacy: Candidacy,
+        candidacy: VoteRequest,
     ) {
         if self.has_live_leader(now) {
             return;
@@ -288,12 +288,12 @@ impl Consensus {
             if self.vote.is_none() {
                 self.set_hard_state(self.term, Some(from.clone()));
             }
-            self.rearm_election(now);
+            self.reset_election_timer(now);
         }
-        self.send(from, Content::VoteReply { granted });
+        self.send(from, MessageBody::VoteReply { granted });
     }
 
-    pub(super) fn handle_vote_reply(&mut self, now: Time, from: Server, term: Term, granted: bool) {
+    pub(super) fn handle_vote_reply(&mut self, now: Time, from: ServerId, term: Term, granted: bool) {
         if term > self.term {
             self.enter_term(now, term);
         } else if term == self.term && granted {
@@ -308,7 +308,7 @@ impl Consensus {
         }
     }
 
-    fn count_vote(&mut self, now: Time, from: Server) {
+    fn count_vote(&mut self, now: Time, from: ServerId) {
         let Some(votes) = &mut self.election.votes else {
             return;
         };
@@ -328,10 +328,10 @@ impl Consensus {
     fn majority_replied(&self) -> Option<Time> {
         let voters = self.log.voters();
         let replied = voters.iter().map(|voter| self.last_reply(voter));
-        reached_by(majority(voters.len()), replied)
+        quorum_value(majority(voters.len()), replied)
     }
 
-    fn last_reply(&self, voter: &Server) -> Time {
+    fn last_reply(&self, voter: &ServerId) -> Time {
         if *voter == self.me {
             return Time::MAX;
         }
@@ -339,15 +339,15 @@ impl Consensus {
     }
 
     /// Returns whether this server, or the leader it follows, can reach a majority of the voters.
-    pub fn quorum_reachable(&self, now: Time) -> bool {
+    pub fn is_quorum_reachable(&self, now: Time) -> bool {
         match self.role {
             Role::Leader => self
                 .majority_replied()
                 .is_some_and(|replied| now.since(replied) < ELECTION_TIMEOUT_MIN),
             _ if self.has_live_leader(now) => true,
             _ => {
-                let silent = self.unreachable(now);
-                let is_reachable = |voter: &&Server| {
+                let silent = self.unreachable_voters(now);
+                let is_reachable = |voter: &&ServerId| {
                     self.members.live.contains(*voter) && !silent.contains(*voter)
                 };
                 let voters = self.log.voters();
@@ -360,16 +360,16 @@ impl Consensus {
     /// leader.
     ///
     /// Not meaningful on a follower with a leader, which receives messages only from that leader.
-    pub fn unreachable(&self, now: Time) -> Vec<Server> {
+    pub fn unreachable_voters(&self, now: Time) -> Vec<ServerId> {
         // Without a leader, voters exchange messages only once per election timeout.
-        let patience = ELECTION_TIMEOUT_MAX * 2;
-        let silent = |voter: &&Server| {
+        let timeout = ELECTION_TIMEOUT_MAX * 2;
+        let silent = |voter: &&ServerId| {
             **voter != self.me
                 && self
                     .members
                     .last_heard
                     .get(*voter)
-                    .is_none_or(|heard| now.since(*heard) >= patience)
+                    .is_none_or(|heard| now.since(*heard) >= timeout)
         };
         self.log.voters().iter().filter(silent).cloned().collect()
     }

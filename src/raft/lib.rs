@@ -49,12 +49,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
-pub use dlc_protocol::raft::{Candidacy, Content, Entry, HardState, Message, Payload, Snapshot};
-use dlc_protocol::types::{Index, Server, Term, Time};
+use dlc_protocol::failpoints::Failpoint;
+pub use dlc_protocol::raft::{VoteRequest, MessageBody, Entry, HardState, Message, Payload, Snapshot};
+use dlc_protocol::types::{Index, ServerId, Term, Time};
 
 pub use self::config::Config;
-use self::config::HEARTBEAT;
+use self::config::HEARTBEAT_INTERVAL;
 use self::election::Election;
 use self::log::Log;
 use self::progress::Progress;
@@ -66,15 +66,15 @@ use self::writes::Writes;
 const TERM_MAX: Term = Term(u64::MAX / 2);
 /// Maximum number of messages waiting for a write. Beyond it the oldest is dropped, which Raft
 /// tolerates like any other message loss.
-const WITHHELD_MAX: usize = 1024;
+const OUTBOX_MAX: usize = 1024;
 
 /// Recovery instructions for the operator, appended to errors about a corrupt log.
-pub const DAMAGED_LOG_ADVICE: &str = "move `log` and `format` out of this node's data directory and \
+pub const CORRUPT_LOG_ADVICE: &str = "move `log` and `format` out of this node's data directory and \
      start it again: it joins as a new node and keeps its files";
 
 /// The persistent state of a server, as read from disk at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Recovered {
+pub struct PersistentState {
     /// The current term and vote.
     pub hard_state: HardState,
     /// The latest snapshot, if the log was ever compacted.
@@ -85,7 +85,7 @@ pub struct Recovered {
     pub commit: Index,
 }
 
-impl Recovered {
+impl PersistentState {
     /// Returns the index of the last entry covered by the snapshot, or 0 if there is none.
     pub fn snapshot_index(&self) -> Index {
         self.snapshot.as_ref().map_or(Index(0), |it| it.index)
@@ -114,9 +114,9 @@ impl Recovered {
             self.entries.retain(|entry| entry.index < from);
         }
         for entry in write.entries {
-            let (found, wanted) = (entry.index.0, self.last_index().0 + 1);
-            if found != wanted {
-                return Err(format!("expected log entry {wanted}, found entry {found}"));
+            let (found, expected) = (entry.index.0, self.last_index().0 + 1);
+            if found != expected {
+                return Err(format!("expected log entry {expected}, found entry {found}"));
             }
             self.entries.push(entry);
         }
@@ -157,7 +157,7 @@ pub enum Output {
     /// Send a message. Delivery is best effort.
     Send {
         /// The recipient. The same node with a different data directory must not receive it.
-        to: Server,
+        to: ServerId,
         /// The message to send.
         message: Message,
     },
@@ -190,7 +190,7 @@ pub enum Output {
         /// The current term, which is already on disk.
         term: Term,
         /// The leader of that term, if known.
-        leader: Option<Server>,
+        leader: Option<ServerId>,
     },
 }
 
@@ -213,20 +213,20 @@ pub enum Role {
 
 /// The Raft state machine of one server.
 #[derive(Debug)]
-pub struct Consensus {
+pub struct Raft {
     config: Config,
-    me: Server,
+    me: ServerId,
     /// Time of the most recent input.
     now: Time,
 
     term: Term,
     /// The candidate that this server voted for in the current term.
-    vote: Option<Server>,
+    vote: Option<ServerId>,
     log: Log,
     writes: Writes,
 
     role: Role,
-    leader: Option<Server>,
+    leader: Option<ServerId>,
     election: Election,
     members: Members,
 
@@ -241,7 +241,7 @@ pub struct Consensus {
     reads: Reads,
 
     /// Outgoing messages, each with the ticket of the write that must complete first.
-    withheld: VecDeque<(u64, Server, Message)>,
+    outbox: VecDeque<(u64, ServerId, Message)>,
     dropped: u64,
 }
 
@@ -249,20 +249,20 @@ pub struct Consensus {
 #[derive(Debug, Default)]
 struct Members {
     /// The live members, including this server. Empty until the driver reports them.
-    live: BTreeSet<Server>,
+    live: BTreeSet<ServerId>,
     /// Members whose disks are stalled. Client acknowledgements do not wait for them.
-    hanging_disks: BTreeSet<Server>,
+    stalled_disks: BTreeSet<ServerId>,
     /// Members behind slow links, always a minority. Acknowledgements do not wait for them either.
-    slow_links: BTreeSet<Server>,
+    slow_links: BTreeSet<ServerId>,
     /// Time of the last message from each voter and live member.
-    last_heard: BTreeMap<Server, Time>,
+    last_heard: BTreeMap<ServerId, Time>,
 }
 
 /// Volatile state of a leader.
 #[derive(Debug, Default)]
 struct LeaderState {
     /// Replication progress of all other voters and live members.
-    peers: BTreeMap<Server, Progress>,
+    peers: BTreeMap<ServerId, Progress>,
     /// Index of the first entry of this term.
     term_start: Index,
     next_heartbeat: Time,
@@ -288,7 +288,7 @@ struct FollowerState {
     installed: Option<Arc<Snapshot>>,
 }
 
-impl Consensus {
+impl Raft {
     /// Creates the server `me` as a follower.
     ///
     /// It then waits for a leader, for its election timeout, or for [`Raft::bootstrap`]. `seed`
@@ -300,15 +300,15 @@ impl Consensus {
     /// log.
     pub fn new(
         config: Config,
-        me: Server,
-        recovered: Recovered,
+        me: ServerId,
+        recovered: PersistentState,
         seed: u64,
         now: Time,
-    ) -> Consensus {
+    ) -> Raft {
         let start = recovered.snapshot_index();
         let commit = recovered.commit.min(recovered.last_index()).max(start);
         let term = recovered.hard_state.term;
-        let mut consensus = Consensus {
+        let mut raft = Raft {
             config,
             me,
             now,
@@ -327,19 +327,19 @@ impl Consensus {
             leader_state: LeaderState::default(),
             follower_state: FollowerState { entries_received: now, ..FollowerState::default() },
             reads: Reads::default(),
-            withheld: VecDeque::new(),
+            outbox: VecDeque::new(),
             dropped: 0,
         };
         assert!(
-            term >= consensus.log.last_term(),
-            "the log on disk is corrupt: its hard state has {term:?}, but it has entries of {:?}; {DAMAGED_LOG_ADVICE}",
-            consensus.log.last_term(),
+            term >= raft.log.last_term(),
+            "the log on disk is corrupt: its hard state has {term:?}, but it has entries of {:?}; {CORRUPT_LOG_ADVICE}",
+            raft.log.last_term(),
         );
         // A sole voter cannot disrupt another leader, so it campaigns immediately.
-        if consensus.log.voters() != std::slice::from_ref(&consensus.me) {
-            consensus.rearm_election(now);
+        if raft.log.voters() != std::slice::from_ref(&raft.me) {
+            raft.reset_election_timer(now);
         }
-        consensus
+        raft
     }
 
     /// Creates a new cluster: this server becomes its only voter and elects itself.
@@ -362,13 +362,13 @@ impl Consensus {
     ///
     /// The log is replicated to all of them, and their number determines how many replicas an entry
     /// needs before it is reported as [`Output::Durable`].
-    pub fn handle_members(&mut self, now: Time, live: BTreeSet<Server>) {
+    pub fn handle_members(&mut self, now: Time, live: BTreeSet<ServerId>) {
         let was_live =
-            |leader: &Server| self.members.live.contains(leader) && !live.contains(leader);
+            |leader: &ServerId| self.members.live.contains(leader) && !live.contains(leader);
         let is_lost = self.leader.as_ref().is_some_and(was_live);
         self.members.live = live;
         if is_lost && self.role == Role::Follower {
-            self.handle_lost_leader(now);
+            self.handle_leader_failure(now);
         }
         self.sync_peers(now);
         let voters = self.log.voters();
@@ -379,19 +379,19 @@ impl Consensus {
     }
 
     /// Updates the set of members whose disks are currently stalled.
-    pub fn handle_hanging_disks(&mut self, hanging: BTreeSet<Server>) {
-        self.members.hanging_disks = hanging;
+    pub fn handle_stalled_disks(&mut self, stalled: BTreeSet<ServerId>) {
+        self.members.stalled_disks = stalled;
     }
 
     /// Updates the set of members whose network links are slower than most.
-    pub fn handle_slow_links(&mut self, slow: BTreeSet<Server>) {
+    pub fn handle_slow_links(&mut self, slow: BTreeSet<ServerId>) {
         self.members.slow_links = slow;
     }
 
     /// Handles a message from another server. Invalid messages are dropped and counted.
-    pub fn handle_message(&mut self, now: Time, from: Server, message: Message) {
+    pub fn handle_message(&mut self, now: Time, from: ServerId, message: Message) {
         self.now = now;
-        let Message { term, content } = message;
+        let Message { term, body: content } = message;
         if from == self.me || term > TERM_MAX {
             self.dropped += 1;
             return;
@@ -400,21 +400,21 @@ impl Consensus {
             self.members.last_heard.insert(from.clone(), now);
         }
         match content {
-            Content::PreVote(candidacy) => self.handle_pre_vote(now, from, term, candidacy),
-            Content::PreVoteReply { asked, granted } => {
+            MessageBody::PreVote(candidacy) => self.handle_pre_vote(now, from, term, candidacy),
+            MessageBody::PreVoteReply { request_term: asked, granted } => {
                 self.handle_pre_vote_reply(now, from, term, asked, granted);
             }
-            Content::Vote(candidacy) => self.handle_vote(now, from, term, candidacy),
-            Content::VoteReply { granted } => self.handle_vote_reply(now, from, term, granted),
-            content @ Content::Append { .. } => self.handle_append(now, from, term, content),
-            content @ Content::Snapshot { .. } => self.handle_snapshot(now, from, term, content),
-            Content::SnapshotReceived { index, offset, round } => {
+            MessageBody::Vote(candidacy) => self.handle_vote(now, from, term, candidacy),
+            MessageBody::VoteReply { granted } => self.handle_vote_reply(now, from, term, granted),
+            content @ MessageBody::Append { .. } => self.handle_append(now, from, term, content),
+            content @ MessageBody::Snapshot { .. } => self.handle_snapshot(now, from, term, content),
+            MessageBody::SnapshotReceived { index, offset, round } => {
                 self.handle_snapshot_received(now, &from, term, index, offset, round)
             }
-            Content::Appended { matched, verified, round } => {
+            MessageBody::AppendAccepted { matched, verified, round } => {
                 self.handle_appended(now, &from, term, matched, verified, round)
             }
-            Content::Rejected { previous_index, hint_index, hint_term, round } => {
+            MessageBody::AppendRejected { previous_index, hint_index, hint_term, round } => {
                 let hint = (hint_index, hint_term);
                 self.handle_rejected(now, &from, term, previous_index, hint, round);
             }
@@ -427,14 +427,14 @@ impl Consensus {
         if self.role == Role::Leader {
             // A majority has committed entries that the local disk fails to persist, so one of
             // those servers should lead instead.
-            let is_disk_in_the_way = self.is_disk_failing(now)
+            let is_blocked_by_disk = self.is_disk_stalled(now)
                 && self.commit > self.log.persisted()
-                && !failpoints::is(Bug::HangingLeaderStays);
-            if now >= self.quorum_deadline() || is_disk_in_the_way {
+                && !failpoints::is_active(Failpoint::HangingLeaderStays);
+            if now >= self.quorum_deadline() || is_blocked_by_disk {
                 self.become_follower(now, None);
             } else if now >= self.leader_state.next_heartbeat {
-                self.leader_state.next_heartbeat = now + HEARTBEAT;
-                self.leader_state.peers.values_mut().for_each(Progress::want_append);
+                self.leader_state.next_heartbeat = now + HEARTBEAT_INTERVAL;
+                self.leader_state.peers.values_mut().for_each(Progress::schedule_append);
                 self.writes.commit_due = self.commit > self.writes.commit;
             }
         } else if now >= self.election.deadline {
@@ -443,7 +443,7 @@ impl Consensus {
             if self.follower_state.installing.is_some() || !self.is_hard_state_persisted() {
                 // A snapshot is about to replace the log, or the disk is slow. Campaigning in yet
                 // another term would only queue one more write.
-                self.rearm_election(now);
+                self.reset_election_timer(now);
             } else if self.can_campaign() {
                 self.start_pre_vote(now);
             }
@@ -464,10 +464,10 @@ impl Consensus {
     ///
     /// After every call that changes the state, call this until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.next_announcement()
+        self.next_leader_change()
             .or_else(|| self.next_failed_read())
             .or_else(|| self.next_write())
-            .or_else(|| self.next_withheld())
+            .or_else(|| self.next_queued_message())
             .or_else(|| self.next_append())
             .or_else(|| self.next_restore())
             .or_else(|| self.next_apply())
@@ -475,7 +475,7 @@ impl Consensus {
             .or_else(|| self.next_read_ready())
     }
 
-    fn next_announcement(&mut self) -> Option<Output> {
+    fn next_leader_change(&mut self) -> Option<Output> {
         if self.election.announced.0 == self.term && self.election.announced.1 == self.leader {
             return None;
         }
@@ -486,9 +486,9 @@ impl Consensus {
         Some(Output::Leader { term: self.term, leader: self.leader.clone() })
     }
 
-    fn next_withheld(&mut self) -> Option<Output> {
+    fn next_queued_message(&mut self) -> Option<Output> {
         let (_, to, message) =
-            self.withheld.pop_front_if(|(ticket, _, _)| *ticket <= self.writes.persisted_ticket)?;
+            self.outbox.pop_front_if(|(ticket, _, _)| *ticket <= self.writes.persisted_ticket)?;
         Some(Output::Send { to, message })
     }
 
@@ -498,18 +498,18 @@ impl Consensus {
         }
         let entry = self.log.get(Index(self.applied.0 + 1))?.clone();
         self.applied = entry.index;
-        self.applied_bytes += log::bytes_of(&entry);
+        self.applied_bytes += log::entry_size(&entry);
         Some(Output::Apply(entry))
     }
 
     /// Queues a message, to be sent once the current hard state is on disk.
-    fn send(&mut self, to: Server, content: Content) {
-        if self.withheld.len() >= WITHHELD_MAX {
-            self.withheld.pop_front();
+    fn send(&mut self, to: ServerId, content: MessageBody) {
+        if self.outbox.len() >= OUTBOX_MAX {
+            self.outbox.pop_front();
             self.dropped += 1;
         }
-        let message = Message { term: self.term, content };
-        self.withheld.push_back((self.writes.hard_state_ticket, to, message));
+        let message = Message { term: self.term, body: content };
+        self.outbox.push_back((self.writes.hard_state_ticket, to, message));
     }
 
     fn is_voter(&self) -> bool {
@@ -531,7 +531,7 @@ impl Consensus {
     ///
     /// This forces every member to write, which exposes stalled disks. A server that is not the
     /// leader appends nothing and returns its last index.
-    pub fn touch_disks(&mut self, now: Time) -> Index {
+    pub fn propose_noop(&mut self, now: Time) -> Index {
         self.now = now;
         match self.role {
             Role::Leader => self.append_as_leader(Payload::Empty),
@@ -544,21 +544,21 @@ impl Consensus {
     /// The new configuration takes effect immediately, before its entry is committed. Returns
     /// `false` and changes nothing if this server is not the leader or the change is currently
     /// unsafe.
-    pub fn propose_voters(&mut self, now: Time, voters: BTreeSet<Server>) -> bool {
+    pub fn propose_voters(&mut self, now: Time, voters: BTreeSet<ServerId>) -> bool {
         self.now = now;
-        let present: BTreeSet<Server> = self.log.voters().iter().cloned().collect();
+        let current: BTreeSet<ServerId> = self.log.voters().iter().cloned().collect();
         // With a larger change, the old and new configurations could have disjoint majorities.
-        let is_one_server = voters.symmetric_difference(&present).count() == 1;
+        let is_one_server = voters.symmetric_difference(&current).count() == 1;
         // The previous change is uncommitted, or the leader has not committed an entry of its own
         // term yet (Ongaro's 2015 correction to single-server changes).
         let is_early =
             self.log.voters_index() > self.commit || self.commit < self.leader_state.term_start;
         // A lagging voter could delay every commit.
-        let is_caught_up = voters.difference(&present).all(|new| self.caught_up(new));
+        let is_caught_up = voters.difference(&current).all(|new| self.is_caught_up(new));
         if self.role != Role::Leader
             || voters.is_empty()
             || !is_one_server
-            || is_early && !failpoints::is(Bug::VotersInHaste)
+            || is_early && !failpoints::is_active(Failpoint::PrematureVoterChange)
             || !is_caught_up
         {
             return false;
@@ -579,12 +579,12 @@ impl Consensus {
     }
 
     /// Returns the leader of the current term, if known.
-    pub fn leader(&self) -> Option<&Server> {
+    pub fn leader(&self) -> Option<&ServerId> {
         self.leader.as_ref()
     }
 
     /// Returns the voters according to the local log, sorted. Empty if the log is empty.
-    pub fn voters(&self) -> &[Server] {
+    pub fn voters(&self) -> &[ServerId] {
         self.log.voters()
     }
 
@@ -635,7 +635,7 @@ impl Consensus {
                 <= self.follower_state.verified.max(self.log.persisted())
         );
         assert!(self.writes.persisted_ticket < self.writes.next_ticket);
-        assert!(self.withheld.len() <= WITHHELD_MAX);
+        assert!(self.outbox.len() <= OUTBOX_MAX);
         if self.role == Role::Leader {
             assert_eq!(self.leader.as_ref(), Some(&self.me));
             assert!(self.is_hard_state_persisted() && self.leader_state.durable <= self.applied);

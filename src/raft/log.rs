@@ -8,9 +8,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use dlc_protocol::raft::{Entry, Payload, Snapshot};
-use dlc_protocol::types::{Index, Server, Term};
+use dlc_protocol::types::{Index, ServerId, Term};
 
-use crate::{DAMAGED_LOG_ADVICE, LogWrite};
+use crate::{CORRUPT_LOG_ADVICE, LogWrite};
 
 /// A write that was handed to the driver and has not completed yet.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub(super) struct Log {
     /// The snapshot is newer than the one on disk.
     snapshot_due: bool,
     /// Voter configurations, oldest first. At most one of them is at or before `offset`.
-    voters: Vec<(Index, Vec<Server>)>,
+    voters: Vec<(Index, Vec<ServerId>)>,
     /// Entries up to this index have been handed to the driver.
     written: Index,
     /// Entries up to this index are on disk.
@@ -50,7 +50,7 @@ impl Log {
         for entry in entries {
             assert!(
                 entry.index.0 == log.last_index().0 + 1 && entry.term >= log.last_term(),
-                "the log on disk is corrupt: {:?} of {:?} follows {:?} of {:?}; {DAMAGED_LOG_ADVICE}",
+                "the log on disk is corrupt: {:?} of {:?} follows {:?} of {:?}; {CORRUPT_LOG_ADVICE}",
                 entry.index,
                 entry.term,
                 log.last_index(),
@@ -91,10 +91,10 @@ impl Log {
             Some(Arc::new(Snapshot { index, term, voters: self.voters_at(index).to_vec(), state }));
         self.snapshot_due = true;
         let covered = (index.0 - self.offset.0) as usize;
-        let mut kept = 0;
+        let mut total_bytes = 0;
         let fits = |entry: &&Entry| {
-            kept += bytes_of(entry);
-            kept <= retained
+            total_bytes += entry_size(entry);
+            total_bytes <= retained
         };
         let fitting = self.entries[..covered].iter().rev().take_while(fits).count();
         let Some(dropped) = (covered - fitting).checked_sub(1) else {
@@ -155,7 +155,7 @@ impl Log {
         let mut batch = Vec::new();
         let mut index = from;
         while let Some(entry) = self.get(index) {
-            bytes += bytes_of(entry);
+            bytes += entry_size(entry);
             if bytes > bytes_max && !batch.is_empty() {
                 break;
             }
@@ -207,12 +207,12 @@ impl Log {
 
     /// Returns the current voters, sorted. A configuration takes effect as soon as it is in the
     /// log, committed or not (thesis, section 4.1).
-    pub(super) fn voters(&self) -> &[Server] {
+    pub(super) fn voters(&self) -> &[ServerId] {
         self.voters.last().map_or(&[], |(_, voters)| voters)
     }
 
     /// Returns the voters in effect at `index`, which must not be before `offset`.
-    pub(super) fn voters_at(&self, index: Index) -> &[Server] {
+    pub(super) fn voters_at(&self, index: Index) -> &[ServerId] {
         let before = self.voters.partition_point(|(at, _)| *at <= index);
         before.checked_sub(1).map_or(&[], |at| &self.voters[at].1)
     }
@@ -266,8 +266,8 @@ impl Log {
             assert_eq!(entry.index.0, self.offset.0 + position as u64 + 1);
             assert!(entry.term >= term, "entry terms must not decrease");
             term = entry.term;
-            if let Payload::Voters(named) = &entry.payload {
-                voters.push((entry.index, named.clone()));
+            if let Payload::Voters(configuration) = &entry.payload {
+                voters.push((entry.index, configuration.clone()));
             }
         }
         let before = self.voters.partition_point(|(at, _)| *at <= self.offset);
@@ -293,7 +293,7 @@ impl Log {
 }
 
 /// Returns the approximate size of an entry in bytes: in memory, on disk or on the wire.
-pub(super) fn bytes_of(entry: &Entry) -> usize {
+pub(super) fn entry_size(entry: &Entry) -> usize {
     const OVERHEAD: usize = 24;
     entry.payload.size() + OVERHEAD
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dlc_protocol::types::{Index, Time};
 
-use crate::{Content, Snapshot};
+use crate::{MessageBody, Snapshot};
 
 #[derive(Debug)]
 pub(super) struct Progress {
@@ -19,8 +19,8 @@ pub(super) struct Progress {
     /// The last index of each unacknowledged append, in ascending order.
     pub(super) in_flight: VecDeque<Index>,
     /// An append is due even if it has no entries.
-    pub(super) append_wanted: bool,
-    pub(super) transfer: Option<Transfer>,
+    pub(super) append_due: bool,
+    pub(super) transfer: Option<SnapshotTransfer>,
     /// Time of the last reply in this term, or of the peer's addition if it has not replied yet.
     pub(super) replied: Time,
     /// The latest heartbeat round that the peer has acknowledged.
@@ -34,15 +34,15 @@ impl Progress {
             next,
             streaming: false,
             in_flight: VecDeque::new(),
-            append_wanted: true,
+            append_due: true,
             transfer: None,
             replied: now,
             round: 0,
         }
     }
 
-    pub(super) fn want_append(&mut self) {
-        self.append_wanted = true;
+    pub(super) fn schedule_append(&mut self) {
+        self.append_due = true;
     }
 
     /// Falls back to probing for the last matching entry, starting at `index`.
@@ -50,7 +50,7 @@ impl Progress {
         self.next = Index(index.0.max(self.matched.0) + 1);
         self.streaming = false;
         self.in_flight.clear();
-        self.append_wanted = true;
+        self.append_due = true;
     }
 
     pub(super) fn record_reply(&mut self, now: Time, round: u64) {
@@ -68,45 +68,45 @@ impl Progress {
 
 /// A snapshot that is being sent to a peer.
 #[derive(Debug)]
-pub(super) struct Transfer {
+pub(super) struct SnapshotTransfer {
     pub(super) snapshot: Arc<Snapshot>,
     /// Number of bytes that the peer has acknowledged.
     pub(super) offset: u64,
     /// The next message carries a chunk instead of being an empty heartbeat.
-    part_due: bool,
-    part_due_since: Option<Time>,
+    chunk_due: bool,
+    chunk_due_since: Option<Time>,
 }
 
-impl Transfer {
-    pub(super) fn new(snapshot: Arc<Snapshot>) -> Transfer {
-        Transfer { snapshot, offset: 0, part_due: false, part_due_since: None }
+impl SnapshotTransfer {
+    pub(super) fn new(snapshot: Arc<Snapshot>) -> SnapshotTransfer {
+        SnapshotTransfer { snapshot, offset: 0, chunk_due: false, chunk_due_since: None }
     }
 
     /// Records that the peer has `offset` bytes. Returns whether to send a chunk, which is the case
     /// if the previous one arrived or is presumed lost after `timeout`.
     pub(super) fn advance(&mut self, now: Time, offset: u64, timeout: Duration) -> bool {
-        let is_lost = self.part_due_since.is_none_or(|since| now.since(since) >= timeout);
+        let is_lost = self.chunk_due_since.is_none_or(|since| now.since(since) >= timeout);
         if offset <= self.offset && !is_lost {
             return false;
         }
         self.offset = offset;
-        self.part_due_since = Some(now);
-        self.part_due = offset < self.snapshot.state.len() as u64;
-        self.part_due
+        self.chunk_due_since = Some(now);
+        self.chunk_due = offset < self.snapshot.state.len() as u64;
+        self.chunk_due
     }
 
-    pub(super) fn next_message(&mut self, part_bytes: usize, round: u64) -> Content {
+    pub(super) fn next_message(&mut self, chunk_bytes: usize, round: u64) -> MessageBody {
         let Snapshot { index, term, voters, state } = &*self.snapshot;
         let start = self.offset as usize;
-        let end = if self.part_due { state.len().min(start + part_bytes) } else { start };
-        self.part_due = false;
-        Content::Snapshot {
+        let end = if self.chunk_due { state.len().min(start + chunk_bytes) } else { start };
+        self.chunk_due = false;
+        MessageBody::Snapshot {
             index: *index,
             last_term: *term,
             voters: voters.clone(),
             bytes: state.len() as u64,
             offset: self.offset,
-            part: state[start..end].into(),
+            chunk: state[start..end].into(),
             round,
         }
     }

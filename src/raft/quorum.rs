@@ -7,13 +7,13 @@ pub(super) fn majority(count: usize) -> usize {
 }
 
 /// Returns how many of `live` members must persist an entry before it is acknowledged to clients.
-pub(super) fn copies_needed(live: usize) -> usize {
+pub(super) fn replicas_needed(live: usize) -> usize {
     live.min(REPLICAS)
 }
 
 /// Returns the greatest value that at least `needed` of `values` have reached, or `None` if
 /// `needed` is 0 or exceeds the number of values.
-pub(super) fn reached_by<T: Ord + Copy>(
+pub(super) fn quorum_value<T: Ord + Copy>(
     needed: usize,
     values: impl Iterator<Item = T>,
 ) -> Option<T> {

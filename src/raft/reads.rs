@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
+use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::types::Index;
 
-use crate::quorum::{majority, reached_by};
-use crate::{Consensus, Output, ReadId, Role};
+use crate::quorum::{majority, quorum_value};
+use crate::{Raft, Output, ReadId, Role};
 
 #[derive(Debug, Default)]
 pub(super) struct Reads {
@@ -26,14 +26,14 @@ pub(super) struct PendingRead {
     round: u64,
 }
 
-impl Consensus {
+impl Raft {
     /// Begins a linearizable read, or returns `None` if this server is not the leader.
     ///
     /// [`Output::ReadReady`] follows once a majority has confirmed this server's leadership and all
     /// entries committed so far are applied. [`Output::ReadFailed`] follows if leadership is lost
     /// first. Reads begun before the next `poll_output` share one heartbeat round. The caller must
     /// limit the number of pending reads.
-    pub fn read(&mut self) -> Option<ReadId> {
+    pub fn begin_read(&mut self) -> Option<ReadId> {
         if self.role != Role::Leader {
             return None;
         }
@@ -43,7 +43,7 @@ impl Consensus {
         }
         for voter in self.log.voters() {
             if let Some(progress) = self.leader_state.peers.get_mut(voter) {
-                progress.want_append();
+                progress.schedule_append();
             }
         }
         let id = ReadId(self.reads.next_id);
@@ -66,7 +66,7 @@ impl Consensus {
             None if *voter == self.me => self.round,
             None => 0,
         });
-        reached_by(majority(voters.len()), rounds).unwrap_or(0)
+        quorum_value(majority(voters.len()), rounds).unwrap_or(0)
     }
 
     pub(super) fn next_failed_read(&mut self) -> Option<Output> {
@@ -79,7 +79,7 @@ impl Consensus {
             return None;
         }
         let (round, applied) = (self.confirmed_round(), self.applied);
-        let skips_round = failpoints::is(Bug::ReadWithoutConfirmation);
+        let skips_round = failpoints::is_active(Failpoint::ReadWithoutConfirmation);
         let read = self
             .reads
             .pending

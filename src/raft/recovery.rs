@@ -13,19 +13,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::types::{Index, Server, Term, Time};
+use dlc_protocol::types::{Index, ServerId, Term, Time};
 
 use crate::snapshots::PendingInstall;
-use crate::{Consensus, Entry, Role, Snapshot};
+use crate::{Raft, Entry, Role, Snapshot};
 
 /// A rebuild is abandoned unless all live members vote for it within this time.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(5);
 /// A rebuild skips a random number of terms between this and twice this, so that two sides of a
 /// partition that are both rebuilt do not end up in the same term.
-const TERMS_SKIPPED: u64 = 1 << 32;
+const REBUILD_TERM_SKIP: u64 = 1 << 32;
 
 /// A sole voter skips a random number of terms below this bound in each election.
-const TERMS_SKIPPED_ALONE: u64 = 1 << 24;
+const SOLE_VOTER_TERM_SKIP: u64 = 1 << 24;
 
 #[derive(Debug)]
 pub(super) struct PendingRebuild {
@@ -33,7 +33,7 @@ pub(super) struct PendingRebuild {
     pub(super) first_command: Arc<[u8]>,
 }
 
-impl Consensus {
+impl Raft {
     /// Asks all live members to elect this server without a quorum of the voters.
     ///
     /// `first_command` is the first command of the new term. Use this only if the operator knows
@@ -64,7 +64,7 @@ impl Consensus {
 
     /// Returns whether these votes win the election, which takes a majority of the voters or,
     /// during a rebuild, all live members.
-    pub(super) fn is_elected_by(&self, ballots: &BTreeSet<Server>) -> bool {
+    pub(super) fn is_elected_by(&self, ballots: &BTreeSet<ServerId>) -> bool {
         match self.election.rebuild {
             Some(_) => self.members.live.is_subset(ballots),
             None => self.has_majority(ballots),
@@ -73,12 +73,12 @@ impl Consensus {
 
     pub(super) fn next_term(&mut self) -> Term {
         let skipped = match self.election.rebuild {
-            Some(_) => TERMS_SKIPPED + self.election.rng.below(TERMS_SKIPPED),
+            Some(_) => REBUILD_TERM_SKIP + self.election.rng.below(REBUILD_TERM_SKIP),
             // No other server learns of this election, so a server running on a clone of this data
             // directory could win the same term. Random terms make the two logs distinguishable if
             // they ever meet.
             None if self.term > Term(0) && *self.log.voters() == [self.me.clone()] => {
-                self.election.rng.below(TERMS_SKIPPED_ALONE)
+                self.election.rng.below(SOLE_VOTER_TERM_SKIP)
             }
             None => 0,
         };
@@ -86,19 +86,19 @@ impl Consensus {
     }
 
     /// Returns whether the leader's entry at `index` conflicts with a locally committed entry.
-    pub(super) fn contradicts(&self, index: Index, term: Term) -> bool {
+    pub(super) fn conflicts_with_committed(&self, index: Index, term: Term) -> bool {
         index <= self.commit
             && match self.log.term(index) {
-                Some(own) => own != term,
+                Some(local) => local != term,
                 // The entry is no longer in memory, but terms never decrease along the log.
                 None => self.log.offset_term() < term,
             }
     }
 
-    pub(super) fn is_contradicted(&self, previous: (Index, Term), entries: &[Entry]) -> bool {
+    pub(super) fn append_conflicts_with_committed(&self, previous: (Index, Term), entries: &[Entry]) -> bool {
         let mut entries = entries.iter().map(|entry| (entry.index, entry.term));
-        self.contradicts(previous.0, previous.1)
-            || entries.any(|(index, term)| self.contradicts(index, term))
+        self.conflicts_with_committed(previous.0, previous.1)
+            || entries.any(|(index, term)| self.conflicts_with_committed(index, term))
     }
 
     /// Replaces the log with an empty one, in memory and on disk. The leader then sends its own.

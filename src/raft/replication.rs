@@ -10,16 +10,16 @@
 //! one to send, and a peer that lacks that entry rejects the heartbeat.
 
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
-use dlc_protocol::types::{Index, Server, Term, Time};
+use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::types::{Index, ServerId, Term, Time};
 
-use crate::config::{DISK_PATIENCE, HEARTBEAT};
+use crate::config::{DISK_STALL_TIMEOUT, HEARTBEAT_INTERVAL};
 use crate::progress::Progress;
-use crate::quorum::{copies_needed, majority, reached_by};
-use crate::{Consensus, Content, Entry, Message, Output, Payload, Role};
+use crate::quorum::{replicas_needed, majority, quorum_value};
+use crate::{Raft, MessageBody, Entry, Message, Output, Payload, Role};
 
 /// Replication on the leader.
-impl Consensus {
+impl Raft {
     /// Starts the term with a no-op entry, which commits the entries of earlier terms (Raft,
     /// section 8).
     pub(super) fn become_leader(&mut self, now: Time) {
@@ -32,7 +32,7 @@ impl Consensus {
         self.round = 0;
         self.leader_state.round_unsent = false;
         self.leader_state.durable = Index(0);
-        self.leader_state.next_heartbeat = now + HEARTBEAT;
+        self.leader_state.next_heartbeat = now + HEARTBEAT_INTERVAL;
         self.leader_state.term_start = Index(self.log.last_index().0 + 1);
         self.sync_peers(now);
         if let Some(rebuild) = self.election.rebuild.take() {
@@ -85,16 +85,16 @@ impl Consensus {
             .leader_state
             .peers
             .iter_mut()
-            .find(|(_, progress)| progress.append_wanted || can_stream(progress))?;
+            .find(|(_, progress)| progress.append_due || can_stream(progress))?;
         let (to, term, round) = (to.clone(), self.term, self.round);
         self.leader_state.round_unsent = false;
         if progress.next <= offset
             && let Some(newest) = self.log.snapshot()
         {
-            progress.append_wanted = false;
-            let part_bytes = self.config.part_bytes;
-            let content = Self::snapshot_message(progress, newest, part_bytes, round);
-            let message = Message { term, content };
+            progress.append_due = false;
+            let chunk_bytes = self.config.chunk_bytes;
+            let content = Self::snapshot_message(progress, newest, chunk_bytes, round);
+            let message = Message { term, body: content };
             return Some(Output::Send { to, message });
         }
         let previous_index = Index(progress.next.0 - 1);
@@ -104,22 +104,22 @@ impl Consensus {
             progress.next.0 += entries.len() as u64;
             progress.in_flight.push_back(Index(progress.next.0 - 1));
         }
-        progress.append_wanted = false;
-        let content = Content::Append {
+        progress.append_due = false;
+        let content = MessageBody::Append {
             previous_index,
             previous_term: self.log.term(previous_index).unwrap_or_default(),
             entries,
             commit: self.commit,
             round,
         };
-        let message = Message { term, content };
+        let message = Message { term, body: content };
         Some(Output::Send { to, message })
     }
 
     pub(super) fn handle_appended(
         &mut self,
         now: Time,
-        from: &Server,
+        from: &ServerId,
         term: Term,
         matched: Index,
         verified: Index,
@@ -152,7 +152,7 @@ impl Consensus {
     pub(super) fn handle_rejected(
         &mut self,
         now: Time,
-        from: &Server,
+        from: &ServerId,
         term: Term,
         previous_index: Index,
         hint: (Index, Term),
@@ -180,7 +180,7 @@ impl Consensus {
     pub(super) fn record_reply(
         &mut self,
         now: Time,
-        from: &Server,
+        from: &ServerId,
         term: Term,
         round: u64,
     ) -> Option<&mut Progress> {
@@ -205,7 +205,7 @@ impl Consensus {
     }
 
     /// Returns the index of the last of the leader's entries that `server` has persisted.
-    fn matched(&self, server: &Server) -> Index {
+    fn matched(&self, server: &ServerId) -> Index {
         if *server == self.me {
             return self.log.persisted();
         }
@@ -218,14 +218,14 @@ impl Consensus {
     pub(super) fn advance_commit(&mut self, now: Time) {
         let voters = self.log.voters();
         let on_disk = voters.iter().map(|voter| self.matched(voter));
-        let reached = reached_by(majority(voters.len()), on_disk).unwrap_or_default();
+        let reached = quorum_value(majority(voters.len()), on_disk).unwrap_or_default();
         let is_of_this_term = self.log.term(reached) == Some(self.term);
-        if reached <= self.commit || !(is_of_this_term || failpoints::is(Bug::OldEntryByCounting)) {
+        if reached <= self.commit || !(is_of_this_term || failpoints::is_active(Failpoint::OldEntryByCounting)) {
             return;
         }
         self.commit = reached;
         // Send the new commit index now instead of waiting for the next heartbeat.
-        self.leader_state.peers.values_mut().for_each(Progress::want_append);
+        self.leader_state.peers.values_mut().for_each(Progress::schedule_append);
         if !self.is_voter() && self.log.voters_index() <= self.commit {
             self.become_follower(now, None);
         }
@@ -237,13 +237,13 @@ impl Consensus {
             return None;
         }
         let fast = self.members.live.difference(&self.members.slow_links);
-        let answering = fast.filter(|member| self.is_answering(member));
-        let on_disk: Vec<Index> = answering.map(|member| self.matched(member)).collect();
-        let copied = reached_by(copies_needed(on_disk.len()), on_disk.into_iter())?;
-        let durable = if failpoints::is(Bug::AnsweredAtCommit) {
+        let responsive = fast.filter(|member| self.is_responsive(member));
+        let on_disk: Vec<Index> = responsive.map(|member| self.matched(member)).collect();
+        let replicated = quorum_value(replicas_needed(on_disk.len()), on_disk.into_iter())?;
+        let durable = if failpoints::is_active(Failpoint::AckAtCommit) {
             self.applied
         } else {
-            copied.min(self.applied)
+            replicated.min(self.applied)
         };
         if durable <= self.leader_state.durable {
             return None;
@@ -257,34 +257,34 @@ impl Consensus {
     /// They do not wait for a server whose disk is stalled or that has not replied for a long time.
     /// Such a server may still be a live member if only its link to the leader is down. The timeout
     /// is generous because packet loss can delay replies by several seconds.
-    pub fn is_answering(&self, server: &Server) -> bool {
+    pub fn is_responsive(&self, server: &ServerId) -> bool {
         let has_replied =
-            |progress: &Progress| self.now.since(progress.replied) < DISK_PATIENCE * 3 / 2;
-        !self.members.hanging_disks.contains(server)
+            |progress: &Progress| self.now.since(progress.replied) < DISK_STALL_TIMEOUT * 3 / 2;
+        !self.members.stalled_disks.contains(server)
             && self.leader_state.peers.get(server).is_none_or(has_replied)
     }
 
     /// Leader only: returns whether `server` has persisted the entry at `index`.
-    pub fn has_on_disk(&self, server: &Server, index: Index) -> bool {
+    pub fn has_persisted(&self, server: &ServerId, index: Index) -> bool {
         self.matched(server) >= index
     }
 
     /// Leader only: returns whether `server` has caught up enough to be promoted to voter.
-    pub fn caught_up(&self, server: &Server) -> bool {
+    pub fn is_caught_up(&self, server: &ServerId) -> bool {
         if *server == self.me {
             return self.role == Role::Leader;
         }
         self.leader_state.peers.get(server).is_some_and(|progress| {
             progress.streaming
-                && progress.matched.0 + self.config.caught_up_entries >= self.log.last_index().0
+                && progress.matched.0 + self.config.promotion_lag_max >= self.log.last_index().0
         })
     }
 }
 
 /// Replication on a follower.
-impl Consensus {
-    pub(super) fn handle_append(&mut self, now: Time, from: Server, term: Term, content: Content) {
-        let Content::Append { previous_index, previous_term, entries, commit, round } = content
+impl Raft {
+    pub(super) fn handle_append(&mut self, now: Time, from: ServerId, term: Term, content: MessageBody) {
+        let MessageBody::Append { previous_index, previous_term, entries, commit, round } = content
         else {
             return;
         };
@@ -298,7 +298,7 @@ impl Consensus {
         if self.follower_state.installing.is_some() {
             return;
         }
-        if self.is_contradicted((previous_index, previous_term), &entries) {
+        if self.append_conflicts_with_committed((previous_index, previous_term), &entries) {
             return self.discard_log();
         }
         // Compacted entries are committed, so they match the leader's.
@@ -316,7 +316,7 @@ impl Consensus {
             return;
         }
         // Entries would pile up in memory while the disk is stalled. The leader resends them later.
-        let entries = if self.is_disk_failing(now) { Vec::new() } else { entries };
+        let entries = if self.is_disk_stalled(now) { Vec::new() } else { entries };
         let verified = Index(previous_index.0 + entries.len() as u64);
         if !entries.is_empty() {
             self.follower_state.entries_received = now;
@@ -327,7 +327,7 @@ impl Consensus {
         }
         self.follower_state.verified = self.follower_state.verified.max(verified);
         self.commit = self.commit.max(commit.min(self.follower_state.verified));
-        let is_quiet = now.since(self.follower_state.entries_received) >= HEARTBEAT;
+        let is_quiet = now.since(self.follower_state.entries_received) >= HEARTBEAT_INTERVAL;
         self.writes.commit_due = is_quiet && self.commit > self.writes.commit;
         self.acknowledge(from);
     }
@@ -337,7 +337,7 @@ impl Consensus {
     pub(super) fn accept_leader(
         &mut self,
         now: Time,
-        from: &Server,
+        from: &ServerId,
         term: Term,
         index: Index,
         round: u64,
@@ -358,7 +358,7 @@ impl Consensus {
         self.election.leader_heard = Some(now);
         self.election.leader_lost = None;
         self.election.rebuild = None;
-        self.rearm_election(now);
+        self.reset_election_timer(now);
         self.round = self.round.max(round);
         true
     }
@@ -383,22 +383,22 @@ impl Consensus {
         true
     }
 
-    pub(super) fn reject(&mut self, to: Server, previous_index: Index, hint_index: Index) {
+    pub(super) fn reject(&mut self, to: ServerId, previous_index: Index, hint_index: Index) {
         let hint_term = self.log.term(hint_index).unwrap_or_default();
         let round = self.round;
-        self.send(to, Content::Rejected { previous_index, hint_index, hint_term, round });
+        self.send(to, MessageBody::AppendRejected { previous_index, hint_index, hint_term, round });
     }
 
     /// Replies to the leader immediately, reporting the entries persisted so far.
-    pub(super) fn acknowledge(&mut self, leader: Server) {
-        self.follower_state.acknowledged = if failpoints::is(Bug::AckBeforeFsync) {
+    pub(super) fn acknowledge(&mut self, leader: ServerId) {
+        self.follower_state.acknowledged = if failpoints::is_active(Failpoint::AckBeforeFsync) {
             self.follower_state.verified
         } else {
             self.follower_state.verified.min(self.log.persisted())
         };
         self.send(
             leader,
-            Content::Appended {
+            MessageBody::AppendAccepted {
                 matched: self.follower_state.acknowledged,
                 verified: self.follower_state.verified,
                 round: self.round,

@@ -11,14 +11,14 @@
 use std::sync::Arc;
 
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
-use dlc_protocol::types::{Index, Server, Term, Time};
+use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::types::{Index, ServerId, Term, Time};
 
-use crate::progress::{Progress, Transfer};
-use crate::{Consensus, Content, Output, Role, Snapshot};
+use crate::progress::{Progress, SnapshotTransfer};
+use crate::{Raft, MessageBody, Output, Role, Snapshot};
 
 /// Maximum size of the state in a received snapshot, in bytes.
-const STATE_MAX: u64 = 4 << 30;
+const STATE_BYTES_MAX: u64 = 4 << 30;
 
 /// A snapshot whose chunks are still arriving.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl PendingInstall {
     }
 }
 
-impl Consensus {
+impl Raft {
     /// Replaces the log up to `index` with a snapshot of `state`, the applied state as of that
     /// entry.
     ///
@@ -76,30 +76,30 @@ impl Consensus {
 }
 
 /// Sending snapshots, on the leader.
-impl Consensus {
+impl Raft {
     pub(super) fn snapshot_message(
         progress: &mut Progress,
         newest: &Arc<Snapshot>,
-        part_bytes: usize,
+        chunk_bytes: usize,
         round: u64,
-    ) -> Content {
+    ) -> MessageBody {
         let transfer = progress
             .transfer
             .take_if(|transfer| transfer.snapshot.index >= progress.next)
-            .unwrap_or_else(|| Transfer::new(newest.clone()));
-        progress.transfer.insert(transfer).next_message(part_bytes, round)
+            .unwrap_or_else(|| SnapshotTransfer::new(newest.clone()));
+        progress.transfer.insert(transfer).next_message(chunk_bytes, round)
     }
 
     pub(super) fn handle_snapshot_received(
         &mut self,
         now: Time,
-        from: &Server,
+        from: &ServerId,
         term: Term,
         index: Index,
         offset: u64,
         round: u64,
     ) {
-        let timeout = self.config.part_timeout;
+        let timeout = self.config.chunk_timeout;
         let Some(progress) = self.record_reply(now, from, term, round) else {
             return;
         };
@@ -108,33 +108,33 @@ impl Consensus {
             && transfer.snapshot.state.len() as u64 >= offset
             && transfer.advance(now, offset, timeout)
         {
-            progress.want_append();
+            progress.schedule_append();
         }
     }
 }
 
 /// Receiving snapshots, on a follower.
-impl Consensus {
+impl Raft {
     pub(super) fn handle_snapshot(
         &mut self,
         now: Time,
-        from: Server,
+        from: ServerId,
         term: Term,
-        content: Content,
+        content: MessageBody,
     ) {
-        let Content::Snapshot { index, last_term, voters, bytes, offset, part, round } = content
+        let MessageBody::Snapshot { index, last_term, voters, bytes, offset, chunk: part, round } = content
         else {
             return;
         };
         let end = offset.checked_add(part.len() as u64);
-        if last_term > term || bytes > STATE_MAX || end.is_none_or(|end| end > bytes) {
+        if last_term > term || bytes > STATE_BYTES_MAX || end.is_none_or(|end| end > bytes) {
             self.dropped += 1;
             return;
         }
         if !self.accept_leader(now, &from, term, index, round) {
             return;
         }
-        if self.follower_state.installing.is_none() && self.contradicts(index, last_term) {
+        if self.follower_state.installing.is_none() && self.conflicts_with_committed(index, last_term) {
             return self.discard_log();
         }
         let is_known = self.commit >= index || self.log.term(index) == Some(last_term);
@@ -149,22 +149,22 @@ impl Consensus {
         }
         if self.follower_state.installing.is_none() {
             let empty = PartialSnapshot { index, last_term, bytes, state: Vec::new() };
-            self.receive_part(empty, voters, offset, &part);
+            self.receive_chunk(empty, voters, offset, &part);
         }
         let incoming = self.follower_state.incoming.as_ref();
         let offset = incoming.map_or(bytes, |incoming| incoming.state.len() as u64);
         let round = self.round;
-        self.send(from, Content::SnapshotReceived { index, offset, round });
+        self.send(from, MessageBody::SnapshotReceived { index, offset, round });
     }
 
     /// Appends a chunk to the incoming snapshot, or to `empty` if it belongs to a different
     /// snapshot. Duplicate and out-of-order chunks are ignored.
-    fn receive_part(
+    fn receive_chunk(
         &mut self,
         empty: PartialSnapshot,
-        voters: Vec<Server>,
+        voters: Vec<ServerId>,
         offset: u64,
-        part: &[u8],
+        chunk: &[u8],
     ) {
         let is_same = |incoming: &mut PartialSnapshot| {
             (incoming.index, incoming.last_term, incoming.bytes)
@@ -173,7 +173,7 @@ impl Consensus {
         let incoming = self.follower_state.incoming.take_if(is_same);
         let mut incoming = incoming.unwrap_or(empty);
         if offset == incoming.state.len() as u64 {
-            incoming.state.extend_from_slice(part);
+            incoming.state.extend_from_slice(chunk);
         }
         if incoming.state.len() as u64 == incoming.bytes {
             self.install(incoming, voters);
@@ -182,7 +182,7 @@ impl Consensus {
         }
     }
 
-    fn install(&mut self, incoming: PartialSnapshot, voters: Vec<Server>) {
+    fn install(&mut self, incoming: PartialSnapshot, voters: Vec<ServerId>) {
         let snapshot = Snapshot {
             index: incoming.index,
             term: incoming.last_term,
@@ -191,7 +191,7 @@ impl Consensus {
         };
         self.follower_state.installing = Some(PendingInstall {
             snapshot: Arc::new(snapshot),
-            ticket: failpoints::is(Bug::SnapshotBeforeFsync).then_some(0),
+            ticket: failpoints::is_active(Failpoint::SnapshotBeforeFsync).then_some(0),
         });
         self.finish_installing(0);
     }

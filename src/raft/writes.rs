@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
-use dlc_protocol::types::{Index, Server, Term, Time};
+use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::types::{Index, ServerId, Term, Time};
 
-use crate::config::DISK_PATIENCE;
-use crate::{Consensus, HardState, LogWrite, Output, Role};
+use crate::config::DISK_STALL_TIMEOUT;
+use crate::{Raft, HardState, LogWrite, Output, Role};
 
 /// A disk that writes a snapshot slower than this, in bytes per second, is considered stalled.
 const SNAPSHOT_RATE_MIN: u64 = 16 << 20;
@@ -30,9 +30,9 @@ pub(super) struct Writes {
     /// When the disk last completed a write or stopped being idle. `None` if no write is pending.
     pub(super) busy_since: Option<Time>,
     /// Latency of the last write, ignoring writes during which the disk was stalled.
-    pub(super) last_duration: Duration,
+    pub(super) last_latency: Duration,
     /// Extra time allowed for a pending snapshot before the disk is considered stalled.
-    snapshot_time: Duration,
+    snapshot_allowance: Duration,
 }
 
 impl Writes {
@@ -45,13 +45,13 @@ impl Writes {
             commit,
             commit_due: false,
             busy_since: None,
-            last_duration: Duration::ZERO,
-            snapshot_time: Duration::ZERO,
+            last_latency: Duration::ZERO,
+            snapshot_allowance: Duration::ZERO,
         }
     }
 }
 
-impl Consensus {
+impl Raft {
     /// Reports that the write `ticket` and all earlier writes are on disk.
     pub fn handle_persisted(&mut self, now: Time, ticket: u64) {
         self.now = now;
@@ -63,10 +63,10 @@ impl Consensus {
         let is_busy = self.log.pending_writes() > 0;
         let started = std::mem::replace(&mut self.writes.busy_since, is_busy.then_some(now));
         if !is_busy {
-            self.writes.snapshot_time = Duration::ZERO;
+            self.writes.snapshot_allowance = Duration::ZERO;
         }
         if let Some(started) = started {
-            self.record_write_time(now, now.since(started));
+            self.record_write_latency(now, now.since(started));
         }
         self.finish_installing(ticket);
         match self.role {
@@ -79,12 +79,12 @@ impl Consensus {
     /// Returns when the local disk will be considered stalled unless it completes a write, or
     /// `None` if no write is pending.
     pub fn disk_deadline(&self) -> Option<Time> {
-        let patience = DISK_PATIENCE + self.writes.snapshot_time;
-        self.writes.busy_since.map(|since| since + patience)
+        let timeout = DISK_STALL_TIMEOUT + self.writes.snapshot_allowance;
+        self.writes.busy_since.map(|since| since + timeout)
     }
 
     /// Returns whether [`Raft::disk_deadline`] has passed.
-    pub fn is_disk_failing(&self, now: Time) -> bool {
+    pub fn is_disk_stalled(&self, now: Time) -> bool {
         self.disk_deadline().is_some_and(|deadline| deadline <= now)
     }
 
@@ -119,12 +119,12 @@ impl Consensus {
         };
         if let Some(snapshot) = &write.snapshot {
             let seconds = snapshot.state.len() as u64 / SNAPSHOT_RATE_MIN;
-            self.writes.snapshot_time = Duration::from_secs(seconds);
+            self.writes.snapshot_allowance = Duration::from_secs(seconds);
             // The new file starts without a commit index.
             self.writes.commit = Index(0);
         }
         let has_hard_state = self.writes.hard_state_dirty || write.snapshot.is_some();
-        if has_hard_state && !failpoints::is(Bug::TermNotPersisted) {
+        if has_hard_state && !failpoints::is_active(Failpoint::TermNotPersisted) {
             write.hard_state = Some(HardState { term: self.term, vote: self.vote.clone() });
         }
         self.writes.hard_state_dirty = false;
@@ -138,9 +138,9 @@ impl Consensus {
     }
 
     /// Sets the term and the vote. A new term drops all messages still waiting for the disk.
-    pub(super) fn set_hard_state(&mut self, term: Term, vote: Option<Server>) {
+    pub(super) fn set_hard_state(&mut self, term: Term, vote: Option<ServerId>) {
         if term > self.term {
-            self.withheld.clear();
+            self.outbox.clear();
         }
         self.term = term;
         self.vote = vote;

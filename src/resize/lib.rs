@@ -30,36 +30,36 @@ pub struct Image<'a> {
 /// # Panics
 ///
 /// Panics if the pixel buffer is too short for the image's size.
-pub fn scale(
+pub fn resize(
     image: &Image<'_>,
-    from: (f64, f64),
-    length: (f64, f64),
+    origin: (f64, f64),
+    extent: (f64, f64),
     algorithm: ResizeAlg,
     size: (u32, u32),
 ) -> Result<Vec<u8>, ResizeError> {
     let options = ResizeOptions::new()
         .resize_alg(algorithm)
-        .crop(from.0, from.1, length.0, length.1)
+        .crop(origin.0, origin.1, extent.0, extent.1)
         .use_alpha(false);
     // `Resizer::resize` would instantiate the filter for all 13 pixel types.
     match image.channels {
-        1 => scale_pixels::<U8>(image, &options, size),
-        2 => scale_pixels::<U8x2>(image, &options, size),
-        3 => scale_pixels::<U8x3>(image, &options, size),
-        _ => scale_pixels::<U8x4>(image, &options, size),
+        1 => resize_pixels::<U8>(image, &options, size),
+        2 => resize_pixels::<U8x2>(image, &options, size),
+        3 => resize_pixels::<U8x3>(image, &options, size),
+        _ => resize_pixels::<U8x4>(image, &options, size),
     }
 }
 
-fn scale_pixels<P: PixelTrait>(
+fn resize_pixels<P: PixelTrait>(
     image: &Image<'_>,
     options: &ResizeOptions,
     (width, height): (u32, u32),
 ) -> Result<Vec<u8>, ResizeError> {
     let mut pixels = vec![0; width as usize * height as usize * P::size()];
-    let from = TypedImageRef::<P>::from_buffer(image.size.0, image.size.1, image.pixels);
-    let to = TypedImage::<P>::from_buffer(width, height, &mut pixels);
-    let from = from.expect("the buffer matches the image size");
-    let mut to = to.expect("the buffer matches the image size");
-    Resizer::new().resize_typed(&from, &mut to, options)?;
+    let source = TypedImageRef::<P>::from_buffer(image.size.0, image.size.1, image.pixels);
+    let target = TypedImage::<P>::from_buffer(width, height, &mut pixels);
+    let source = source.expect("the buffer matches the image size");
+    let mut target = target.expect("the buffer matches the image size");
+    Resizer::new().resize_typed(&source, &mut target, options)?;
     Ok(pixels)
 }

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
+use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::types::{NodeId, Time};
 
@@ -25,27 +25,27 @@ use crate::jobs::Job;
 
 /// Prefetch depth per node and job, in tasks. With more than one, a core that has finished its part
 /// of the running task still has work.
-const HINTED_TASKS: usize = 2;
+const PREFETCH_TASKS: usize = 2;
 /// Number of fresh inputs that are considered for one task.
 const WINDOW: usize = 256;
 /// A fresh input is assigned only if the oldest waiting one is at most this far behind it.
-const SPAN: u32 = 1_024;
+const REORDER_MAX: u32 = 1_024;
 /// Number of node crashes after which an input gets an error row. Three is too few: on a bad
 /// network they can be unrelated to the input (one simulator seed in 800). After the first crash
 /// the input runs alone, so that the rest of its batch is not blamed.
-pub(super) const LOSSES_MAX: u8 = 5;
+pub(super) const CRASHES_MAX: u8 = 5;
 /// An input that stays unreadable for this long gets an error row. Until then, a node with a
 /// replica may rejoin.
 const DEFER_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum State {
+enum InputState {
     /// In the window, and never assigned.
     Fresh,
     /// Fresh, and this node was told to prefetch it.
     Hinted(NodeId),
     /// Its task is late, or ended without a result.
-    Returned,
+    Requeued,
     /// A node crashed while running the input, which may have been the cause.
     Quarantined,
     /// This node reported an error. Another node retries, if there is one.
@@ -57,13 +57,13 @@ enum State {
     /// Its row is proposed, or queued for a proposal, but not yet applied.
     Proposed,
 }
-use State::*;
+use InputState::*;
 
 /// The failure history of an input.
 #[derive(Clone, Debug, Default)]
-struct Trouble {
+struct FailureHistory {
     /// Number of nodes that crashed while running it.
-    losses: u8,
+    crashes: u8,
     failed_on: Option<NodeId>,
     unreadable_since: Option<Time>,
 }
@@ -71,24 +71,24 @@ struct Trouble {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Backlog {
     /// The first input that has never been in the window.
-    next: u32,
+    window_end: u32,
     /// See [`REORDER_MAX`].
-    span: u32,
-    states: BTreeMap<u32, State>,
+    reorder_max: u32,
+    states: BTreeMap<u32, InputState>,
     /// Inverse index of `states`. Only [`Backlog::set`] modifies either.
-    by_state: BTreeMap<State, BTreeSet<u32>>,
-    troubles: BTreeMap<u32, Trouble>,
+    by_state: BTreeMap<InputState, BTreeSet<u32>>,
+    failures: BTreeMap<u32, FailureHistory>,
 }
 
 impl Backlog {
     pub(super) fn new(job: &Job) -> Backlog {
-        let mut backlog = Backlog { span: SPAN.max(16 * job.batch), ..Backlog::default() };
+        let mut backlog = Backlog { reorder_max: REORDER_MAX.max(16 * job.batch), ..Backlog::default() };
         backlog.fill_window(job);
         backlog
     }
 
     /// Sets the state of `input`, or stops tracking it if `state` is `None`.
-    fn set(&mut self, input: u32, state: Option<State>) {
+    fn set(&mut self, input: u32, state: Option<InputState>) {
         if let Some(old) = self.states.remove(&input)
             && let Some(inputs) = self.by_state.get_mut(&old)
             && inputs.remove(&input)
@@ -102,17 +102,17 @@ impl Backlog {
         }
     }
 
-    fn inputs(&self, state: &State) -> impl Iterator<Item = u32> + use<'_> {
+    fn inputs(&self, state: &InputState) -> impl Iterator<Item = u32> + use<'_> {
         self.by_state.get(state).into_iter().flatten().copied()
     }
 
-    fn sets(&self, wanted: impl Fn(&State) -> bool) -> impl Iterator<Item = &BTreeSet<u32>> {
+    fn sets(&self, predicate: impl Fn(&InputState) -> bool) -> impl Iterator<Item = &BTreeSet<u32>> {
         let states = self.by_state.iter();
-        states.filter_map(move |(state, inputs)| wanted(state).then_some(inputs))
+        states.filter_map(move |(state, inputs)| predicate(state).then_some(inputs))
     }
 
-    fn count(&self, wanted: impl Fn(&State) -> bool) -> usize {
-        self.sets(wanted).map(BTreeSet::len).sum()
+    fn count(&self, predicate: impl Fn(&InputState) -> bool) -> usize {
+        self.sets(predicate).map(BTreeSet::len).sum()
     }
 
     /// Returns the number of inputs that are running or proposed.
@@ -122,7 +122,7 @@ impl Backlog {
 
     /// Returns whether `job` will have all rows once the proposed ones are applied.
     pub(super) fn is_complete(&self, job: &Job) -> bool {
-        job.counted + self.count(|state| *state == Proposed) as u64 == job.total
+        job.row_count + self.count(|state| *state == Proposed) as u64 == job.total
     }
 
     /// Stops tracking the inputs that now have a row.
@@ -130,7 +130,7 @@ impl Backlog {
         let inputs = self.states.keys().copied();
         for input in inputs.filter(|it| job.has_row(*it)).collect::<Vec<_>>() {
             self.set(input, None);
-            self.troubles.remove(&input);
+            self.failures.remove(&input);
         }
         self.fill_window(job);
     }
@@ -138,44 +138,44 @@ impl Backlog {
     /// Refills the window. Must follow every change that takes fresh inputs, so that the window is
     /// empty only at the end of the job.
     fn fill_window(&mut self, job: &Job) {
-        let wanted = WINDOW.max(2 * job.batch as usize);
-        while u64::from(self.next) < job.total && self.count(|state| *state == Fresh) < wanted {
-            if !self.states.contains_key(&self.next) && !job.has_row(self.next) {
-                self.set(self.next, Some(Fresh));
+        let capacity = WINDOW.max(2 * job.batch as usize);
+        while u64::from(self.window_end) < job.total && self.count(|state| *state == Fresh) < capacity {
+            if !self.states.contains_key(&self.window_end) && !job.has_row(self.window_end) {
+                self.set(self.window_end, Some(Fresh));
             }
-            self.next += 1;
+            self.window_end += 1;
         }
     }
 
     /// Returns whether an input is waiting that any node may take.
     pub(super) fn has_work(&self) -> bool {
-        let waits = |state: &State| matches!(state, Fresh | Hinted(_) | Returned | Quarantined);
-        self.by_state.keys().any(waits)
+        let is_waiting = |state: &InputState| matches!(state, Fresh | Hinted(_) | Requeued | Quarantined);
+        self.by_state.keys().any(is_waiting)
     }
 
     /// Iterates over the failed inputs that `node` may retry. It retries its own failures only if
     /// it is the only node with the job's model.
-    pub(super) fn retries(&self, node: &NodeId, is_alone: bool) -> impl Iterator<Item = u32> {
-        let may_retry = move |state: &State| matches!(state, Failed(on) if on != node || is_alone);
+    pub(super) fn retries(&self, node: &NodeId, is_only_node: bool) -> impl Iterator<Item = u32> {
+        let may_retry = move |state: &InputState| matches!(state, Failed(on) if on != node || is_only_node);
         self.sets(may_retry).flatten().copied()
     }
 
     /// Selects up to `count` inputs for `node`, in ascending order. `holds` says whether the node
     /// has a replica of an input.
-    pub(super) fn choose(
+    pub(super) fn select(
         &self,
         node: &NodeId,
-        is_alone: bool,
+        is_only_node: bool,
         count: usize,
         holds: &dyn Fn(u32) -> bool,
     ) -> Vec<u32> {
         // Retry it alone, because another input of its batch may have caused the error.
-        if let Some(failed) = self.retries(node, is_alone).next() {
+        if let Some(failed) = self.retries(node, is_only_node).next() {
             return vec![failed];
         }
-        let is_foreign = |state: &State| matches!(state, Hinted(other) if other != node);
+        let is_foreign = |state: &InputState| matches!(state, Hinted(other) if other != node);
         let foreign = self.states.iter().filter(|(_, state)| is_foreign(state));
-        let order = (self.inputs(&Returned))
+        let order = (self.inputs(&Requeued))
             .chain(self.inputs(&Hinted(node.clone())))
             .chain(self.fresh(holds))
             .chain(foreign.map(|(input, _)| *input));
@@ -191,7 +191,7 @@ impl Backlog {
     fn fresh(&self, holds: &dyn Fn(u32) -> bool) -> impl Iterator<Item = u32> {
         let waiting = self.sets(|state| matches!(state, Fresh | Hinted(_)));
         let oldest = waiting.filter_map(BTreeSet::first).min().map_or(0, |it| *it);
-        let horizon = oldest + self.span;
+        let horizon = oldest + self.reorder_max;
         let near = move || self.inputs(&Fresh).take_while(move |it| *it < horizon);
         let held = near().filter(|it| holds(*it));
         held.chain(near().filter(|it| !holds(*it)))
@@ -201,20 +201,20 @@ impl Backlog {
     ///
     /// Together with its earlier hints they fill [`PREFETCH_TASKS`] tasks of `size` inputs. Near
     /// the end of the job there are fewer, because prefetching what another node gets is wasted.
-    pub(super) fn hint(
+    pub(super) fn select_hints(
         &mut self,
         job: &Job,
-        (node, nodes): (&NodeId, usize),
+        (node, node_count): (&NodeId, usize),
         size: usize,
         holds: &dyn Fn(u32) -> bool,
     ) -> Vec<u32> {
-        let unseen = job.total as usize - self.next as usize;
+        let unseen = job.total as usize - self.window_end as usize;
         let waiting = unseen + self.count(|state| matches!(state, Fresh | Hinted(_)));
         // Every other node will probably get a task before this one gets its next.
-        let left = waiting.saturating_sub((nodes - 1) * size) / nodes;
+        let remaining_per_node = waiting.saturating_sub((node_count - 1) * size) / node_count;
         let hinted = Hinted(node.clone());
-        let known = self.count(|state| *state == hinted);
-        let missing = left.min(HINTED_TASKS * size).saturating_sub(known);
+        let already_hinted = self.count(|state| *state == hinted);
+        let missing = remaining_per_node.min(PREFETCH_TASKS * size).saturating_sub(already_hinted);
         let mut chosen: Vec<u32> = self.fresh(holds).take(missing).collect();
         chosen.sort_unstable();
         for input in &chosen {
@@ -225,7 +225,7 @@ impl Backlog {
     }
 
     /// Drops the hints of `node`, which has lost its prefetched inputs.
-    pub(super) fn forget_hints(&mut self, node: &NodeId) {
+    pub(super) fn clear_hints(&mut self, node: &NodeId) {
         for input in self.inputs(&Hinted(node.clone())).collect::<Vec<_>>() {
             self.set(input, Some(Fresh));
         }
@@ -236,7 +236,7 @@ impl Backlog {
         for &input in inputs {
             let state = match self.states.get(&input) {
                 _ if !self.needs_row(job, input) => continue,
-                _ if failpoints::is(Bug::TaskTwice) => Returned,
+                _ if failpoints::is_active(Failpoint::TaskTwice) => Requeued,
                 Some(Running(tasks)) => Running(tasks + 1),
                 _ => Running(1),
             };
@@ -249,9 +249,9 @@ impl Backlog {
     /// nor another task are requeued.
     pub(super) fn stop(&mut self, inputs: &[u32]) {
         for input in inputs {
-            let trouble = self.troubles.get(input);
+            let history = self.failures.get(input);
             let state = match self.states.get(input) {
-                Some(Running(1)) if trouble.is_some_and(|it| it.unreadable_since.is_some()) => {
+                Some(Running(1)) if history.is_some_and(|it| it.unreadable_since.is_some()) => {
                     Deferred
                 }
                 Some(Running(1)) => self.waiting_state(*input),
@@ -262,12 +262,12 @@ impl Backlog {
         }
     }
 
-    fn waiting_state(&self, input: u32) -> State {
-        let trouble = self.troubles.get(&input).cloned().unwrap_or_default();
-        match trouble.failed_on {
+    fn waiting_state(&self, input: u32) -> InputState {
+        let history = self.failures.get(&input).cloned().unwrap_or_default();
+        match history.failed_on {
             Some(node) => Failed(node),
-            None if trouble.losses > 0 => Quarantined,
-            None => Returned,
+            None if history.crashes > 0 => Quarantined,
+            None => Requeued,
         }
     }
 
@@ -283,8 +283,8 @@ impl Backlog {
 
     /// Returns whether a second node may run `input` speculatively. An input with a failure history
     /// is excluded, because it could take down both nodes.
-    pub(super) fn may_repeat(&self, input: u32) -> bool {
-        self.states.get(&input) == Some(&Running(1)) && !self.troubles.contains_key(&input)
+    pub(super) fn may_speculate(&self, input: u32) -> bool {
+        self.states.get(&input) == Some(&Running(1)) && !self.failures.contains_key(&input)
     }
 
     fn needs_row(&self, job: &Job, input: u32) -> bool {
@@ -304,50 +304,50 @@ impl Backlog {
         (input, outcome): &(u32, Outcome),
     ) -> bool {
         if !self.needs_row(job, *input) {
-            return failpoints::is(Bug::RowTwice);
+            return failpoints::is_active(Failpoint::RowTwice);
         }
-        let trouble = self.troubles.entry(*input);
-        let is_row = match outcome {
+        let history = self.failures.entry(*input);
+        let becomes_row = match outcome {
             Outcome::Error(_) => {
-                trouble.or_default().failed_on.replace(node.clone()).is_some() && ran_alone
+                history.or_default().failed_on.replace(node.clone()).is_some() && ran_alone
             }
-            Outcome::Unread(_) => {
-                *trouble.or_default().unreadable_since.get_or_insert(now) + DEFER_MAX <= now
+            Outcome::Unavailable(_) => {
+                *history.or_default().unreadable_since.get_or_insert(now) + DEFER_MAX <= now
             }
             _ => true,
         };
-        if is_row {
+        if becomes_row {
             self.set(*input, Some(Proposed));
         }
-        is_row
+        becomes_row
     }
 
     /// Records that a node crashed while running `input`, and returns whether the input now gets an
     /// error row.
-    pub(super) fn record_loss(&mut self, job: &Job, input: u32) -> bool {
+    pub(super) fn record_crash(&mut self, job: &Job, input: u32) -> bool {
         if !self.needs_row(job, input) {
             return false;
         }
-        let trouble = self.troubles.entry(input).or_default();
-        trouble.losses += 1;
-        let is_row = trouble.losses >= LOSSES_MAX;
-        if is_row {
+        let history = self.failures.entry(input).or_default();
+        history.crashes += 1;
+        let becomes_row = history.crashes >= CRASHES_MAX;
+        if becomes_row {
             self.set(input, Some(Proposed));
         }
-        is_row
+        becomes_row
     }
 
     /// Checks that every input without a row is accounted for, and that the running ones match
     /// `on_time`, which counts the on-time tasks of each input.
-    pub(super) fn check(&self, job: &Job, on_time: &BTreeMap<u32, u32>) -> Result<(), String> {
+    pub(super) fn check_invariants(&self, job: &Job, on_time: &BTreeMap<u32, u32>) -> Result<(), String> {
         for input in (0..job.total as u32).filter(|it| self.needs_row(job, *it)) {
             let (state, tasks) = (self.states.get(&input), on_time.get(&input));
-            let is_right = match state {
+            let is_consistent = match state {
                 Some(Running(count)) => tasks == Some(count),
                 Some(_) => tasks.is_none(),
-                None => tasks.is_none() && input >= self.next,
+                None => tasks.is_none() && input >= self.window_end,
             };
-            if !is_right {
+            if !is_consistent {
                 return Err(format!(
                     "job {}: input {input} is in state {state:?}, but in {tasks:?} tasks",
                     job.id

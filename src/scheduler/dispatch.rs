@@ -15,22 +15,22 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dlc_protocol::scheduler::{AssignedInput, Assignment, AssignmentId, Hint};
+use dlc_protocol::scheduler::{AssignedInput, Assignment, AssignmentId, PrefetchHint};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::fairness::Share;
 use crate::jobs::{Job, Jobs};
-use crate::{ASSIGN_REPEAT, ActiveJob, Holds, ScheduleOutput, Scheduler, Task, WorkerRecord};
+use crate::{ASSIGN_RESEND_INTERVAL, ActiveJob, HoldsReplica, SchedulerOutput, Scheduler, Task, WorkerRecord};
 
 /// Maximum number of jobs for which a node gets prefetch hints in one assignment.
-const HINTED_JOBS: usize = 4;
+const PREFETCH_JOBS_MAX: usize = 4;
 /// Target upper bound of a task's duration, because another job may be waiting for the node.
-const TASK_TIME: Duration = Duration::from_secs(1);
+const TASK_DURATION_MAX: Duration = Duration::from_secs(1);
 /// A node duplicates a task that has taken this multiple of the node's own estimate. With a smaller
 /// factor, identical machines would duplicate each other's tasks and be busy when a job arrives.
-const PATIENCE: u32 = 2;
+const SPECULATION_FACTOR: u32 = 2;
 /// Minimum age of a task before it is duplicated. A loaded machine can delay a task by this much.
-const PATIENCE_MIN: Duration = Duration::from_millis(50);
+const SPECULATION_DELAY_MIN: Duration = Duration::from_millis(50);
 
 impl Scheduler {
     /// Assigns a task to the first free node that can get one.
@@ -38,8 +38,8 @@ impl Scheduler {
         &mut self,
         now: Time,
         jobs: &Jobs,
-        holds: Holds,
-    ) -> Option<ScheduleOutput> {
+        holds: HoldsReplica,
+    ) -> Option<SchedulerOutput> {
         self.update_competition(now, jobs);
         let found = self
             .free_nodes()
@@ -50,7 +50,7 @@ impl Scheduler {
         let (active, job) = (&self.jobs[&id], jobs.job(id)?);
         let held = |input: u32| holds(&node, &job.inputs[input as usize]);
         let count = active.task_size(&node, &self.nodes[&node]);
-        let inputs = active.backlog.choose(&node, self.is_alone(&node, active), count, &held);
+        let inputs = active.backlog.select(&node, self.is_only_node_with_model(&node, active), count, &held);
         self.jobs.get_mut(&id)?.share.record_dispatch(inputs.len() as u64);
         self.assign(now, jobs, node, id, inputs, holds)
     }
@@ -60,36 +60,36 @@ impl Scheduler {
     }
 
     /// Returns whether no other node has loaded this job's model.
-    fn is_alone(&self, node: &NodeId, active: &ActiveJob) -> bool {
+    fn is_only_node_with_model(&self, node: &NodeId, active: &ActiveJob) -> bool {
         let mut others = self.nodes.iter().filter(|(name, _)| *name != node);
         !others.any(|(_, other)| other.has_loaded(&active.model))
     }
 
     /// Starts the speculative task that is due first, or sets the timer if it is not due yet.
-    fn speculate(&mut self, now: Time, jobs: &Jobs, holds: Holds) -> Option<ScheduleOutput> {
+    fn speculate(&mut self, now: Time, jobs: &Jobs, holds: HoldsReplica) -> Option<SchedulerOutput> {
         let pairs =
             self.free_nodes().flat_map(|free| self.tasks().map(move |(_, task)| (free, task)));
         let due =
-            pairs.filter_map(|(free, task)| Some((self.repeat_due(free, task)?, free.0, task)));
+            pairs.filter_map(|(free, task)| Some((self.speculation_due(free, task)?, free.0, task)));
         let (due, node, task) = due.min_by_key(|(due, ..)| *due)?;
         if now < due {
             self.speculate_at = Some(due);
             return None;
         }
         let backlog = &self.jobs[&task.job].backlog;
-        let inputs = task.inputs.iter().copied().filter(|it| backlog.may_repeat(*it));
+        let inputs = task.inputs.iter().copied().filter(|it| backlog.may_speculate(*it));
         self.assign(now, jobs, node.clone(), task.job, inputs.collect(), holds)
     }
 
     /// Returns when this free node may duplicate `task`, or `None` if it may not.
-    fn repeat_due(&self, (name, node): (&NodeId, &WorkerRecord), task: &Task) -> Option<Time> {
+    fn speculation_due(&self, (name, node): (&NodeId, &WorkerRecord), task: &Task) -> Option<Time> {
         let active = self.jobs.get(&task.job)?;
-        let is_open = !task.late && task.inputs.iter().any(|it| active.backlog.may_repeat(*it));
-        if !is_open || active.paused || !node.has_loaded(&active.model) {
+        let is_eligible = !task.late && task.inputs.iter().any(|it| active.backlog.may_speculate(*it));
+        if !is_eligible || active.paused || !node.has_loaded(&active.model) {
             return None;
         }
-        let own = active.query_time(name)? * task.inputs.len() as u32;
-        Some(task.dispatched + PATIENCE_MIN.max(PATIENCE * own))
+        let estimate = active.query_time(name)? * task.inputs.len() as u32;
+        Some(task.dispatched + SPECULATION_DELAY_MIN.max(SPECULATION_FACTOR * estimate))
     }
 
     /// Updates which jobs are runnable and competing, and admits those that have become so.
@@ -98,10 +98,10 @@ impl Scheduler {
             return;
         }
         let with_work = self.jobs.values().filter(|active| active.has_work());
-        let wanted: BTreeSet<_> = with_work.map(|active| &active.model).collect();
+        let models: BTreeSet<_> = with_work.map(|active| &active.model).collect();
         let nodes = self.nodes.values();
         let working: Vec<&WorkerRecord> =
-            nodes.filter(|node| wanted.iter().any(|model| node.has_loaded(model))).collect();
+            nodes.filter(|node| models.iter().any(|model| node.has_loaded(model))).collect();
         let mut entering = Vec::new();
         for (id, active) in &mut self.jobs {
             let mut loaded = working.iter().map(|node| node.has_loaded(&active.model));
@@ -115,7 +115,7 @@ impl Scheduler {
             }
         }
         for (id, runnable, competing) in entering {
-            if jobs.job(id).is_some_and(|job| !job.is_attended) {
+            if jobs.job(id).is_some_and(|job| !job.is_ephemeral) {
                 self.last_admission = now;
             }
             let smallest = self.smallest_share();
@@ -142,7 +142,7 @@ impl Scheduler {
         let mut best: Option<(JobId, &ActiveJob)> = None;
         for (id, active) in &self.jobs {
             let better = best.is_none_or(|(_, best)| active.share.pass <= best.share.pass);
-            let retry = || active.backlog.retries(name, self.is_alone(name, active)).next();
+            let retry = || active.backlog.retries(name, self.is_only_node_with_model(name, active)).next();
             if better
                 && !active.paused
                 && node.has_loaded(&active.model)
@@ -161,9 +161,9 @@ impl Scheduler {
         node: NodeId,
         job: JobId,
         inputs: Vec<u32>,
-        holds: Holds,
-    ) -> Option<ScheduleOutput> {
-        let (token, found) = (self.nodes[&node].status.as_ref()?.token, jobs.job(job)?);
+        holds: HoldsReplica,
+    ) -> Option<SchedulerOutput> {
+        let (token, job_record) = (self.nodes[&node].status.as_ref()?.token, jobs.job(job)?);
         self.counter += 1;
         let (term, counter) = (self.term, self.counter);
         let id = AssignmentId { term, counter };
@@ -173,46 +173,46 @@ impl Scheduler {
             id,
             token,
             job,
-            model: found.model.key(),
-            wanted: found.wanted,
-            inputs: assigned(&inputs, found),
-            hints: self.hints(jobs, &node, holds),
+            model: job_record.model.key(),
+            output_kind: job_record.output_kind,
+            inputs: assigned_inputs(&inputs, job_record),
+            hints: self.prefetch_hints(jobs, &node, holds),
             holders: Vec::new(),
         };
         let task = self.nodes.get_mut(&node)?.task.as_mut()?;
-        task.repeat = Some((now + ASSIGN_REPEAT, assignment.clone()));
-        Some(ScheduleOutput::Assign(node, assignment))
+        task.resend = Some((now + ASSIGN_RESEND_INTERVAL, assignment.clone()));
+        Some(SchedulerOutput::Assign(node, assignment))
     }
 
     pub(super) fn begin_task(&mut self, jobs: &Jobs, node: &NodeId, task: Task) {
         if let (Some(active), Some(job)) = (self.jobs.get_mut(&task.job), jobs.job(task.job)) {
-            active.work.entry(node.clone()).or_default().assigned = task.dispatched;
+            active.node_stats.entry(node.clone()).or_default().last_assigned = task.dispatched;
             active.backlog.start(job, &task.inputs);
-            self.competition_stale |= active.settle();
+            self.competition_stale |= active.sync_share();
         }
         self.nodes.entry(node.clone()).or_default().task = Some(task);
     }
 
     /// Selects new inputs for `node` to prefetch from the jobs with the smallest passes, one of
     /// which is served next. They are in the order of [`Scheduler::choose_job`].
-    fn hints(&mut self, jobs: &Jobs, node: &NodeId, holds: Holds) -> Vec<Hint> {
-        let known = &self.nodes[node];
-        let mut next: Vec<(i128, JobId)> = Vec::with_capacity(HINTED_JOBS + 1);
+    fn prefetch_hints(&mut self, jobs: &Jobs, node: &NodeId, holds: HoldsReplica) -> Vec<PrefetchHint> {
+        let record = &self.nodes[node];
+        let mut next: Vec<(i128, JobId)> = Vec::with_capacity(PREFETCH_JOBS_MAX + 1);
         for (id, active) in self.jobs.iter().filter(|(_, active)| active.runnable) {
             let pass = active.share.pass;
-            let place = next.partition_point(|(before, _)| *before < pass);
-            if place < HINTED_JOBS && known.has_loaded(&active.model) {
-                next.insert(place, (pass, *id));
-                next.truncate(HINTED_JOBS);
+            let index = next.partition_point(|(before, _)| *before < pass);
+            if index < PREFETCH_JOBS_MAX && record.has_loaded(&active.model) {
+                next.insert(index, (pass, *id));
+                next.truncate(PREFETCH_JOBS_MAX);
             }
         }
         let hint = |(_, id): (i128, JobId)| {
             let (active, job) = (self.jobs.get_mut(&id)?, jobs.job(id)?);
             let held = |input: u32| holds(node, &job.inputs[input as usize]);
-            let size = active.task_size(node, known);
-            let inputs = active.backlog.hint(job, (node, self.nodes.len()), size, &held);
-            let (model, inputs) = (active.model.clone(), assigned(&inputs, job));
-            (!inputs.is_empty()).then_some(Hint { model, inputs })
+            let size = active.task_size(node, record);
+            let inputs = active.backlog.select_hints(job, (node, self.nodes.len()), size, &held);
+            let (model, inputs) = (active.model.clone(), assigned_inputs(&inputs, job));
+            (!inputs.is_empty()).then_some(PrefetchHint { model, inputs })
         };
         next.into_iter().filter_map(hint).collect()
     }
@@ -222,22 +222,22 @@ impl ActiveJob {
     /// Returns the task size for `node`: one batch, or what it processes in [`TASK_DURATION_MAX`]
     /// if that is less. Until a task of the job has been timed, and for a slow model, this is the
     /// number of images that the node processes in parallel.
-    fn task_size(&self, node: &NodeId, known: &WorkerRecord) -> usize {
-        let side_by_side = u128::from(known.status.as_ref().map_or(1, |it| it.images.max(1)));
+    fn task_size(&self, node: &NodeId, record: &WorkerRecord) -> usize {
+        let parallelism = u128::from(record.status.as_ref().map_or(1, |it| it.parallelism.max(1)));
         let query = self.query_time(node);
-        let in_time = query.map_or(0, |one| TASK_TIME.as_nanos() / one.as_nanos().max(1));
+        let queries_in_time = query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1));
         // Use whole rounds, so that no compute thread is idle during the last one.
-        let rounds = (in_time / side_by_side).max(1);
-        (rounds * side_by_side).min(self.share.batch.into()) as usize
+        let rounds = (queries_in_time / parallelism).max(1);
+        (rounds * parallelism).min(self.share.batch.into()) as usize
     }
 }
 
 /// Builds the assigned inputs with these indexes. Their sources are left empty.
-fn assigned(indexes: &[u32], job: &Job) -> Vec<AssignedInput> {
-    let assigned = |&index: &u32| AssignedInput {
+fn assigned_inputs(indexes: &[u32], job: &Job) -> Vec<AssignedInput> {
+    let to_input = |&index: &u32| AssignedInput {
         index,
         blob: job.inputs[index as usize].clone(),
         sources: Vec::new(),
     };
-    indexes.iter().map(assigned).collect()
+    indexes.iter().map(to_input).collect()
 }

@@ -15,12 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, Refusal, Row};
-use dlc_protocol::scheduler::{Accuracy, FinishedTask, JobControl, Model, Wanted};
-use dlc_protocol::types::{Blob, BlobId, JobId, NodeId, RecentRate, WallTime};
+use dlc_protocol::scheduler::{Accuracy, FinishedTask, JobControl, Model, OutputKind};
+use dlc_protocol::types::{Blob, BlobId, JobId, NodeId, SlidingWindowRate, WallTime};
 use serde::{Deserialize, Serialize};
 
 use crate::rows::Rows;
-use crate::timing::Timing;
+use crate::timing::LatencyHistogram;
 
 /// Maximum number of inputs per job. Larger datasets are refused.
 pub const INPUTS_MAX: usize = 1_000_000;
@@ -40,7 +40,7 @@ pub const MODELS_MAX: usize = 1_000;
 
 /// The newest model published under a name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Published {
+pub struct ModelVersion {
     /// The model's files, digest and metadata.
     pub model: Model,
     /// Number of earlier publications under this name.
@@ -67,10 +67,10 @@ pub struct Job {
     /// Set when the job ends, if its dataset has labels.
     pub accuracy: Option<Accuracy>,
     /// The kind of output in the job's rows.
-    pub wanted: Wanted,
+    pub output_kind: OutputKind,
     /// Whether a client holds a lease on the job and reads its rows directly. An ephemeral job has
     /// private inputs and no result file. It is removed when its client cancels it or disappears.
-    pub is_attended: bool,
+    pub is_ephemeral: bool,
     /// Whether a user has paused the job. Rows of running tasks still count.
     pub paused: bool,
     /// Whether the job was cancelled. It then accepts no further rows.
@@ -84,15 +84,15 @@ pub struct Job {
     /// Empty once the job has ended, because the rows are then in the result file.
     rows: Rows,
     /// Number of inputs that have a row, error rows included.
-    pub counted: u64,
+    pub row_count: u64,
     /// Number of error rows.
     pub errors: u64,
     /// [`Jobs::uptime`] at submission.
-    began: Duration,
+    submitted_uptime: Duration,
     /// [`Jobs::uptime`] at the newest row.
-    last_row: Duration,
-    timing: Timing,
-    recent: RecentRate,
+    last_row_uptime: Duration,
+    latency: LatencyHistogram,
+    throughput: SlidingWindowRate,
 }
 
 impl Job {
@@ -103,7 +103,7 @@ impl Job {
 
     /// Returns whether every input has a row.
     pub fn rows_complete(&self) -> bool {
-        self.counted == self.total
+        self.row_count == self.total
     }
 
     /// Returns whether the job accepts no more rows, because it is complete or was cancelled.
@@ -122,7 +122,7 @@ impl Job {
             JobStatus::Completed
         } else if self.paused {
             JobStatus::Paused
-        } else if started || self.counted > 0 {
+        } else if started || self.row_count > 0 {
             JobStatus::InProgress
         } else {
             JobStatus::Queued
@@ -130,24 +130,24 @@ impl Job {
     }
 
     /// Records the rows of inputs that have none yet, and returns their number.
-    fn finish(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
+    fn record_rows(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
         if self.cancelled {
             return 0;
         }
-        let mut new = 0;
+        let mut added = 0;
         for (input, outcome) in &task.rows {
             if self.rows.fill(*input, outcome) {
                 self.errors += u64::from(outcome.label().is_err());
-                new += 1;
+                added += 1;
             }
         }
-        self.counted += new;
-        if new > 0 {
-            self.last_row = uptime;
-            self.timing.add(task.elapsed, new);
-            self.recent.add(uptime.as_millis() as u64, new);
+        self.row_count += added;
+        if added > 0 {
+            self.last_row_uptime = uptime;
+            self.latency.add(task.elapsed, added);
+            self.throughput.add(uptime.as_millis() as u64, added);
         }
-        new
+        added
     }
 
     fn row(&self, input: u32) -> Option<Row> {
@@ -157,9 +157,9 @@ impl Job {
     }
 
     /// Returns the job's run time up to `uptime`, or up to its last row if the job is final.
-    pub fn lasted(&self, uptime: Duration) -> Duration {
-        let until = if self.is_final() { self.last_row } else { uptime };
-        until.saturating_sub(self.began)
+    pub fn run_time(&self, uptime: Duration) -> Duration {
+        let until = if self.is_final() { self.last_row_uptime } else { uptime };
+        until.saturating_sub(self.submitted_uptime)
     }
 
     /// Returns the job's statistics at `uptime`.
@@ -168,20 +168,20 @@ impl Job {
     /// omitted once the job is final.
     pub fn stats(&self, uptime: Duration, assigned: Vec<NodeId>) -> JobStats {
         let millis = |time: Duration| time.as_millis() as u64;
-        let lasted = millis(self.lasted(uptime)).max(1);
+        let run_time = millis(self.run_time(uptime)).max(1);
         JobStats {
             job: self.id,
-            count: self.counted,
+            count: self.row_count,
             total: self.total,
-            served: self.counted,
+            served: self.row_count,
             errors: self.errors,
-            mean: self.timing.mean(),
-            std: self.timing.std(),
-            p25: self.timing.percentile(25),
-            p75: self.timing.percentile(75),
-            p99: self.timing.percentile(99),
-            rate_10s: self.recent.rate(millis(self.began), millis(uptime)),
-            rate_total: self.counted as f64 * 1_000.0 / lasted as f64,
+            mean: self.latency.mean(),
+            std: self.latency.std(),
+            p25: self.latency.percentile(25),
+            p75: self.latency.percentile(75),
+            p99: self.latency.percentile(99),
+            rate_10s: self.throughput.rate(millis(self.submitted_uptime), millis(uptime)),
+            rate_total: self.row_count as f64 * 1_000.0 / run_time as f64,
             assigned_nodes: if self.is_final() { Vec::new() } else { assigned },
         }
     }
@@ -189,8 +189,8 @@ impl Job {
     /// Returns the queries per second in the 10 s before `uptime`, excluding those before `since`.
     pub(super) fn rate_since(&self, since: Duration, uptime: Duration) -> f64 {
         // The bucket that contains `since` may also contain earlier queries.
-        let bucket = since.max(self.began).as_millis() as u64 / RecentRate::BUCKET;
-        self.recent.rate((bucket + 1) * RecentRate::BUCKET, uptime.as_millis() as u64)
+        let bucket = since.max(self.submitted_uptime).as_millis() as u64 / SlidingWindowRate::BUCKET_MS;
+        self.throughput.rate((bucket + 1) * SlidingWindowRate::BUCKET_MS, uptime.as_millis() as u64)
     }
 
     /// Iterates over the rows so far, in input order.
@@ -199,7 +199,7 @@ impl Job {
     }
 
     /// Renders the result file: a CSV header, then the rows.
-    pub fn csv(&self) -> Vec<u8> {
+    pub fn to_csv(&self) -> Vec<u8> {
         let mut text = String::from(Row::CSV_HEADER);
         self.rows().for_each(|row| text.push_str(&row.to_csv()));
         text.into_bytes()
@@ -212,14 +212,14 @@ pub struct Jobs {
     /// The cluster's run time, accumulated from the monotonic clocks of its leaders. Rates are
     /// based on it because wall clocks may be skewed or stepped.
     pub uptime: Duration,
-    models: BTreeMap<String, Published>,
+    models: BTreeMap<String, ModelVersion>,
     /// The last [`MODELS_MAX`] names that were removed and not published again, oldest first.
     removed_models: Vec<String>,
     jobs: BTreeMap<JobId, Job>,
     unfinished: BTreeSet<JobId>,
     /// Ended jobs, in the order in which they ended.
     history: VecDeque<JobId>,
-    next: u64,
+    next_id: u64,
     revision: u64,
 }
 
@@ -232,20 +232,20 @@ impl Jobs {
     /// Publishes `model` under its name and returns its version. Returns `None`, and changes
     /// nothing, if [`MODELS_MAX`] other names are published.
     pub fn publish(&mut self, model: Model) -> Option<u64> {
-        let known = self.models.get(&model.name);
-        if known.is_none() && self.models.len() >= MODELS_MAX {
+        let previous = self.models.get(&model.name);
+        if previous.is_none() && self.models.len() >= MODELS_MAX {
             return None;
         }
-        let version = known.map_or(0, |published| published.version + 1);
+        let version = previous.map_or(0, |published| published.version + 1);
         self.revision += 1;
         self.removed_models.retain(|name| *name != model.name);
-        let published = Published { model, version };
+        let published = ModelVersion { model, version };
         self.models.insert(published.model.name.clone(), published);
         Some(version)
     }
 
     /// Unpublishes a model, and returns whether it existed. Jobs that use it continue.
-    pub fn remove(&mut self, name: &str) -> bool {
+    pub fn remove_model(&mut self, name: &str) -> bool {
         if self.models.remove(name).is_none() {
             return false;
         }
@@ -264,12 +264,12 @@ impl Jobs {
     }
 
     /// Returns the model published as `name`.
-    pub fn model(&self, name: &str) -> Option<&Published> {
+    pub fn model(&self, name: &str) -> Option<&ModelVersion> {
         self.models.get(name)
     }
 
     /// Iterates over the published models in order of name.
-    pub fn models(&self) -> impl Iterator<Item = &Published> {
+    pub fn models(&self) -> impl Iterator<Item = &ModelVersion> {
         self.models.values()
     }
 
@@ -282,8 +282,8 @@ impl Jobs {
     }
 
     /// Ensures that new ids are greater than `job`, of which only the result file remains.
-    pub fn skip(&mut self, job: JobId) {
-        self.next = self.next.max(job.0.saturating_add(1));
+    pub fn reserve_id(&mut self, job: JobId) {
+        self.next_id = self.next_id.max(job.0.saturating_add(1));
     }
 
     /// Starts a job over `inputs`, which must be in natural order of their names.
@@ -296,8 +296,8 @@ impl Jobs {
         at: WallTime,
         inputs: Arc<[Blob]>,
     ) -> JobId {
-        let id = JobId(self.next);
-        self.next += 1;
+        let id = JobId(self.next_id);
+        self.next_id += 1;
         self.revision += 1;
         let job = Job {
             id,
@@ -308,19 +308,19 @@ impl Jobs {
             submitted: at,
             completed: None,
             accuracy: None,
-            wanted: Wanted::Label,
-            is_attended: false,
+            output_kind: OutputKind::Label,
+            is_ephemeral: false,
             paused: false,
             cancelled: false,
             rows: Rows::new(inputs.len()),
             total: inputs.len() as u64,
             inputs,
-            counted: 0,
+            row_count: 0,
             errors: 0,
-            began: self.uptime,
-            last_row: self.uptime,
-            timing: Timing::default(),
-            recent: RecentRate::default(),
+            submitted_uptime: self.uptime,
+            last_row_uptime: self.uptime,
+            latency: LatencyHistogram::default(),
+            throughput: SlidingWindowRate::default(),
         };
         self.jobs.insert(id, job);
         self.unfinished.insert(id);
@@ -328,9 +328,9 @@ impl Jobs {
     }
 
     /// Marks `job` as ephemeral, and sets the kind of its output.
-    pub fn attend(&mut self, job: JobId, wanted: Wanted) {
+    pub fn mark_ephemeral(&mut self, job: JobId, output_kind: OutputKind) {
         if let Some(job) = self.jobs.get_mut(&job) {
-            (job.is_attended, job.wanted) = (true, wanted);
+            (job.is_ephemeral, job.output_kind) = (true, output_kind);
         }
     }
 
@@ -347,13 +347,13 @@ impl Jobs {
 
     /// Records a task's rows, and returns how many were new. Rows of unknown jobs, of unknown
     /// inputs, and of inputs that already have a row are ignored.
-    pub fn finish(&mut self, task: &FinishedTask) -> u64 {
-        let new = match self.jobs.get_mut(&task.job) {
-            Some(job) => job.finish(task, self.uptime),
+    pub fn record_rows(&mut self, task: &FinishedTask) -> u64 {
+        let added = match self.jobs.get_mut(&task.job) {
+            Some(job) => job.record_rows(task, self.uptime),
             None => 0,
         };
-        self.revision += u64::from(new > 0);
-        new
+        self.revision += u64::from(added > 0);
+        added
     }
 
     /// Pauses, resumes, cancels or reweights `job`. Idempotent.
@@ -366,20 +366,20 @@ impl Jobs {
     /// - [`Refusal::JobEnded`] if the job was cancelled, or has all rows and is not ephemeral.
     ///   Cancelling twice is not an error.
     pub fn control(&mut self, job: JobId, control: JobControl) -> Result<JobStatus, Refusal> {
-        let found = self.jobs.get_mut(&job).ok_or(Refusal::UnknownJob(job))?;
-        let is_over = found.cancelled || (found.rows_complete() && !found.is_attended);
-        let again = found.cancelled && control == JobControl::Cancel;
-        if is_over && !again {
+        let record = self.jobs.get_mut(&job).ok_or(Refusal::UnknownJob(job))?;
+        let is_over = record.cancelled || (record.rows_complete() && !record.is_ephemeral);
+        let is_repeated_cancel = record.cancelled && control == JobControl::Cancel;
+        if is_over && !is_repeated_cancel {
             return Err(Refusal::JobEnded(job));
         }
         match control {
-            JobControl::Pause => found.paused = true,
-            JobControl::Resume => found.paused = false,
-            JobControl::Cancel => found.cancelled = true,
-            JobControl::Weight(weight) => found.weight = weight.clamp(1, WEIGHT_MAX),
+            JobControl::Pause => record.paused = true,
+            JobControl::Resume => record.paused = false,
+            JobControl::Cancel => record.cancelled = true,
+            JobControl::Weight(weight) => record.weight = weight.clamp(1, WEIGHT_MAX),
         }
         self.revision += 1;
-        Ok(found.status(false))
+        Ok(record.status(false))
     }
 
     /// Ends `job` after its result file was committed. Returns `false` if the job is unknown, is
@@ -387,22 +387,22 @@ impl Jobs {
     ///
     /// If the history then exceeds [`HISTORY_MAX`] jobs, the one that ended first is evicted.
     pub fn complete(&mut self, job: JobId, at: WallTime, accuracy: Option<Accuracy>) -> bool {
-        let Some(found) = self.jobs.get_mut(&job) else {
+        let Some(record) = self.jobs.get_mut(&job) else {
             return false;
         };
-        if found.completed.is_some() || !found.is_final() {
+        if record.completed.is_some() || !record.is_final() {
             return false;
         }
-        found.completed = Some(at);
-        found.accuracy = accuracy;
+        record.completed = Some(at);
+        record.accuracy = accuracy;
         self.unfinished.remove(&job);
         self.revision += 1;
-        if found.is_attended {
+        if record.is_ephemeral {
             self.jobs.remove(&job);
             return true;
         }
         // The inputs and rows are in the result file, so the history need not keep them.
-        (found.inputs, found.rows) = (Arc::default(), Rows::default());
+        (record.inputs, record.rows) = (Arc::default(), Rows::default());
         self.history.push_back(job);
         if self.history.len() > HISTORY_MAX
             && let Some(oldest) = self.history.pop_front()
@@ -431,8 +431,8 @@ impl Jobs {
     ///
     /// The limits apply separately to ephemeral jobs, so that a long batch queue cannot lock out
     /// interactive requests.
-    pub fn has_room(&self, is_attended: bool, count: u64) -> bool {
-        let others = || self.unfinished().filter(|job| job.is_attended == is_attended);
+    pub fn has_room(&self, is_ephemeral: bool, count: u64) -> bool {
+        let others = || self.unfinished().filter(|job| job.is_ephemeral == is_ephemeral);
         others().count() < UNFINISHED_MAX
             && others().map(|job| job.total).sum::<u64>() + count <= UNFINISHED_INPUTS_MAX
     }

@@ -45,7 +45,7 @@ pub mod worker;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dlc_protocol::client::{JobStats, LateNode};
+use dlc_protocol::client::{JobStats, Straggler};
 use dlc_protocol::scheduler::{
     Assignment, AssignmentId, FinishedTask, LoadFailure, Model, ModelKey, WorkerStatus,
 };
@@ -56,10 +56,10 @@ use self::fairness::Share;
 use self::jobs::{Job, Jobs};
 
 /// Interval at which a worker reports its status.
-pub const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
+pub const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 /// Retransmission interval of unconfirmed assignments. It is longer than [`STATUS_INTERVAL`], so
 /// that a status can confirm an assignment first.
-const ASSIGN_REPEAT: Duration = Duration::from_millis(750);
+const ASSIGN_RESEND_INTERVAL: Duration = Duration::from_millis(750);
 /// How long finished tasks are batched, so that one log entry carries several.
 const PROPOSAL_DELAY: Duration = Duration::from_millis(10);
 /// How long a new leader waits for the reports of all live nodes before it assigns anything.
@@ -74,23 +74,23 @@ const DEADLINE_FACTOR: u32 = 8;
 /// Length of the window of [`Scheduler::assigned_recently`].
 const ASSIGNED_WINDOW: Duration = Duration::from_secs(10);
 /// `status` warns about a node only if it has waited longer than this for a job's files.
-const WAIT_NOTICED: Duration = Duration::from_secs(1);
+const FETCH_WAIT_WARNING: Duration = Duration::from_secs(1);
 /// Retry interval of inputs without a readable replica.
-const DEFER_TIME: Duration = Duration::from_secs(2);
+const DEFER_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum total [size](dlc_protocol::scheduler::Outcome::size) of the rows in one proposal. The
 /// remaining rows follow immediately in further proposals.
 const PROPOSAL_ROWS_MAX: usize = 8_192;
 
 /// Data locality predicate: whether a node has a replica of an input.
-pub type Holds<'a> = &'a dyn Fn(&NodeId, &Blob) -> bool;
+pub type HoldsReplica<'a> = &'a dyn Fn(&NodeId, &Blob) -> bool;
 
 /// An action for the driver of a [`Scheduler`].
 #[derive(Clone, Debug, PartialEq)]
-pub enum ScheduleOutput {
+pub enum SchedulerOutput {
     /// Send the assignment to this node, which may be the leader itself. The caller must first fill
     /// in the holders of the inputs.
     Assign(NodeId, Assignment),
-    /// Append the tasks to the log as `JobCommand::Finished`.
+    /// Append the tasks to the log as `JobCommand::TasksFinished`.
     Propose(Vec<FinishedTask>),
 }
 
@@ -104,12 +104,12 @@ struct Task {
     /// Whether the deadline has passed, so that the inputs were released for reassignment.
     late: bool,
     /// When to resend which assignment. `None` once a status has confirmed the task.
-    repeat: Option<(Time, Assignment)>,
+    resend: Option<(Time, Assignment)>,
 }
 
 impl Task {
     fn new(id: AssignmentId, token: u64, job: JobId, inputs: Vec<u32>, dispatched: Time) -> Task {
-        Task { id, token, job, inputs, dispatched, late: false, repeat: None }
+        Task { id, token, job, inputs, dispatched, late: false, resend: None }
     }
 }
 
@@ -129,9 +129,9 @@ impl WorkerRecord {
 
 /// One node's statistics for one job in this term.
 #[derive(Clone, Debug, Default)]
-struct Work {
+struct NodeStats {
     /// When the node was last assigned a task.
-    assigned: Time,
+    last_assigned: Time,
     // Totals over its finished tasks.
     queries: u32,
     elapsed: Duration,
@@ -145,10 +145,10 @@ struct ActiveJob {
     model: ModelKey,
     share: Share,
     backlog: Backlog,
-    counted: u64,
+    row_count: u64,
     /// Longest time per query of a finished task.
     slowest_query: Option<Duration>,
-    work: BTreeMap<NodeId, Work>,
+    node_stats: BTreeMap<NodeId, NodeStats>,
     /// Whether a user has paused the job, so that no further tasks are assigned.
     paused: bool,
     /// Whether the job has inputs that any node may take, and some node has loaded its model.
@@ -161,11 +161,11 @@ impl ActiveJob {
     fn new(job: &Job) -> ActiveJob {
         ActiveJob {
             model: job.model.key(),
-            share: Share::new(job.batch, job.weight, job.counted),
+            share: Share::new(job.batch, job.weight, job.row_count),
             backlog: Backlog::new(job),
-            counted: job.counted,
+            row_count: job.row_count,
             slowest_query: None,
-            work: BTreeMap::new(),
+            node_stats: BTreeMap::new(),
             paused: job.paused,
             runnable: false,
             competing: false,
@@ -179,29 +179,29 @@ impl ActiveJob {
 
     /// Updates the share after a change of the backlog, and must follow every such change. Returns
     /// whether `runnable` may be stale.
-    fn settle(&mut self) -> bool {
-        self.share.set_served(self.counted + self.backlog.served());
+    fn sync_share(&mut self) -> bool {
+        self.share.set_served(self.row_count + self.backlog.served());
         self.runnable != self.has_work()
     }
 
     /// Describes what slows a node down on this job, as a phrase that follows the node's name.
-    fn obstacle(&self, name: &NodeId, node: &WorkerRecord) -> Option<String> {
+    fn diagnose(&self, name: &NodeId, node: &WorkerRecord) -> Option<String> {
         if let Some(failure) = node.status.as_ref()?.failed_models.get(&self.model) {
-            let (network, why) = (&self.model.0, failure.reason());
-            return Some(format!("cannot load model `{network}`: {why}"));
+            let (model, reason) = (&self.model.0, failure.reason());
+            return Some(format!("cannot load model `{model}`: {reason}"));
         }
-        let work = self.work.get(name)?;
-        let waits = work.waited > WAIT_NOTICED.max(work.elapsed / 2);
-        waits.then(|| "waits for files from other nodes most of the time: check its link".into())
+        let stats = self.node_stats.get(name)?;
+        let is_fetch_bound = stats.waited > FETCH_WAIT_WARNING.max(stats.elapsed / 2);
+        is_fetch_bound.then(|| "waits for files from other nodes most of the time: check its link".into())
     }
 
     /// Estimates the time per query on `node` from its own tasks, or from those of all nodes if it
     /// has finished none. Returns `None` before the first result.
     fn query_time(&self, node: &NodeId) -> Option<Duration> {
-        let own = self.work.get(node);
+        let own = self.node_stats.get(node);
         own.and_then(|it| it.elapsed.checked_div(it.queries)).or_else(|| {
-            let elapsed: Duration = self.work.values().map(|it| it.elapsed).sum();
-            elapsed.checked_div(self.work.values().map(|it| it.queries).sum())
+            let elapsed: Duration = self.node_stats.values().map(|it| it.elapsed).sum();
+            elapsed.checked_div(self.node_stats.values().map(|it| it.queries).sum())
         })
     }
 }
@@ -210,7 +210,7 @@ impl ActiveJob {
 #[derive(Clone, Debug, Default)]
 pub struct Scheduler {
     term: Term,
-    began: Time,
+    elected_at: Time,
     counter: u64,
     revision: Option<u64>,
     nodes: BTreeMap<NodeId, WorkerRecord>,
@@ -234,12 +234,12 @@ pub struct Scheduler {
 impl Scheduler {
     /// Creates the scheduler of a leader that was elected for `term` at `now`.
     pub fn new(term: Term, now: Time) -> Scheduler {
-        Scheduler { term, began: now, ..Scheduler::default() }
+        Scheduler { term, elected_at: now, ..Scheduler::default() }
     }
 
     /// Returns whether a task of `job` was assigned, or found running, in this term.
-    pub fn started(&self, job: JobId) -> bool {
-        self.jobs.get(&job).is_some_and(|active| !active.work.is_empty())
+    pub fn has_started(&self, job: JobId) -> bool {
+        self.jobs.get(&job).is_some_and(|active| !active.node_stats.is_empty())
     }
 
     /// Returns the `job_stats` row of `job`. `uptime` is the value of [`Jobs::uptime`] at `now`.
@@ -259,27 +259,27 @@ impl Scheduler {
 
     /// Returns the live nodes that were assigned a task of `job` in the last 10 s.
     fn assigned_recently(&self, job: JobId, now: Time) -> Vec<NodeId> {
-        let work = self.jobs.get(&job).into_iter().flat_map(|it| &it.work);
-        let recent = work.filter(|(_, work)| now.since(work.assigned) < ASSIGNED_WINDOW);
+        let work = self.jobs.get(&job).into_iter().flat_map(|it| &it.node_stats);
+        let recent = work.filter(|(_, work)| now.since(work.last_assigned) < ASSIGNED_WINDOW);
         let nodes = recent.map(|(node, _)| node);
         nodes.filter(|node| self.nodes.contains_key(*node)).cloned().collect()
     }
 
     /// Returns the nodes that are stalled or slow on a job, each with the reason.
-    pub fn late_nodes(&self, now: Time) -> Vec<LateNode> {
+    pub fn late_nodes(&self, now: Time) -> Vec<Straggler> {
         let late = |(name, node): (&NodeId, &WorkerRecord)| {
             let task = node.task.as_ref();
             let seconds = task.map_or(0, |task| now.since(task.dispatched).as_secs());
-            let why = if task.is_some_and(|task| task.late) {
+            let reason = if task.is_some_and(|task| task.late) {
                 format!(
                     "has made no progress for {seconds} s, so its task was reassigned. \
                      Restart it if this persists"
                 )
             } else {
                 let mut jobs = self.jobs.values().filter(|active| !active.paused);
-                jobs.find_map(|active| active.obstacle(name, node))?
+                jobs.find_map(|active| active.diagnose(name, node))?
             };
-            Some(LateNode { name: name.clone(), seconds, why })
+            Some(Straggler { name: name.clone(), seconds, reason })
         };
         self.nodes.iter().filter_map(late).collect()
     }
@@ -305,7 +305,7 @@ impl Scheduler {
 
     /// Returns the number of nodes, and the most images that any of them processes in parallel.
     pub fn capacity(&self) -> (usize, u16) {
-        let images = self.statuses().map(|(_, status)| status.images);
+        let images = self.statuses().map(|(_, status)| status.parallelism);
         (self.nodes.len(), images.max().unwrap_or(1))
     }
 
@@ -321,12 +321,12 @@ impl Scheduler {
         has_failed: &dyn Fn(&NodeId) -> bool,
     ) {
         self.handle_applied(jobs);
-        let gone: Vec<NodeId> = self.nodes.keys().cloned().collect();
-        for node in gone.iter().filter(|node| !staying.contains(*node)) {
+        let tracked: Vec<NodeId> = self.nodes.keys().cloned().collect();
+        for node in tracked.iter().filter(|node| !staying.contains(*node)) {
             self.drop_task(now, jobs, node, has_failed(node));
             self.nodes.remove(node);
             let active = self.jobs.values_mut();
-            active.for_each(|active| active.backlog.forget_hints(node));
+            active.for_each(|active| active.backlog.clear_hints(node));
         }
         for node in staying {
             self.nodes.entry(node.clone()).or_default();
@@ -340,8 +340,8 @@ impl Scheduler {
         let is_due = |task: &Task| self.deadline(task).is_some_and(|at| at <= now);
         let late = self.tasks().filter(|(_, task)| is_due(task));
         for node in late.map(|(node, _)| node.clone()).collect::<Vec<_>>() {
-            let known = self.nodes.get_mut(&node);
-            let task = known.and_then(|it| it.task.as_mut()).expect("the node has a late task");
+            let record = self.nodes.get_mut(&node);
+            let task = record.and_then(|it| it.task.as_mut()).expect("the node has a late task");
             task.late = true;
             let (job, inputs) = (task.job, task.inputs.clone());
             self.release(now, job, &inputs);
@@ -368,10 +368,10 @@ impl Scheduler {
     }
 
     /// Returns the next proposal or assignment. After each event, call it until it returns `None`.
-    pub fn poll_output(&mut self, now: Time, jobs: &Jobs, holds: Holds) -> Option<ScheduleOutput> {
+    pub fn poll_output(&mut self, now: Time, jobs: &Jobs, holds: HoldsReplica) -> Option<SchedulerOutput> {
         self.handle_applied(jobs);
         if let Some(tasks) = self.next_proposal(now) {
-            return Some(ScheduleOutput::Propose(tasks));
+            return Some(SchedulerOutput::Propose(tasks));
         }
         if !self.nothing_to_assign && self.grace_end().is_none_or(|end| end <= now) {
             if let Some(output) = self.assign_next(now, jobs, holds) {
@@ -380,26 +380,26 @@ impl Scheduler {
             self.nothing_to_assign = true;
         }
         self.nodes.iter_mut().find_map(|(name, node)| {
-            let repeat = node.task.as_mut()?.repeat.as_mut();
-            let (at, assignment) = repeat.filter(|(at, _)| *at <= now)?;
-            *at = now + ASSIGN_REPEAT;
-            Some(ScheduleOutput::Assign(name.clone(), assignment.clone()))
+            let resend = node.task.as_mut()?.resend.as_mut();
+            let (at, assignment) = resend.filter(|(at, _)| *at <= now)?;
+            *at = now + ASSIGN_RESEND_INTERVAL;
+            Some(SchedulerOutput::Assign(name.clone(), assignment.clone()))
         })
     }
 
     /// Returns when to call [`Scheduler::handle_timeout`] next.
     pub fn poll_timeout(&self) -> Option<Time> {
-        let repeat_at = |task: &Task| task.repeat.as_ref().map(|(at, _)| *at);
-        let of_tasks = self.tasks().flat_map(|(_, task)| [repeat_at(task), self.deadline(task)]);
+        let resend_at = |task: &Task| task.resend.as_ref().map(|(at, _)| *at);
+        let task_timers = self.tasks().flat_map(|(_, task)| [resend_at(task), self.deadline(task)]);
         let grace = self.grace_end().filter(|_| !self.nothing_to_assign);
         let others = [grace, self.retry_at, self.speculate_at, self.proposal_due()];
-        of_tasks.chain(others).flatten().min()
+        task_timers.chain(others).flatten().min()
     }
 
     /// Returns the end of [`REPORT_GRACE`], or `None` if every node has reported.
     fn grace_end(&self) -> Option<Time> {
         let is_silent = |node: &WorkerRecord| node.status.is_none();
-        self.nodes.values().any(is_silent).then_some(self.began + REPORT_GRACE)
+        self.nodes.values().any(is_silent).then_some(self.elected_at + REPORT_GRACE)
     }
 
     /// Checks the invariants in the crate documentation, for tests and the simulator.
@@ -413,14 +413,14 @@ impl Scheduler {
             for input in self.tasks_on_time(*id).flat_map(|task| &task.inputs) {
                 *on_time.entry(*input).or_default() += 1;
             }
-            if active.share.served != active.counted + active.backlog.served() {
+            if active.share.served != active.row_count + active.backlog.served() {
                 return Err(format!("job {id}: the share disagrees with the backlog: {active:?}"));
             }
             if let Some(job) = jobs.job(*id) {
-                active.backlog.check(job, &on_time)?;
+                active.backlog.check_invariants(job, &on_time)?;
             }
         }
-        self.check_bound()
+        self.check_fairness_bound()
     }
 
     fn tasks_on_time(&self, job: JobId) -> impl Iterator<Item = &Task> {
@@ -429,7 +429,7 @@ impl Scheduler {
     }
 
     /// Checks the bound in [`fairness`] for all pairs of competing jobs.
-    fn check_bound(&self) -> Result<(), String> {
+    fn check_fairness_bound(&self) -> Result<(), String> {
         let competing = || self.jobs.iter().filter(|(_, active)| active.competing);
         for (ahead, high) in competing() {
             for (behind, low) in competing() {
@@ -459,9 +459,9 @@ impl Scheduler {
         self.revision = Some(jobs.revision());
         let active_jobs = || jobs.unfinished().filter(|job| !job.cancelled);
         let unfinished: BTreeSet<JobId> = active_jobs().map(|job| job.id).collect();
-        let known = self.jobs.len();
+        let count_before = self.jobs.len();
         self.jobs.retain(|id, _| unfinished.contains(id));
-        let mut competition_stale = self.jobs.len() < known;
+        let mut competition_stale = self.jobs.len() < count_before;
         for job in active_jobs() {
             if !self.jobs.contains_key(&job.id) {
                 let mut active = ActiveJob::new(job);
@@ -478,11 +478,11 @@ impl Scheduler {
                 active.share.weight = job.weight;
                 (active.runnable, active.competing) = (false, false);
             }
-            if active.counted != job.counted {
-                active.counted = job.counted;
+            if active.row_count != job.row_count {
+                active.row_count = job.row_count;
                 active.backlog.remove_finished(job);
             }
-            competition_stale |= active.settle();
+            competition_stale |= active.sync_share();
         }
         self.wake(competition_stale);
     }

@@ -15,25 +15,25 @@ use crate::jobs::Jobs;
 
 /// Delay before retrying a failed load. It is constant if the files were unreadable, and doubles
 /// with each attempt if the model was rejected.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Upper bound of the backoff.
-const RETRY_MAX: Duration = Duration::from_secs(3600);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of concurrent trial loads.
 const TRIALS_MAX: usize = 16;
 /// A trial load is abandoned if its client has not polled for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const TRIAL_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 struct Failure {
-    why: LoadFailure,
+    cause: LoadFailure,
     /// The record expires at `retry_at + backoff`, unless the load is retried before then.
     retry_at: Time,
-    wait: Duration,
+    backoff: Duration,
 }
 
 /// The load state of each model on one node.
 #[derive(Clone, Debug, Default)]
-pub struct Networks {
+pub struct LoadedModels {
     loaded: BTreeSet<ModelKey>,
     failed: BTreeMap<ModelKey, Failure>,
     /// The model being loaded. Only one loads at a time.
@@ -42,7 +42,7 @@ pub struct Networks {
     trials: Vec<(ModelFiles, Time)>,
 }
 
-impl Networks {
+impl LoadedModels {
     /// Returns the models that are ready for inference.
     pub fn loaded(&self) -> &BTreeSet<ModelKey> {
         &self.loaded
@@ -53,15 +53,15 @@ impl Networks {
     pub fn failed(&self, now: Time) -> impl Iterator<Item = (&ModelKey, &LoadFailure)> {
         let failed = self.failed.iter();
         let failed = failed.filter(move |(_, failure)| now < failure.retry_at);
-        failed.map(|(key, failure)| (key, &failure.why))
+        failed.map(|(key, failure)| (key, &failure.cause))
     }
 
     /// Returns whether this model is neither loaded nor in backoff.
     fn is_due(&self, now: Time, name: &str, digest: Digest) -> bool {
         // Runs for every unfinished job in every iteration of the node's event loop, so avoid
         // allocating a `ModelKey`.
-        let is_it = |key: &ModelKey| key.1 == digest && key.0 == name;
-        !self.loaded.iter().any(is_it) && !self.failed(now).any(|(key, _)| is_it(key))
+        let is_same_model = |key: &ModelKey| key.1 == digest && key.0 == name;
+        !self.loaded.iter().any(is_same_model) && !self.failed(now).any(|(key, _)| is_same_model(key))
     }
 
     /// Polls the trial load of an unpublished model, and queues it if necessary.
@@ -71,7 +71,7 @@ impl Networks {
     pub fn try_model(&mut self, now: Time, files: ModelFiles) -> Reply {
         let key = files.key();
         let is_other = |other: &ModelFiles| other.key() != key;
-        self.trials.retain(|(other, asked)| now < *asked + SILENCE_MAX && is_other(other));
+        self.trials.retain(|(other, last_poll)| now < *last_poll + TRIAL_TTL && is_other(other));
         if self.loaded.contains(&key) {
             return Reply::Done;
         }
@@ -89,7 +89,7 @@ impl Networks {
     ///
     /// The caller must report the result to [`LoadedModels::handle_loaded`]. `locate` finds the
     /// files of a published model.
-    pub fn next(
+    pub fn next_load(
         &mut self,
         now: Time,
         jobs: &Jobs,
@@ -106,8 +106,8 @@ impl Networks {
             let mut needed = jobs.unfinished().map(|job| &job.model);
             let model = needed.find(|model| self.is_due(now, &model.name, model.digest))?;
             let Some(files) = locate(model) else {
-                let why = "its files are no longer in SDFS: publish the model again".to_string();
-                self.handle_loaded(now, model.key(), Err(LoadFailure::Unread(why)));
+                let reason = "its files are no longer in SDFS: publish the model again".to_string();
+                self.handle_loaded(now, model.key(), Err(LoadFailure::Unavailable(reason)));
                 return None;
             };
             files
@@ -119,30 +119,30 @@ impl Networks {
     }
 
     /// Records that these models were evicted, or that their sandbox processes have exited.
-    pub fn handle_unloaded(&mut self, networks: &[ModelKey]) {
-        self.loaded.retain(|key| !networks.contains(key));
+    pub fn handle_unloaded(&mut self, models: &[ModelKey]) {
+        self.loaded.retain(|key| !models.contains(key));
     }
 
     /// Records the result of a load. A failure starts or extends the backoff.
     pub fn handle_loaded(&mut self, now: Time, key: ModelKey, result: Result<(), LoadFailure>) {
         self.loading.take_if(|loading| *loading == key);
-        let is_recent = |_: &ModelKey, failure: &mut Failure| now < failure.retry_at + failure.wait;
+        let is_recent = |_: &ModelKey, failure: &mut Failure| now < failure.retry_at + failure.backoff;
         self.failed.retain(is_recent);
-        let before = self.failed.remove(&key);
-        let why = match result {
+        let previous = self.failed.remove(&key);
+        let cause = match result {
             Ok(()) => {
                 self.loaded.insert(key);
                 return;
             }
-            Err(why) => why,
+            Err(cause) => cause,
         };
-        log::warn!("cannot load model `{}`: {}", key.0, why.reason());
-        let wait = match (&why, before) {
-            (LoadFailure::Refused(_), Some(before)) => RETRY_MAX.min(2 * before.wait),
-            _ => RETRY,
+        log::warn!("cannot load model `{}`: {}", key.0, cause.reason());
+        let backoff = match (&cause, previous) {
+            (LoadFailure::Refused(_), Some(previous)) => RETRY_DELAY_MAX.min(2 * previous.backoff),
+            _ => RETRY_DELAY,
         };
-        let retry_at = now + wait;
-        let failure = Failure { why, retry_at, wait };
+        let retry_at = now + backoff;
+        let failure = Failure { cause, retry_at, backoff };
         self.failed.insert(key, failure);
     }
 }
@@ -150,14 +150,14 @@ impl Networks {
 #[cfg(test)]
 mod tests {
     use dlc_protocol::scheduler::JobControl;
-    use dlc_protocol::sdfs::Located;
+    use dlc_protocol::sdfs::LocatedBlob;
     use dlc_protocol::types::{Blob, BlobId, FileName, JobId, WallTime};
     use test_fixtures::{inputs, model};
 
     use super::*;
 
     fn files(model: &Model) -> Option<ModelFiles> {
-        let located = |(name, blob): &(FileName, BlobId)| Located {
+        let located = |(name, blob): &(FileName, BlobId)| LocatedBlob {
             blob: Blob { id: *blob, name: name.clone(), bytes: 1, digest: model.digest },
             sources: Vec::new(),
         };
@@ -170,88 +170,88 @@ mod tests {
     }
 
     /// Returns one job for each of these models.
-    fn jobs(networks: &[&str]) -> Jobs {
+    fn jobs(names: &[&str]) -> Jobs {
         let mut jobs = Jobs::default();
-        for name in networks {
+        for name in names {
             jobs.submit(&model(name), "x", 1, 1, WallTime(0), inputs(1).into());
         }
         jobs
     }
 
     /// Returns the name of the next model to load, and those of the models that must stay loaded.
-    fn next(networks: &mut Networks, now: Time, jobs: &Jobs) -> Option<(String, Vec<String>)> {
-        let (files, needed) = networks.next(now, jobs, files)?;
+    fn next(models: &mut LoadedModels, now: Time, jobs: &Jobs) -> Option<(String, Vec<String>)> {
+        let (files, needed) = models.next_load(now, jobs, files)?;
         Some((files.name, needed.into_iter().map(|key| key.0).collect()))
     }
 
     #[test]
-    fn the_networks_of_unfinished_jobs_are_loaded_one_at_a_time() {
-        let (mut networks, now) = (Networks::default(), Time(0));
+    fn models_of_unfinished_jobs_are_loaded_one_at_a_time() {
+        let (mut models, now) = (LoadedModels::default(), Time(0));
         let mut jobs = jobs(&["b", "a", "b"]);
         let needed = vec!["a".to_string(), "b".to_string()];
-        let first = next(&mut networks, now, &jobs);
+        let first = next(&mut models, now, &jobs);
         assert_eq!(first, Some(("b".into(), needed.clone())));
-        assert_eq!(next(&mut networks, now, &jobs), None, "one is being loaded");
-        networks.handle_loaded(now, model("b").key(), Ok(()));
-        let second = next(&mut networks, now, &jobs);
+        assert_eq!(next(&mut models, now, &jobs), None, "one is being loaded");
+        models.handle_loaded(now, model("b").key(), Ok(()));
+        let second = next(&mut models, now, &jobs);
         assert_eq!(second, Some(("a".into(), needed)));
-        networks.handle_unloaded(&[model("b").key()]);
-        networks.handle_loaded(now, model("a").key(), Ok(()));
-        let loaded: Vec<_> = networks.loaded().iter().cloned().collect();
+        models.handle_unloaded(&[model("b").key()]);
+        models.handle_loaded(now, model("a").key(), Ok(()));
+        let loaded: Vec<_> = models.loaded().iter().cloned().collect();
         assert_eq!(loaded, [model("a").key()]);
         for job in [0, 2].map(JobId) {
             jobs.control(job, JobControl::Cancel).unwrap();
             jobs.complete(job, WallTime(0), None);
         }
-        assert_eq!(next(&mut networks, now, &jobs), None, "no job needs it");
+        assert_eq!(next(&mut models, now, &jobs), None, "no job needs it");
     }
 
     #[test]
-    fn a_client_can_try_a_network_that_no_job_needs() {
-        let (mut networks, now, jobs) = (Networks::default(), Time(0), Jobs::default());
+    fn client_can_try_a_model_that_no_job_needs() {
+        let (mut models, now, jobs) = (LoadedModels::default(), Time(0), Jobs::default());
         let mut attempt = |now, result| {
-            let reply = networks.try_model(now, files(&model("new")).unwrap());
-            let begun = next(&mut networks, now, &jobs);
-            if begun.is_some() {
-                networks.handle_loaded(now, model("new").key(), result);
+            let reply = models.try_model(now, files(&model("new")).unwrap());
+            let started = next(&mut models, now, &jobs);
+            if started.is_some() {
+                models.handle_loaded(now, model("new").key(), result);
             }
-            (reply, begun.is_some())
+            (reply, started.is_some())
         };
         let refused = Err(LoadFailure::Refused("it never answers".into()));
         assert_eq!(attempt(now, refused), (Reply::Pending, true));
         let reply = Reply::Refused(Refusal::Failed("it never answers".into()));
         assert_eq!(attempt(now, Ok(())), (reply, false));
-        let later = now + RETRY;
+        let later = now + RETRY_DELAY;
         assert_eq!(attempt(later, Ok(())), (Reply::Pending, true));
         assert_eq!(attempt(later, Ok(())), (Reply::Done, false));
     }
 
     #[test]
-    fn a_network_that_fails_is_tried_less_and_less_often() {
-        let (mut networks, jobs) = (Networks::default(), jobs(&["bad"]));
-        let fail = |networks: &mut Networks, now: Time, failure: &LoadFailure| {
-            assert!(next(networks, now, &jobs).is_some(), "due");
-            networks.handle_loaded(now, model("bad").key(), Err(failure.clone()));
-            assert_eq!(next(networks, now, &jobs), None, "no immediate retry");
-            assert_eq!(networks.failed(now).count(), 1);
-            let at = networks.failed[&model("bad").key()].retry_at;
-            assert_eq!(networks.failed(at).count(), 0);
+    fn rejected_model_is_retried_with_exponential_backoff() {
+        let (mut models, jobs) = (LoadedModels::default(), jobs(&["bad"]));
+        let fail = |models: &mut LoadedModels, now: Time, failure: &LoadFailure| {
+            assert!(next(models, now, &jobs).is_some(), "due");
+            models.handle_loaded(now, model("bad").key(), Err(failure.clone()));
+            assert_eq!(next(models, now, &jobs), None, "no immediate retry");
+            assert_eq!(models.failed(now).count(), 1);
+            let at = models.failed[&model("bad").key()].retry_at;
+            assert_eq!(models.failed(at).count(), 0);
             at.since(now)
         };
         let refused = LoadFailure::Refused("it never answers".into());
-        let (mut now, mut waits) = (Time(0), Vec::new());
+        let (mut now, mut backoffs) = (Time(0), Vec::new());
         for _ in 0..12 {
-            let wait = fail(&mut networks, now, &refused);
-            waits.push(wait.as_secs());
-            now = now + wait;
+            let backoff = fail(&mut models, now, &refused);
+            backoffs.push(backoff.as_secs());
+            now = now + backoff;
         }
-        assert_eq!(waits[..4], [5, 10, 20, 40]);
-        assert_eq!(waits[10..], [3600, 3600]);
+        assert_eq!(backoffs[..4], [5, 10, 20, 40]);
+        assert_eq!(backoffs[10..], [3600, 3600]);
         // Unreadable files may become readable soon, so the delay does not grow.
-        let unread = LoadFailure::Unread("no holder is up".into());
-        for turn in 0..9 {
-            let now = now + RETRY * turn;
-            assert_eq!(fail(&mut networks, now, &unread), RETRY);
+        let unread = LoadFailure::Unavailable("no holder is up".into());
+        for attempt in 0..9 {
+            let now = now + RETRY_DELAY * attempt;
+            assert_eq!(fail(&mut models, now, &unread), RETRY_DELAY);
         }
     }
 }

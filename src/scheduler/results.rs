@@ -4,36 +4,36 @@
 //! finished tasks into log entries.
 
 use dlc_protocol::scheduler::{
-    FEATURES_MAX, FinishedTask, Outcome, RANKING_MAX, Report, TEXT_MAX, TaskResult, WorkerStatus,
+    EMBEDDING_BYTES_MAX, FinishedTask, Outcome, RANKING_MAX, WorkerReport, TEXT_MAX, TaskResult, WorkerStatus,
 };
 use dlc_protocol::types::{JobId, NodeId, Time};
 
-use crate::backlog::LOSSES_MAX;
+use crate::backlog::CRASHES_MAX;
 use crate::jobs::{Job, Jobs};
 use crate::worker::INCARNATION_SHIFT;
 use crate::{
-    DEFER_TIME, PROPOSAL_DELAY, PROPOSAL_ROWS_MAX, REPEAT_INTERVAL, Scheduler, Task, WorkerRecord,
+    DEFER_INTERVAL, PROPOSAL_DELAY, PROPOSAL_ROWS_MAX, STATUS_INTERVAL, Scheduler, Task, WorkerRecord,
 };
 
 impl Scheduler {
     /// Handles a report from the worker on `node`, which the caller identifies by its connection.
-    pub fn handle_report(&mut self, now: Time, jobs: &Jobs, node: &NodeId, report: Report) {
+    pub fn handle_report(&mut self, now: Time, jobs: &Jobs, node: &NodeId, report: WorkerReport) {
         self.handle_applied(jobs);
-        let Report { mut status, result } = report;
+        let WorkerReport { mut status, result } = report;
         if let Some(result) = result {
             self.handle_result(now, jobs, node, result);
         }
-        let Some(known) = self.nodes.get_mut(node) else {
+        let Some(record) = self.nodes.get_mut(node) else {
             return;
         };
-        if status.term != self.term || is_stale(known, &status) {
+        if status.term != self.term || is_stale(record, &status) {
             return;
         }
         let (running, token) = (status.running.take(), status.token);
-        let competition_stale = known.status.as_ref().is_none_or(|it| it.models != status.models);
-        known.status = Some(status);
-        match (running, &mut known.task) {
-            (Some((id, ..)), Some(task)) if task.id == id => task.repeat = None,
+        let competition_stale = record.status.as_ref().is_none_or(|it| it.models != status.models);
+        record.status = Some(status);
+        match (running, &mut record.task) {
+            (Some((id, ..)), Some(task)) if task.id == id => task.resend = None,
             // An earlier leader assigned this task.
             (Some((id, job, inputs)), _) => {
                 self.drop_task(now, jobs, node, false);
@@ -50,11 +50,11 @@ impl Scheduler {
     /// that the node rejects because it lacks the model is dropped too, or it would be resent
     /// forever.
     fn handle_idle(&mut self, now: Time, jobs: &Jobs, node: &NodeId, token: u64) {
-        let known = &self.nodes[node];
-        let Some(task) = &known.task else { return };
+        let record = &self.nodes[node];
+        let Some(task) = &record.task else { return };
         let active = self.jobs.get(&task.job);
-        let lacking = active.is_none_or(|active| !known.has_loaded(&active.model));
-        if token > task.token || (lacking && now.since(task.dispatched) >= REPEAT_INTERVAL) {
+        let lacks_model = active.is_none_or(|active| !record.has_loaded(&active.model));
+        if token > task.token || (lacks_model && now.since(task.dispatched) >= STATUS_INTERVAL) {
             let died = token >> INCARNATION_SHIFT > task.token >> INCARNATION_SHIFT;
             self.drop_task(now, jobs, node, died);
         }
@@ -63,8 +63,8 @@ impl Scheduler {
     /// Accepts the result of the node's current task, even if it is late. Results of other tasks
     /// are ignored, because their inputs have been requeued.
     fn handle_result(&mut self, now: Time, jobs: &Jobs, node: &NodeId, result: TaskResult) {
-        let known = self.nodes.get_mut(node);
-        let Some(task) = known.and_then(|it| it.task.take_if(|task| task.id == result.id)) else {
+        let record = self.nodes.get_mut(node);
+        let Some(task) = record.and_then(|it| it.task.take_if(|task| task.id == result.id)) else {
             return;
         };
         self.wake(false);
@@ -74,15 +74,15 @@ impl Scheduler {
         let rows = result.rows.into_iter().take(task.inputs.len());
         let rows =
             rows.filter(|row| active.backlog.accept(now, job, (node, task.inputs.len() == 1), row));
-        let rows: Vec<_> = rows.map(|(input, it)| (input, shortened(it))).collect();
+        let rows: Vec<_> = rows.map(|(input, it)| (input, truncate_outcome(it))).collect();
         let (elapsed, queries) = (now.since(task.dispatched), task.inputs.len().max(1) as u32);
         active.slowest_query = active.slowest_query.max(Some(elapsed / queries));
         // A task without any accepted row says nothing about the node's speed.
         if !rows.is_empty() {
-            let work = active.work.entry(node.clone()).or_default();
-            work.queries += queries;
-            work.elapsed += elapsed;
-            work.waited = work.waited.saturating_add(result.waited);
+            let stats = active.node_stats.entry(node.clone()).or_default();
+            stats.queries += queries;
+            stats.elapsed += elapsed;
+            stats.waited = stats.waited.saturating_add(result.waited);
         }
         self.end_task(now, job, node, &task, rows);
     }
@@ -98,12 +98,12 @@ impl Scheduler {
         let (Some(active), Some(job)) = (self.jobs.get_mut(&task.job), jobs.job(task.job)) else {
             return;
         };
-        let why = format!(
-            "{LOSSES_MAX} nodes failed while classifying this file, most recently {node}. \
+        let reason = format!(
+            "{CRASHES_MAX} nodes failed while classifying this file, most recently {node}. \
              Check the file: it may crash the model"
         );
-        let blamed = task.inputs.iter().filter(|it| died && active.backlog.record_loss(job, **it));
-        let rows = blamed.map(|input| (*input, Outcome::Error(why.clone()))).collect();
+        let blamed = task.inputs.iter().filter(|it| died && active.backlog.record_crash(job, **it));
+        let rows = blamed.map(|input| (*input, Outcome::Error(reason.clone()))).collect();
         self.end_task(now, job, node, &task, rows);
     }
 
@@ -140,9 +140,9 @@ impl Scheduler {
             return;
         };
         active.backlog.stop(inputs);
-        self.competition_stale |= active.settle();
+        self.competition_stale |= active.sync_share();
         if active.backlog.has_deferred() {
-            self.retry_at.get_or_insert(now + DEFER_TIME);
+            self.retry_at.get_or_insert(now + DEFER_INTERVAL);
         }
     }
 
@@ -155,7 +155,7 @@ impl Scheduler {
         self.proposal_due().filter(|at| *at <= now)?;
         let mut size = 0;
         let fitting = self.finished.iter().take_while(|task| {
-            size += task.rows.iter().map(|(_, it)| it.size()).sum::<usize>();
+            size += task.rows.iter().map(|(_, it)| it.size_in_units()).sum::<usize>();
             size <= PROPOSAL_ROWS_MAX
         });
         let count = fitting.count().max(1);
@@ -165,29 +165,29 @@ impl Scheduler {
 
 /// Returns whether `status` predates the node's last known status. For a given token, a node is
 /// first idle and then running.
-fn is_stale(known: &WorkerRecord, status: &WorkerStatus) -> bool {
-    let confirmed = |task: &Task| task.repeat.is_none() && task.token == status.token;
-    let superseded = status.running.is_none() && known.task.as_ref().is_some_and(confirmed);
-    let former = known.status.as_ref();
-    former.is_some_and(|former| status.token < former.token || superseded)
+fn is_stale(record: &WorkerRecord, status: &WorkerStatus) -> bool {
+    let confirmed = |task: &Task| task.resend.is_none() && task.token == status.token;
+    let superseded = status.running.is_none() && record.task.as_ref().is_some_and(confirmed);
+    let previous = record.status.as_ref();
+    previous.is_some_and(|previous| status.token < previous.token || superseded)
 }
 
 /// Truncates an outcome to the protocol's size limits, and turns an unreadable input into an error.
-fn shortened(outcome: Outcome) -> Outcome {
-    let cut = |mut text: String| {
+fn truncate_outcome(outcome: Outcome) -> Outcome {
+    let truncate = |mut text: String| {
         text.truncate(text.floor_char_boundary(TEXT_MAX));
         text
     };
     match outcome {
-        Outcome::Label { label, confidence } => Outcome::Label { label: cut(label), confidence },
+        Outcome::Label { label, confidence } => Outcome::Label { label: truncate(label), confidence },
         Outcome::Ranking(labels) => {
-            let cut = |(label, confidence)| (cut(label), confidence);
-            Outcome::Ranking(labels.into_iter().take(RANKING_MAX).map(cut).collect())
+            let truncate = |(label, confidence)| (truncate(label), confidence);
+            Outcome::Ranking(labels.into_iter().take(RANKING_MAX).map(truncate).collect())
         }
-        Outcome::Features(mut numbers) => {
-            numbers.truncate(FEATURES_MAX);
-            Outcome::Features(numbers)
+        Outcome::Embedding(mut embedding) => {
+            embedding.truncate(EMBEDDING_BYTES_MAX);
+            Outcome::Embedding(embedding)
         }
-        Outcome::Error(reason) | Outcome::Unread(reason) => Outcome::Error(cut(reason)),
+        Outcome::Error(reason) | Outcome::Unavailable(reason) => Outcome::Error(truncate(reason)),
     }
 }

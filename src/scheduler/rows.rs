@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
+use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::scheduler::Outcome;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-enum Cell {
+enum Slot {
     Empty,
     /// The label's index in `labels`, and its confidence.
     Label(u32, f32),
@@ -21,7 +21,7 @@ enum Cell {
     /// The payload is the labels with their confidences, as JSON.
     Ranking,
     /// The payload is the embedding in its wire format.
-    Features,
+    Embedding,
 }
 
 /// The rows of one job, indexed by input.
@@ -30,12 +30,12 @@ pub struct Rows {
     /// Number of slots.
     count: usize,
     /// The slots up to the last one that is filled.
-    cells: Vec<Cell>,
+    slots: Vec<Slot>,
     /// The inputs of the filled slots, in the order in which they were filled.
     order: Vec<u32>,
     labels: Vec<String>,
     label_indexes: BTreeMap<String, u32>,
-    texts: BTreeMap<u32, ByteBuf>,
+    payloads: BTreeMap<u32, ByteBuf>,
 }
 
 impl Rows {
@@ -46,33 +46,33 @@ impl Rows {
 
     /// Fills the slot of `input`. Returns `false` if it does not exist or is already filled.
     pub fn fill(&mut self, input: u32, outcome: &Outcome) -> bool {
-        let slot = input as usize;
-        if slot >= self.count || (self.has(input) && !failpoints::is(Bug::RowTwice)) {
+        let index = input as usize;
+        if index >= self.count || (self.has(input) && !failpoints::is_active(Failpoint::RowTwice)) {
             return false;
         }
-        if slot >= self.cells.len() {
-            reserve(&mut self.cells, slot + 1, self.count);
-            self.cells.resize(slot + 1, Cell::Empty);
+        if index >= self.slots.len() {
+            reserve(&mut self.slots, index + 1, self.count);
+            self.slots.resize(index + 1, Slot::Empty);
         }
         let filled = match outcome {
             Outcome::Label { label, confidence } => {
-                Cell::Label(self.label_index(label), *confidence)
+                Slot::Label(self.label_index(label), *confidence)
             }
-            Outcome::Error(reason) | Outcome::Unread(reason) => {
-                self.texts.insert(input, ByteBuf::from(reason.clone()));
-                Cell::Error
+            Outcome::Error(reason) | Outcome::Unavailable(reason) => {
+                self.payloads.insert(input, ByteBuf::from(reason.clone()));
+                Slot::Error
             }
             Outcome::Ranking(labels) => {
                 let json = serde_json::to_vec(labels).expect("strings and floats serialize");
-                self.texts.insert(input, json.into());
-                Cell::Ranking
+                self.payloads.insert(input, json.into());
+                Slot::Ranking
             }
-            Outcome::Features(numbers) => {
-                self.texts.insert(input, numbers.clone().into());
-                Cell::Features
+            Outcome::Embedding(embedding) => {
+                self.payloads.insert(input, embedding.clone().into());
+                Slot::Embedding
             }
         };
-        self.cells[slot] = filled;
+        self.slots[index] = filled;
         let filled = self.order.len();
         reserve(&mut self.order, filled + 1, self.count);
         self.order.push(input);
@@ -91,25 +91,25 @@ impl Rows {
 
     /// Returns whether the slot of `input` exists and is filled.
     pub fn has(&self, input: u32) -> bool {
-        let cell = self.cells.get(input as usize);
-        cell.is_some_and(|cell| *cell != Cell::Empty)
+        let slot = self.slots.get(input as usize);
+        slot.is_some_and(|slot| *slot != Slot::Empty)
     }
 
     /// Returns the row of `input`, or `None` if it has none.
     pub fn get(&self, input: u32) -> Option<Outcome> {
-        match *self.cells.get(input as usize)? {
-            Cell::Empty => None,
-            Cell::Label(index, confidence) => {
+        match *self.slots.get(input as usize)? {
+            Slot::Empty => None,
+            Slot::Label(index, confidence) => {
                 let label = self.labels[index as usize].clone();
                 Some(Outcome::Label { label, confidence })
             }
-            Cell::Error => {
-                Some(Outcome::Error(String::from_utf8_lossy(self.texts.get(&input)?).into()))
+            Slot::Error => {
+                Some(Outcome::Error(String::from_utf8_lossy(self.payloads.get(&input)?).into()))
             }
-            Cell::Ranking => {
-                serde_json::from_slice(self.texts.get(&input)?).ok().map(Outcome::Ranking)
+            Slot::Ranking => {
+                serde_json::from_slice(self.payloads.get(&input)?).ok().map(Outcome::Ranking)
             }
-            Cell::Features => Some(Outcome::Features(self.texts.get(&input)?.to_vec())),
+            Slot::Embedding => Some(Outcome::Embedding(self.payloads.get(&input)?.to_vec())),
         }
     }
 
@@ -122,9 +122,9 @@ impl Rows {
 
 /// Reserves room for `needed` items. Doubles the capacity, but not beyond `limit`: the default
 /// growth of `Vec` could end with twice the memory required.
-fn reserve<T>(items: &mut Vec<T>, wanted: usize, most: usize) {
-    if wanted > items.capacity() {
-        let room = wanted.max(2 * items.capacity()).min(most.max(wanted));
-        items.reserve_exact(room - items.len());
+fn reserve<T>(items: &mut Vec<T>, needed: usize, limit: usize) {
+    if needed > items.capacity() {
+        let capacity = needed.max(2 * items.capacity()).min(limit.max(needed));
+        items.reserve_exact(capacity - items.len());
     }
 }

@@ -9,19 +9,19 @@ use std::time::Duration;
 
 use dlc_protocol::client::JobStats;
 use dlc_protocol::scheduler::{
-    AssignedInput, Assignment, AssignmentId, FinishedTask, LoadFailure, Outcome, Report,
-    TaskResult, Wanted, WorkerStatus,
+    AssignedInput, Assignment, AssignmentId, FinishedTask, LoadFailure, Outcome, WorkerReport,
+    TaskResult, OutputKind, WorkerStatus,
 };
 use dlc_protocol::types::{JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node};
 
-use super::backlog::LOSSES_MAX;
+use super::backlog::CRASHES_MAX;
 use super::fairness::Share;
 use super::jobs::Jobs;
 use super::worker::Worker;
-use super::{ScheduleOutput, Scheduler};
+use super::{SchedulerOutput, Scheduler};
 
-pub fn answer(label: &str) -> Outcome {
+pub fn prediction(label: &str) -> Outcome {
     Outcome::Label { label: label.into(), confidence: 0.25 }
 }
 
@@ -32,7 +32,7 @@ pub fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> Finis
 /// Records the rows of `task` at an uptime of `millis` milliseconds.
 pub fn finish(jobs: &mut Jobs, task: &FinishedTask, millis: u64) -> u64 {
     jobs.uptime = Duration::from_millis(millis);
-    jobs.finish(task)
+    jobs.record_rows(task)
 }
 
 pub fn one_job(count: u32, batch: u32) -> Jobs {
@@ -67,7 +67,7 @@ fn passes_are_compared_by_weight_and_exactly() {
 }
 
 #[test]
-fn the_bound_holds_through_any_history_of_shares() {
+fn fairness_bound_holds_for_random_histories() {
     for seed in 0..300 {
         let mut rng = Rng::new(seed);
         let mut shares: Vec<Share> = Vec::new();
@@ -124,7 +124,7 @@ fn assignment(term: u64, token: u64) -> Assignment {
         job: JobId(0),
         model: model("lenet").key(),
         inputs: vec![input],
-        wanted: Wanted::Label,
+        output_kind: OutputKind::Label,
         hints: Vec::new(),
         holders: Vec::new(),
     }
@@ -137,13 +137,13 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
     let accepts =
         |worker: &mut Worker, term, token| worker.accept(now, &leader, &assignment(term, token));
     assert!(!accepts(&mut worker, 5, 0), "the model is not loaded");
-    let (key, route) = (model("lenet").key(), Ok(()));
-    worker.networks.handle_loaded(now, key, route);
+    let (key, result) = (model("lenet").key(), Ok(()));
+    worker.models.handle_loaded(now, key, result);
     assert!(!accepts(&mut worker, 5, 3), "wrong token");
     assert!(!accepts(&mut worker, 4, 0), "deposed");
     assert!(accepts(&mut worker, 5, 0));
     assert!(!accepts(&mut worker, 5, 0), "busy");
-    let (id, rows, waited) = (assignment(5, 0).id, vec![(4, answer("4"))], Duration::ZERO);
+    let (id, rows, waited) = (assignment(5, 0).id, vec![(4, prediction("4"))], Duration::ZERO);
     worker.handle_result(TaskResult { id, rows, waited });
     assert!(!accepts(&mut worker, 5, 0), "finished");
     let report = |worker: &mut Worker, now| {
@@ -172,7 +172,7 @@ struct Leader {
     sent: usize,
     proposals: Vec<Vec<FinishedTask>>,
     /// Values that the workers report.
-    images: u16,
+    parallelism: u16,
     waited: Duration,
     /// Every node has replicas of the inputs from this index on.
     held_from: u64,
@@ -182,8 +182,8 @@ impl Leader {
     /// Creates a leader to which no node has reported yet.
     fn elected(jobs: Jobs, nodes: &str) -> Leader {
         let scheduler = Scheduler::new(Term(1), Time(0));
-        let mut leader = Leader { jobs, scheduler, images: 1_000, ..Leader::default() };
-        leader.members(nodes, true);
+        let mut leader = Leader { jobs, scheduler, parallelism: 1_000, ..Leader::default() };
+        leader.set_members(nodes, true);
         leader
     }
 
@@ -196,8 +196,8 @@ impl Leader {
         leader
     }
 
-    fn members(&mut self, nodes: &str, others_died: bool) {
-        let staying = nodes.chars().map(named).collect();
+    fn set_members(&mut self, nodes: &str, others_died: bool) {
+        let staying = nodes.chars().map(node_id).collect();
         let scheduler = &mut self.scheduler;
         scheduler.handle_members(self.now, &self.jobs, &staying, &|_| others_died);
         self.drain();
@@ -209,20 +209,20 @@ impl Leader {
             term: Term(1),
             token,
             models,
-            images: self.images,
+            parallelism: self.parallelism,
             ..WorkerStatus::default()
         }
     }
 
     fn report(&mut self, name: char, status: WorkerStatus, result: Option<TaskResult>) {
-        let (scheduler, report) = (&mut self.scheduler, Report { status, result });
-        scheduler.handle_report(self.now, &self.jobs, &named(name), report);
+        let (scheduler, report) = (&mut self.scheduler, WorkerReport { status, result });
+        scheduler.handle_report(self.now, &self.jobs, &node_id(name), report);
         self.drain();
     }
 
     /// Reports that the node is running these inputs, for this leader or for an earlier one.
-    fn runs(&mut self, name: char, inputs: &[u32]) {
-        let task = self.tasks.get(&named(name)).cloned().unwrap_or(assignment(0, 0));
+    fn report_running(&mut self, name: char, inputs: &[u32]) {
+        let task = self.tasks.get(&node_id(name)).cloned().unwrap_or(assignment(0, 0));
         let mut status = self.status(task.token);
         status.running = Some((task.id, task.job, inputs.to_vec()));
         self.report(name, status, None);
@@ -230,16 +230,16 @@ impl Leader {
 
     /// Finishes the node's task with this outcome for every input, and returns the inputs of its
     /// next task.
-    fn ends(&mut self, name: char, outcome: Outcome) -> Vec<u32> {
-        let task = self.tasks.remove(&named(name)).expect("a task");
+    fn finish_task(&mut self, name: char, outcome: Outcome) -> Vec<u32> {
+        let task = self.tasks.remove(&node_id(name)).expect("a task");
         let rows = task.inputs.iter().map(|it| (it.index, outcome.clone())).collect();
         let (id, waited) = (task.id, self.waited);
         self.report(name, self.status(task.token + 1), Some(TaskResult { id, rows, waited }));
         self.inputs(name)
     }
 
-    fn answers(&mut self, name: char) -> Vec<u32> {
-        self.ends(name, answer("0"))
+    fn succeed(&mut self, name: char) -> Vec<u32> {
+        self.finish_task(name, prediction("0"))
     }
 
     /// Advances the clock, and fires each timeout on the way.
@@ -257,8 +257,8 @@ impl Leader {
     fn work_for(&mut self, time: Duration) {
         for _ in 0..time.as_millis() / 100 {
             self.wait(90);
-            self.answers('a');
-            self.answers('b');
+            self.succeed('a');
+            self.succeed('b');
             self.wait(10);
             for task in std::mem::take(&mut self.proposals).concat() {
                 finish(&mut self.jobs, &task, self.now.millis());
@@ -276,23 +276,23 @@ impl Leader {
             |_: &NodeId, input: &dlc_protocol::types::Blob| input.id.counter >= self.held_from;
         while let Some(output) = self.scheduler.poll_output(self.now, &self.jobs, &holds) {
             match output {
-                ScheduleOutput::Assign(to, task) => {
+                SchedulerOutput::Assign(to, task) => {
                     self.tasks.insert(to, task);
                     self.sent += 1;
                 }
-                ScheduleOutput::Propose(tasks) => self.proposals.push(tasks),
+                SchedulerOutput::Propose(tasks) => self.proposals.push(tasks),
             }
         }
         self.scheduler.check_invariants(&self.jobs).unwrap();
     }
 
     fn inputs(&self, name: char) -> Vec<u32> {
-        let task = self.tasks.get(&named(name)).into_iter();
+        let task = self.tasks.get(&node_id(name)).into_iter();
         task.flat_map(|it| &it.inputs).map(|it| it.index).collect()
     }
 
     fn hints(&self, name: char) -> Vec<u32> {
-        let hints = self.tasks[&named(name)].hints.iter();
+        let hints = self.tasks[&node_id(name)].hints.iter();
         hints.flat_map(|it| &it.inputs).map(|it| it.index).collect()
     }
 
@@ -302,30 +302,30 @@ impl Leader {
     }
 
     /// Returns the warnings about nodes that `status` would print.
-    fn late(&self) -> String {
+    fn warnings(&self) -> String {
         let late = self.scheduler.late_nodes(self.now).into_iter();
-        late.map(|it| format!("{} {}", it.name, it.why)).collect()
+        late.map(|it| format!("{} {}", it.name, it.reason)).collect()
     }
 }
 
-fn named(name: char) -> NodeId {
+fn node_id(name: char) -> NodeId {
     node(&name.to_string())
 }
 
-const NOTHING: [u32; 0] = [];
+const NO_INPUTS: [u32; 0] = [];
 
 #[test]
-fn a_new_leader_assigns_after_the_reports_and_not_what_is_running() {
+fn new_leader_waits_for_reports_and_skips_running_inputs() {
     let mut leader = Leader::elected(Jobs::default(), "abc");
-    leader.runs('a', &[0, 1]);
+    leader.report_running('a', &[0, 1]);
     submit(&mut leader.jobs, 6, 2);
     leader.report('b', leader.status(0), None);
-    leader.runs('c', &[2, 3]);
+    leader.report_running('c', &[2, 3]);
     assert_eq!(leader.inputs('b'), [4, 5]);
 }
 
 #[test]
-fn a_silent_node_does_not_hold_up_a_new_leader_for_long() {
+fn silent_node_delays_a_new_leader_only_for_the_grace_period() {
     let mut leader = Leader::elected(one_job(6, 2), "ab");
     leader.report('a', leader.status(0), None);
     leader.wait(200);
@@ -333,45 +333,45 @@ fn a_silent_node_does_not_hold_up_a_new_leader_for_long() {
 }
 
 #[test]
-fn a_task_is_short_however_large_the_batch_is() {
+fn task_duration_is_bounded_for_large_batches() {
     let mut leader = Leader::elected(one_job(1_000, 500), "a");
-    leader.images = 4;
+    leader.parallelism = 4;
     leader.report('a', leader.status(0), None);
     assert_eq!(leader.inputs('a').len(), 4, "nothing is measured yet");
     assert_eq!(leader.hints('a').len(), 8);
     leader.wait(80);
-    assert_eq!(leader.answers('a').len(), 48, "one second of work, in whole rounds");
+    assert_eq!(leader.succeed('a').len(), 48, "one second of work, in whole rounds");
 }
 
 #[test]
-fn a_new_job_is_served_before_one_that_has_begun() {
+fn new_job_is_served_before_a_running_one() {
     let mut leader = Leader::new(100, 2, "a");
     let short = submit(&mut leader.jobs, 1, 1);
-    leader.answers('a');
-    assert_eq!(leader.tasks[&named('a')].job, short);
+    leader.succeed('a');
+    assert_eq!(leader.tasks[&node_id('a')].job, short);
 }
 
 #[test]
-fn an_assignment_is_repeated_until_a_status_shows_it() {
+fn assignment_is_resent_until_confirmed() {
     let mut leader = Leader::new(4, 2, "a");
     // A status from before the assignment arrived changes nothing.
     leader.report('a', leader.status(0), None);
     leader.wait(750);
     assert_eq!((leader.sent, leader.inputs('a')), (2, vec![0, 1]));
-    leader.runs('a', &[0, 1]);
+    leader.report_running('a', &[0, 1]);
     leader.wait(5_000);
     assert_eq!(leader.sent, 2);
 }
 
 #[test]
-fn results_are_proposed_together_and_the_last_ones_at_once() {
+fn results_are_batched_and_the_last_are_proposed_immediately() {
     let mut leader = Leader::new(5, 2, "a");
     leader.wait(3);
-    assert_eq!(leader.answers('a'), [2, 3]);
+    assert_eq!(leader.succeed('a'), [2, 3]);
     leader.wait(4);
-    assert_eq!(leader.answers('a'), [4]);
+    assert_eq!(leader.succeed('a'), [4]);
     leader.wait(6);
-    leader.answers('a');
+    leader.succeed('a');
     let millis =
         |tasks: &Vec<FinishedTask>| tasks.iter().map(|it| it.elapsed / 1_000_000).collect();
     let proposed: Vec<Vec<u64>> = leader.proposals.iter().map(millis).collect();
@@ -379,18 +379,18 @@ fn results_are_proposed_together_and_the_last_ones_at_once() {
 }
 
 #[test]
-fn a_node_is_told_once_what_it_may_be_given_next_and_is_given_that() {
+fn hints_are_sent_once_and_honored() {
     let mut leader = Leader::new(20, 2, "ab");
     assert_eq!([leader.hints('a'), leader.hints('b')], [[2, 3, 4, 5], [8, 9, 10, 11]]);
     assert_eq!(leader.inputs('b'), [6, 7], "not the inputs that the other node prefetches");
-    assert_eq!([leader.answers('b'), leader.hints('b')], [[8, 9], [12, 13]]);
+    assert_eq!([leader.succeed('b'), leader.hints('b')], [[8, 9], [12, 13]]);
     // The hints of a dead node go to other nodes.
-    leader.members("b", true);
-    assert_eq!([leader.answers('b'), leader.hints('b')], [[10, 11], [2, 3]]);
+    leader.set_members("b", true);
+    assert_eq!([leader.succeed('b'), leader.hints('b')], [[10, 11], [2, 3]]);
 }
 
 #[test]
-fn nobody_prefetches_what_the_other_nodes_get_first() {
+fn no_hints_for_inputs_that_other_nodes_get_first() {
     for (count, has_hints) in [(16, false), (18, true)] {
         let tasks = Leader::new(count, 2, "abcdef").tasks;
         assert_eq!(tasks.values().any(|it| !it.hints.is_empty()), has_hints);
@@ -398,12 +398,12 @@ fn nobody_prefetches_what_the_other_nodes_get_first() {
 }
 
 #[test]
-fn inputs_that_the_node_holds_are_preferred_and_none_starves() {
+fn local_inputs_are_preferred_without_starvation() {
     let mut leader = Leader::elected(one_job(1_500, 1), "a");
     leader.held_from = 1;
     leader.report('a', leader.status(0), None);
     assert_eq!(leader.inputs('a'), [1], "input 0 is not local");
-    assert!((0..1_024).any(|_| leader.answers('a') == [0]));
+    assert!((0..1_024).any(|_| leader.succeed('a') == [0]));
 }
 
 #[test]
@@ -418,8 +418,8 @@ fn assigned_nodes_are_those_of_the_last_ten_seconds() {
 fn assigned_nodes_do_not_include_a_removed_node() {
     for died in [false, true] {
         let mut leader = Leader::new(9, 1, "ab");
-        leader.members("b", died);
-        assert_eq!(leader.stats(0).assigned_nodes, [named('b')]);
+        leader.set_members("b", died);
+        assert_eq!(leader.stats(0).assigned_nodes, [node_id('b')]);
     }
 }
 
@@ -444,12 +444,12 @@ fn jobs_that_progress_equally_show_equal_rates_just_after_the_second_one_starts(
 }
 
 #[test]
-fn inputs_without_a_result_run_again_at_once_unless_their_node_died() {
+fn inputs_without_a_result_are_requeued_first_unless_their_node_died() {
     for (died, next) in [(false, [0, 1]), (true, [2, 6])] {
         let mut leader = Leader::new(8, 2, "ab");
-        leader.members("b", died);
-        assert_eq!(leader.answers('a'), NOTHING, "it is not a member");
-        assert_eq!(leader.answers('b'), next);
+        leader.set_members("b", died);
+        assert_eq!(leader.succeed('a'), NO_INPUTS, "it is not a member");
+        assert_eq!(leader.succeed('b'), next);
     }
     // The result was lost in transit, or the node has restarted.
     for (token, next) in [(1, [0, 1]), (1 << 32, [2, 3])] {
@@ -460,107 +460,107 @@ fn inputs_without_a_result_run_again_at_once_unless_their_node_died() {
 }
 
 #[test]
-fn an_input_whose_nodes_die_runs_alone_and_gets_an_error_row_in_the_end() {
+fn poison_input_is_quarantined_and_gets_an_error_row() {
     let names = "abcdef";
     let mut leader = Leader::new(12, 2, names);
     for (dead, name) in names.chars().enumerate().skip(1) {
-        leader.members(&names[dead..], true);
+        leader.set_members(&names[dead..], true);
         // Both inputs of `a` are quarantined, but only the first one crashes further nodes.
-        assert_eq!(leader.answers(name), [u32::from(dead == usize::from(LOSSES_MAX))]);
+        assert_eq!(leader.succeed(name), [u32::from(dead == usize::from(CRASHES_MAX))]);
     }
     leader.wait(10);
     let row = leader.rows().into_iter().find(|(input, _)| *input == 0);
-    assert!(matches!(row, Some((_, Outcome::Error(why))) if why.contains("nodes failed")));
+    assert!(matches!(row, Some((_, Outcome::Error(reason))) if reason.contains("nodes failed")));
 }
 
 #[test]
-fn a_failed_input_is_tried_once_more_and_by_another_node_if_there_is_one() {
+fn failed_input_is_retried_once_preferably_on_another_node() {
     let error = Outcome::Error("truncated".into());
     for (nodes, second) in [("ab", 'b'), ("a", 'a')] {
         let mut leader = Leader::new(1, 1, nodes);
-        leader.ends('a', error.clone());
+        leader.finish_task('a', error.clone());
         assert_eq!(leader.rows(), []);
-        leader.ends(second, error.clone());
+        leader.finish_task(second, error.clone());
         assert_eq!(leader.rows(), [(0, error.clone())]);
     }
 }
 
 #[test]
-fn failed_inputs_are_tried_again_one_by_one() {
+fn failed_inputs_are_retried_individually() {
     let mut leader = Leader::new(2, 2, "a");
-    assert_eq!(leader.ends('a', Outcome::Error("it took too long".into())), [0]);
-    assert_eq!(leader.answers('a'), [1]);
+    assert_eq!(leader.finish_task('a', Outcome::Error("it took too long".into())), [0]);
+    assert_eq!(leader.succeed('a'), [1]);
 }
 
 #[test]
 fn a_task_that_fails_on_two_nodes_at_once_blames_none_of_its_inputs() {
     let mut leader = Leader::new(4, 2, "ab");
     leader.wait(100);
-    leader.answers('b');
+    leader.succeed('b');
     leader.wait(100);
     assert_eq!([leader.inputs('a'), leader.inputs('b')], [[0, 1], [0, 1]]);
     for name in ['a', 'b'] {
-        leader.ends(name, Outcome::Error("it took too long".into()));
+        leader.finish_task(name, Outcome::Error("it took too long".into()));
     }
-    assert_eq!([leader.inputs('a'), leader.answers('a')], [[0], [1]]);
+    assert_eq!([leader.inputs('a'), leader.succeed('a')], [[0], [1]]);
 }
 
 #[test]
-fn an_input_without_a_readable_copy_is_tried_again_for_a_minute() {
+fn unreadable_input_is_retried_for_a_minute() {
     let mut leader = Leader::new(2, 1, "a");
-    let unread = Outcome::Unread("no replica".into());
-    assert_eq!(leader.ends('a', unread.clone()), [1], "the other inputs proceed");
-    assert_eq!(leader.answers('a'), NOTHING);
+    let unread = Outcome::Unavailable("no replica".into());
+    assert_eq!(leader.finish_task('a', unread.clone()), [1], "the other inputs proceed");
+    assert_eq!(leader.succeed('a'), NO_INPUTS);
     for _ in 0..30 {
         leader.wait(2_000);
         assert_eq!(leader.rows().len(), 1);
-        assert_eq!(leader.ends('a', unread.clone()), NOTHING);
+        assert_eq!(leader.finish_task('a', unread.clone()), NO_INPUTS);
     }
     assert_eq!(leader.rows()[1], (0, Outcome::Error("no replica".into())));
 }
 
 #[test]
-fn a_late_task_is_given_to_another_node_but_keeps_its_own_busy() {
+fn late_task_is_reassigned_and_its_node_stays_busy() {
     let mut leader = Leader::new(100, 2, "ab");
-    leader.runs('a', &[0, 1]);
+    leader.report_running('a', &[0, 1]);
     leader.wait(1_000);
-    leader.answers('b');
+    leader.succeed('b');
     leader.wait(8_999);
-    assert_eq!(leader.late(), "");
+    assert_eq!(leader.warnings(), "");
     leader.wait(1);
-    assert!(leader.late().starts_with("a has made no progress for 10 s"));
-    assert_eq!([leader.answers('b'), leader.inputs('a')], [[0, 1], [0, 1]]);
+    assert!(leader.warnings().starts_with("a has made no progress for 10 s"));
+    assert_eq!([leader.succeed('b'), leader.inputs('a')], [[0, 1], [0, 1]]);
 }
 
 #[test]
-fn status_names_a_node_that_waits_for_files_or_lacks_the_network() {
+fn status_reports_nodes_that_wait_for_files_or_lack_the_model() {
     let mut leader = Leader::new(100, 2, "a");
-    for (waited, is_named) in [(400, false), (500, false), (900, true), (0, false)] {
+    for (waited, is_reported) in [(400, false), (500, false), (900, true), (0, false)] {
         leader.waited = Duration::from_millis(waited);
         leader.wait(1_000);
-        leader.answers('a');
-        assert_eq!(leader.late().starts_with("a waits for files"), is_named);
+        leader.succeed('a');
+        assert_eq!(leader.warnings().starts_with("a waits for files"), is_reported);
     }
     let mut status = leader.status(9);
     let failure = LoadFailure::Refused("no memory".into());
     (status.models, status.failed_models) = ([].into(), [(model("lenet").key(), failure)].into());
     leader.report('a', status, None);
-    assert_eq!(leader.late(), "a cannot load model `lenet`: no memory");
+    assert_eq!(leader.warnings(), "a cannot load model `lenet`: no memory");
 }
 
 #[test]
-fn one_free_node_repeats_a_task_that_takes_twice_its_own_time() {
+fn one_free_node_speculatively_runs_a_straggling_task() {
     let mut leader = Leader::new(3, 1, "abc");
     leader.wait(100);
-    assert_eq!([leader.answers('b'), leader.answers('c')], [NOTHING; 2]);
+    assert_eq!([leader.succeed('b'), leader.succeed('c')], [NO_INPUTS; 2]);
     leader.wait(99);
-    assert_eq!(leader.inputs('b'), NOTHING, "too early to speculate");
+    assert_eq!(leader.inputs('b'), NO_INPUTS, "too early to speculate");
     leader.wait(1);
     assert_eq!(leader.inputs('b'), [0]);
     leader.wait(5_000);
-    assert_eq!(leader.inputs('c'), NOTHING, "two nodes at most");
-    leader.ends('b', answer("first"));
-    leader.ends('a', answer("second"));
+    assert_eq!(leader.inputs('c'), NO_INPUTS, "two nodes at most");
+    leader.finish_task('b', prediction("first"));
+    leader.finish_task('a', prediction("second"));
     leader.wait(10);
-    assert_eq!(leader.rows()[2..], [(0, answer("first"))]);
+    assert_eq!(leader.rows()[2..], [(0, prediction("first"))]);
 }

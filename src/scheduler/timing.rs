@@ -11,32 +11,32 @@ use serde::{Deserialize, Serialize};
 /// Latencies are clamped to this value, about 19 hours, so that the sum of squares cannot overflow.
 const MICROS_MAX: u64 = 1 << 36;
 /// Mantissa bits of a histogram bin, which give a relative precision of 0.8 %.
-const BITS: u32 = 7;
+const MANTISSA_BITS: u32 = 7;
 
 /// Exact sums of the latencies in microseconds, and a log-linear histogram as in HdrHistogram. It
 /// has at most a few thousand bins, each with a fixed relative width.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Timing {
+pub(super) struct LatencyHistogram {
     /// Number of queries in each bin.
     bins: BTreeMap<u16, u64>,
     queries: u64,
     sum: u128,
-    squares: u128,
-    shortest: u64,
-    longest: u64,
+    sum_of_squares: u128,
+    min: u64,
+    max: u64,
 }
 
-impl Timing {
+impl LatencyHistogram {
     /// Adds a task of `queries` queries that took `elapsed` nanoseconds.
     pub(super) fn add(&mut self, elapsed: u64, queries: u64) {
         let micros = (elapsed / 1_000).min(MICROS_MAX);
         let (wide_micros, count) = (u128::from(micros), u128::from(queries));
         let first = self.queries == 0;
-        self.shortest = if first { micros } else { self.shortest.min(micros) };
-        self.longest = self.longest.max(micros);
+        self.min = if first { micros } else { self.min.min(micros) };
+        self.max = self.max.max(micros);
         self.queries += queries;
         self.sum += wide_micros * count;
-        self.squares += wide_micros * wide_micros * count;
+        self.sum_of_squares += wide_micros * wide_micros * count;
         *self.bins.entry(bin(micros)).or_default() += queries;
     }
 
@@ -49,7 +49,7 @@ impl Timing {
     pub(super) fn std(&self) -> f64 {
         let count = u128::from(self.queries.max(1));
         // In integers, n * sum(x^2) - sum(x)^2 is exact, which avoids catastrophic cancellation.
-        let variance = (count * self.squares).saturating_sub(self.sum * self.sum);
+        let variance = (count * self.sum_of_squares).saturating_sub(self.sum * self.sum);
         (variance as f64).sqrt() / count as f64 / 1e6
     }
 
@@ -73,22 +73,22 @@ impl Timing {
             seen += **queries;
             rank < seen
         });
-        let middle = found.map_or(0.0, |(bin, _)| middle(*bin));
-        middle.clamp(self.shortest as f64, self.longest as f64)
+        let midpoint = found.map_or(0.0, |(bin, _)| midpoint(*bin));
+        midpoint.clamp(self.min as f64, self.max as f64)
     }
 }
 
 /// Returns the bin of a latency, which encodes its exponent and its highest bits.
 fn bin(micros: u64) -> u16 {
     let length = u64::BITS - micros.leading_zeros();
-    let shift = length.saturating_sub(BITS + 1);
-    ((shift << BITS) + (micros >> shift) as u32) as u16
+    let shift = length.saturating_sub(MANTISSA_BITS + 1);
+    ((shift << MANTISSA_BITS) + (micros >> shift) as u32) as u16
 }
 
 /// Returns the midpoint of a bin in microseconds.
-fn middle(bin: u16) -> f64 {
+fn midpoint(bin: u16) -> f64 {
     let bin = u64::from(bin);
-    let shift = (bin >> BITS).saturating_sub(1);
-    let first = (bin - (shift << BITS)) << shift;
+    let shift = (bin >> MANTISSA_BITS).saturating_sub(1);
+    let first = (bin - (shift << MANTISSA_BITS)) << shift;
     first as f64 + ((1u64 << shift) - 1) as f64 / 2.0
 }

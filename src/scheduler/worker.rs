@@ -17,12 +17,12 @@
 //! leader, or was lost in transit or in a crash. The leader then reassigns the inputs.
 
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
-use dlc_protocol::scheduler::{Assignment, AssignmentId, Report, TaskResult, WorkerStatus};
+use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::scheduler::{Assignment, AssignmentId, WorkerReport, TaskResult, WorkerStatus};
 use dlc_protocol::types::{Incarnation, JobId, NodeId, Term, Time};
 
-use crate::REPEAT_INTERVAL;
-use crate::loaded_models::Networks;
+use crate::STATUS_INTERVAL;
+use crate::loaded_models::LoadedModels;
 
 /// Maximum number of loaded models in one status, and of failed ones. The leader does not use
 /// models beyond this limit.
@@ -41,16 +41,16 @@ pub struct Worker {
     /// Sent with the next report.
     result: Option<TaskResult>,
     /// The node's models. Call [`Worker::report_now`] after changing them.
-    pub networks: Networks,
+    pub models: LoadedModels,
     /// Number of images that this node processes in parallel.
-    images: u16,
+    parallelism: u16,
     report_at: Time,
 }
 
 impl Worker {
     /// Creates an idle worker that processes `parallelism` images at a time.
-    pub fn new(images: u16) -> Worker {
-        Worker { images, ..Worker::default() }
+    pub fn new(parallelism: u16) -> Worker {
+        Worker { parallelism, ..Worker::default() }
     }
 
     /// Sets the node's incarnation. Idempotent.
@@ -65,12 +65,12 @@ impl Worker {
     pub fn handle_leader(&mut self, term: Term, leader: Option<NodeId>) {
         if term > self.term || (term == self.term && leader.is_some() && leader != self.leader) {
             (self.term, self.leader) = (term, leader);
-            self.report_at_once();
+            self.report_now();
         }
     }
 
     /// Makes the next report due immediately.
-    pub fn report_at_once(&mut self) {
+    pub fn report_now(&mut self) {
         self.report_at = Time(0);
     }
 
@@ -82,16 +82,16 @@ impl Worker {
         }
         self.handle_leader(assignment.id.term, Some(from.clone()));
         let busy = self.running.is_some() || assignment.token != self.token;
-        if busy && !failpoints::is(Bug::TwoTasksAtOnce)
+        if busy && !failpoints::is_active(Failpoint::TwoTasksAtOnce)
             || assignment.inputs.is_empty()
-            || !self.networks.loaded().contains(&assignment.model)
+            || !self.models.loaded().contains(&assignment.model)
         {
             // Correct the leader's view of this worker.
-            self.report_at_once();
+            self.report_now();
             return false;
         }
         // The next periodic report confirms the task, unless its result comes first.
-        self.report_at = now + REPEAT_INTERVAL;
+        self.report_at = now + STATUS_INTERVAL;
         let inputs = assignment.inputs.iter().map(|input| input.index).collect();
         self.running = Some((assignment.id, assignment.job, inputs));
         true
@@ -102,16 +102,16 @@ impl Worker {
         if self.running.take_if(|running| running.0 == result.id).is_some() {
             self.token += 1;
             self.result = Some(result);
-            self.report_at_once();
+            self.report_now();
         }
     }
 
     /// Returns the leader, which may be this node, and the report for it if one is due.
-    pub fn poll_output(&mut self, now: Time) -> Option<(NodeId, Report)> {
+    pub fn poll_output(&mut self, now: Time) -> Option<(NodeId, WorkerReport)> {
         let leader = self.leader.clone().filter(|_| self.report_at <= now)?;
-        self.report_at = now + REPEAT_INTERVAL;
+        self.report_at = now + STATUS_INTERVAL;
         let (status, result) = (self.status(now), self.result.take());
-        Some((leader, Report { status, result }))
+        Some((leader, WorkerReport { status, result }))
     }
 
     /// Returns when the next report is due, or `None` while no leader is known.
@@ -120,15 +120,15 @@ impl Worker {
     }
 
     fn status(&self, now: Time) -> WorkerStatus {
-        let loaded = self.networks.loaded().iter().take(STATUS_MODELS_MAX);
-        let failed = self.networks.failed(now).take(STATUS_MODELS_MAX);
+        let loaded = self.models.loaded().iter().take(STATUS_MODELS_MAX);
+        let failed = self.models.failed(now).take(STATUS_MODELS_MAX);
         WorkerStatus {
             term: self.term,
             token: self.token,
             running: self.running.clone(),
             models: loaded.cloned().collect(),
-            failed_models: failed.map(|(model, why)| (model.clone(), why.clone())).collect(),
-            images: self.images,
+            failed_models: failed.map(|(model, failure)| (model.clone(), failure.clone())).collect(),
+            parallelism: self.parallelism,
         }
     }
 }

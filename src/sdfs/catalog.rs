@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
+use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::patterns::{Pattern, compare_natural};
 use dlc_protocol::sdfs::{CatalogCommand, ReplicaChange, UploadedFile};
-use dlc_protocol::types::{Blob, BlobId, FileName, Server, Version};
+use dlc_protocol::types::{Blob, BlobId, FileName, ServerId, Version};
 use serde::{Deserialize, Serialize};
 
 /// Length of the history behind [`Catalog::changed_since`]. A reader that lags further must scan
@@ -29,7 +29,7 @@ pub struct VersionRecord {
     /// The version number within the file, starting at 0.
     pub version: Version,
     /// Servers that hold a replica, including dead members. Sorted, without duplicates.
-    pub replicas: Vec<Server>,
+    pub replicas: Vec<ServerId>,
     /// Whether the version was deleted. The record remains while a job pins it.
     pub deleted: bool,
     /// Reference count of the jobs that need the blob.
@@ -40,7 +40,7 @@ pub struct VersionRecord {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct FileRecord {
     /// The next version's number. A delete does not reset it.
-    next: Version,
+    next_version: Version,
     /// The versions since the last delete, oldest first.
     versions: Vec<BlobId>,
 }
@@ -55,9 +55,9 @@ pub struct Catalog {
     /// The highest blob id ever put, even if that blob has been deleted.
     newest: Option<BlobId>,
     /// Number of versions retained per file. `None` retains all.
-    keep: Option<u64>,
+    retention: Option<u64>,
     /// Interned servers: one allocation for each, however many records list it.
-    servers: BTreeSet<Server>,
+    servers: BTreeSet<ServerId>,
     /// Number of blob changes so far.
     revision: u64,
     /// The most recently changed blobs, oldest first. Not part of snapshots.
@@ -90,12 +90,12 @@ impl Catalog {
             CatalogCommand::Delete(names) => {
                 return names.iter().flat_map(|name| self.delete(name)).collect();
             }
-            CatalogCommand::Replicas(changes) => {
-                changes.iter().for_each(|change| self.change(change));
+            CatalogCommand::ChangeReplicas(changes) => {
+                changes.iter().for_each(|change| self.apply_replica_change(change));
             }
-            CatalogCommand::Rebuilding | CatalogCommand::Rebuilt => {}
-            CatalogCommand::Keep(newest) => {
-                self.keep = *newest;
+            CatalogCommand::BeginRebuild | CatalogCommand::EndRebuild => {}
+            CatalogCommand::SetRetention(limit) => {
+                self.retention = *limit;
                 let names: Vec<FileName> = self.files.keys().cloned().collect();
                 names.iter().for_each(|name| self.drop_old_versions(name));
             }
@@ -109,8 +109,8 @@ impl Catalog {
     }
 
     /// Returns the number of versions retained per file, or `None` if all are retained.
-    pub fn kept(&self) -> Option<u64> {
-        self.keep
+    pub fn retention(&self) -> Option<u64> {
+        self.retention
     }
 
     /// Returns whether `name` was ever put, even if it has been deleted since.
@@ -124,8 +124,8 @@ impl Catalog {
     }
 
     /// Returns up to `limit` versions of `name`, newest first, or none if there is no such file.
-    pub fn versions(&self, name: &FileName, newest: u64) -> Vec<&VersionRecord> {
-        let count = usize::try_from(newest).unwrap_or(usize::MAX);
+    pub fn versions(&self, name: &FileName, limit: u64) -> Vec<&VersionRecord> {
+        let count = usize::try_from(limit).unwrap_or(usize::MAX);
         let versions = self.files.get(name).map_or(&[][..], |file| &file.versions);
         let records = versions.iter().rev().take(count);
         records.filter_map(|blob| self.record(blob)).collect()
@@ -135,12 +135,12 @@ impl Catalog {
     ///
     /// The blobs are in natural order of their names. Job results and deleted files never match.
     pub fn matching(&self, pattern: &str) -> Vec<BlobId> {
-        let numbers = Pattern::new(pattern);
+        let parsed = Pattern::new(pattern);
         let files = || {
             let files = self.files_after(pattern, None);
             files.filter(|(name, _)| !name.is_reserved())
         };
-        let numbered = files().map(|(name, blob)| Some((numbers.number(name.as_str())?, *blob)));
+        let numbered = files().map(|(name, blob)| Some((parsed.number(name.as_str())?, *blob)));
         // Fast path: usually the names differ only in a number.
         if let Some(mut numbered) = numbered.collect::<Option<Vec<(u64, _)>>>() {
             numbered.sort_unstable_by_key(|(number, _)| *number);
@@ -201,14 +201,14 @@ impl Catalog {
 
     /// Releases one pin on each blob. A deleted version is removed with its last pin.
     pub fn unpin(&mut self, blobs: &[BlobId]) {
-        let mut forgotten = Vec::new();
+        let mut unreferenced = Vec::new();
         self.for_each_record(blobs, |record| {
             record.pins = record.pins.saturating_sub(1);
             if record.pins == 0 && record.deleted {
-                forgotten.push(record.blob.id);
+                unreferenced.push(record.blob.id);
             }
         });
-        self.remove_versions(&forgotten);
+        self.remove_versions(&unreferenced);
     }
 
     /// Visits the records of `blobs`.
@@ -218,16 +218,16 @@ impl Catalog {
     fn for_each_record(&mut self, blobs: &[BlobId], mut visit: impl FnMut(&mut VersionRecord)) {
         let mut rest = blobs;
         while let Some(first) = rest.first() {
-            let mut run = 0;
-            for (wanted, (blob, record)) in rest.iter().zip(self.blobs.range_mut(first..)) {
-                if wanted != blob {
+            let mut run_length = 0;
+            for (expected, (blob, record)) in rest.iter().zip(self.blobs.range_mut(first..)) {
+                if expected != blob {
                     break;
                 }
                 visit(record);
-                run += 1;
+                run_length += 1;
             }
             // Skip an unknown blob.
-            rest = &rest[run.max(1)..];
+            rest = &rest[run_length.max(1)..];
         }
     }
 
@@ -248,13 +248,13 @@ impl Catalog {
 
     /// Iterates over the versions that list `server` as a holder, including deleted but pinned
     /// ones.
-    pub fn held_by<'a>(&'a self, server: &'a Server) -> impl Iterator<Item = &'a VersionRecord> {
+    pub fn held_by<'a>(&'a self, server: &'a ServerId) -> impl Iterator<Item = &'a VersionRecord> {
         let held = |record: &&VersionRecord| record.replicas.contains(server);
         self.blobs.values().filter(held)
     }
 
     /// Returns whether `server` is listed as a holder of `blob`.
-    pub fn lists(&self, blob: &BlobId, server: &Server) -> bool {
+    pub fn lists_replica(&self, blob: &BlobId, server: &ServerId) -> bool {
         self.record(blob).is_some_and(|record| record.replicas.contains(server))
     }
 
@@ -265,14 +265,14 @@ impl Catalog {
 
     /// Returns whether this catalog ever contained `blob`, which a diverged catalog lists as
     /// `version`.
-    pub fn has_had(&self, version: Version, blob: &Blob) -> bool {
+    pub fn has_ever_contained(&self, version: Version, blob: &Blob) -> bool {
         let Some(file) = self.files.get(&blob.name) else {
             return false;
         };
-        let first = file.next.0 - file.versions.len() as u64;
-        let place = version.0.checked_sub(first);
-        let same = place.and_then(|place| file.versions.get(usize::try_from(place).ok()?));
-        let was_deleted = version < file.next && same.is_none();
+        let first = file.next_version.0 - file.versions.len() as u64;
+        let index = version.0.checked_sub(first);
+        let local = index.and_then(|index| file.versions.get(usize::try_from(index).ok()?));
+        let was_deleted = version < file.next_version && local.is_none();
         was_deleted || self.blobs.contains_key(&blob.id)
     }
 
@@ -305,23 +305,23 @@ impl Catalog {
     ///
     /// Panics if the file index and the blob index disagree.
     pub fn check_invariants(&self) {
-        let mut named = 0;
+        let mut live_versions = 0;
         for (name, file) in &self.files {
-            let first = file.next.0 - file.versions.len() as u64;
+            let first = file.next_version.0 - file.versions.len() as u64;
             for (version, blob) in (first..).zip(&file.versions) {
                 let record = &self.blobs[blob];
                 assert!(!record.deleted && record.blob.name == *name && record.blob.id == *blob);
                 assert_eq!(record.version.0, version, "{name} has a gap");
-                named += 1;
+                live_versions += 1;
             }
-            assert!(name.job().is_none() || file.next.0 <= 1, "{name} put twice");
+            assert!(name.job().is_none() || file.next_version.0 <= 1, "{name} put twice");
         }
         for record in self.blobs.values() {
             assert!(!record.deleted || record.pins > 0, "{} outlived its last pin", record.blob.id);
             assert!(record.replicas.is_sorted_by(|a, b| a < b));
-            named -= usize::from(!record.deleted);
+            live_versions -= usize::from(!record.deleted);
         }
-        assert_eq!(named, 0, "a live blob belongs to no file");
+        assert_eq!(live_versions, 0, "a live blob belongs to no file");
         assert!(self.recent_changes.len() <= RECENT_CHANGES_MAX);
     }
 
@@ -330,14 +330,14 @@ impl Catalog {
         if let Some(record) = self.blobs.get(&upload.blob.id) {
             return record.version;
         }
-        let next = self.files.get(&upload.blob.name).map_or(0, |file| file.next.0);
+        let next = self.files.get(&upload.blob.name).map_or(0, |file| file.next_version.0);
         // Two successive leaders may each write a job's result file. The first one wins.
         if upload.blob.name.job().is_some() && next > 0 {
             return Version(0);
         }
         let file = self.files.entry(upload.blob.name.clone()).or_default();
-        let version = file.next;
-        file.next.0 += 1;
+        let version = file.next_version;
+        file.next_version.0 += 1;
         file.versions.reserve_exact(1);
         file.versions.push(upload.blob.id);
         self.add_record(upload, version);
@@ -359,7 +359,7 @@ impl Catalog {
 
     fn add_record(&mut self, upload: &UploadedFile, version: Version) -> &mut VersionRecord {
         let replicas = upload.replicas.iter().map(|server| self.intern(server));
-        let mut replicas: Vec<Server> = replicas.collect();
+        let mut replicas: Vec<ServerId> = replicas.collect();
         replicas.sort_unstable();
         replicas.dedup();
         self.newest = self.newest.max(Some(upload.blob.id));
@@ -373,11 +373,11 @@ impl Catalog {
 
     /// Drops the versions of `name` that exceed the retention limit.
     fn drop_old_versions(&mut self, name: &FileName) {
-        let (Some(keep), Some(file)) = (self.keep, self.files.get_mut(name)) else {
+        let (Some(keep), Some(file)) = (self.retention, self.files.get_mut(name)) else {
             return;
         };
         let keep = usize::try_from(keep).unwrap_or(usize::MAX);
-        let keep = keep.saturating_sub(failpoints::is(Bug::KeptShort).into());
+        let keep = keep.saturating_sub(failpoints::is_active(Failpoint::RetentionOffByOne).into());
         let surplus = file.versions.len().saturating_sub(keep);
         let old: Vec<BlobId> = file.versions.drain(..surplus).collect();
         self.remove_versions(&old);
@@ -407,31 +407,31 @@ impl Catalog {
             return Vec::new();
         };
         let versions = std::mem::take(&mut file.versions);
-        let next = file.next.0;
-        if failpoints::is(Bug::NumberedAnew) {
+        let next = file.next_version.0;
+        if failpoints::is_active(Failpoint::VersionsRestart) {
             self.files.remove(name);
         }
         self.remove_versions(&versions);
-        let numbers = next - versions.len() as u64..next;
-        numbers.map(Version).collect()
+        let deleted = next - versions.len() as u64..next;
+        deleted.map(Version).collect()
     }
 
-    fn change(&mut self, change: &ReplicaChange) {
-        let add: Vec<Server> = change.add.iter().map(|s| self.intern(s)).collect();
+    fn apply_replica_change(&mut self, change: &ReplicaChange) {
+        let add: Vec<ServerId> = change.add.iter().map(|s| self.intern(s)).collect();
         let Some(record) = self.blobs.get_mut(&change.blob) else {
             return;
         };
         let replicas = &mut record.replicas;
         let before = replicas.len();
         replicas.retain(|server| !change.remove.contains(server));
-        let kept = replicas.len();
+        let retained = replicas.len();
         replicas.reserve_exact(add.len());
         replicas.extend(add);
         replicas.sort_unstable();
         replicas.dedup();
         // Removing and re-adding a server counts as a change, so that the planner rechecks the
         // blob.
-        if kept < before || kept < replicas.len() {
+        if retained < before || retained < replicas.len() {
             self.record_change(change.blob);
         }
     }
@@ -444,7 +444,7 @@ impl Catalog {
         self.recent_changes.push_back(blob);
     }
 
-    fn intern(&mut self, server: &Server) -> Server {
+    fn intern(&mut self, server: &ServerId) -> ServerId {
         if let Some(known) = self.servers.get(server) {
             return known.clone();
         }

@@ -42,7 +42,7 @@ mod transfers;
 pub mod upload;
 
 pub use self::catalog::{Catalog, VersionRecord};
-pub use self::local_replicas::{FetchReport, LocalCopies};
+pub use self::local_replicas::{FetchReport, LocalReplicas};
 pub use self::pending_uploads::PendingUploads;
 pub use self::placement::{Candidates, Ring};
 pub use self::planner::Planner;

@@ -15,9 +15,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
-use dlc_protocol::sdfs::Located;
-use dlc_protocol::types::{BlobId, Server};
+use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::types::{BlobId, ServerId};
 
 use crate::catalog::Catalog;
 
@@ -41,13 +41,13 @@ pub struct FetchReport {
 
 /// The replicas on one node's disk, reconciled with the catalog.
 #[derive(Clone, Debug)]
-pub struct LocalCopies {
-    me: Server,
+pub struct LocalReplicas {
+    me: ServerId,
     held: BTreeSet<BlobId>,
     /// The subset of `held` that the catalog does not list.
-    unlisted: BTreeSet<BlobId>,
+    orphaned: BTreeSet<BlobId>,
     /// The id of the latest release request, and its blobs that have not been pulled since.
-    last_question: (u64, BTreeSet<BlobId>),
+    release_request: (u64, BTreeSet<BlobId>),
     /// Fetches in progress, and whether each blob must be deleted on arrival.
     in_flight: BTreeMap<BlobId, bool>,
     /// Replicas that the driver is deleting. They must not be fetched again until it has finished.
@@ -60,15 +60,15 @@ pub struct LocalCopies {
     cursor: Option<BlobId>,
 }
 
-impl LocalCopies {
+impl LocalReplicas {
     /// Creates the state for server `me`, which found complete replicas of `held` on its disk.
-    pub fn new(me: Server, held: Vec<BlobId>) -> LocalCopies {
+    pub fn new(me: ServerId, held: Vec<BlobId>) -> LocalReplicas {
         let held: BTreeSet<BlobId> = held.into_iter().collect();
-        LocalCopies {
+        LocalReplicas {
             me,
-            unlisted: held.clone(),
+            orphaned: held.clone(),
             held,
-            last_question: (0, BTreeSet::new()),
+            release_request: (0, BTreeSet::new()),
             in_flight: BTreeMap::new(),
             removing: BTreeSet::new(),
             lost: BTreeSet::new(),
@@ -94,9 +94,9 @@ impl LocalCopies {
 
     /// Records that a complete replica of `blob` has been fsynced to this disk.
     pub fn handle_stored(&mut self, blob: BlobId) {
-        self.last_question.1.remove(&blob);
+        self.release_request.1.remove(&blob);
         if self.held.insert(blob) && !self.lost.remove(&blob) {
-            self.unlisted.insert(blob);
+            self.orphaned.insert(blob);
         }
     }
 
@@ -105,9 +105,9 @@ impl LocalCopies {
     /// Returns the replicas of deleted files. They no longer count as held, and the driver must
     /// delete them.
     #[must_use]
-    pub fn sweep(&mut self, catalog: &Catalog) -> Vec<BlobId> {
+    pub fn reconcile(&mut self, catalog: &Catalog) -> Vec<BlobId> {
         let changed = catalog.changed_since(self.revision);
-        let changed: BTreeSet<BlobId> = match changed.filter(|_| !failpoints::is(Bug::SweptInHaste))
+        let changed: BTreeSet<BlobId> = match changed.filter(|_| !failpoints::is_active(Failpoint::PrematureSweep))
         {
             Some(changed) => changed.collect(),
             None => {
@@ -117,7 +117,7 @@ impl LocalCopies {
             }
         };
         self.revision = catalog.revision();
-        let deleted = changed.into_iter().filter(|blob| self.check_copy(*blob, catalog));
+        let deleted = changed.into_iter().filter(|blob| self.reconcile_blob(*blob, catalog));
         deleted.collect()
     }
 
@@ -126,8 +126,8 @@ impl LocalCopies {
     /// After `rebuild` the new catalog may lack files, so every replica that it does not list is
     /// treated as an orphan and left to the leader.
     pub fn handle_restored(&mut self) {
-        self.unlisted = self.held.clone();
-        self.last_question.1.clear();
+        self.orphaned = self.held.clone();
+        self.release_request.1.clear();
         self.lost.clear();
         self.revision = 0;
     }
@@ -136,19 +136,19 @@ impl LocalCopies {
     ///
     /// If a blob is already on this disk, the driver only verifies its digest.
     #[must_use]
-    pub fn handle_pull(&mut self, mut blobs: Vec<Located>) -> Vec<Located> {
+    pub fn handle_pull(&mut self, mut blobs: Vec<LocatedBlob>) -> Vec<LocatedBlob> {
         blobs.retain(|located| {
             let blob = located.blob.id;
-            self.last_question.1.remove(&blob);
+            self.release_request.1.remove(&blob);
             // If the local catalog lists the replica but the leader's does not, one of them lags.
             // Do not acknowledge the replica until they agree.
-            let is_listed = self.holds(&blob) && !self.unlisted.contains(&blob);
+            let is_listed = self.holds(&blob) && !self.orphaned.contains(&blob);
             let is_busy = self.in_flight.contains_key(&blob) || self.removing.contains(&blob);
-            let is_taken = !is_listed && !is_busy && self.in_flight.len() < FETCHES_MAX;
-            if is_taken {
+            let is_accepted = !is_listed && !is_busy && self.in_flight.len() < FETCHES_MAX;
+            if is_accepted {
                 self.in_flight.insert(blob, false);
             }
-            is_taken
+            is_accepted
         });
         blobs
     }
@@ -157,16 +157,16 @@ impl LocalCopies {
     #[must_use]
     pub fn handle_fetched(&mut self, results: Vec<(BlobId, bool)>) -> FetchReport {
         let mut report = FetchReport::default();
-        for (blob, done) in results {
+        for (blob, is_on_disk) in results {
             let Some(is_unwanted) = self.in_flight.remove(&blob) else {
                 continue;
             };
-            if done && !is_unwanted {
+            if is_on_disk && !is_unwanted {
                 self.handle_stored(blob);
                 report.stored.push(blob);
                 continue;
             }
-            if done {
+            if is_on_disk {
                 self.removing.insert(blob);
                 report.unwanted.push(blob);
             }
@@ -181,7 +181,7 @@ impl LocalCopies {
     pub fn handle_corrupt(&mut self, blob: BlobId) -> bool {
         self.in_flight.entry(blob).and_modify(|is_unwanted| *is_unwanted = true);
         let was_held = self.held.remove(&blob);
-        if was_held && !self.unlisted.remove(&blob) {
+        if was_held && !self.orphaned.remove(&blob) {
             self.lost.insert(blob);
         }
         was_held
@@ -190,40 +190,40 @@ impl LocalCopies {
     /// Returns up to [`MISSING_MAX`] listed replicas that are neither on disk nor being fetched.
     /// Successive calls cycle through all of them.
     #[must_use]
-    pub fn missing(&mut self) -> Vec<BlobId> {
-        let absent = round(&self.lost, self.cursor).filter(|it| !self.in_flight.contains_key(it));
+    pub fn next_missing(&mut self) -> Vec<BlobId> {
+        let absent = cycle_after(&self.lost, self.cursor).filter(|it| !self.in_flight.contains_key(it));
         let missing: Vec<BlobId> = absent.take(MISSING_MAX).collect();
         self.cursor = missing.last().copied();
         missing
     }
 
     /// Returns whether this disk has orphaned replicas, either surplus or from uncommitted uploads.
-    pub fn has_unlisted(&self) -> bool {
-        !self.unlisted.is_empty()
+    pub fn has_orphans(&self) -> bool {
+        !self.orphaned.is_empty()
     }
 
     /// Starts a release request, and returns up to [`MISSING_MAX`] orphaned replicas to include.
     ///
-    /// `request_id` must not have been used before. Successive calls cycle through all orphans.
+    /// `next_request_id` must not have been used before. Successive calls cycle through all orphans.
     #[must_use]
-    pub fn ask_of_unlisted(&mut self, question: u64) -> Vec<BlobId> {
-        let last = self.last_question.1.last().copied();
-        let blobs: Vec<BlobId> = round(&self.unlisted, last).take(MISSING_MAX).collect();
-        self.last_question = (question, blobs.iter().copied().collect());
+    pub fn begin_release_request(&mut self, request_id: u64) -> Vec<BlobId> {
+        let last = self.release_request.1.last().copied();
+        let blobs: Vec<BlobId> = cycle_after(&self.orphaned, last).take(MISSING_MAX).collect();
+        self.release_request = (request_id, blobs.iter().copied().collect());
         blobs
     }
 
     /// Handles the leader's reply to a release request, and returns the replicas that the driver
     /// must delete. Replies to earlier requests are ignored.
     #[must_use]
-    pub fn handle_release(&mut self, question: u64, blobs: &[BlobId]) -> Vec<BlobId> {
-        if question != self.last_question.0 {
+    pub fn handle_release(&mut self, request_id: u64, blobs: &[BlobId]) -> Vec<BlobId> {
+        if request_id != self.release_request.0 {
             return Vec::new();
         }
-        let goes =
-            |blob: &BlobId| self.last_question.1.contains(blob) && self.unlisted.contains(blob);
-        let released: Vec<BlobId> = blobs.iter().copied().filter(goes).collect();
-        released.iter().for_each(|blob| self.forget(blob));
+        let is_releasable =
+            |blob: &BlobId| self.release_request.1.contains(blob) && self.orphaned.contains(blob);
+        let released: Vec<BlobId> = blobs.iter().copied().filter(is_releasable).collect();
+        released.iter().for_each(|blob| self.mark_removing(blob));
         released
     }
 
@@ -234,19 +234,19 @@ impl LocalCopies {
     /// Panics if the sets disagree with each other or with `catalog`.
     pub fn check_invariants(&self, catalog: &Catalog) {
         assert!(self.in_flight.len() <= FETCHES_MAX);
-        assert!(self.unlisted.is_subset(&self.held));
+        assert!(self.orphaned.is_subset(&self.held));
         for blob in &self.held {
-            let is_listed = catalog.lists(blob, &self.me);
-            assert_eq!(is_listed, !self.unlisted.contains(blob), "{blob}");
+            let is_listed = catalog.lists_replica(blob, &self.me);
+            assert_eq!(is_listed, !self.orphaned.contains(blob), "{blob}");
         }
         let listed = catalog.held_by(&self.me).map(|record| record.blob.id);
         let lost: BTreeSet<BlobId> = listed.filter(|blob| !self.holds(blob)).collect();
         assert_eq!(lost, self.lost);
     }
 
-    fn forget(&mut self, blob: &BlobId) {
+    fn mark_removing(&mut self, blob: &BlobId) {
         self.held.remove(blob);
-        self.unlisted.remove(blob);
+        self.orphaned.remove(blob);
         self.removing.insert(*blob);
         self.in_flight.entry(*blob).and_modify(|is_unwanted| *is_unwanted = true);
     }
@@ -260,16 +260,16 @@ impl LocalCopies {
 
     /// Reconciles one blob with the catalog. Returns `true` if its file was deleted, in which case
     /// the replica no longer counts as held.
-    fn check_copy(&mut self, blob: BlobId, catalog: &Catalog) -> bool {
-        let is_listed = catalog.lists(&blob, &self.me);
-        let was_listed = !self.unlisted.contains(&blob) || failpoints::is(Bug::SweptInHaste);
+    fn reconcile_blob(&mut self, blob: BlobId, catalog: &Catalog) -> bool {
+        let is_listed = catalog.lists_replica(&blob, &self.me);
+        let was_listed = !self.orphaned.contains(&blob) || failpoints::is_active(Failpoint::PrematureSweep);
         if self.holds(&blob) && was_listed && catalog.record(&blob).is_none() {
-            self.forget(&blob);
+            self.mark_removing(&blob);
             return true;
         }
         match (self.holds(&blob), is_listed) {
-            (true, true) => self.unlisted.remove(&blob),
-            (true, false) => self.unlisted.insert(blob),
+            (true, true) => self.orphaned.remove(&blob),
+            (true, false) => self.orphaned.insert(blob),
             (false, true) => self.lost.insert(blob),
             (false, false) => self.lost.remove(&blob),
         };
@@ -278,7 +278,7 @@ impl LocalCopies {
 }
 
 /// Iterates once over all of `blobs`, starting after `last` and wrapping around.
-fn round(blobs: &BTreeSet<BlobId>, last: Option<BlobId>) -> impl Iterator<Item = BlobId> {
+fn cycle_after(blobs: &BTreeSet<BlobId>, last: Option<BlobId>) -> impl Iterator<Item = BlobId> {
     let before = blobs.iter().take_while(move |blob| Some(**blob) <= last);
     blobs.iter().skip(before.clone().count()).chain(before).copied()
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use dlc_protocol::client::{PUT_FILES_MAX, Placement, Refusal};
 use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::types::{BlobId, FileName, Member, Server, Term, Time, View, WallTime};
+use dlc_protocol::types::{BlobId, FileName, Member, ServerId, Term, Time, View, WallTime};
 
 use crate::placement::{Candidates, Ring};
 use crate::upload::too_many_files;
@@ -19,17 +19,17 @@ use crate::upload::too_many_files;
 /// Maximum number of pending uploads. Further ones are refused as `Busy`.
 pub const PENDING_MAX: usize = 200_000;
 /// Time after which an upload is abandoned. Usually the client's node reports a disconnect sooner.
-pub const UPLOAD_MAX: Duration = Duration::from_secs(24 * 3600);
+pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// How long a member that failed to store an upload is selected last. It may be unreachable for
 /// clients, or have a slow disk.
-const MISSED_TIME: Duration = Duration::from_secs(10);
+const FAILED_TARGET_PENALTY: Duration = Duration::from_secs(10);
 
 /// Number of extra targets, used if another target fails.
 const SPARES: usize = 1;
 
 /// Identifies a `PutBegin` request by the forwarding node and that node's token.
-pub type BeginId = (Server, u64);
+pub type BeginId = (ServerId, u64);
 
 #[derive(Clone, Debug)]
 struct PendingUpload {
@@ -40,8 +40,8 @@ struct PendingUpload {
     /// gone.
     joined: WallTime,
     /// The first `replica_count` targets should store the file. The others are spares.
-    targets: Vec<Server>,
-    copies: usize,
+    targets: Vec<ServerId>,
+    replica_count: usize,
     expires: Time,
     /// Whether the client has sent all data and requested the commit.
     committing: bool,
@@ -54,10 +54,10 @@ pub struct PendingUploads {
     counter: u64,
     pending: BTreeMap<BlobId, PendingUpload>,
     /// Targets that failed to store an upload, and when their [`FAILED_TARGET_PENALTY`] ends.
-    missed: BTreeMap<Server, Time>,
+    failed_targets: BTreeMap<ServerId, Time>,
     /// Cached replies that make `PutBegin` idempotent. A reply is evicted when one of its uploads
     /// ends, because by then the client has received it or is gone.
-    begun: BTreeMap<BeginId, Vec<Placement>>,
+    cached_replies: BTreeMap<BeginId, Vec<Placement>>,
     /// No upload expires before this.
     next_expiry: Option<Time>,
 }
@@ -80,14 +80,14 @@ impl PendingUploads {
     }
 
     /// Returns whether the upload of `blob` is pending.
-    pub fn has(&self, blob: &BlobId) -> bool {
+    pub fn contains(&self, blob: &BlobId) -> bool {
         self.pending.contains_key(blob)
     }
 
     /// Iterates over the members that recently failed to store an upload, according to clients.
     /// They should be selected last.
-    pub fn missed(&self) -> impl Iterator<Item = &Server> {
-        self.missed.keys()
+    pub fn failed_targets(&self) -> impl Iterator<Item = &ServerId> {
+        self.failed_targets.keys()
     }
 
     /// Begins an upload for each of `names`, and returns its blob id and targets.
@@ -108,64 +108,64 @@ impl PendingUploads {
         &mut self,
         now: Time,
         names: Vec<FileName>,
-        failed: Vec<Server>,
+        failed: Vec<ServerId>,
         begin_id: &BeginId,
         members: &Candidates,
     ) -> Result<Vec<Placement>, Refusal> {
-        if let Some(placements) = self.begun.get(begin_id) {
+        if let Some(placements) = self.cached_replies.get(begin_id) {
             return Ok(placements.clone());
         }
         if names.len() > PUT_FILES_MAX {
             return Err(too_many_files());
         }
-        let member = members.view.server(&begin_id.0).ok_or(Refusal::Busy)?;
+        let member = members.view.live_member(&begin_id.0).ok_or(Refusal::Busy)?;
         if self.pending.len() + names.len() > PENDING_MAX {
             return Err(Refusal::Busy);
         }
-        if members.open().count() < members.half() {
+        if members.accepting().count() < members.write_quorum() {
             let all = members.view.members.values();
-            let closed = all.filter(|it| !members.is_open(&it.server()));
-            let closed: Vec<&str> = closed.map(|it| it.node.as_str()).collect();
+            let unavailable = all.filter(|it| !members.accepts_replicas(&it.server_id()));
+            let unavailable: Vec<&str> = unavailable.map(|it| it.node.as_str()).collect();
             return Err(Refusal::Failed(format!(
                 "fewer than half of the nodes can store files (full, stalled or unreachable: {}). \
                  Run `list_mem` for details, then fix these nodes or add one",
-                closed.join(", ")
+                unavailable.join(", ")
             )));
         }
-        self.miss(now, failed.into_iter().filter(|it| members.view.server(it).is_some()));
-        let last = self.missed.keys().cloned().collect();
-        let ring = Ring::new(members.view, &last);
+        self.penalize(now, failed.into_iter().filter(|it| members.view.live_member(it).is_some()));
+        let deprioritized = self.failed_targets.keys().cloned().collect();
+        let ring = Ring::new(members.view, &deprioritized);
         // A client reaches its own node without crossing that node's slow link.
-        let is_near = |server: &Server| *server == begin_id.0 && member.condition.is_slow;
+        let is_local = |server: &ServerId| *server == begin_id.0 && member.health.is_slow;
         let is_target =
-            |it: &Server| members.is_open(it) && (!members.is_avoided(it) || is_near(it));
+            |it: &ServerId| members.accepts_replicas(it) && (!members.is_avoided(it) || is_local(it));
         let mut placements = Vec::with_capacity(names.len());
         for name in names {
             let blob = BlobId { term: self.term, counter: self.counter };
             self.counter += 1;
-            let is_open = |server: &Server| is_target(server).then_some(false);
-            let targets = ring.targets(name.as_str(), [], is_open, name.replicas() + SPARES);
+            let preference = |server: &ServerId| is_target(server).then_some(false);
+            let targets = ring.select_targets(name.as_str(), [], preference, name.replication_factor() + SPARES);
             let mut targets: Vec<Member> = targets.into_iter().cloned().collect();
-            let copies = name.replicas().min(targets.len());
+            let replica_count = name.replication_factor().min(targets.len());
             // The client sends to the first target of the chain, so put its own node first.
-            targets[..copies].sort_by_key(|target| target.server() != begin_id.0);
+            targets[..replica_count].sort_by_key(|target| target.server_id() != begin_id.0);
             let pending = PendingUpload {
                 name,
                 begun_by: begin_id.clone(),
                 joined: member.joined,
-                targets: targets.iter().map(Member::server).collect(),
-                copies,
-                expires: now + UPLOAD_MAX,
+                targets: targets.iter().map(Member::server_id).collect(),
+                replica_count,
+                expires: now + UPLOAD_TIMEOUT,
                 committing: false,
             };
             self.pending.insert(blob, pending);
-            let copies = copies as u8;
-            placements.push(Placement { blob, targets, copies });
+            let replica_count = replica_count as u8;
+            placements.push(Placement { blob, targets, replicas: replica_count });
         }
         if !placements.is_empty() {
-            self.begun.insert(begin_id.clone(), placements.clone());
+            self.cached_replies.insert(begin_id.clone(), placements.clone());
         }
-        self.next_expiry.get_or_insert(now + UPLOAD_MAX);
+        self.next_expiry.get_or_insert(now + UPLOAD_TIMEOUT);
         Ok(placements)
     }
 
@@ -187,40 +187,40 @@ impl PendingUploads {
         if !files.iter().all(is_known) {
             return Err(Refusal::UnknownUpload);
         }
-        let mut missed = BTreeSet::new();
+        let mut failed_targets = BTreeSet::new();
         for file in files {
             if let Some(upload) = self.pending.get_mut(&file.blob.id) {
                 upload.committing = true;
-                let targets = upload.targets[..upload.copies].iter();
-                missed.extend(targets.filter(|it| !file.replicas.contains(it)).cloned());
+                let targets = upload.targets[..upload.replica_count].iter();
+                failed_targets.extend(targets.filter(|it| !file.replicas.contains(it)).cloned());
             }
         }
-        self.miss(now, missed);
+        self.penalize(now, failed_targets);
         Ok(())
     }
 
     /// Records that `servers` failed to store an upload.
-    fn miss(&mut self, now: Time, servers: impl IntoIterator<Item = Server>) {
-        self.missed.retain(|_, until| *until > now);
-        self.missed.extend(servers.into_iter().map(|it| (it, now + MISSED_TIME)));
+    fn penalize(&mut self, now: Time, servers: impl IntoIterator<Item = ServerId>) {
+        self.failed_targets.retain(|_, until| *until > now);
+        self.failed_targets.extend(servers.into_iter().map(|it| (it, now + FAILED_TARGET_PENALTY)));
     }
 
     /// Abandons the uploads whose forwarding node is no longer in `view` or has restarted.
     pub fn handle_view(&mut self, view: &View) {
-        self.abandon(|it| view.server(&it.begun_by.0).is_none_or(|node| node.joined != it.joined));
+        self.abandon(|it| view.live_member(&it.begun_by.0).is_none_or(|node| node.joined != it.joined));
     }
 
     /// Removes uploads that were committed or refused.
-    pub fn finished(&mut self, blobs: &[BlobId]) {
+    pub fn finish(&mut self, blobs: &[BlobId]) {
         for upload in blobs.iter().filter_map(|blob| self.pending.remove(blob)) {
-            self.begun.remove(&upload.begun_by);
+            self.cached_replies.remove(&upload.begun_by);
         }
     }
 
     /// Aborts uploads at the client's request, except those that are being committed.
     pub fn abort(&mut self, blobs: &[BlobId]) {
         let is_idle = |blob: &BlobId| self.pending.get(blob).is_some_and(|it| !it.committing);
-        self.finished(&blobs.iter().copied().filter(is_idle).collect::<Vec<_>>());
+        self.finish(&blobs.iter().copied().filter(is_idle).collect::<Vec<_>>());
     }
 
     /// Abandons the uploads that have taken longer than [`UPLOAD_TIMEOUT`].
@@ -239,7 +239,7 @@ impl PendingUploads {
 
     fn abandon(&mut self, is_gone: impl Fn(&PendingUpload) -> bool) {
         for (_, upload) in self.pending.extract_if(.., |_, it| !it.committing && is_gone(it)) {
-            self.begun.remove(&upload.begun_by);
+            self.cached_replies.remove(&upload.begun_by);
         }
     }
 }

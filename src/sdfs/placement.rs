@@ -9,44 +9,44 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use dlc_protocol::types::{DiskState, Member, MemberState, Server, View, ring_position};
+use dlc_protocol::types::{DiskState, Member, MemberState, ServerId, View, ring_position};
 
 /// The members that are candidates for new replicas.
 pub struct Candidates<'a> {
     /// The live members.
     pub view: &'a View,
     /// Members that the coordinator cannot reach.
-    pub unreachable: &'a BTreeSet<Server>,
+    pub unreachable: &'a BTreeSet<ServerId>,
 }
 
 impl<'a> Candidates<'a> {
     /// Combines a membership view with the coordinator's set of unreachable members.
-    pub fn new(view: &'a View, unreachable: &'a BTreeSet<Server>) -> Candidates<'a> {
+    pub fn new(view: &'a View, unreachable: &'a BTreeSet<ServerId>) -> Candidates<'a> {
         Candidates { view, unreachable }
     }
 
     /// Returns half of the members, rounded up. Writes require that many, so that a file never
     /// depends on the last healthy disk.
-    pub fn half(&self) -> usize {
+    pub fn write_quorum(&self) -> usize {
         self.view.members.len().div_ceil(2)
     }
 
     /// Returns whether `server` is live, is reachable, and has a disk that accepts replicas.
-    pub fn is_open(&self, server: &Server) -> bool {
-        let disk = self.view.server(server).map(|it| it.condition.disk);
+    pub fn accepts_replicas(&self, server: &ServerId) -> bool {
+        let disk = self.view.live_member(server).map(|it| it.health.disk);
         matches!(disk, Some(DiskState::Ok | DiskState::Failing))
             && !self.unreachable.contains(server)
     }
 
     /// Returns whether placement should avoid `server`. See [`View::avoids`].
-    pub fn is_avoided(&self, server: &Server) -> bool {
-        self.view.server(server).is_some_and(|it| self.view.avoids(it))
+    pub fn is_avoided(&self, server: &ServerId) -> bool {
+        self.view.live_member(server).is_some_and(|it| self.view.should_avoid(it))
     }
 
     /// Iterates over the members that accept replicas.
-    pub fn open(&self) -> impl Iterator<Item = Server> {
-        let members = self.view.members.values().map(Member::server);
-        members.filter(|server| self.is_open(server))
+    pub fn accepting(&self) -> impl Iterator<Item = ServerId> {
+        let members = self.view.members.values().map(Member::server_id);
+        members.filter(|server| self.accepts_replicas(server))
     }
 }
 
@@ -56,25 +56,25 @@ pub struct Ring<'a> {
     view: &'a View,
     members: Vec<(u64, &'a Member)>,
     /// Members that are selected last, like suspects and members that do not keep their replicas.
-    last: &'a BTreeSet<Server>,
+    deprioritized: &'a BTreeSet<ServerId>,
     /// The machines of the members that are not deprioritized.
     pub machines: BTreeSet<IpAddr>,
 }
 
 impl<'a> Ring<'a> {
     /// Builds the ring of all members of `view`. Those in `deprioritized` are selected last.
-    pub fn new(view: &'a View, last: &'a BTreeSet<Server>) -> Ring<'a> {
-        let place = |member: &'a Member| (ring_position(member.node.as_str()), member);
-        let mut members: Vec<_> = view.members.values().map(place).collect();
+    pub fn new(view: &'a View, deprioritized: &'a BTreeSet<ServerId>) -> Ring<'a> {
+        let with_position = |member: &'a Member| (ring_position(member.node.as_str()), member);
+        let mut members: Vec<_> = view.members.values().map(with_position).collect();
         members.sort_by_key(|it| it.0);
-        let mut ring = Ring { view, members, last, machines: BTreeSet::new() };
-        let open = view.members.values().filter(|member| !ring.comes_last(member));
-        ring.machines = open.map(Member::machine).collect();
+        let mut ring = Ring { view, members, deprioritized, machines: BTreeSet::new() };
+        let preferred = view.members.values().filter(|member| !ring.is_deprioritized(member));
+        ring.machines = preferred.map(Member::machine).collect();
         ring
     }
 
     /// Walks once around the ring, starting at the position of `name`.
-    pub fn after<'b>(&'b self, name: &str) -> impl Iterator<Item = &'a Member> + use<'a, 'b> {
+    pub fn walk_from<'b>(&'b self, name: &str) -> impl Iterator<Item = &'a Member> + use<'a, 'b> {
         let position = ring_position(name);
         let start = self.members.partition_point(|entry| entry.0 < position);
         let (before, after) = self.members.split_at(start);
@@ -87,20 +87,20 @@ impl<'a> Ring<'a> {
     /// resort. Suspects, avoided members and members that do not keep their replicas are also
     /// selected only if no other is left. Among equals, the machine with the fewest replicas wins,
     /// counting those on `holders`, and then ring order.
-    pub fn targets<'b>(
+    pub fn select_targets<'b>(
         &self,
         name: &str,
-        holders: impl IntoIterator<Item = &'b Server>,
-        is_last: impl Fn(&Server) -> Option<bool>,
+        holders: impl IntoIterator<Item = &'b ServerId>,
+        is_last: impl Fn(&ServerId) -> Option<bool>,
         count: usize,
     ) -> Vec<&'a Member> {
         let mut used = self.machines_of(holders);
-        let allowed = self.after(name).filter_map(|it| Some((is_last(&it.server())?, it)));
-        let mut left: Vec<(bool, &Member)> = allowed.collect();
+        let allowed = self.walk_from(name).filter_map(|it| Some((is_last(&it.server_id())?, it)));
+        let mut remaining: Vec<(bool, &Member)> = allowed.collect();
         let next = || {
-            let crowd = |member: &Member| used.iter().filter(|it| **it == member.machine()).count();
-            let rank = |(is_last, it): (bool, &Member)| (is_last, self.comes_last(it), crowd(it));
-            let (_, best) = left.remove((0..left.len()).min_by_key(|it| rank(left[*it]))?);
+            let replicas_on_machine = |member: &Member| used.iter().filter(|it| **it == member.machine()).count();
+            let rank = |(is_last, it): (bool, &Member)| (is_last, self.is_deprioritized(it), replicas_on_machine(it));
+            let (_, best) = remaining.remove((0..remaining.len()).min_by_key(|it| rank(remaining[*it]))?);
             used.push(best.machine());
             Some(best)
         };
@@ -108,15 +108,15 @@ impl<'a> Ring<'a> {
     }
 
     /// Returns the machine of each of `servers` that is a live member.
-    pub fn machines_of<'b>(&self, servers: impl IntoIterator<Item = &'b Server>) -> Vec<IpAddr> {
-        let members = servers.into_iter().filter_map(|it| self.view.server(it));
+    pub fn machines_of<'b>(&self, servers: impl IntoIterator<Item = &'b ServerId>) -> Vec<IpAddr> {
+        let members = servers.into_iter().filter_map(|it| self.view.live_member(it));
         members.map(Member::machine).collect()
     }
 
-    fn comes_last(&self, member: &Member) -> bool {
+    fn is_deprioritized(&self, member: &Member) -> bool {
         member.state == MemberState::Suspect
-            || !member.keeps_copies()
-            || self.view.avoids(member)
-            || (!self.last.is_empty() && self.last.contains(&member.server()))
+            || !member.retains_replicas()
+            || self.view.should_avoid(member)
+            || (!self.deprioritized.is_empty() && self.deprioritized.contains(&member.server_id()))
     }
 }

@@ -17,139 +17,139 @@ use std::time::Duration;
 
 use dlc_protocol::client::Refusal;
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
-use dlc_protocol::sdfs::{Located, ReplicaChange, UploadedFile};
+use dlc_protocol::failpoints::Failpoint;
+use dlc_protocol::sdfs::{LocatedBlob, ReplicaChange, UploadedFile};
 use dlc_protocol::types::{
-    Blob, BlobId, Condition, DiskState, Member, RecentRate, Server, Time, View,
+    Blob, BlobId, Health, DiskState, Member, SlidingWindowRate, ServerId, Time, View,
 };
 
 use crate::catalog::{Catalog, VersionRecord};
 use crate::placement::{Candidates, Ring};
-use crate::transfers::{Asked, State};
+use crate::transfers::{TransferTable, TransferState};
 
 /// Maximum number of blobs in flight to one member for repair.
 pub const TARGET_BLOBS_MAX: usize = 64;
 /// Maximum number of bytes in flight to one member for repair. A larger blob is pulled alone.
 pub const TARGET_BYTES_MAX: u64 = 64 << 20;
 /// Maximum numbers of blobs checked and dequeued per call to `plan`, which bound its latency.
-const CHECKED_MAX: usize = 1_000;
-const QUEUED_MAX: usize = 512;
+const CHECKS_PER_PLAN_MAX: usize = 1_000;
+const DEQUEUES_PER_PLAN_MAX: usize = 512;
 /// Base timeout of a pull, extended by the time that the member's in-flight bytes take at
 /// [`BYTES_PER_SECOND_MIN`]. By then the leader has detected a dead or unreachable member, or a
 /// stalled disk.
-const ORDER_TIME: Duration = Duration::from_secs(7);
+const PULL_TIMEOUT: Duration = Duration::from_secs(7);
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// A progress report keeps a member's pulls from timing out for this long. Reports are infrequent
 /// on a slow link.
-const PROGRESS_TIME: Duration = Duration::from_secs(15);
+const PROGRESS_REPORT_TTL: Duration = Duration::from_secs(15);
 /// Retransmission interval of pull commands for new files. A command or its reply may be lost.
-const REPEAT: Duration = Duration::from_secs(1);
+const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a member whose pull timed out is selected last, and how long a last replica that was
 /// reported missing is not used. That replica stays listed, because the report may be stale.
-const DOUBT_TIME: Duration = Duration::from_secs(30);
+const DISTRUST_PERIOD: Duration = Duration::from_secs(30);
 /// Maximum exponent of the exponential backoff after a failed pull, which starts at one second.
-const DOUBLINGS_MAX: u32 = 6;
+const BACKOFF_EXPONENT_MAX: u32 = 6;
 
 /// The blobs that each member must pull.
-pub type Orders = BTreeMap<Server, Vec<Located>>;
+pub type PullCommands = BTreeMap<ServerId, Vec<LocatedBlob>>;
 
 /// The files of one commit while they are being replicated.
 #[derive(Clone, Debug)]
 pub struct NewFiles {
     blobs: Vec<Blob>,
-    repeat_at: Time,
+    resend_at: Time,
     /// The view number and [`Planner::new_blob_revision`] at the last check.
-    checked: Option<(u64, u64)>,
+    last_check: Option<(u64, u64)>,
 }
 
 impl NewFiles {
     /// Returns when to call [`Planner::advance`] next.
     pub fn poll_timeout(&self) -> Time {
-        self.checked.map_or(Time(0), |_| self.repeat_at)
+        self.last_check.map_or(Time(0), |_| self.resend_at)
     }
 }
 
 /// Plans the replication of new files and the repair of committed ones.
 #[derive(Clone, Debug, Default)]
 pub struct Planner {
-    asked: Asked,
+    transfers: TransferTable,
     /// The blobs of all [`NewFiles`].
-    new: BTreeSet<BlobId>,
+    new_blobs: BTreeSet<BlobId>,
     /// Incremented whenever the transfer state of one of them changes.
-    news: u64,
+    new_blob_revision: u64,
     /// The view number at the last plan.
-    view: u64,
+    view_number: u64,
     /// The health and reachability of each member at the last plan.
-    members: BTreeMap<Server, (Condition, bool)>,
+    members: BTreeMap<ServerId, (Health, bool)>,
     /// The catalog revision at the last plan. `None` forces a full scan.
-    revision: Option<u64>,
+    catalog_revision: Option<u64>,
     /// Committed blobs to recheck, in addition to all blobs from `scan_cursor` on.
     unchecked: BTreeSet<BlobId>,
-    sweep: Option<BlobId>,
+    scan_cursor: Option<BlobId>,
     /// Under-replicated blobs, ordered by their replica count when they were checked.
     queue: BTreeSet<(usize, BlobId)>,
     /// Whether it may be possible to issue a pull for a queued blob.
-    may_order: bool,
+    may_pull: bool,
     /// Until when each member counts as making progress.
-    copying: BTreeMap<Server, Time>,
+    progress_until: BTreeMap<ServerId, Time>,
     /// Until when each member is selected last because a pull timed out.
-    late: BTreeMap<Server, Time>,
+    timed_out: BTreeMap<ServerId, Time>,
     /// Members with a failing disk, and the newest blob when the failure began. They receive no
     /// newer blobs.
-    failing: BTreeMap<Server, Option<BlobId>>,
+    failing: BTreeMap<ServerId, Option<BlobId>>,
     /// Throughput of completed repairs, in bytes.
-    copied: RecentRate,
+    repair_throughput: SlidingWindowRate,
 }
 
 impl Planner {
     /// Returns the recent repair throughput in bytes per second.
-    pub fn rate(&self, now: Time) -> u64 {
-        self.copied.rate(self.copied.began(), now.millis()) as u64
+    pub fn repair_rate(&self, now: Time) -> u64 {
+        self.repair_throughput.rate(self.repair_throughput.oldest_bucket(), now.millis()) as u64
     }
 
     /// Returns when to call [`Planner::handle_timeout`] and [`Planner::plan`] next.
     ///
     /// `is_settled` means that all proposed changes have been applied, which planning requires.
     pub fn poll_timeout(&self, is_settled: bool) -> Option<Time> {
-        let has_work = self.may_order || self.sweep.is_some() || !self.unchecked.is_empty();
-        (is_settled && has_work).then_some(Time(0)).or(self.asked.next().map(|it| it.0))
+        let has_work = self.may_pull || self.scan_cursor.is_some() || !self.unchecked.is_empty();
+        (is_settled && has_work).then_some(Time(0)).or(self.transfers.next_deadline().map(|it| it.0))
     }
 
     /// Handles a progress report: `from` is still receiving replica data.
-    pub fn handle_copying(&mut self, now: Time, from: Server) {
-        self.copying.insert(from, now + PROGRESS_TIME);
+    pub fn handle_progress(&mut self, now: Time, from: ServerId) {
+        self.progress_until.insert(from, now + PROGRESS_REPORT_TTL);
     }
 
     /// Expires pulls, backoffs and reports of lost replicas whose deadlines have passed.
     pub fn handle_timeout(&mut self, now: Time) {
-        self.copying.retain(|_, until| *until > now);
-        while let Some((_, blob, server)) = self.asked.next().filter(|it| it.0 <= now).cloned() {
-            let state = self.asked.state(blob, &server);
-            if let Some(State::Ordered(_)) = state {
-                if let Some(until) = self.copying.get(&server) {
-                    self.asked.set(blob, &server, state, *until);
+        self.progress_until.retain(|_, until| *until > now);
+        while let Some((_, blob, server)) = self.transfers.next_deadline().filter(|it| it.0 <= now).cloned() {
+            let state = self.transfers.state(blob, &server);
+            if let Some(TransferState::Pulling(_)) = state {
+                if let Some(until) = self.progress_until.get(&server) {
+                    self.transfers.set(blob, &server, state, *until);
                     continue;
                 }
-                self.late.insert(server.clone(), now + DOUBT_TIME);
+                self.timed_out.insert(server.clone(), now + DISTRUST_PERIOD);
             }
-            self.set(
+            self.set_transfer(
                 blob,
                 &server,
-                (state != Some(State::Lost)).then_some(State::Tried),
+                (state != Some(TransferState::Lost)).then_some(TransferState::Deprioritized),
                 Time::MAX,
             );
         }
-        self.late.retain(|_, until| *until > now);
+        self.timed_out.retain(|_, until| *until > now);
     }
 
     /// Updates the transfer table, and schedules the blob for a check.
-    fn set(&mut self, blob: BlobId, server: &Server, state: Option<State>, until: Time) {
-        self.asked.set(blob, server, state, until);
-        if self.new.contains(&blob) {
-            self.news += 1;
+    fn set_transfer(&mut self, blob: BlobId, server: &ServerId, state: Option<TransferState>, deadline: Time) {
+        self.transfers.set(blob, server, state, deadline);
+        if self.new_blobs.contains(&blob) {
+            self.new_blob_revision += 1;
         } else {
             self.unchecked.insert(blob);
-            self.may_order = !self.queue.is_empty();
+            self.may_pull = !self.queue.is_empty();
         }
     }
 
@@ -159,21 +159,21 @@ impl Planner {
     /// is fresh, or if no other replica is readable.
     pub fn handle_stored(
         &mut self,
-        from: &Server,
+        from: &ServerId,
         blobs: &[BlobId],
         catalog: &Catalog,
         view: &View,
     ) {
         for &blob in blobs {
-            let is_ordered = matches!(self.asked.state(blob, from), Some(State::Ordered(_)));
-            let is_last = |record| self.readable(record, view).next().is_none();
-            if self.new.contains(&blob) {
+            let is_pulling = matches!(self.transfers.state(blob, from), Some(TransferState::Pulling(_)));
+            let is_last = |record| self.readable_holders(record, view).next().is_none();
+            if self.new_blobs.contains(&blob) {
                 // Members that could not reach any other holder may reach this one.
-                self.asked.forget(blob, |_, state| state == State::Failed);
-            } else if !is_ordered && !catalog.record(&blob).is_some_and(is_last) {
+                self.transfers.remove_if(blob, |_, state| state == TransferState::Failed);
+            } else if !is_pulling && !catalog.record(&blob).is_some_and(is_last) {
                 continue;
             }
-            self.set(blob, from, Some(State::Stored), Time::MAX);
+            self.set_transfer(blob, from, Some(TransferState::Stored), Time::MAX);
         }
     }
 
@@ -181,63 +181,63 @@ impl Planner {
     pub fn handle_missing(
         &mut self,
         now: Time,
-        from: &Server,
+        from: &ServerId,
         blobs: &[BlobId],
         catalog: &Catalog,
     ) {
         for &blob in blobs {
-            if self.new.contains(&blob) {
-                self.set(blob, from, Some(State::Failed), Time::MAX);
-            } else if catalog.lists(&blob, from) {
-                self.set(blob, from, Some(State::Lost), now + DOUBT_TIME);
-            } else if self.asked.coming(blob).any(|it| it == from) {
-                let pause = 1 << self.asked.failures(blob, from).min(DOUBLINGS_MAX);
-                self.set(blob, from, Some(State::Failed), now + Duration::from_secs(pause));
+            if self.new_blobs.contains(&blob) {
+                self.set_transfer(blob, from, Some(TransferState::Failed), Time::MAX);
+            } else if catalog.lists_replica(&blob, from) {
+                self.set_transfer(blob, from, Some(TransferState::Lost), now + DISTRUST_PERIOD);
+            } else if self.transfers.incoming(blob).any(|it| it == from) {
+                let backoff = 1 << self.transfers.failures(blob, from).min(BACKOFF_EXPONENT_MAX);
+                self.set_transfer(blob, from, Some(TransferState::Failed), now + Duration::from_secs(backoff));
             }
         }
     }
 
     /// Selects up to `count` `allowed` members in addition to `holders`. Members that failed before
     /// are selected last.
-    fn choose(
+    fn select_targets(
         &self,
         blob: &Blob,
-        holders: &[&Server],
+        holders: &[&ServerId],
         ring: &Ring,
-        allowed: impl Fn(&Server) -> bool,
+        allowed: impl Fn(&ServerId) -> bool,
         count: usize,
-    ) -> Vec<Server> {
-        let is_last = |server: &Server| match self.asked.state(blob.id, server) {
+    ) -> Vec<ServerId> {
+        let is_last = |server: &ServerId| match self.transfers.state(blob.id, server) {
             _ if !allowed(server) => None,
-            None => Some(self.late.contains_key(server)),
-            Some(state) => (state == State::Tried).then_some(true),
+            None => Some(self.timed_out.contains_key(server)),
+            Some(state) => (state == TransferState::Deprioritized).then_some(true),
         };
-        let chosen = ring.targets(blob.name.as_str(), holders.iter().copied(), is_last, count);
-        chosen.into_iter().map(Member::server).collect()
+        let chosen = ring.select_targets(blob.name.as_str(), holders.iter().copied(), is_last, count);
+        chosen.into_iter().map(Member::server_id).collect()
     }
 
     /// Issues a pull command. Its deadline allows for all bytes in flight to `server`.
-    fn order(&mut self, now: Time, server: Server, located: &Located, orders: &mut Orders) {
+    fn issue_pull(&mut self, now: Time, server: ServerId, located: &LocatedBlob, pulls: &mut PullCommands) {
         let Blob { id, bytes, .. } = located.blob;
-        let all = self.asked.load(&server).1 + bytes;
-        let until = now + ORDER_TIME + Duration::from_secs(all / BYTES_PER_SECOND_MIN);
-        self.asked.set(id, &server, Some(State::Ordered(bytes)), until);
-        orders.entry(server).or_default().push(located.clone());
+        let bytes_in_flight = self.transfers.load(&server).1 + bytes;
+        let deadline = now + PULL_TIMEOUT + Duration::from_secs(bytes_in_flight / BYTES_PER_SECOND_MIN);
+        self.transfers.set(id, &server, Some(TransferState::Pulling(bytes)), deadline);
+        pulls.entry(server).or_default().push(located.clone());
     }
 }
 
 /// Replication of new files.
 impl Planner {
     /// Starts tracking the files of a commit, which are already stored on the replicas they list.
-    pub fn add_new(&mut self, files: &[UploadedFile]) -> NewFiles {
+    pub fn add_new_files(&mut self, files: &[UploadedFile]) -> NewFiles {
         for UploadedFile { blob, replicas } in files {
-            self.new.insert(blob.id);
+            self.new_blobs.insert(blob.id);
             replicas
                 .iter()
-                .for_each(|it| self.asked.set(blob.id, it, Some(State::Stored), Time::MAX));
+                .for_each(|it| self.transfers.set(blob.id, it, Some(TransferState::Stored), Time::MAX));
         }
         let blobs = files.iter().map(|file| file.blob.clone()).collect();
-        NewFiles { blobs, repeat_at: Time(0), checked: None }
+        NewFiles { blobs, resend_at: Time(0), last_check: None }
     }
 
     /// Issues pull commands for the replicas that `files` still lack. Cheap if nothing has changed.
@@ -249,24 +249,24 @@ impl Planner {
         now: Time,
         files: &mut NewFiles,
         members: (&Candidates, &Ring),
-        orders: &mut Orders,
+        pulls: &mut PullCommands,
     ) -> Option<Result<Vec<UploadedFile>, Refusal>> {
-        let checked = Some((members.0.view.number, self.news));
-        let is_repeated = files.repeat_at <= now;
-        if std::mem::replace(&mut files.checked, checked) == checked && !is_repeated {
+        let current = Some((members.0.view.revision, self.new_blob_revision));
+        let should_resend = files.resend_at <= now;
+        if std::mem::replace(&mut files.last_check, current) == current && !should_resend {
             return None;
-        } else if is_repeated {
-            files.repeat_at = now + REPEAT;
+        } else if should_resend {
+            files.resend_at = now + RESEND_INTERVAL;
         }
-        let advance = |blob| self.advance_file(now, blob, members, is_repeated, orders);
+        let advance = |blob| self.advance_file(now, blob, members, should_resend, pulls);
         let holders: Result<Vec<_>, _> = files.blobs.iter().map(advance).collect();
-        let ended = holders.map(Option::from_iter).transpose()?;
+        let result = holders.map(Option::from_iter).transpose()?;
         for blob in &files.blobs {
-            self.new.remove(&blob.id);
-            self.asked.forget(blob.id, |_, _| true);
+            self.new_blobs.remove(&blob.id);
+            self.transfers.remove_if(blob.id, |_, _| true);
         }
-        self.may_order = !self.queue.is_empty();
-        Some(ended)
+        self.may_pull = !self.queue.is_empty();
+        Some(result)
     }
 
     /// Returns the file once it has enough replicas.
@@ -279,41 +279,41 @@ impl Planner {
         now: Time,
         blob: &Blob,
         (members, ring): (&Candidates, &Ring),
-        is_repeated: bool,
-        orders: &mut Orders,
+        should_resend: bool,
+        pulls: &mut PullCommands,
     ) -> Result<Option<UploadedFile>, Refusal> {
-        let stored = self.asked.of(blob.id).filter(|it| it.1 == State::Stored);
-        let replicas: Vec<Server> = stored.map(|it| it.0.clone()).collect();
-        let located = Located::at(blob, &replicas, members.view);
-        let state = |server: &Server| self.asked.state(blob.id, server);
-        let able = members.open().filter(|it| matches!(state(it), None | Some(State::Ordered(_))));
-        let (others, asked): (Vec<Server>, Vec<Server>) = able.partition(|it| state(it).is_none());
-        let (copies, able) = (located.sources.len(), others.len() + asked.len());
-        let most = if failpoints::is(Bug::CommitShort) { 1 } else { blob.name.replicas() };
-        let good = |servers: &[Server]| servers.iter().filter(|it| !members.is_avoided(it)).count();
-        let least = members.half().max((copies + able).min(2));
-        let wanted = (copies + good(&others) + good(&asked)).max(least).min(most);
-        if copies >= wanted {
+        let stored = self.transfers.entries(blob.id).filter(|it| it.1 == TransferState::Stored);
+        let replicas: Vec<ServerId> = stored.map(|it| it.0.clone()).collect();
+        let located = LocatedBlob::from_holders(blob, &replicas, members.view);
+        let state = |server: &ServerId| self.transfers.state(blob.id, server);
+        let eligible = members.accepting().filter(|it| matches!(state(it), None | Some(TransferState::Pulling(_))));
+        let (unused, pulling): (Vec<ServerId>, Vec<ServerId>) = eligible.partition(|it| state(it).is_none());
+        let (replica_count, eligible) = (located.sources.len(), unused.len() + pulling.len());
+        let replication_factor = if failpoints::is_active(Failpoint::CommitUnderReplicated) { 1 } else { blob.name.replication_factor() };
+        let count_preferred = |servers: &[ServerId]| servers.iter().filter(|it| !members.is_avoided(it)).count();
+        let minimum = members.write_quorum().max((replica_count + eligible).min(2));
+        let required = (replica_count + count_preferred(&unused) + count_preferred(&pulling)).max(minimum).min(replication_factor);
+        if replica_count >= required {
             return Ok(Some(UploadedFile { blob: blob.clone(), replicas }));
-        } else if copies == 0 {
+        } else if replica_count == 0 {
             // No holder is alive, so the client must upload the file again.
             return Err(Refusal::UnknownUpload);
-        } else if able == 0 {
-            return Err(Refusal::TooFewCopies {
+        } else if eligible == 0 {
+            return Err(Refusal::TooFewReplicas {
                 name: blob.name.clone(),
-                stored: copies as u64,
-                wanted: wanted as u64,
+                stored: replica_count as u64,
+                wanted: required as u64,
             });
         }
-        let (taken, count) = (
-            Vec::from_iter(replicas.iter().chain(&asked)),
-            wanted.saturating_sub(copies + good(&asked)),
+        let (holders, count) = (
+            Vec::from_iter(replicas.iter().chain(&pulling)),
+            required.saturating_sub(replica_count + count_preferred(&pulling)),
         );
-        for server in self.choose(blob, &taken, ring, |it| others.contains(it), count) {
-            self.order(now, server, &located, orders);
+        for server in self.select_targets(blob, &holders, ring, |it| unused.contains(it), count) {
+            self.issue_pull(now, server, &located, pulls);
         }
-        for server in asked.into_iter().filter(|_| is_repeated) {
-            orders.entry(server).or_default().push(located.clone());
+        for server in pulling.into_iter().filter(|_| should_resend) {
+            pulls.entry(server).or_default().push(located.clone());
         }
         Ok(None)
     }
@@ -330,65 +330,65 @@ impl Planner {
         now: Time,
         catalog: &Catalog,
         members: &Candidates,
-        orders: &mut Orders,
+        pulls: &mut PullCommands,
     ) -> Vec<ReplicaChange> {
-        self.notice_changes(catalog, members);
+        self.mark_changed(catalog, members);
         if self.poll_timeout(true) != Some(Time(0)) {
             return Vec::new();
         }
         let ring = Ring::new(members.view, members.unreachable);
         let mut blobs: BTreeSet<BlobId> =
-            std::iter::from_fn(|| self.unchecked.pop_first()).take(CHECKED_MAX).collect();
-        if let Some(first) = self.sweep {
+            std::iter::from_fn(|| self.unchecked.pop_first()).take(CHECKS_PER_PLAN_MAX).collect();
+        if let Some(first) = self.scan_cursor {
             let mut rest = catalog.records_from(first).map(|record| record.blob.id);
-            blobs.extend(rest.by_ref().take(CHECKED_MAX - blobs.len()));
-            self.sweep = rest.next();
+            blobs.extend(rest.by_ref().take(CHECKS_PER_PLAN_MAX - blobs.len()));
+            self.scan_cursor = rest.next();
         }
         let changes = blobs
             .into_iter()
-            .filter_map(|blob| self.check(now, blob, catalog, members.view, &ring));
+            .filter_map(|blob| self.check_blob(now, blob, catalog, members.view, &ring));
         let changes: Vec<ReplicaChange> = changes.collect();
-        if std::mem::take(&mut self.may_order) {
+        if std::mem::take(&mut self.may_pull) {
             // Skip the changed blobs: their new replicas have left the transfer table but are not
             // in the catalog yet.
             let changed = changes.iter().map(|change| change.blob).collect();
-            self.order_queued(now, catalog, (members, &ring), &changed, orders);
+            self.pull_queued(now, catalog, (members, &ring), &changed, pulls);
         }
         changes
     }
 
     /// Marks the blobs that changed in the catalog for a check, or all blobs if the members
     /// changed.
-    fn notice_changes(&mut self, catalog: &Catalog, members: &Candidates) {
-        let is_reached = |server: &Server| !members.unreachable.contains(server);
-        if self.view != members.view.number
-            || self.members.iter().any(|(server, it)| it.1 != is_reached(server))
+    fn mark_changed(&mut self, catalog: &Catalog, members: &Candidates) {
+        let is_reachable = |server: &ServerId| !members.unreachable.contains(server);
+        if self.view_number != members.view.revision
+            || self.members.iter().any(|(server, it)| it.1 != is_reachable(server))
         {
             // A suspicion changes the view but no replica count, so it triggers no scan.
-            let describe = |it: &Member| (it.server(), (it.condition, is_reached(&it.server())));
-            let now = members.view.members.values().map(describe).collect();
-            self.revision.take_if(|_| now != self.members);
-            (self.view, self.members) = (members.view.number, now);
+            let describe = |it: &Member| (it.server_id(), (it.health, is_reachable(&it.server_id())));
+            let current = members.view.members.values().map(describe).collect();
+            self.catalog_revision.take_if(|_| current != self.members);
+            (self.view_number, self.members) = (members.view.revision, current);
             let failing = self.members.iter().filter(|(server, it)| {
                 it.0.disk == DiskState::Failing && members.is_avoided(server)
             });
-            let since = |server: &Server| {
+            let since = |server: &ServerId| {
                 self.failing.get(server).copied().unwrap_or_else(|| catalog.newest_blob())
             };
             self.failing = failing.map(|(server, _)| (server.clone(), since(server))).collect();
         }
-        match self.revision.replace(catalog.revision()).and_then(|it| catalog.changed_since(it)) {
+        match self.catalog_revision.replace(catalog.revision()).and_then(|it| catalog.changed_since(it)) {
             Some(changed) => self.unchecked.extend(changed),
             None => {
-                self.unchecked.extend(self.asked.blobs());
-                self.sweep = catalog.records().next().map(|record| record.blob.id);
+                self.unchecked.extend(self.transfers.blobs());
+                self.scan_cursor = catalog.records().next().map(|record| record.blob.id);
             }
         }
     }
 
     /// Returns the change that the replica set of `blob` needs, or queues it if it is
     /// under-replicated.
-    fn check(
+    fn check_blob(
         &mut self,
         now: Time,
         blob: BlobId,
@@ -397,49 +397,49 @@ impl Planner {
         ring: &Ring,
     ) -> Option<ReplicaChange> {
         let Some(record) = catalog.record(&blob) else {
-            self.asked.forget(blob, |_, _| !self.new.contains(&blob));
+            self.transfers.remove_if(blob, |_, _| !self.new_blobs.contains(&blob));
             return None;
         };
         // Drop stale entries: only a listed replica can be lost, and only an unlisted one pulled.
-        self.asked.forget(blob, |server, state| {
-            view.server(server).is_none()
-                || record.replicas.contains(server) != (state == State::Lost)
+        self.transfers.remove_if(blob, |server, state| {
+            view.live_member(server).is_none()
+                || record.replicas.contains(server) != (state == TransferState::Lost)
         });
-        let with = |wanted| {
-            Vec::from_iter(self.asked.of(blob).filter(|it| it.1 == wanted).map(|it| it.0.clone()))
+        let servers_in = |expected| {
+            Vec::from_iter(self.transfers.entries(blob).filter(|it| it.1 == expected).map(|it| it.0.clone()))
         };
-        let (add, lost, most) =
-            (with(State::Stored), with(State::Lost), record.blob.name.replicas());
-        let counted: Vec<&Server> = self.counted(record, view).collect();
-        let remove: Vec<Server> = if !add.is_empty() {
-            self.copied.add(now.millis(), record.blob.bytes * add.len() as u64);
-            self.asked.forget(blob, |_, state| state == State::Stored);
+        let (add, lost, replication_factor) =
+            (servers_in(TransferState::Stored), servers_in(TransferState::Lost), record.blob.name.replication_factor());
+        let counted: Vec<&ServerId> = self.counted_holders(record, view).collect();
+        let remove: Vec<ServerId> = if !add.is_empty() {
+            self.repair_throughput.add(now.millis(), record.blob.bytes * add.len() as u64);
+            self.transfers.remove_if(blob, |_, state| state == TransferState::Stored);
             // New replicas replace those of dead members.
-            let dead = record.replicas.iter().filter(|it| view.server(it).is_none());
-            dead.take((record.replicas.len() + add.len()).saturating_sub(most).min(add.len()))
+            let dead = record.replicas.iter().filter(|it| view.live_member(it).is_none());
+            dead.take((record.replicas.len() + add.len()).saturating_sub(replication_factor).min(add.len()))
                 .cloned()
                 .collect()
-        } else if !lost.is_empty() && self.readable(record, view).next().is_some() {
+        } else if !lost.is_empty() && self.readable_holders(record, view).next().is_some() {
             lost
-        } else if counted.len() > most {
+        } else if counted.len() > replication_factor {
             // Keep the replicas that placement would select for a new file.
-            let stay = ring.targets(
+            let retained = ring.select_targets(
                 record.blob.name.as_str(),
                 [],
                 |it| counted.contains(&it).then_some(false),
-                most,
+                replication_factor,
             );
             counted
                 .into_iter()
-                .filter(|it| stay.iter().all(|other| other.server() != **it))
+                .filter(|it| retained.iter().all(|other| other.server_id() != **it))
                 .cloned()
                 .collect()
         } else {
-            if self.missing(record, view, ring) > 0 {
+            if self.pulls_needed(record, view, ring) > 0 {
                 self.queue.insert((counted.len(), blob));
-                self.may_order = true;
-            } else if self.asked.coming(blob).next().is_none() {
-                self.asked.forget(blob, |_, state| state != State::Lost);
+                self.may_pull = true;
+            } else if self.transfers.incoming(blob).next().is_none() {
+                self.transfers.remove_if(blob, |_, state| state != TransferState::Lost);
             }
             return None;
         };
@@ -447,36 +447,36 @@ impl Planner {
     }
 
     /// Issues pull commands for queued blobs, up to each member's in-flight limits.
-    fn order_queued(
+    fn pull_queued(
         &mut self,
         now: Time,
         catalog: &Catalog,
         (members, ring): (&Candidates, &Ring),
         changed: &BTreeSet<BlobId>,
-        orders: &mut Orders,
+        pulls: &mut PullCommands,
     ) {
         // Refill a member only when half of its window is free. Smaller refills would cost a pass
         // over the queue for every few replicas.
         let is_idle =
             |(blobs, bytes)| blobs <= TARGET_BLOBS_MAX / 2 && bytes <= TARGET_BYTES_MAX / 2;
-        let idle: BTreeSet<Server> =
-            members.open().filter(|it| is_idle(self.asked.load(it))).collect();
-        let queued = self.queue.iter().take(if idle.is_empty() { 0 } else { QUEUED_MAX });
-        for place @ (_, blob) in queued.copied().collect::<Vec<_>>() {
+        let idle: BTreeSet<ServerId> =
+            members.accepting().filter(|it| is_idle(self.transfers.load(it))).collect();
+        let queued = self.queue.iter().take(if idle.is_empty() { 0 } else { DEQUEUES_PER_PLAN_MAX });
+        for entry @ (_, blob) in queued.copied().collect::<Vec<_>>() {
             let record = catalog.record(&blob).filter(|_| !changed.contains(&blob));
             let (targets, mut must_wait) =
-                (record.map(|it| self.targets(it, members, ring)), false);
+                (record.map(|it| self.repair_targets(it, members, ring)), false);
             for (server, record) in targets.into_iter().flatten().zip(record.iter().cycle()) {
-                let (blobs, bytes) = self.asked.load(&server);
+                let (blobs, bytes) = self.transfers.load(&server);
                 let fits = blobs == 0
                     || blobs < TARGET_BLOBS_MAX && bytes + record.blob.bytes <= TARGET_BYTES_MAX;
                 if fits && idle.contains(&server) {
-                    let located = Located::at(
+                    let located = LocatedBlob::from_holders(
                         &record.blob,
-                        self.readable(record, members.view),
+                        self.readable_holders(record, members.view),
                         members.view,
                     );
-                    self.order(now, server, &located, orders);
+                    self.issue_pull(now, server, &located, pulls);
                 } else {
                     must_wait = true;
                 }
@@ -484,81 +484,81 @@ impl Planner {
             // Dequeue blobs that no member can take, to avoid head-of-line blocking. They are
             // rechecked when that may have changed.
             if !must_wait {
-                self.queue.remove(&place);
-                self.may_order = !self.queue.is_empty();
+                self.queue.remove(&entry);
+                self.may_pull = !self.queue.is_empty();
             }
         }
     }
 
     /// Selects the members for the replicas that `record` lacks.
-    fn targets(&self, record: &VersionRecord, members: &Candidates, ring: &Ring) -> Vec<Server> {
-        let holders: Vec<&Server> =
-            self.counted(record, members.view).chain(self.asked.coming(record.blob.id)).collect();
+    fn repair_targets(&self, record: &VersionRecord, members: &Candidates, ring: &Ring) -> Vec<ServerId> {
+        let holders: Vec<&ServerId> =
+            self.counted_holders(record, members.view).chain(self.transfers.incoming(record.blob.id)).collect();
         // With enough replicas this is a move, which only helps if the target machine has none.
         let used = ring.machines_of(holders.iter().copied());
-        let is_move = used.len() >= wanted(record, members.view);
-        let is_apart =
-            |server: &Server| ring.machines_of([server]).iter().all(|it| !used.contains(it));
-        let allowed = |it: &Server| {
-            let is_old = self.failing.get(it).is_none_or(|newest| Some(record.blob.id) <= *newest);
-            members.is_open(it)
-                && is_old
+        let is_move = used.len() >= desired_replicas(record, members.view);
+        let is_on_unused_machine =
+            |server: &ServerId| ring.machines_of([server]).iter().all(|it| !used.contains(it));
+        let allowed = |it: &ServerId| {
+            let predates_failure = self.failing.get(it).is_none_or(|newest| Some(record.blob.id) <= *newest);
+            members.accepts_replicas(it)
+                && predates_failure
                 && !record.replicas.contains(it)
-                && (!is_move || is_apart(it))
+                && (!is_move || is_on_unused_machine(it))
         };
-        self.choose(&record.blob, &holders, ring, allowed, self.missing(record, members.view, ring))
+        self.select_targets(&record.blob, &holders, ring, allowed, self.pulls_needed(record, members.view, ring))
     }
 
     /// Returns how many more pulls to issue, or 0 if no replica is readable. With enough replicas,
     /// this is the number to move to machines that have none.
-    fn missing(&self, record: &VersionRecord, view: &View, ring: &Ring) -> usize {
+    fn pulls_needed(&self, record: &VersionRecord, view: &View, ring: &Ring) -> usize {
         let mut used =
-            ring.machines_of(self.counted(record, view).chain(self.asked.coming(record.blob.id)));
-        let wanted = self.readable(record, view).next().map_or(0, |_| wanted(record, view));
-        if used.len() < wanted {
-            return wanted - used.len();
+            ring.machines_of(self.counted_holders(record, view).chain(self.transfers.incoming(record.blob.id)));
+        let desired = self.readable_holders(record, view).next().map_or(0, |_| desired_replicas(record, view));
+        if used.len() < desired {
+            return desired - used.len();
         }
         used.sort();
         used.dedup();
         let unused = ring.machines.iter().filter(|it| !used.contains(it)).count();
         // A late pull may add a surplus replica, which must not cause others to move.
-        unused.min(wanted.saturating_sub(used.len()))
+        unused.min(desired.saturating_sub(used.len()))
     }
 
     /// Returns whether `from` may delete its replica: it is neither listed nor about to be, and the
     /// version is fully replicated without it.
-    pub fn may_release(&self, from: &Server, record: &VersionRecord, view: &View) -> bool {
-        let is_named =
-            record.replicas.iter().chain(self.asked.coming(record.blob.id)).any(|it| it == from);
-        !is_named && self.shortage(record, view).is_none()
+    pub fn may_release(&self, from: &ServerId, record: &VersionRecord, view: &View) -> bool {
+        let is_holder =
+            record.replicas.iter().chain(self.transfers.incoming(record.blob.id)).any(|it| it == from);
+        !is_holder && self.shortage(record, view).is_none()
     }
 
     /// Returns the actual and the desired replica count if the version is under-replicated.
     pub fn shortage(&self, record: &VersionRecord, view: &View) -> Option<(usize, usize)> {
-        Some((self.counted(record, view).count(), wanted(record, view))).filter(|it| it.0 < it.1)
+        Some((self.counted_holders(record, view).count(), desired_replicas(record, view))).filter(|it| it.0 < it.1)
     }
 
     /// Iterates over the listed holders that are live and have not reported their replica lost.
-    pub fn readable<'a>(
+    pub fn readable_holders<'a>(
         &self,
         record: &'a VersionRecord,
         view: &View,
-    ) -> impl Iterator<Item = &'a Server> {
-        let live = record.replicas.iter().filter(|server| view.server(server).is_some());
-        live.filter(|server| self.asked.state(record.blob.id, server) != Some(State::Lost))
+    ) -> impl Iterator<Item = &'a ServerId> {
+        let live = record.replicas.iter().filter(|server| view.live_member(server).is_some());
+        live.filter(|server| self.transfers.state(record.blob.id, server) != Some(TransferState::Lost))
     }
 
     /// Iterates over the readable holders that count toward the replication factor.
-    fn counted<'a>(
+    fn counted_holders<'a>(
         &self,
         record: &'a VersionRecord,
         view: &View,
-    ) -> impl Iterator<Item = &'a Server> {
-        self.readable(record, view).filter(|it| view.server(it).is_some_and(Member::keeps_copies))
+    ) -> impl Iterator<Item = &'a ServerId> {
+        self.readable_holders(record, view).filter(|it| view.live_member(it).is_some_and(Member::retains_replicas))
     }
 }
 
 /// Returns the replication factor of the file, capped at the number of members that keep replicas.
-fn wanted(record: &VersionRecord, view: &View) -> usize {
-    view.members.values().filter(|it| it.keeps_copies()).take(record.blob.name.replicas()).count()
+fn desired_replicas(record: &VersionRecord, view: &View) -> usize {
+    view.members.values().filter(|it| it.retains_replicas()).take(record.blob.name.replication_factor()).count()
 }

@@ -10,21 +10,21 @@ mod upload;
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::types::{Member, Server, View};
+use dlc_protocol::types::{Member, ServerId, View};
 
 use super::{Candidates, Ring};
 
 /// The empty set of servers.
-pub static NOBODY: BTreeSet<Server> = BTreeSet::new();
+pub static NO_SERVERS: BTreeSet<ServerId> = BTreeSet::new();
 
 /// Returns the candidates of `view`, with every member reachable.
 pub fn candidates(view: &View) -> Candidates<'_> {
-    Candidates::new(view, &NOBODY)
+    Candidates::new(view, &NO_SERVERS)
 }
 
 /// Returns the targets for the first replicas of a new file.
 pub fn first_targets(name: &str, view: &View, count: usize) -> Vec<Member> {
-    let ring = Ring::new(view, &NOBODY);
-    let targets = ring.targets(name, [], |_| Some(false), count);
+    let ring = Ring::new(view, &NO_SERVERS);
+    let targets = ring.select_targets(name, [], |_| Some(false), count);
     targets.into_iter().cloned().collect()
 }

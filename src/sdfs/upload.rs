@@ -17,16 +17,16 @@ use std::time::Duration;
 use dlc_protocol::client::{PUT_FILES_MAX, Placement, Refusal, Reply, Request, UploadRequest};
 use dlc_protocol::peer::Change;
 use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Member, RequestId, Server, Time};
+use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Member, RequestId, ServerId, Time};
 
 /// Maximum number of attempts per upload, each with its own request id. An upload restarts when the
 /// coordinator changes, or when no target stored one of the files.
 pub const ATTEMPTS_MAX: u64 = 5;
 /// Delay that lets the nodes delete the replicas of a failed attempt.
-const CLEANUP_TIME: Duration = Duration::from_secs(2);
+const CLEANUP_DELAY: Duration = Duration::from_secs(2);
 
 /// Delay before retrying a request that was refused as `Busy`.
-const BUSY_WAIT: Duration = Duration::from_millis(200);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of such retries per request.
 const BUSY_RETRIES_MAX: u32 = 50;
 
@@ -36,7 +36,7 @@ pub struct Transfer {
     /// The chain in order, followed by the spares.
     pub targets: Vec<Member>,
     /// Number of targets that should store the files.
-    pub copies: usize,
+    pub replica_count: usize,
     /// Blob ids, and the index of each file in the upload.
     pub files: Vec<(BlobId, usize)>,
 }
@@ -73,7 +73,7 @@ pub struct Upload {
     /// The blob ids that the coordinator assigned in this attempt.
     blobs: Vec<BlobId>,
     /// Number of transfers in progress.
-    open: usize,
+    open_transfers: usize,
     /// The files that at least one target has stored, by index.
     stored: BTreeMap<usize, UploadedFile>,
     /// The request that is awaiting its reply, or is due at `send_at`.
@@ -82,7 +82,7 @@ pub struct Upload {
     send_at: Option<Time>,
     busy_replies: u32,
     /// Targets that failed to store a transfer.
-    failed: BTreeSet<Server>,
+    failed: BTreeSet<ServerId>,
     outputs: VecDeque<UploadOutput>,
     done: bool,
 }
@@ -98,7 +98,7 @@ impl Upload {
             attempt: 0,
             files,
             blobs: Vec::new(),
-            open: 0,
+            open_transfers: 0,
             stored: BTreeMap::new(),
             current_step: None,
             send_at: None,
@@ -127,7 +127,7 @@ impl Upload {
         };
         if reply == Reply::Refused(Refusal::Busy) && self.busy_replies < BUSY_RETRIES_MAX {
             self.busy_replies += 1;
-            self.send_at = Some(now + BUSY_WAIT);
+            self.send_at = Some(now + BUSY_RETRY_DELAY);
             return;
         }
         self.current_step = None;
@@ -143,8 +143,8 @@ impl Upload {
             }
             (step, Reply::Refused(refusal)) => self.handle_refusal(now, step, refusal),
             _ => {
-                let why = "unexpected reply from the node: run the same version on the client and the node";
-                self.give_up(Refusal::Failed(why.into()));
+                let reason = "unexpected reply from the node: run the same version on the client and the node";
+                self.fail(Refusal::Failed(reason.into()));
             }
         }
         self.advance(now);
@@ -158,7 +158,7 @@ impl Upload {
         &mut self,
         now: Time,
         transfer: &Transfer,
-        answers: &[(usize, bool)],
+        acks: &[(usize, bool)],
         digests: &[Digest],
     ) {
         // The transfer may belong to an earlier attempt.
@@ -166,11 +166,11 @@ impl Upload {
         if self.done || !first.is_some_and(|it| self.blobs.contains(&it.0)) {
             return;
         }
-        self.open -= 1;
-        let server = |it: &(usize, bool)| transfer.targets[it.0].server();
-        let (stored, failed): (Vec<_>, Vec<_>) = answers.iter().partition(|it| it.1);
+        self.open_transfers -= 1;
+        let server = |it: &(usize, bool)| transfer.targets[it.0].server_id();
+        let (stored, failed): (Vec<_>, Vec<_>) = acks.iter().partition(|it| it.1);
         self.failed.extend(failed.iter().map(server));
-        let replicas: Vec<Server> = stored.iter().map(server).collect();
+        let replicas: Vec<ServerId> = stored.iter().map(server).collect();
         for ((id, index), digest) in transfer.files.iter().zip(digests) {
             if !replicas.is_empty() {
                 let (name, bytes) = self.files[*index].clone();
@@ -185,9 +185,9 @@ impl Upload {
 
     /// Aborts the upload, for example because a local file is unreadable or the user interrupted
     /// it.
-    pub fn abort(&mut self, why: Refusal) {
+    pub fn abort(&mut self, reason: Refusal) {
         if !self.done {
-            self.give_up(why);
+            self.fail(reason);
         }
     }
 
@@ -211,16 +211,16 @@ impl Upload {
     /// Once all transfers have ended, commits the files, or restarts if one was not stored
     /// anywhere.
     fn advance(&mut self, now: Time) {
-        if self.done || self.current_step.is_some() || self.open > 0 {
+        if self.done || self.current_step.is_some() || self.open_transfers > 0 {
             return;
         }
-        let lost = (0..self.files.len()).find(|index| !self.stored.contains_key(index));
-        let Some(lost) = lost else {
+        let unstored = (0..self.files.len()).find(|index| !self.stored.contains_key(index));
+        let Some(unstored) = unstored else {
             return self.request(Step::Commit);
         };
         let refusal =
-            Refusal::TooFewCopies { name: self.files[lost].0.clone(), stored: 0, wanted: 1 };
-        self.start_over(now, refusal);
+            Refusal::TooFewReplicas { name: self.files[unstored].0.clone(), stored: 0, wanted: 1 };
+        self.restart(now, refusal);
     }
 
     fn request(&mut self, step: Step) {
@@ -254,44 +254,44 @@ impl Upload {
     /// Starts one transfer for each distinct chain of targets.
     fn start_transfers(&mut self, placements: Vec<Placement>) {
         self.blobs = placements.iter().map(|placement| placement.blob).collect();
-        let mut chains: BTreeMap<Vec<Server>, Transfer> = BTreeMap::new();
+        let mut chains: BTreeMap<Vec<ServerId>, Transfer> = BTreeMap::new();
         for (index, placement) in placements.into_iter().enumerate() {
-            let servers = placement.targets.iter().map(Member::server).collect();
+            let servers = placement.targets.iter().map(Member::server_id).collect();
             let chain = chains.entry(servers).or_insert_with(|| Transfer {
                 targets: placement.targets,
-                copies: placement.copies.into(),
+                replica_count: placement.replicas.into(),
                 files: Vec::new(),
             });
             chain.files.push((placement.blob, index));
         }
-        self.open = chains.len();
+        self.open_transfers = chains.len();
         let transfers = chains.into_values().map(UploadOutput::Transfer);
         self.outputs.extend(transfers);
     }
 
     fn handle_refusal(&mut self, now: Time, step: Step, refusal: Refusal) {
-        let is_certain = matches!(refusal, Refusal::UnknownUpload | Refusal::TooFewCopies { .. });
-        if refusal == Refusal::UnknownUpload || (is_certain && self.attempt > 0) {
-            self.start_over(now, refusal);
-        } else if step == Step::Commit && !is_certain {
+        let is_uncommitted = matches!(refusal, Refusal::UnknownUpload | Refusal::TooFewReplicas { .. });
+        if refusal == Refusal::UnknownUpload || (is_uncommitted && self.attempt > 0) {
+            self.restart(now, refusal);
+        } else if step == Step::Commit && !is_uncommitted {
             // The commit may have succeeded, so do not abort the blobs.
             self.finish(Err(refusal));
         } else {
-            self.give_up(refusal);
+            self.fail(refusal);
         }
     }
 
     /// Starts the next attempt, or fails with `reason` if this was the last one.
-    fn start_over(&mut self, now: Time, why: Refusal) {
+    fn restart(&mut self, now: Time, reason: Refusal) {
         if self.attempt + 1 == ATTEMPTS_MAX {
-            return self.give_up(why);
+            return self.fail(reason);
         }
         self.attempt += 1;
         self.cancel_all();
         // The replicas of the failed attempt use disk space until the nodes have deleted them.
-        let wait = match why {
+        let wait = match reason {
             Refusal::UnknownUpload => Duration::ZERO,
-            _ => CLEANUP_TIME,
+            _ => CLEANUP_DELAY,
         };
         self.current_step = Some(Step::Begin);
         self.busy_replies = 0;
@@ -307,19 +307,19 @@ impl Upload {
         }
     }
 
-    fn give_up(&mut self, why: Refusal) {
+    fn fail(&mut self, reason: Refusal) {
         self.cancel_all();
-        self.finish(Err(why));
+        self.finish(Err(reason));
     }
 
-    fn finish(&mut self, end: Result<Reply, Refusal>) {
+    fn finish(&mut self, result: Result<Reply, Refusal>) {
         self.done = true;
         (self.current_step, self.send_at) = (None, None);
-        self.outputs.push_back(UploadOutput::Done(end));
+        self.outputs.push_back(UploadOutput::Done(result));
     }
 }
 
 pub(super) fn too_many_files() -> Refusal {
-    let why = format!("a put accepts at most {PUT_FILES_MAX} files: split it into several puts");
-    Refusal::BadArgument(why)
+    let reason = format!("a put accepts at most {PUT_FILES_MAX} files: split it into several puts");
+    Refusal::BadArgument(reason)
 }

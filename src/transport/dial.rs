@@ -32,7 +32,7 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Short, because a firewall may drop packets silently.
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a client keeps relaying to a node before it tries a direct connection again.
-const DETOUR_TIME: Duration = Duration::from_secs(60);
+const DIRECT_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Connects to `addr`, performs the handshake and sends the [`Hello`].
 ///
@@ -52,8 +52,8 @@ pub fn dial(
     let stream = connect(addr, connect_timeout)?;
     // Not `addr`: a connection to 0.0.0.0 arrives at 127.0.0.1.
     let to = canonical(stream.peer_addr()?);
-    let left = connect_timeout.saturating_sub(started.elapsed());
-    greet(stream, to, purpose, keyring, left, timeout)
+    let remaining = connect_timeout.saturating_sub(started.elapsed());
+    handshake(stream, to, purpose, keyring, remaining, timeout)
 }
 
 /// Opens a TCP connection and sets its socket options.
@@ -65,16 +65,16 @@ pub fn dial(
 /// Fails if the connection cannot be established within `timeout`.
 pub fn connect(addr: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)?;
-    if source_towards(addr) != Some(canonical(addr).ip()) && !addr.ip().is_unspecified() {
+    if source_ip_for(addr) != Some(canonical(addr).ip()) && !addr.ip().is_unspecified() {
         socket.set_tcp_mss(SEGMENT_MAX)?;
     }
     socket.connect_timeout(&addr.into(), timeout)?;
     let stream = socket.into();
-    set_options(&stream).map(|()| stream)
+    set_tcp_options(&stream).map(|()| stream)
 }
 
 /// Performs the handshake with the node at `to`, and sends the [`Hello`].
-fn greet(
+fn handshake(
     stream: TcpStream,
     to: SocketAddr,
     purpose: Purpose,
@@ -103,15 +103,15 @@ pub struct Dialer {
     /// The cluster keys for the handshake.
     pub keyring: Keyring,
     /// The node that a client is attached to.
-    own: Option<SocketAddr>,
+    relay_addr: Option<SocketAddr>,
     /// The nodes that were reachable only through the relay, and when that was detected.
-    detours: Arc<Mutex<BTreeMap<SocketAddr, Instant>>>,
+    relayed_since: Arc<Mutex<BTreeMap<SocketAddr, Instant>>>,
 }
 
 impl Dialer {
     /// Creates a dialer that falls back to the node at `relay_addr`, if one is given.
-    pub fn new(keyring: Keyring, own: Option<SocketAddr>) -> Dialer {
-        Dialer { keyring, own, detours: Arc::default() }
+    pub fn new(keyring: Keyring, relay_addr: Option<SocketAddr>) -> Dialer {
+        Dialer { keyring, relay_addr, relayed_since: Arc::default() }
     }
 
     /// Opens a blob transfer connection to `addr`. `timeout` applies to each later read and write.
@@ -120,35 +120,35 @@ impl Dialer {
     ///
     /// Fails if the node is reachable neither directly nor through the relay.
     pub fn connect(&self, addr: SocketAddr, timeout: Duration) -> Result<Channel, WireError> {
-        let known = self.detours.lock().get(&addr).copied();
-        if known.is_some_and(|at| at.elapsed() < DETOUR_TIME) {
-            return self.connect_through_own(addr, timeout);
+        let since = self.relayed_since.lock().get(&addr).copied();
+        if since.is_some_and(|at| at.elapsed() < DIRECT_RETRY_INTERVAL) {
+            return self.connect_via_relay(addr, timeout);
         }
-        let has_detour = self.own.is_some_and(|own| own != addr);
-        let wait = if has_detour { DIRECT_TIMEOUT } else { CONNECT_TIMEOUT };
-        let direct = dial(addr, Purpose::Blobs, &self.keyring, wait, timeout);
-        if direct.is_ok() || !has_detour {
+        let can_relay = self.relay_addr.is_some_and(|relay_addr| relay_addr != addr);
+        let connect_timeout = if can_relay { DIRECT_TIMEOUT } else { CONNECT_TIMEOUT };
+        let direct = dial(addr, Purpose::Blobs, &self.keyring, connect_timeout, timeout);
+        if direct.is_ok() || !can_relay {
             return direct;
         }
-        let relayed = self.connect_through_own(addr, timeout);
+        let relayed = self.connect_via_relay(addr, timeout);
         if relayed.is_ok() {
-            self.detours.lock().insert(addr, Instant::now());
+            self.relayed_since.lock().insert(addr, Instant::now());
         }
         relayed.or(direct)
     }
 
-    fn connect_through_own(
+    fn connect_via_relay(
         &self,
         addr: SocketAddr,
         timeout: Duration,
     ) -> Result<Channel, WireError> {
-        let own = self.own.ok_or(WireError::Stranger)?;
+        let relay_addr = self.relay_addr.ok_or(WireError::Unauthenticated)?;
         // Allow time for the relay's own connection to the target.
-        let (keyring, wait) = (&self.keyring, 2 * CONNECT_TIMEOUT);
-        let mut relay = dial(own, Purpose::Relay(addr), keyring, wait, wait)?;
+        let (keyring, connect_timeout) = (&self.keyring, 2 * CONNECT_TIMEOUT);
+        let mut relay = dial(relay_addr, Purpose::Relay(addr), keyring, connect_timeout, connect_timeout)?;
         let () = read_message(&mut relay)?;
         let stream = relay.stream().try_clone()?;
-        greet(stream, addr, Purpose::Blobs, keyring, CONNECT_TIMEOUT, timeout)
+        handshake(stream, addr, Purpose::Blobs, keyring, CONNECT_TIMEOUT, timeout)
     }
 }
 
@@ -166,7 +166,7 @@ pub fn canonical(mut addr: SocketAddr) -> SocketAddr {
 /// # Errors
 ///
 /// Fails if there is no route to `to`.
-pub fn datagrams_to(to: SocketAddr) -> io::Result<UdpSocket> {
+pub fn connect_udp(to: SocketAddr) -> io::Result<UdpSocket> {
     let any: IpAddr = match to {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -177,9 +177,9 @@ pub fn datagrams_to(to: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// Returns the source IP address of packets to `to`, or `None` if there is no route.
-pub fn source_towards(to: SocketAddr) -> Option<IpAddr> {
+pub fn source_ip_for(to: SocketAddr) -> Option<IpAddr> {
     // Connecting a UDP socket only looks up the route. It sends no packets.
-    let source = datagrams_to(to).and_then(|socket| socket.local_addr());
+    let source = connect_udp(to).and_then(|socket| socket.local_addr());
     source.ok().map(|source| canonical(source).ip())
 }
 
@@ -189,7 +189,7 @@ pub fn source_towards(to: SocketAddr) -> Option<IpAddr> {
 /// # Errors
 ///
 /// Fails if the kernel rejects an option.
-pub fn set_options(stream: &TcpStream) -> io::Result<()> {
+pub fn set_tcp_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_TIME)

@@ -8,6 +8,6 @@ pub mod secure;
 mod sockets;
 
 pub use self::dial::{
-    CONNECT_TIMEOUT, Dialer, canonical, connect, datagrams_to, dial, set_options, source_towards,
+    CONNECT_TIMEOUT, Dialer, canonical, connect, connect_udp, dial, set_tcp_options, source_ip_for,
 };
-pub use self::sockets::{BindError, Bound, bind, host_name, listen_everywhere};
+pub use self::sockets::{BindError, BoundSockets, bind, host_name, listen_on_wildcard};

@@ -9,17 +9,17 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use dlc_protocol::peer::{BlobReply, BlobRequest};
-use dlc_protocol::sdfs::Located;
-use dlc_protocol::types::{Member, MemberState, Server};
+use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::types::{Member, MemberState, ServerId};
 use dlc_protocol::{Frame, WireError, read_frame, read_message, send_message};
 
 use crate::Dialer;
 use crate::secure::Channel;
 
 /// Maximum number of replicas tried per blob.
-pub const ATTEMPTS: usize = 4;
+pub const ATTEMPTS_MAX: usize = 4;
 /// Maximum number of blobs to ask for in one request.
-const BLOBS_IN_REQUEST: usize = 64;
+const BLOBS_PER_REQUEST_MAX: usize = 64;
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of idle connections that a [`Puller`] caches.
 const CONNECTIONS_MAX: usize = 8;
@@ -28,23 +28,23 @@ const CONNECTIONS_MAX: usize = 8;
 ///
 /// `me` is never chosen, and blobs with no replica left to try are omitted. The first choice
 /// rotates by blob id to spread the load. Suspect and slow nodes come last.
-pub fn by_source(
-    wants: &[Located],
-    numbers: impl Iterator<Item = usize>,
+pub fn group_by_source(
+    blobs: &[LocatedBlob],
+    indexes: impl Iterator<Item = usize>,
     attempt: usize,
-    me: Option<&Server>,
+    me: Option<&ServerId>,
 ) -> BTreeMap<SocketAddr, Vec<usize>> {
     let mut groups: BTreeMap<SocketAddr, Vec<usize>> = BTreeMap::new();
-    for number in numbers {
-        let Located { blob, sources } = &wants[number];
-        let others = sources.iter().filter(|it| me != Some(&it.server()));
+    for index in indexes {
+        let LocatedBlob { blob, sources } = &blobs[index];
+        let others = sources.iter().filter(|it| me != Some(&it.server_id()));
         let (suspects, mut order): (Vec<&Member>, Vec<_>) =
-            others.partition(|it| it.state == MemberState::Suspect || it.condition.is_slow);
+            others.partition(|it| it.state == MemberState::Suspect || it.health.is_slow);
         let first = blob.id.counter % order.len().max(1) as u64;
         order.rotate_left(first as usize);
         order.extend(suspects);
         if let Some(source) = order.get(attempt) {
-            groups.entry(source.addr).or_default().push(number);
+            groups.entry(source.addr).or_default().push(index);
         }
     }
     groups
@@ -56,26 +56,26 @@ pub fn by_source(
 pub trait PullSink {
     /// Starts an empty blob of `bytes` bytes. Called again if its download restarts at another
     /// replica.
-    fn begin(&mut self, number: usize, bytes: u64) -> Result<(), String>;
+    fn begin(&mut self, index: usize, bytes: u64) -> Result<(), String>;
     /// Appends data to a blob.
-    fn add(&mut self, number: usize, bytes: &[u8]) -> Result<(), String>;
+    fn append(&mut self, index: usize, bytes: &[u8]) -> Result<(), String>;
     /// Completes a blob, after all its data has arrived and its digest was verified.
-    fn end(&mut self, number: usize) -> Result<(), String>;
+    fn finish(&mut self, index: usize) -> Result<(), String>;
 }
 
 /// Collects the blobs in memory. The vector must have one element per blob.
 impl PullSink for Vec<Vec<u8>> {
-    fn begin(&mut self, number: usize, _: u64) -> Result<(), String> {
-        self[number].clear();
+    fn begin(&mut self, index: usize, _: u64) -> Result<(), String> {
+        self[index].clear();
         Ok(())
     }
 
-    fn add(&mut self, number: usize, bytes: &[u8]) -> Result<(), String> {
-        self[number].extend_from_slice(bytes);
+    fn append(&mut self, index: usize, bytes: &[u8]) -> Result<(), String> {
+        self[index].extend_from_slice(bytes);
         Ok(())
     }
 
-    fn end(&mut self, _: usize) -> Result<(), String> {
+    fn finish(&mut self, _: usize) -> Result<(), String> {
         Ok(())
     }
 }
@@ -101,41 +101,41 @@ pub enum PullError {
 pub struct Puller {
     dialer: Dialer,
     /// This node, which is never used as a source.
-    me: Option<Server>,
+    me: Option<ServerId>,
     /// Idle connections, least recently used first.
-    open: Vec<(SocketAddr, Channel)>,
+    connections: Vec<(SocketAddr, Channel)>,
 }
 
 impl Puller {
     /// Creates a puller for the node `me`, or for a client if that is `None`.
-    pub fn new(dialer: Dialer, me: Option<Server>) -> Puller {
-        Puller { dialer, me, open: Vec::new() }
+    pub fn new(dialer: Dialer, me: Option<ServerId>) -> Puller {
+        Puller { dialer, me, connections: Vec::new() }
     }
 
     /// Downloads `blobs` into `sink`, trying one replica after another, and returns the result for
     /// each blob.
     pub fn read(
         &mut self,
-        wants: &[Located],
+        blobs: &[LocatedBlob],
         sink: &mut impl PullSink,
     ) -> Vec<Result<(), PullError>> {
-        let mut results = vec![Err(PullError::NoSource); wants.len()];
-        for attempt in 0..ATTEMPTS {
-            let open = (0..wants.len()).filter(|number| results[*number].is_err());
-            for (addr, group) in by_source(wants, open, attempt, self.me.as_ref()) {
-                if let Err(error) = self.read_from(addr, &group, wants, sink, &mut results) {
+        let mut results = vec![Err(PullError::NoSource); blobs.len()];
+        for attempt in 0..ATTEMPTS_MAX {
+            let pending = (0..blobs.len()).filter(|index| results[*index].is_err());
+            for (addr, group) in group_by_source(blobs, pending, attempt, self.me.as_ref()) {
+                if let Err(error) = self.read_from(addr, &group, blobs, sink, &mut results) {
                     log::info!("cannot read files from {addr}: {error}");
-                    for number in group {
-                        if results[number].is_err() {
-                            results[number] = Err(PullError::Source(error.to_string()));
+                    for index in group {
+                        if results[index].is_err() {
+                            results[index] = Err(PullError::Source(error.to_string()));
                         }
                     }
                 }
-                let is_refused =
+                let is_sink_error =
                     |it: &&Result<(), PullError>| matches!(it, Err(PullError::Sink(_)));
-                if let Some(refused) = results.iter().find(is_refused).cloned() {
+                if let Some(sink_error) = results.iter().find(is_sink_error).cloned() {
                     let unread = results.iter_mut().filter(|it| it.is_err());
-                    unread.for_each(|it| *it = refused.clone());
+                    unread.for_each(|it| *it = sink_error.clone());
                     return results;
                 }
             }
@@ -148,41 +148,41 @@ impl Puller {
         &mut self,
         addr: SocketAddr,
         mut group: &[usize],
-        wants: &[Located],
+        blobs: &[LocatedBlob],
         sink: &mut impl PullSink,
         results: &mut [Result<(), PullError>],
     ) -> Result<(), WireError> {
         while !group.is_empty() {
             let mut channel = self.connect(addr)?;
-            let part = &group[..group.len().min(BLOBS_IN_REQUEST)];
-            let blobs = part.iter().map(|number| wants[*number].blob.id);
-            send_message(&mut channel, &BlobRequest::Read(blobs.collect()))?;
+            let batch = &group[..group.len().min(BLOBS_PER_REQUEST_MAX)];
+            let ids = batch.iter().map(|index| blobs[*index].blob.id);
+            send_message(&mut channel, &BlobRequest::Read(ids.collect()))?;
             let mut is_usable = true;
-            for number in part {
-                results[*number] = receive(&mut channel, &wants[*number], *number, sink)?;
-                match results[*number] {
+            for index in batch {
+                results[*index] = receive(&mut channel, &blobs[*index], *index, sink)?;
+                match results[*index] {
                     Err(PullError::Sink(_)) => return Ok(()),
                     // The node will not reply again until it has verified the whole replica.
                     Err(PullError::Corrupt) => is_usable = false,
                     _ => {}
                 }
             }
-            group = &group[part.len()..];
+            group = &group[batch.len()..];
             if is_usable {
-                if self.open.len() == CONNECTIONS_MAX {
-                    self.open.remove(0);
+                if self.connections.len() == CONNECTIONS_MAX {
+                    self.connections.remove(0);
                 }
-                self.open.push((addr, channel));
+                self.connections.push((addr, channel));
             }
         }
         Ok(())
     }
 
     fn connect(&mut self, addr: SocketAddr) -> Result<Channel, WireError> {
-        let place = self.open.iter().position(|(other, _)| *other == addr);
-        let kept = place.map(|place| self.open.remove(place).1);
+        let position = self.connections.iter().position(|(other, _)| *other == addr);
+        let cached = position.map(|position| self.connections.remove(position).1);
         let keyring = &self.dialer.keyring;
-        match kept.filter(|it| keyring.has(it.key()) && !it.is_closed()) {
+        match cached.filter(|it| keyring.contains(it.key()) && !it.is_closed()) {
             Some(channel) => Ok(channel),
             None => self.dialer.connect(addr, READ_TIMEOUT),
         }
@@ -192,37 +192,37 @@ impl Puller {
 /// Reads the next blob of a request. After an outer error, the connection is unusable.
 fn receive(
     channel: &mut Channel,
-    want: &Located,
-    number: usize,
+    located: &LocatedBlob,
+    index: usize,
     sink: &mut impl PullSink,
 ) -> Result<Result<(), PullError>, WireError> {
-    let different = || WireError::Malformed("the data does not match the blob's size".into());
+    let size_mismatch = || WireError::Malformed("the data does not match the blob's size".into());
     match read_message(channel)? {
-        BlobReply::Sending(bytes) if bytes == want.blob.bytes => {}
+        BlobReply::Sending(bytes) if bytes == located.blob.bytes => {}
         BlobReply::Refused(reason) => return Ok(Err(PullError::Source(reason))),
-        _ => return Err(different()),
+        _ => return Err(size_mismatch()),
     }
-    if let Err(error) = sink.begin(number, want.blob.bytes) {
+    if let Err(error) = sink.begin(index, located.blob.bytes) {
         return Ok(Err(PullError::Sink(error)));
     }
-    let (mut left, mut hasher) = (want.blob.bytes, blake3::Hasher::new());
-    while left > 0 {
+    let (mut remaining, mut hasher) = (located.blob.bytes, blake3::Hasher::new());
+    while remaining > 0 {
         match read_frame(channel)? {
-            Frame::Chunk(chunk) if !chunk.is_empty() && chunk.len() as u64 <= left => {
-                left -= chunk.len() as u64;
+            Frame::Chunk(chunk) if !chunk.is_empty() && chunk.len() as u64 <= remaining => {
+                remaining -= chunk.len() as u64;
                 hasher.update(&chunk);
-                if let Err(error) = sink.add(number, &chunk) {
+                if let Err(error) = sink.append(index, &chunk) {
                     return Ok(Err(PullError::Sink(error)));
                 }
             }
-            _ => return Err(different()),
+            _ => return Err(size_mismatch()),
         }
     }
-    if *hasher.finalize().as_bytes() != want.blob.digest.0 {
-        send_message(channel, &BlobRequest::Check(vec![want.blob.id]))?;
+    if *hasher.finalize().as_bytes() != located.blob.digest.0 {
+        send_message(channel, &BlobRequest::Check(vec![located.blob.id]))?;
         return Ok(Err(PullError::Corrupt));
     }
-    Ok(sink.end(number).map_err(PullError::Sink))
+    Ok(sink.finish(index).map_err(PullError::Sink))
 }
 
 #[cfg(test)]
@@ -232,22 +232,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blobs_begin_at_different_holders_and_ask_suspects_last() {
+    fn sources_rotate_by_blob_and_suspects_come_last() {
         let view = view(1, &[0, 1, 2, 3], &[1]);
         let holders: Vec<Member> = view.members.values().cloned().collect();
-        let want =
-            |counter| Located { blob: content("a", blob(1, counter)), sources: holders.clone() };
-        let (wants, me) = ([want(0), want(1)], holders[0].server());
-        let asked = |attempt| -> Vec<SocketAddr> {
-            let groups = by_source(&wants, 0..2, attempt, Some(&me));
-            let of = |number| groups.iter().find(|(_, group)| group.contains(&number));
+        let located =
+            |counter| LocatedBlob { blob: content("a", blob(1, counter)), sources: holders.clone() };
+        let (blobs, me) = ([located(0), located(1)], holders[0].server_id());
+        let chosen = |attempt| -> Vec<SocketAddr> {
+            let groups = group_by_source(&blobs, 0..2, attempt, Some(&me));
+            let of = |index| groups.iter().find(|(_, group)| group.contains(&index));
             let found = (0..2).filter_map(of);
             found.map(|(addr, _)| *addr).collect()
         };
-        let [_, suspect, second, third] = [0, 1, 2, 3].map(|place: usize| holders[place].addr);
-        assert_eq!(asked(0), [second, third]);
-        assert_eq!(asked(1), [third, second]);
-        assert_eq!(asked(2), [suspect, suspect]);
-        assert_eq!(asked(3), []);
+        let [_, suspect, second, third] = [0, 1, 2, 3].map(|position: usize| holders[position].addr);
+        assert_eq!(chosen(0), [second, third]);
+        assert_eq!(chosen(1), [third, second]);
+        assert_eq!(chosen(2), [suspect, suspect]);
+        assert_eq!(chosen(3), []);
     }
 }

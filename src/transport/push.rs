@@ -10,7 +10,7 @@ use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::failpoints::Bug;
+use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::peer::{BlobHeader, BlobReply, BlobRequest};
 use dlc_protocol::types::Digest;
 use dlc_protocol::{CHUNK_MAX, WireError, failpoints, read_message, send_message, write_chunk};
@@ -21,92 +21,92 @@ use crate::secure::Channel;
 
 /// A target is considered failed if it accepts no data for this long, or acknowledges none. The
 /// kernel enforces the latter (`TCP_USER_TIMEOUT`).
-const STALL_TIME: Duration = Duration::from_secs(3);
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which a sender checks whether its last bytes were acknowledged, and whether the push
 /// was cancelled.
-const WATCH_PERIOD: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Base time that a target may be silent while it syncs its disk.
 const SYNC_TIME: Duration = Duration::from_secs(3);
 /// Slowest sync rate that is tolerated, in bytes per second.
 const SYNC_RATE_MIN: u64 = 32 << 20;
 const SYNC_TIME_PER_FILE: Duration = Duration::from_millis(5);
 /// How long to wait for the error message of a target that has stopped reading.
-const REASON_TIME: Duration = Duration::from_millis(300);
+const ERROR_REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The replication state of one push. Targets are identified by their index in the request.
 #[derive(Clone, Debug)]
 pub struct Push {
     /// The targets that have not replied yet. The last ones are spares.
-    left: Vec<(usize, SocketAddr)>,
+    pending: Vec<(usize, SocketAddr)>,
     /// Number of replicas that are still needed.
-    copies: usize,
+    replicas: usize,
     /// The targets of the current connection, in chain order.
-    open: Vec<usize>,
+    chain: Vec<usize>,
     /// See [`Push::results`].
-    answers: Vec<(usize, bool)>,
+    results: Vec<(usize, bool)>,
 }
 
 impl Push {
     /// Starts a push that needs `replicas` of `targets`, preferring earlier ones.
-    pub fn new(targets: &[SocketAddr], copies: usize) -> Push {
+    pub fn new(targets: &[SocketAddr], replicas: usize) -> Push {
         Push {
-            left: targets.iter().copied().enumerate().collect(),
-            copies,
-            open: Vec::new(),
-            answers: Vec::new(),
+            pending: targets.iter().copied().enumerate().collect(),
+            replicas,
+            chain: Vec::new(),
+            results: Vec::new(),
         }
     }
 
     /// Returns the index of each target that has replied, and whether it stored the blobs.
-    pub fn answers(&self) -> &[(usize, bool)] {
-        &self.answers
+    pub fn results(&self) -> &[(usize, bool)] {
+        &self.results
     }
 
     /// Returns whether there are enough replicas, or no targets are left.
     pub fn is_done(&self) -> bool {
-        self.copies == 0 || self.left.is_empty()
+        self.replicas == 0 || self.pending.is_empty()
     }
 
     /// Starts a new chain, or returns `None` if the push is done.
     ///
     /// Returns the target to connect to, the targets downstream of it, and how many of the latter
     /// must store the blobs.
-    pub fn begin(&mut self) -> Option<(SocketAddr, Vec<SocketAddr>, usize)> {
+    pub fn start_chain(&mut self) -> Option<(SocketAddr, Vec<SocketAddr>, usize)> {
         if self.is_done() {
             return None;
         }
-        self.open = self.left.iter().map(|(place, _)| *place).collect();
-        let mut targets = self.left.iter().map(|(_, addr)| *addr);
-        Some((targets.next()?, targets.collect(), self.copies - 1))
+        self.chain = self.pending.iter().map(|(index, _)| *index).collect();
+        let mut targets = self.pending.iter().map(|(_, addr)| *addr);
+        Some((targets.next()?, targets.collect(), self.replicas - 1))
     }
 
     /// Records the reply of the target at position `hop` in the current chain. Returns its index,
     /// or `None` if it is unknown or has already replied.
-    pub fn handle_answer(&mut self, number: usize, has_stored: bool) -> Option<usize> {
-        let place = if failpoints::is(Bug::AnswersInOrder) {
-            self.left.first()?.0
+    pub fn handle_reply(&mut self, hop: usize, has_stored: bool) -> Option<usize> {
+        let index = if failpoints::is_active(Failpoint::ChainRepliesByArrival) {
+            self.pending.first()?.0
         } else {
-            *self.open.get(number)?
+            *self.chain.get(hop)?
         };
-        let known = self.left.iter().position(|it| it.0 == place)?;
-        self.left.remove(known);
-        self.answers.push((place, has_stored));
-        self.copies = self.copies.saturating_sub(has_stored.into());
-        Some(place)
+        let position = self.pending.iter().position(|it| it.0 == index)?;
+        self.pending.remove(position);
+        self.results.push((index, has_stored));
+        self.replicas = self.replicas.saturating_sub(has_stored.into());
+        Some(index)
     }
 
     /// Records that the current connection failed. If its first target has not replied, that target
     /// counts as failed and its index is returned.
     pub fn handle_failure(&mut self) -> Option<usize> {
-        if failpoints::is(Bug::ChainForgotten) {
-            self.left.truncate(1);
+        if failpoints::is_active(Failpoint::ChainNotRepaired) {
+            self.pending.truncate(1);
         }
-        self.handle_answer(0, false)
+        self.handle_reply(0, false)
     }
 }
 
 /// A source of blobs that can be read repeatedly, even while they are still arriving.
-pub trait Source {
+pub trait BlobSource {
     /// The error of a failed read.
     type Error;
 
@@ -122,58 +122,58 @@ pub trait Source {
 pub type PushSink<'a> = dyn FnMut(&[u8]) -> Result<(), WireError> + 'a;
 
 /// A progress event of [`push`].
-pub enum News {
+pub enum PushEvent {
     /// The first target of the current chain has accepted this many bytes.
-    Taken(u64),
+    Sent(u64),
     /// The sender is waiting for targets to persist the blobs.
     Waiting,
     /// The target with this index has persisted the blobs, or failed with this error.
-    Answer(usize, Result<(), String>),
+    Reply(usize, Result<(), String>),
 }
 
 /// Receives every [`PushEvent`]. Returning `false` cancels the [`push`].
-pub type Listener<'a> = dyn FnMut(News) -> bool + 'a;
+pub type PushListener<'a> = dyn FnMut(PushEvent) -> bool + 'a;
 
 /// Replicates `blobs` to `replicas` of `targets`, and returns the final [`Push::results`].
 ///
 /// # Errors
 ///
 /// Fails only if `source` cannot be read. Failed targets are reported in the result.
-pub fn push<S: Source>(
+pub fn push<S: BlobSource>(
     dialer: &Dialer,
     blobs: &[BlobHeader],
-    (targets, copies): (&[SocketAddr], usize),
+    (targets, replicas): (&[SocketAddr], usize),
     source: &S,
-    tell: &mut Listener,
+    listener: &mut PushListener,
 ) -> Result<Vec<(usize, bool)>, S::Error> {
-    let mut push = Push::new(targets, copies);
-    while let Some((first, next, copies)) = push.begin()
-        && tell(News::Taken(0))
+    let mut push = Push::new(targets, replicas);
+    while let Some((first, next, replicas)) = push.start_chain()
+        && listener(PushEvent::Sent(0))
     {
-        let request = BlobRequest::Store { blobs: blobs.to_vec(), next, copies: copies as u8 };
-        let ended = match open(dialer, first, &request) {
+        let request = BlobRequest::Store { blobs: blobs.to_vec(), downstream: next, replicas: replicas as u8 };
+        let outcome = match open_chain(dialer, first, &request) {
             Ok(mut channel) => {
-                let sent = send(&mut channel, source, tell)?;
-                let wait = if sent.is_ok() { sync_time(blobs) } else { REASON_TIME };
-                let answered = receive(&mut channel, wait, &mut push, tell);
-                sent.and(answered)
+                let sent = send(&mut channel, source, listener)?;
+                let timeout = if sent.is_ok() { sync_timeout(blobs) } else { ERROR_REPLY_TIMEOUT };
+                let received = receive(&mut channel, timeout, &mut push, listener);
+                sent.and(received)
             }
             Err(error) => Err(error),
         };
-        if let Err(error) = ended {
+        if let Err(error) = outcome {
             log::info!("blob transfer to {first} failed: {error}");
-            if let Some(place) = push.handle_failure() {
-                tell(News::Answer(place, Err(error.to_string())));
+            if let Some(index) = push.handle_failure() {
+                listener(PushEvent::Reply(index, Err(error.to_string())));
             }
         }
     }
-    Ok(push.answers)
+    Ok(push.results)
 }
 
-fn open(dialer: &Dialer, target: SocketAddr, request: &BlobRequest) -> Result<Channel, WireError> {
-    let mut channel = dialer.connect(target, 2 * STALL_TIME)?;
+fn open_chain(dialer: &Dialer, target: SocketAddr, request: &BlobRequest) -> Result<Channel, WireError> {
+    let mut channel = dialer.connect(target, 2 * STALL_TIMEOUT)?;
     let socket = SockRef::from(&**channel.stream());
-    socket.set_tcp_user_timeout(Some(STALL_TIME))?;
+    socket.set_tcp_user_timeout(Some(STALL_TIMEOUT))?;
     // With so short a user timeout, one lost keepalive probe would close an idle connection.
     socket.set_keepalive(false)?;
     send_message(&mut channel, request)?;
@@ -181,24 +181,24 @@ fn open(dialer: &Dialer, target: SocketAddr, request: &BlobRequest) -> Result<Ch
 }
 
 /// Returns how long a target may take to sync `blobs` after it has received them.
-fn sync_time(blobs: &[BlobHeader]) -> Duration {
+fn sync_timeout(blobs: &[BlobHeader]) -> Duration {
     let bytes: u64 = blobs.iter().map(|blob| blob.bytes).sum();
     let sync = Duration::from_millis(bytes / (SYNC_RATE_MIN / 1000));
     SYNC_TIME + sync + SYNC_TIME_PER_FILE * blobs.len() as u32
 }
 
 /// Sends the data followed by the digests, which every target verifies.
-fn send<S: Source>(
+fn send<S: BlobSource>(
     channel: &mut Channel,
     source: &S,
-    tell: &mut Listener,
+    listener: &mut PushListener,
 ) -> Result<Result<(), WireError>, S::Error> {
     // Small files share chunks, because a frame per file would cost more than its data.
     let (mut chunk, mut taken): (Vec<u8>, u64) = (Vec::with_capacity(CHUNK_MAX), 0);
     let mut flush = |channel: &mut Channel, chunk: &mut Vec<u8>| -> Result<(), WireError> {
         // A target that rejects the blobs sends its error before it closes the connection.
-        if channel.is_closed() || !tell(News::Taken(taken)) {
-            return Err(ended());
+        if channel.is_closed() || !listener(PushEvent::Sent(taken)) {
+            return Err(aborted());
         }
         write_chunk(channel, chunk)?;
         channel.flush()?;
@@ -225,7 +225,7 @@ fn send<S: Source>(
     }))
 }
 
-fn ended() -> WireError {
+fn aborted() -> WireError {
     std::io::Error::from(ErrorKind::ConnectionAborted).into()
 }
 
@@ -233,30 +233,30 @@ fn ended() -> WireError {
 /// after all data was acknowledged.
 fn receive(
     channel: &mut Channel,
-    wait: Duration,
+    timeout: Duration,
     push: &mut Push,
-    tell: &mut Listener,
+    listener: &mut PushListener,
 ) -> Result<(), WireError> {
-    let mut heard = Instant::now();
+    let mut last_activity = Instant::now();
     while !push.is_done() {
-        if !tell(News::Waiting) {
-            return Err(ended());
+        if !listener(PushEvent::Waiting) {
+            return Err(aborted());
         }
-        match channel.wait(Some(WATCH_PERIOD)) {
-            Ok(_) => heard = Instant::now(),
+        match channel.wait_readable(Some(POLL_INTERVAL)) {
+            Ok(_) => last_activity = Instant::now(),
             Err(error) if error.kind() != ErrorKind::TimedOut => return Err(error.into()),
-            Err(_) if channel.unacknowledged() > 0 => {
-                heard = Instant::now();
+            Err(_) if channel.unacknowledged_bytes() > 0 => {
+                last_activity = Instant::now();
                 continue;
             }
-            Err(_) if heard.elapsed() < wait => continue,
+            Err(_) if last_activity.elapsed() < timeout => continue,
             Err(error) => return Err(error.into()),
         }
         match read_message(channel)? {
             BlobReply::Waiting => {}
-            BlobReply::Stored(number, result) => {
-                if let Some(place) = push.handle_answer(number.into(), result.is_ok()) {
-                    tell(News::Answer(place, result));
+            BlobReply::Stored(hop, result) => {
+                if let Some(index) = push.handle_reply(hop.into(), result.is_ok()) {
+                    listener(PushEvent::Reply(index, result));
                 }
             }
             _ => return Err(WireError::Malformed("unexpected reply".into())),
@@ -270,23 +270,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn others_take_the_place_of_those_that_fail() {
-        let addr = |place: u16| SocketAddr::from(([127, 0, 0, 1], place));
+    fn spares_replace_failed_targets() {
+        let addr = |index: u16| SocketAddr::from(([127, 0, 0, 1], index));
         let all: Vec<SocketAddr> = (0..5).map(addr).collect();
         let mut push = Push::new(&all, 4);
-        assert_eq!(push.begin(), Some((addr(0), all[1..].to_vec(), 3)));
-        assert_eq!(push.handle_answer(2, true), Some(2), "the third target replies first");
-        assert_eq!(push.handle_answer(2, true), None, "a duplicate reply is ignored");
-        assert_eq!(push.handle_answer(9, true), None);
+        assert_eq!(push.start_chain(), Some((addr(0), all[1..].to_vec(), 3)));
+        assert_eq!(push.handle_reply(2, true), Some(2), "the third target replies first");
+        assert_eq!(push.handle_reply(2, true), None, "a duplicate reply is ignored");
+        assert_eq!(push.handle_reply(9, true), None);
         assert_eq!(push.handle_failure(), Some(0), "only the first target counts as failed");
         let rest = vec![addr(3), addr(4)];
-        assert_eq!(push.begin(), Some((addr(1), rest, 2)));
-        assert_eq!(push.handle_answer(0, true), Some(1));
+        assert_eq!(push.start_chain(), Some((addr(1), rest, 2)));
+        assert_eq!(push.handle_reply(0, true), Some(1));
         assert_eq!(push.handle_failure(), None, "the first target has already replied");
-        assert_eq!(push.begin(), Some((addr(3), vec![addr(4)], 1)));
-        assert_eq!(push.handle_answer(0, true), Some(3));
+        assert_eq!(push.start_chain(), Some((addr(3), vec![addr(4)], 1)));
+        assert_eq!(push.handle_reply(0, true), Some(3));
         assert!(!push.is_done());
-        assert_eq!(push.handle_answer(1, true), Some(4));
-        assert_eq!(push.begin(), None);
+        assert_eq!(push.handle_reply(1, true), Some(4));
+        assert_eq!(push.start_chain(), None);
     }
 }

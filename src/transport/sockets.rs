@@ -16,7 +16,7 @@ const DATAGRAM_BUFFER_BYTES: usize = 1 << 20;
 
 /// A process's bound TCP listener and UDP socket, before they are handed to its threads.
 #[derive(Debug)]
-pub struct Bound {
+pub struct BoundSockets {
     /// The TCP listener.
     pub listener: TcpListener,
     /// The non-blocking UDP socket.
@@ -62,9 +62,9 @@ pub enum BindError {
 /// # Errors
 ///
 /// Fails if either socket cannot be bound.
-pub fn bind(listen: SocketAddr) -> Result<Bound, BindError> {
+pub fn bind(listen: SocketAddr) -> Result<BoundSockets, BindError> {
     raise_descriptor_limit();
-    let failed = |protocol, port| {
+    let bind_error = |protocol, port| {
         let addr = SocketAddr::new(listen.ip(), port);
         move |cause: io::Error| match cause.kind() {
             io::ErrorKind::AddrInUse => BindError::InUse { protocol, addr },
@@ -75,17 +75,17 @@ pub fn bind(listen: SocketAddr) -> Result<Bound, BindError> {
     loop {
         let port = listen.port();
         let listener =
-            if listen.ip().is_loopback() { bind_tcp(listen) } else { listen_everywhere(port) };
-        let listener = listener.map_err(failed("TCP", port))?;
-        let bound = listener.local_addr().map_err(failed("TCP", port))?;
+            if listen.ip().is_loopback() { bind_tcp(listen) } else { listen_on_wildcard(port) };
+        let listener = listener.map_err(bind_error("TCP", port))?;
+        let bound = listener.local_addr().map_err(bind_error("TCP", port))?;
         let port = bound.port();
-        match bind_udp(bound).map_err(failed("UDP", port)) {
+        match bind_udp(bound).map_err(bind_error("UDP", port)) {
             Ok(socket) => {
                 let mut addr = bound;
                 if bound.ip().is_unspecified() {
                     addr.set_ip(Ipv4Addr::LOCALHOST.into());
                 }
-                return Ok(Bound {
+                return Ok(BoundSockets {
                     listener,
                     socket,
                     addr,
@@ -105,7 +105,7 @@ pub fn bind(listen: SocketAddr) -> Result<Bound, BindError> {
 /// # Errors
 ///
 /// Fails if the port cannot be bound.
-pub fn listen_everywhere(port: u16) -> io::Result<TcpListener> {
+pub fn listen_on_wildcard(port: u16) -> io::Result<TcpListener> {
     // A dual-stack socket accepts IPv4 too, but cannot be created on a machine without IPv6.
     bind_tcp((Ipv6Addr::UNSPECIFIED, port).into()).or_else(|error| match error.kind() {
         io::ErrorKind::AddrInUse => Err(error),
@@ -152,11 +152,11 @@ fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
 /// Returns the host name as a node name, with invalid characters replaced by `-`.
 pub fn host_name() -> NodeId {
     let system = rustix::system::uname();
-    let valid = |c: char| {
+    let sanitize = |c: char| {
         if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' }
     };
     let name = system.nodename().to_string_lossy();
     // Leave room for a numeric suffix.
-    let name: String = name.chars().take(60).map(valid).collect();
+    let name: String = name.chars().take(60).map(sanitize).collect();
     NodeId::new(&name).unwrap_or_else(|_| NodeId::new("node").expect("a valid name"))
 }

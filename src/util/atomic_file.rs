@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use rustix::fs::{XattrFlags, fsetxattr, getxattr, listxattr};
 
 /// Linux's limit on the list of extended attribute names, and on each value.
-const TAGS_BYTES_MAX: usize = 64 << 10;
+const XATTR_BYTES_MAX: usize = 64 << 10;
 
 /// The temporary files that this process has not yet renamed or removed.
 static UNFINISHED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
@@ -51,8 +51,8 @@ pub fn remove_unfinished() {
     }
 }
 
-pub fn write(local: impl AsRef<Path>, bytes: &[u8]) -> Result<(), WriteError> {
-    let target = AtomicFile::new(local)?;
+pub fn write(target_path: impl AsRef<Path>, bytes: &[u8]) -> Result<(), WriteError> {
+    let target = AtomicFile::new(target_path)?;
     let mut file = target.create()?;
     file.write_all(bytes).map_err(|error| target.error(error))?;
     target.commit()
@@ -61,12 +61,12 @@ pub fn write(local: impl AsRef<Path>, bytes: &[u8]) -> Result<(), WriteError> {
 /// A pending atomic write. Dropping it without [`AtomicFile::commit`] removes the temporary file.
 pub struct AtomicFile {
     /// The path as the user typed it, for messages.
-    pub local: String,
+    pub display_path: String,
     /// The destination, with a symbolic link resolved.
     path: PathBuf,
     temporary: PathBuf,
     /// The file whose owner to inherit: the one being replaced, or the one given to `inherit_from`.
-    model: Option<Metadata>,
+    template: Option<Metadata>,
     /// The permissions, if they are not the default.
     mode: Option<u32>,
 }
@@ -78,15 +78,15 @@ impl AtomicFile {
     /// # Errors
     ///
     /// Fails if the path has no file name, or is a directory, a special file or a dangling link.
-    pub fn new(local: impl AsRef<Path>) -> Result<AtomicFile, WriteError> {
-        let path = local.as_ref();
+    pub fn new(target_path: impl AsRef<Path>) -> Result<AtomicFile, WriteError> {
+        let path = target_path.as_ref();
         if path.is_dir() || path.as_os_str().as_bytes().ends_with(b"/") {
             return Err(WriteError::IsDirectory(path.into()));
         }
         if path.file_name().is_none() {
             return Err(WriteError::NoFileName(path.into()));
         }
-        let local = path.display().to_string();
+        let target_path = path.display().to_string();
         let is_link = std::fs::symlink_metadata(path).is_ok_and(|found| found.is_symlink());
         let path = match std::fs::canonicalize(path) {
             Ok(target) if is_link => target,
@@ -97,24 +97,24 @@ impl AtomicFile {
         };
         let replaced = std::fs::metadata(&path).ok();
         if replaced.as_ref().is_some_and(|found| !found.is_file()) {
-            return Err(WriteError::NotRegular(local.into()));
+            return Err(WriteError::NotRegular(target_path.into()));
         }
         let temporary = path.with_file_name(temporary_name());
         Ok(AtomicFile {
-            local,
+            display_path: target_path,
             path,
             temporary,
             mode: replaced.as_ref().map(Metadata::mode),
-            model: replaced,
+            template: replaced,
         })
     }
 
     /// Gives a new file the owner and the read and write permissions of `template`, and makes it
     /// readable and writable for that owner. Has no effect if an existing file is replaced.
-    pub fn like(mut self, model: Metadata) -> AtomicFile {
-        if self.model.is_none() {
-            self.mode = Some(model.mode() & 0o666 | 0o600);
-            self.model = Some(model);
+    pub fn inherit_from(mut self, template: Metadata) -> AtomicFile {
+        if self.template.is_none() {
+            self.mode = Some(template.mode() & 0o666 | 0o600);
+            self.template = Some(template);
         }
         self
     }
@@ -122,8 +122,8 @@ impl AtomicFile {
     /// Converts an I/O error into one that names the file, with advice if the disk is full.
     pub fn error(&self, error: io::Error) -> WriteError {
         match error.kind() {
-            ErrorKind::StorageFull => WriteError::DiskFull(self.local.clone(), error),
-            _ => WriteError::Io(self.local.clone(), error),
+            ErrorKind::StorageFull => WriteError::DiskFull(self.display_path.clone(), error),
+            _ => WriteError::Io(self.display_path.clone(), error),
         }
     }
 
@@ -141,18 +141,18 @@ impl AtomicFile {
             let mut options = File::options();
             let file = options.write(true).create_new(true).mode(mode);
             let file = file.open(&self.temporary)?;
-            if let Some(model) = &self.model {
-                let given = give(&file, model);
+            if let Some(template) = &self.template {
+                let chown_result = copy_owner(&file, template);
                 // Only a replaced file must keep its owner. A new one may belong to this user.
-                if self.path.exists() && file.metadata()?.uid() != model.uid() {
-                    given?;
+                if self.path.exists() && file.metadata()?.uid() != template.uid() {
+                    chown_result?;
                 }
                 file.set_permissions(Permissions::from_mode(mode))?;
-                copy_tags(&self.path, &file);
+                copy_xattrs(&self.path, &file);
             } else if rustix::process::geteuid().is_root() {
                 // Some file systems do not allow even root to change the owner.
-                let folder = std::path::absolute(&self.temporary)?.with_file_name("");
-                let _ = give(&file, &folder.metadata()?);
+                let directory = std::path::absolute(&self.temporary)?.with_file_name("");
+                let _ = copy_owner(&file, &directory.metadata()?);
             }
             Ok(file)
         };
@@ -180,18 +180,18 @@ fn temporary_name() -> String {
 }
 
 /// Changes the owner and group of `file` to those of `template`.
-fn give(file: &File, model: &Metadata) -> io::Result<()> {
-    let own = file.metadata()?;
-    if (own.uid(), own.gid()) == (model.uid(), model.gid()) {
+fn copy_owner(file: &File, template: &Metadata) -> io::Result<()> {
+    let current = file.metadata()?;
+    if (current.uid(), current.gid()) == (template.uid(), template.gid()) {
         return Ok(());
     }
-    fchown(file, Some(model.uid()), Some(model.gid()))
+    fchown(file, Some(template.uid()), Some(template.gid()))
 }
 
 /// Copies the extended attributes, in which file managers store tags and ratings. Errors are
 /// ignored, because the destination file system may not support them.
-pub fn copy_tags(from: &Path, to: &File) {
-    let (mut names, mut value) = (vec![0; TAGS_BYTES_MAX], vec![0; TAGS_BYTES_MAX]);
+pub fn copy_xattrs(from: &Path, to: &File) {
+    let (mut names, mut value) = (vec![0; XATTR_BYTES_MAX], vec![0; XATTR_BYTES_MAX]);
     let length = listxattr(from, &mut names[..]).unwrap_or_default();
     for name in names[..length].split(|byte| *byte == 0) {
         if let Ok(length) = getxattr(from, name, &mut value[..]) {

@@ -8,12 +8,12 @@ use std::ops::Deref;
 /// Closing the file is not enough: between `fork` and `exec`, a child process holds duplicates of
 /// all descriptors, which would keep the lock alive.
 #[derive(Debug)]
-pub struct Locked(
+pub struct FileLock(
     /// The file. The caller acquires the lock.
     pub File,
 );
 
-impl Deref for Locked {
+impl Deref for FileLock {
     type Target = File;
 
     fn deref(&self) -> &File {
@@ -21,7 +21,7 @@ impl Deref for Locked {
     }
 }
 
-impl Drop for Locked {
+impl Drop for FileLock {
     fn drop(&mut self) {
         let _ = self.0.unlock();
     }
@@ -32,10 +32,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lock_ends_although_another_process_has_the_file() {
-        let folder = tempfile::tempdir().expect("made");
-        let open = || File::open(folder.path()).expect("opened");
-        let locked = Locked(open());
+    fn drop_unlocks_despite_an_inherited_descriptor() {
+        let directory = tempfile::tempdir().expect("made");
+        let open = || File::open(directory.path()).expect("opened");
+        let locked = FileLock(open());
         locked.try_lock().expect("free");
         let inherited = locked.try_clone().expect("copied");
         assert!(open().try_lock().is_err());

@@ -7,23 +7,23 @@ use std::path::Path;
 
 /// The layouts of cgroup v2 and v1: the controller name in `/proc/self/cgroup`, the mount point,
 /// the file with the limit, and the `memory.stat` key for memory that the kernel cannot reclaim.
-const GROUPS: [[&str; 4]; 2] = [
+const CGROUP_LAYOUTS: [[&str; 4]; 2] = [
     ["", "sys/fs/cgroup", "memory.max", "anon "],
     ["memory", "sys/fs/cgroup/memory", "memory.limit_in_bytes", "total_rss "],
 ];
 
 /// Returns the bytes available for new work, or `None` if `/proc/meminfo` does not report them.
-pub fn free_memory() -> Option<u64> {
-    free_below(Path::new("/"))
+pub fn available_memory() -> Option<u64> {
+    available_under(Path::new("/"))
 }
 
 /// Returns whether a model with a weights file of `bytes` bytes is certain to fit in memory.
 ///
 /// The estimate is three times the file size, plus the file size per compute thread, plus 256 MiB
 /// for the process and its images. Returns `true` if the available memory is unknown.
-pub fn has_room_for_network(bytes: u64) -> bool {
-    let wanted = (256 << 20) + (3 + rayon::current_num_threads() as u64) * bytes;
-    free_memory().is_none_or(|free| free >= wanted)
+pub fn has_room_for_model(bytes: u64) -> bool {
+    let required = (256 << 20) + (3 + rayon::current_num_threads() as u64) * bytes;
+    available_memory().is_none_or(|free| free >= required)
 }
 
 /// Returns whether this process may have a memory limit that it cannot read, because a container
@@ -33,19 +33,19 @@ pub fn is_limit_hidden() -> bool {
 }
 
 /// Returns a field of `/proc/self/status`, such as `"VmRSS:"`, in bytes, or 0 if it is unavailable.
-pub fn own_memory(line: &str) -> u64 {
-    number(Path::new("/proc/self/status"), line).unwrap_or(0) << 10
+pub fn process_memory(field: &str) -> u64 {
+    read_number(Path::new("/proc/self/status"), field).unwrap_or(0) << 10
 }
 
-fn free_below(root: &Path) -> Option<u64> {
-    let mut free = number(&root.join("proc/meminfo"), "MemAvailable:")? << 10;
-    let own = std::fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
-    for [name, top, limit, used] in GROUPS {
-        let mut groups = own.lines().filter_map(|line| line.split_once(&format!(":{name}:/")));
+fn available_under(root: &Path) -> Option<u64> {
+    let mut free = read_number(&root.join("proc/meminfo"), "MemAvailable:")? << 10;
+    let own_cgroups = std::fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+    for [name, mount_point, limit, used] in CGROUP_LAYOUTS {
+        let mut groups = own_cgroups.lines().filter_map(|line| line.split_once(&format!(":{name}:/")));
         let groups = groups.next().into_iter().flat_map(|(_, group)| Path::new(group).ancestors());
-        for folder in groups.map(|group| root.join(top).join(group)) {
-            let limit = number(&folder.join(limit), "").unwrap_or(u64::MAX);
-            let used = number(&folder.join("memory.stat"), used).unwrap_or(0);
+        for directory in groups.map(|group| root.join(mount_point).join(group)) {
+            let limit = read_number(&directory.join(limit), "").unwrap_or(u64::MAX);
+            let used = read_number(&directory.join("memory.stat"), used).unwrap_or(0);
             free = free.min(limit.saturating_sub(used));
         }
     }
@@ -53,9 +53,9 @@ fn free_below(root: &Path) -> Option<u64> {
 }
 
 /// Parses the number that follows `prefix` on the first matching line of `file`.
-fn number(file: &Path, start: &str) -> Option<u64> {
+fn read_number(file: &Path, prefix: &str) -> Option<u64> {
     let text = std::fs::read_to_string(file).ok()?;
-    let rest = text.lines().find_map(|line| line.strip_prefix(start))?;
+    let rest = text.lines().find_map(|line| line.strip_prefix(prefix))?;
     rest.split_whitespace().next()?.parse().ok()
 }
 
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_smallest_limit_counts() {
+    fn smallest_cgroup_limit_applies() {
         let root = tempfile::tempdir().unwrap();
         for (file, text, free) in [
             ("proc/meminfo", "MemTotal: 99 kB\nMemAvailable:  8 kB\n", 8192),
@@ -77,7 +77,7 @@ mod tests {
             let path = root.path().join(file);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
-            assert_eq!(free_below(root.path()), Some(free), "{file}");
+            assert_eq!(available_under(root.path()), Some(free), "{file}");
         }
     }
 }

@@ -7,7 +7,7 @@
 ///   several processes share the cores. They still spin for a few microseconds, the gap between two
 ///   operators of a small batch.
 /// - glibc's allocator uses huge pages, which makes ONNX Runtime up to 8% faster.
-pub const LIBRARIES: [(&str, &str); 4] = [
+pub const LIBRARY_ENV: [(&str, &str); 4] = [
     ("ORT_DISABLE_TELEMETRY", "1"),
     ("OMP_WAIT_POLICY", "passive"),
     ("GOMP_SPINCOUNT", "1000"),

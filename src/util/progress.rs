@@ -2,14 +2,14 @@
 
 use indicatif::{HumanDuration, ProgressBar, ProgressFinish, ProgressState, ProgressStyle};
 
-const LARGE_BYTES: u64 = 8 << 20;
+const LARGE_FILE_BYTES: u64 = 8 << 20;
 
 fn bar(length: u64, action: &'static str, template: &str) -> ProgressBar {
     // Clear the bar even if the command ends early.
     let bar = ProgressBar::new(length).with_finish(ProgressFinish::AndClear);
     let style = ProgressStyle::with_template(template).expect("a valid template");
     let style = style.with_key("rate", write_rate);
-    let style = style.with_key("left", write_left);
+    let style = style.with_key("left", write_eta);
     bar.with_message(action).with_style(style)
 }
 
@@ -22,14 +22,14 @@ fn write_rate(state: &ProgressState, text: &mut dyn std::fmt::Write) {
 }
 
 /// Formats the estimated remaining time, or nothing until a rate is known.
-fn write_left(state: &ProgressState, text: &mut dyn std::fmt::Write) {
+fn write_eta(state: &ProgressState, text: &mut dyn std::fmt::Write) {
     if state.per_sec() > 0.0 {
         let _ = write!(text, ", {} left", HumanDuration(state.eta()));
     }
 }
 
 /// Starts `bar` at `position`, so that work done earlier does not distort the rate and the ETA.
-pub fn begin_at(bar: &ProgressBar, position: u64) {
+pub fn resume_at(bar: &ProgressBar, position: u64) {
     bar.set_position(position);
     bar.tick();
     bar.reset_eta();
@@ -54,7 +54,7 @@ pub fn bytes(length: u64, action: &'static str) -> ProgressBar {
 /// Like [`bytes`], but hidden for a file below 8 MiB, which is too quick to need a bar.
 pub fn large_file(length: u64, action: &'static str) -> ProgressBar {
     match length {
-        ..LARGE_BYTES => ProgressBar::hidden(),
+        ..LARGE_FILE_BYTES => ProgressBar::hidden(),
         _ => bytes(length, action),
     }
 }

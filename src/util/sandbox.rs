@@ -24,27 +24,27 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::memory::own_memory;
+use crate::memory::process_memory;
 
 /// The first argument of a sandbox process. The name of the workload follows.
-pub const FLAG: &str = "--isolated";
+pub const SANDBOX_FLAG: &str = "--isolated";
 /// The subprocess limits its own CPU time. This wall-clock timeout catches one that blocks forever.
-const SILENCE_MAX: Duration = Duration::from_secs(300);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The parent's handle to a sandbox process, which is spawned on the first request and respawned on
 /// the first request after it has died.
-pub struct Isolated {
+pub struct Sandbox {
     arguments: Vec<String>,
     process: Mutex<Option<Process>>,
 }
 
 struct Process(Child, UnixStream);
 
-impl Isolated {
+impl Sandbox {
     /// Creates a sandbox whose process will receive `arguments` after [`SANDBOX_FLAG`].
-    pub fn new(arguments: &[&str]) -> Isolated {
+    pub fn new(arguments: &[&str]) -> Sandbox {
         let arguments = arguments.iter().map(|it| it.to_string()).collect();
-        Isolated { arguments, process: Mutex::default() }
+        Sandbox { arguments, process: Mutex::default() }
     }
 
     /// Returns whether the process has been spawned and no request has found it dead since.
@@ -58,37 +58,37 @@ impl Isolated {
     /// # Errors
     ///
     /// Returns the workload's error message, or the reason why the process died or could not start.
-    pub fn ask(&self, question: &[&[u8]]) -> Result<Vec<u8>, String> {
+    pub fn request(&self, parts: &[&[u8]]) -> Result<Vec<u8>, String> {
         let mut running = self.process.lock();
-        let process = running.take().map_or_else(|| self.start(), Ok);
+        let process = running.take().map_or_else(|| self.spawn(), Ok);
         let mut process =
             process.map_err(|error| format!("cannot start a sandbox process: {error}"))?;
-        let answer = send(&process.1, question).and_then(|()| receive(&process.1));
-        let mut answer = answer.map_err(|error| process.end(&error))?;
+        let response = send(&process.1, parts).and_then(|()| receive(&process.1));
+        let mut response = response.map_err(|error| process.kill_and_diagnose(&error))?;
         *running = Some(process);
-        match answer.pop() {
-            Some(1) => Ok(answer),
-            _ => Err(String::from_utf8_lossy(&answer).into()),
+        match response.pop() {
+            Some(1) => Ok(response),
+            _ => Err(String::from_utf8_lossy(&response).into()),
         }
     }
 
-    fn start(&self) -> io::Result<Process> {
-        let (own, other) = UnixStream::pair()?;
-        own.set_read_timeout(Some(SILENCE_MAX))?;
-        own.set_write_timeout(Some(SILENCE_MAX))?;
+    fn spawn(&self) -> io::Result<Process> {
+        let (parent_end, child_end) = UnixStream::pair()?;
+        parent_end.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        parent_end.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
         // This link resolves to the running executable even if the file has since been replaced.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("node").arg(FLAG).args(&self.arguments);
+        command.arg0("node").arg(SANDBOX_FLAG).args(&self.arguments);
         // A separate process group keeps Ctrl-C at the node's prompt from reaching the sandbox.
         command.process_group(0);
-        command.stdin(OwnedFd::from(other)).stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(Process(command.spawn()?, own))
+        command.stdin(OwnedFd::from(child_end)).stdout(Stdio::null()).stderr(Stdio::null());
+        Ok(Process(command.spawn()?, parent_end))
     }
 }
 
 impl Process {
     /// Kills and reaps the process, and describes why it did not respond.
-    fn end(&mut self, error: &io::Error) -> String {
+    fn kill_and_diagnose(&mut self, error: &io::Error) -> String {
         // This does not change the exit status of a process that is already exiting.
         let _ = self.0.kill();
         let status = self.0.wait().unwrap_or_default();
@@ -132,7 +132,7 @@ pub fn serve(mut work: impl FnMut(Vec<u8>) -> anyhow::Result<Vec<u8>>) -> io::Re
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     loop {
         match work(receive(&socket)?) {
-            Ok(answer) => send(&socket, &[&answer, &[1]])?,
+            Ok(response) => send(&socket, &[&response, &[1]])?,
             Err(error) => send(&socket, &[format!("{error:#}").as_bytes(), &[0]])?,
         }
     }
@@ -140,10 +140,10 @@ pub fn serve(mut work: impl FnMut(Vec<u8>) -> anyhow::Result<Vec<u8>>) -> io::Re
 
 /// Limits this process's data segment (`RLIMIT_DATA`) to its current size plus `headroom` bytes.
 /// `None` resets it to the hard limit.
-pub fn limit_memory(more: Option<u64>) {
+pub fn limit_memory(headroom: Option<u64>) {
     let maximum = getrlimit(Resource::Data).maximum;
-    let wanted = more.map(|more| more.saturating_add(own_memory("VmData:")));
-    let current = [wanted, maximum].into_iter().flatten().min();
+    let limit = headroom.map(|headroom| headroom.saturating_add(process_memory("VmData:")));
+    let current = [limit, maximum].into_iter().flatten().min();
     setrlimit(Resource::Data, Rlimit { current, maximum })
         .expect("the soft limit does not exceed the hard limit");
 }
@@ -151,16 +151,16 @@ pub fn limit_memory(more: Option<u64>) {
 /// A guard that terminates this process with `SIGXCPU` unless it is dropped in time.
 ///
 /// It measures CPU time rather than wall-clock time, so load on the machine cannot trigger it.
-pub struct TimeLimit(libc::timer_t);
+pub struct CpuTimeLimit(libc::timer_t);
 
-impl TimeLimit {
+impl CpuTimeLimit {
     /// Limits the CPU time of the calling thread.
     ///
     /// # Errors
     ///
     /// Fails if the kernel cannot create the timer.
-    pub fn of_thread(time: Duration) -> io::Result<TimeLimit> {
-        TimeLimit::start(libc::CLOCK_THREAD_CPUTIME_ID, time)
+    pub fn for_thread(time: Duration) -> io::Result<CpuTimeLimit> {
+        CpuTimeLimit::start(libc::CLOCK_THREAD_CPUTIME_ID, time)
     }
 
     /// Limits the combined CPU time of all threads.
@@ -168,11 +168,11 @@ impl TimeLimit {
     /// # Errors
     ///
     /// Fails if the kernel cannot create the timer.
-    pub fn of_process(time: Duration) -> io::Result<TimeLimit> {
-        TimeLimit::start(libc::CLOCK_PROCESS_CPUTIME_ID, time)
+    pub fn for_process(time: Duration) -> io::Result<CpuTimeLimit> {
+        CpuTimeLimit::start(libc::CLOCK_PROCESS_CPUTIME_ID, time)
     }
 
-    fn start(clock: libc::clockid_t, time: Duration) -> io::Result<TimeLimit> {
+    fn start(clock: libc::clockid_t, time: Duration) -> io::Result<CpuTimeLimit> {
         // SAFETY: all-zero bytes are valid for both structs, and the calls retain no pointers.
         unsafe {
             let (mut event, mut due): (libc::sigevent, libc::itimerspec) = std::mem::zeroed();
@@ -185,12 +185,12 @@ impl TimeLimit {
             {
                 return Err(io::Error::last_os_error());
             }
-            Ok(TimeLimit(timer))
+            Ok(CpuTimeLimit(timer))
         }
     }
 }
 
-impl Drop for TimeLimit {
+impl Drop for CpuTimeLimit {
     fn drop(&mut self) {
         // SAFETY: `start` created the timer, and nothing else deletes it.
         unsafe { libc::timer_delete(self.0) };

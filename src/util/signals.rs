@@ -25,7 +25,7 @@ pub fn on_signals(handle: impl Fn(&'static str) + Send + Sync + 'static) -> io::
     let on_interrupt = handle.clone();
     ctrlc::set_handler(move || on_interrupt("SIGINT")).map_err(io::Error::other)?;
     let mut signals = Signals::new([SIGTERM])?;
-    if !ignores(SIGHUP) {
+    if !is_ignored(SIGHUP) {
         signals.add_signal(SIGHUP)?;
     }
     let run = move || signals.forever().filter_map(signal_name).for_each(&*handle);
@@ -33,7 +33,7 @@ pub fn on_signals(handle: impl Fn(&'static str) + Send + Sync + 'static) -> io::
 }
 
 /// Returns whether this process inherited `signal` as ignored. Returns `false` without `/proc`.
-fn ignores(signal: i32) -> bool {
+fn is_ignored(signal: i32) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());

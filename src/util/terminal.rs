@@ -17,17 +17,17 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetat
 
 /// Maximum bytes of buffered log lines. The editor does not redraw while it lists completions, so
 /// beyond this limit the buffer goes to stderr even though that garbles the input line.
-const WAITING_MAX: usize = 1 << 20;
+const BUFFERED_LOG_MAX: usize = 1 << 20;
 
 /// A log message is suppressed if it repeats within this interval.
-const REPEAT_TIME: Duration = Duration::from_secs(60);
+const DEDUP_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of distinct messages remembered for deduplication.
 const RECENT_MAX: usize = 1000;
 
 /// Set while the line editor is active.
-static TYPING: Mutex<Option<Typing>> = Mutex::new(None);
+static EDITOR: Mutex<Option<EditorState>> = Mutex::new(None);
 
-struct Typing {
+struct EditorState {
     /// The terminal's settings before the line editor changed them.
     settings: Option<Termios>,
     /// Asks the editor to redraw. `None` if the log does not go to this terminal.
@@ -37,7 +37,7 @@ struct Typing {
 }
 
 /// Replaces every control character except newline and tab with U+FFFD.
-pub fn plain(text: &str) -> Cow<'_, str> {
+pub fn sanitize(text: &str) -> Cow<'_, str> {
     let controls = |c: char| c.is_control() && c != '\n' && c != '\t';
     if text.contains(controls) { text.replace(controls, "\u{fffd}").into() } else { text.into() }
 }
@@ -76,13 +76,13 @@ pub fn is_open() -> bool {
 
 /// The terminal's alternate screen, for output that refreshes in place. Dropping it restores the
 /// previous contents.
-pub struct Screen(());
+pub struct AlternateScreen(());
 
-impl Screen {
+impl AlternateScreen {
     /// Switches to the alternate screen and hides the cursor.
-    pub fn open() -> Screen {
+    pub fn open() -> AlternateScreen {
         let _ = std::io::stdout().write_all(b"\x1b[?1049h\x1b[?25l");
-        Screen(())
+        AlternateScreen(())
     }
 
     /// Replaces the screen's contents with as many lines of `text` as fit.
@@ -92,7 +92,7 @@ impl Screen {
     /// Fails if stdout cannot be written.
     pub fn show(&self, text: &str) -> std::io::Result<()> {
         let (_, rows) = size().unwrap_or((0, 24));
-        let text = readable(text);
+        let text = for_display(text);
         let lines = text.lines().take(rows.saturating_sub(1));
         let lines: String = lines.map(|line| format!("{line}\x1b[K\n")).collect();
         let mut stdout = std::io::stdout().lock();
@@ -101,7 +101,7 @@ impl Screen {
     }
 }
 
-impl Drop for Screen {
+impl Drop for AlternateScreen {
     fn drop(&mut self) {
         let _ = std::io::stdout().write_all(b"\x1b[?25h\x1b[?1049l");
         let _ = std::io::stdout().flush();
@@ -109,8 +109,8 @@ impl Drop for Screen {
 }
 
 /// Word-wraps long lines, preserving their indentation. Table rows are left intact.
-fn fit(text: &str, width: usize) -> String {
-    let broken = |line: &str| {
+fn wrap_lines(text: &str, width: usize) -> String {
+    let wrap_line = |line: &str| {
         let rest = line.trim_start();
         let indent = &line[..line.len() - rest.len()];
         if line.chars().count() <= width || rest.starts_with(['+', '|']) {
@@ -119,14 +119,14 @@ fn fit(text: &str, width: usize) -> String {
         let lines = wrap(rest, width.saturating_sub(indent.len()));
         format!("{indent}{}", lines.join(&format!("\n{indent}")))
     };
-    let lines: Vec<String> = text.split('\n').map(broken).collect();
+    let lines: Vec<String> = text.split('\n').map(wrap_line).collect();
     lines.join("\n")
 }
 
 /// Sanitizes untrusted text and wraps it to the terminal's width.
-fn readable(text: &str) -> String {
-    let text = plain(text);
-    width().map_or_else(|| text.to_string(), |width| fit(&text, width))
+fn for_display(text: &str) -> String {
+    let text = sanitize(text);
+    width().map_or_else(|| text.to_string(), |width| wrap_lines(&text, width))
 }
 
 /// Prints command output to stdout, sanitized and wrapped.
@@ -136,26 +136,26 @@ fn readable(text: &str) -> String {
 /// Fails if stdout cannot be written.
 pub fn print(text: &str) -> std::io::Result<()> {
     let mut stdout = std::io::stdout().lock();
-    writeln!(stdout, "{}", readable(text))?;
+    writeln!(stdout, "{}", for_display(text))?;
     stdout.flush()
 }
 
 /// Prints a message for the user to stderr. Write errors are ignored, since stderr may be closed.
 pub fn notice(text: &str) {
-    let _ = writeln!(std::io::stderr(), "{}", readable(text));
+    let _ = writeln!(std::io::stderr(), "{}", for_display(text));
 }
 
 /// Saves the terminal settings before the line editor starts. If `redraw` is given, log lines are
 /// then buffered for [`take_log`], and each one notifies `redraw` without blocking.
 pub fn begin_line(redraw: Option<Sender<()>>) {
     let settings = tcgetattr(stdin()).ok();
-    *TYPING.lock() = Some(Typing { settings, redraw, log: String::new() });
+    *EDITOR.lock() = Some(EditorState { settings, redraw, log: String::new() });
 }
 
 /// Drains the buffered log lines.
 pub fn take_log() -> String {
-    let mut typing = TYPING.lock();
-    let log = typing.as_mut().map(|typing| &mut typing.log);
+    let mut editor = EDITOR.lock();
+    let log = editor.as_mut().map(|editor| &mut editor.log);
     log.map(std::mem::take).unwrap_or_default()
 }
 
@@ -163,8 +163,8 @@ pub fn take_log() -> String {
 ///
 /// Call it after the line editor returns, and before the process exits, which can happen mid-line.
 pub fn end_line() {
-    let mut typing = TYPING.lock();
-    let Some(ended) = typing.take() else {
+    let mut editor = EDITOR.lock();
+    let Some(ended) = editor.take() else {
         return;
     };
     if let Some(settings) = ended.settings {
@@ -179,14 +179,14 @@ pub fn end_line() {
 
 /// Prints a log line, or buffers it while the line editor is active.
 fn write_log(line: &str) -> std::io::Result<()> {
-    let mut typing = TYPING.lock();
-    let Some(Typing { redraw: Some(redraw), log, .. }) = &mut *typing else {
+    let mut editor = EDITOR.lock();
+    let Some(EditorState { redraw: Some(redraw), log, .. }) = &mut *editor else {
         return std::io::stderr().write_all(line.as_bytes());
     };
     log.push_str(line);
     // If the channel is full, a redraw is already pending.
     let _ = redraw.try_send(());
-    if log.len() > WAITING_MAX {
+    if log.len() > BUFFERED_LOG_MAX {
         std::io::stderr().write_all(std::mem::take(log).as_bytes())
     } else {
         Ok(())
@@ -195,9 +195,9 @@ fn write_log(line: &str) -> std::io::Result<()> {
 
 /// Deduplicates log messages by remembering when each was last logged.
 #[derive(Default)]
-struct Recent(BTreeMap<String, Instant>);
+struct LogDeduplicator(BTreeMap<String, Instant>);
 
-impl Recent {
+impl LogDeduplicator {
     /// Returns whether to log the message. Warnings and errors count as duplicates if they differ
     /// only in numbers, addresses, paths and file names.
     fn is_new(&mut self, now: Instant, level: log::Level, text: &str) -> bool {
@@ -208,7 +208,7 @@ impl Recent {
             log::Level::Info => text.into(),
             _ => words.collect(),
         };
-        if self.0.get(&key).is_some_and(|last| now < *last + REPEAT_TIME) {
+        if self.0.get(&key).is_some_and(|last| now < *last + DEDUP_INTERVAL) {
             return false;
         } else if self.0.len() == RECENT_MAX {
             self.0.clear();
@@ -223,14 +223,14 @@ impl Recent {
 /// # Panics
 ///
 /// Panics if a logger is already installed.
-pub fn start_log(level: &str) {
+pub fn init_logging(level: &str) {
     let settings = env_logger::Env::default().default_filter_or(level);
     let mut builder = env_logger::Builder::from_env(settings);
     let (has_journal, is_terminal) = (is_journal(), std::io::stderr().is_terminal());
-    let recent = Mutex::new(Recent::default());
+    let recent = Mutex::new(LogDeduplicator::default());
     builder.format(move |out, record| {
         // Indent continuation lines, so that text from another machine cannot forge a log entry.
-        let text = plain(&record.args().to_string()).replace('\n', "\n    ");
+        let text = sanitize(&record.args().to_string()).replace('\n', "\n    ");
         if !recent.lock().is_new(Instant::now(), record.level(), &text) {
             return Ok(());
         }
@@ -246,7 +246,7 @@ pub fn start_log(level: &str) {
             _ => String::new(),
         };
         let line = match has_journal {
-            true => format!("<{}>{}\n", severity(level), text.replace('\n', " ")),
+            true => format!("<{}>{}\n", syslog_priority(level), text.replace('\n', " ")),
             false => format!("[{time} {style}{level}{style:#}{origin}] {text}\n"),
         };
         // Bypass `out`, because the line may have to be buffered.
@@ -257,7 +257,7 @@ pub fn start_log(level: &str) {
 
 /// Returns the syslog priority that journald reads from a line's prefix. journald adds the
 /// timestamp itself.
-fn severity(level: log::Level) -> u8 {
+fn syslog_priority(level: log::Level) -> u8 {
     match level {
         log::Level::Error => 3,
         log::Level::Warn => 4,
@@ -279,15 +279,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_lines_are_broken_between_words() {
+    fn long_lines_wrap_at_word_boundaries() {
         let text = "short\n  a few words more\n| a long row of a table |";
         let expected = "short\n  a few\n  words\n  more\n| a long row of a table |";
-        assert_eq!(fit(text, 8), expected);
+        assert_eq!(wrap_lines(text, 8), expected);
     }
 
     #[test]
-    fn a_message_comes_once_a_minute() {
-        let (mut recent, start) = (Recent::default(), Instant::now());
+    fn duplicate_log_messages_are_suppressed_for_a_minute() {
+        let (mut recent, start) = (LogDeduplicator::default(), Instant::now());
         let mut is_new =
             |seconds, level, text| recent.is_new(start + Duration::from_secs(seconds), level, text);
         assert!(is_new(0, log::Level::Error, "n1 at 10.0.0.1:512 cannot create blobs/0a/3-10"));
@@ -303,8 +303,8 @@ mod tests {
     }
 
     #[test]
-    fn codes_for_the_terminal_are_marked_and_other_text_stays() {
-        assert_eq!(plain("a\tb\nDüne 🌻"), "a\tb\nDüne 🌻");
-        assert_eq!(plain("\u{1b}[2J\r\u{9b}\u{7}"), "\u{fffd}[2J\u{fffd}\u{fffd}\u{fffd}");
+    fn sanitize_replaces_only_control_characters() {
+        assert_eq!(sanitize("a\tb\nDüne 🌻"), "a\tb\nDüne 🌻");
+        assert_eq!(sanitize("\u{1b}[2J\r\u{9b}\u{7}"), "\u{fffd}[2J\u{fffd}\u{fffd}\u{fffd}");
     }
 }

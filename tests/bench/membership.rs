@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use dlc_client::Client;
 use dlc_protocol::client::{NodeRequest, Reply};
 use dlc_protocol::types::{Rng, ring_position};
-use test_support::measurements::{median, number, verdict};
+use test_support::measurements::{median, env_number, verdict};
 use test_support::namespaces::run_in_hub;
 use test_support::{Cluster, Failure, namespaces};
 
@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 fn main() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     if std::env::args().nth(1).as_deref() == Some(INSIDE) {
-        return measure(&mut namespaces::cluster(dir.path(), NODES), Failure::Cut, 5.0);
+        return measure(&mut namespaces::cluster(dir.path(), NODES), Failure::LinkDown, 5.0);
     }
     println!("Failure detection time with {NODES} members (seconds)        p50    max   target");
     let mut cluster = Cluster::without_models(dir.path());
@@ -35,7 +35,7 @@ fn main() {
     run_in_hub("A cut link", INSIDE, NODES);
 }
 
-fn measure(cluster: &mut Cluster, failure: Failure, bar: f64) {
+fn measure(cluster: &mut Cluster, failure: Failure, limit: f64) {
     let mut ring: Vec<String> = cluster.nodes.keys().cloned().collect();
     ring.sort_by_key(|name| ring_position(name));
     let mut rng = Rng::new(4);
@@ -43,26 +43,26 @@ fn measure(cluster: &mut Cluster, failure: Failure, bar: f64) {
         let mut round = |_| {
             ring.rotate_left(rng.below(NODES as u64) as usize);
             // Nodes ping once per second, so fail at a random phase of that period.
-            std::thread::sleep(rng.span(Duration::ZERO, Duration::from_secs(1)));
+            std::thread::sleep(rng.duration_between(Duration::ZERO, Duration::from_secs(1)));
             let (victims, others) = ring.split_at(count);
-            let seconds = time_until_known(cluster, failure, victims, others);
-            victims.iter().for_each(|it| cluster.repair(it, failure));
+            let seconds = time_detection(cluster, failure, victims, others);
+            victims.iter().for_each(|it| cluster.recover(it, failure));
             cluster.wait_for_members(NODES);
             seconds
         };
-        let times: Vec<f64> = (0..number("ROUNDS", 20)).map(&mut round).collect();
+        let times: Vec<f64> = (0..env_number("ROUNDS", 20)).map(&mut round).collect();
         let max = times.iter().copied().fold(0.0, f64::max);
         println!(
-            "{:<52} {:>6.2} {max:>6.2}   max {bar}: {}",
+            "{:<52} {:>6.2} {max:>6.2}   max {limit}: {}",
             format!("{failure:?}, {count} at once"),
             median(times),
-            verdict(max <= bar)
+            verdict(max <= limit)
         );
     }
 }
 
 /// Returns the seconds from the failure of `victims` until none of them is in the view of `others`.
-fn time_until_known(
+fn time_detection(
     cluster: &mut Cluster,
     failure: Failure,
     victims: &[String],
@@ -76,9 +76,9 @@ fn time_until_known(
         let started = Instant::now();
         loop {
             let seen = members(&mut client);
-            let is_there = |name: &String| seen.contains(name);
-            assert!(others.iter().all(is_there), "a live member was removed");
-            if !victims.iter().any(is_there) {
+            let is_listed = |name: &String| seen.contains(name);
+            assert!(others.iter().all(is_listed), "a live member was removed");
+            if !victims.iter().any(is_listed) {
                 return Instant::now();
             }
             assert!(started.elapsed() < TIMEOUT, "{addr} still sees {victims:?}");
@@ -91,8 +91,8 @@ fn time_until_known(
         ready.wait();
         let failed = Instant::now();
         victims.iter().for_each(|it| cluster.fail(it, failure));
-        let known = watchers.into_iter().map(|it| it.join().expect("the watcher did not panic"));
-        let last = known.max().expect("another node");
+        let detected_at = watchers.into_iter().map(|it| it.join().expect("the watcher did not panic"));
+        let last = detected_at.max().expect("another node");
         last.duration_since(failed).as_secs_f64()
     })
 }

@@ -9,11 +9,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dlc_inference::{Engines, torch};
-use dlc_model::backend::Network;
+use dlc_inference::{ModelLoader, torch};
+use dlc_model::backend::Backend;
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_model::onnx;
-use test_support::measurements::{median, number, numbers};
+use test_support::measurements::{median, env_number, env_numbers};
 use test_support::{Process, models, root};
 
 /// Pause before each run, because the other runners' thread pools spin for a while after their last
@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(30);
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs batches of the given size for the given seconds. Returns the median milliseconds per image.
-type Run = Box<dyn FnMut(usize, f64) -> Result<f64>>;
+type Runner = Box<dyn FnMut(usize, f64) -> Result<f64>>;
 
 /// Returns an input batch whose element `i` is `sin(i)`.
 fn batch(count: usize, manifest: &Manifest) -> Vec<f32> {
@@ -38,29 +38,29 @@ fn time(count: usize, seconds: f64, mut run: impl FnMut() -> Result<()>) -> Resu
     let mut times = Vec::new();
     let start = Instant::now();
     while times.is_empty() || start.elapsed().as_secs_f64() < seconds {
-        let turn = Instant::now();
+        let call_start = Instant::now();
         run()?;
-        times.push(turn.elapsed().as_secs_f64());
+        times.push(call_start.elapsed().as_secs_f64());
     }
     Ok(1e3 * median(times) / count as f64)
 }
 
 /// Returns a runner for our backend, called as the inference thread calls it.
-fn ours(network: Box<dyn Network>, manifest: &Manifest) -> Run {
+fn ours(backend: Box<dyn Backend>, manifest: &Manifest) -> Runner {
     let manifest = manifest.clone();
     Box::new(move |count, seconds| {
         let batch = batch(count, &manifest);
-        let classify = || network.classify(&batch, count).map(drop);
+        let classify = || backend.classify(&batch, count).map(drop);
         time(count, seconds, || classify().map_err(anyhow::Error::msg))
     })
 }
 
 /// Returns a runner for the Python library `name`, with one process per thread.
-fn peer(python: &Path, name: &'static str, network: &Path, threads: usize) -> Result<Run> {
+fn peer(python: &Path, name: &'static str, model_file: &Path, threads: usize) -> Result<Runner> {
     let start = |_| {
         let mut command = Command::new(python);
         command.arg(root().join("tests/bench/peers.py"));
-        command.arg(name).arg(network);
+        command.arg(name).arg(model_file);
         let process = Process::spawn(command).map_err(anyhow::Error::msg)?;
         let first = process.read_line(TIMEOUT);
         ensure!(first.as_deref() == Some("ready"), "{name} did not start");
@@ -69,13 +69,13 @@ fn peer(python: &Path, name: &'static str, network: &Path, threads: usize) -> Re
     let mut processes = (0..threads).map(start).collect::<Result<Vec<Process>>>()?;
     // The batch is split across the processes. With fewer images than processes, some stay idle.
     Ok(Box::new(move |count, seconds| {
-        let working = processes.len().min(count);
-        for (number, process) in processes[..working].iter_mut().enumerate() {
-            let share = count / working + usize::from(number < count % working);
-            process.write_line(&format!("{share} {seconds}"));
+        let active = processes.len().min(count);
+        for (number, process) in processes[..active].iter_mut().enumerate() {
+            let images_per_process = count / active + usize::from(number < count % active);
+            process.write_line(&format!("{images_per_process} {seconds}"));
         }
         let mut rate = 0.0;
-        for process in &processes[..working] {
+        for process in &processes[..active] {
             let line = process.read_line(TIMEOUT);
             let line = line.with_context(|| format!("{name} printed no time"))?;
             rate += 1.0 / line.parse::<f64>()?;
@@ -90,10 +90,10 @@ fn runners(
     weights: &Path,
     python: Option<&Path>,
     threads: usize,
-) -> Result<Vec<(&'static str, Run)>> {
+) -> Result<Vec<(&'static str, Runner)>> {
     let bytes = std::fs::read(weights).with_context(|| weights.display().to_string())?;
-    let network = Engines::new("cpu")?.start(manifest, &bytes, manifest.has_own_weights())?;
-    let mut runners = vec![("ours", ours(network, manifest))];
+    let backend = ModelLoader::new("cpu")?.load_backend(manifest, &bytes, manifest.is_builtin())?;
+    let mut runners = vec![("ours", ours(backend, manifest))];
     if manifest.architecture == Architecture::Onnx {
         for name in ["onnxruntime", "openvino"] {
             let python = python.context("PEERS_PYTHON is not set");
@@ -108,8 +108,8 @@ fn runners(
 
 fn main() -> Result<()> {
     // Start up as `node` does.
-    dlc_inference::sandboxed::run_if_isolated();
-    torch::restart_with_settings().ok();
+    dlc_inference::sandboxed::run_if_sandboxed();
+    torch::reexec_with_library_env().ok();
     let only = std::env::args().nth(1);
     if let Some(file) = only.as_ref().filter(|only| only.ends_with(".onnx")) {
         return measure_onnx(Path::new(file));
@@ -134,17 +134,17 @@ fn main() -> Result<()> {
 }
 
 fn measure_onnx(file: &Path) -> Result<()> {
-    measure(&describe(file)?, file, &[1, 2, 4, 8, 16], 0.3)
+    measure(&manifest_for(file)?, file, &[1, 2, 4, 8, 16], 0.3)
 }
 
 /// Builds a manifest without labels for an ONNX file.
-fn describe(file: &Path) -> Result<Manifest> {
+fn manifest_for(file: &Path) -> Result<Manifest> {
     let bytes = std::fs::read(file)?;
-    let found = onnx::describe(&bytes).map_err(anyhow::Error::msg)?;
-    let side = found.input.last().copied().flatten().unwrap_or(224);
+    let description = onnx::describe(&bytes).map_err(anyhow::Error::msg)?;
+    let size = description.input_shape.last().copied().flatten().unwrap_or(224);
     let text = format!(
         "name = \"user\"\narchitecture = \"onnx\"\nweights = \"user.onnx\"\n\
-         input = {{ channels = 3, height = {side}, width = {side} }}\n\
+         input = {{ channels = 3, height = {size}, width = {size} }}\n\
          mean = [0.0, 0.0, 0.0]\nstd = [1.0, 1.0, 1.0]\n"
     );
     Manifest::parse(text.as_bytes(), "user.toml")
@@ -155,15 +155,15 @@ fn measure(manifest: &Manifest, weights: &Path, counts: &[usize], seconds: f64) 
     let python = std::env::var_os("PEERS_PYTHON").filter(|path| !path.is_empty());
     let python = python.map(PathBuf::from);
     for threads in [1, 2] {
-        let lanes = rayon::ThreadPoolBuilder::new().num_threads(threads);
-        lanes.build()?.install(|| {
+        let pool = rayon::ThreadPoolBuilder::new().num_threads(threads);
+        pool.build()?.install(|| {
             let mut runners = runners(manifest, weights, python.as_deref(), threads)?;
-            let (model, side) = (&manifest.name, manifest.input.height);
-            println!("\n{model}, {side} x {side}, threads: {threads}");
+            let (model, size) = (&manifest.name, manifest.input.height);
+            println!("\n{model}, {size} x {size}, threads: {threads}");
             println!("milliseconds per image (and the ratio to ours)");
             let names = runners.iter().map(|(name, _)| format!("{name:>18}"));
             println!("batch{}", names.collect::<String>());
-            for count in numbers("BATCHES", counts) {
+            for count in env_numbers("BATCHES", counts) {
                 println!("{count:>5}{}", row(&mut runners, count, seconds)?);
             }
             Ok::<(), anyhow::Error>(())
@@ -173,9 +173,9 @@ fn measure(manifest: &Manifest, weights: &Path, counts: &[usize], seconds: f64) 
 }
 
 /// Returns the table row with each runner's time at a batch size of `count`.
-fn row(runners: &mut [(&str, Run)], count: usize, seconds: f64) -> Result<String> {
+fn row(runners: &mut [(&str, Runner)], count: usize, seconds: f64) -> Result<String> {
     let mut times = vec![Vec::new(); runners.len()];
-    for _ in 0..number("ROUNDS", 7) {
+    for _ in 0..env_number("ROUNDS", 7) {
         for ((_, run), times) in runners.iter_mut().zip(&mut times) {
             std::thread::sleep(PAUSE);
             times.push(run(count, seconds)?);

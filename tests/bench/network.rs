@@ -11,9 +11,9 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use test_support::measurements::{median, number, verdict};
-use test_support::namespaces::{addr, cluster, inside, limit, run_in_hub};
-use test_support::{Cluster, Disk, Process, dlc_command, enlarged, photographs};
+use test_support::measurements::{median, env_number, verdict};
+use test_support::namespaces::{addr, cluster, command_in, limit_to_gigabit, run_in_hub};
+use test_support::{Cluster, Disk, Process, dlc_command, upscale_to_camera_size, sample_images};
 
 /// The arguments that select this program's role when it re-executes itself.
 const INSIDE: &str = "network-inside-the-hub";
@@ -22,7 +22,7 @@ const SEND: &str = "send";
 
 const NODES: usize = 6;
 /// The host of a client that is not a member.
-const OUTSIDER: usize = NODES + 1;
+const CLIENT_HOST: usize = NODES + 1;
 const MEGABYTE: usize = 1_000_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The port of the TCP baseline's receiver.
@@ -34,13 +34,13 @@ fn main() {
         Some(INSIDE) => run(),
         Some(RECEIVE) => receive(),
         Some(SEND) => send(arguments[1].parse().expect("a number")),
-        _ => run_in_hub("1 Gbit/s links", INSIDE, OUTSIDER),
+        _ => run_in_hub("1 Gbit/s links", INSIDE, CLIENT_HOST),
     }
 }
 
 fn run() {
-    (0..=OUTSIDER).for_each(limit);
-    let wanted = std::env::var("PARTS").unwrap_or_default();
+    (0..=CLIENT_HOST).for_each(limit_to_gigabit);
+    let selected = std::env::var("PARTS").unwrap_or_default();
     println!("over 1 Gbit/s links                         ours  baseline     ratio  target");
     type Measure = fn(&Path);
     let parts: [(&str, Measure); 5] = [
@@ -51,10 +51,10 @@ fn run() {
         ("frozen", frozen),
     ];
     for (name, measure) in parts {
-        if wanted.is_empty() || wanted.split(' ').any(|part| part == name) {
+        if selected.is_empty() || selected.split(' ').any(|part| part == name) {
             // Use tmpfs: six real machines have six disks, but these would contend for one.
-            let memory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
-            measure(memory.expect("create a temporary directory").path());
+            let tmpfs = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+            measure(tmpfs.expect("create a temporary directory").path());
         }
     }
 }
@@ -72,11 +72,11 @@ fn receive() {
 fn send(bytes: usize) {
     let start = Instant::now();
     let mut stream = TcpStream::connect((addr(1).ip(), PORT)).expect("a connection");
-    let (part, mut left) = (vec![7; 1 << 20], bytes);
-    while left > 0 {
-        let count = left.min(part.len());
-        stream.write_all(&part[..count]).expect("write to the socket");
-        left -= count;
+    let (chunk, mut remaining) = (vec![7; 1 << 20], bytes);
+    while remaining > 0 {
+        let count = remaining.min(chunk.len());
+        stream.write_all(&chunk[..count]).expect("write to the socket");
+        remaining -= count;
     }
     stream.shutdown(std::net::Shutdown::Write).expect("shut down the socket");
     stream.read_exact(&mut [0]).expect("a reply");
@@ -84,40 +84,40 @@ fn send(bytes: usize) {
 }
 
 /// Returns the seconds that plain TCP takes to send this many bytes from the client to a node.
-fn once(bytes: usize) -> f64 {
-    let own = std::env::current_exe().expect("the path of this executable");
+fn tcp_baseline(bytes: usize) -> f64 {
+    let executable = std::env::current_exe().expect("the path of this executable");
     let start = |host, arguments: &[&str]| {
-        let mut command = inside(host, &own);
+        let mut command = command_in(host, &executable);
         command.args(arguments);
         let process = Process::spawn(command).expect("start the process");
         let line = process.read_line(TIMEOUT).expect("a line");
         (process, line)
     };
     let _receiver = start(1, &[RECEIVE]);
-    let (_, seconds) = start(OUTSIDER, &[SEND, &bytes.to_string()]);
+    let (_, seconds) = start(CLIENT_HOST, &[SEND, &bytes.to_string()]);
     seconds.parse().expect("a number")
 }
 
 /// Runs a command on `host` and returns the elapsed seconds. It connects to that host's node, or to
 /// the first node if the host has none.
-fn time(host: usize, dir: &Path, words: &[&str]) -> f64 {
-    let node = if host == OUTSIDER { 1 } else { host };
-    let plain = dlc_command(addr(node), dir, words);
-    let mut command = inside(host, plain.get_program());
-    command.args(plain.get_args()).current_dir(dir);
+fn time(host: usize, dir: &Path, args: &[&str]) -> f64 {
+    let node = if host == CLIENT_HOST { 1 } else { host };
+    let template = dlc_command(addr(node), dir, args);
+    let mut command = command_in(host, template.get_program());
+    command.args(template.get_args()).current_dir(dir);
     // Use a fresh result cache, or `classify` would skip the images of earlier runs.
     command.env("XDG_CACHE_HOME", dir);
     let start = Instant::now();
     let output = command.output().expect("dlc runs");
-    assert!(output.status.success(), "{words:?}: {output:?}");
+    assert!(output.status.success(), "{args:?}: {output:?}");
     start.elapsed().as_secs_f64()
 }
 
-fn report(what: &str, ours: f64, once: f64, bar: f64) {
+fn report(description: &str, ours: f64, baseline: f64, limit: f64) {
     println!(
-        "{what:<40} {ours:>7.2} s {once:>7.2} s {:>7.2}  at most {bar}: {}",
-        ours / once,
-        verdict(ours <= bar * once)
+        "{description:<40} {ours:>7.2} s {baseline:>7.2} s {:>7.2}  at most {limit}: {}",
+        ours / baseline,
+        verdict(ours <= limit * baseline)
     );
 }
 
@@ -132,9 +132,9 @@ fn put(dir: &Path) {
     let _cluster = cluster(dir, NODES);
     let bytes = 200 * MEGABYTE;
     random_file(&dir.join("large"), bytes);
-    let once = once(bytes);
-    for (what, host) in [("from outside", OUTSIDER), ("from a member", 1)] {
-        let rounds = 0..number("ROUNDS", 3);
+    let baseline = tcp_baseline(bytes);
+    for (description, host) in [("from outside", CLIENT_HOST), ("from a member", 1)] {
+        let rounds = 0..env_number("ROUNDS", 3);
         let put = |round| {
             let name = format!("large{round}");
             let seconds = time(host, dir, &["put", "large", &name]);
@@ -143,7 +143,7 @@ fn put(dir: &Path) {
             seconds
         };
         let times = rounds.map(put).collect();
-        report(&format!("put of 200 MB {what}"), median(times), once, 1.15);
+        report(&format!("put of 200 MB {description}"), median(times), baseline, 1.15);
     }
 }
 
@@ -152,15 +152,15 @@ fn many(dir: &Path) {
     for number in 0..100 {
         random_file(&dir.join(format!("photo{number}.jpg")), MEGABYTE / 5);
     }
-    let once = once(1000 * MEGABYTE);
-    let ours = time(OUTSIDER, dir, &["upload_data", "photo.jpg", "5000"]);
-    report("5,000 images of 200 KB", ours, once, 1.3);
+    let baseline = tcp_baseline(1000 * MEGABYTE);
+    let ours = time(CLIENT_HOST, dir, &["upload_data", "photo.jpg", "5000"]);
+    report("5,000 images of 200 KB", ours, baseline, 1.3);
 }
 
 /// Checks that `classify` overlaps transfer and inference. Its baseline is the longer of sending
 /// the images once and running inference on images that are already in SDFS.
 fn classify(dir: &Path) {
-    let Some(photograph) = photographs(1).pop().map(|path| enlarged(&path)) else {
+    let Some(photograph) = sample_images(1).pop().map(|path| upscale_to_camera_size(&path)) else {
         return println!("classify: SKIPPED, data/flowers is missing; `make data` fetches it");
     };
     let Some(model) = test_support::models::resnet18_onnx() else {
@@ -174,7 +174,7 @@ fn classify(dir: &Path) {
         let path = dir.join(format!("photos/photo{number}.jpg"));
         std::fs::write(path, bytes).expect("write the file");
     }
-    let sending = once(500 * photograph.len());
+    let sending = tcp_baseline(500 * photograph.len());
     // Publish the model, using an image that is not part of the measurement.
     std::fs::write(dir.join("first.jpg"), &photograph).expect("write the file");
     time(1, dir, &["classify", "--model", &model.to_string_lossy(), "first.jpg"]);
@@ -182,7 +182,7 @@ fn classify(dir: &Path) {
     let inference = time(1, dir, &["infer", "resnet18", "photo.jpg", "16"]);
     let inference = inference + time(1, dir, &["wait", "1"]);
     println!("sending 500 images of 12 megapixels: {sending:.2} s, inference: {inference:.2} s");
-    let ours = time(OUTSIDER, dir, &["classify", "--model", "resnet18", "photos"]);
+    let ours = time(CLIENT_HOST, dir, &["classify", "--model", "resnet18", "photos"]);
     report("`classify` on them", ours, sending.max(inference), 1.2);
 }
 
@@ -209,14 +209,14 @@ fn frozen(dir: &Path) {
 /// that it returns is held until the put has ended.
 fn put_interrupted<T>(
     cluster: &mut Cluster,
-    what: &str,
-    bar: f64,
+    description: &str,
+    limit: f64,
     interrupt: impl FnOnce(&mut Cluster, &str) -> T,
 ) {
     let dir = cluster.dir.clone();
     random_file(&dir.join("large"), 200 * MEGABYTE);
-    let put = || time(OUTSIDER, &dir, &["put", "large", "file"]);
-    let usual = put();
+    let put = || time(CLIENT_HOST, &dir, &["put", "large", "file"]);
+    let baseline = put();
     // A new file with this name goes to the same nodes. Delete the old one, so that no repair runs.
     let holders = cluster.holders("n1", "file");
     cluster.ok("n1", &["delete", "file"]);
@@ -228,13 +228,13 @@ fn put_interrupted<T>(
         .expect("a holder that is neither n1 nor the coordinator");
     let ours = std::thread::scope(|scope| {
         let put = scope.spawn(put);
-        std::thread::sleep(Duration::from_secs_f64(usual / 2.0));
+        std::thread::sleep(Duration::from_secs_f64(baseline / 2.0));
         let _interruption = interrupt(cluster, victim);
         put.join().expect("the put succeeds")
     });
     println!(
-        "put of 200 MB, {what} halfway: {:.2} s longer  at most {bar}: {}",
-        ours - usual,
-        verdict(ours - usual <= bar)
+        "put of 200 MB, {description} halfway: {:.2} s longer  at most {limit}: {}",
+        ours - baseline,
+        verdict(ours - baseline <= limit)
     );
 }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use dlc_client::Client;
 use dlc_protocol::client::{ReadRequest, Reply};
 use test_support::digits::{Split, write_digits};
-use test_support::measurements::{median, number, verdict};
+use test_support::measurements::{median, env_number, verdict};
 use test_support::namespaces::run_in_hub;
 use test_support::{Cluster, Failure, namespaces, wait_until};
 
@@ -35,27 +35,27 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A kind of failure.
-struct Kind {
+struct Scenario {
     /// Its name in the `KINDS` environment variable.
     name: &'static str,
     failure: Failure,
     /// Whether a worker fails instead of the coordinator.
-    is_of_worker: bool,
+    targets_worker: bool,
     /// The upper limit for both measurements, in seconds.
-    bar: f64,
+    limit: f64,
 }
 
-const fn kind(name: &'static str, failure: Failure, is_of_worker: bool, bar: f64) -> Kind {
-    Kind { name, failure, is_of_worker, bar }
+const fn kind(name: &'static str, failure: Failure, targets_worker: bool, limit: f64) -> Scenario {
+    Scenario { name, failure, targets_worker, limit }
 }
 
-const KINDS: [Kind; 4] = [
+const KINDS: [Scenario; 4] = [
     kind("killed", Failure::Killed, false, 1.5),
     kind("stopped", Failure::Stopped, false, 4.0),
     kind("worker-killed", Failure::Killed, true, 1.5),
     kind("worker-stopped", Failure::Stopped, true, 3.5),
 ];
-const CUT: Kind = kind("cut", Failure::Cut, false, 4.0);
+const CUT: Scenario = kind("cut", Failure::LinkDown, false, 4.0);
 
 /// The count of finished queries at a time.
 type Sample = (Instant, u64);
@@ -69,41 +69,41 @@ fn main() {
     if std::env::args().nth(1).as_deref() == Some(INSIDE) {
         return run(namespaces::cluster(dir, NODES), &[&CUT]);
     }
-    let wanted = std::env::var("KINDS").unwrap_or_default();
-    let is_wanted = |kind: &&Kind| wanted.is_empty() || wanted.split(',').any(|it| it == kind.name);
+    let selected = std::env::var("KINDS").unwrap_or_default();
+    let is_selected = |kind: &&Scenario| selected.is_empty() || selected.split(',').any(|it| it == kind.name);
     println!(
         "One of {NODES} real nodes fails while ten jobs run: the coordinator or a worker (seconds)"
     );
     println!("                                    p50    max   target");
-    let kinds: Vec<&Kind> = KINDS.iter().filter(is_wanted).collect();
+    let kinds: Vec<&Scenario> = KINDS.iter().filter(is_selected).collect();
     if !kinds.is_empty() {
         run(Cluster::with_nodes(dir, NODES), &kinds);
     }
-    if is_wanted(&&CUT) {
+    if is_selected(&&CUT) {
         run_in_hub("A cut link", INSIDE, NODES);
     }
 }
 
-fn run(mut cluster: Cluster, kinds: &[&Kind]) {
-    let rounds: usize = number("ROUNDS", 20);
+fn run(mut cluster: Cluster, kinds: &[&Scenario]) {
+    let rounds: usize = env_number("ROUNDS", 20);
     cluster.ok("n1", &["train", "lenet"]);
     cluster.ok("n1", &["upload_data", "digit.png", &INPUTS.to_string()]);
     let mut jobs = 0;
     for kind in kinds {
-        let mut found = Vec::new();
-        let Kind { name: what, bar, .. } = kind;
+        let mut results = Vec::new();
+        let Scenario { name: what, limit, .. } = kind;
         for number in 1..=rounds {
             let [count, rate] = round(&mut cluster, kind, &mut jobs);
             eprintln!("{what}, round {number}: count rises {count:.2}, rate recovers {rate:.2}");
-            found.push([count, rate]);
+            results.push([count, rate]);
         }
-        for (place, name) in ["count rises", "rate recovers"].iter().enumerate() {
-            let times: Vec<f64> = found.iter().map(|figures| figures[place]).collect();
+        for (index, name) in ["count rises", "rate recovers"].iter().enumerate() {
+            let times: Vec<f64> = results.iter().map(|result| result[index]).collect();
             let max = times.iter().copied().fold(0.0, f64::max);
             println!(
-                "{what}: {name:<16} {:>6.2} {max:>6.2}   max {bar}: {} ({rounds} rounds)",
+                "{what}: {name:<16} {:>6.2} {max:>6.2}   max {limit}: {} ({rounds} rounds)",
                 median(times),
-                verdict(max <= *bar)
+                verdict(max <= *limit)
             );
         }
     }
@@ -111,14 +111,14 @@ fn run(mut cluster: Cluster, kinds: &[&Kind]) {
 }
 
 /// Injects one failure and repairs it. Returns when the count rose and when the rate recovered.
-fn round(cluster: &mut Cluster, kind: &Kind, jobs: &mut u64) -> [f64; 2] {
+fn round(cluster: &mut Cluster, kind: &Scenario, jobs: &mut u64) -> [f64; 2] {
     let names: Vec<String> = cluster.nodes.keys().cloned().collect();
     keep_jobs_running(cluster, &names[0], jobs);
     let leader = cluster.coordinator(&names[0]).expect("a coordinator");
     let others: Vec<&String> = names.iter().filter(|name| **name != leader).collect();
-    let witness = others[0].clone();
-    let victim = if kind.is_of_worker { others[others.len() - 1].clone() } else { leader };
-    let addr = cluster.nodes[&witness].addr;
+    let observer = others[0].clone();
+    let victim = if kind.targets_worker { others[others.len() - 1].clone() } else { leader };
+    let addr = cluster.nodes[&observer].addr;
     let (samples, stop) = (Mutex::new(Vec::new()), AtomicBool::new(false));
     let failed = std::thread::scope(|scope| {
         scope.spawn(|| sample(Client::new(addr, test_support::keyring()), &samples, &stop));
@@ -129,7 +129,7 @@ fn round(cluster: &mut Cluster, kind: &Kind, jobs: &mut u64) -> [f64; 2] {
         stop.store(true, Ordering::Relaxed);
         failed
     });
-    cluster.repair(&victim, kind.failure);
+    cluster.recover(&victim, kind.failure);
     cluster.wait_for_members(NODES);
     // Let the restored node load the model and become a standby.
     std::thread::sleep(Duration::from_secs(2));
@@ -162,18 +162,18 @@ fn keep_jobs_running(cluster: &Cluster, node: &str, jobs: &mut u64) {
 /// Waits for all jobs as long as they make progress, which takes minutes on a slow machine.
 fn finish_jobs(cluster: &Cluster, node: &str) {
     let mut client = Client::new(cluster.nodes[node].addr, test_support::keyring());
-    let mut left = || {
+    let mut remaining = || {
         let counts = counts(&mut client).expect("a reply");
         counts.iter().map(|count| INPUTS as u64 - count).sum::<u64>()
     };
-    let (began, all) = (Instant::now(), left());
-    while let before @ 1.. = left() {
+    let (start, initial) = (Instant::now(), remaining());
+    while let before @ 1.. = remaining() {
         wait_until("the jobs make progress", TIMEOUT, || {
             std::thread::sleep(Duration::from_millis(200));
-            left() < before
+            remaining() < before
         });
     }
-    eprintln!("the last {all} queries took {:.0?}", began.elapsed());
+    eprintln!("the last {initial} queries took {:.0?}", start.elapsed());
     cluster.wait_for_jobs(node, TIMEOUT);
 }
 
@@ -201,8 +201,8 @@ fn recovery(samples: &[Sample], failed: Instant) -> [f64; 2] {
     let since = |moment: Instant| moment.saturating_duration_since(failed).as_secs_f64();
     // Results that were in flight when the node failed can still arrive.
     let grace = failed + Duration::from_millis(50);
-    let known = at(grace);
-    let risen = samples.iter().find(|(when, count)| *when > grace && *count > known);
+    let count_at_failure = at(grace);
+    let risen = samples.iter().find(|(when, count)| *when > grace && *count > count_at_failure);
     let risen = risen.map_or(f64::INFINITY, |(when, _)| since(*when));
     let second = Duration::from_secs(1);
     let (from, until) = (failed + 4 * second, failed + 8 * second);

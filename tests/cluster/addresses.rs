@@ -11,17 +11,17 @@ const NODES: usize = 4;
 #[test]
 fn machines_that_move_wake_late_or_are_copied() {
     if !namespaces::is_in_hub() {
-        let own = "machines_that_move_wake_late_or_are_copied";
-        return run_in_hub("machines that move", own, NODES + 1);
+        let test_name = "machines_that_move_wake_late_or_are_copied";
+        return run_in_hub("machines that move", test_name, NODES + 1);
     }
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = namespaces::cluster(dir.path(), NODES);
     std::fs::write(dir.path().join("in"), "1").unwrap();
     cluster.ok("n1", &["put", "in", "before"]);
 
-    another_address(&mut cluster);
-    a_copied_data_directory(&mut cluster, dir.path());
-    a_power_cut(&mut cluster, dir.path());
+    check_address_change(&mut cluster);
+    check_cloned_data_directory(&mut cluster, dir.path());
+    check_power_cut(&mut cluster, dir.path());
 }
 
 /// Waits until all nodes are members and reach each other, then checks a `put` on each of `nodes`.
@@ -43,11 +43,11 @@ fn assert_works(cluster: &Cluster, nodes: &[&str], prefix: &str) {
 }
 
 /// Machine 3 gets a new, unused address while its node is running.
-fn another_address(cluster: &mut Cluster) {
+fn check_address_change(cluster: &mut Cluster) {
     let page_opens = |cluster: &Cluster| {
         let page = cluster.json("n3", &["page"])["elsewhere"].take();
         let url = page.as_str().unwrap();
-        assert_eq!(namespaces::open(1, url), "200", "{url}");
+        assert_eq!(namespaces::http_status(1, url), "200", "{url}");
     };
     page_opens(cluster);
     set_address(3, 3, false);
@@ -58,14 +58,14 @@ fn another_address(cluster: &mut Cluster) {
 }
 
 /// Machine 5 is a clone of machine 4, including its data directory.
-fn a_copied_data_directory(cluster: &mut Cluster, dir: &Path) {
+fn check_cloned_data_directory(cluster: &mut Cluster, dir: &Path) {
     cluster.kill("n4");
     let copied = std::process::Command::new("cp");
     let copied = { copied }.arg("-r").args([dir.join("n4"), dir.join("n4-copy")]).status();
     assert!(copied.unwrap().success());
-    for (index, folder) in [(4, "n4"), (5, "n4-copy")] {
-        let node = namespaces::start_node(dir, "n4", folder, index);
-        cluster.nodes.insert(folder.into(), node);
+    for (index, data_dir) in [(4, "n4"), (5, "n4-copy")] {
+        let node = namespaces::start_node(dir, "n4", data_dir, index);
+        cluster.nodes.insert(data_dir.into(), node);
         // If both started at once, either could keep the name.
         cluster.wait_for_voters();
     }
@@ -76,21 +76,21 @@ fn a_copied_data_directory(cluster: &mut Cluster, dir: &Path) {
 }
 
 /// After a power cut, all machines boot before the DHCP server, and start without addresses.
-fn a_power_cut(cluster: &mut Cluster, dir: &Path) {
+fn check_power_cut(cluster: &mut Cluster, dir: &Path) {
     cluster.introducer.kill();
     cluster.kill_all(&["n1", "n2", "n3", "n4", "n4-copy"]);
     let machines = [(1, 1), (2, 2), (3, 9), (4, 4)];
-    let set_all = |is_there| {
-        for (index, of) in machines {
-            set_address(index, of, is_there);
+    let set_all = |is_assigned| {
+        for (index, address_index) in machines {
+            set_address(index, address_index, is_assigned);
         }
     };
     set_all(false);
     cluster.introducer = namespaces::start_introducer(dir);
-    for (index, of) in machines {
+    for (index, address_index) in machines {
         let name = format!("n{index}");
         let mut node = namespaces::start_node(dir, &name, &name, index);
-        node.addr = addr(of);
+        node.addr = addr(address_index);
         cluster.nodes.insert(name, node);
     }
     for node in cluster.nodes.keys() {

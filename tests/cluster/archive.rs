@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::Command;
 
 use test_support::digits::{Split, write_digits};
-use test_support::{own_session, root};
+use test_support::{in_new_session, root};
 
 fn archive() -> Option<std::path::PathBuf> {
-    let folder = std::fs::read_dir(root().join("target/dist")).ok()?;
-    let files = folder.flatten().map(|entry| entry.path());
+    let directory = std::fs::read_dir(root().join("target/dist")).ok()?;
+    let files = directory.flatten().map(|entry| entry.path());
     let is_archive = |path: &Path| path.extension().is_some_and(|it| it == "gz");
     files.filter(|path| is_archive(path)).max()
 }
@@ -17,7 +17,7 @@ fn archive() -> Option<std::path::PathBuf> {
 const SCRIPT_TIMEOUT: &str = "900";
 
 #[test]
-fn two_machines_start_from_the_archive_without_anything_else() {
+fn two_machines_run_from_the_archive_alone() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     let Some(archive) = archive() else {
@@ -32,9 +32,9 @@ fn two_machines_start_from_the_archive_without_anything_else() {
         std::os::unix::fs::symlink(&archive, link).unwrap();
     }
     // The PID namespace ensures that all processes exit with the script.
-    let own_network = |command: &str| {
+    let run_in_netns = |command: &str| {
         let mut unshare = Command::new("timeout");
-        own_session(&mut unshare).args([
+        in_new_session(&mut unshare).args([
             SCRIPT_TIMEOUT,
             "unshare",
             "--user",
@@ -47,11 +47,11 @@ fn two_machines_start_from_the_archive_without_anything_else() {
         unshare.args(["sh", "-c", command]).arg(dir.path());
         unshare.output()
     };
-    if !own_network("ip link add eth0 type veth").is_ok_and(|output| output.status.success()) {
+    if !run_in_netns("ip link add eth0 type veth").is_ok_and(|output| output.status.success()) {
         return test_support::skipped("`ip` is missing, or network namespaces are not permitted");
     }
     let script = root().join("tests/cluster/archive.sh");
-    let output = own_network(&format!("exec sh {} \"$0\"", script.display())).unwrap();
+    let output = run_in_netns(&format!("exec sh {} \"$0\"", script.display())).unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{output:?}");
     // Both machines have the same host name.
@@ -61,8 +61,8 @@ fn two_machines_start_from_the_archive_without_anything_else() {
         assert!(members.contains(&name), "{name}: {members}");
     }
     let digits = rows.lines().skip(1).filter(|row| !row.ends_with("labels.csv"));
-    let right = digits.zip(&labels).filter(|(row, label)| row.contains(&format!(",{label},")));
-    assert!(right.count() >= 19, "{rows}");
+    let correct = digits.zip(&labels).filter(|(row, label)| row.contains(&format!(",{label},")));
+    assert!(correct.count() >= 19, "{rows}");
 }
 
 #[test]
@@ -71,24 +71,24 @@ fn install_and_uninstall_work_in_any_order() {
         return test_support::skipped("there is no archive: run `make dist`");
     };
     let dir = tempfile::tempdir().unwrap();
-    let own_machine = |script: &str| {
+    let run_isolated = |script: &str| {
         let mut unshare = Command::new("timeout");
-        let own = ["--mount", "--net", "--pid", "--fork", "--kill-child"];
-        own_session(&mut unshare).args([SCRIPT_TIMEOUT, "unshare"]).args(own);
+        let namespaces = ["--mount", "--net", "--pid", "--fork", "--kill-child"];
+        in_new_session(&mut unshare).args([SCRIPT_TIMEOUT, "unshare"]).args(namespaces);
         unshare.args(["bash", "-c", script]).arg(dir.path());
         unshare.arg(root().join("tests/cluster")).output()
     };
     let probe = "useradd --help && setpriv --version && ip link add eth0 type veth && mount --make-rprivate /";
     if !rustix::process::geteuid().is_root()
-        || !own_machine(probe).is_ok_and(|output| output.status.success())
+        || !run_isolated(probe).is_ok_and(|output| output.status.success())
     {
-        let why = "an installation needs root, `ip`, `useradd` and namespaces";
-        return test_support::skipped(why);
+        let reason = "an installation needs root, `ip`, `useradd` and namespaces";
+        return test_support::skipped(reason);
     }
     let mut unpack = Command::new("tar");
     unpack.args(["--exclude=*.onnx", "--exclude=resnet50*", "-C"]).arg(dir.path());
     assert!(unpack.arg("-xzf").arg(archive).status().unwrap().success());
-    let output = own_machine("exec bash \"$1/installer.sh\" \"$0\" \"$1\" 2>&1").unwrap();
+    let output = run_isolated("exec bash \"$1/installer.sh\" \"$0\" \"$1\" 2>&1").unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{text}");
 }

@@ -4,13 +4,13 @@ use rustix::process::Signal;
 use test_support::{Cluster, TIMEOUT, dlc, dlc_command, wait_until};
 
 #[test]
-fn each_mistake_gets_an_error_of_its_own() {
+fn each_user_error_gets_a_specific_message() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let cluster = Cluster::with_nodes(dir, 2);
     std::fs::create_dir(dir.join("folder")).unwrap();
     std::fs::write(dir.join("in"), "x").unwrap();
-    for (words, expected) in [
+    for (args, expected) in [
         (&["put", "absent", "f"][..], "absent"),
         (&["put", "folder", "f"], "folder"),
         (&["get", "absent", "out"], "no file \"absent\""),
@@ -24,10 +24,10 @@ fn each_mistake_gets_an_error_of_its_own() {
         (&["upload_data", "absent/x.png", "3"], "absent"),
         (&["train", "vgg"], "vgg"),
     ] {
-        let error = cluster.refused("n1", words);
-        assert!(error.contains(expected), "{words:?}: {error}");
+        let error = cluster.refused("n1", args);
+        assert!(error.contains(expected), "{args:?}: {error}");
     }
-    for words in [
+    for args in [
         &["frobnicate"][..],
         &["put", "a"],
         &["infer", "lenet", "x.png", "0"],
@@ -35,8 +35,8 @@ fn each_mistake_gets_an_error_of_its_own() {
         &["pause", "x"],
         &["wait", "x"],
     ] {
-        let said = cluster.dlc("n1", words);
-        assert_eq!(said.status, 2, "{words:?}: {said:?}");
+        let output = cluster.dlc("n1", args);
+        assert_eq!(output.status, 2, "{args:?}: {output:?}");
     }
     cluster.ok("n1", &["put", "in", "f"]);
     let full_disk = std::fs::File::create("/dev/full").unwrap();
@@ -47,8 +47,8 @@ fn each_mistake_gets_an_error_of_its_own() {
     assert!(error.contains("cannot be written"), "{error}");
     assert!(cluster.refused("n1", &["get", "f", "no/such/folder/out"]).contains("no/such/folder"));
     // Port 1 is outside the ephemeral range, so no other test can be listening on it.
-    let nobody = ([127, 0, 0, 1], 1).into();
-    for words in [
+    let closed_port = ([127, 0, 0, 1], 1).into();
+    for args in [
         &["list_mem"][..],
         &["put", "in", "f"],
         &["get", "f", "out"],
@@ -56,9 +56,9 @@ fn each_mistake_gets_an_error_of_its_own() {
         &["upload_data", "in", "3"],
         &["download_data", "in", "."],
     ] {
-        let said = dlc(nobody, dir, words);
-        assert_eq!(said.status, 2, "no node there: {words:?}: {said:?}");
-        assert!(said.stderr.contains("no node answers"), "{said:?}");
+        let output = dlc(closed_port, dir, args);
+        assert_eq!(output.status, 2, "no node there: {args:?}: {output:?}");
+        assert!(output.stderr.contains("no node answers"), "{output:?}");
     }
 
     cluster.ok("n2", &["get", "f", "out"]);

@@ -1,4 +1,4 @@
-//! `classify` and `train NAME FOLDER` on real processes: unusual directory trees, the result cache,
+//! `classify` and `train NAME DIRECTORY` on real processes: unusual directory trees, the result cache,
 //! and crashes of the client and of a node.
 
 use std::io::{BufRead as _, BufReader};
@@ -51,12 +51,12 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
     let more = (0..80).map(|number| (format!("more/copy{number}"), labels[number % 20]));
     let digits = labels.iter().enumerate();
     let digits = digits.map(|(number, label)| (format!("a ü/digit{number}.png"), *label));
-    let mut right = 0;
+    let mut correct = 0;
     for (row, (name, label)) in good.iter().zip(digits.chain(more)) {
         let row = row.strip_prefix(&format!("my digits/{name},"));
-        right += usize::from(row.expect(&name).starts_with(&label.to_string()));
+        correct += usize::from(row.expect(&name).starts_with(&label.to_string()));
     }
-    assert!(right >= 135, "{right} of 140 correct");
+    assert!(correct >= 135, "{correct} of 140 correct");
     assert_eq!(inferences(&cluster), 60);
 
     let fresh = dir.path().join("fresh");
@@ -70,7 +70,7 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
     for _ in 0..2 {
         let sorted = cluster.dlc("n1", &[&classify[..], &sort[..]].concat());
         assert_eq!(sorted.stdout, second.stdout);
-        let links = find(&[at("my digits/sorted")]);
+        let links = list_files(&[at("my digits/sorted")]);
         // The extra file is the index.
         assert_eq!(links.len(), 141 + 1, "{links:?}");
         let row = good[0].split(',').nth(1).unwrap();
@@ -84,16 +84,16 @@ fn every_image_gets_one_row_and_no_image_is_computed_twice() {
 }
 
 /// Lists the files in these directories, recursively.
-fn find(folders: &[PathBuf]) -> Vec<PathBuf> {
-    let entries = folders.iter().flat_map(|folder| std::fs::read_dir(folder).unwrap());
+fn list_files(directories: &[PathBuf]) -> Vec<PathBuf> {
+    let entries = directories.iter().flat_map(|directory| std::fs::read_dir(directory).unwrap());
     let paths = entries.map(|entry| entry.unwrap().path());
-    let (folders, files): (Vec<PathBuf>, Vec<PathBuf>) = paths.partition(|path| path.is_dir());
-    let below = if folders.is_empty() { Vec::new() } else { find(&folders) };
+    let (directories, files): (Vec<PathBuf>, Vec<PathBuf>) = paths.partition(|path| path.is_dir());
+    let below = if directories.is_empty() { Vec::new() } else { list_files(&directories) };
     [files, below].concat()
 }
 
 #[test]
-fn a_killed_client_and_a_killed_node_cost_almost_nothing() {
+fn classify_survives_a_killed_node_and_a_killed_clients_job_expires() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     if write_digits(&dir.join("digits"), Split::Test, 3000).is_none() {
@@ -128,7 +128,7 @@ fn a_killed_client_and_a_killed_node_cost_almost_nothing() {
 }
 
 #[test]
-fn a_folder_of_examples_becomes_a_network() {
+fn a_directory_of_examples_trains_a_model() {
     if !test_support::root().join("models/siglip.toml").exists() {
         return test_support::skipped("models/siglip.toml is missing; `make models` fetches it");
     }
@@ -148,8 +148,8 @@ fn a_folder_of_examples_becomes_a_network() {
     assert!(trained["accuracy"].as_f64().unwrap() > 0.8, "{trained}");
     write_examples("roses", 20, &at("new"));
     let rows = cluster.ok("n1", &["classify", "--model", "mine", "new"]);
-    let right = rows.lines().filter(|row| row.contains(",red,")).count();
-    assert!(right >= 19, "{rows}");
+    let correct = rows.lines().filter(|row| row.contains(",red,")).count();
+    assert!(correct >= 19, "{rows}");
 }
 
 /// Regression test: `classify` prints a few thousand rows at a time, and used to fail if the job
@@ -159,24 +159,24 @@ fn many_rows_may_wait_for_one_image() {
     const LINKS: usize = 20_000;
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::with_nodes(dir.path(), 1);
-    let folder = dir.path().join("digits");
-    if write_digits(&folder, Split::Test, 2).is_none() {
+    let directory = dir.path().join("digits");
+    if write_digits(&directory, Split::Test, 2).is_none() {
         return;
     }
-    let first = folder.join("digit0.png");
+    let first = directory.join("digit0.png");
     for number in 0..LINKS {
-        std::fs::hard_link(&first, folder.join(format!("link{number}.png"))).unwrap();
+        std::fs::hard_link(&first, directory.join(format!("link{number}.png"))).unwrap();
     }
     // Only this image is new in the last run.
     let last = dir.path().join("digit1.png");
-    std::fs::rename(folder.join("digit1.png"), &last).unwrap();
+    std::fs::rename(directory.join("digit1.png"), &last).unwrap();
     let classify = ["classify", "--model", "lenet", "--out", "rows.csv"];
-    let is_known = || {
+    let is_cached = || {
         cluster.ok("n1", &[&classify[..], &["digits"]].concat());
-        let known = std::fs::metadata(dir.path().join("cache/dlc/answers/files"));
-        known.unwrap().len() > 64 * LINKS as u64
+        let cache_file = std::fs::metadata(dir.path().join("cache/dlc/answers/files"));
+        cache_file.unwrap().len() > 64 * LINKS as u64
     };
-    wait_until("the files are old enough for their digests to be cached", TIMEOUT, is_known);
+    wait_until("the files are old enough for their digests to be cached", TIMEOUT, is_cached);
     cluster.ok("n1", &[&classify[..], &["digit1.png", "digits"]].concat());
     let rows = std::fs::read_to_string(dir.path().join("rows.csv")).unwrap();
     assert_eq!(rows.lines().count(), LINKS + 3);

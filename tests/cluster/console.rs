@@ -12,7 +12,7 @@ fn type_command(cluster: &mut Cluster, node: &str, command: &str, count: usize) 
 }
 
 #[test]
-fn the_console_prints_the_promised_tables() {
+fn the_console_prints_the_specified_tables() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut cluster = Cluster::new(dir);
@@ -27,11 +27,11 @@ fn the_console_prints_the_promised_tables() {
         assert!(joined[0].starts_with(&format!("Joined as {name}:")), "{joined:?}");
     }
     cluster.wait_for_voters();
-    let own = type_command(&mut cluster, "n1", "list_self", 1);
-    assert!(own[0].starts_with("n1:") && own[0].len() == "n1:23:04:40".len(), "{own:?}");
+    let self_id = type_command(&mut cluster, "n1", "list_self", 1);
+    assert!(self_id[0].starts_with("n1:") && self_id[0].len() == "n1:23:04:40".len(), "{self_id:?}");
     let members = type_command(&mut cluster, "n1", "list_mem", 8 + 4);
     assert_eq!(members[1], "| Process IDs |");
-    assert_eq!(members[3], format!("| {} |", own[0]));
+    assert_eq!(members[3], format!("| {} |", self_id[0]));
     assert!(members[8].starts_with("n1 at 127.0.0.1:"), "{members:?}");
     assert!(members[8].contains(": alive, incarnation "), "{members:?}");
 

@@ -20,7 +20,7 @@ pub fn draw_bars(dir: &Path) {
 }
 
 /// Writes a model that predicts the brightest column, and a `config.json` with its labels.
-fn write_network(dir: &Path, labels: &str) {
+fn write_model(dir: &Path, labels: &str) {
     std::fs::create_dir_all(dir).unwrap();
     std::fs::write(dir.join("model.onnx"), columns(3, 4)).unwrap();
     let config = format!("{{\"id2label\": {labels}}}");
@@ -32,8 +32,8 @@ fn an_onnx_file_is_published_on_its_first_use() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     draw_bars(&dir.join("bars"));
-    write_network(&dir.join("first"), r#"{"0": "a", "1": "b", "2": "c", "3": "d"}"#);
-    write_network(&dir.join("second"), r#"{"3": "z", "2": "y", "1": "x", "0": "w"}"#);
+    write_model(&dir.join("first"), r#"{"0": "a", "1": "b", "2": "c", "3": "d"}"#);
+    write_model(&dir.join("second"), r#"{"3": "z", "2": "y", "1": "x", "0": "w"}"#);
     let mut cluster = Cluster::with_nodes(dir, 3);
     let labels = |node: &str, model: &str, cluster: &Cluster| -> String {
         let rows = cluster.ok(node, &["classify", "--model", model, "bars"]);
@@ -150,8 +150,8 @@ fn any_model_can_be_the_backbone_of_a_probe() {
     std::fs::write(dir.join("columns.onnx"), columns(3, 4)).unwrap();
     let outer = ["bars/bar0.png", "bars/bar3.png"];
     let labels = |cluster: &Cluster, model: &str| -> Vec<String> {
-        let words = [&["classify", "--model", model][..], &outer].concat();
-        let output = test_support::dlc(cluster.nodes["n1"].addr, dir, &words);
+        let args = [&["classify", "--model", model][..], &outer].concat();
+        let output = test_support::dlc(cluster.nodes["n1"].addr, dir, &args);
         assert_eq!(output.status, 0, "{output:?}");
         output.stdout.lines().skip(1).map(|row| row.split(',').nth(1).unwrap().into()).collect()
     };
@@ -172,7 +172,7 @@ fn any_model_can_be_the_backbone_of_a_probe() {
 
 /// Serves the repositories in `directory` like huggingface.co, and returns the URL. Downloads from
 /// the owner `cut` are truncated, and those from `huge` claim to be 3 GB.
-fn serve_hub(folder: PathBuf) -> String {
+fn serve_hub(directory: PathBuf) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -180,7 +180,7 @@ fn serve_hub(folder: PathBuf) -> String {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let request: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
             let path = request[0].split(' ').nth(1).unwrap().to_string();
-            let file = folder.join(path[1..].replace("/resolve/main", ""));
+            let file = directory.join(path[1..].replace("/resolve/main", ""));
             let (status, body) = match std::fs::read(file) {
                 Ok(body) => ("200 OK", body),
                 Err(_) => ("404 Not Found", Vec::new()),
@@ -197,21 +197,21 @@ fn serve_hub(folder: PathBuf) -> String {
 }
 
 #[test]
-fn a_network_is_fetched_by_its_name_on_hugging_face() {
+fn a_model_is_fetched_by_name_from_hugging_face() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     draw_bars(&dir.join("bars"));
     for owner in ["some", "cut", "huge"] {
         let repository = dir.join("hub").join(owner).join("bars");
         let labels = r#"{"0": "a", "1": "b", "2": "c", "3": "d"}"#;
-        write_network(&repository.join("onnx"), labels);
+        write_model(&repository.join("onnx"), labels);
         std::fs::rename(repository.join("onnx/config.json"), repository.join("config.json"))
             .unwrap();
     }
     let cluster = Cluster::with_nodes(dir, 1);
     let classify = |endpoint: &str, model: &str| {
-        let words = ["classify", "--provenance", "--model", model, "bars"];
-        let mut command = dlc_command(cluster.nodes["n1"].addr, dir, &words);
+        let args = ["classify", "--provenance", "--model", model, "bars"];
+        let mut command = dlc_command(cluster.nodes["n1"].addr, dir, &args);
         let output = command.env("HF_ENDPOINT", endpoint).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
         (text(output.stdout), text(output.stderr))

@@ -32,9 +32,9 @@ fn send(addr: SocketAddr, request: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(addr).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (head[9..12].parse().unwrap(), body.into())
 }
 
@@ -62,7 +62,7 @@ fn parse_metrics(page: &str) -> BTreeMap<String, f64> {
 }
 
 #[test]
-fn the_server_tells_what_commands_tell_and_changes_nothing() {
+fn the_read_only_api_matches_the_commands() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     if write_digits(&dir.join("digits"), Split::Test, 40).is_none() {
@@ -156,7 +156,7 @@ fn other_machines_need_the_token() {
 /// Two dashboards, at phone and desktop widths, follow the cluster through jobs, a node failure and
 /// the repair.
 #[test]
-fn an_open_page_shows_moving_jobs_a_failure_and_the_repair() {
+fn the_dashboard_shows_job_progress_a_failure_and_the_repair() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     if write_digits(&dir.join("digits"), Split::Test, 100).is_none() {
@@ -166,10 +166,10 @@ fn an_open_page_shows_moving_jobs_a_failure_and_the_repair() {
     let (addr, _) = start(&mut cluster, dir, "n1", "127.0.0.1:0");
     wait_until("the node is healthy", TIMEOUT, || get(addr, "/healthz").0 == 200);
     let open = |width| Browser::open(&format!("http://{addr}/"), width);
-    let (Some(phone), Some(wall)) = (open(390), open(1600)) else {
+    let (Some(phone), Some(desktop)) = (open(390), open(1600)) else {
         return test_support::skipped("chromium is not installed");
     };
-    let mut pages = [phone, wall];
+    let mut pages = [phone, desktop];
     // Five nodes, so that a failure leaves files under-replicated.
     for name in ["n2", "n3", "n4", "n5"] {
         cluster.start(name);
@@ -197,7 +197,7 @@ fn an_open_page_shows_moving_jobs_a_failure_and_the_repair() {
     cluster.wait_for_members(4);
     let says = |text| format!("document.body.innerText.includes('{text}')");
     pages[0].wait_for(&says("need copies"));
-    pages[0].check_access("jobs and a repair");
+    pages[0].check_accessibility("jobs and a repair");
     for job in ["0", "1"] {
         cluster.ok("n1", &["cancel", job]);
     }
@@ -207,7 +207,7 @@ fn an_open_page_shows_moving_jobs_a_failure_and_the_repair() {
         page.wait_for(&says("all copies are there"));
         page.wait_for("document.querySelectorAll('.ended').length === 2");
         assert_eq!(page.evaluate("document.documentElement.scrollWidth > innerWidth"), false);
-        page.check_access("at rest");
+        page.check_accessibility("at rest");
         assert!(page.console.is_empty(), "{:?}", page.console);
     }
 }

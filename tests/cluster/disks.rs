@@ -11,8 +11,8 @@ pub use test_support::Disk;
 use test_support::{Cluster, TIMEOUT, wait_until};
 
 /// Returns the state of the disk of node `name`, as node `observer` sees it.
-fn disk_state(cluster: &Cluster, asked: &str, name: &str) -> String {
-    let members = cluster.members(asked);
+fn disk_state(cluster: &Cluster, observer: &str, name: &str) -> String {
+    let members = cluster.members(observer);
     let member = members.iter().find(|member| member["name"] == name);
     member.map_or("gone".into(), |member| member["disk"].as_str().unwrap().into())
 }
@@ -37,7 +37,7 @@ fn a_full_file_system_stops_no_node() {
     disk.fill();
     for name in ["n1", "n2", "n3"] {
         wait_until("the full disk is noticed", TIMEOUT, || {
-            cluster.nodes.keys().all(|asked| disk_state(&cluster, asked, name) == "full")
+            cluster.nodes.keys().all(|observer| disk_state(&cluster, observer, name) == "full")
         });
     }
     // A membership change makes the other nodes write their identity files to the full disk.
@@ -67,7 +67,7 @@ fn a_full_file_system_stops_no_node() {
 }
 
 #[test]
-fn a_disk_without_inodes_is_full_and_one_without_its_folder_fails() {
+fn a_disk_without_inodes_is_full_and_one_without_its_blob_directory_is_failing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let Some(disk) = Disk::ext4(&dir.join("n2"), 200) else {
@@ -99,14 +99,14 @@ fn a_file_that_is_too_large_for_one_disk_goes_to_the_others() {
         return;
     };
     let cluster = Cluster::with_nodes(dir, 3);
-    let copies = |name: &str, length: u64| {
+    let replicas = |name: &str, length: u64| {
         File::create(dir.join("in")).unwrap().set_len(length).unwrap();
         cluster.ok("n1", &["put", "in", name]);
         cluster.holders("n1", name).len()
     };
-    assert_eq!(copies("small", 1 << 20), 3);
-    assert_eq!(copies("large", 200 << 20), 2);
-    assert_eq!(copies("small", 1 << 20), 3, "the small disk is not full");
+    assert_eq!(replicas("small", 1 << 20), 3);
+    assert_eq!(replicas("large", 200 << 20), 2);
+    assert_eq!(replicas("small", 1 << 20), 3, "the small disk is not full");
 }
 
 #[test]
@@ -122,8 +122,8 @@ fn a_put_works_while_the_coordinators_disk_hangs() {
     let leader = cluster.wait_for_coordinator("n1");
     let healthy = if leader == "n1" { "n2" } else { "n1" };
     let frozen = disks[leader.as_str()].freeze();
-    for words in [["put", "in", "file"], ["put", "in", "other"], ["get", "file", "out"]] {
-        cluster.ok(healthy, &words);
+    for args in [["put", "in", "file"], ["put", "in", "other"], ["get", "file", "out"]] {
+        cluster.ok(healthy, &args);
     }
     wait_until("the disk is reported as hanging", TIMEOUT, || {
         disk_state(&cluster, healthy, &leader) == "hanging"

@@ -9,16 +9,16 @@ use test_support::onnx::{file, floats, graph, integer, integers, message, node, 
 
 /// The RGB colour of the test image, whose left and right quarters are black.
 const COLOUR: [f32; 3] = [204.0, 102.0, 51.0];
-const FIRST: [i64; 4] = [-1, 3, 8, 8];
-const LAST: [i64; 4] = [-1, 8, 8, 3];
+const NCHW: [i64; 4] = [-1, 3, 8, 8];
+const NHWC: [i64; 4] = [-1, 8, 8, 3];
 
 /// Builds a model that applies the operator and constant `first` to `x`, and reduces the result to
 /// the channel means `m`. The nodes in `tail` compute further outputs from `m`.
-fn network(
+fn model(
     input: Vec<u8>,
     axes: &[i64],
     first: (&str, f32),
-    more: &[Vec<u8>],
+    tail: &[Vec<u8>],
     outputs: &[Vec<u8>],
 ) -> Vec<u8> {
     let mean = [integers("axes", axes), integer("keepdims", 0)];
@@ -29,13 +29,13 @@ fn network(
     ];
     let zero = weights("zero", 7, &[1], vec![0; 8]);
     let constants = [floats("c", &[], &[first.1]), floats("small", &[], &[0.01]), zero];
-    file(graph(&[&nodes, more].concat(), &constants, &[input], outputs))
+    file(graph(&[&nodes, tail].concat(), &constants, &[input], outputs))
 }
 
 /// A model whose logits are the channel means. `element_type` is an ONNX `TensorProto.DataType`.
-fn plain(sides: [i64; 4], kind: i64, first: (&str, f32)) -> Vec<u8> {
-    let axes: &[i64] = if sides == FIRST { &[2, 3] } else { &[1, 2] };
-    network(value("x", kind, &sides), axes, first, &[], &[value("m", 1, &[-1, 3])])
+fn channel_means(shape: [i64; 4], element_type: i64, first: (&str, f32)) -> Vec<u8> {
+    let axes: &[i64] = if shape == NCHW { &[2, 3] } else { &[1, 2] };
+    model(value("x", element_type, &shape), axes, first, &[], &[value("m", 1, &[-1, 3])])
 }
 
 fn with_metadata(file: Vec<u8>, entries: &[(&str, &str)]) -> Vec<u8> {
@@ -45,7 +45,7 @@ fn with_metadata(file: Vec<u8>, entries: &[(&str, &str)]) -> Vec<u8> {
     [file, message(entries.iter().map(entry))].concat()
 }
 
-fn by_keras(file: Vec<u8>) -> Vec<u8> {
+fn exported_by_keras(file: Vec<u8>) -> Vec<u8> {
     [file, message([(2, "tf2onnx".into())])].concat()
 }
 
@@ -60,40 +60,40 @@ fn custom_vision() -> Vec<u8> {
     ]);
     let map =
         [node("ZipMap", &["p"], &["loss"], &[keys]), message([(7, "ai.onnx.ml".into())])].concat();
-    let more =
+    let tail =
         [node("Mul", &["m", "small"], &["l"], &[]), node("Softmax", &["l"], &["p"], &[]), map];
-    let file = network(
-        value("x", 1, &FIRST),
+    let file = model(
+        value("x", 1, &NCHW),
         &[2, 3],
         ("Mul", 1.0),
-        &more,
+        &tail,
         &[message([(1, "loss".into())])],
     );
     [file, message([(8, message([(1, "ai.onnx.ml".into()), (2, 1.into())]).into())])].concat()
 }
 
 /// A binary classifier: its only output is the operator `last` applied to the red mean.
-fn single(last: &str) -> Vec<u8> {
-    let more = [
+fn single_output(last: &str) -> Vec<u8> {
+    let tail = [
         node("Gather", &["m", "zero"], &["r"], &[integer("axis", 1)]),
         node(last, &["r"], &["y"], &[]),
     ];
-    network(value("x", 1, &FIRST), &[2, 3], ("Div", 255.0), &more, &[value("y", 1, &[-1, 1])])
+    model(value("x", 1, &NCHW), &[2, 3], ("Div", 255.0), &tail, &[value("y", 1, &[-1, 1])])
 }
 
-fn softmax(scores: [f32; 3]) -> Vec<f32> {
-    scores.map(|it| it.exp() / scores.map(f32::exp).iter().sum::<f32>()).into()
+fn softmax(logits: [f32; 3]) -> Vec<f32> {
+    logits.map(|it| it.exp() / logits.map(f32::exp).iter().sum::<f32>()).into()
 }
 
-fn sigmoid(score: f32) -> f32 {
-    1.0 / (1.0 + (-score).exp())
+fn sigmoid(logit: f32) -> f32 {
+    1.0 / (1.0 + (-logit).exp())
 }
 
 /// A model file, the files next to it, its labels, and the expected probability of each label.
 type Case = (Vec<u8>, Vec<(&'static str, &'static str)>, &'static str, Vec<f32>);
 
 fn cases() -> Vec<Case> {
-    let (unit, same) = (COLOUR.map(|it| it / 255.0), ("Mul", 1.0));
+    let (unit, identity) = (COLOUR.map(|it| it / 255.0), ("Mul", 1.0));
     // Resizing without a crop keeps the black half of the image.
     let (squeezed, rgb) = (unit.map(|it| it / 2.0), vec![("labels.txt", "r\ng\nb\n")]);
     let imagenet =
@@ -102,75 +102,75 @@ fn cases() -> Vec<Case> {
         [("task", "classify"), ("imgsz", "[8, 8]"), ("names", "{0: 'r', 1: 'g', 2: 'b'}")];
     let newer =
         [("Image.BitmapPixelFormat", "Rgb8"), ("Image.NominalPixelRange", "Normalized_0_1")];
-    let several = r#"{"id2label": {"0": "r", "1": "g", "2": "b"}, "problem_type": "multi_label_classification"}"#;
+    let multi_label = r#"{"id2label": {"0": "r", "1": "g", "2": "b"}, "problem_type": "multi_label_classification"}"#;
     let timm = r#"{"label_names": ["r", "g", "b"], "pretrained_cfg": {"input_size": [3, 8, 8], "mean": [0, 0, 0], "std": [1, 1, 1]}}"#;
     let hub = r#"{"config": {"image_size": [8, 8], "scale": 0.00784314, "offset": -1.0}}"#;
-    let two = vec![1.0 - sigmoid(unit[0]), sigmoid(unit[0])];
+    let binary = vec![1.0 - sigmoid(unit[0]), sigmoid(unit[0])];
     vec![
-        (plain(FIRST, 1, same), rgb.clone(), "r,g,b", softmax(imagenet)),
-        (plain(FIRST, 1, same), vec![("config.json", timm)], "r,g,b", softmax(unit)),
+        (channel_means(NCHW, 1, identity), rgb.clone(), "r,g,b", softmax(imagenet)),
+        (channel_means(NCHW, 1, identity), vec![("config.json", timm)], "r,g,b", softmax(unit)),
         (
-            plain(FIRST, 1, same),
-            vec![("config.json", several)],
+            channel_means(NCHW, 1, identity),
+            vec![("config.json", multi_label)],
             "r,g,b",
             imagenet.map(sigmoid).into(),
         ),
-        (plain(FIRST, 1, ("Sub", 0.5)), rgb.clone(), "r,g,b", softmax(unit)),
-        (with_metadata(plain(FIRST, 1, same), &ultralytics), vec![], "r,g,b", softmax(unit)),
+        (channel_means(NCHW, 1, ("Sub", 0.5)), rgb.clone(), "r,g,b", softmax(unit)),
+        (with_metadata(channel_means(NCHW, 1, identity), &ultralytics), vec![], "r,g,b", softmax(unit)),
         // Keras: channels first, its default channels last, uint8 and float16 input, and Keras Hub.
-        (by_keras(plain(FIRST, 1, ("Mul", 1.0 / 255.0))), vec![], "0,1,2", softmax(squeezed)),
+        (exported_by_keras(channel_means(NCHW, 1, ("Mul", 1.0 / 255.0))), vec![], "0,1,2", softmax(squeezed)),
         (
-            by_keras(plain(LAST, 1, ("Div", 255.0))),
+            exported_by_keras(channel_means(NHWC, 1, ("Div", 255.0))),
             vec![("labels.txt", "0 r\n1 g\n2 b")],
             "r,g,b",
             softmax(squeezed),
         ),
-        (plain(LAST, 2, ("Div", 255.0)), rgb.clone(), "r,g,b", softmax(squeezed)),
-        (plain(LAST, 10, same), rgb.clone(), "r,g,b", softmax(squeezed)),
+        (channel_means(NHWC, 2, ("Div", 255.0)), rgb.clone(), "r,g,b", softmax(squeezed)),
+        (channel_means(NHWC, 10, identity), rgb.clone(), "r,g,b", softmax(squeezed)),
         (
-            plain(LAST, 1, same),
+            channel_means(NHWC, 1, identity),
             vec![("image_converter.json", hub)],
             "0,1,2",
             softmax(unit.map(|it| 2.0 * it)),
         ),
         (custom_vision(), vec![], "b,g,r", softmax([2, 1, 0].map(|it| COLOUR[it] / 200.0))),
-        (with_metadata(plain(FIRST, 1, same), &newer), rgb, "r,g,b", softmax(squeezed)),
-        (single("Identity"), vec![("labels.txt", "cat\ndog")], "cat,dog", two.clone()),
-        (single("Sigmoid"), vec![("labels.txt", "red")], "not red,red", two),
+        (with_metadata(channel_means(NCHW, 1, identity), &newer), rgb, "r,g,b", softmax(squeezed)),
+        (single_output("Identity"), vec![("labels.txt", "cat\ndog")], "cat,dog", binary.clone()),
+        (single_output("Sigmoid"), vec![("labels.txt", "red")], "not red,red", binary),
     ]
 }
 
-fn write_case(folder: &Path, file: &[u8], beside: &[(&str, &str)]) -> String {
-    std::fs::create_dir(folder).unwrap();
-    for (name, content) in beside {
-        std::fs::write(folder.join(name), content).unwrap();
+fn write_case(directory: &Path, file: &[u8], side_files: &[(&str, &str)]) -> String {
+    std::fs::create_dir(directory).unwrap();
+    for (name, content) in side_files {
+        std::fs::write(directory.join(name), content).unwrap();
     }
-    std::fs::write(folder.join("model.onnx"), file).unwrap();
-    folder.join("model.onnx").display().to_string()
+    std::fs::write(directory.join("model.onnx"), file).unwrap();
+    directory.join("model.onnx").display().to_string()
 }
 
 #[test]
-fn each_network_gets_the_images_and_the_labels_that_its_exporter_means() {
+fn each_model_gets_the_preprocessing_and_labels_of_its_exporter() {
     let dir = tempfile::tempdir().unwrap();
     let pixel = |x, _| Rgb(COLOUR.map(|it| if (64..192).contains(&x) { it as u8 } else { 0 }));
     RgbImage::from_fn(256, 100, pixel).save(dir.path().join("image.png")).unwrap();
     let cluster = Cluster::with_nodes(dir.path(), 1);
-    for (number, (file, beside, labels, shares)) in cases().into_iter().enumerate() {
-        let model = write_case(&dir.path().join(format!("case{number}")), &file, &beside);
-        let row = cluster.json("n1", &["classify", "--top", "3", "--model", &model, "image.png"]);
-        for (label, share) in labels.split(',').zip(shares) {
+    for (number, (file, side_files, labels, probabilities)) in cases().into_iter().enumerate() {
+        let model_path = write_case(&dir.path().join(format!("case{number}")), &file, &side_files);
+        let row = cluster.json("n1", &["classify", "--top", "3", "--model", &model_path, "image.png"]);
+        for (label, probability) in labels.split(',').zip(probabilities) {
             let mut found = row["top"].as_array().unwrap().iter().filter(|it| it["label"] == label);
             let found = found.next().and_then(|it| it["confidence"].as_f64()).unwrap_or(-1.0);
             assert!(
-                (found as f32 - share).abs() < 0.005,
-                "case {number}: {label} should have probability {share}: {row}"
+                (found as f32 - probability).abs() < 0.005,
+                "case {number}: {label} should have probability {probability}: {row}"
             );
         }
     }
 }
 
 #[test]
-fn a_network_that_gives_all_photographs_the_same_answer_is_noticed() {
+fn a_model_that_predicts_the_same_for_all_images_causes_a_warning() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("reds")).unwrap();
     for red in [120, 140, 160, 200, 250] {
@@ -180,15 +180,15 @@ fn a_network_that_gives_all_photographs_the_same_answer_is_noticed() {
     }
     let cluster = Cluster::with_nodes(dir.path(), 1);
     // This model needs pixel values from 0 to 255, but nothing in its file says so.
-    let more = [node("Mul", &["m", "small"], &["y"], &[])];
+    let tail = [node("Mul", &["m", "small"], &["y"], &[])];
     let file =
-        network(value("x", 1, &FIRST), &[2, 3], ("Mul", 1.0), &more, &[value("y", 1, &[-1, 3])]);
-    let model = write_case(&dir.path().join("net"), &file, &[]);
+        model(value("x", 1, &NCHW), &[2, 3], ("Mul", 1.0), &tail, &[value("y", 1, &[-1, 3])]);
+    let model_path = write_case(&dir.path().join("net"), &file, &[]);
     let classify = || {
         test_support::dlc(
             cluster.nodes["n1"].addr,
             dir.path(),
-            &["classify", "--model", &model, "reds"],
+            &["classify", "--model", &model_path, "reds"],
         )
     };
     let notice = classify().stderr;

@@ -75,17 +75,17 @@ fn a_whole_cluster_restarts_on_its_disks() {
     let mut cluster = Cluster::with_nodes(dir, 4);
     let content = |number: usize| vec![number as u8; 1000 * number];
     let addr = cluster.nodes["n1"].addr;
-    let answered = AtomicUsize::new(0);
-    let is_answered = |number: usize| {
+    let acknowledged = AtomicUsize::new(0);
+    let is_acknowledged = |number: usize| {
         std::fs::write(dir.join("in"), content(number)).unwrap();
         dlc(addr, dir, &["put", "in", &format!("file{number}")]).status == 0
     };
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let puts = (0..200).take_while(|number| is_answered(*number));
-            puts.for_each(|number| answered.store(number + 1, Ordering::Relaxed));
+            let puts = (0..200).take_while(|number| is_acknowledged(*number));
+            puts.for_each(|number| acknowledged.store(number + 1, Ordering::Relaxed));
         });
-        wait_until("there are files", TIMEOUT, || answered.load(Ordering::Relaxed) >= 10);
+        wait_until("there are files", TIMEOUT, || acknowledged.load(Ordering::Relaxed) >= 10);
         if has_digits {
             start_job(&cluster, "n1");
         }
@@ -95,7 +95,7 @@ fn a_whole_cluster_restarts_on_its_disks() {
         cluster.start(&format!("n{number}"));
     }
     cluster.wait_for_members(4);
-    for number in 0..answered.into_inner() {
+    for number in 0..acknowledged.into_inner() {
         cluster.ok("n2", &["get", &format!("file{number}"), "out"]);
         assert_eq!(std::fs::read(dir.join("out")).unwrap(), content(number));
     }
@@ -121,7 +121,7 @@ fn signals_stop_a_process_with_status_0() {
 }
 
 #[test]
-fn under_nohup_the_end_of_the_terminal_does_not_stop_a_node_and_a_stop_during_a_job_is_clean() {
+fn a_node_under_nohup_ignores_sighup_and_stops_cleanly_during_a_job() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let cluster = Cluster::with_nodes(dir, 1);
@@ -145,6 +145,6 @@ fn under_nohup_the_end_of_the_terminal_does_not_stop_a_node_and_a_stop_during_a_
     process.signal(Signal::TERM);
     let status = process.wait(TIMEOUT);
     assert_eq!(status.and_then(|status| status.code()), Some(0));
-    let said = std::fs::read_to_string(&log).unwrap();
-    assert!(said.contains("signal SIGTERM") && !said.contains("SIGHUP"), "{said}");
+    let log_text = std::fs::read_to_string(&log).unwrap();
+    assert!(log_text.contains("signal SIGTERM") && !log_text.contains("SIGHUP"), "{log_text}");
 }

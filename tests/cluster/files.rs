@@ -65,7 +65,7 @@ fn files_are_versioned_replicated_and_deleted() {
 }
 
 #[test]
-fn odd_names_and_sizes_work() {
+fn unusual_names_and_sizes_work() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let cluster = Cluster::with_nodes(dir, 2);
@@ -80,9 +80,9 @@ fn odd_names_and_sizes_work() {
         assert!(read(dir, "out") == content, "{name}");
     }
     for bad in ["", "new\nline", &"y".repeat(1025)] {
-        let said = cluster.dlc("n1", &["put", "in", bad]);
-        assert_eq!(said.status, 2, "{bad:?}: {said:?}");
-        assert!(said.stderr.contains("SDFS file name"), "{said:?}");
+        let output = cluster.dlc("n1", &["put", "in", bad]);
+        assert_eq!(output.status, 2, "{bad:?}: {output:?}");
+        assert!(output.stderr.contains("SDFS file name"), "{output:?}");
     }
     assert!(cluster.refused("n1", &["put", "in", "17.csv"]).contains("reserved"));
 }

@@ -21,7 +21,7 @@ fn upload_labels_and_bad_files(cluster: &Cluster, dir: &Path, labels: &[u8]) {
 }
 
 #[test]
-fn a_job_classifies_digits_and_names_bad_inputs() {
+fn a_job_classifies_digits_and_reports_invalid_inputs() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let Some(labels) = write_digits(dir, Split::Test, 200) else {
@@ -42,11 +42,11 @@ fn a_job_classifies_digits_and_names_bad_inputs() {
     assert_eq!((&ended["count"], &ended["errors"]), (&202.into(), &2.into()));
     let rows = cluster.result("n1", 0);
     assert_eq!(rows.len(), 202);
-    let right = |(number, label): &(usize, &u8)| {
+    let correct = |(number, label): &(usize, &u8)| {
         rows[&format!("digit{number}.png")] == Ok(label.to_string())
     };
-    let right = labels.iter().enumerate().filter(right).count();
-    assert!(right >= 194, "{right} of 200 correct");
+    let correct = labels.iter().enumerate().filter(correct).count();
+    assert!(correct >= 194, "{correct} of 200 correct");
     assert!(rows["digit900.png"].is_err() && rows["digit901.png"].is_err());
 
     let stats = cluster.json("n1", &["job_stats"])["jobs"][0].clone();
@@ -60,7 +60,7 @@ fn a_job_classifies_digits_and_names_bad_inputs() {
     let info = job_info();
     let (accuracy, labelled) = (info["accuracy"].as_f64().unwrap(), &info["labelled"]);
     assert_eq!(labelled, 200, "{info}");
-    assert!((accuracy * 200.0 - right as f64).abs() < 1e-6, "{info}");
+    assert!((accuracy * 200.0 - correct as f64).abs() < 1e-6, "{info}");
     assert!(cluster.ok("n2", &["job_info"]).contains(&format!("{:.2} %", accuracy * 100.0)));
     assert!(cluster.refused("n1", &["wait", "7"]).contains("no job 7"));
     assert_eq!(
@@ -98,7 +98,7 @@ fn jobs_can_be_paused_resumed_and_cancelled_from_any_node() {
     cluster.ok("n1", &["upload_data", "digit.png", "100"]);
     cluster.ok("n1", &["infer", "lenet", "digit.png", "1"]);
     wait_until("the job has a row", TIMEOUT, || cluster.finished_queries("n1")[0] > 0);
-    let status = |words: &[&str]| cluster.json("n2", words)["status"].clone();
+    let status = |args: &[&str]| cluster.json("n2", args)["status"].clone();
     assert_eq!(status(&["pause", "0"]), "PAUSED");
     assert_eq!(status(&["weight", "0", "3"]), "PAUSED");
     assert_ne!(status(&["resume", "0"]), "PAUSED");

@@ -12,7 +12,7 @@ use crate::custom_models::draw_bars;
 
 /// Builds a model in which `nodes` compute `y` from the input `x`. Its logits are the column means
 /// of `y`.
-fn network(nodes: &[Vec<u8>], tensors: &[Vec<u8>]) -> Vec<u8> {
+fn model(nodes: &[Vec<u8>], tensors: &[Vec<u8>]) -> Vec<u8> {
     let sums = [integers("axes", &[1, 2]), integer("keepdims", 0)];
     let last = node("ReduceMean", &["y"], &["z"], &sums);
     let nodes: Vec<_> = nodes.iter().cloned().chain([last]).collect();
@@ -37,33 +37,33 @@ fn trigger() -> ([Vec<u8>; 3], Vec<u8>) {
 }
 
 /// A model that loops almost forever if `condition` holds. An empty `condition` always holds.
-fn endless(condition: &str) -> Vec<u8> {
+fn endless_loop(condition: &str) -> Vec<u8> {
     let step = [node("Identity", &["c"], &["c2"], &[]), node("Neg", &["v"], &["v2"], &[])];
     let inputs = [value("i", 7, &[]), value("c", 9, &[]), value("v", 1, &[-1, 3, 4, 4])];
     let outputs = [value("c2", 9, &[]), value("v2", 1, &[-1, 3, 4, 4])];
     let body = subgraph("body", graph(&step, &[], &inputs, &outputs));
-    let turns = weights("turns", 7, &[], i64::MAX.to_le_bytes().into());
+    let trip_count = weights("turns", 7, &[], i64::MAX.to_le_bytes().into());
     let (nodes, limit) = trigger();
     let repeat = node("Loop", &["turns", condition, "x"], &["y"], &[body]);
-    network(&[&nodes[..], &[repeat]].concat(), &[turns, limit])
+    model(&[&nodes[..], &[repeat]].concat(), &[trip_count, limit])
 }
 
 /// A model that allocates 4 TB.
-fn greedy() -> Vec<u8> {
-    let sides: Vec<u8> =
+fn memory_bomb() -> Vec<u8> {
+    let shape: Vec<u8> =
         [10_000i64, 10_000, 10_000, 1].iter().flat_map(|it| it.to_le_bytes()).collect();
-    let sides = weights("sides", 7, &[4], sides);
+    let shape = weights("sides", 7, &[4], shape);
     let nodes = [
         node("ReduceMax", &["x"], &["m"], &[integer("keepdims", 1)]),
         node("Expand", &["m", "sides"], &["big"], &[]),
         node("ReduceMax", &["big"], &["n"], &[integer("keepdims", 1)]),
         node("Add", &["x", "n"], &["y"], &[]),
     ];
-    network(&nodes, &[sides])
+    model(&nodes, &[shape])
 }
 
 /// A model that allocates 2 GB, but only for a white image.
-fn greedy_later() -> Vec<u8> {
+fn triggered_memory_bomb() -> Vec<u8> {
     let integers = |name, number: i64| weights(name, 7, &[1], number.to_le_bytes().into());
     let (nodes, limit) = trigger();
     let more = [
@@ -72,14 +72,14 @@ fn greedy_later() -> Vec<u8> {
         node("ReduceMax", &["big"], &["n"], &[]),
         node("Add", &["x", "n"], &["y"], &[]),
     ];
-    network(
+    model(
         &[&nodes[..], &more].concat(),
         &[limit, integers("much", 1 << 29), integers("little", 1)],
     )
 }
 
 #[test]
-fn a_network_that_passes_its_trial_and_fails_later_costs_only_those_images() {
+fn a_model_that_fails_after_warm_up_fails_only_the_triggering_images() {
     for count in [1, 3] {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
@@ -87,15 +87,15 @@ fn a_network_that_passes_its_trial_and_fails_later_costs_only_those_images() {
         RgbImage::from_pixel(4, 4, Rgb([255; 3])).save(dir.join("white.png")).unwrap();
         let cluster = Cluster::with_nodes(dir, count);
         for (name, file, reason) in [
-            ("endless.onnx", endless("evil"), "took too long"),
-            ("greedy.onnx", greedy_later(), "too much memory"),
+            ("endless.onnx", endless_loop("evil"), "took too long"),
+            ("greedy.onnx", triggered_memory_bomb(), "too much memory"),
         ] {
             std::fs::write(dir.join(name), file).unwrap();
             // All in one task, so that the first attempt fails for the whole batch.
             let bars =
                 ["bars/bar0.png", "bars/bar1.png", "white.png", "bars/bar2.png", "bars/bar3.png"];
-            let words = [&["classify", "--model", name][..], &bars].concat();
-            let output = test_support::dlc(cluster.nodes["n1"].addr, dir, &words);
+            let args = [&["classify", "--model", name][..], &bars].concat();
+            let output = test_support::dlc(cluster.nodes["n1"].addr, dir, &args);
             let rows: Vec<&str> = output.stdout.lines().skip(1).collect();
             let labels: Vec<&str> = rows.iter().map(|row| row.split(',').nth(1).unwrap()).collect();
             assert_eq!(labels, ["0", "1", "", "2", "3"], "{output:?}");
@@ -112,57 +112,57 @@ fn a_network_that_passes_its_trial_and_fails_later_costs_only_those_images() {
 }
 
 #[test]
-fn bad_networks_are_refused_in_one_sentence_and_harm_no_node() {
+fn invalid_models_are_rejected_with_one_line_and_harm_no_node() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     draw_bars(&dir.join("bars"));
     let cluster = Cluster::with_nodes(dir, 2);
-    let same = |kind: &str| network(&[node(kind, &["x"], &["y"], &[])], &[]);
-    let foreign =
-        |path: &str| network(&[node("Neg", &["x"], &["y"], &[])], &[external("w", &[1], path, 0)]);
-    let whole = same("Neg");
+    let unary = |kind: &str| model(&[node(kind, &["x"], &["y"], &[])], &[]);
+    let with_external_data =
+        |path: &str| model(&[node("Neg", &["x"], &["y"], &[])], &[external("w", &[1], path, 0)]);
+    let valid = unary("Neg");
     let addr = cluster.nodes["n1"].addr;
-    let refuse = |name: &str, content: &[u8], reason: &str| {
+    let assert_rejected = |name: &str, content: &[u8], reason: &str| {
         std::fs::write(dir.join(name), content).unwrap();
         let output = test_support::dlc(addr, dir, &["classify", "--model", name, "bars"]);
         assert_eq!(output.status, 1, "{output:?}");
         let error = output.stderr;
         // Ignore the notice about a slow warm-up.
-        let is_answer = |line: &&str| !line.starts_with("a node is warming up ");
-        let lines: Vec<&str> = error.lines().filter(is_answer).collect();
+        let is_error = |line: &&str| !line.starts_with("a node is warming up ");
+        let lines: Vec<&str> = error.lines().filter(is_error).collect();
         assert!(lines.len() == 1 && lines[0].contains(reason), "{reason}: {error}");
     };
     std::thread::scope(|scope| {
-        scope.spawn(|| refuse("endless.onnx", &endless(""), "took too long"));
-        refuse("text.onnx", b"this is a text", "not an ONNX file");
-        refuse("cut.onnx", &whole[..whole.len() / 2], "not an ONNX file");
-        refuse("odd.onnx", &same("Frobnicate"), "Frobnicate");
-        refuse("greedy.onnx", &greedy(), "memory");
-        refuse("foreign.onnx", &foreign("/etc/passwd"), "outside its directory");
-        let odd = file(graph(
+        scope.spawn(|| assert_rejected("endless.onnx", &endless_loop(""), "took too long"));
+        assert_rejected("text.onnx", b"this is a text", "not an ONNX file");
+        assert_rejected("cut.onnx", &valid[..valid.len() / 2], "not an ONNX file");
+        assert_rejected("odd.onnx", &unary("Frobnicate"), "Frobnicate");
+        assert_rejected("greedy.onnx", &memory_bomb(), "memory");
+        assert_rejected("foreign.onnx", &with_external_data("/etc/passwd"), "outside its directory");
+        let four_channels = file(graph(
             &[node("Neg", &["x"], &["y"], &[])],
             &[],
             &[value("x", 1, &[-1, 4, 4, 4])],
             &[value("y", 1, &[-1, 3])],
         ));
-        refuse("last.onnx", &odd, "1 or 3 channels");
-        refuse("lost.onnx", &foreign("lost.data"), "lost.data");
+        assert_rejected("last.onnx", &four_channels, "1 or 3 channels");
+        assert_rejected("lost.onnx", &with_external_data("lost.data"), "lost.data");
         // Each external tensor is within the size limit, but their sum is not.
         std::fs::File::create(dir.join("part.data")).unwrap().set_len(1 << 30).unwrap();
         let parts = ["a", "b", "c"].map(|name| external(name, &[1], "part.data", 0));
-        refuse("many.onnx", &network(&[], &parts), "the limit for a model is 2 GB");
+        assert_rejected("many.onnx", &model(&[], &parts), "the limit for a model is 2 GB");
         let private = tempfile::NamedTempFile::new().unwrap();
         symlink(private.path(), dir.join("link.data")).unwrap();
-        refuse("link.onnx", &foreign("link.data"), "is a link that points outside");
+        assert_rejected("link.onnx", &with_external_data("link.data"), "is a link that points outside");
         std::fs::create_dir(dir.join("spy")).unwrap();
         symlink(private.path(), dir.join("spy/labels.txt")).unwrap();
-        refuse("spy/spy.onnx", &whole, "is a link that points outside");
+        assert_rejected("spy/spy.onnx", &valid, "is a link that points outside");
         let huge = std::fs::File::create(dir.join("huge.onnx")).unwrap();
         huge.set_len(3 << 30).unwrap();
         let error = cluster.refused("n1", &["classify", "--model", "huge.onnx", "bars"]);
         assert!(error.contains("3.2 GB"), "{error}");
         // Other models keep working while the endless one is warming up.
-        std::fs::write(dir.join("good.onnx"), &whole).unwrap();
+        std::fs::write(dir.join("good.onnx"), &valid).unwrap();
         cluster.ok("n2", &["classify", "--model", "good.onnx", "bars"]);
     });
     cluster.wait_for_members(2);

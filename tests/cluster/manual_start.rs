@@ -17,8 +17,8 @@ const COLUMNS: u16 = 250;
 
 /// A command in the README, with its prompt, and the output that is shown for it.
 struct Step {
-    typed: String,
-    shown: Vec<String>,
+    input: String,
+    expected: Vec<String>,
 }
 
 /// Parses the `console` blocks in the README's section.
@@ -30,9 +30,9 @@ fn read_transcript() -> Vec<Vec<Step>> {
         let mut steps: Vec<Step> = Vec::new();
         for line in block.lines().take_while(|line| *line != "```") {
             if line.starts_with("$ ") || line.starts_with("dlc> ") {
-                steps.push(Step { typed: line.into(), shown: Vec::new() });
+                steps.push(Step { input: line.into(), expected: Vec::new() });
             } else if line != "..." {
-                steps.last_mut().expect("a block begins with a command").shown.push(line.into());
+                steps.last_mut().expect("a block begins with a command").expected.push(line.into());
             }
         }
         steps
@@ -55,23 +55,23 @@ fn normalize(line: &str) -> String {
 
 impl Step {
     /// Whether `output` has the lines that the README shows, in this order.
-    fn is_shown_in(&self, output: &str) -> bool {
+    fn matches_output(&self, output: &str) -> bool {
         let mut lines = output.lines().map(normalize);
-        let shown = self.shown.iter().map(|line| normalize(line));
+        let shown = self.expected.iter().map(|line| normalize(line));
         shown.filter(|line| !line.is_empty()).all(|shown| lines.any(|line| line == shown))
     }
 
     fn type_into(&self, terminal: &mut Terminal) {
-        let command = self.typed.strip_prefix("dlc> ").expect("a command for a node");
+        let command = self.input.strip_prefix("dlc> ").expect("a command for a node");
         let output = terminal.run(command);
         assert!(!output.contains("error:"), "{command}: {output}");
-        assert!(self.is_shown_in(&output), "{command}: {output}\nREADME: {:#?}", self.shown);
+        assert!(self.matches_output(&output), "{command}: {output}\nREADME: {:#?}", self.expected);
     }
 
     /// Runs the project's Makefile in `dir`, so that `run/` and the key are the test's own. Nothing
     /// is compiled or downloaded: `make test` has done that, and other tests are using the results.
     fn start_make(&self, dir: &Path, variables: &[String]) -> Terminal {
-        let target = self.typed.strip_prefix("$ make ").expect("a make command");
+        let target = self.input.strip_prefix("$ make ").expect("a make command");
         let mut make = Command::new("make");
         make.current_dir(dir).arg("--file").arg(root().join("Makefile")).args(target.split(' '));
         for prerequisite in ["libtorch", "build", "samples", "resnet50-weights"] {
@@ -86,7 +86,7 @@ impl Step {
     }
 
     fn wait_until_shown(&self, terminal: &Terminal) {
-        wait_until(&self.typed, TIMEOUT, || self.is_shown_in(&terminal.rows().join("\n")));
+        wait_until(&self.input, TIMEOUT, || self.matches_output(&terminal.rows().join("\n")));
     }
 }
 

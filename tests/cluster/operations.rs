@@ -11,7 +11,7 @@ use test_support::{Cluster, Process, TIMEOUT, wait_until};
 const CLASSIFY: [&str; 4] = ["classify", "--model", "lenet", "digit0.png"];
 
 #[test]
-fn one_of_two_machines_goes_on_without_the_other() {
+fn one_of_two_machines_keeps_working_without_the_other() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     if write_digits(dir, Split::Test, 1).is_none() {
@@ -56,7 +56,7 @@ fn a_second_upload_sends_only_what_is_new() {
 }
 
 #[test]
-fn a_photograph_finds_room_beside_a_thousand_jobs() {
+fn classify_works_while_the_job_queue_is_full() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     if write_digits(dir, Split::Test, 1).is_none() {
@@ -79,7 +79,7 @@ fn a_photograph_finds_room_beside_a_thousand_jobs() {
 
 /// The test bind-mounts its own file over the node's `/proc/meminfo`.
 #[test]
-fn a_node_works_without_a_network_that_is_too_large() {
+fn a_node_rejects_a_model_that_exceeds_free_memory_and_keeps_working() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     if write_digits(dir, Split::Test, 1).is_none() {
@@ -98,8 +98,8 @@ fn a_node_works_without_a_network_that_is_too_large() {
     small.current_dir(dir).arg(node.get_program()).args(node.get_args());
     cluster.nodes.insert("n1".into(), Process::start(small, &dir.join("n1.log")).unwrap());
     cluster.wait_for_members(1);
-    let why = cluster.refused("n1", &["train", "resnet50"]);
-    assert!(why.contains("resnet50: not enough free memory"), "{why}");
+    let error = cluster.refused("n1", &["train", "resnet50"]);
+    assert!(error.contains("resnet50: not enough free memory"), "{error}");
     // Still little, but enough to warm up a small model.
     set_free(200);
     cluster.ok("n1", &CLASSIFY);

@@ -5,9 +5,9 @@ use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};
 
 /// Runs `rebuild` with `confirmation` on stdin, as a script would. Returns the number of files, or
 /// `None` if the command is refused.
-fn rebuild(cluster: &Cluster, node: &str, typed: &str) -> Option<u64> {
+fn rebuild(cluster: &Cluster, node: &str, confirmation: &str) -> Option<u64> {
     let input = cluster.dir.join("typed");
-    std::fs::write(&input, format!("{typed}\n")).unwrap();
+    std::fs::write(&input, format!("{confirmation}\n")).unwrap();
     let mut dlc = dlc_command(cluster.nodes[node].addr, &cluster.dir, &["--json", "rebuild"]);
     let output = dlc.stdin(std::fs::File::open(input).unwrap()).output().unwrap();
     eprintln!("{output:?}");
@@ -15,7 +15,7 @@ fn rebuild(cluster: &Cluster, node: &str, typed: &str) -> Option<u64> {
 }
 
 #[test]
-fn a_catalog_is_rebuilt_when_the_majority_is_gone_for_good() {
+fn the_catalog_is_rebuilt_after_permanent_quorum_loss() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut cluster = Cluster::with_nodes(dir, 3);
@@ -98,7 +98,7 @@ fn files_outlive_the_logs_of_all_nodes() {
 }
 
 #[test]
-fn new_nodes_wait_for_the_members_or_begin_another_cluster_on_a_persons_word() {
+fn new_nodes_wait_for_known_members_unless_told_to_start_a_new_cluster() {
     let dir = tempfile::tempdir().unwrap();
     // The introducer referred n2 to n1, so it remembers both as members.
     let mut cluster = Cluster::with_nodes(dir.path(), 2);

@@ -28,7 +28,7 @@ pub fn flip_a_bit(path: &Path) {
 }
 
 #[test]
-fn a_leaving_node_hands_its_copies_over_first() {
+fn a_leaving_node_hands_off_its_replicas_first() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut cluster = cluster(dir, 5, &[]);
@@ -38,28 +38,28 @@ fn a_leaving_node_hands_its_copies_over_first() {
     }
     cluster.wait_for_replicas(6 * 4);
     let leaver = cluster.holders("n1", "file0").pop().unwrap();
-    let rest = cluster.nodes.keys().find(|name| **name != leaver);
-    let rest = rest.unwrap().clone();
+    let survivor = cluster.nodes.keys().find(|name| **name != leaver);
+    let survivor = survivor.unwrap().clone();
     let left = cluster.json(&leaver, &["leave"]);
     // `leave` returns only when every file has four replicas on other nodes.
     assert_eq!(left["short"], 0);
     for number in 0..6 {
-        let holders = cluster.holders(&rest, &format!("file{number}"));
+        let holders = cluster.holders(&survivor, &format!("file{number}"));
         let others = holders.iter().filter(|name| **name != leaver);
         assert_eq!(others.count(), 4, "file{number}: {holders:?}");
     }
     let status = cluster.nodes.get_mut(&leaver).unwrap().wait(TIMEOUT);
     assert!(status.unwrap().success());
-    let said = format!("asked {leaver} to leave");
+    let expected = format!("asked {leaver} to leave");
     wait_until("the others know who requested the leave", TIMEOUT, || {
-        let events = &cluster.json(&rest, &["why", &leaver])["events"];
-        events.to_string().contains(&said)
+        let events = &cluster.json(&survivor, &["why", &leaver])["events"];
+        events.to_string().contains(&expected)
     });
 }
 
 /// Success would tell the operator that the node's data directory is safe to delete.
 #[test]
-fn a_leave_fails_if_no_other_node_has_the_copies() {
+fn leave_fails_if_no_other_live_node_has_a_replica() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut cluster = Cluster::with_nodes(dir, 2);
@@ -75,7 +75,7 @@ fn a_leave_fails_if_no_other_node_has_the_copies() {
 }
 
 #[test]
-fn fsck_finds_a_corrupt_copy_which_is_then_replaced() {
+fn fsck_finds_a_corrupt_replica_which_is_then_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let cluster = cluster(dir, 5, &[]);
@@ -99,7 +99,7 @@ fn fsck_finds_a_corrupt_copy_which_is_then_replaced() {
 }
 
 #[test]
-fn the_scrub_finds_a_corrupt_copy_without_a_command() {
+fn the_scrubber_finds_a_corrupt_replica_in_the_background() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     // 0.001 hours: the scrubber reads every replica once in 3.6 s.

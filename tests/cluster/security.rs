@@ -15,9 +15,9 @@ use std::time::Duration;
 use crossbeam_channel::{TryRecvError, bounded};
 use socket2::{Domain, Protocol, Socket, Type};
 use test_support::digits::{Split, write_digits};
-use test_support::namespaces::in_own_network;
+use test_support::namespaces::in_network_namespace;
 use test_support::{
-    Cluster, KEY, Output, Process, Strangers, TIMEOUT, dlc, executable, measurements, wait_until,
+    Cluster, KEY, Output, Process, Attackers, TIMEOUT, dlc, executable, measurements, wait_until,
 };
 
 const OTHER_KEY: [u8; 32] = [7; 32];
@@ -60,38 +60,38 @@ fn without_the_right_key_the_error_names_the_file() {
     let mut cluster = Cluster::without_models(dir.path());
     cluster.start_nodes(1);
     let key = dir.path().join("another.key");
-    let refused = |said: &str| {
+    let refused = |text: &str| {
         let (status, error) = list_members_with(&cluster, &key);
-        assert!(status == 2 && error.contains(said), "{status} {error}");
+        assert!(status == 2 && error.contains(text), "{status} {error}");
         assert!(error.contains("another.key"), "{error}");
     };
     refused("copy the file");
     write_keys(&key, &[OTHER_KEY]);
     refused("key");
-    let mut stranger = Command::new(executable("node"));
-    stranger.args(["--name", "n2", "--join", "--introducer"]);
-    stranger.arg(cluster.introducer.addr.to_string()).arg("--data-dir");
-    stranger.arg(dir.path().join("n2")).arg("--cluster-key").arg(&key);
+    let mut intruder = Command::new(executable("node"));
+    intruder.args(["--name", "n2", "--join", "--introducer"]);
+    intruder.arg(cluster.introducer.addr.to_string()).arg("--data-dir");
+    intruder.arg(dir.path().join("n2")).arg("--cluster-key").arg(&key);
     let log = dir.path().join("n2.log");
-    let _stranger = Process::start(stranger, &log).unwrap();
+    let _intruder = Process::start(intruder, &log).unwrap();
     wait_until("the node logs that its key is rejected", TIMEOUT, || {
-        let said = fs::read_to_string(&log).unwrap();
-        said.contains("refuses the cluster key in") && said.contains("another.key")
+        let text = fs::read_to_string(&log).unwrap();
+        text.contains("refuses the cluster key in") && text.contains("another.key")
     });
     fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
     refused("chmod 600");
 }
 
 /// Runs jobs one after another while `keep_running` is true, and returns how many completed.
-fn classify(dlc: impl Fn(&[&str]) -> Output, goes_on: impl Fn() -> bool) -> u64 {
+fn classify(dlc: impl Fn(&[&str]) -> Output, keep_running: impl Fn() -> bool) -> u64 {
     let mut jobs = 0;
-    while goes_on() {
+    while keep_running() {
         let job = dlc(&["infer", "lenet", "digit.png", "4"]);
         assert_eq!(job.status, 0, "{job:?}");
         wait_until("the job completes", TIMEOUT, || {
-            let shown = dlc(&["--json", "job_info"]);
-            let shown: serde_json::Value = serde_json::from_str(&shown.stdout).unwrap();
-            shown["jobs"][jobs as usize]["status"] == "COMPLETED"
+            let response = dlc(&["--json", "job_info"]);
+            let response: serde_json::Value = serde_json::from_str(&response.stdout).unwrap();
+            response["jobs"][jobs as usize]["status"] == "COMPLETED"
         });
         jobs += 1;
     }
@@ -104,15 +104,15 @@ fn wait_for_keys(cluster: &Cluster, change: usize) {
     for name in running.chain(["introducer"]) {
         let log = cluster.dir.join(format!("{name}.log"));
         wait_until("the process reloads its keys", TIMEOUT, || {
-            let said = fs::read_to_string(&log).unwrap();
-            said.matches("the cluster keys in").count() == change
+            let log_text = fs::read_to_string(&log).unwrap();
+            log_text.matches("the cluster keys in").count() == change
         });
     }
 }
 
 /// Rotates the key in three steps (add, promote, remove) during uploads and jobs, with a node down.
 #[test]
-fn the_key_can_be_changed_while_the_cluster_works() {
+fn the_key_can_be_rotated_under_load() {
     let dir = tempfile::tempdir().unwrap();
     let has_digits = write_digits(dir.path(), Split::Test, 200).is_some();
     let mut cluster = Cluster::new(dir.path());
@@ -128,23 +128,23 @@ fn the_key_can_be_changed_while_the_cluster_works() {
     fs::write(dir.path().join("file"), "content").unwrap();
     let addr = cluster.nodes["n1"].addr;
     // The number of completed commands of each client.
-    let ended = [0, 0].map(AtomicUsize::new);
-    let run = |client: usize, words: &[&str]| {
-        let output = dlc(addr, dir.path(), words);
-        ended[client].fetch_add(1, Ordering::Relaxed);
+    let completed = [0, 0].map(AtomicUsize::new);
+    let run = |client: usize, args: &[&str]| {
+        let output = dlc(addr, dir.path(), args);
+        completed[client].fetch_add(1, Ordering::Relaxed);
         output
     };
     // Disconnects when the rotation finishes or panics, which stops the clients.
     let (changes, closed) = bounded::<()>(0);
-    let goes_on = || closed.try_recv() == Err(TryRecvError::Empty);
+    let keep_running = || closed.try_recv() == Err(TryRecvError::Empty);
     let jobs = std::thread::scope(|scope| {
         scope.spawn(|| {
-            for number in (0..).take_while(|_| goes_on()) {
+            for number in (0..).take_while(|_| keep_running()) {
                 let put = run(0, &["put", "file", &format!("f{number}")]);
                 assert_eq!(put.status, 0, "{put:?}");
             }
         });
-        let classify = || classify(|words| run(1, words), goes_on);
+        let classify = || classify(|args| run(1, args), keep_running);
         let classifying = has_digits.then(|| scope.spawn(classify));
         let changes = changes;
         let clients = 1 + usize::from(has_digits);
@@ -153,9 +153,9 @@ fn the_key_can_be_changed_while_the_cluster_works() {
             write_keys(&key, keys);
             wait_for_keys(&cluster, change);
             // A command that began earlier may still use the key that the next change removes.
-            let before = ended.each_ref().map(|count| count.load(Ordering::Relaxed));
+            let before = completed.each_ref().map(|count| count.load(Ordering::Relaxed));
             wait_until("each client uses the new file", TIMEOUT, || {
-                (0..clients).all(|it| ended[it].load(Ordering::Relaxed) >= before[it] + 2)
+                (0..clients).all(|it| completed[it].load(Ordering::Relaxed) >= before[it] + 2)
             });
         }
         drop(changes);
@@ -169,15 +169,15 @@ fn the_key_can_be_changed_while_the_cluster_works() {
     let Some(jobs) = jobs else {
         return;
     };
-    let shown = cluster.json("n1", &["job_stats"])["jobs"].clone();
-    let whole = |job: &&serde_json::Value| job["count"] == 200 && job["errors"] == 0;
-    let whole = shown.as_array().unwrap().iter().filter(whole).count();
-    assert!(jobs > 0 && whole as u64 == jobs, "{shown}");
+    let response = cluster.json("n1", &["job_stats"])["jobs"].clone();
+    let complete = |job: &&serde_json::Value| job["count"] == 200 && job["errors"] == 0;
+    let complete = response.as_array().unwrap().iter().filter(complete).count();
+    assert!(jobs > 0 && complete as u64 == jobs, "{response}");
 }
 
 /// The attack consists of 1,000 slow connections and a million datagrams.
 #[test]
-fn strangers_who_flood_the_cluster_change_nothing() {
+fn an_unauthenticated_flood_does_not_disturb_the_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::without_models(dir.path());
     cluster.start_nodes(3);
@@ -187,13 +187,13 @@ fn strangers_who_flood_the_cluster_change_nothing() {
         nodes.map(|process| process.child.id().to_string()).collect()
     };
     let processes = running(&cluster);
-    let memory = |process: &String| measurements::memory(process, "VmRSS");
+    let memory = |process: &String| measurements::memory_kib(process, "VmRSS");
     let before: Vec<u64> = processes.iter().map(memory).collect();
     let nodes = cluster.nodes.values().chain([&cluster.introducer]);
     let targets: Vec<SocketAddr> = nodes.map(|process| process.addr).collect();
-    let strangers = Strangers::attack(&targets, 1_000);
+    let attackers = Attackers::attack(&targets, 1_000);
     let mut puts = 0;
-    while strangers.datagrams() < 1_000_000 || puts < 20 {
+    while attackers.datagrams_sent() < 1_000_000 || puts < 20 {
         cluster.ok("n1", &["put", "file", &format!("f{puts}")]);
         puts += 1;
     }
@@ -201,7 +201,7 @@ fn strangers_who_flood_the_cluster_change_nothing() {
     cluster.start("n4");
     cluster.wait_for_members(4);
     let after: Vec<u64> = processes.iter().map(memory).collect();
-    drop(strangers);
+    drop(attackers);
     for (before, after) in before.iter().zip(&after) {
         // Memory can also shrink.
         let growth = after.saturating_sub(*before);
@@ -261,7 +261,7 @@ struct Packet {
     ports: [u16; 2],
     /// The TCP sequence number, or `None` for UDP.
     sequence: Option<u32>,
-    content: Vec<u8>,
+    payload: Vec<u8>,
 }
 
 impl Packet {
@@ -283,32 +283,32 @@ impl Packet {
         Some(Packet {
             ports: [port(0)?, port(2)?],
             sequence,
-            content: inner.get(header..)?.to_vec(),
+            payload: inner.get(header..)?.to_vec(),
         })
     }
 
     /// Returns the payload without retransmitted bytes. `sent` tracks the next sequence number of
     /// each connection.
-    fn new_content(&self, sent: &mut BTreeMap<[u16; 2], u32>) -> &[u8] {
+    fn new_payload(&self, sent: &mut BTreeMap<[u16; 2], u32>) -> &[u8] {
         // A datagram's first byte is its type. Handshakes may repeat; encrypted datagrams may not.
-        let is_handshake = self.sequence.is_none() && self.content.first() != Some(&0);
-        let Some(sequence) = self.sequence.filter(|_| !self.content.is_empty()) else {
-            return if is_handshake { &[] } else { &self.content };
+        let is_handshake = self.sequence.is_none() && self.payload.first() != Some(&0);
+        let Some(sequence) = self.sequence.filter(|_| !self.payload.is_empty()) else {
+            return if is_handshake { &[] } else { &self.payload };
         };
-        let end = sequence.wrapping_add(self.content.len() as u32);
+        let end = sequence.wrapping_add(self.payload.len() as u32);
         let known = sent.entry(self.ports).or_insert(sequence);
         let repeated = known.wrapping_sub(sequence) as i32;
-        if repeated >= self.content.len() as i32 {
+        if repeated >= self.payload.len() as i32 {
             return &[];
         }
         *known = end;
-        &self.content[repeated.max(0) as usize..]
+        &self.payload[repeated.max(0) as usize..]
     }
 }
 
 /// Captures all traffic during uploads, a download, a job and a few rounds of pings.
 #[test]
-fn nothing_can_be_read_on_the_way() {
+fn all_traffic_is_encrypted() {
     let dir = tempfile::tempdir().unwrap();
     let line = "32 bytes of a very secret letter";
     fs::write(dir.path().join("letter"), line.repeat(10_000)).unwrap();
@@ -330,21 +330,21 @@ fn nothing_can_be_read_on_the_way() {
         let before = pings();
         wait_until("there are more pings", TIMEOUT, || pings() >= before + 3);
     };
-    let packets = match in_own_network(|| capture(work)) {
+    let packets = match in_network_namespace(|| capture(work)) {
         Ok(packets) => packets,
-        Err(why) => return test_support::skipped(&format!("cannot capture packets: {why}")),
+        Err(reason) => return test_support::skipped(&format!("cannot capture packets: {reason}")),
     };
     // The file crosses the network three times: to both nodes, and back to the client.
-    let bytes: usize = packets.iter().map(|packet| packet.content.len()).sum();
+    let bytes: usize = packets.iter().map(|packet| packet.payload.len()).sum();
     assert!(bytes > 3 * 320_000, "only {bytes} bytes were captured");
     let (mut sent, mut parts) = (BTreeMap::new(), HashSet::new());
     for packet in &packets {
         for secret in ["secret", "cluster", "letter", "digit"] {
-            let mut windows = packet.content.windows(secret.len());
-            let has_it = windows.any(|part| part == secret.as_bytes());
-            assert!(!has_it, "{secret:?} was sent in plaintext");
+            let mut windows = packet.payload.windows(secret.len());
+            let is_leaked = windows.any(|part| part == secret.as_bytes());
+            assert!(!is_leaked, "{secret:?} was sent in plaintext");
         }
-        for part in packet.new_content(&mut sent).chunks_exact(32) {
+        for part in packet.new_payload(&mut sent).chunks_exact(32) {
             assert!(parts.insert(part), "a ciphertext was repeated: {part:?}");
         }
     }

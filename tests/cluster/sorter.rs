@@ -34,15 +34,15 @@ fn open(dir: &Path) -> Option<(Cluster, Browser)> {
 
 /// Checks the invariants of every page state: it is accessible, nothing overflows, and the text has
 /// no jargon.
-fn check(page: &mut Browser, state: &str) {
-    page.check_access(state);
+fn check_invariants(page: &mut Browser, state: &str) {
+    page.check_accessibility(state);
     assert_eq!(
         page.evaluate("document.documentElement.scrollWidth <= innerWidth"),
         true,
         "{state}"
     );
-    let cut = "[...document.querySelectorAll('button:not(.tile)')].filter(it => it.scrollWidth > it.clientWidth).map(it => it.textContent)";
-    assert_eq!(page.evaluate(cut), json!([]), "{state}");
+    let clipped = "[...document.querySelectorAll('button:not(.tile)')].filter(it => it.scrollWidth > it.clientWidth).map(it => it.textContent)";
+    assert_eq!(page.evaluate(clipped), json!([]), "{state}");
     let jargon =
         "document.body.innerText.match(/network|cluster|sidecar|arriving|token|node|libheif/i)";
     assert_eq!(page.evaluate(jargon), json!(null), "{state}");
@@ -58,7 +58,7 @@ fn unzip(path: &Path) -> Vec<String> {
 }
 
 #[test]
-fn words_sort_photographs_and_a_person_finds_corrects_and_saves_them() {
+fn a_user_sorts_searches_corrects_and_saves_photos() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let Some((_cluster, mut page)) = open(dir) else { return };
@@ -75,33 +75,33 @@ fn words_sort_photographs_and_a_person_finds_corrects_and_saves_them() {
         files.push(dir.join(name));
         std::fs::write(dir.join(name), content).unwrap();
     }
-    check(&mut page, "empty");
-    page.choose("#files", &files);
+    check_invariants(&mut page, "empty");
+    page.choose_files("#files", &files);
     page.wait_for(&format!("{IS_DONE} && $('proposed').innerText.includes('+ cat')"));
     let titles =
         "[...main.children].map(it => `${it.className} ${it.querySelector('h2').title}`).join()";
     page.wait_for(&format!("{titles}.includes('guess cat?')"));
-    check(&mut page, "guesses");
+    check_invariants(&mut page, "guesses");
     page.enter("#words", "cat, cup of coffee, rocket");
     page.wait_for(&format!(
         "{titles} === 'own cat,own cup of coffee,own rocket,broken Cannot be read'"
     ));
-    check(&mut page, "sorted");
+    check_invariants(&mut page, "sorted");
     page.enter("#search", "an animal with whiskers");
     page.wait_for("document.querySelector('.found .tile')?.title === 'cat.png'");
-    check(&mut page, "found");
+    check_invariants(&mut page, "found");
     page.evaluate("$('search').value = ''; $('search').oninput()");
     page.wait_for("main.children.length === 4");
 
-    look_closely(&mut page);
+    check_enlarged_view(&mut page);
     page.click("[title='größe.jpg']", 1);
-    check(&mut page, "selected");
+    check_invariants(&mut page, "selected");
     page.enter("#name", "Raketen über Florida, die gleich starten");
     page.wait_for(&format!(
         "{IS_DONE} && document.querySelector('.tile b')?.textContent === 'named'"
     ));
     page.click("[title='cat.png']", 1);
-    check(&mut page, "a long name");
+    check_invariants(&mut page, "a long name");
 
     // After a reload, the CSV button must not be enabled before the labels are restored.
     let watch = "new MutationObserver(() => { if (window.early === undefined && document.querySelector('.tile') && !$('table').disabled)
@@ -124,9 +124,9 @@ fn words_sort_photographs_and_a_person_finds_corrects_and_saves_them() {
 
     page.click("#folders", 1);
     page.wait_for("$('again').open");
-    check(&mut page, "asks for the files");
+    check_invariants(&mut page, "asks for the files");
     let zip = dir.join("saved/sorted.zip");
-    page.download(&zip, |page| page.choose("#files", &files));
+    page.download(&zip, |page| page.choose_files("#files", &files));
     let entry = |folder: &str, file: usize| {
         let (name, length) =
             (files[file].file_name().unwrap().display(), files[file].metadata().unwrap().len());
@@ -141,23 +141,23 @@ fn words_sort_photographs_and_a_person_finds_corrects_and_saves_them() {
     ];
     assert_eq!(unzip(&zip), folders.map(|(folder, file)| entry(folder, file)));
     page.click("summary", 1);
-    check(&mut page, "more");
+    check_invariants(&mut page, "more");
     page.click("#publish", 1);
-    check(&mut page, "asks for a name");
+    check_invariants(&mut page, "asks for a name");
     page.enter("#answer", "mine");
     page.wait_for("$('state').textContent.includes('It is kept')");
 }
 
 /// Tests the enlarged view: opening it and moving to the next photo by mouse, keyboard and touch.
-fn look_closely(page: &mut Browser) {
-    let shows = |place| {
+fn check_enlarged_view(page: &mut Browser) {
+    let shows = |position| {
         format!(
-            "$('large').open && $('about').textContent.includes('{place} of 4') && $('picture').naturalWidth > 0"
+            "$('large').open && $('about').textContent.includes('{position} of 4') && $('picture').naturalWidth > 0"
         )
     };
     page.click(".tile", 2);
     page.wait_for(&format!("{} && $('choices').innerText.includes('rocket')", shows(1)));
-    check(page, "large");
+    check_invariants(page, "large");
     page.press("ArrowRight");
     // The view shows the original, which is larger than its thumbnail.
     page.wait_for(&format!("{} && $('picture').naturalWidth === 600", shows(2)));
@@ -175,12 +175,12 @@ fn look_closely(page: &mut Browser) {
 
 /// Few-shot classification without any zero-shot labels. One of the photos is a HEIC file.
 #[test]
-fn a_page_sorts_photographs_after_a_few_have_names() {
+fn the_page_sorts_photos_from_a_few_labelled_examples() {
     let dir = tempfile::tempdir().unwrap();
     let Some((cluster, mut page)) = open(dir.path()) else { return };
     let kinds = ["daisy", "dandelion", "roses", "sunflowers", "tulips"];
-    let mut photographs = kinds.map(|kind| write_examples(kind, 10, dir.path())).concat();
-    photographs.push(test_support::root().join("data/fixtures/half-red.heic"));
+    let mut photos = kinds.map(|kind| write_examples(kind, 10, dir.path())).concat();
+    photos.push(test_support::root().join("data/fixtures/half-red.heic"));
     // Observe the progress text from inside the page, because polling could miss it.
     page.evaluate(
         r"new MutationObserver(() => {
@@ -188,14 +188,14 @@ fn a_page_sorts_photographs_after_a_few_have_names() {
             window.hasShownProgress ||= isShown && $('table').disabled;
         }).observe($('state'), { childList: true, characterData: true, subtree: true })",
     );
-    page.choose("#files", &photographs);
+    page.choose_files("#files", &photos);
     // `status` shows all requests of the page as one job.
     wait_until("the page is busy, or already done", TIMEOUT, || {
         let jobs = cluster.json("n1", &["status"])["jobs"].take();
         assert!(jobs[1].is_null() && (jobs[0].is_null() || jobs[0]["total"] == 51), "{jobs}");
         jobs[0]["count"].as_u64() >= Some(10) || page.evaluate(IS_DONE) == true
     });
-    check(&mut page, "at work");
+    check_invariants(&mut page, "at work");
     page.wait_for(IS_DONE);
     assert_eq!(page.evaluate("window.hasShownProgress"), true);
     if page.evaluate(&format!("{ALL}.some(it => it.error?.includes('iPhone'))")) == true {
@@ -207,9 +207,9 @@ fn a_page_sorts_photographs_after_a_few_have_names() {
         page.enter("#name", kind);
     }
     page.wait_for(IS_DONE);
-    let right = page
+    let correct = page
         .evaluate(&format!("{ALL}.filter(it => !it.name && it.file.includes(it.label)).length"));
-    assert!(right.as_u64() >= Some(21), "{right}");
+    assert!(correct.as_u64() >= Some(21), "{correct}");
     page.reload();
     page.wait_for(&format!("{IS_DONE} && {ALL}.filter(it => it.name).length === 25"));
     page.wait_for("document.querySelector('.tile img')?.naturalWidth > 0");
@@ -217,44 +217,44 @@ fn a_page_sorts_photographs_after_a_few_have_names() {
 }
 
 /// Impersonates a node by answering every request with `{}`. Returns the request heads received.
-fn squat(listener: TcpListener) -> Arc<Mutex<String>> {
-    let got = Arc::new(Mutex::new(String::new()));
-    let own = got.clone();
-    let serve = move |mut stream: std::net::TcpStream, got: Arc<Mutex<String>>| {
+fn impersonate_node(listener: TcpListener) -> Arc<Mutex<String>> {
+    let received = Arc::new(Mutex::new(String::new()));
+    let shared = received.clone();
+    let serve = move |mut stream: std::net::TcpStream, received: Arc<Mutex<String>>| {
         let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-        lines.take_while(|line| !line.is_empty()).for_each(|line| *got.lock() += &(line + "\n"));
+        lines.take_while(|line| !line.is_empty()).for_each(|line| *received.lock() += &(line + "\n"));
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{}");
         let _ = stream.read(&mut [0]);
     };
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let got = own.clone();
-            std::thread::spawn(move || serve(stream, got));
+            let received = shared.clone();
+            std::thread::spawn(move || serve(stream, received));
         }
     });
-    got
+    received
 }
 
 #[test]
-fn another_account_that_takes_the_port_gets_nothing() {
+fn another_account_that_takes_over_the_port_learns_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let Some((mut cluster, mut page)) = open(dir.path()) else { return };
-    let photographs = write_examples("daisy", 2, dir.path());
-    page.choose("#files", &photographs[..1]);
+    let photos = write_examples("daisy", 2, dir.path());
+    page.choose_files("#files", &photos[..1]);
     page.enter("#words", "secret, daisy");
     page.wait_for(IS_DONE);
     let [host, token] =
         ["location.host", "token"].map(|it| page.evaluate(it).as_str().unwrap().to_string());
     // Relaying the challenge to a node on another port must not work either.
-    let passed_on = "(async () => { const real = crypto.subtle.sign; crypto.subtle.sign = (how, key, text) =>
+    let relayed = "(async () => { const real = crypto.subtle.sign; crypto.subtle.sign = (how, key, text) =>
         real.call(crypto.subtle, how, key, utf8(new TextDecoder().decode(text).replace(/^\\d+/, '1')));
         return prove().then(() => 'accepted', () => 'refused').finally(() => delete crypto.subtle.sign); })()";
-    assert_eq!(page.evaluate(passed_on), "refused");
+    assert_eq!(page.evaluate(relayed), "refused");
     cluster.kill("n1");
-    let got = squat(TcpListener::bind(host).unwrap());
-    page.choose("#files", &photographs[1..]);
+    let received = impersonate_node(TcpListener::bind(host).unwrap());
+    page.choose_files("#files", &photos[1..]);
     page.wait_for("$('state').textContent.includes('This address has ended') && !kept.saving");
-    check(&mut page, "ended");
+    check_invariants(&mut page, "ended");
     page.evaluate("onbeforeunload = null");
     page.reload();
     let all = page.evaluate(
@@ -269,18 +269,18 @@ fn another_account_that_takes_the_port_gets_nothing() {
             return JSON.stringify([texts, localStorage, sessionStorage], (_, it) => it instanceof Blob ? 'JFIF' : it instanceof ArrayBuffer ? new TextDecoder('latin1').decode(it) : it);
         })()",
     );
-    let (all, got) = (all.as_str().unwrap(), got.lock());
+    let (all, received) = (all.as_str().unwrap(), received.lock());
     assert!(
         all.len() > 2_000 && !["secret", "daisy", "JFIF"].iter().any(|it| all.contains(it)),
         "{all}"
     );
-    assert!(got.contains("GET /teach") && !got.contains("POST") && !got.contains(&token), "{got}");
+    assert!(received.contains("GET /teach") && !received.contains("POST") && !received.contains(&token), "{received}");
 }
 
 /// Tests `sort.sh`, which sorts photos on the node's disk. Two days use the same file names, and
 /// the user corrects labels and reruns the script.
 #[test]
-fn the_sorting_script_puts_each_photograph_into_one_folder() {
+fn the_sorting_script_puts_each_photo_into_one_folder() {
     let dir = tempfile::tempdir().unwrap();
     let trip = dir.path().join("trip");
     let files = [

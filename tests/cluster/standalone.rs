@@ -7,12 +7,12 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::digits::{Split, write_digits};
-use test_support::{Browser, TIMEOUT, executable, own_session, wait_until};
+use test_support::{Browser, TIMEOUT, executable, in_new_session, wait_until};
 
 /// `dlc` for a user whose home is `home`, which is also the working directory and `TMPDIR`.
-fn dlc(home: &Path, words: &[&str]) -> Command {
+fn dlc(home: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(executable("dlc"));
-    own_session(&mut command).args(words).current_dir(home).env("HOME", home).env("TMPDIR", home);
+    in_new_session(&mut command).args(args).current_dir(home).env("HOME", home).env("TMPDIR", home);
     for other in ["XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "DLC_NODE"] {
         command.env_remove(other);
     }
@@ -58,7 +58,7 @@ impl PageCommand {
         PageCommand { command, node, addr }
     }
 
-    fn end(&mut self, signal: Signal) -> ExitStatus {
+    fn stop(&mut self, signal: Signal) -> ExitStatus {
         kill_process(Pid::from_child(&self.command), signal).unwrap();
         self.command.wait().unwrap()
     }
@@ -83,7 +83,7 @@ fn one_command_is_enough_and_nothing_is_left_running() {
     }
     std::fs::create_dir(home.join("few")).unwrap();
     std::fs::copy(home.join("digits/digit0.png"), home.join("few/seven.png")).unwrap();
-    let classify = |folder| dlc(home, &["classify", "--model", "lenet", folder]).spawn().unwrap();
+    let classify = |directory| dlc(home, &["classify", "--model", "lenet", directory]).spawn().unwrap();
     let commands = ["digits", "few"].map(classify);
     let outputs = commands.map(|command| command.wait_with_output().unwrap());
     assert_eq!((nodes(home).len(), directories(home)), (0, 0));
@@ -113,14 +113,14 @@ fn a_killed_command_leaves_nothing_behind_and_does_not_affect_others() {
     assert_eq!(directories(home), 3);
 
     // A node outlives its command only to remove its directory.
-    first.end(Signal::KILL);
+    first.stop(Signal::KILL);
     wait_until("its node has exited", TIMEOUT, || !nodes(home).contains(&first.node));
     assert_eq!(directories(home), 2);
 
     // Kill both, as a batch scheduler would. Neither can clean up, so the next command does.
     kill_process(Pid::from_child(&second.command), Signal::STOP).unwrap();
     kill_process(second.node, Signal::KILL).unwrap();
-    second.end(Signal::KILL);
+    second.stop(Signal::KILL);
     wait_until("its node has exited", TIMEOUT, || !nodes(home).contains(&second.node));
     assert_eq!(directories(home), 2);
     let output = dlc(home, &["models"]).output().unwrap();
@@ -128,7 +128,7 @@ fn a_killed_command_leaves_nothing_behind_and_does_not_affect_others() {
     assert_eq!(directories(home), 1);
 
     TcpStream::connect(&survivor.addr).unwrap();
-    assert!(survivor.end(Signal::INT).success());
+    assert!(survivor.stop(Signal::INT).success());
     assert_eq!((nodes(home).len(), directories(home)), (0, 0));
 }
 
@@ -161,14 +161,14 @@ fn classify_works_without_a_usable_home_directory() {
 fn the_report_shows_every_image_on_phones_and_on_large_screens() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
-    let odd = "a # ü/<b>1</b>";
-    let Some(labels) = write_digits(&home.join(odd), Split::Test, 300) else {
+    let unusual_path = "a # ü/<b>1</b>";
+    let Some(labels) = write_digits(&home.join(unusual_path), Split::Test, 300) else {
         return;
     };
-    std::fs::write(home.join(odd).join("broken.png"), "\u{89}").unwrap();
+    std::fs::write(home.join(unusual_path).join("broken.png"), "\u{89}").unwrap();
     let classify = |report| {
-        let words = ["classify", "--model", "lenet", "--report", report, "a # ü"];
-        dlc(home, &words).output().unwrap()
+        let args = ["classify", "--model", "lenet", "--report", report, "a # ü"];
+        dlc(home, &args).output().unwrap()
     };
     let output = classify("report.html");
     assert_eq!(output.status.code(), Some(3), "{output:?}");
@@ -207,15 +207,15 @@ fn the_report_shows_every_image_on_phones_and_on_large_screens() {
 }
 
 #[test]
-fn a_node_that_was_named_is_not_replaced() {
+fn no_temporary_node_replaces_an_explicitly_chosen_one() {
     let home = tempfile::tempdir().unwrap();
     std::fs::write(home.path().join("image.png"), "").unwrap();
-    for words in [
+    for args in [
         &["--node", "127.0.0.1:1", "classify", "image.png"][..],
         &["--cluster-key", "key", "classify", "image.png"],
         &["ls"],
     ] {
-        let output = dlc(home.path(), words).output().unwrap();
+        let output = dlc(home.path(), args).output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{output:?}");
         assert!(!text(&output.stderr).contains("starting a node"), "{output:?}");
     }

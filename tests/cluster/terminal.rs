@@ -49,19 +49,19 @@ fn check_log_lines(terminal: &mut Terminal, cluster: &mut Cluster) {
     let rows = terminal.rows();
     let typed = rows.iter().filter(|row| row.starts_with("dlc> help"));
     assert_eq!(typed.count(), 1, "{rows:#?}");
-    let news = rows.iter().find(|row| row.contains("n4 joined")).unwrap();
-    assert!(news.starts_with('['), "{news}");
+    let log_line = rows.iter().find(|row| row.contains("n4 joined")).unwrap();
+    assert!(log_line.starts_with('['), "{log_line}");
 }
 
 /// Each line runs, whether or not the terminal marks the text as pasted.
 fn check_pasted_lines(terminal: &mut Terminal) {
-    let answers =
+    let count_outputs =
         |terminal: &Terminal| terminal.rows().iter().filter(|row| row.starts_with("me:")).count();
     for keys in ["list_self\rlist_self\r", "\x1b[200~list_self\rlist_self\x1b[201~\r"] {
         terminal.wait_for_prompt();
-        let before = answers(terminal);
+        let before = count_outputs(terminal);
         terminal.type_keys(keys);
-        wait_until("both lines have run", TIMEOUT, || answers(terminal) == before + 2);
+        wait_until("both lines have run", TIMEOUT, || count_outputs(terminal) == before + 2);
     }
 }
 
@@ -70,17 +70,17 @@ fn check_keys(terminal: &mut Terminal) {
     for key in ["\x03", "\x04"] {
         terminal.wait_for_prompt();
         terminal.type_keys(if key == "\x03" { "delete all" } else { "" });
-        let answer = terminal.run_rest(key);
-        assert!(answer.contains("Ctrl-C again stops this node"), "{answer}");
+        let output = terminal.run_rest(key);
+        assert!(output.contains("Ctrl-C again stops this node"), "{output}");
         assert!(terminal.run("list_self").starts_with("me:"));
     }
 }
 
 /// Types each command, and checks that its output contains the expected text.
-fn check_answers(terminal: &mut Terminal, steps: &[(&str, &str)]) {
+fn check_outputs(terminal: &mut Terminal, steps: &[(&str, &str)]) {
     for (command, expected) in steps {
-        let answer = terminal.run(command);
-        assert!(answer.contains(expected), "{command}: {answer}");
+        let output = terminal.run(command);
+        assert!(output.contains(expected), "{command}: {output}");
     }
 }
 
@@ -100,7 +100,7 @@ fn check_files(terminal: &mut Terminal) {
         ("under", "replica"),
         ("fsck", "replicas"),
     ];
-    check_answers(terminal, &steps);
+    check_outputs(terminal, &steps);
 }
 
 fn check_jobs(terminal: &mut Terminal, cluster: &Cluster) {
@@ -112,9 +112,9 @@ fn check_jobs(terminal: &mut Terminal, cluster: &Cluster) {
         ("tail 0 3", "digit999.png"),
         ("get 0.csv rows.csv", "File downloaded successfully"),
     ];
-    check_answers(terminal, &completed);
+    check_outputs(terminal, &completed);
     cluster.put_unreadable("n1", "digit1000.png");
-    check_answers(terminal, &[("infer lenet digit.png 50", "job 1")]);
+    check_outputs(terminal, &[("infer lenet digit.png 50", "job 1")]);
     wait_until("the job has rows", TIMEOUT, || cluster.finished_queries("n1")[1] > 0);
     let in_progress = [
         ("job_info", "IN_PROGRESS"),
@@ -123,5 +123,5 @@ fn check_jobs(terminal: &mut Terminal, cluster: &Cluster) {
         ("cancel 1", "job 1 is CANCELLED"),
         ("why n4", "n4 joined"),
     ];
-    check_answers(terminal, &in_progress);
+    check_outputs(terminal, &in_progress);
 }

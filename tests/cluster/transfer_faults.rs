@@ -148,7 +148,7 @@ fn the_upload_of_a_client_that_vanishes_before_its_commit_is_deleted() {
     };
     let blobs = vec![BlobHeader { blob: placements[0].blob, name, bytes: 4 }];
     let mut node = dial(client.addr(), Purpose::Blobs, client.keyring(), TIMEOUT, TIMEOUT).unwrap();
-    write_message(&mut node, &BlobRequest::Store { blobs, next: Vec::new(), copies: 0 }).unwrap();
+    write_message(&mut node, &BlobRequest::Store { blobs, downstream: Vec::new(), replicas: 0 }).unwrap();
     write_chunk(&mut node, b"text").unwrap();
     write_message(&mut node, &vec![Digest::of(b"text")]).unwrap();
     let reply: BlobReply = read_message(&mut node).unwrap();
@@ -183,7 +183,7 @@ fn an_interrupted_download_leaves_no_partial_files() {
 }
 
 #[test]
-fn lost_copies_are_counted_and_repaired_while_one_is_left() {
+fn lost_replicas_are_counted_and_repaired_while_one_is_left() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut cluster = Cluster::with_nodes(dir, 4);
@@ -192,11 +192,11 @@ fn lost_copies_are_counted_and_repaired_while_one_is_left() {
         cluster.ok("n1", &["put", "source", name]);
     }
     cluster.wait_for_replicas(3 * 4);
-    let remove_copies = |cluster: &Cluster, nodes: &[&str]| {
+    let remove_replicas = |cluster: &Cluster, nodes: &[&str]| {
         let files = nodes.iter().flat_map(|node| cluster.blobs(node));
         files.for_each(|file| std::fs::remove_file(file).unwrap());
     };
-    remove_copies(&cluster, &["n1", "n2", "n3"]);
+    remove_replicas(&cluster, &["n1", "n2", "n3"]);
     let report = cluster.json("n1", &["fsck"]);
     assert_eq!(report["corrupt"], 9, "{report}");
     cluster.wait_for_replicas(3 * 4);
@@ -211,7 +211,7 @@ fn lost_copies_are_counted_and_repaired_while_one_is_left() {
     cluster.wait_for_replicas(3 * 4);
 
     // With all replicas gone, the error says that the file must be uploaded again.
-    remove_copies(&cluster, &["n1", "n2", "n3", "n4"]);
+    remove_replicas(&cluster, &["n1", "n2", "n3", "n4"]);
     let error = cluster.refused("n1", &["get", "a", "out"]);
     assert!(error.contains("\"a\"") || error.contains("lost"), "{error}");
     cluster.ok("n1", &["fsck"]);
@@ -253,7 +253,7 @@ fn an_error_names_the_disk_that_is_full() {
 }
 
 #[test]
-fn a_data_set_is_downloaded_despite_a_dead_node_and_corrupt_copies() {
+fn a_dataset_is_downloaded_despite_a_dead_node_and_corrupt_replicas() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut cluster = Cluster::with_nodes(dir, 3);

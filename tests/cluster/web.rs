@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::Value;
 use test_support::digits::{Split, write_digits};
-use test_support::namespaces::{inside, run_in_hub};
+use test_support::namespaces::{command_in, run_in_hub};
 use test_support::{Cluster, Process, TIMEOUT, executable, namespaces, wait_until, write_examples};
 
 /// A raw `POST` request.
@@ -32,10 +32,10 @@ impl Post<'_> {
     }
 
     fn send(&self) -> (u16, Value) {
-        let mut answer = Vec::new();
-        self.begin().read_to_end(&mut answer).unwrap();
-        let answer = String::from_utf8_lossy(&answer);
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let mut response = Vec::new();
+        self.begin().read_to_end(&mut response).unwrap();
+        let response = String::from_utf8_lossy(&response);
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         let json = serde_json::from_str(body).unwrap_or(Value::Null);
         (head[9..12].parse().unwrap(), json)
     }
@@ -49,7 +49,7 @@ pub fn send(addr: &str, target: String, headers: &str, body: &[u8]) -> (u16, Val
 }
 
 #[test]
-fn scripts_classify_images_and_strangers_do_not() {
+fn classifying_over_http_requires_a_token() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let Some(labels) = write_digits(&dir.join("digits"), Split::Test, 40) else {
@@ -72,18 +72,18 @@ fn scripts_classify_images_and_strangers_do_not() {
 
     // Concurrently, so that the requests are batched.
     let classify = |number: &usize| post(&with_token, "", &image(*number));
-    let numbers: Vec<usize> = (0..labels.len()).collect();
+    let indices: Vec<usize> = (0..labels.len()).collect();
     let rows = std::thread::scope(|scope| {
-        let threads: Vec<_> = numbers.iter().map(|it| scope.spawn(|| classify(it))).collect();
+        let threads: Vec<_> = indices.iter().map(|it| scope.spawn(|| classify(it))).collect();
         let rows = threads.into_iter().map(|it| it.join().unwrap());
         rows.collect::<Vec<_>>()
     });
-    let is_right = |((status, row), label): &(&(u16, Value), &u8)| {
+    let is_correct = |((status, row), label): &(&(u16, Value), &u8)| {
         assert_eq!(*status, 200, "{row}");
         row["label"] == label.to_string()
     };
-    let right = rows.iter().zip(&labels).filter(is_right).count();
-    assert!(right > 35, "{right} of {}", labels.len());
+    let correct = rows.iter().zip(&labels).filter(is_correct).count();
+    assert!(correct > 35, "{correct} of {}", labels.len());
     let best = post("top=3", &format!("Authorization: Bearer {token}\r\n"), &image(0)).1;
     assert_eq!(best["top"].as_array().map(Vec::len), Some(3), "{best}");
 
@@ -109,17 +109,17 @@ fn scripts_classify_images_and_strangers_do_not() {
     // Stalled uploads do not block other clients.
     let slow = Post { headers: "Content-Length: 1000000\r\n".into(), ..large };
     let slow: Vec<TcpStream> = (0..400).map(|_| slow.begin()).collect();
-    let (status, answer) = post(&with_token, "", &image(1));
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = post(&with_token, "", &image(1));
+    assert_eq!(status, 200, "{response}");
     drop(slow);
 
     let Some(elsewhere) = page["elsewhere"].as_str() else {
         return test_support::skipped("this machine has no external address for the page");
     };
     let curl = |url: &str| {
-        let words = ["--silent", "--insecure", "--output", "/dev/null", "--write-out"];
+        let args = ["--silent", "--insecure", "--output", "/dev/null", "--write-out"];
         let mut curl = Command::new("curl");
-        let output = curl.args(words).args(["%{http_code}", url]).output().ok()?;
+        let output = curl.args(args).args(["%{http_code}", url]).output().ok()?;
         Some(String::from_utf8_lossy(&output.stdout).into_owned())
     };
     let Some(status) = curl(elsewhere) else {
@@ -142,7 +142,7 @@ fn scripts_classify_images_and_strangers_do_not() {
 }
 
 /// An option for the node on machine 1, and the host that it must then print for machine 2.
-const PRINTED: [(&str, &str); 4] = [
+const ADVERTISED_HOSTS: [(&str, &str); 4] = [
     ("--introducer=10.77.0.2:6000", "10.77.0.2"),
     // The cluster is on this machine only.
     ("--introducer=127.0.0.1:6000", "10.77.0.2"),
@@ -153,14 +153,14 @@ const PRINTED: [(&str, &str); 4] = [
 #[test]
 fn other_machines_open_the_printed_addresses() {
     if !namespaces::is_in_hub() {
-        let own = "other_machines_open_the_printed_addresses";
-        return run_in_hub("addresses for other machines", own, 2);
+        let test_name = "other_machines_open_the_printed_addresses";
+        return run_in_hub("addresses for other machines", test_name, 2);
     }
     if Command::new("curl").arg("-V").output().is_err() {
         return test_support::skipped("curl is not installed");
     }
     let ip = |machine: usize, arguments: &str| {
-        let mut ip = inside(machine, "ip");
+        let mut ip = command_in(machine, "ip");
         let status = ip.args(arguments.split(' ')).status().unwrap();
         assert!(status.success(), "{arguments}");
     };
@@ -168,34 +168,34 @@ fn other_machines_open_the_printed_addresses() {
     ip(1, "addr add fd77::2/64 dev eth0 nodad");
     ip(2, "addr add fd77::3/64 dev eth0 nodad");
     ip(1, "route add default via 10.77.0.254");
-    for (option, expected) in PRINTED {
+    for (option, expected) in ADVERTISED_HOSTS {
         let dir = tempfile::tempdir().unwrap();
-        let (_node, dashboard) = start_open(dir.path(), option);
+        let (_node, dashboard) = start_public_node(dir.path(), option);
         let opened = page(dir.path(), &[]);
         let elsewhere = opened["elsewhere"].as_str().unwrap();
         let token = std::fs::read_to_string(dir.path().join("n1/token")).unwrap();
         let dashboard = format!("{dashboard}?token={}", token.trim());
         for url in [elsewhere, &dashboard] {
             assert!(url.starts_with(&format!("https://{expected}:")), "{option}: {url}");
-            assert_eq!(namespaces::open(2, url), "200", "{option}: {url}");
+            assert_eq!(namespaces::http_status(2, url), "200", "{option}: {url}");
             assert_eq!(
-                namespaces::open(2, &url.replace("https:", "http:")),
+                namespaces::http_status(2, &url.replace("https:", "http:")),
                 "403",
                 "{option}: {url}"
             );
         }
         page(dir.path(), &["off"]);
-        assert_eq!(namespaces::open(2, elsewhere), "000", "{option}: the port is closed");
+        assert_eq!(namespaces::http_status(2, elsewhere), "000", "{option}: the port is closed");
     }
     ip(1, "link set eth0 down");
     let dir = tempfile::tempdir().unwrap();
-    let _node = start_open(dir.path(), "--introducer=127.0.0.1:6000");
+    let _node = start_public_node(dir.path(), "--introducer=127.0.0.1:6000");
     assert_eq!(page(dir.path(), &[])["elsewhere"], Value::Null);
 }
 
 /// Runs `dlc --json page` on machine 1.
 fn page(dir: &Path, arguments: &[&str]) -> Value {
-    let mut dlc = inside(1, executable("dlc"));
+    let mut dlc = command_in(1, executable("dlc"));
     dlc.current_dir(dir).args(["--cluster-key", "cluster.key", "--json"]).args([
         "--node",
         "127.0.0.1:7000",
@@ -207,8 +207,8 @@ fn page(dir: &Path, arguments: &[&str]) -> Value {
 }
 
 /// Starts a node on machine 1 that listens on all interfaces. Also returns its dashboard URL.
-fn start_open(dir: &Path, option: &str) -> (Process, String) {
-    let mut command = inside(1, executable("node"));
+fn start_public_node(dir: &Path, option: &str) -> (Process, String) {
+    let mut command = command_in(1, executable("node"));
     command.args(["--listen", "0.0.0.0:7000", "--http", "0.0.0.0:0", option]);
     let node = namespaces::start(command, dir, "n1");
     let mut dashboard = None;
@@ -223,32 +223,32 @@ fn start_open(dir: &Path, option: &str) -> (Process, String) {
 
 /// The page can use photos that only the node can read, but no other files on its machine.
 #[test]
-fn a_node_shows_photographs_of_the_allowed_folders() {
+fn a_node_serves_photos_only_from_the_allowed_directories() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let folder = dir.join("photos");
-    std::fs::create_dir_all(folder.join("inner")).unwrap();
+    let directory = dir.join("photos");
+    std::fs::create_dir_all(directory.join("inner")).unwrap();
     let image = image::RgbImage::from_pixel(400, 300, image::Rgb([200, 0, 0]));
     for file in ["photos/inner/red.png", "secret.png"] {
         image.save(dir.join(file)).unwrap();
     }
-    std::fs::write(folder.join("notes.txt"), "no photograph").unwrap();
-    std::os::unix::fs::symlink(dir.join("secret.png"), folder.join("link.png")).unwrap();
+    std::fs::write(directory.join("notes.txt"), "no photograph").unwrap();
+    std::os::unix::fs::symlink(dir.join("secret.png"), directory.join("link.png")).unwrap();
     let mut cluster = Cluster::without_models(dir);
-    let photos = folder.to_str().unwrap();
+    let photos = directory.to_str().unwrap();
     let options = ["--join", "--http", "127.0.0.1:0", "--photos", photos];
     cluster.start_with("n1", &options).unwrap();
     cluster.wait_for_members(1);
     let page = cluster.json("n1", &["page", "off"]);
     let here = page["here"].as_str().unwrap().strip_prefix("http://");
     let (addr, token) = here.unwrap().split_once("/teach?token=").unwrap();
-    let ask = |path: &str| {
+    let request = |path: &str| {
         let target = format!("/api/photos?token={token}&path={photos}{path}");
         send(addr, target, "", b"")
     };
     let all = send(addr, format!("/api/photos?token={token}"), "", b"");
     assert_eq!(all.1["folders"], serde_json::json!([photos]));
-    let (status, found) = ask("");
+    let (status, found) = request("");
     assert_eq!(status, 200, "{found}");
     let found = found["photographs"].as_array().unwrap();
     let files: Vec<_> = found.iter().map(|it| it["file"].as_str().unwrap()).collect();
@@ -261,14 +261,14 @@ fn a_node_shows_photographs_of_the_allowed_folders() {
         ("/../secret.png", 403),
         ("/..", 403),
     ] {
-        assert_eq!(ask(path).0, status, "{path}");
+        assert_eq!(request(path).0, status, "{path}");
     }
     assert_eq!(send(addr, "/api/photos".into(), "", b"").0, 401);
 }
 
 /// Replays the requests of a sorter page on which a user labels two kinds of flowers.
 #[test]
-fn a_few_named_images_give_proposals_for_the_others() {
+fn a_few_labelled_images_give_predictions_for_the_others() {
     if !test_support::root().join("models/siglip.onnx").exists() {
         return test_support::skipped("models/siglip.onnx is missing; `make models` fetches it");
     }
@@ -293,28 +293,28 @@ fn a_few_named_images_give_proposals_for_the_others() {
         files.iter().map(add).collect::<Vec<String>>()
     });
     let [daisies, tulips] = &images;
-    let lesson = |count: usize, name: Option<&str>| {
+    let train_request = |count: usize, name: Option<&str>| {
         let others = [&daisies[count..], &tulips[count..]].concat();
-        let lesson = serde_json::json!({
+        let train_request = serde_json::json!({
             "labels": { "daisy": daisies[..count], "tulip": tulips[..count] },
             "images": others, "name": name,
         });
-        post("train", lesson.to_string().as_bytes())
+        post("train", train_request.to_string().as_bytes())
     };
-    let (status, taught) = lesson(5, Some("flowers"));
-    assert_eq!(status, 200, "{taught}");
-    let proposals = taught["proposals"].as_array().unwrap();
+    let (status, trained) = train_request(5, Some("flowers"));
+    assert_eq!(status, 200, "{trained}");
+    let proposals = trained["proposals"].as_array().unwrap();
     let labels = proposals.iter().map(|it| it["label"].as_str().unwrap());
-    let right = labels.enumerate().filter(|(n, label)| *label == ["daisy", "tulip"][n / 7]);
-    assert!(right.count() >= 12, "{taught}");
+    let correct = labels.enumerate().filter(|(n, label)| *label == ["daisy", "tulip"][n / 7]);
+    assert!(correct.count() >= 12, "{trained}");
     let rows = cluster.ok("n1", &["classify", "--model", "flowers", "daisy"]);
     assert!(rows.matches(",daisy,").count() > rows.lines().count() / 2);
 
-    assert_eq!(lesson(2, None).0, 200);
-    for odd in ["imagenet", "", "../x", "a b", "x.onnx", "resnet"] {
-        assert_eq!(lesson(5, Some(odd)).0, 400, "{odd}");
+    assert_eq!(train_request(2, None).0, 200);
+    for invalid in ["imagenet", "", "../x", "a b", "x.onnx", "resnet"] {
+        assert_eq!(train_request(5, Some(invalid)).0, 400, "{invalid}");
     }
-    assert_eq!(lesson(4, Some("flowers")).0, 409);
+    assert_eq!(train_request(4, Some("flowers")).0, 409);
     let again = serde_json::json!({ "labels": { "a": daisies, "b": tulips }, "name": "flowers", "replace": true });
     assert_eq!(post("train", again.to_string().as_bytes()).0, 200);
 
@@ -342,18 +342,18 @@ fn a_few_named_images_give_proposals_for_the_others() {
     let heic = include_bytes!("../../data/fixtures/half-red.heic");
     assert_eq!(post("examples", &heic[..heic.len() / 2]).0, 400);
     match post("examples", heic) {
-        (400, why) if why.to_string().contains("libheif1") => {
+        (400, error) if error.to_string().contains("libheif1") => {
             test_support::skipped("libheif is not installed")
         }
         (status, json) => assert_eq!(status, 200, "{json}"),
     }
-    for (lesson, status) in [
+    for (train_request, status) in [
         ("{}", 400),
         (r#"{"labels": {"a": ["x"]}}"#, 400),
         (r#"{"words": ["a\tb"]}"#, 400),
         (r#"{"labels": {"a\n": ["x"], "b": ["y"]}}"#, 400),
         (r#"{"labels": {"a": ["x"], "b": ["y"]}}"#, 409),
     ] {
-        assert_eq!(post("train", lesson.as_bytes()).0, status, "{lesson}");
+        assert_eq!(post("train", train_request.as_bytes()).0, status, "{train_request}");
     }
 }

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use test_support::Cluster;
 
 /// Runs a command, and returns the file name and label of each CSV row.
-fn rows(cluster: &Cluster, words: &[&str]) -> Vec<(String, String)> {
-    let rows = cluster.ok("n1", words);
+fn rows(cluster: &Cluster, args: &[&str]) -> Vec<(String, String)> {
+    let rows = cluster.ok("n1", args);
     let rows = rows.lines().skip(1).map(|row| {
         let (file, rest) = row.split_once(',').unwrap();
         let name = file.rsplit('/').next().unwrap();
@@ -16,7 +16,7 @@ fn rows(cluster: &Cluster, words: &[&str]) -> Vec<(String, String)> {
 }
 
 #[test]
-fn photographs_have_everyday_words_or_ones_own() {
+fn default_labels_custom_labels_and_search_share_one_inference() {
     let root = test_support::root();
     if !root.join("models/siglip.onnx").exists() || !root.join("data/photographs").exists() {
         return test_support::skipped("models/siglip.onnx or data/photographs is missing");
@@ -26,46 +26,46 @@ fn photographs_have_everyday_words_or_ones_own() {
     let options = ["--join", "--http", "127.0.0.1:0", "--threads", "1"];
     cluster.start_with("n1", &options).unwrap();
     cluster.wait_for_members(1);
-    let photographs = root.join("data/photographs").display().to_string();
-    let labels = |words: &[&str]| {
-        let words = [words, &[&photographs]].concat();
-        let rows = rows(&cluster, &words).into_iter();
+    let photos = root.join("data/photographs").display().to_string();
+    let labels = |args: &[&str]| {
+        let args = [args, &[&photos]].concat();
+        let rows = rows(&cluster, &args).into_iter();
         let labels: Vec<String> = rows.map(|(_, label)| label).collect();
         labels
     };
-    let everyday = labels(&["classify"]);
-    assert_eq!(everyday[1..], ["cat", "coffee", "rocket"]);
+    let default_labels = labels(&["classify"]);
+    assert_eq!(default_labels[1..], ["cat", "coffee", "rocket"]);
     let threads = format!("/proc/{}/task", cluster.nodes["n1"].child.id());
     let threads = std::fs::read_dir(threads).unwrap().flatten();
     let names = threads.filter_map(|it| std::fs::read_to_string(it.path().join("comm")).ok());
-    let lanes: Vec<String> = names.filter(|name| name.starts_with("compute")).collect();
-    assert_eq!(lanes, ["compute-0\n"]);
-    let looks = cluster.json("n1", &["stats"])["images_classified"].take();
+    let compute_threads: Vec<String> = names.filter(|name| name.starts_with("compute")).collect();
+    assert_eq!(compute_threads, ["compute-0\n"]);
+    let inferences = cluster.json("n1", &["stats"])["images_classified"].take();
 
-    let own = labels(&["classify", "--labels", "Katze, rocket, castle"]);
-    assert_eq!(own, ["not sure", "Katze", "not sure", "rocket"]);
+    let custom = labels(&["classify", "--labels", "Katze, rocket, castle"]);
+    assert_eq!(custom, ["not sure", "Katze", "not sure", "rocket"]);
     let file = dir.path().join("words.txt");
     std::fs::write(&file, "Tier = cat, dog\nGetränk = cup of coffee\n").unwrap();
     let translated = labels(&["classify", "--labels", file.to_str().unwrap()]);
     assert_eq!(translated[1..], ["Tier", "Getränk", "not sure"]);
-    let found = rows(&cluster, &["find", "a rocket at night", &photographs]);
+    let found = rows(&cluster, &["find", "a rocket at night", &photos]);
     assert_eq!(found[0].0, "rocket.jpg");
     // The cat is somewhat similar to "dog", but more similar to the neutral prompt.
-    assert_eq!(rows(&cluster, &["find", "dog", &photographs]), []);
-    let cat = format!("{photographs}/chelsea.png");
-    let alike = rows(&cluster, &["find", "--like", &cat, &photographs]);
-    assert!(alike.is_empty(), "{alike:?}");
-    assert_eq!(cluster.json("n1", &["stats"])["images_classified"], looks);
+    assert_eq!(rows(&cluster, &["find", "dog", &photos]), []);
+    let cat = format!("{photos}/chelsea.png");
+    let similar = rows(&cluster, &["find", "--like", &cat, &photos]);
+    assert!(similar.is_empty(), "{similar:?}");
+    assert_eq!(cluster.json("n1", &["stats"])["images_classified"], inferences);
 
     // The HTTP API gives the same results.
     let here = cluster.json("n1", &["page", "off"])["here"].take();
     let here = here.as_str().unwrap().strip_prefix("http://").unwrap();
     let (addr, token) = here.split_once("/teach?token=").unwrap();
     let post = |path: &str, body: &[u8]| {
-        let (status, answer) =
+        let (status, response) =
             crate::web::send(addr, format!("/api/{path}token={token}"), "", body);
-        assert_eq!(status, 200, "{path}: {answer}");
-        answer
+        assert_eq!(status, 200, "{path}: {response}");
+        response
     };
     let image = std::fs::read(cat).unwrap();
     assert_eq!(post("classify?", &image)["label"], "cat");

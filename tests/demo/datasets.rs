@@ -8,58 +8,58 @@ use test_support::digits::{Split, write_digits};
 use test_support::models::has_pretrained_resnet;
 
 /// Number of synthetic images to generate if the flowers dataset is not installed.
-const DRAWINGS: usize = 400;
+const SYNTHETIC_IMAGES: usize = 400;
 
 /// A local directory of numbered images.
-pub struct DataSet {
+pub struct Dataset {
     pub model: &'static str,
     /// The dataset pattern, which matches its files both locally and in SDFS.
     pub name: &'static str,
     /// The label of each image, indexed by the number in its file name.
     pub labels: Vec<String>,
     /// In percent. `None` for synthetic images and random weights, where accuracy is meaningless.
-    pub least_accuracy: Option<f64>,
+    pub accuracy_min: Option<f64>,
 }
 
-impl DataSet {
+impl Dataset {
     /// Asserts that a job has exactly one successful row per input and reaches the minimum
     /// accuracy, and prints the accuracy.
     pub fn check(&self, rows: &BTreeMap<String, Result<String, String>>) {
-        let (name, wanted) = (self.name, self.labels.len());
-        let found = rows.len();
-        assert!(found == wanted, "{name}: {found} rows for {wanted} inputs");
-        let mut right = 0;
-        for (number, label) in self.labels.iter().enumerate() {
-            let input = name.replace('.', &format!("{number}."));
+        let (name, expected) = (self.name, self.labels.len());
+        let actual = rows.len();
+        assert!(actual == expected, "{name}: {actual} rows for {expected} inputs");
+        let mut correct = 0;
+        for (index, label) in self.labels.iter().enumerate() {
+            let input = name.replace('.', &format!("{index}."));
             match rows.get(&input) {
-                Some(Ok(found)) => right += usize::from(found == label),
+                Some(Ok(actual)) => correct += usize::from(actual == label),
                 other => panic!("{input}: expected a label, got {other:?}"),
             }
         }
-        let Some(least) = self.least_accuracy else {
-            println!("{name}: {wanted} rows, each input exactly once; accuracy is not checked");
+        let Some(minimum) = self.accuracy_min else {
+            println!("{name}: {expected} rows, each input exactly once; accuracy is not checked");
             return;
         };
-        let accuracy = right as f64 * 100.0 / wanted as f64;
-        println!("{name}: {wanted} rows, each input exactly once; accuracy {accuracy:.2} %");
-        assert!(accuracy >= least, "the accuracy on {name} is below {least} %");
+        let accuracy = correct as f64 * 100.0 / expected as f64;
+        println!("{name}: {expected} rows, each input exactly once; accuracy {accuracy:.2} %");
+        assert!(accuracy >= minimum, "the accuracy on {name} is below {minimum} %");
     }
 }
 
 /// Writes the MNIST test set to `dir` as PNG files.
-pub fn digits(dir: &Path) -> Result<DataSet> {
+pub fn digits(dir: &Path) -> Result<Dataset> {
     let labels = write_digits(dir, Split::Test, 10_000).context("run `make data` first")?;
-    Ok(DataSet {
+    Ok(Dataset {
         model: "lenet",
         name: "digit.png",
         labels: labels.iter().map(u8::to_string).collect(),
-        least_accuracy: Some(98.9),
+        accuracy_min: Some(98.9),
     })
 }
 
 /// Writes the test split of the flowers dataset to `dir` as JPEG files, or synthetic drawings if it
 /// is not installed.
-pub fn flowers(root: &Path, dir: &Path) -> Result<DataSet> {
+pub fn flowers(root: &Path, dir: &Path) -> Result<Dataset> {
     std::fs::create_dir_all(dir)?;
     let source = root.join("data/flowers");
     let mut labels = Vec::new();
@@ -70,7 +70,7 @@ pub fn flowers(root: &Path, dir: &Path) -> Result<DataSet> {
     };
     let has_photographs = source.is_dir();
     if has_photographs {
-        for (label, bytes) in test_support::test_photographs(&source) {
+        for (label, bytes) in test_support::test_split(&source) {
             add(&label, &bytes)?;
         }
     } else {
@@ -78,15 +78,15 @@ pub fn flowers(root: &Path, dir: &Path) -> Result<DataSet> {
             "data/flowers is missing (run `make data-flowers`, or set FLOWERS=DIR):\n\
              using synthetic drawings, without an accuracy check\n"
         );
-        for number in 0..DRAWINGS {
-            let (label, bytes) = test_support::synthetic_flowers::draw_flower(number);
+        for index in 0..SYNTHETIC_IMAGES {
+            let (label, bytes) = test_support::synthetic_flowers::draw_flower(index);
             add(label, &bytes)?;
         }
     }
-    Ok(DataSet {
+    Ok(Dataset {
         model: "resnet50",
         name: "flower.jpg",
         labels,
-        least_accuracy: (has_photographs && has_pretrained_resnet()).then_some(92.0),
+        accuracy_min: (has_photographs && has_pretrained_resnet()).then_some(92.0),
     })
 }

@@ -10,18 +10,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use test_support::{Cluster, root, wait_until};
 
-use self::datasets::DataSet;
+use self::datasets::Dataset;
 
 const NODES: usize = 5;
-const BATCH: &str = "4";
+const BATCH_SIZE: &str = "4";
 /// Which node is killed at what percentage of the flowers job, which is nearly all of the work.
 const KILLS: [(&str, u64); 2] = [("worker", 20), ("coordinator", 60)];
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 fn main() {
     std::panic::set_hook(Box::new(|panic| {
-        let why = panic.payload_as_str().unwrap_or("unknown error");
-        eprintln!("demo FAILED: {why}\nThe nodes' logs are in run/demo/");
+        let reason = panic.payload_as_str().unwrap_or("unknown error");
+        eprintln!("demo FAILED: {reason}\nThe nodes' logs are in run/demo/");
     }));
     if let Err(error) = demo() {
         panic!("{error:#}");
@@ -31,8 +31,8 @@ fn main() {
 /// Runs a command on a node, and prints the command and its output.
 fn show(cluster: &Cluster, node: &str, line: &str) {
     println!("$ {line}");
-    let words: Vec<&str> = line.split(' ').collect();
-    println!("{}\n", cluster.ok(node, &words));
+    let arguments: Vec<&str> = line.split(' ').collect();
+    println!("{}\n", cluster.ok(node, &arguments));
 }
 
 fn demo() -> Result<()> {
@@ -42,16 +42,16 @@ fn demo() -> Result<()> {
         let old = || format!("removing {}, left by the last demo", dir.display());
         std::fs::remove_dir_all(&dir).with_context(old)?;
     }
-    let sets =
+    let datasets =
         [datasets::flowers(root(), &dir.join("flowers"))?, datasets::digits(&dir.join("digits"))?];
     println!("an introducer and {NODES} nodes on this machine:");
     let mut cluster = Cluster::with_nodes(&dir, NODES);
     for line in ["list_mem", "list_self", "train"] {
         show(&cluster, "n1", line);
     }
-    for (set, folder) in sets.iter().zip(["flowers", "digits"]) {
-        let (before, count) = (Instant::now(), set.labels.len());
-        let upload = format!("upload_data {folder}/{} {count}", set.name);
+    for (dataset, directory) in datasets.iter().zip(["flowers", "digits"]) {
+        let (before, count) = (Instant::now(), dataset.labels.len());
+        let upload = format!("upload_data {directory}/{} {count}", dataset.name);
         show(&cluster, "n1", &upload);
         println!(
             "({:.0} files/s, 4 replicas each)\n",
@@ -61,8 +61,8 @@ fn demo() -> Result<()> {
     show(&cluster, "n1", "ls digit0.png");
 
     let before = Instant::now();
-    for set in &sets {
-        let line = format!("infer {} {} {BATCH}", set.model, set.name);
+    for dataset in &datasets {
+        let line = format!("infer {} {} {BATCH_SIZE}", dataset.model, dataset.name);
         show(&cluster, "n1", &line);
         // On a slow machine, the digits would otherwise finish before ResNet-50 is loaded.
         wait_until("all nodes work on the job", TIMEOUT, || {
@@ -71,7 +71,7 @@ fn demo() -> Result<()> {
             newest.is_some_and(|job| job["assigned_nodes"].as_array().map(Vec::len) == Some(NODES))
         });
     }
-    kill_nodes(&mut cluster, &sets);
+    kill_nodes(&mut cluster, &datasets);
     let node = cluster.nodes.keys().next().context("a survivor")?;
     cluster.wait_for_jobs(node, TIMEOUT);
     println!("(classified in {:.1} s, both kills included)\n", before.elapsed().as_secs_f64());
@@ -79,10 +79,10 @@ fn demo() -> Result<()> {
     for line in ["job_info", "job_stats", "list_mem"] {
         show(&cluster, node, line);
     }
-    for (job, set) in (0..).zip(&sets) {
+    for (job, dataset) in (0..).zip(&datasets) {
         show(&cluster, node, &format!("tail {job} 3"));
         show(&cluster, node, &format!("get {job}.csv {job}.csv"));
-        set.check(&cluster.result(node, job));
+        dataset.check(&cluster.result(node, job));
         println!();
     }
     classify_photographs(&cluster, node, &dir)?;
@@ -97,20 +97,20 @@ fn classify_photographs(cluster: &Cluster, node: &str, dir: &Path) -> Result<()>
         println!("skipping `classify`: the sample photographs or SigLIP could not be downloaded");
         return Ok(());
     }
-    let folder = dir.join("photographs");
-    std::os::unix::fs::symlink(photographs, &folder)?;
+    let directory = dir.join("photographs");
+    std::os::unix::fs::symlink(photographs, &directory)?;
     println!("$ classify photographs");
     println!("{}\n", cluster.ok(node, &["classify", "photographs"]));
     Ok(())
 }
 
 /// Kills a worker and then the coordinator while the jobs run.
-fn kill_nodes(cluster: &mut Cluster, sets: &[DataSet]) {
-    let totals: Vec<u64> = sets.iter().map(|set| set.labels.len() as u64).collect();
-    for (what, percent) in KILLS {
+fn kill_nodes(cluster: &mut Cluster, datasets: &[Dataset]) {
+    let totals: Vec<u64> = datasets.iter().map(|dataset| dataset.labels.len() as u64).collect();
+    for (role, percent) in KILLS {
         let names: Vec<String> = cluster.nodes.keys().cloned().collect();
         let leader = cluster.coordinator(&names[0]).expect("a coordinator");
-        let is_victim = |name: &&String| (**name == leader) == (what == "coordinator");
+        let is_victim = |name: &&String| (**name == leader) == (role == "coordinator");
         let victim = names.iter().rfind(is_victim).expect("a victim");
         let survivor = names.iter().find(|name| *name != victim);
         let survivor = survivor.expect("a survivor");
@@ -119,14 +119,14 @@ fn kill_nodes(cluster: &mut Cluster, sets: &[DataSet]) {
         });
         let before = cluster.finished_queries(survivor);
         cluster.kill(victim);
-        let progress = sets.iter().zip(&before);
+        let progress = datasets.iter().zip(&before);
         let progress: Vec<String> = progress
-            .map(|(set, count)| format!("{count} of {} {}", set.labels.len(), set.name))
+            .map(|(dataset, count)| format!("{count} of {} {}", dataset.labels.len(), dataset.name))
             .collect();
-        println!("killed the {what} {victim} (SIGKILL) at {}", progress.join(" and "));
+        println!("killed the {role} {victim} (SIGKILL) at {}", progress.join(" and "));
         let after = cluster.finished_queries(survivor);
-        for (job, set) in sets.iter().enumerate() {
-            let (name, before, after) = (set.name, before[job], after[job]);
+        for (job, dataset) in datasets.iter().enumerate() {
+            let (name, before, after) = (dataset.name, before[job], after[job]);
             assert!(
                 after < totals[job],
                 "{name} finished before {victim} was killed, so the demo does not show recovery"

@@ -12,8 +12,8 @@ use dlc_cli::command;
 use dlc_daemon::{Journal, accuracy};
 use dlc_model::manifest::Manifest;
 use dlc_model::onnx;
-use dlc_model::preprocess::prepare;
-use dlc_node::state::State;
+use dlc_model::preprocess::preprocess_image;
+use dlc_node::state::ReplicatedState;
 use dlc_protocol::client::{ConnectionRequest, Reply, Request};
 use dlc_protocol::membership::{MembershipReply, MembershipRequest};
 use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, LogCommand, PeerMessage, Purpose};
@@ -21,7 +21,7 @@ use dlc_protocol::types::{Rng, Time};
 use dlc_protocol::{
     Frame, PROTOCOL_VERSION, decode, decode_datagram, encode, read_frame, write_message,
 };
-use dlc_transport::secure::{Channel, Key, Keyring, Sessions};
+use dlc_transport::secure::{Channel, Key, Keyring, DatagramSessions};
 use image::{DynamicImage, ImageFormat};
 
 const MIB: usize = 1 << 20;
@@ -38,12 +38,12 @@ pub struct Decoder {
 pub const DECODERS: [Decoder; 10] = [
     Decoder { name: "datagram", decode: datagram, seeds: Vec::new, bytes_max: MIB },
     Decoder { name: "handshake", decode: handshake, seeds: Vec::new, bytes_max: MIB },
-    Decoder { name: "frame", decode: frame, seeds: frames, bytes_max: 32 * MIB },
+    Decoder { name: "frame", decode: frame, seeds: frame_seeds, bytes_max: 32 * MIB },
     Decoder { name: "log", decode: log, seeds: Vec::new, bytes_max: 32 * MIB },
     Decoder {
         name: "snapshot",
-        decode: |bytes| drop(State::decode(bytes)),
-        seeds: || vec![State::default().encode().to_vec()],
+        decode: |bytes| drop(ReplicatedState::decode(bytes)),
+        seeds: || vec![ReplicatedState::default().encode().to_vec()],
         bytes_max: 32 * MIB,
     },
     Decoder {
@@ -70,16 +70,16 @@ pub const DECODERS: [Decoder; 10] = [
         seeds: || vec![b"file,label\na,\"b\"\"c\"\n".into()],
         bytes_max: MIB,
     },
-    Decoder { name: "image", decode: picture, seeds: pictures, bytes_max: 512 * MIB },
+    Decoder { name: "image", decode: image_file, seeds: image_seeds, bytes_max: 512 * MIB },
 ];
 
 const LENET: &[u8] = include_bytes!("../../models/lenet.toml");
 const RESNET50: &[u8] = include_bytes!("../../models/resnet50.toml");
 
 fn onnx_file(bytes: &[u8]) {
-    let _ = onnx::pack(bytes, &mut |external| Ok(external.file.into()));
-    let wishes = onnx::Wishes { is_blue_first: true, has_several_labels: true };
-    let _ = onnx::describe(bytes).and_then(|it| onnx::adapt(bytes, &it, wishes));
+    let _ = onnx::inline_external_data(bytes, &mut |external| Ok(external.file.into()));
+    let options = onnx::AdaptOptions { is_bgr: true, is_multi_label: true };
+    let _ = onnx::describe(bytes).and_then(|it| onnx::adapt(bytes, &it, options));
 }
 
 fn keyring() -> Keyring {
@@ -88,8 +88,8 @@ fn keyring() -> Keyring {
 
 /// Treats the input both as an encrypted datagram and as a decrypted payload.
 fn datagram(bytes: &[u8]) {
-    static SESSIONS: LazyLock<Mutex<Sessions>> =
-        LazyLock::new(|| Mutex::new(Sessions::new(keyring(), [1; 8])));
+    static SESSIONS: LazyLock<Mutex<DatagramSessions>> =
+        LazyLock::new(|| Mutex::new(DatagramSessions::new(keyring(), [1; 8])));
     let mut sessions = SESSIONS.lock().expect("no panic");
     let from = ([10, 0, 0, 1], 7000).into();
     sessions.open(Time(0), from, bytes);
@@ -105,7 +105,7 @@ fn handshake(bytes: &[u8]) {
         let stream = |socket| TcpStream::from(OwnedFd::from(socket));
         (stream(one), stream(other))
     };
-    let say = |mut stream: &TcpStream, bytes: &[u8]| {
+    let send = |mut stream: &TcpStream, bytes: &[u8]| {
         let _ = stream.write_all(bytes);
         let _ = stream.shutdown(Shutdown::Write);
     };
@@ -116,14 +116,14 @@ fn handshake(bytes: &[u8]) {
     let mut noise = builder.build_initiator().expect("complete");
     noise.write_message(&[], &mut first).expect("it fits");
     for prefix in [&[][..], &first] {
-        let (stranger, own) = pair();
-        say(&stranger, &[prefix, bytes].concat());
-        let accepted = Channel::accept(&Arc::new(own), &keyring(), SECOND);
+        let (remote, local) = pair();
+        send(&remote, &[prefix, bytes].concat());
+        let accepted = Channel::accept(&Arc::new(local), &keyring(), SECOND);
         assert!(accepted.is_err(), "an invalid handshake was accepted");
     }
-    let (stranger, own) = pair();
-    say(&stranger, bytes);
-    assert!(Channel::connect(own, &keyring(), SECOND).is_err());
+    let (remote, local) = pair();
+    send(&remote, bytes);
+    assert!(Channel::connect(local, &keyring(), SECOND).is_err());
 }
 
 fn frame(mut bytes: &[u8]) {
@@ -142,7 +142,7 @@ fn frame(mut bytes: &[u8]) {
     }
 }
 
-fn frames() -> Vec<Vec<u8>> {
+fn frame_seeds() -> Vec<Vec<u8>> {
     let hello = Hello {
         version: PROTOCOL_VERSION,
         to: ([10, 0, 0, 1], 7000).into(),
@@ -157,7 +157,7 @@ fn frames() -> Vec<Vec<u8>> {
 /// Treats the input as the records of one journal frame. The checksum is computed here, because the
 /// fuzzer would never guess it.
 fn log(bytes: &[u8]) {
-    static FOLDER: LazyLock<tempfile::TempDir> =
+    static DIRECTORY: LazyLock<tempfile::TempDir> =
         LazyLock::new(|| tempfile::tempdir().expect("temporary directory"));
     const HEADER: &[u8] = b"DLCLOG01";
     let mut hasher = crc32fast::Hasher::new();
@@ -166,8 +166,8 @@ fn log(bytes: &[u8]) {
     let (length, checksum) = (bytes.len() as u32, hasher.finalize());
     let header = [length.to_le_bytes(), checksum.to_le_bytes()].concat();
     let file = [HEADER, b"\x01fr\x02", &header, bytes].concat();
-    std::fs::write(FOLDER.path().join("log"), file).expect("written");
-    let _ = Journal::open(FOLDER.path());
+    std::fs::write(DIRECTORY.path().join("log"), file).expect("written");
+    let _ = Journal::open(DIRECTORY.path());
 }
 
 fn command_line(bytes: &[u8]) {
@@ -176,30 +176,30 @@ fn command_line(bytes: &[u8]) {
     }
 }
 
-fn picture(bytes: &[u8]) {
+fn image_file(bytes: &[u8]) {
     static MANIFESTS: LazyLock<[Manifest; 2]> = LazyLock::new(|| {
         [LENET, RESNET50].map(|text| Manifest::parse(text, "net.toml").expect("valid"))
     });
     for manifest in MANIFESTS.iter() {
-        let _ = prepare(bytes, manifest);
+        let _ = preprocess_image(bytes, manifest);
     }
 }
 
-fn pictures() -> Vec<Vec<u8>> {
-    let mut random = Rng::new(1);
+fn image_seeds() -> Vec<Vec<u8>> {
+    let mut rng = Rng::new(1);
     let mut noise = |image: DynamicImage| {
         let mut pixels = image.to_rgb8();
-        pixels.iter_mut().for_each(|byte| *byte = random.next_u64() as u8);
+        pixels.iter_mut().for_each(|byte| *byte = rng.next_u64() as u8);
         DynamicImage::from(pixels)
     };
-    let colour = noise(DynamicImage::new_rgb8(9, 7));
-    let grey = DynamicImage::from(noise(DynamicImage::new_rgb8(9, 7)).to_luma8());
+    let color = noise(DynamicImage::new_rgb8(9, 7));
+    let gray = DynamicImage::from(noise(DynamicImage::new_rgb8(9, 7)).to_luma8());
     let formats = [ImageFormat::Png, ImageFormat::Jpeg];
     let encode = |(image, format): (&DynamicImage, ImageFormat)| {
         let mut bytes = Cursor::new(Vec::new());
         image.write_to(&mut bytes, format).expect("in memory");
         bytes.into_inner()
     };
-    let all = [&colour, &grey].into_iter().flat_map(|image| formats.map(|format| (image, format)));
+    let all = [&color, &gray].into_iter().flat_map(|image| formats.map(|format| (image, format)));
     all.map(encode).collect()
 }

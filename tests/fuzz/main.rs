@@ -24,13 +24,13 @@ static DECODER: LazyLock<&Decoder> = LazyLock::new(|| {
 });
 
 /// Aborts the process on any single allocation larger than this many bytes.
-struct Limited(AtomicUsize);
+struct LimitedAllocator(AtomicUsize);
 
 #[global_allocator]
-static ALLOCATOR: Limited = Limited(AtomicUsize::new(usize::MAX));
+static ALLOCATOR: LimitedAllocator = LimitedAllocator(AtomicUsize::new(usize::MAX));
 
 // SAFETY: all allocation is delegated to the system allocator.
-unsafe impl GlobalAlloc for Limited {
+unsafe impl GlobalAlloc for LimitedAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if layout.size() > self.0.load(Ordering::Relaxed) {
             self.0.store(usize::MAX, Ordering::Relaxed);

@@ -16,23 +16,23 @@ pub struct Clock {
 }
 
 impl Clock {
-    pub fn start(now: Time, random: &mut Rng) -> Clock {
-        let drift = random.below(2 * DRIFT_PPM_MAX + 1) as i64 - DRIFT_PPM_MAX as i64;
+    pub fn start(now: Time, rng: &mut Rng) -> Clock {
+        let drift = rng.below(2 * DRIFT_PPM_MAX + 1) as i64 - DRIFT_PPM_MAX as i64;
         Clock { started: now, drift_ppm: drift }
     }
 
     /// Converts simulation time to the time that the process observes.
     pub fn local(&self, global: Time) -> Time {
-        let span = i128::from(global.0.saturating_sub(self.started.0));
-        Time((span * (MILLION + i128::from(self.drift_ppm)) / MILLION) as u64)
+        let elapsed = i128::from(global.0.saturating_sub(self.started.0));
+        Time((elapsed * (MILLION + i128::from(self.drift_ppm)) / MILLION) as u64)
     }
 
     /// Returns the earliest simulation time at which the process observes `local` or later.
     pub fn global(&self, local: Time) -> Time {
         let rate = MILLION + i128::from(self.drift_ppm);
-        let span = (i128::from(local.0) * MILLION + rate - 1) / rate;
-        let span = u64::try_from(span).unwrap_or(u64::MAX);
-        Time(self.started.0.saturating_add(span))
+        let elapsed = (i128::from(local.0) * MILLION + rate - 1) / rate;
+        let elapsed = u64::try_from(elapsed).unwrap_or(u64::MAX);
+        Time(self.started.0.saturating_add(elapsed))
     }
 
     /// The wall clock shared by all machines. It does not drift, because the state machines only

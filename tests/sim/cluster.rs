@@ -17,12 +17,12 @@ use std::time::Duration;
 use dlc_node::io::NodeEvent;
 use dlc_protocol::types::{NodeId, Rng, Time};
 
-use crate::availability::Service;
+use crate::availability::HealthSamples;
 use crate::clients::Clients;
 use crate::connections::Connections;
 use crate::devices::Devices;
 use crate::host::{Host, PingInput};
-use crate::invariants::{Violation, Watchers};
+use crate::invariants::{Violation, InvariantChecker};
 use crate::network::{HostId, Network};
 use crate::trace::Trace;
 use crate::workload::{EVENTS_MAX, Plan};
@@ -47,18 +47,18 @@ pub enum Action {
 }
 
 /// Identifies one run of a process: its host and that host's boot count.
-pub type Life = (HostId, u32);
+pub type BootId = (HostId, u32);
 
 struct Event {
     at: Time,
-    order: u64,
-    life: Option<Life>,
+    sequence: u64,
+    boot: Option<BootId>,
     action: Action,
 }
 
 impl PartialEq for Event {
     fn eq(&self, other: &Event) -> bool {
-        self.order == other.order
+        self.sequence == other.sequence
     }
 }
 impl Eq for Event {}
@@ -69,14 +69,14 @@ impl PartialOrd for Event {
 }
 impl Ord for Event {
     fn cmp(&self, other: &Event) -> std::cmp::Ordering {
-        (self.at, self.order).cmp(&(other.at, other.order))
+        (self.at, self.sequence).cmp(&(other.at, other.sequence))
     }
 }
 
 /// Independent random streams, so that an extra draw in one component does not perturb the others.
-pub struct Streams {
+pub struct RngStreams {
     /// Inter-thread delays and the order of sources.
-    pub hops: Rng,
+    pub channels: Rng,
     /// State machine seeds and clock drift.
     pub processes: Rng,
     /// Disk and inference latencies, and which writes survive a crash.
@@ -85,12 +85,12 @@ pub struct Streams {
     pub faults: Rng,
 }
 
-impl Streams {
-    fn new(seed: u64) -> Streams {
+impl RngStreams {
+    fn new(seed: u64) -> RngStreams {
         let mut root = Rng::new(seed);
         let mut stream = || Rng::new(root.next_u64());
-        Streams {
-            hops: stream(),
+        RngStreams {
+            channels: stream(),
             processes: stream(),
             devices: stream(),
             workload: stream(),
@@ -108,17 +108,17 @@ pub struct Sim {
     pub handled: u64,
     /// The nodes, followed by the introducers.
     pub hosts: Vec<Host>,
-    pub nodes: usize,
+    pub node_count: usize,
     by_addr: BTreeMap<SocketAddr, HostId>,
     pub network: Network,
     pub connections: Connections,
     pub devices: Devices,
     pub clients: Clients,
     pub plan: Plan,
-    pub streams: Streams,
+    pub streams: RngStreams,
     pub trace: Trace,
-    pub watchers: Watchers,
-    pub service: Service,
+    pub checker: InvariantChecker,
+    pub availability: HealthSamples,
     /// Scenario steps counted so far; see `steps`.
     pub steps: u64,
     /// The first violation.
@@ -130,21 +130,21 @@ pub struct Sim {
 impl Sim {
     /// Creates the cluster for `seed`. With a `step`, the random plan is replaced by the scenario
     /// in `steps`, and three nodes crash at that step.
-    pub fn new(seed: u64, step: Option<u64>, is_shown: bool) -> Sim {
-        let mut streams = Streams::new(seed);
-        let mut plan = Plan::draw(&mut streams.workload, &mut streams.faults);
+    pub fn new(seed: u64, step: Option<u64>, verbose: bool) -> Sim {
+        let mut streams = RngStreams::new(seed);
+        let mut plan = Plan::generate(&mut streams.workload, &mut streams.faults);
         if step.is_some() {
-            crate::steps::make_scenario(&mut plan);
-            plan.deaths_at = step;
+            crate::steps::apply_scenario(&mut plan);
+            plan.crash_step = step;
         }
-        let count = plan.nodes + plan.introducers;
+        let count = plan.node_count + plan.introducer_count;
         let mut hosts = Vec::new();
         let mut by_addr = BTreeMap::new();
         for id in 0..count {
             // Introducers are colocated with the first nodes. For every third seed, pairs of nodes
             // share a machine.
-            let place = id.checked_sub(plan.nodes).unwrap_or(id);
-            let machine = if seed.is_multiple_of(3) { place / 2 } else { place } as u8 + 1;
+            let index = id.checked_sub(plan.node_count).unwrap_or(id);
+            let machine = if seed.is_multiple_of(3) { index / 2 } else { index } as u8 + 1;
             let addr = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, machine), 7000 + id as u16).into();
             let name = NodeId::new(&format!("node-{id}")).expect("valid name");
             hosts.push(Host::new(name, addr, &mut streams.devices));
@@ -157,17 +157,17 @@ impl Sim {
             scheduled: 0,
             handled: 0,
             hosts,
-            nodes: plan.nodes,
+            node_count: plan.node_count,
             by_addr,
             network,
             connections: Connections::default(),
             devices: Devices::default(),
             clients: Clients::default(),
-            watchers: Watchers::new(plan.nodes),
+            checker: InvariantChecker::new(plan.node_count),
             plan,
             streams,
-            trace: Trace::new(is_shown),
-            service: Service::default(),
+            trace: Trace::new(verbose),
+            availability: HealthSamples::default(),
             steps: 0,
             violation: None,
             finished: false,
@@ -178,17 +178,17 @@ impl Sim {
         self.by_addr.get(&addr).copied()
     }
 
-    pub fn introducers(&self) -> Vec<SocketAddr> {
-        self.hosts[self.nodes..].iter().map(|host| host.addr).collect()
+    pub fn introducer_addrs(&self) -> Vec<SocketAddr> {
+        self.hosts[self.node_count..].iter().map(|host| host.addr).collect()
     }
 
     /// Schedules an event, optionally bound to one boot of a process.
-    pub fn schedule(&mut self, at: Time, life: Option<Life>, action: Action) {
+    pub fn schedule(&mut self, at: Time, boot: Option<BootId>, action: Action) {
         self.scheduled += 1;
         self.queue.push(Reverse(Event {
             at: at.max(self.now),
-            order: self.scheduled,
-            life,
+            sequence: self.scheduled,
+            boot,
             action,
         }));
     }
@@ -199,68 +199,68 @@ impl Sim {
     }
 
     /// Schedules a callback that is bound to one boot of a process.
-    pub fn after_in(&mut self, delay: Duration, life: Life, call: impl FnOnce(&mut Sim) + 'static) {
-        self.schedule(self.now + delay, Some(life), Action::Call(Box::new(call)));
+    pub fn after_in_process(&mut self, delay: Duration, boot: BootId, call: impl FnOnce(&mut Sim) + 'static) {
+        self.schedule(self.now + delay, Some(boot), Action::Call(Box::new(call)));
     }
 
     /// Samples the latency of a message between two threads: usually short, rarely up to 20 ms.
-    pub fn hop_delay(&mut self) -> Duration {
-        let random = &mut self.streams.hops;
-        let longest = match random.below(200) {
+    pub fn channel_delay(&mut self) -> Duration {
+        let rng = &mut self.streams.channels;
+        let max_delay = match rng.below(200) {
             0 => Duration::from_millis(20),
             1..=5 => Duration::from_millis(2),
             _ => Duration::from_micros(150),
         };
-        random.span(Duration::from_micros(5), longest)
+        rng.duration_between(Duration::from_micros(5), max_delay)
     }
 
     /// Records a violation. Only the first one is kept.
-    pub fn violate(&mut self, watcher: &'static str, what: String) {
+    pub fn report_violation(&mut self, invariant: &'static str, message: String) {
         if self.violation.is_none() {
-            self.trace.story(self.now, "VIOLATION", || format!("{watcher}: {what}"));
-            self.violation = Some(Violation { at: self.now, watcher, what });
+            self.trace.cluster_event(self.now, "VIOLATION", || format!("{invariant}: {message}"));
+            self.violation = Some(Violation { at: self.now, invariant, message });
         }
     }
 
     /// Runs until the cluster has converged, or until the first violation.
     pub fn run(&mut self) {
-        let events_max = EVENTS_MAX.0 + EVENTS_MAX.1 * self.nodes as u64;
+        let events_max = EVENTS_MAX.0 + EVENTS_MAX.1 * self.node_count as u64;
         while !self.finished && self.violation.is_none() {
             let Some(Reverse(event)) = self.queue.pop() else {
-                self.violate("simulator", "the event queue is empty".into());
+                self.report_violation("simulator", "the event queue is empty".into());
                 return;
             };
             self.now = event.at;
             self.handled += 1;
             if self.handled > events_max {
-                let what = format!("more than {events_max} events: livelock or message storm");
-                self.violate("bounds", what);
+                let message = format!("more than {events_max} events: livelock or message storm");
+                self.report_violation("bounds", message);
                 return;
             }
             self.count_step();
-            match event.life {
-                None => self.act(None, event.action),
-                Some(life) => self.act_in(life, event.action),
+            match event.boot {
+                None => self.dispatch(None, event.action),
+                Some(boot) => self.dispatch_to_process(boot, event.action),
             }
         }
     }
 
     /// Dispatches an action to its process. Drops it if the process has exited, and defers it while
     /// the process is paused.
-    fn act_in(&mut self, life: Life, action: Action) {
-        let host = &mut self.hosts[life.0];
-        if host.life != life.1 || !host.is_running() {
+    fn dispatch_to_process(&mut self, boot: BootId, action: Action) {
+        let host = &mut self.hosts[boot.0];
+        if host.boot_count != boot.1 || !host.is_running() {
             return;
         }
         if host.is_paused() {
             host.defer(action);
             return;
         }
-        self.act(Some(life), action);
+        self.dispatch(Some(boot), action);
     }
 
-    fn act(&mut self, life: Option<Life>, action: Action) {
-        let host = life.map_or(usize::MAX, |life| life.0);
+    fn dispatch(&mut self, boot: Option<BootId>, action: Action) {
+        let host = boot.map_or(usize::MAX, |boot| boot.0);
         match action {
             Action::WakePing => self.wake_ping(host),
             Action::WakeNode => self.wake_node(host),
@@ -274,22 +274,22 @@ impl Sim {
     }
 
     /// Handles the events that were deferred during a pause, then fires the process's timers.
-    pub fn catch_up(&mut self, life: Life) {
+    pub fn replay_deferred(&mut self, boot: BootId) {
         loop {
-            let host = &mut self.hosts[life.0];
-            if host.life != life.1 || !host.is_running() || host.is_paused() {
+            let host = &mut self.hosts[boot.0];
+            if host.boot_count != boot.1 || !host.is_running() || host.is_paused() {
                 return;
             }
-            let Some(action) = host.next_deferred() else {
+            let Some(action) = host.pop_deferred() else {
                 break;
             };
-            self.act(Some(life), action);
+            self.dispatch(Some(boot), action);
         }
-        let soon = self.hop_delay();
-        let at = self.now + soon;
-        if life.0 < self.nodes {
-            self.schedule(at, Some(life), Action::WakePing);
-            self.schedule(at, Some(life), Action::WakeNode);
+        let delay = self.channel_delay();
+        let at = self.now + delay;
+        if boot.0 < self.node_count {
+            self.schedule(at, Some(boot), Action::WakePing);
+            self.schedule(at, Some(boot), Action::WakeNode);
         }
     }
 }

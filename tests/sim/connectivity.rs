@@ -10,33 +10,33 @@ use crate::faults::Fault;
 use crate::network::HostId;
 
 /// Maximum put latency. The client waits one second for an unreachable target.
-const PUT_MAX: Duration = Duration::from_secs(3);
+const PUT_LATENCY_MAX: Duration = Duration::from_secs(3);
 const LONG: Duration = Duration::from_secs(60);
 
 /// Runs four nodes with `fault`, which is given two followers, as the only fault. Starting four
 /// seconds later, each node receives two puts, which must complete promptly with four replicas.
-fn put_during(fault: fn(HostId, HostId) -> Fault) {
-    let mut sim = Sim::without_events(REPLICAS);
+fn check_puts_during(fault: fn(HostId, HostId) -> Fault) {
+    let mut sim = Sim::idle(REPLICAS);
     sim.schedule_plan();
     sim.after(Duration::from_secs(12), move |sim| {
         let leader = sim.leader().expect("a leader is elected");
-        let [first, second] = [1, 2].map(|place| (leader + place) % REPLICAS);
+        let [first, second] = [1, 2].map(|index| (leader + index) % REPLICAS);
         sim.inject(fault(first, second));
     });
-    for place in 0..2 * REPLICAS {
-        let at = Duration::from_secs(16 + 2 * place as u64);
+    for index in 0..2 * REPLICAS {
+        let at = Duration::from_secs(16 + 2 * index as u64);
         sim.after(at, move |sim| {
-            let began = sim.now;
-            let content = sim.content(FileName::new("file").expect("valid name"), 100);
+            let started = sim.now;
+            let content = sim.generate_content(FileName::new("file").expect("valid name"), 100);
             let done = move |sim: &mut Sim, receipts: crate::transfers::PutResult| {
-                let copies = receipts.map_or(0, |receipts| receipts[0].sources.len());
-                if copies != REPLICAS || sim.now.since(began) > PUT_MAX {
-                    let after = sim.now.since(began);
-                    sim.violate("P3", format!("a put stored {copies} replicas in {after:?}"));
+                let replicas = receipts.map_or(0, |receipts| receipts[0].sources.len());
+                if replicas != REPLICAS || sim.now.since(started) > PUT_LATENCY_MAX {
+                    let elapsed = sim.now.since(started);
+                    sim.report_violation("P3", format!("a put stored {replicas} replicas in {elapsed:?}"));
                 }
                 sim.count("puts");
             };
-            sim.put(place % REPLICAS, vec![content], Box::new(done));
+            sim.put(index % REPLICAS, vec![content], Box::new(done));
         });
     }
     sim.after(Duration::from_secs(36), |sim| sim.finished = true);
@@ -44,15 +44,15 @@ fn put_during(fault: fn(HostId, HostId) -> Fault) {
     if let Some(violation) = sim.violation {
         panic!("{violation}");
     }
-    assert_eq!(sim.counted("puts"), 2 * REPLICAS as u64);
+    assert_eq!(sim.counter("puts"), 2 * REPLICAS as u64);
 }
 
 #[test]
-fn puts_work_while_two_followers_do_not_reach_each_other() {
-    put_during(|first, second| Fault::Link(first, second, LONG));
+fn puts_succeed_while_two_followers_cannot_connect() {
+    check_puts_during(|first, second| Fault::BlockTcp(first, second, LONG));
 }
 
 #[test]
-fn puts_work_while_the_firewall_of_a_node_drops_new_connections() {
-    put_during(|first, _| Fault::Firewall(first, LONG));
+fn puts_succeed_while_a_firewall_drops_new_connections() {
+    check_puts_during(|first, _| Fault::Firewall(first, LONG));
 }

@@ -17,9 +17,9 @@ use crate::network::HostId;
 /// The control commands issued for one job.
 #[derive(Clone, Copy, Default)]
 struct JobControls {
-    begun: u64,
+    started: u64,
     /// Commands that may still take effect. An unanswered command may do so at any time.
-    open: u64,
+    in_flight: u64,
     /// Whether no other command was in flight when the last one started.
     is_alone: bool,
     /// The last command, if its effect is certain: it was acknowledged and overlapped no other.
@@ -30,24 +30,24 @@ struct JobControls {
 
 /// The control commands issued for all jobs.
 #[derive(Clone, Default)]
-pub struct Controls(BTreeMap<JobId, JobControls>);
+pub struct ControlHistory(BTreeMap<JobId, JobControls>);
 
-impl Controls {
+impl ControlHistory {
     fn begin(&mut self, job: JobId) -> u64 {
         let controls = self.0.entry(job).or_default();
-        controls.begun += 1;
-        controls.is_alone = controls.open == 0;
-        controls.open += 1;
+        controls.started += 1;
+        controls.is_alone = controls.in_flight == 0;
+        controls.in_flight += 1;
         if controls.settled != Some(JobControl::Cancel) {
             controls.settled = None;
         }
-        controls.begun
+        controls.started
     }
 
-    fn end(&mut self, job: JobId, number: u64, control: JobControl) {
+    fn end(&mut self, job: JobId, sequence: u64, control: JobControl) {
         let controls = self.0.entry(job).or_default();
-        controls.open -= 1;
-        let is_alone = controls.begun == number && controls.is_alone;
+        controls.in_flight -= 1;
+        let is_alone = controls.started == sequence && controls.is_alone;
         if is_alone && controls.settled != Some(JobControl::Cancel) || control == JobControl::Cancel
         {
             controls.settled = Some(control);
@@ -56,20 +56,20 @@ impl Controls {
 
     /// Records that a command was refused and will not take effect.
     fn refuse(&mut self, job: JobId) {
-        self.0.entry(job).or_default().open -= 1;
+        self.0.entry(job).or_default().in_flight -= 1;
     }
 
     /// The command that a response must reflect. `before` is the state when the request was sent.
-    fn settled(&self, before: &Controls, job: JobId) -> Option<JobControl> {
+    fn settled(&self, before: &ControlHistory, job: JobId) -> Option<JobControl> {
         let (before, now) = (before.0.get(&job)?, self.0.get(&job)?);
-        let is_unchanged = before.begun == now.begun || before.settled == Some(JobControl::Cancel);
+        let is_unchanged = before.started == now.started || before.settled == Some(JobControl::Cancel);
         before.settled.filter(|_| is_unchanged)
     }
 
     /// Returns an error message if a `job_info` response contradicts the last command.
-    pub fn wrong_info(&self, before: &Controls, info: &JobInfo) -> Option<String> {
+    pub fn find_info_error(&self, before: &ControlHistory, info: &JobInfo) -> Option<String> {
         let settled = self.settled(before, info.job)?;
-        let is_right = match settled {
+        let is_consistent = match settled {
             JobControl::Cancel => info.status == JobStatus::Cancelled,
             // The tasks that were running may have been the last ones.
             JobControl::Pause => {
@@ -79,11 +79,11 @@ impl Controls {
             JobControl::Weight(_) => info.status != JobStatus::Cancelled,
         };
         let (job, status) = (info.job, info.status);
-        (!is_right).then(|| format!("job {job} is {status:?} after {settled:?}"))
+        (!is_consistent).then(|| format!("job {job} is {status:?} after {settled:?}"))
     }
 
     /// Returns an error message if `job_stats` shows that a cancelled job's row count has changed.
-    pub fn wrong_stats(&mut self, before: &Controls, stats: &JobStats) -> Option<String> {
+    pub fn find_stats_error(&mut self, before: &ControlHistory, stats: &JobStats) -> Option<String> {
         if self.settled(before, stats.job)? != JobControl::Cancel {
             return None;
         }
@@ -94,18 +94,18 @@ impl Controls {
     }
 }
 
-pub fn draw(random: &mut Rng) -> JobControl {
-    match random.below(10) {
+pub fn random_control(rng: &mut Rng) -> JobControl {
+    match rng.below(10) {
         0 => JobControl::Cancel,
         1..4 => JobControl::Pause,
         4..7 => JobControl::Resume,
-        _ => JobControl::Weight(1 + random.below(9) as u32),
+        _ => JobControl::Weight(1 + rng.below(9) as u32),
     }
 }
 
 impl Sim {
     /// Sends `control` for one of the submitted jobs.
-    pub fn control(&mut self, host: HostId, pick: u64, control: JobControl) {
+    pub fn control_random_job(&mut self, host: HostId, pick: u64, control: JobControl) {
         let jobs = &self.clients.jobs;
         if let Some((job, _)) = jobs.get((pick % jobs.len().max(1) as u64) as usize) {
             self.control_job(host, *job, control, |_| {});
@@ -120,12 +120,12 @@ impl Sim {
 
     /// Resumes a job, retrying until the request is answered.
     fn resume_job(&mut self, job: JobId) {
-        let again = move |sim: &mut Sim| {
+        let retry = move |sim: &mut Sim| {
             sim.after(Duration::from_millis(500), move |sim| sim.resume_job(job));
         };
-        match self.some_member() {
-            Some(host) => self.control_job(host, job, JobControl::Resume, again),
-            None => again(self),
+        match self.random_member() {
+            Some(host) => self.control_job(host, job, JobControl::Resume, retry),
+            None => retry(self),
         }
     }
 
@@ -134,7 +134,7 @@ impl Sim {
         host: HostId,
         job: JobId,
         control: JobControl,
-        unanswered: impl Fn(&mut Sim) + 'static,
+        on_unanswered: impl Fn(&mut Sim) + 'static,
     ) {
         let command = match control {
             JobControl::Pause => "pause",
@@ -142,27 +142,27 @@ impl Sim {
             JobControl::Cancel => "cancel",
             JobControl::Weight(_) => "weight",
         };
-        self.begin(command);
-        let number = self.clients.controls.begin(job);
+        self.count_started(command);
+        let sequence = self.clients.controls.begin(job);
         let request = JobCommand::Control { job, control }.into();
-        let request = Request::Change(self.request_id(), request);
-        self.ask(host, request, move |sim, reply| match reply {
+        let request = Request::Change(self.next_request_id(), request);
+        self.send_request(host, request, move |sim, reply| match reply {
             Some(Reply::Status(status)) => {
-                sim.succeed(command);
-                sim.clients.controls.end(job, number, control);
+                sim.count_succeeded(command);
+                sim.clients.controls.end(job, sequence, control);
                 let is_cancelled = status == JobStatus::Cancelled;
                 if is_cancelled != (control == JobControl::Cancel) {
-                    sim.violate("P7", format!("job {job} is {status:?} after {control:?}"));
+                    sim.report_violation("P7", format!("job {job} is {status:?} after {control:?}"));
                 }
             }
             Some(Reply::Refused(Refusal::JobEnded(_))) => {
                 sim.clients.controls.refuse(job);
-                sim.succeed(command);
+                sim.count_succeeded(command);
             }
             Some(Reply::Refused(Refusal::UnknownJob(_))) => {
-                sim.violate("P11", format!("job {job} was submitted, but is unknown"));
+                sim.report_violation("P11", format!("job {job} was submitted, but is unknown"));
             }
-            _ => unanswered(sim),
+            _ => on_unanswered(sim),
         });
     }
 }

@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use dlc_protocol::client::{ReadRequest, Reply, Row};
 use dlc_protocol::types::{
-    Blob, BlobId, DiskState, FileName, JobId, MemberState, REPLICAS, Server, Time, Version,
+    Blob, BlobId, DiskState, FileName, JobId, MemberState, REPLICAS, ServerId, Time, Version,
 };
 
 use crate::cluster::Sim;
-use crate::devices::classify;
-use crate::history::PutEnd;
+use crate::devices::expected_outcome;
+use crate::history::PutOutcome;
 use crate::host::Host;
 use crate::linearizability::Verdict;
 use crate::network::HostId;
-use crate::workload::{DEADLINE, END};
+use crate::workload::{CONVERGENCE_DEADLINE, RUN_DURATION_MIN};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -30,11 +30,11 @@ impl Sim {
     /// Polls until the cluster has converged, then starts the final audit.
     pub fn wait_for_convergence(&mut self) {
         let replaced = self.replace_failing_disk();
-        match replaced.or_else(|| self.missing_for_convergence()) {
+        match replaced.or_else(|| self.find_divergence()) {
             None => self.audit(),
-            Some((watcher, what)) if self.now > Time(0) + DEADLINE => self.violate(watcher, what),
-            Some((watcher, what)) => {
-                self.trace.story(self.now, "converging", || format!("{watcher}: {what}"));
+            Some((invariant, message)) if self.now > Time(0) + CONVERGENCE_DEADLINE => self.report_violation(invariant, message),
+            Some((invariant, message)) => {
+                self.trace.cluster_event(self.now, "converging", || format!("{invariant}: {message}"));
                 self.after(POLL_INTERVAL, Sim::wait_for_convergence);
             }
         }
@@ -43,24 +43,24 @@ impl Sim {
     /// Plays the operator who follows the advice of `list_mem` for a failing disk. The replicas are
     /// moved to the new disk.
     fn replace_failing_disk(&mut self) -> Option<Failure> {
-        let id = (0..self.nodes).find(|id| self.condition(*id).disk == DiskState::Failing)?;
+        let id = (0..self.node_count).find(|id| self.health(*id).disk == DiskState::Failing)?;
         self.count("failing disks replaced");
         self.exit(id);
         self.start(id);
         Some(("P6", format!("the disk of node-{id} is failing")))
     }
 
-    fn missing_for_convergence(&self) -> Option<Failure> {
-        for id in 0..self.nodes {
-            let members = self.members_now();
+    fn find_divergence(&self) -> Option<Failure> {
+        for id in 0..self.node_count {
+            let members = self.current_members();
             if !members.contains(&id) {
                 return Some(("rejoin", format!("node-{id} is not a member")));
             }
-            if self.condition(id).is_leaving {
+            if self.health(id).is_leaving {
                 return Some(("rejoin", format!("node-{id} is still leaving")));
             }
-            let view = self.watchers.view(id);
-            if view.members.len() != self.nodes {
+            let view = self.checker.view(id);
+            if view.members.len() != self.node_count {
                 return Some(("P1", format!("node-{id} sees {:?}", view.members.keys())));
             }
             for member in view.members.values() {
@@ -68,10 +68,10 @@ impl Sim {
                     continue;
                 };
                 let process = self.hosts[host].process()?;
-                let own = process.membership.me();
-                if own.server() != member.server() || own.incarnation != member.incarnation {
-                    let what = format!("node-{id} has a stale incarnation of node-{host}");
-                    return Some(("P1", what));
+                let actual = process.membership.me();
+                if actual.server_id() != member.server_id() || actual.incarnation != member.incarnation {
+                    let message = format!("node-{id} has a stale incarnation of node-{host}");
+                    return Some(("P1", message));
                 }
                 if member.state != MemberState::Alive {
                     return Some(("P2", format!("node-{id} suspects node-{host}")));
@@ -81,90 +81,90 @@ impl Sim {
         let Some(leader) = self.leader() else {
             return Some(("P10", "there is no leader".into()));
         };
-        let waiting = |id: &HostId| self.hosts[*id].process().map_or(0, |it| it.node.waiting()) > 0;
-        if let Some(id) = (0..self.nodes).find(waiting) {
+        let has_pending = |id: &HostId| self.hosts[*id].process().map_or(0, |it| it.node.pending_requests()) > 0;
+        if let Some(id) = (0..self.node_count).find(has_pending) {
             return Some(("bounds", format!("requests are still pending on node-{id}")));
         }
-        self.different_logs(leader)
-            .or_else(|| self.wrong_number_of_copies(leader))
-            .or_else(|| self.crowded_copies(leader))
-            .or_else(|| self.surplus_copies(leader))
+        self.find_log_mismatch(leader)
+            .or_else(|| self.find_wrong_replica_count(leader))
+            .or_else(|| self.find_colocated_replicas(leader))
+            .or_else(|| self.find_surplus_replica(leader))
             .or_else(|| {
                 let jobs = &self.hosts[leader].process()?.node.state().jobs;
-                let open = jobs.jobs().find(|job| job.completed.is_none())?;
-                Some(("P7", format!("job {} is {:?}", open.id, open.status(true))))
+                let unfinished = jobs.jobs().find(|job| job.completed.is_none())?;
+                Some(("P7", format!("job {} is {:?}", unfinished.id, unfinished.status(true))))
             })
     }
 
-    fn different_logs(&self, leader: HostId) -> Option<Failure> {
-        let leading = &self.hosts[leader].process()?.node;
-        let (last, state) = (leading.consensus().last_index(), leading.state());
-        for id in 0..self.nodes {
+    fn find_log_mismatch(&self, leader: HostId) -> Option<Failure> {
+        let leader_node = &self.hosts[leader].process()?.node;
+        let (last, state) = (leader_node.raft().last_index(), leader_node.state());
+        for id in 0..self.node_count {
             let node = &self.hosts[id].process()?.node;
             if node.state().applied != last {
                 let applied = node.state().applied.0;
                 return Some(("P10", format!("node-{id} has applied {applied} of {}", last.0)));
             }
             if node.state().encode() != state.encode() {
-                let what = format!(
+                let message = format!(
                     "node-{id} and the coordinator applied the same entries, but their states \
                      differ"
                 );
-                return Some(("P10", what));
+                return Some(("P10", message));
             }
         }
         None
     }
 
-    fn surplus_copies(&self, leader: HostId) -> Option<Failure> {
-        let leading = &self.hosts[leader].process()?.node;
-        for id in 0..self.nodes {
+    fn find_surplus_replica(&self, leader: HostId) -> Option<Failure> {
+        let leader_node = &self.hosts[leader].process()?.node;
+        for id in 0..self.node_count {
             let process = self.hosts[id].process()?;
             let catalog = &process.node.state().catalog;
             let is_surplus = |blob: &BlobId| {
                 let is_known = catalog.record(blob).is_some();
-                !catalog.lists(blob, &process.server) && (is_known || !leading.may_list(blob))
+                !catalog.lists_replica(blob, &process.server_id) && (is_known || !leader_node.may_list(blob))
             };
-            if let Some(blob) = self.hosts[id].disk.held().into_iter().find(is_surplus) {
-                let what = format!("node-{id} stores {blob}, but the catalog does not list it");
-                return Some(("P5", what));
+            if let Some(blob) = self.hosts[id].disk.blob_ids().into_iter().find(is_surplus) {
+                let message = format!("node-{id} stores {blob}, but the catalog does not list it");
+                return Some(("P5", message));
             }
         }
         None
     }
 
-    fn wrong_number_of_copies(&self, leader: HostId) -> Option<Failure> {
+    fn find_wrong_replica_count(&self, leader: HostId) -> Option<Failure> {
         let catalog = &self.hosts[leader].process()?.node.state().catalog;
-        let wanted = REPLICAS.min(self.nodes);
+        let expected = REPLICAS.min(self.node_count);
         for record in catalog.records() {
-            let safe = record.replicas.iter().filter(|server| {
+            let intact_replicas = record.replicas.iter().filter(|server| {
                 self.hosts.iter().any(|host| {
                     host.disk.storage == server.storage
-                        && host.disk.keeps(record.blob.id, record.blob.digest)
+                        && host.disk.has_intact_replica(record.blob.id, record.blob.digest)
                 })
             });
-            let copies = safe.count();
+            let intact = intact_replicas.count();
             // The catalog may still list a wiped disk if there are enough other replicas.
-            let exists = |server: &&Server| {
+            let exists = |server: &&ServerId| {
                 let mut hosts = self.hosts.iter();
                 hosts.any(|host| host.disk.storage == server.storage)
             };
             let listed = record.replicas.iter().filter(exists).count();
-            if copies != wanted || listed != wanted {
+            if intact != expected || listed != expected {
                 let (name, version) = (&record.blob.name, record.version.0);
-                let what = format!(
-                    "{name} version {version} has {copies} intact replicas and the catalog lists \
-                     {listed}, expected {wanted} for both"
+                let message = format!(
+                    "{name} version {version} has {intact} intact replicas and the catalog lists \
+                     {listed}, expected {expected} for both"
                 );
-                return Some(("P5", what));
+                return Some(("P5", message));
             }
         }
         None
     }
 
     /// Finds a file with two replicas on one machine while another machine has none.
-    fn crowded_copies(&self, leader: HostId) -> Option<Failure> {
-        let nodes = &self.hosts[..self.nodes];
+    fn find_colocated_replicas(&self, leader: HostId) -> Option<Failure> {
+        let nodes = &self.hosts[..self.node_count];
         let all: BTreeSet<IpAddr> = nodes.iter().map(|host| host.addr.ip()).collect();
         let catalog = &self.hosts[leader].process()?.node.state().catalog;
         for record in catalog.records() {
@@ -175,8 +175,8 @@ impl Sim {
             let holders: Vec<IpAddr> = nodes.iter().filter(holds).map(|it| it.addr.ip()).collect();
             let used: BTreeSet<IpAddr> = holders.iter().copied().collect();
             if used.len() < holders.len() && used.len() < all.len() {
-                let what = format!("{} has replicas only on {used:?} of {all:?}", record.blob.name);
-                return Some(("P5", what));
+                let message = format!("{} has replicas only on {used:?} of {all:?}", record.blob.name);
+                return Some(("P5", message));
             }
         }
         None
@@ -185,12 +185,12 @@ impl Sim {
     /// The final audit: compares the catalog with the clients' histories, then reads every file and
     /// every job result.
     fn audit(&mut self) {
-        self.trace.story(self.now, "converged", String::new);
+        self.trace.cluster_event(self.now, "converged", String::new);
         let Some(leader) = self.leader() else { return };
-        if let Some((watcher, what)) = self.wrong_in_catalog(leader) {
-            return self.violate(watcher, what);
+        if let Some((invariant, message)) = self.find_catalog_error(leader) {
+            return self.report_violation(invariant, message);
         }
-        for id in 0..self.nodes {
+        for id in 0..self.node_count {
             if let Some(process) = self.hosts[id].process() {
                 process.node.check_invariants();
                 process.membership.check_invariants();
@@ -202,27 +202,27 @@ impl Sim {
             .process()
             .map(|process| process.node.state().jobs.jobs().map(|job| job.id).collect())
             .unwrap_or_default();
-        self.watchers.auditing = names.len() + jobs.len() + 1;
+        self.checker.pending_audits = names.len() + jobs.len() + 1;
         for name in names {
-            let host = self.some_member().expect("every node is a member");
+            let host = self.random_member().expect("every node is a member");
             self.get(host, name.clone(), 1, move |sim, is_answered| {
                 if !is_answered {
-                    let what = format!("{name} cannot be read although all nodes are running");
-                    sim.violate("P3", what);
+                    let message = format!("{name} cannot be read although all nodes are running");
+                    sim.report_violation("P3", message);
                 }
-                sim.audited();
+                sim.finish_audit_step();
             });
         }
         jobs.into_iter().for_each(|job| self.audit_job(job));
-        self.audited();
+        self.finish_audit_step();
     }
 
-    fn audited(&mut self) {
-        self.watchers.auditing -= 1;
-        if self.watchers.auditing == 0 {
+    fn finish_audit_step(&mut self) {
+        self.checker.pending_audits -= 1;
+        if self.checker.pending_audits == 0 {
             self.check_histories();
-            let left = (Time(0) + END).since(self.now);
-            self.after(left, |sim| sim.finished = true);
+            let remaining = (Time(0) + RUN_DURATION_MIN).since(self.now);
+            self.after(remaining, |sim| sim.finished = true);
         }
     }
 
@@ -231,7 +231,7 @@ impl Sim {
         let files = self.clients.histories.iter();
         let named = files.map(|(name, history)| (name.to_string(), history));
         // Ephemeral jobs consume job ids too, but are not listed afterwards.
-        let jobs = (self.clients.attended == 0).then_some(&self.clients.submissions);
+        let jobs = (self.clients.ephemeral_jobs == 0).then_some(&self.clients.submissions);
         let all = named.chain(jobs.map(|jobs| ("the jobs".into(), jobs)));
         let verdicts: Vec<(String, Verdict)> =
             all.map(|(name, history)| (name, history.check())).collect();
@@ -239,9 +239,9 @@ impl Sim {
             match verdict {
                 Verdict::Linearizable => self.count("histories linearizable"),
                 Verdict::Undecided => self.count("histories undecided"),
-                Verdict::Broken => {
-                    let what = format!("the operations on {name} are not linearizable");
-                    return self.violate("P4", what);
+                Verdict::NotLinearizable => {
+                    let message = format!("the operations on {name} are not linearizable");
+                    return self.report_violation("P4", message);
                 }
             }
         }
@@ -249,18 +249,18 @@ impl Sim {
 
     /// Checks that the catalog lists every acknowledged put that was not deleted, and that
     /// unanswered puts account for all gaps between versions.
-    fn wrong_in_catalog(&self, leader: HostId) -> Option<Failure> {
+    fn find_catalog_error(&self, leader: HostId) -> Option<Failure> {
         let catalog = &self.hosts[leader].process()?.node.state().catalog;
-        let mut numbers: BTreeMap<&FileName, BTreeSet<Version>> = BTreeMap::new();
+        let mut versions: BTreeMap<&FileName, BTreeSet<Version>> = BTreeMap::new();
         for record in catalog.records().filter(|record| !record.deleted) {
-            numbers.entry(&record.blob.name).or_default().insert(record.version);
+            versions.entry(&record.blob.name).or_default().insert(record.version);
         }
         for (name, history) in self.clients.histories.iter() {
             let mut answered = BTreeSet::new();
             let mut unknown = 0;
             for put in &history.puts {
-                match put.end {
-                    PutEnd::Answered(_, version, blob) => {
+                match put.outcome {
+                    PutOutcome::Acknowledged(_, version, blob) => {
                         answered.insert(version);
                         let exists = catalog.record(&blob).is_some_and(|r| {
                             !r.deleted && r.version == version && r.blob.digest == put.digest
@@ -269,21 +269,21 @@ impl Sim {
                             return Some(("P3", format!("{name} version {} is lost", version.0)));
                         }
                     }
-                    PutEnd::Unknown => unknown += 1,
-                    PutEnd::Failed => {}
+                    PutOutcome::Unknown => unknown += 1,
+                    PutOutcome::Failed => {}
                 }
             }
-            let named = numbers.get(name).cloned().unwrap_or_default();
-            let all: BTreeSet<Version> = answered.union(&named).copied().collect();
+            let listed = versions.get(name).cloned().unwrap_or_default();
+            let all: BTreeSet<Version> = answered.union(&listed).copied().collect();
             let next = all.last().map_or(0, |last| last.0 + 1);
             let missing = next - all.len() as u64;
-            let unanswered = named.difference(&answered).count() as u64;
+            let unanswered = listed.difference(&answered).count() as u64;
             if missing + unanswered > unknown {
-                let what = format!(
-                    "{name} has versions {named:?}, but clients saw {answered:?} and only \
+                let message = format!(
+                    "{name} has versions {listed:?}, but clients saw {answered:?} and only \
                      {unknown} puts were unanswered"
                 );
-                return Some(("P4", what));
+                return Some(("P4", message));
             }
         }
         None
@@ -291,28 +291,28 @@ impl Sim {
 
     /// P7: reads and checks the result file of a job.
     fn audit_job(&mut self, job: JobId) {
-        let host = self.some_member().expect("every node is a member");
-        let request = ReadRequest::Locate { name: FileName::of_job(job), newest: 1 };
-        self.ask(host, request, move |sim, reply| {
+        let host = self.random_member().expect("every node is a member");
+        let request = ReadRequest::Locate { name: FileName::for_job_results(job), max_versions: 1 };
+        self.send_request(host, request, move |sim, reply| {
             let Some(Reply::Located(versions)) = reply else {
-                return sim.violate("P7", format!("{job}.csv is missing: {reply:?}"));
+                return sim.report_violation("P7", format!("{job}.csv is missing: {reply:?}"));
             };
             let (version, located) = &versions[0];
             let (_, found) = sim.read_blobs(host, std::slice::from_ref(located));
             let Some(bytes) = &found[0] else {
-                return sim.violate("P7", format!("{job}.csv cannot be read"));
+                return sim.report_violation("P7", format!("{job}.csv cannot be read"));
             };
             if *version != Version(0) {
-                return sim.violate("P7", format!("{job}.csv has version {}", version.0));
+                return sim.report_violation("P7", format!("{job}.csv has version {}", version.0));
             }
-            if let Some(what) = sim.wrong_in_result(job, &String::from_utf8_lossy(bytes)) {
-                return sim.violate("P7", what);
+            if let Some(message) = sim.find_result_error(job, &String::from_utf8_lossy(bytes)) {
+                return sim.report_violation("P7", message);
             }
-            sim.audited();
+            sim.finish_audit_step();
         });
     }
 
-    fn wrong_in_result(&self, job: JobId, text: &str) -> Option<String> {
+    fn find_result_error(&self, job: JobId, text: &str) -> Option<String> {
         let leader = self.leader()?;
         let record = self.hosts[leader].process()?.node.state().jobs.job(job)?;
         let Some(body) = text.strip_prefix(Row::CSV_HEADER) else {
@@ -320,33 +320,33 @@ impl Sim {
             return Some(format!("{job}.csv has the unexpected header {header:?}"));
         };
         let lines: Vec<&str> = body.lines().collect();
-        let (rows, total) = (record.counted, record.total);
+        let (rows, total) = (record.row_count, record.total);
         let found = lines.len() as u64;
         if found != rows || (found != total && !record.cancelled) {
             return Some(format!(
                 "{job}.csv has {found} rows, but the job has {rows} results for {total} inputs",
             ));
         }
-        let known = self.watchers.inputs.get(&(job, record.submitted));
+        let known = self.checker.inputs.get(&(job, record.submitted));
         let mut inputs = known.into_iter().flat_map(|list| list.iter());
         for line in lines {
             // Rows are in input order. A cancelled job has only a subset of them.
-            let begins = |input: &&Blob| line.starts_with(&format!("{},", input.name));
-            let Some(input) = inputs.by_ref().find(begins) else {
+            let matches_line = |input: &&Blob| line.starts_with(&format!("{},", input.name));
+            let Some(input) = inputs.by_ref().find(matches_line) else {
                 return Some(format!(
                     "row {line:?} of {job}.csv is out of order or matches no input"
                 ));
             };
-            let right = Row { file: input.name.clone(), outcome: classify(input.digest) };
-            if right.to_csv().trim_end() == line {
+            let expected = Row { file: input.name.clone(), outcome: expected_outcome(input.digest) };
+            if expected.to_csv().trim_end() == line {
                 continue;
             }
             // The scheduler gives up on an input after five nodes have failed while classifying it.
-            let runs = self.watchers.times_assigned(job, input);
+            let runs = self.checker.times_assigned(job, input);
             if runs >= 5 && line.contains("nodes failed while classifying") {
                 continue;
             }
-            return Some(format!("{job}.csv has the row {line:?}, expected {:?}", right.to_csv()));
+            return Some(format!("{job}.csv has the row {line:?}, expected {:?}", expected.to_csv()));
         }
         None
     }

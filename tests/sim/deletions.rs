@@ -8,11 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::sdfs::StoreMessage;
-use dlc_protocol::types::{BlobId, Index, Server, StorageId};
+use dlc_protocol::sdfs::SdfsMessage;
+use dlc_protocol::types::{BlobId, Index, ServerId, StorageId};
 use dlc_raft::Role;
 
-use crate::cluster::{Life, Sim};
+use crate::cluster::{BootId, Sim};
 use crate::network::HostId;
 
 #[derive(Default)]
@@ -22,19 +22,19 @@ pub struct Deletions {
     /// Replicas destroyed by faults.
     lost: BTreeSet<(BlobId, StorageId)>,
     /// Replicas that a process is about to delete.
-    going: BTreeSet<(BlobId, Life)>,
+    in_progress: BTreeSet<(BlobId, BootId)>,
 }
 
 impl Deletions {
-    pub fn ended(&mut self, life: Life, blobs: &[BlobId]) {
-        self.going.retain(|it| it.1 != life || !blobs.contains(&it.0));
+    pub fn on_removed(&mut self, boot: BootId, blobs: &[BlobId]) {
+        self.in_progress.retain(|it| it.1 != boot || !blobs.contains(&it.0));
     }
 }
 
 impl Sim {
     /// Records that a fault has destroyed these replicas.
-    pub fn watch_loss(&mut self, id: HostId, blobs: &[BlobId]) {
-        let Deletions { permits, lost, .. } = &mut self.watchers.deletions;
+    pub fn record_replica_loss(&mut self, id: HostId, blobs: &[BlobId]) {
+        let Deletions { permits, lost, .. } = &mut self.checker.deletions;
         for blob in blobs {
             lost.insert((*blob, self.hosts[id].disk.storage));
             let needed = permits.get_mut(blob).into_iter().flat_map(|it| it.values_mut());
@@ -42,45 +42,45 @@ impl Sim {
         }
     }
 
-    pub fn watch_release(&mut self, id: HostId, to: &Server, message: &PeerMessage) {
-        if let PeerMessage::Store(StoreMessage::Release { blobs, .. }) = message {
-            self.permit(id, to, blobs);
+    pub fn check_release(&mut self, id: HostId, to: &ServerId, message: &PeerMessage) {
+        if let PeerMessage::Sdfs(SdfsMessage::Release { blobs, .. }) = message {
+            self.permit_deletion(id, to, blobs);
         }
     }
 
     /// Records that the leader on `id` permits `to` to delete these replicas. The leader's entire
     /// log counts, including entries that it has not applied yet.
-    fn permit(&mut self, id: HostId, to: &Server, blobs: &[BlobId]) {
+    fn permit_deletion(&mut self, id: HostId, to: &ServerId, blobs: &[BlobId]) {
         let process = self.hosts[id].process().expect("node is running");
-        let (log, mut state) = (process.node.consensus(), process.node.state());
-        if self.watchers.has_two_logs
-            || log.role() != Role::Leader
+        let (raft, mut state) = (process.node.raft(), process.node.state());
+        if self.checker.is_split_brain
+            || raft.role() != Role::Leader
             || blobs.iter().all(|it| state.catalog.record(it).is_none())
         {
             return;
         }
-        let mut whole = state.clone();
-        let waiting =
-            (state.applied.0 + 1..=log.last_index().0).filter_map(|it| log.entry(Index(it)));
-        waiting.for_each(|entry| drop(whole.apply(entry).expect("the entry decodes")));
-        state = &whole;
-        let live = process.view.members.values().filter(|it| it.keeps_copies()).count();
+        let mut full_state = state.clone();
+        let unapplied =
+            (state.applied.0 + 1..=raft.last_index().0).filter_map(|it| raft.entry(Index(it)));
+        unapplied.for_each(|entry| drop(full_state.apply(entry).expect("the entry decodes")));
+        state = &full_state;
+        let live = process.view.members.values().filter(|it| it.retains_replicas()).count();
         for record in blobs.iter().filter_map(|blob| state.catalog.record(blob)) {
-            let (blob, deletions) = (&record.blob, &mut self.watchers.deletions);
+            let (blob, deletions) = (&record.blob, &mut self.checker.deletions);
             if record.replicas.contains(to) {
-                return self.violate(
+                return self.report_violation(
                     "P3",
                     format!("{} may delete {}, but the log lists its replica", to.node, blob.id),
                 );
             }
-            let is_gone = |holder: &&Server| {
+            let is_gone = |holder: &&ServerId| {
                 let mut disks = self.hosts.iter().map(|host| &host.disk);
                 deletions.lost.contains(&(blob.id, holder.storage))
                     && !disks
-                        .any(|it| it.storage == holder.storage && it.keeps(blob.id, blob.digest))
+                        .any(|it| it.storage == holder.storage && it.has_intact_replica(blob.id, blob.digest))
             };
             let needed = live
-                .min(blob.name.replicas())
+                .min(blob.name.replication_factor())
                 .saturating_sub(record.replicas.iter().filter(is_gone).count());
             let permits = deletions.permits.entry(blob.id).or_default();
             // If the cluster has shrunk, this permit may overtake an earlier one.
@@ -90,37 +90,37 @@ impl Sim {
     }
 
     /// Checks that enough replicas remain when node `id` starts deleting these.
-    pub fn watch_deletion(&mut self, id: HostId, blobs: &[BlobId]) {
-        let me = self.hosts[id].process().expect("node is running").server.clone();
+    pub fn check_deletion(&mut self, id: HostId, blobs: &[BlobId]) {
+        let me = self.hosts[id].process().expect("node is running").server_id.clone();
         // The leader permits its own deletions without sending a message.
-        self.permit(id, &me, blobs);
-        let life = self.life(id);
-        self.watchers.deletions.going.extend(blobs.iter().map(|blob| (*blob, life)));
+        self.permit_deletion(id, &me, blobs);
+        let boot = self.boot_id(id);
+        self.checker.deletions.in_progress.extend(blobs.iter().map(|blob| (*blob, boot)));
         let states = self.hosts.iter().filter_map(|host| Some(host.process()?.node.state()));
         let newest = states.max_by_key(|state| state.applied).expect("a node is running");
         let existing: Vec<_> =
             blobs.iter().filter_map(|it| Some(newest.catalog.record(it)?.blob.clone())).collect();
-        for blob in existing.into_iter().filter(|_| !self.watchers.has_two_logs).collect::<Vec<_>>()
+        for blob in existing.into_iter().filter(|_| !self.checker.is_split_brain).collect::<Vec<_>>()
         {
-            let keeps = |host: HostId| self.hosts[host].disk.keeps(blob.id, blob.digest);
-            let Deletions { permits, going, .. } = &self.watchers.deletions;
+            let has_replica = |host: HostId| self.hosts[host].disk.has_intact_replica(blob.id, blob.digest);
+            let Deletions { permits, in_progress, .. } = &self.checker.deletions;
             let Some(needed) = permits
                 .get(&blob.id)
                 .and_then(|it| it.get(&me.storage))
                 .copied()
-                .filter(|_| keeps(id))
+                .filter(|_| has_replica(id))
             else {
                 continue;
             };
-            let copies = (0..self.nodes)
-                .filter(|it| keeps(*it) && !going.contains(&(blob.id, self.life(*it))))
+            let remaining = (0..self.node_count)
+                .filter(|it| has_replica(*it) && !in_progress.contains(&(blob.id, self.boot_id(*it))))
                 .count();
             self.count("surplus replicas deleted");
-            if copies < needed {
-                return self.violate(
+            if remaining < needed {
+                return self.report_violation(
                     "P3",
                     format!(
-                        "node-{id} deleted {}, leaving {copies} replicas instead of {needed}",
+                        "node-{id} deleted {}, leaving {remaining} replicas instead of {needed}",
                         blob.id
                     ),
                 );

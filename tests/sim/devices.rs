@@ -1,6 +1,6 @@
 //! A node's slow operations: log writes, blob transfers, model loading and inference.
 //!
-//! This module models their latency and failures. `bad_disks` does the same for disks, and `disk`
+//! This module models their latency and failures. `count_exempt_disks` does the same for disks, and `disk`
 //! decides what survives a crash. The simulated models derive a label from the input's digest, so
 //! that `convergence` can verify every result row.
 
@@ -14,16 +14,16 @@ use dlc_protocol::client::Placement;
 use dlc_protocol::scheduler::{
     AssignedInput, Assignment, LoadFailure, ModelFiles, ModelKey, Outcome, TaskResult,
 };
-use dlc_protocol::sdfs::{Located, UploadedFile};
+use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, NodeId};
 use dlc_raft::LogWrite;
 use dlc_scheduler::jobs::Job;
-use dlc_transport::pull::{ATTEMPTS, by_source};
+use dlc_transport::pull::{ATTEMPTS_MAX, group_by_source};
 
 use crate::cluster::Sim;
 use crate::host::Channel;
 use crate::network::HostId;
-use crate::pushes::Heard;
+use crate::pushes::PushEvent;
 
 /// A reader abandons a source that makes no progress for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ pub struct Devices {
 }
 
 /// The correct prediction for an input.
-pub fn classify(digest: Digest) -> Outcome {
+pub fn expected_outcome(digest: Digest) -> Outcome {
     Outcome::Label {
         label: (digest.0[0] % 10).to_string(),
         confidence: 0.5 + f32::from(digest.0[1]) / 512.0,
@@ -48,7 +48,7 @@ pub fn classify(digest: Digest) -> Outcome {
 }
 
 /// A blob in transit: id, content and digest.
-pub type Parcel = (BlobId, Arc<[u8]>, Digest);
+pub type BlobPayload = (BlobId, Arc<[u8]>, Digest);
 
 impl Sim {
     /// Queues a write for the log thread, which writes and syncs sequentially. A full disk has no
@@ -58,23 +58,23 @@ impl Sim {
         {
             self.count("snapshots skipped");
         }
-        self.trace.note(self.now, id, "persist", || format!("{write:?}"));
+        self.trace.host_event(self.now, id, "persist", || format!("{write:?}"));
         if write.snapshot.is_some() {
             self.count("snapshots written");
         }
         let ticket = write.ticket;
         self.hosts[id].disk.write_log(write);
-        self.watchers.disk_writes(id, self.now);
-        let (delay, life, now) = (self.write_time(id), self.life(id), self.now);
+        self.checker.on_log_write_start(id, self.now);
+        let (delay, boot, now) = (self.write_latency(id), self.boot_id(id), self.now);
         let process = self.hosts[id].process_mut().expect("node is running");
-        process.log_free = process.log_free.max(now) + delay;
-        let until = process.log_free;
-        self.once_written(until, life, move |sim| {
+        process.log_idle_at = process.log_idle_at.max(now) + delay;
+        let until = process.log_idle_at;
+        self.complete_write_at(until, boot, move |sim| {
             let disk = &mut sim.hosts[id].disk;
-            disk.log_synced(ticket);
-            let goes_on = disk.writes_log();
-            sim.watchers.disk_wrote(id, sim.now, goes_on);
-            sim.hop_to_node(id, Channel::LogToNode, NodeEvent::Persisted(ticket));
+            disk.sync_log(ticket);
+            let has_more = disk.has_unsynced_log_writes();
+            sim.checker.on_log_write_end(id, sim.now, has_more);
+            sim.send_to_node_thread(id, Channel::LogToNode, NodeEvent::Persisted(ticket));
         });
     }
 
@@ -83,94 +83,94 @@ impl Sim {
     pub fn read_blobs(
         &mut self,
         id: HostId,
-        wants: &[Located],
+        requested: &[LocatedBlob],
     ) -> (Duration, Vec<Option<Arc<[u8]>>>) {
-        let me = self.hosts[id].process().map(|it| it.server.clone());
-        let mut spent = Duration::from_micros(50) * wants.len() as u32;
-        let mut found: Vec<_> = wants.iter().map(|want| self.read_copy(id, want)).collect();
-        for attempt in 0..ATTEMPTS {
-            let open = (0..wants.len()).filter(|number| found[*number].is_none());
-            for (addr, group) in by_source(wants, open, attempt, me.as_ref()) {
+        let me = self.hosts[id].process().map(|it| it.server_id.clone());
+        let mut elapsed = Duration::from_micros(50) * requested.len() as u32;
+        let mut found: Vec<_> = requested.iter().map(|located| self.read_replica(id, located)).collect();
+        for attempt in 0..ATTEMPTS_MAX {
+            let missing = (0..requested.len()).filter(|index| found[*index].is_none());
+            for (addr, group) in group_by_source(requested, missing, attempt, me.as_ref()) {
                 let Some(host) = self.host_at(addr) else {
                     continue;
                 };
-                let silence = self.hosts[host].silence(self.now + spent);
-                if !self.network.connects(id, host) || silence >= PROGRESS_TIMEOUT {
-                    spent += PROGRESS_TIMEOUT;
+                let remaining_pause = self.hosts[host].remaining_pause(self.now + elapsed);
+                if !self.network.can_connect(id, host) || remaining_pause >= PROGRESS_TIMEOUT {
+                    elapsed += PROGRESS_TIMEOUT;
                     continue;
                 }
-                spent += silence;
-                spent += self.network.segment_delay() + self.network.segment_delay();
+                elapsed += remaining_pause;
+                elapsed += self.network.segment_delay() + self.network.segment_delay();
                 if !self.hosts[host].is_running() {
                     continue;
                 }
-                for number in group {
-                    found[number] = self.read_copy(host, &wants[number]);
-                    let length = found[number].as_ref().map_or(0, |bytes| bytes.len());
-                    spent += self.network.transfer(length as u64)
-                        + self.network.slow_time(id, host, length as u64);
+                for index in group {
+                    found[index] = self.read_replica(host, &requested[index]);
+                    let length = found[index].as_ref().map_or(0, |bytes| bytes.len());
+                    elapsed += self.network.transfer_time(length as u64)
+                        + self.network.slow_link_delay(id, host, length as u64);
                 }
             }
         }
-        (spent, found)
+        (elapsed, found)
     }
 
     /// Reads the replica on `host`, and removes it if it is corrupt.
-    fn read_copy(&mut self, host: HostId, want: &Located) -> Option<Arc<[u8]>> {
-        let held = self.hosts[host].disk.blob(want.blob.id)?;
-        if held.decayed {
-            self.remove_corrupt_copy(host, want.blob.id);
+    fn read_replica(&mut self, host: HostId, located: &LocatedBlob) -> Option<Arc<[u8]>> {
+        let replica = self.hosts[host].disk.blob(located.blob.id)?;
+        if replica.corrupt {
+            self.remove_corrupt_replica(host, located.blob.id);
             return None;
         }
-        (held.digest == want.blob.digest).then(|| held.bytes.clone())
+        (replica.digest == located.blob.digest).then(|| replica.bytes.clone())
     }
 
     /// Models a fetch thread: replicates blobs from other nodes, with a single sync at the end.
-    pub fn fetch(&mut self, id: HostId, blobs: Vec<Located>) {
-        self.trace.note(self.now, id, "fetch", || format!("{blobs:?}"));
-        let life = self.life(id);
+    pub fn fetch(&mut self, id: HostId, blobs: Vec<LocatedBlob>) {
+        self.trace.host_event(self.now, id, "fetch", || format!("{blobs:?}"));
+        let boot = self.boot_id(id);
         let process = self.hosts[id].process_mut().expect("node is running");
-        if process.fetching >= FETCHES_MAX {
+        if process.active_fetches >= FETCHES_MAX {
             let failed = blobs.iter().map(|located| (located.blob.id, false)).collect();
-            let delay = self.hop_delay();
-            return self.after_in(delay, life, move |sim| {
+            let delay = self.channel_delay();
+            return self.after_in_process(delay, boot, move |sim| {
                 sim.handle_node(id, NodeEvent::Fetched(failed));
             });
         }
-        process.fetching += 1;
-        let (spent, found) = self.read_blobs(id, &blobs);
-        let mut parcels: Vec<Parcel> = Vec::new();
+        process.active_fetches += 1;
+        let (elapsed, found) = self.read_blobs(id, &blobs);
+        let mut payloads: Vec<BlobPayload> = Vec::new();
         let mut results = Vec::new();
-        for (want, bytes) in blobs.iter().zip(found) {
-            let is_here = self.hosts[id].disk.keeps(want.blob.id, want.blob.digest);
-            let is_refused = bytes.is_some() && !is_here && self.write_fails(id);
-            let holders = want.sources.iter().filter_map(|it| self.host_at(it.addr));
-            let connects = holders.map(|holder| self.network.connects(id, holder)).max();
-            if is_refused || connects == Some(false) {
-                self.watchers.refused(id, &[want.blob.id]);
+        for (located, bytes) in blobs.iter().zip(found) {
+            let is_present = self.hosts[id].disk.has_intact_replica(located.blob.id, located.blob.digest);
+            let is_refused = bytes.is_some() && !is_present && self.write_fails(id);
+            let holders = located.sources.iter().filter_map(|it| self.host_at(it.addr));
+            let can_connect = holders.map(|holder| self.network.can_connect(id, holder)).max();
+            if is_refused || can_connect == Some(false) {
+                self.checker.on_blobs_rejected(id, &[located.blob.id]);
             }
-            let bytes = bytes.filter(|_| !is_here && !is_refused);
-            results.push((want.blob.id, is_here || bytes.is_some()));
+            let bytes = bytes.filter(|_| !is_present && !is_refused);
+            results.push((located.blob.id, is_present || bytes.is_some()));
             if let Some(bytes) = bytes {
-                parcels.push((want.blob.id, bytes, want.blob.digest));
+                payloads.push((located.blob.id, bytes, located.blob.digest));
             }
         }
-        let synced: Vec<BlobId> = parcels.iter().map(|parcel| parcel.0).collect();
-        let bytes: u64 = parcels.iter().map(|parcel| parcel.1.len() as u64).sum();
-        let steps = if bytes > 0 { spent.div_duration_f64(PROGRESS_PERIOD) as u32 } else { 0 };
+        let synced: Vec<BlobId> = payloads.iter().map(|payload| payload.0).collect();
+        let bytes: u64 = payloads.iter().map(|payload| payload.1.len() as u64).sum();
+        let steps = if bytes > 0 { elapsed.div_duration_f64(PROGRESS_PERIOD) as u32 } else { 0 };
         for step in 1..=steps {
-            let event = NodeEvent::Fetching(bytes / u64::from(steps));
-            self.after_in(PROGRESS_PERIOD * step, life, move |sim| sim.handle_node(id, event));
+            let event = NodeEvent::FetchProgress(bytes / u64::from(steps));
+            self.after_in_process(PROGRESS_PERIOD * step, boot, move |sim| sim.handle_node(id, event));
         }
-        self.after_in(spent, life, move |sim| {
-            for (blob, bytes, digest) in parcels {
+        self.after_in_process(elapsed, boot, move |sim| {
+            for (blob, bytes, digest) in payloads {
                 sim.hosts[id].disk.write_blob(blob, bytes, digest);
             }
-            sim.write(life, move |sim| {
-                synced.into_iter().for_each(|blob| sim.hosts[id].disk.blob_synced(blob));
-                let hop = sim.hop_delay();
-                sim.after_in(hop, life, move |sim| {
-                    sim.hosts[id].process_mut().expect("node is running").fetching -= 1;
+            sim.start_write(boot, move |sim| {
+                synced.into_iter().for_each(|blob| sim.hosts[id].disk.sync_blob(blob));
+                let delay = sim.channel_delay();
+                sim.after_in_process(delay, boot, move |sim| {
+                    sim.hosts[id].process_mut().expect("node is running").active_fetches -= 1;
                     sim.handle_node(id, NodeEvent::Fetched(results));
                 });
             });
@@ -179,67 +179,67 @@ impl Sim {
 
     /// Models the `results` thread: pushes a job's result file to its replicas.
     pub fn push_result(&mut self, id: HostId, job: &Job, placement: Placement) {
-        let (content, name, life) = (job.csv(), FileName::of_job(job.id), self.life(id));
-        self.trace.note(self.now, id, "push", || format!("{name} {placement:?}"));
+        let (content, name, boot) = (job.to_csv(), FileName::for_job_results(job.id), self.boot_id(id));
+        self.trace.host_event(self.now, id, "push", || format!("{name} {placement:?}"));
         let (bytes, digest) = (content.len() as u64, Digest::of(&content));
         let blob = Blob { id: placement.blob, name, bytes, digest };
-        let parcels = vec![(blob.id, content.into(), digest)];
-        let Placement { targets, copies, .. } = placement;
+        let payloads = vec![(blob.id, content.into(), digest)];
+        let Placement { targets, replicas: replica_count, .. } = placement;
         let addresses: Vec<_> = targets.iter().map(|target| target.addr).collect();
-        let listener = move |sim: &mut Sim, heard: Heard| {
-            if let Heard::End(answers) = heard {
-                let replicas = answers.iter().filter(|it| it.1).map(|it| targets[it.0].server());
+        let listener = move |sim: &mut Sim, event: PushEvent| {
+            if let PushEvent::Finished(acks) = event {
+                let replicas = acks.iter().filter(|it| it.1).map(|it| targets[it.0].server_id());
                 let file = UploadedFile { blob: blob.clone(), replicas: replicas.collect() };
-                let hop = sim.hop_delay();
-                sim.after_in(hop, life, move |sim| sim.handle_node(id, NodeEvent::Pushed(file)));
+                let delay = sim.channel_delay();
+                sim.after_in_process(delay, boot, move |sim| sim.handle_node(id, NodeEvent::Pushed(file)));
             }
         };
-        self.send_blobs(id, Some(life), (&addresses, copies.into()), parcels, Rc::new(listener));
+        self.send_blobs(id, Some(boot), (&addresses, replica_count.into()), payloads, Rc::new(listener));
     }
 
     /// Models the infer thread: reads a task's inputs and classifies them.
     pub fn run_task(&mut self, id: HostId, assignment: Assignment) {
-        self.trace.note(self.now, id, "run", || format!("{assignment:?}"));
+        self.trace.host_event(self.now, id, "run", || format!("{assignment:?}"));
         let process = self.hosts[id].process_mut().expect("node is running");
-        if let Some(running) = process.running {
-            let what =
+        if let Some(running) = process.running_task {
+            let message =
                 format!("node-{id} was assigned {:?} while running {running:?}", assignment.id);
-            return self.violate("P8", what);
+            return self.report_violation("P8", message);
         }
-        process.running = Some(assignment.id);
-        let is_loaded = process.networks.contains(&assignment.model);
-        self.watch_run(id, &assignment);
+        process.running_task = Some(assignment.id);
+        let is_loaded = process.loaded_models.contains(&assignment.model);
+        self.check_task(id, &assignment);
         self.count("tasks");
-        let source = |place: &u16| assignment.holders[usize::from(*place)].clone();
-        let want = |input: &AssignedInput| Located {
+        let source = |index: &u16| assignment.holders[usize::from(*index)].clone();
+        let locate = |input: &AssignedInput| LocatedBlob {
             blob: input.blob.clone(),
             sources: input.sources.iter().map(source).collect(),
         };
-        let wants: Vec<Located> = assignment.inputs.iter().map(want).collect();
-        let (mut spent, found) = self.read_blobs(id, &wants);
+        let requested: Vec<LocatedBlob> = assignment.inputs.iter().map(locate).collect();
+        let (mut elapsed, found) = self.read_blobs(id, &requested);
         let mut rows = Vec::new();
         for (input, bytes) in assignment.inputs.iter().zip(found) {
             let outcome = match bytes {
-                Some(_) if !is_loaded => Outcome::Unread("the model is not loaded".into()),
-                Some(bytes) => classify(Digest::of(&bytes)),
+                Some(_) if !is_loaded => Outcome::Unavailable("the model is not loaded".into()),
+                Some(bytes) => expected_outcome(Digest::of(&bytes)),
                 None => {
                     let node = self.hosts[id].name.clone();
                     self.devices.failed_inputs.entry(input.blob.id).or_default().insert(node);
-                    Outcome::Unread("no replica could be read".into())
+                    Outcome::Unavailable("no replica could be read".into())
                 }
             };
             rows.push((input.index, outcome));
-            let service = self.plan.service * self.hosts[id].slowness as u32 / 100;
-            spent += self.streams.devices.span(service, service * 2);
+            let service_time = self.plan.service_time * self.hosts[id].latency_percent as u32 / 100;
+            elapsed += self.streams.devices.duration_between(service_time, service_time * 2);
         }
-        let (life, task) = (self.life(id), assignment.id);
+        let (boot, task) = (self.boot_id(id), assignment.id);
         // Occasionally the model's sandbox process exits.
-        let ended = (self.streams.devices.below(50) == 0).then(|| assignment.model.clone());
-        self.after_in(spent, life, move |sim| {
+        let exited_model = (self.streams.devices.below(50) == 0).then(|| assignment.model.clone());
+        self.after_in_process(elapsed, boot, move |sim| {
             let process = sim.hosts[id].process_mut().expect("node is running");
-            process.running = None;
-            if let Some(ended) = ended.filter(|it| process.networks.remove(it)) {
-                sim.handle_node(id, NodeEvent::Unloaded(vec![ended]));
+            process.running_task = None;
+            if let Some(exited_model) = exited_model.filter(|it| process.loaded_models.remove(it)) {
+                sim.handle_node(id, NodeEvent::ModelsEvicted(vec![exited_model]));
             }
             let waited = Duration::ZERO;
             sim.handle_node(id, NodeEvent::TaskDone(TaskResult { id: task, rows, waited }));
@@ -249,30 +249,30 @@ impl Sim {
     /// Reads and loads a published model. Half of the time memory is low, and all models outside
     /// `needed` are evicted.
     pub fn load_model(&mut self, id: HostId, files: ModelFiles, needed: BTreeSet<ModelKey>) {
-        self.trace.note(self.now, id, "load", || format!("{files:?}"));
-        let loading =
-            self.streams.devices.span(Duration::from_millis(5), Duration::from_millis(300));
-        let wants = [files.manifest.clone(), files.weights.clone()];
-        let (reading, found) = self.read_blobs(id, &wants);
+        self.trace.host_event(self.now, id, "load", || format!("{files:?}"));
+        let load_time =
+            self.streams.devices.duration_between(Duration::from_millis(5), Duration::from_millis(300));
+        let requested = [files.manifest.clone(), files.weights.clone()];
+        let (read_time, found) = self.read_blobs(id, &requested);
         let is_read = found.iter().all(Option::is_some);
         let result = if is_read {
             Ok(())
         } else {
-            Err(LoadFailure::Unread("no replica could be read".to_string()))
+            Err(LoadFailure::Unavailable("no replica could be read".to_string()))
         };
-        let is_short = self.streams.devices.below(2) == 0;
-        let life = self.life(id);
-        let networks = &mut self.hosts[id].process_mut().expect("node is running").networks;
-        let makes_room = |network: &ModelKey| is_short && !needed.contains(network);
-        let unloaded = networks.extract_if(.., makes_room).collect();
-        self.handle_node(id, NodeEvent::Unloaded(unloaded));
-        self.after_in(loading + reading, life, move |sim| {
-            let network = files.key();
+        let is_low_on_memory = self.streams.devices.below(2) == 0;
+        let boot = self.boot_id(id);
+        let loaded_models = &mut self.hosts[id].process_mut().expect("node is running").loaded_models;
+        let should_evict = |model: &ModelKey| is_low_on_memory && !needed.contains(model);
+        let unloaded = loaded_models.extract_if(.., should_evict).collect();
+        self.handle_node(id, NodeEvent::ModelsEvicted(unloaded));
+        self.after_in_process(load_time + read_time, boot, move |sim| {
+            let model = files.key();
             let process = sim.hosts[id].process_mut().expect("node is running");
             if is_read {
-                process.networks.insert(network.clone());
+                process.loaded_models.insert(model.clone());
             }
-            sim.handle_node(id, NodeEvent::ModelLoaded { network, result });
+            sim.handle_node(id, NodeEvent::ModelLoaded { model, result });
         });
     }
 }

@@ -5,7 +5,7 @@
 //! - **Blobs.** An unsynced blob is either lost or complete, because it is renamed into place after
 //!   being written.
 //!
-//! `bad_disks` models write latency.
+//! `count_exempt_disks` models write latency.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -13,24 +13,24 @@ use std::sync::Arc;
 
 use dlc_protocol::raft::{Entry, Payload};
 use dlc_protocol::types::{
-    BlobId, ClusterId, Digest, Incarnation, Index, Rng, Server, StorageId, Term,
+    BlobId, ClusterId, Digest, Incarnation, Index, Rng, ServerId, StorageId, Term,
 };
-use dlc_raft::{LogWrite, Recovered};
+use dlc_raft::{LogWrite, PersistentState};
 
 /// A replica of a blob on this disk.
 #[derive(Clone, Debug)]
-pub struct Held {
+pub struct Replica {
     pub bytes: Arc<[u8]>,
     pub digest: Digest,
     /// Survives a crash.
     pub synced: bool,
     /// Only detected on read: `bytes` and `digest` keep their original values.
-    pub decayed: bool,
+    pub corrupt: bool,
 }
 
 /// The contents of `identity.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Identity {
+pub struct StoredIdentity {
     /// The highest incarnation used so far.
     pub incarnation: Incarnation,
     pub cluster: Option<ClusterId>,
@@ -42,20 +42,20 @@ pub struct Identity {
 pub struct Disk {
     /// Regenerated when the disk is wiped.
     pub storage: StorageId,
-    pub identity: Identity,
+    pub identity: StoredIdentity,
     /// The synced log.
-    log: Recovered,
+    log: PersistentState,
     unsynced: VecDeque<LogWrite>,
-    blobs: BTreeMap<BlobId, Held>,
+    blobs: BTreeMap<BlobId, Replica>,
 }
 
 impl Disk {
     /// An empty disk.
-    pub fn new(random: &mut Rng) -> Disk {
+    pub fn new(rng: &mut Rng) -> Disk {
         Disk {
-            storage: StorageId(random.next_u128()),
-            identity: Identity::default(),
-            log: Recovered::default(),
+            storage: StorageId(rng.next_u128()),
+            identity: StoredIdentity::default(),
+            log: PersistentState::default(),
             unsynced: VecDeque::new(),
             blobs: BTreeMap::new(),
         }
@@ -66,12 +66,12 @@ impl Disk {
         self.unsynced.push_back(write);
     }
 
-    pub fn writes_log(&self) -> bool {
+    pub fn has_unsynced_log_writes(&self) -> bool {
         !self.unsynced.is_empty()
     }
 
     /// Makes the log writes up to `ticket` durable.
-    pub fn log_synced(&mut self, ticket: u64) {
+    pub fn sync_log(&mut self, ticket: u64) {
         let is_synced = |write: &mut LogWrite| write.ticket <= ticket;
         while let Some(write) = self.unsynced.pop_front_if(is_synced) {
             self.log.apply(write).expect("log writes are contiguous");
@@ -79,9 +79,9 @@ impl Disk {
     }
 
     /// Returns the log that a restarting node recovers. A node without a cluster discards its log.
-    pub fn recovered(&mut self) -> Recovered {
+    pub fn recover_log(&mut self) -> PersistentState {
         if self.identity.cluster.is_none() {
-            self.log = Recovered::default();
+            self.log = PersistentState::default();
         }
         self.log.clone()
     }
@@ -92,7 +92,7 @@ impl Disk {
     }
 
     /// The latest voter configuration in the synced log, if any.
-    pub fn voters(&self) -> Option<&[Server]> {
+    pub fn voters(&self) -> Option<&[ServerId]> {
         let newest = self.log.entries.iter().rev().find_map(|entry| match &entry.payload {
             Payload::Voters(voters) => Some(voters),
             _ => None,
@@ -101,39 +101,39 @@ impl Disk {
         newest.or_else(in_snapshot).map(Vec::as_slice)
     }
 
-    pub fn last_safe(&self) -> Index {
+    pub fn last_synced_index(&self) -> Index {
         self.log.last_index()
     }
 
     /// Whether an entry is synced, either in the log or as part of the snapshot.
     pub fn has_entry(&self, index: Index, term: Term) -> bool {
-        let is_it = |entry: &Entry| entry.index == index && entry.term == term;
-        index <= self.log.snapshot_index() || self.log.entries.iter().any(is_it)
+        let is_match = |entry: &Entry| entry.index == index && entry.term == term;
+        index <= self.log.snapshot_index() || self.log.entries.iter().any(is_match)
     }
 
     /// Writes a blob unless it is already stored. It is durable after [`Disk::sync_blob`].
     pub fn write_blob(&mut self, blob: BlobId, bytes: Arc<[u8]>, digest: Digest) {
-        if self.keeps(blob, digest) {
+        if self.has_intact_replica(blob, digest) {
             return;
         }
-        let held = Held { bytes, digest, synced: false, decayed: false };
-        self.blobs.insert(blob, held);
+        let replica = Replica { bytes, digest, synced: false, corrupt: false };
+        self.blobs.insert(blob, replica);
     }
 
-    pub fn decay(&mut self, blob: BlobId) {
-        if let Some(held) = self.blobs.get_mut(&blob) {
-            held.decayed = true;
+    pub fn corrupt(&mut self, blob: BlobId) {
+        if let Some(replica) = self.blobs.get_mut(&blob) {
+            replica.corrupt = true;
         }
     }
 
-    pub fn decayed(&self) -> Vec<BlobId> {
-        let decayed = self.blobs.iter().filter(|(_, held)| held.decayed);
-        decayed.map(|(blob, _)| *blob).collect()
+    pub fn corrupt_blobs(&self) -> Vec<BlobId> {
+        let corrupt = self.blobs.iter().filter(|(_, replica)| replica.corrupt);
+        corrupt.map(|(blob, _)| *blob).collect()
     }
 
-    pub fn blob_synced(&mut self, blob: BlobId) {
-        if let Some(held) = self.blobs.get_mut(&blob) {
-            held.synced = true;
+    pub fn sync_blob(&mut self, blob: BlobId) {
+        if let Some(replica) = self.blobs.get_mut(&blob) {
+            replica.synced = true;
         }
     }
 
@@ -141,35 +141,35 @@ impl Disk {
         self.blobs.remove(&blob);
     }
 
-    pub fn blob(&self, blob: BlobId) -> Option<&Held> {
+    pub fn blob(&self, blob: BlobId) -> Option<&Replica> {
         self.blobs.get(&blob)
     }
 
     /// Whether this disk has a synced, intact replica.
-    pub fn keeps(&self, blob: BlobId, digest: Digest) -> bool {
+    pub fn has_intact_replica(&self, blob: BlobId, digest: Digest) -> bool {
         self.blobs
             .get(&blob)
-            .is_some_and(|held| held.synced && !held.decayed && held.digest == digest)
+            .is_some_and(|replica| replica.synced && !replica.corrupt && replica.digest == digest)
     }
 
-    pub fn held(&self) -> Vec<BlobId> {
+    pub fn blob_ids(&self) -> Vec<BlobId> {
         self.blobs.keys().copied().collect()
     }
 
     /// Discards a random part of the unsynced data.
-    pub fn crash(&mut self, random: &mut Rng) {
-        let survivors = random.below(self.unsynced.len() as u64 + 1) as usize;
+    pub fn crash(&mut self, rng: &mut Rng) {
+        let survivors = rng.below(self.unsynced.len() as u64 + 1) as usize;
         for write in self.unsynced.drain(..).take(survivors) {
             self.log.apply(write).expect("log writes are contiguous");
         }
-        self.blobs.retain(|_, held| held.synced || random.chance(30));
-        for held in self.blobs.values_mut() {
-            held.synced = true;
+        self.blobs.retain(|_, replica| replica.synced || rng.chance(30));
+        for replica in self.blobs.values_mut() {
+            replica.synced = true;
         }
     }
 
     /// Replaces the disk with an empty one.
-    pub fn wipe(&mut self, random: &mut Rng) {
-        *self = Disk::new(random);
+    pub fn wipe(&mut self, rng: &mut Rng) {
+        *self = Disk::new(rng);
     }
 }

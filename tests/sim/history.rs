@@ -24,7 +24,7 @@ pub struct PutId {
 #[derive(Clone, Copy, Debug)]
 pub struct ReadId {
     file: usize,
-    began: Time,
+    started: Time,
     operation: usize,
 }
 
@@ -36,25 +36,25 @@ pub struct DeleteId {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PutEnd {
+pub enum PutOutcome {
     /// Pending or indeterminate: the put may still take effect.
     Unknown,
     /// The put did not take effect and never will.
     Failed,
-    Answered(Time, Version, BlobId),
+    Acknowledged(Time, Version, BlobId),
 }
 
 #[derive(Debug)]
 pub struct Put {
-    pub began: Time,
+    pub started: Time,
     pub digest: Digest,
-    pub end: PutEnd,
+    pub outcome: PutOutcome,
 }
 
 #[derive(Debug)]
 struct Delete {
-    began: Time,
-    answered: Option<Time>,
+    started: Time,
+    answered_at: Option<Time>,
     /// The file did not exist, so nothing was deleted.
     found_nothing: bool,
 }
@@ -69,7 +69,7 @@ pub struct History {
     /// Likewise for versions whose content was not read.
     listed: BTreeMap<Version, Time>,
     /// The smallest `keep-versions` limit that any client has requested. `None` keeps all.
-    kept: Option<u64>,
+    retention: Option<u64>,
     /// All operations in invocation order. `None` for those without an effect: unanswered reads and
     /// failed puts.
     operations: Vec<Option<Operation>>,
@@ -77,7 +77,7 @@ pub struct History {
 
 #[derive(Debug, Default)]
 pub struct Histories {
-    kept: Option<u64>,
+    retention: Option<u64>,
     names: BTreeMap<FileName, usize>,
     files: Vec<(FileName, History)>,
 }
@@ -86,15 +86,15 @@ impl History {
     /// Records an invocation. `response` is its effect in case it is never answered.
     pub fn begin(&mut self, now: Time, response: Option<Response>) -> usize {
         self.operations.push(response.map(|response| Operation {
-            began: now,
+            started: now,
             ended: None,
             response,
         }));
         self.operations.len() - 1
     }
 
-    pub fn end(&mut self, operation: usize, began: Time, now: Time, response: Response) {
-        self.operations[operation] = Some(Operation { began, ended: Some(now), response });
+    pub fn end(&mut self, operation: usize, started: Time, now: Time, response: Response) {
+        self.operations[operation] = Some(Operation { started, ended: Some(now), response });
     }
 
     /// Discards an operation that had no effect and never will.
@@ -119,12 +119,12 @@ impl History {
     /// The newest version that was certainly deleted before `at`.
     fn newest_deleted(&self, at: Time) -> Option<Version> {
         let ended =
-            self.deletes.iter().filter(|delete| delete.answered.is_some_and(|end| end < at));
-        ended.filter_map(|delete| self.newest_known(delete.began)).max()
+            self.deletes.iter().filter(|delete| delete.answered_at.is_some_and(|end| end < at));
+        ended.filter_map(|delete| self.newest_known(delete.started)).max()
     }
 
-    fn check_not_deleted(&self, began: Time, version: Version) -> Result<(), String> {
-        match self.newest_deleted(began) {
+    fn check_not_deleted(&self, started: Time, version: Version) -> Result<(), String> {
+        match self.newest_deleted(started) {
             Some(deleted) if version <= deleted => {
                 Err(format!("version {}, which was deleted", version.0))
             }
@@ -133,20 +133,20 @@ impl History {
     }
 
     /// Checks the version that a read starting at `started` returned as the newest.
-    fn check_newest(&self, began: Time, version: Version) -> Result<(), String> {
-        match self.newest_known(began) {
+    fn check_newest(&self, started: Time, version: Version) -> Result<(), String> {
+        match self.newest_known(started) {
             Some(known) if version < known => {
                 let (version, known) = (version.0, known.0);
                 Err(format!("version {version}, but version {known} was known before"))
             }
-            _ => self.check_not_deleted(began, version),
+            _ => self.check_not_deleted(started, version),
         }
     }
 
     /// Whether a delete can explain that a read between `started` and `now` found no file.
-    fn may_be_deleted(&self, began: Time, now: Time) -> bool {
-        let answered = self.puts.iter().filter_map(|put| match put.end {
-            PutEnd::Answered(at, ..) if at < began => Some(put.began),
+    fn may_be_deleted(&self, started: Time, now: Time) -> bool {
+        let answered = self.puts.iter().filter_map(|put| match put.outcome {
+            PutOutcome::Acknowledged(at, ..) if at < started => Some(put.started),
             _ => None,
         });
         let Some(newest) = answered.max() else {
@@ -154,8 +154,8 @@ impl History {
         };
         self.deletes.iter().any(|delete| {
             !delete.found_nothing
-                && delete.began <= now
-                && delete.answered.is_none_or(|end| end >= newest)
+                && delete.started <= now
+                && delete.answered_at.is_none_or(|end| end >= newest)
         })
     }
 
@@ -171,7 +171,7 @@ impl History {
             Some(_) => {}
             None => drop(self.seen.insert(version, (at, digest))),
         }
-        if self.puts.iter().all(|put| put.digest != digest || put.began > at) {
+        if self.puts.iter().all(|put| put.digest != digest || put.started > at) {
             let version = version.0;
             return Err(format!("version {version} with digest {digest}, which no client has put"));
         }
@@ -181,29 +181,29 @@ impl History {
     /// Whether the version written by `put` must exist: the put was acknowledged, and neither a
     /// delete nor `keep-versions` can have removed it.
     pub fn must_exist(&self, put: &Put) -> bool {
-        let PutEnd::Answered(_, version, _) = put.end else {
+        let PutOutcome::Acknowledged(_, version, _) = put.outcome else {
             return false;
         };
-        let newer = self.puts.iter().filter(|other| match other.end {
-            PutEnd::Unknown => true,
-            PutEnd::Failed => false,
-            PutEnd::Answered(_, other, _) => other > version,
+        let newer = self.puts.iter().filter(|other| match other.outcome {
+            PutOutcome::Unknown => true,
+            PutOutcome::Failed => false,
+            PutOutcome::Acknowledged(_, other, _) => other > version,
         });
-        if self.kept.is_some_and(|kept| newer.count() as u64 >= kept) {
+        if self.retention.is_some_and(|retention| newer.count() as u64 >= retention) {
             return false;
         }
         self.deletes.iter().all(|delete| {
-            delete.found_nothing || delete.answered.is_some_and(|end| end < put.began)
+            delete.found_nothing || delete.answered_at.is_some_and(|end| end < put.started)
         })
     }
 }
 
 impl Histories {
-    fn file(&mut self, name: &FileName) -> usize {
+    fn file_index(&mut self, name: &FileName) -> usize {
         if let Some(file) = self.names.get(name) {
             return *file;
         }
-        let history = History { kept: self.kept, ..History::default() };
+        let history = History { retention: self.retention, ..History::default() };
         self.files.push((name.clone(), history));
         self.names.insert(name.clone(), self.files.len() - 1);
         self.files.len() - 1
@@ -214,10 +214,10 @@ impl Histories {
     }
 
     /// Records a request to keep only the `newest` versions of each file.
-    pub fn begin_keep(&mut self, newest: u64) {
-        let kept = Some(self.kept.map_or(newest, |kept| kept.min(newest)));
-        self.kept = kept;
-        self.files.iter_mut().for_each(|(_, history)| history.kept = kept);
+    pub fn limit_retention(&mut self, newest: u64) {
+        let retention = Some(self.retention.map_or(newest, |retention| retention.min(newest)));
+        self.retention = retention;
+        self.files.iter_mut().for_each(|(_, history)| history.retention = retention);
     }
 
     /// The name under which this content was put, or `None` unless exactly one put matches.
@@ -235,15 +235,15 @@ impl Histories {
     pub fn adopt(&mut self, digest: Digest) {
         for (_, history) in &mut self.files {
             let put = history.puts.iter().find(|put| put.digest == digest);
-            if let Some(began) = put.map(|put| put.began) {
-                history.begin(began, Some(Response::Put(digest, None)));
-                history.puts.push(Put { began, digest, end: PutEnd::Unknown });
+            if let Some(started) = put.map(|put| put.started) {
+                history.begin(started, Some(Response::Put(digest, None)));
+                history.puts.push(Put { started, digest, outcome: PutOutcome::Unknown });
             }
         }
     }
 
-    pub fn began(&self, id: PutId) -> Time {
-        self.files[id.file].1.puts[id.put].began
+    pub fn started_at(&self, id: PutId) -> Time {
+        self.files[id.file].1.puts[id.put].started
     }
 
     /// See [`History::must_exist`].
@@ -253,17 +253,17 @@ impl Histories {
     }
 
     pub fn begin_put(&mut self, now: Time, name: &FileName, digest: Digest) -> PutId {
-        let file = self.file(name);
+        let file = self.file_index(name);
         let history = &mut self.files[file].1;
         let operation = history.begin(now, Some(Response::Put(digest, None)));
-        history.puts.push(Put { began: now, digest, end: PutEnd::Unknown });
+        history.puts.push(Put { started: now, digest, outcome: PutOutcome::Unknown });
         PutId { file, put: history.puts.len() - 1, operation }
     }
 
     /// Records a definite failure. A put that may still take effect stays unanswered instead.
     pub fn fail_put(&mut self, id: PutId) {
         let history = &mut self.files[id.file].1;
-        history.puts[id.put].end = PutEnd::Failed;
+        history.puts[id.put].outcome = PutOutcome::Failed;
         history.cancel(id.operation);
     }
 
@@ -276,27 +276,27 @@ impl Histories {
     ) -> Result<(), String> {
         let (name, history) = &mut self.files[id.file];
         let put = &mut history.puts[id.put];
-        let (began, digest) = (put.began, put.digest);
-        put.end = PutEnd::Answered(now, version, blob);
-        history.end(id.operation, began, now, Response::Put(digest, Some(version)));
-        let has_version = |put: &&Put| matches!(put.end, PutEnd::Answered(_, v, _) if v == version);
+        let (started, digest) = (put.started, put.digest);
+        put.outcome = PutOutcome::Acknowledged(now, version, blob);
+        history.end(id.operation, started, now, Response::Put(digest, Some(version)));
+        let has_version = |put: &&Put| matches!(put.outcome, PutOutcome::Acknowledged(_, v, _) if v == version);
         let number = version.0;
         let result = if history.puts.iter().filter(has_version).count() > 1 {
             Err(format!("version {number}, which another put also returned"))
         } else {
-            match history.newest_known(began) {
+            match history.newest_known(started) {
                 Some(known) if version <= known => {
                     Err(format!("version {number}, but version {} was known before", known.0))
                 }
                 _ => history.add_version(now, version, digest),
             }
         };
-        result.map_err(|why| format!("{name}: a put returned {why}"))
+        result.map_err(|reason| format!("{name}: a put returned {reason}"))
     }
 
     pub fn begin_read(&mut self, now: Time, name: &FileName) -> ReadId {
-        let file = self.file(name);
-        ReadId { file, began: now, operation: self.files[file].1.begin(now, None) }
+        let file = self.file_index(name);
+        ReadId { file, started: now, operation: self.files[file].1.begin(now, None) }
     }
 
     /// Records and checks one of the versions that a `get` returned.
@@ -311,60 +311,60 @@ impl Histories {
         let (name, history) = &mut self.files[id.file];
         let result = if is_newest {
             let response = Response::Found(version, Some(digest));
-            history.end(id.operation, id.began, now, response);
-            history.check_newest(id.began, version)
+            history.end(id.operation, id.started, now, response);
+            history.check_newest(id.started, version)
         } else {
-            history.check_not_deleted(id.began, version)
+            history.check_not_deleted(id.started, version)
         };
         result
             .and_then(|()| history.add_version(now, version, digest))
-            .map_err(|why| format!("{name}: a get returned {why}"))
+            .map_err(|reason| format!("{name}: a get returned {reason}"))
     }
 
     /// Records and checks the newest version that `ls` returned.
     pub fn end_list(&mut self, id: ReadId, now: Time, version: Version) -> Result<(), String> {
         let (name, history) = &mut self.files[id.file];
         let response = Response::Found(version, None);
-        history.end(id.operation, id.began, now, response);
-        let result = history.check_newest(id.began, version);
+        history.end(id.operation, id.started, now, response);
+        let result = history.check_newest(id.started, version);
         history.listed.entry(version).or_insert(now);
-        result.map_err(|why| format!("{name}: ls returned {why}"))
+        result.map_err(|reason| format!("{name}: ls returned {reason}"))
     }
 
     /// Records and checks a `get` or `ls` that found no file.
-    pub fn end_read_without_file(&mut self, id: ReadId, now: Time) -> Result<(), String> {
+    pub fn end_read_not_found(&mut self, id: ReadId, now: Time) -> Result<(), String> {
         let (name, history) = &mut self.files[id.file];
-        history.end(id.operation, id.began, now, Response::NotFound);
-        if history.may_be_deleted(id.began, now) {
+        history.end(id.operation, id.started, now, Response::NotFound);
+        if history.may_be_deleted(id.started, now) {
             return Ok(());
         }
         Err(format!("{name}: a get or ls found no file, although it was put and not deleted"))
     }
 
     pub fn begin_delete(&mut self, now: Time, name: &FileName) -> DeleteId {
-        let file = self.file(name);
+        let file = self.file_index(name);
         let history = &mut self.files[file].1;
         let operation = history.begin(now, Some(Response::Deleted(None)));
-        history.deletes.push(Delete { began: now, answered: None, found_nothing: false });
+        history.deletes.push(Delete { started: now, answered_at: None, found_nothing: false });
         DeleteId { file, delete: history.deletes.len() - 1, operation }
     }
 
     pub fn end_delete(&mut self, id: DeleteId, now: Time, count: u64) {
         let history = &mut self.files[id.file].1;
         let delete = &mut history.deletes[id.delete];
-        delete.answered = Some(now);
-        let began = delete.began;
+        delete.answered_at = Some(now);
+        let started = delete.started;
         // `keep-versions` may have removed some of the versions before.
-        let count = Some(count).filter(|_| history.kept.is_none());
-        history.end(id.operation, began, now, Response::Deleted(count));
+        let count = Some(count).filter(|_| history.retention.is_none());
+        history.end(id.operation, started, now, Response::Deleted(count));
     }
 
-    pub fn end_delete_without_file(&mut self, id: DeleteId, now: Time) -> Result<(), String> {
+    pub fn end_delete_not_found(&mut self, id: DeleteId, now: Time) -> Result<(), String> {
         let (name, history) = &mut self.files[id.file];
-        let began = history.deletes[id.delete].began;
+        let started = history.deletes[id.delete].started;
         history.deletes[id.delete].found_nothing = true;
-        history.end(id.operation, began, now, Response::NotFound);
-        if history.may_be_deleted(began, now) {
+        history.end(id.operation, started, now, Response::NotFound);
+        if history.may_be_deleted(started, now) {
             return Ok(());
         }
         Err(format!("{name}: a delete found no file, although it was put and not deleted"))

@@ -14,19 +14,19 @@ use std::time::Duration;
 
 use dlc_membership::{ExchangeError, ExchangeId, Introducer, Membership};
 use dlc_node::Node;
-use dlc_node::io::{NodeEvent, Output, RequestToken, Start};
+use dlc_node::io::{NodeEvent, Output, RequestToken, StartupState};
 use dlc_protocol::client::{NodeRequest, Reply, Request};
 use dlc_protocol::membership::{MembershipReply, MembershipRequest};
 use dlc_protocol::scheduler::AssignmentId;
 use dlc_protocol::types::{
-    ClusterId, Condition, Digest, Identity, NodeId, Rng, Server, Time, View, WallTime,
+    ClusterId, Health, Digest, Identity, NodeId, Rng, ServerId, Time, View, WallTime,
 };
-use dlc_transport::secure::{Key, Keyring, Sessions};
+use dlc_transport::secure::{Key, Keyring, DatagramSessions};
 
-use crate::bad_disks::Health;
+use crate::bad_disks::DiskFaults;
 use crate::clock::Clock;
-use crate::cluster::{Action, Life, Sim};
-use crate::connections::Peer;
+use crate::cluster::{Action, BootId, Sim};
+use crate::connections::PeerState;
 use crate::disk;
 use crate::disk::Disk;
 use crate::network::HostId;
@@ -46,7 +46,7 @@ pub enum PingInput {
     /// The node has persisted the id of the first cluster that it joined.
     Entered(ClusterId),
     Leave,
-    Condition(Condition),
+    Health(Health),
     /// An inbound request over TCP.
     Request(MembershipRequest, MembershipHandler),
     /// The result of an outbound request.
@@ -67,52 +67,52 @@ pub enum Channel {
 pub struct Process {
     pub membership: Membership,
     pub node: Node,
-    pub server: Server,
+    pub server_id: ServerId,
     /// A view in flight from the ping thread to the node thread.
-    view_slot: Option<View>,
+    pending_view: Option<View>,
     /// The node thread's current view.
     pub view: View,
     /// The outbound control connections.
-    pub peers: BTreeMap<Server, Peer>,
+    pub peers: BTreeMap<ServerId, PeerState>,
     /// Client requests awaiting a reply.
     pub requests: BTreeMap<RequestToken, ReplyHandler>,
     next_token: u64,
     /// The task that the infer thread is running.
-    pub running: Option<AssignmentId>,
-    pub networks: BTreeSet<(String, Digest)>,
+    pub running_task: Option<AssignmentId>,
+    pub loaded_models: BTreeSet<(String, Digest)>,
     /// Number of fetches in progress.
-    pub fetching: usize,
+    pub active_fetches: usize,
     ping_timer: Option<Time>,
     node_timer: Option<Time>,
     /// Arrival time of the last message on each [`Channel`].
-    channels: [Time; 3],
+    last_arrivals: [Time; 3],
     /// When the log thread will have finished its queued writes.
-    pub log_free: Time,
+    pub log_idle_at: Time,
     /// The identity to persist. `Disk::identity` is the durable one.
-    pub identity: disk::Identity,
+    pub identity: disk::StoredIdentity,
     /// Whether a write of the identity is in progress.
-    pub is_saving: bool,
+    pub is_saving_identity: bool,
     /// Index of the last applied log entry that the invariant checker has seen.
-    pub applied_seen: u64,
+    pub last_checked_index: u64,
     /// Number of inputs that the node thread has handled.
-    pub turns: u64,
+    pub inputs_handled: u64,
 }
 
 impl Process {
-    pub fn token(&mut self) -> RequestToken {
+    pub fn allocate_token(&mut self) -> RequestToken {
         self.next_token += 1;
         RequestToken(self.next_token)
     }
 }
 
-fn new_sessions(random: &mut Rng) -> Sessions {
+fn new_sessions(rng: &mut Rng) -> DatagramSessions {
     let keyring = Keyring::new(Path::new("simulated"), vec![Key::new([7; 32])]);
-    Sessions::new(keyring, random.next_u64().to_le_bytes())
+    DatagramSessions::new(keyring, rng.next_u64().to_le_bytes())
 }
 
 /// The process that runs on a host, if any.
-pub enum Running {
-    Nothing,
+pub enum HostProcess {
+    Stopped,
     Node(Box<Process>),
     Introducer(Box<Introducer>),
 }
@@ -123,41 +123,41 @@ pub struct Host {
     pub addr: SocketAddr,
     pub disk: Disk,
     /// How many times a process has started on this host.
-    pub life: u32,
-    pub running: Running,
+    pub boot_count: u32,
+    pub process: HostProcess,
     /// The current process's encrypted datagram sessions.
-    sessions: Sessions,
+    sessions: DatagramSessions,
     /// The clock of the current process.
     pub clock: Clock,
     /// Start and end of the current pause.
     paused: Option<(Time, Time)>,
     /// Events deferred until the pause ends.
     deferred: VecDeque<Action>,
-    pub health: Health,
+    pub disk_faults: DiskFaults,
     /// Inference latency, as a percentage of the fastest machine's.
-    pub slowness: u64,
+    pub latency_percent: u64,
 }
 
 impl Host {
-    pub fn new(name: NodeId, addr: SocketAddr, random: &mut Rng) -> Host {
+    pub fn new(name: NodeId, addr: SocketAddr, rng: &mut Rng) -> Host {
         Host {
             name,
             addr,
-            disk: Disk::new(random),
-            life: 0,
-            running: Running::Nothing,
-            sessions: new_sessions(random),
-            clock: Clock::start(Time(0), random),
+            disk: Disk::new(rng),
+            boot_count: 0,
+            process: HostProcess::Stopped,
+            sessions: new_sessions(rng),
+            clock: Clock::start(Time(0), rng),
             paused: None,
             deferred: VecDeque::new(),
-            health: Health::default(),
-            slowness: 100 + random.below(4) * 100,
+            disk_faults: DiskFaults::default(),
+            latency_percent: 100 + rng.below(4) * 100,
         }
     }
 
     /// Whether a process exists, paused or not.
     pub fn is_running(&self) -> bool {
-        !matches!(self.running, Running::Nothing)
+        !matches!(self.process, HostProcess::Stopped)
     }
 
     pub fn is_paused(&self) -> bool {
@@ -165,7 +165,7 @@ impl Host {
     }
 
     /// How much longer the process stays paused after `now`.
-    pub fn silence(&self, now: Time) -> Duration {
+    pub fn remaining_pause(&self, now: Time) -> Duration {
         self.paused.map_or(Duration::ZERO, |(_, until)| until.since(now))
     }
 
@@ -185,21 +185,21 @@ impl Host {
         }
     }
 
-    pub fn next_deferred(&mut self) -> Option<Action> {
+    pub fn pop_deferred(&mut self) -> Option<Action> {
         self.deferred.pop_front()
     }
 
     /// The running process, if it is a node.
     pub fn process(&self) -> Option<&Process> {
-        match &self.running {
-            Running::Node(process) => Some(process),
+        match &self.process {
+            HostProcess::Node(process) => Some(process),
             _ => None,
         }
     }
 
     pub fn process_mut(&mut self) -> Option<&mut Process> {
-        match &mut self.running {
-            Running::Node(process) => Some(process),
+        match &mut self.process {
+            HostProcess::Node(process) => Some(process),
             _ => None,
         }
     }
@@ -207,18 +207,18 @@ impl Host {
 
 impl Sim {
     /// Identifies the current boot of `host`.
-    pub fn life(&self, host: HostId) -> Life {
-        (host, self.hosts[host].life)
+    pub fn boot_id(&self, host: HostId) -> BootId {
+        (host, self.hosts[host].boot_count)
     }
 
     /// The nodes that are running and not paused.
     pub fn active_nodes(&self) -> Vec<HostId> {
-        (0..self.nodes).filter(|id| self.hosts[*id].is_active()).collect()
+        (0..self.node_count).filter(|id| self.hosts[*id].is_active()).collect()
     }
 
     /// Starts a node or introducer unless it is already running. A node then joins the cluster.
     pub fn start(&mut self, id: HostId) {
-        let introducers = self.introducers();
+        let introducers = self.introducer_addrs();
         let (now, wall) = (self.now, Clock::wall(self.now));
         let host = &self.hosts[id];
         if host.is_running() {
@@ -227,22 +227,22 @@ impl Sim {
         // A node persists its new incarnation at startup. Only a new node needs free space for it.
         let is_new = host.disk.identity.cluster.is_none();
         let must_wait = now < self.hangs_until(id) || is_new && self.is_disk_full(id);
-        if must_wait || self.would_found_second_cluster(id) {
+        if must_wait || self.would_bootstrap_second_cluster(id) {
             return self.after(Duration::from_secs(1), move |sim| sim.start(id));
         }
-        let random = &mut self.streams.processes;
+        let rng = &mut self.streams.processes;
         let host = &mut self.hosts[id];
-        host.life += 1;
+        host.boot_count += 1;
         host.paused = None;
         host.deferred.clear();
-        host.clock = Clock::start(now, random);
-        host.sessions = new_sessions(random);
-        let seed = random.next_u64();
-        self.trace.note(now, id, "start", || format!("boot {}", self.hosts[id].life));
+        host.clock = Clock::start(now, rng);
+        host.sessions = new_sessions(rng);
+        let seed = rng.next_u64();
+        self.trace.host_event(now, id, "start", || format!("boot {}", self.hosts[id].boot_count));
         let host = &mut self.hosts[id];
-        if id >= self.nodes {
-            let core = Introducer::new(seed, Time(0));
-            host.running = Running::Introducer(Box::new(core));
+        if id >= self.node_count {
+            let introducer = Introducer::new(seed, Time(0));
+            host.process = HostProcess::Introducer(Box::new(introducer));
             return;
         }
         self.start_node(id, seed, introducers, wall);
@@ -250,70 +250,70 @@ impl Sim {
 
     /// Whether starting `id` would bootstrap a second cluster, because it is new and all existing
     /// nodes are down. Operators are told to start an existing node first.
-    fn would_found_second_cluster(&self, id: HostId) -> bool {
-        let is_old = |host: &&Host| host.disk.identity.cluster.is_some();
+    fn would_bootstrap_second_cluster(&self, id: HostId) -> bool {
+        let has_cluster = |host: &&Host| host.disk.identity.cluster.is_some();
         let is_member = |host: &Host| {
             host.is_active() && host.process().is_some_and(|it| it.membership.is_member())
         };
-        let mut old = self.hosts[..self.nodes].iter().filter(is_old).peekable();
-        let is_new = id < self.nodes && self.hosts[id].disk.identity.cluster.is_none();
-        is_new && old.peek().is_some() && !old.any(is_member)
+        let mut existing = self.hosts[..self.node_count].iter().filter(has_cluster).peekable();
+        let is_new = id < self.node_count && self.hosts[id].disk.identity.cluster.is_none();
+        is_new && existing.peek().is_some() && !existing.any(is_member)
     }
 
     fn start_node(&mut self, id: HostId, seed: u64, introducers: Vec<SocketAddr>, wall: WallTime) {
         let (now, is_full) = (self.now, self.is_disk_full(id));
         let host = &mut self.hosts[id];
-        let mut remembered = host.disk.identity.clone();
-        remembered.incarnation.0 += 1;
+        let mut stored = host.disk.identity.clone();
+        stored.incarnation.0 += 1;
         if !is_full {
-            host.disk.identity = remembered.clone();
+            host.disk.identity = stored.clone();
         }
-        let server = Server { node: host.name.clone(), storage: host.disk.storage };
+        let server = ServerId { node: host.name.clone(), storage: host.disk.storage };
         let identity = Identity {
             node: host.name.clone(),
             storage: host.disk.storage,
-            incarnation: remembered.incarnation,
-            cluster: remembered.cluster,
-            members: remembered.members.clone(),
+            incarnation: stored.incarnation,
+            cluster: stored.cluster,
+            members: stored.members.clone(),
         };
         let mut membership = Membership::new(identity, host.addr, seed, Time(0), wall);
         membership.set_introducers(introducers, true);
-        let start = Start {
+        let start = StartupState {
             me: server.clone(),
-            wall,
-            recovered: host.disk.recovered(),
-            held: host.disk.held(),
+            wall_time: wall,
+            recovered: host.disk.recover_log(),
+            local_blobs: host.disk.blob_ids(),
             seed: seed ^ 1,
             snapshot_bytes: [600, 5_000, 40_000, usize::MAX / 2][seed as usize % 4],
-            images: 2,
+            parallelism: 2,
         };
-        host.running = Running::Node(Box::new(Process {
+        host.process = HostProcess::Node(Box::new(Process {
             membership,
             node: Node::new(start, Time(0)),
-            server,
-            view_slot: None,
+            server_id: server,
+            pending_view: None,
             view: View::default(),
             peers: BTreeMap::new(),
             requests: BTreeMap::new(),
             next_token: 0,
-            running: None,
-            networks: BTreeSet::new(),
-            fetching: 0,
+            running_task: None,
+            loaded_models: BTreeSet::new(),
+            active_fetches: 0,
             ping_timer: None,
             node_timer: None,
-            channels: [now; 3],
-            log_free: now,
-            identity: remembered,
-            is_saving: false,
-            applied_seen: 0,
-            turns: 0,
+            last_arrivals: [now; 3],
+            log_idle_at: now,
+            identity: stored,
+            is_saving_identity: false,
+            last_checked_index: 0,
+            inputs_handled: 0,
         }));
-        self.watchers.started(now, id);
-        let life = self.life(id);
-        self.scrub(life);
-        self.check_disk_space(life, false);
-        self.check_link(life, false);
-        self.save_identity(life);
+        self.checker.on_start(now, id);
+        let boot = self.boot_id(id);
+        self.scrub(boot);
+        self.check_disk_space(boot, false);
+        self.check_link(boot, false);
+        self.save_identity(boot);
         self.submit(id, NodeRequest::Join { is_new: false }.into(), Box::new(|_, _| ()));
     }
 
@@ -322,17 +322,17 @@ impl Sim {
         if !self.hosts[id].is_running() {
             return;
         }
-        self.trace.note(self.now, id, kind, String::new);
-        let process = std::mem::replace(&mut self.hosts[id].running, Running::Nothing);
+        self.trace.host_event(self.now, id, kind, String::new);
+        let process = std::mem::replace(&mut self.hosts[id].process, HostProcess::Stopped);
         let host = &mut self.hosts[id];
         host.paused = None;
         host.deferred.clear();
         host.disk.crash(&mut self.streams.devices);
         self.close_connections_of(id);
-        if let Running::Node(process) = process {
-            self.watchers.stopped(self.now, id);
-            for (_, waiter) in process.requests {
-                self.after(Duration::from_millis(1), |sim| waiter(sim, None));
+        if let HostProcess::Node(process) = process {
+            self.checker.on_stop(self.now, id);
+            for (_, handler) in process.requests {
+                self.after(Duration::from_millis(1), |sim| handler(sim, None));
             }
         }
     }
@@ -340,7 +340,7 @@ impl Sim {
     /// Pauses the process like SIGSTOP: its kernel still accepts connections and buffers packets.
     pub fn pause(&mut self, id: HostId, until: Time) {
         if self.hosts[id].is_active() {
-            self.trace.note(self.now, id, "pause", String::new);
+            self.trace.host_event(self.now, id, "pause", String::new);
             self.hosts[id].paused = Some((self.now, until));
         }
     }
@@ -349,47 +349,47 @@ impl Sim {
     /// does if it was stopped while handling an input, but not if it was idle.
     pub fn resume(&mut self, id: HostId) {
         if let Some((since, _)) = self.hosts[id].paused.take() {
-            self.trace.note(self.now, id, "resume", String::new);
-            if id < self.nodes && self.streams.processes.chance(50) {
+            self.trace.host_event(self.now, id, "resume", String::new);
+            if id < self.node_count && self.streams.processes.chance(50) {
                 self.handle_node(id, NodeEvent::Stalled(self.now.since(since)));
             }
-            let life = self.life(id);
-            self.catch_up(life);
+            let boot = self.boot_id(id);
+            self.replay_deferred(boot);
         }
     }
 
     /// Returns the arrival time of a message sent now, preserving FIFO order on `channel`.
-    fn arrival(&mut self, id: HostId, channel: Channel) -> Time {
-        let at = self.now + self.hop_delay();
+    fn next_arrival(&mut self, id: HostId, channel: Channel) -> Time {
+        let at = self.now + self.channel_delay();
         let Some(process) = self.hosts[id].process_mut() else {
             return at;
         };
-        let last = &mut process.channels[channel as usize];
+        let last = &mut process.last_arrivals[channel as usize];
         *last = at.max(*last + Duration::from_nanos(1));
         *last
     }
 
     /// Sends `input` to the node thread over `channel`.
-    pub fn hop_to_node(&mut self, id: HostId, channel: Channel, input: NodeEvent) {
-        let (at, life) = (self.arrival(id, channel), self.life(id));
-        self.schedule(at, Some(life), Action::Node(Box::new(input)));
+    pub fn send_to_node_thread(&mut self, id: HostId, channel: Channel, input: NodeEvent) {
+        let (at, boot) = (self.next_arrival(id, channel), self.boot_id(id));
+        self.schedule(at, Some(boot), Action::Node(Box::new(input)));
     }
 
     /// Sends `input` to the ping thread without any ordering guarantee.
-    pub fn tell_ping(&mut self, life: Life, input: PingInput) {
-        let at = self.now + self.hop_delay();
-        self.schedule(at, Some(life), Action::Ping(Box::new(input)));
+    pub fn notify_ping_thread(&mut self, boot: BootId, input: PingInput) {
+        let at = self.now + self.channel_delay();
+        self.schedule(at, Some(boot), Action::Ping(Box::new(input)));
     }
 
     /// Sends a client's request to the node on `id`.
-    pub fn submit(&mut self, id: HostId, request: Request, waiter: ReplyHandler) {
-        let (delay, life) = (self.hop_delay(), self.life(id));
-        self.after_in(delay, life, move |sim| {
+    pub fn submit(&mut self, id: HostId, request: Request, handler: ReplyHandler) {
+        let (delay, boot) = (self.channel_delay(), self.boot_id(id));
+        self.after_in_process(delay, boot, move |sim| {
             let Some(process) = sim.hosts[id].process_mut() else {
                 return;
             };
-            let token = process.token();
-            process.requests.insert(token, waiter);
+            let token = process.allocate_token();
+            process.requests.insert(token, handler);
             sim.handle_node(id, NodeEvent::Request { token, request });
         });
     }
@@ -403,10 +403,10 @@ impl Sim {
     }
 
     /// Updates the node's identity and starts persisting it.
-    fn change_identity(&mut self, id: HostId, change: impl FnOnce(&mut disk::Identity)) {
+    fn update_identity(&mut self, id: HostId, change: impl FnOnce(&mut disk::StoredIdentity)) {
         if let Some(process) = self.hosts[id].process_mut() {
             change(&mut process.identity);
-            self.save_identity(self.life(id));
+            self.save_identity(self.boot_id(id));
         }
     }
 
@@ -430,14 +430,14 @@ impl Sim {
         let Some(process) = self.hosts[id].process_mut() else {
             return;
         };
-        if let Some(view) = process.view_slot.take() {
+        if let Some(view) = process.pending_view.take() {
             process.view = view.clone();
             self.handle_node(id, NodeEvent::View(view));
         }
     }
 
     pub fn handle_node(&mut self, id: HostId, input: NodeEvent) {
-        self.trace.note(self.now, id, "in", || format!("{input:?}"));
+        self.trace.host_event(self.now, id, "in", || format!("{input:?}"));
         let now = self.hosts[id].clock.local(self.now);
         let Some(process) = self.hosts[id].process_mut() else {
             return;
@@ -452,46 +452,46 @@ impl Sim {
         {
             self.handle_output(id, output);
         }
-        self.watch_node(id);
+        self.check_node(id);
         let Some(process) = self.hosts[id].process() else {
             return;
         };
         let due = process.node.poll_timeout();
         if let Some(at) = self.next_timer(id, due, process.node_timer) {
             self.hosts[id].process_mut().expect("node is running").node_timer = Some(at);
-            let life = self.life(id);
-            self.schedule(at, Some(life), Action::WakeNode);
+            let boot = self.boot_id(id);
+            self.schedule(at, Some(boot), Action::WakeNode);
         }
     }
 
     fn handle_output(&mut self, id: HostId, output: Output) {
         match output {
             Output::Send { to, message } => {
-                self.watch_release(id, &to, &message);
+                self.check_release(id, &to, &message);
                 self.send(id, to, message)
             }
             Output::Reply { token, reply } => {
-                self.trace.note(self.now, id, "reply", || format!("{reply:?}"));
+                self.trace.host_event(self.now, id, "reply", || format!("{reply:?}"));
                 let process = self.hosts[id].process_mut();
-                if let Some(waiter) = process.and_then(|process| process.requests.remove(&token)) {
-                    let delay = self.hop_delay();
-                    self.after(delay, |sim| waiter(sim, Some(reply)));
+                if let Some(handler) = process.and_then(|process| process.requests.remove(&token)) {
+                    let delay = self.channel_delay();
+                    self.after(delay, |sim| handler(sim, Some(reply)));
                 }
             }
             Output::Persist(write) => self.write_log(id, write),
             Output::SaveCluster(cluster) => {
-                self.change_identity(id, |it| it.cluster = Some(cluster))
+                self.update_identity(id, |it| it.cluster = Some(cluster))
             }
             Output::Fetch { blobs, .. } => self.fetch(id, blobs),
             Output::PushResult(job, placement) => self.push_result(id, &job, placement),
             Output::Remove(blobs) => {
-                self.trace.note(self.now, id, "remove", || format!("{blobs:?}"));
-                self.watch_deletion(id, &blobs);
-                let (delay, life) = (self.write_time(id), self.life(id));
-                self.once_written(self.now + delay, life, move |sim| {
+                self.trace.host_event(self.now, id, "remove", || format!("{blobs:?}"));
+                self.check_deletion(id, &blobs);
+                let (delay, boot) = (self.write_latency(id), self.boot_id(id));
+                self.complete_write_at(self.now + delay, boot, move |sim| {
                     let disk = &mut sim.hosts[id].disk;
                     blobs.iter().for_each(|blob| disk.remove_blob(*blob));
-                    sim.watchers.deletions.ended(life, &blobs);
+                    sim.checker.deletions.on_removed(boot, &blobs);
                     sim.handle_node(id, NodeEvent::Removed(blobs));
                 });
             }
@@ -499,34 +499,34 @@ impl Sim {
             // The simulated clients upload no labels.
             Output::ComputeAccuracy { job, .. } => {
                 let (job, accuracy) = (job.id, None);
-                self.hop_to_node(
+                self.send_to_node_thread(
                     id,
                     Channel::LogToNode,
                     NodeEvent::AccuracyComputed { job, accuracy },
                 );
             }
             Output::Load { files, needed } => self.load_model(id, files, needed),
-            Output::Join { is_new } => self.hop_to_ping(id, PingInput::Join { is_new }),
+            Output::Join { is_new } => self.send_to_ping_thread(id, PingInput::Join { is_new }),
             Output::Leave => {
-                self.watchers.left(self.now, id);
-                self.hop_to_ping(id, PingInput::Leave);
+                self.checker.on_leave_end(self.now, id);
+                self.send_to_ping_thread(id, PingInput::Leave);
             }
-            Output::Condition(own) => {
-                self.watchers.says(self.now, id, own);
-                self.hop_to_ping(id, PingInput::Condition(own))
+            Output::Health(health) => {
+                self.checker.on_health_change(self.now, id, health);
+                self.send_to_ping_thread(id, PingInput::Health(health))
             }
             Output::Exit => self.exit(id),
         }
     }
 
-    fn hop_to_ping(&mut self, id: HostId, input: PingInput) {
-        let (at, life) = (self.arrival(id, Channel::NodeToPing), self.life(id));
-        self.schedule(at, Some(life), Action::Ping(Box::new(input)));
+    fn send_to_ping_thread(&mut self, id: HostId, input: PingInput) {
+        let (at, boot) = (self.next_arrival(id, Channel::NodeToPing), self.boot_id(id));
+        self.schedule(at, Some(boot), Action::Ping(Box::new(input)));
     }
 
     /// Exits the process cleanly, after syncing all log writes.
     pub fn exit(&mut self, id: HostId) {
-        self.hosts[id].disk.log_synced(u64::MAX);
+        self.hosts[id].disk.sync_log(u64::MAX);
         self.crash(id, "exit");
     }
 }

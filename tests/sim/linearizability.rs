@@ -31,7 +31,7 @@ pub enum Response {
 
 #[derive(Clone, Debug)]
 pub struct Operation {
-    pub began: Time,
+    pub started: Time,
     /// `None` if the operation was not answered.
     pub ended: Option<Time>,
     pub response: Response,
@@ -40,7 +40,7 @@ pub struct Operation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Linearizable,
-    Broken,
+    NotLinearizable,
     /// The search exceeded [`STEPS_MAX`].
     Undecided,
 }
@@ -49,32 +49,32 @@ pub enum Verdict {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
     /// Versions below this one are deleted.
-    first: u64,
+    first_live: u64,
     /// The digests of all versions, including deleted ones.
-    bytes: Vec<Digest>,
+    digests: Vec<Digest>,
 }
 
 impl State {
     /// Returns the next state, or `None` if `response` is impossible in this one.
-    fn after(&self, response: &Response) -> Option<State> {
-        let next = self.bytes.len() as u64;
-        let exists = self.first < next;
+    fn apply(&self, response: &Response) -> Option<State> {
+        let next = self.digests.len() as u64;
+        let exists = self.first_live < next;
         let mut state = self.clone();
         match response {
             Response::Put(digest, version) => {
                 if version.is_some_and(|version| version.0 != next) {
                     return None;
                 }
-                state.bytes.push(*digest);
+                state.digests.push(*digest);
             }
             Response::Deleted(count) => {
-                if !exists || count.is_some_and(|count| count != next - self.first) {
+                if !exists || count.is_some_and(|count| count != next - self.first_live) {
                     return None;
                 }
-                state.first = next;
+                state.first_live = next;
             }
             Response::Found(version, digest) => {
-                let newest = self.bytes.last().filter(|_| exists)?;
+                let newest = self.digests.last().filter(|_| exists)?;
                 if version.0 + 1 != next || digest.is_some_and(|digest| digest != *newest) {
                     return None;
                 }
@@ -88,87 +88,87 @@ impl State {
 
 pub fn check(operations: &[Operation]) -> Verdict {
     let mut search =
-        Search { operations, done: vec![false; operations.len()], seen: HashSet::new(), steps: 0 };
-    let can_follow = search.can_follow(&State::default());
+        Search { operations, linearized: vec![false; operations.len()], visited: HashSet::new(), steps: 0 };
+    let is_linearizable = search.can_linearize(&State::default());
     if search.steps > STEPS_MAX {
         Verdict::Undecided
-    } else if can_follow {
+    } else if is_linearizable {
         Verdict::Linearizable
     } else {
-        Verdict::Broken
+        Verdict::NotLinearizable
     }
 }
 
 struct Search<'a> {
     operations: &'a [Operation],
     /// The operations linearized on the current search path.
-    done: Vec<bool>,
+    linearized: Vec<bool>,
     /// Memoized dead ends.
-    seen: HashSet<(Vec<bool>, State)>,
+    visited: HashSet<(Vec<bool>, State)>,
     steps: usize,
 }
 
 impl Search<'_> {
     /// Whether the remaining operations can be linearized starting from `state`.
-    fn can_follow(&mut self, state: &State) -> bool {
-        let open = |(at, _): &(usize, &Operation)| !self.done[*at];
-        let open: Vec<(usize, &Operation)> =
-            self.operations.iter().enumerate().filter(open).collect();
+    fn can_linearize(&mut self, state: &State) -> bool {
+        let pending = |(index, _): &(usize, &Operation)| !self.linearized[*index];
+        let pending: Vec<(usize, &Operation)> =
+            self.operations.iter().enumerate().filter(pending).collect();
         // The next operation must start before any of the pending ones ends.
-        let Some(first_end) = open.iter().filter_map(|(_, operation)| operation.ended).min() else {
+        let Some(first_end) = pending.iter().filter_map(|(_, operation)| operation.ended).min() else {
             return true;
         };
         self.steps += 1;
-        if self.steps > STEPS_MAX || !self.seen.insert((self.done.clone(), state.clone())) {
+        if self.steps > STEPS_MAX || !self.visited.insert((self.linearized.clone(), state.clone())) {
             return false;
         }
         // Unanswered operations are tried last, because most of them never took effect.
-        let (answered, unanswered): (Vec<_>, Vec<_>) = open
+        let (answered, unanswered): (Vec<_>, Vec<_>) = pending
             .into_iter()
-            .filter(|(_, operation)| operation.began <= first_end)
+            .filter(|(_, operation)| operation.started <= first_end)
             .partition(|(_, operation)| operation.ended.is_some());
-        for (at, operation) in answered.into_iter().chain(unanswered) {
-            if let Some(next) = state.after(&operation.response) {
-                self.done[at] = true;
-                if self.can_follow(&next) {
+        for (index, operation) in answered.into_iter().chain(unanswered) {
+            if let Some(next) = state.apply(&operation.response) {
+                self.linearized[index] = true;
+                if self.can_linearize(&next) {
                     return true;
                 }
-                self.done[at] = false;
+                self.linearized[index] = false;
             }
         }
         false
     }
 }
 
-fn operation(began: u64, ended: Option<u64>, response: Response) -> Operation {
-    Operation { began: Time(began), ended: ended.map(Time), response }
+fn operation(started: u64, ended: Option<u64>, response: Response) -> Operation {
+    Operation { started: Time(started), ended: ended.map(Time), response }
 }
 
-fn bytes(number: u8) -> Digest {
-    Digest([number; 32])
+fn digest(content: u8) -> Digest {
+    Digest([content; 32])
 }
 
-fn put(began: u64, ended: Option<u64>, number: u8, version: u64) -> Operation {
+fn put(started: u64, ended: Option<u64>, content: u8, version: u64) -> Operation {
     let version = ended.map(|_| Version(version));
-    operation(began, ended, Response::Put(bytes(number), version))
+    operation(started, ended, Response::Put(digest(content), version))
 }
 
-fn found(began: u64, ended: u64, version: u64, number: u8) -> Operation {
-    let response = Response::Found(Version(version), Some(bytes(number)));
-    operation(began, Some(ended), response)
+fn found(started: u64, ended: u64, version: u64, content: u8) -> Operation {
+    let response = Response::Found(Version(version), Some(digest(content)));
+    operation(started, Some(ended), response)
 }
 
-fn not_found(began: u64, ended: u64) -> Operation {
-    operation(began, Some(ended), Response::NotFound)
+fn not_found(started: u64, ended: u64) -> Operation {
+    operation(started, Some(ended), Response::NotFound)
 }
 
-fn deleted(began: u64, ended: Option<u64>, count: u64) -> Operation {
-    operation(began, ended, Response::Deleted(ended.map(|_| count)))
+fn deleted(started: u64, ended: Option<u64>, count: u64) -> Operation {
+    operation(started, ended, Response::Deleted(ended.map(|_| count)))
 }
 
 /// Tests the checker itself on histories with known verdicts: a broken one might accept anything.
 #[test]
-fn known_histories_are_judged_correctly() {
+fn checker_gives_the_known_verdicts() {
     let first = || put(0, Some(1), 6, 0);
     let linearizable = [
         ("no operations", vec![]),
@@ -184,7 +184,7 @@ fn known_histories_are_judged_correctly() {
             vec![first(), deleted(2, Some(3), 1), put(4, Some(5), 7, 1)],
         ),
     ];
-    let broken = [
+    let not_linearizable = [
         ("a lost put", vec![first(), not_found(2, 3)]),
         ("a put that is undone", vec![put(0, Some(9), 7, 0), found(1, 2, 0, 7), not_found(3, 4)]),
         ("wrong content", vec![first(), found(2, 3, 0, 8)]),
@@ -197,7 +197,7 @@ fn known_histories_are_judged_correctly() {
     for (name, operations) in linearizable {
         assert_eq!(check(&operations), Verdict::Linearizable, "{name}");
     }
-    for (name, operations) in broken {
-        assert_eq!(check(&operations), Verdict::Broken, "{name}");
+    for (name, operations) in not_linearizable {
+        assert_eq!(check(&operations), Verdict::NotLinearizable, "{name}");
     }
 }

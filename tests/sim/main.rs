@@ -8,11 +8,11 @@
 //! configures it through the environment:
 //! - `SEED=7` replays one seed and prints its trace; `QUIET=1` suppresses the trace.
 //!   `SEED=0 STEP=n` replays one step of [`three_nodes_die_at_any_step`].
-//! - `SEEDS=n` runs n seeds, starting at `FROM` (default 0). `ONCE=1` runs each only once, for long
+//! - `SEEDS=n` runs n seeds, starting at `WINDOW_START` (default 0). `ONCE=1` runs each only once, for long
 //!   sweeps. `ALL=1` continues after a violation.
 //! - `FAILPOINT=name` activates a failpoint, which an invariant check must catch.
 //!
-//! `SHOW=1` prints the traces of the scripted scenarios, such as those in `bad_disks`.
+//! `SHOW=1` prints the traces of the scripted scenarios, such as those in `count_exempt_disks`.
 
 mod availability;
 mod bad_disks;
@@ -49,7 +49,7 @@ use std::time::{Duration, Instant};
 
 use clap::ValueEnum as _;
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
+use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::types::Time;
 
 use self::cluster::Sim;
@@ -64,7 +64,7 @@ const STEPS: u64 = 300;
 type Counts = BTreeMap<(&'static str, &'static str), u64>;
 
 /// The result of one run.
-struct Report {
+struct RunReport {
     hash: u64,
     /// Number of events inside the crash window of the `steps` scenario.
     steps: u64,
@@ -72,66 +72,66 @@ struct Report {
     counts: Counts,
 }
 
-fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
+fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("unknown panic").to_string()
 }
 
-fn run(seed: u64, step: Option<u64>, is_shown: bool, bug: Option<Bug>) -> Report {
-    failpoints::plant(bug);
-    let mut sim = Sim::new(seed, step, is_shown);
+fn run(seed: u64, step: Option<u64>, verbose: bool, failpoint: Option<Failpoint>) -> RunReport {
+    failpoints::activate(failpoint);
+    let mut sim = Sim::new(seed, step, verbose);
     sim.schedule_plan();
-    let end = catch_unwind(AssertUnwindSafe(|| sim.run()));
-    if let Err(panic) = end {
-        sim.violate("panic", panic_text(&*panic));
+    let outcome = catch_unwind(AssertUnwindSafe(|| sim.run()));
+    if let Err(panic) = outcome {
+        sim.report_violation("panic", panic_message(&*panic));
     }
-    if sim.counted(invariants::EXCUSED_BY_CUT) > 0 {
+    if sim.counter(invariants::REMOVED_AFTER_PARTITION) > 0 {
         sim.count("seeds with removals after a partition or long pause");
     }
-    let mut counts = std::mem::take(&mut sim.watchers.happened);
+    let mut counts = std::mem::take(&mut sim.checker.counters);
     counts.insert(("simulator", "events"), sim.handled);
-    Report { hash: sim.trace.hash(), steps: sim.steps, violation: sim.violation.take(), counts }
+    RunReport { hash: sim.trace.hash(), steps: sim.steps, violation: sim.violation.take(), counts }
 }
 
-fn print(counts: &Counts) {
+fn print_counts(counts: &Counts) {
     for ((group, name), count) in counts {
         println!("{count:>12} {group}: {name}");
     }
 }
 
 /// Runs a seed twice, and reports a determinism violation if the traces differ.
-fn run_twice(seed: u64, bug: Option<Bug>) -> Report {
-    let mut first = run(seed, None, false, bug);
-    let second = run(seed, None, false, bug);
+fn run_twice(seed: u64, failpoint: Option<Failpoint>) -> RunReport {
+    let mut first = run(seed, None, false, failpoint);
+    let second = run(seed, None, false, failpoint);
     if first.hash != second.hash && first.violation.is_none() {
         first.violation = Some(Violation {
             at: Time(0),
-            watcher: "determinism",
-            what: "two runs of this seed produced different traces".into(),
+            invariant: "determinism",
+            message: "two runs of this seed produced different traces".into(),
         });
     }
     first
 }
 
 /// Reads an environment variable. An empty value counts as unset.
-fn setting(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|text| !text.is_empty())
 }
 
-fn number(name: &str) -> Option<u64> {
-    let text = setting(name)?;
-    let number = text.parse();
-    Some(number.unwrap_or_else(|_| panic!("{name}={text} is not a number")))
+fn env_u64(name: &str) -> Option<u64> {
+    let text = env_var(name)?;
+    let parsed = text.parse();
+    Some(parsed.unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
-fn bug_to_plant() -> Option<Bug> {
-    let name = setting("FAILPOINT")?;
-    let bug = Bug::from_str(&name, true);
-    Some(bug.unwrap_or_else(|_| panic!("FAILPOINT={name}: no such failpoint")))
+fn failpoint_from_env() -> Option<Failpoint> {
+    let name = env_var("FAILPOINT")?;
+    let failpoint = Failpoint::from_str(&name, true);
+    Some(failpoint.unwrap_or_else(|_| panic!("FAILPOINT={name}: no such failpoint")))
 }
 
 /// Runs `work` concurrently on one thread per core.
-fn on_all_processors(work: impl Fn() + Sync) {
+fn run_on_all_cores(work: impl Fn() + Sync) {
     let threads = std::thread::available_parallelism().map_or(1, |count| count.get());
     std::thread::scope(|scope| {
         for _ in 0..threads {
@@ -142,7 +142,7 @@ fn on_all_processors(work: impl Fn() + Sync) {
 
 /// Aggregated results of a range of seeds.
 #[derive(Default)]
-struct Hunt {
+struct SweepReport {
     seeds: u64,
     counts: Counts,
     violations: BTreeMap<u64, Violation>,
@@ -150,47 +150,47 @@ struct Hunt {
 
 /// Runs `seeds` seeds starting at `from`, or as many as fit into [`TEST_TIME`]. Stops at the first
 /// violation unless `ALL` is set.
-fn hunt(from: u64, seeds: Option<u64>, bug: Option<Bug>) -> Hunt {
+fn sweep(from: u64, seeds: Option<u64>, failpoint: Option<Failpoint>) -> SweepReport {
     let started = Instant::now();
     let next = AtomicU64::new(0);
     let stop = AtomicBool::new(false);
-    let hunt = Mutex::new(Hunt::default());
-    let runs_once = setting("ONCE").is_some();
-    let runs_all = setting("ALL").is_some() && bug.is_none();
-    on_all_processors(|| {
+    let summary = Mutex::new(SweepReport::default());
+    let run_once = env_var("ONCE").is_some();
+    let keep_going = env_var("ALL").is_some() && failpoint.is_none();
+    run_on_all_cores(|| {
         while !stop.load(Ordering::Relaxed) {
-            let number = next.fetch_add(1, Ordering::Relaxed);
-            let is_enough = match seeds {
-                Some(seeds) => number >= seeds,
-                None => number >= TEST_SEEDS_MIN && started.elapsed() >= TEST_TIME,
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            let is_done = match seeds {
+                Some(seeds) => index >= seeds,
+                None => index >= TEST_SEEDS_MIN && started.elapsed() >= TEST_TIME,
             };
-            if is_enough {
+            if is_done {
                 return;
             }
-            let seed = from + number;
-            let report = if runs_once { run(seed, None, false, bug) } else { run_twice(seed, bug) };
-            let mut hunt = hunt.lock().expect("mutex is not poisoned");
-            hunt.seeds += 1;
-            for (what, count) in report.counts {
-                *hunt.counts.entry(what).or_default() += count;
+            let seed = from + index;
+            let report = if run_once { run(seed, None, false, failpoint) } else { run_twice(seed, failpoint) };
+            let mut summary = summary.lock().expect("mutex is not poisoned");
+            summary.seeds += 1;
+            for (key, count) in report.counts {
+                *summary.counts.entry(key).or_default() += count;
             }
             if let Some(violation) = report.violation {
                 println!("{violation}\n  replay it with: make sim SEED={seed}");
-                hunt.violations.insert(seed, violation);
-                stop.fetch_or(!runs_all, Ordering::Relaxed);
+                summary.violations.insert(seed, violation);
+                stop.fetch_or(!keep_going, Ordering::Relaxed);
             }
-            if hunt.seeds.is_multiple_of(1000) {
-                println!("{} seeds, {} violations", hunt.seeds, hunt.violations.len());
+            if summary.seeds.is_multiple_of(1000) {
+                println!("{} seeds, {} violations", summary.seeds, summary.violations.len());
             }
         }
     });
-    hunt.into_inner().expect("mutex is not poisoned")
+    summary.into_inner().expect("mutex is not poisoned")
 }
 
-fn replay(seed: u64, bug: Option<Bug>) {
-    let is_shown = setting("QUIET").is_none();
-    let report = run(seed, number("STEP"), is_shown, bug);
-    print(&report.counts);
+fn replay(seed: u64, failpoint: Option<Failpoint>) {
+    let verbose = env_var("QUIET").is_none();
+    let report = run(seed, env_u64("STEP"), verbose, failpoint);
+    print_counts(&report.counts);
     println!("seed {seed}: hash {:016x}", report.hash);
     if let Some(violation) = report.violation {
         panic!("{violation}");
@@ -199,16 +199,16 @@ fn replay(seed: u64, bug: Option<Bug>) {
 
 #[test]
 fn random_seeds() {
-    let bug = bug_to_plant();
-    if let Some(seed) = number("SEED") {
-        return replay(seed, bug);
+    let failpoint = failpoint_from_env();
+    if let Some(seed) = env_u64("SEED") {
+        return replay(seed, failpoint);
     }
     let started = Instant::now();
-    let hunt = hunt(number("FROM").unwrap_or(0), number("SEEDS"), bug);
-    print(&hunt.counts);
+    let report = sweep(env_u64("FROM").unwrap_or(0), env_u64("SEEDS"), failpoint);
+    print_counts(&report.counts);
     let seconds = started.elapsed().as_secs_f64();
-    println!("{} seeds in {seconds:.1} s", hunt.seeds);
-    let failed = hunt.violations.len();
+    println!("{} seeds in {seconds:.1} s", report.seeds);
+    let failed = report.violations.len();
     assert_eq!(failed, 0, "{failed} seeds violated an invariant");
 }
 
@@ -216,15 +216,15 @@ fn random_seeds() {
 #[test]
 fn three_nodes_die_at_any_step() {
     let last = run(0, Some(0), false, None).steps;
-    let count = number("STEPS").unwrap_or(STEPS).min(last);
+    let count = env_u64("STEPS").unwrap_or(STEPS).min(last);
     let next = AtomicU64::new(0);
-    on_all_processors(|| {
+    run_on_all_cores(|| {
         loop {
-            let number = next.fetch_add(1, Ordering::Relaxed);
-            if number >= count {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            if index >= count {
                 return;
             }
-            let step = 1 + number * last / count;
+            let step = 1 + index * last / count;
             if let Some(violation) = run(0, Some(step), false, None).violation {
                 panic!("{violation}\n  replay it with: make sim SEED=0 STEP={step}");
             }
@@ -235,19 +235,19 @@ fn three_nodes_die_at_any_step() {
 /// Mutation test of the invariant checks: each failpoint must cause a violation.
 ///
 /// Some Raft failpoints need more elections than a simulated cluster goes through, and are covered
-/// by the randomized tests of `dlc-raft`. `bad_disks` covers those that need disk faults.
+/// by the randomized tests of `dlc-raft`. `count_exempt_disks` covers those that need disk faults.
 #[test]
-fn planted_bugs_are_caught() {
-    const LEFT_OUT: [Bug; 4] =
-        [Bug::TermNotPersisted, Bug::OldEntryByCounting, Bug::WipedVoterVotes, Bug::VotersInHaste];
-    for bug in Bug::value_variants() {
-        if LEFT_OUT.contains(bug) || bad_disks::BUGS_WITH_BAD_DISKS.contains(bug) {
+fn failpoints_are_caught() {
+    const SKIPPED: [Failpoint; 4] =
+        [Failpoint::TermNotPersisted, Failpoint::OldEntryByCounting, Failpoint::WipedVoterVotes, Failpoint::PrematureVoterChange];
+    for failpoint in Failpoint::value_variants() {
+        if SKIPPED.contains(failpoint) || bad_disks::DISK_FAILPOINTS.contains(failpoint) {
             continue;
         }
-        let hunt = hunt(0, Some(2000), Some(*bug));
-        let Some((seed, violation)) = hunt.violations.first_key_value() else {
-            panic!("{bug:?} was not caught within {} seeds", hunt.seeds);
+        let report = sweep(0, Some(2000), Some(*failpoint));
+        let Some((seed, violation)) = report.violations.first_key_value() else {
+            panic!("{failpoint:?} was not caught within {} seeds", report.seeds);
         };
-        println!("{bug:?} was caught by {} at seed {seed}", violation.watcher);
+        println!("{failpoint:?} was caught by {} at seed {seed}", violation.invariant);
     }
 }

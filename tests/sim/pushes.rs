@@ -11,221 +11,221 @@ use dlc_protocol::types::BlobId;
 use dlc_transport::CONNECT_TIMEOUT;
 use dlc_transport::push::Push;
 
-use crate::cluster::{Life, Sim};
-use crate::devices::Parcel;
+use crate::cluster::{BootId, Sim};
+use crate::devices::BlobPayload;
 use crate::network::HostId;
 
 /// How often a sender checks its connection.
-const WATCH_PERIOD: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A target has failed if it accepts no data for this long, or if its disk takes this long to sync.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// One in this many transfers from a node is corrupted.
-const CHANGES: u64 = 50;
+const CORRUPTION_ONE_IN: u64 = 50;
 
 /// Progress of a push, as reported to its sender.
-pub enum Heard<'a> {
+pub enum PushEvent<'a> {
     /// Whether the target at this index has stored the blobs.
-    Answer(usize, bool),
+    Ack(usize, bool),
     /// The push has finished, with these results per target.
-    End(&'a [(usize, bool)]),
+    Finished(&'a [(usize, bool)]),
 }
 
-pub type Listener = Rc<dyn Fn(&mut Sim, Heard)>;
+pub type PushListener = Rc<dyn Fn(&mut Sim, PushEvent)>;
 
 /// A client or node that is pushing blobs.
 struct Sender {
     push: Push,
     host: HostId,
     /// The sending process, or `None` for a client.
-    life: Option<Life>,
-    parcels: Vec<Parcel>,
+    boot: Option<BootId>,
+    payloads: Vec<BlobPayload>,
     /// Id of the current connection. Acks on earlier connections are ignored.
-    connections: u64,
+    connection: u64,
     /// Whether the first target has stored the blobs. It then sends keepalives while it waits for
     /// the rest of the chain.
     is_waiting: bool,
-    listener: Listener,
+    listener: PushListener,
 }
 
-type Shared = Rc<RefCell<Sender>>;
+type SharedSender = Rc<RefCell<Sender>>;
 
 impl Sim {
     /// Pushes the payloads until `replica_count` of the targets have stored them.
     pub fn send_blobs(
         &mut self,
         host: HostId,
-        life: Option<Life>,
-        (targets, copies): (&[SocketAddr], usize),
-        parcels: Vec<Parcel>,
-        listener: Listener,
+        boot: Option<BootId>,
+        (targets, replica_count): (&[SocketAddr], usize),
+        payloads: Vec<BlobPayload>,
+        listener: PushListener,
     ) {
         let sender = Sender {
-            push: Push::new(targets, copies),
+            push: Push::new(targets, replica_count),
             host,
-            life,
-            parcels,
-            connections: 0,
+            boot,
+            payloads,
+            connection: 0,
             is_waiting: false,
             listener,
         };
-        self.open(&Rc::new(RefCell::new(sender)));
+        self.connect_next_target(&Rc::new(RefCell::new(sender)));
     }
 
     /// Connects to the next target, or finishes the push if none is left.
-    fn open(&mut self, sender: &Shared) {
-        let (from, number, begun) = {
+    fn connect_next_target(&mut self, sender: &SharedSender) {
+        let (from, connection, chain) = {
             let mut sender = sender.borrow_mut();
-            sender.connections += 1;
+            sender.connection += 1;
             sender.is_waiting = false;
-            (sender.host, sender.connections, sender.push.begin())
+            (sender.host, sender.connection, sender.push.start_chain())
         };
-        let Some((first, next, copies)) = begun else {
+        let Some((first, next, replica_count)) = chain else {
             let sender = sender.borrow();
-            let (listener, answers) = (sender.listener.clone(), sender.push.answers().to_vec());
+            let (listener, acks) = (sender.listener.clone(), sender.push.results().to_vec());
             drop(sender);
-            return listener(self, Heard::End(&answers));
+            return listener(self, PushEvent::Finished(&acks));
         };
         let to = self.host_at(first).filter(|to| self.hosts[*to].is_running());
-        let Some(life) = to.map(|to| self.life(to)) else {
-            return self.fail(sender, number);
+        let Some(boot) = to.map(|to| self.boot_id(to)) else {
+            return self.fail_push_connection(sender, connection);
         };
-        if !self.network.connects(from, life.0) {
+        if !self.network.can_connect(from, boot.0) {
             let sender = sender.clone();
-            return self.after(CONNECT_TIMEOUT, move |sim| sim.fail(&sender, number));
+            return self.after(CONNECT_TIMEOUT, move |sim| sim.fail_push_connection(&sender, connection));
         }
-        let bytes = sender.borrow().parcels.iter().map(|it| it.1.len() as u64).sum();
+        let bytes = sender.borrow().payloads.iter().map(|it| it.1.len() as u64).sum();
         // The idle timeout does not run while data is flowing.
-        let (slow, watched) = (self.network.slow_time(from, life.0, bytes), sender.clone());
-        self.after(slow, move |sim| sim.watch(watched, number, life, Duration::ZERO));
-        let delay = self.network.segment_delay() + self.network.transfer(bytes) + slow;
+        let (slow, polled) = (self.network.slow_link_delay(from, boot.0, bytes), sender.clone());
+        self.after(slow, move |sim| sim.poll_push(polled, connection, boot, Duration::ZERO));
+        let delay = self.network.segment_delay() + self.network.transfer_time(bytes) + slow;
         let sender = sender.clone();
         self.after(delay, move |sim| {
-            if sim.is_open(&sender, number) {
-                sim.after_in(Duration::ZERO, life, move |sim| {
-                    sim.receive(sender, number, life, (next, copies))
+            if sim.is_push_open(&sender, connection) {
+                sim.after_in_process(Duration::ZERO, boot, move |sim| {
+                    sim.receive_blobs(sender, connection, boot, (next, replica_count))
                 });
             }
         });
     }
 
-    fn lives(&self, life: Life) -> bool {
-        self.life(life.0) == life && self.hosts[life.0].is_running()
+    fn is_alive(&self, boot: BootId) -> bool {
+        self.boot_id(boot.0) == boot && self.hosts[boot.0].is_running()
     }
 
     /// Whether the sender is running and still uses this connection.
-    fn is_open(&self, sender: &Shared, number: u64) -> bool {
+    fn is_push_open(&self, sender: &SharedSender, connection: u64) -> bool {
         let sender = sender.borrow();
-        sender.connections == number && sender.life.is_none_or(|life| self.lives(life))
+        sender.connection == connection && sender.boot.is_none_or(|boot| self.is_alive(boot))
     }
 
     /// Polls a connection, and fails it if the target has died or timed out.
-    fn watch(&mut self, sender: Shared, number: u64, to: Life, silent: Duration) {
-        if !self.is_open(&sender, number) {
+    fn poll_push(&mut self, sender: SharedSender, connection: u64, to: BootId, idle: Duration) {
+        if !self.is_push_open(&sender, connection) {
             return;
         }
-        let is_reached = self.network.is_open_both_ways(sender.borrow().host, to.0);
+        let is_reachable = self.network.is_open_both_ways(sender.borrow().host, to.0);
         let is_paused = self.hosts[to.0].is_paused();
-        let is_heard = is_reached && sender.borrow().is_waiting && !is_paused;
-        let silent = if is_heard { Duration::ZERO } else { silent };
-        if silent >= SILENCE_MAX || (is_reached && !self.lives(to)) {
-            return self.fail(&sender, number);
+        let has_keepalive = is_reachable && sender.borrow().is_waiting && !is_paused;
+        let idle = if has_keepalive { Duration::ZERO } else { idle };
+        if idle >= IDLE_TIMEOUT || (is_reachable && !self.is_alive(to)) {
+            return self.fail_push_connection(&sender, connection);
         }
-        self.after(WATCH_PERIOD, move |sim| sim.watch(sender, number, to, silent + WATCH_PERIOD));
+        self.after(POLL_INTERVAL, move |sim| sim.poll_push(sender, connection, to, idle + POLL_INTERVAL));
     }
 
     /// Handles a failed connection by moving on to the next target.
-    fn fail(&mut self, sender: &Shared, number: u64) {
-        if !self.is_open(sender, number) {
+    fn fail_push_connection(&mut self, sender: &SharedSender, connection: u64) {
+        if !self.is_push_open(sender, connection) {
             return;
         }
         self.count("chain targets failed");
         let failed = sender.borrow_mut().push.handle_failure();
-        if let Some(place) = failed {
+        if let Some(index) = failed {
             let listener = sender.borrow().listener.clone();
-            listener(self, Heard::Answer(place, false));
+            listener(self, PushEvent::Ack(index, false));
         }
-        self.open(sender);
+        self.connect_next_target(sender);
     }
 
     /// Sends an ack upstream, retransmitting until it arrives or the connection closes.
-    fn reply(&mut self, sender: Shared, connection: u64, life: Life, answer: (usize, bool)) {
-        if !self.is_open(&sender, connection) || !self.lives(life) {
+    fn send_ack(&mut self, sender: SharedSender, connection: u64, boot: BootId, ack: (usize, bool)) {
+        if !self.is_push_open(&sender, connection) || !self.is_alive(boot) {
             return;
         }
-        if !self.network.is_open_both_ways(sender.borrow().host, life.0) {
+        if !self.network.is_open_both_ways(sender.borrow().host, boot.0) {
             return self
-                .after(WATCH_PERIOD, move |sim| sim.reply(sender, connection, life, answer));
+                .after(POLL_INTERVAL, move |sim| sim.send_ack(sender, connection, boot, ack));
         }
         let delay = self.network.segment_delay();
-        self.after(delay, move |sim| sim.answer_sender(&sender, connection, answer.0, answer.1));
+        self.after(delay, move |sim| sim.deliver_ack(&sender, connection, ack.0, ack.1));
     }
 
     /// Delivers the ack of the target at `position` in this connection's chain to the sender.
-    fn answer_sender(&mut self, sender: &Shared, connection: u64, number: usize, has_stored: bool) {
-        if !self.is_open(sender, connection) {
+    fn deliver_ack(&mut self, sender: &SharedSender, connection: u64, position: usize, has_stored: bool) {
+        if !self.is_push_open(sender, connection) {
             return;
         }
-        let answered = sender.borrow_mut().push.handle_answer(number, has_stored);
-        if let Some(place) = answered {
+        let acked = sender.borrow_mut().push.handle_reply(position, has_stored);
+        if let Some(index) = acked {
             let listener = sender.borrow().listener.clone();
-            listener(self, Heard::Answer(place, has_stored));
-            sender.borrow_mut().is_waiting |= number == 0;
+            listener(self, PushEvent::Ack(index, has_stored));
+            sender.borrow_mut().is_waiting |= position == 0;
             // A target that rejects the blobs closes the connection.
-            if sender.borrow().push.is_done() || (number == 0 && !has_stored) {
-                self.open(sender);
+            if sender.borrow().push.is_done() || (position == 0 && !has_stored) {
+                self.connect_next_target(sender);
             }
         }
     }
 
     /// Stores the payloads on the node of `boot`, and forwards them down the chain.
-    fn receive(
+    fn receive_blobs(
         &mut self,
-        sender: Shared,
+        sender: SharedSender,
         connection: u64,
-        life: Life,
-        (next, copies): (Vec<SocketAddr>, usize),
+        boot: BootId,
+        (next, replica_count): (Vec<SocketAddr>, usize),
     ) {
-        let to = life.0;
-        let parcels = sender.borrow().parcels.clone();
-        let blobs: Vec<BlobId> = parcels.iter().map(|parcel| parcel.0).collect();
-        self.trace.note(self.now, to, "receive", || format!("{blobs:?}"));
+        let to = boot.0;
+        let payloads = sender.borrow().payloads.clone();
+        let blobs: Vec<BlobId> = payloads.iter().map(|payload| payload.0).collect();
+        self.trace.host_event(self.now, to, "receive", || format!("{blobs:?}"));
         // The receiver detects the corruption through a digest mismatch.
-        let has_changed =
-            sender.borrow().life.is_some() && self.streams.devices.below(CHANGES) == 0;
-        let reply = Rc::new(move |sim: &mut Sim, number: usize, has_stored: bool| {
-            sim.reply(sender.clone(), connection, life, (number, has_stored))
+        let is_corrupted =
+            sender.borrow().boot.is_some() && self.streams.devices.below(CORRUPTION_ONE_IN) == 0;
+        let reply = Rc::new(move |sim: &mut Sim, position: usize, has_stored: bool| {
+            sim.send_ack(sender.clone(), connection, boot, (position, has_stored))
         });
-        if has_changed || self.write_fails(to) {
+        if is_corrupted || self.write_fails(to) {
             self.count("blobs rejected in a chain");
-            self.watchers.refused(to, &blobs);
+            self.checker.on_blobs_rejected(to, &blobs);
             return reply(self, 0, false);
         }
-        if copies > 0 {
+        if replica_count > 0 {
             self.count("blobs forwarded in a chain");
             let reply = reply.clone();
-            let listener = move |sim: &mut Sim, heard: Heard| {
-                if let Heard::Answer(place, has_stored) = heard {
-                    reply(sim, place + 1, has_stored);
+            let listener = move |sim: &mut Sim, event: PushEvent| {
+                if let PushEvent::Ack(index, has_stored) = event {
+                    reply(sim, index + 1, has_stored);
                 }
             };
-            self.send_blobs(to, Some(life), (&next, copies), parcels.clone(), Rc::new(listener));
+            self.send_blobs(to, Some(boot), (&next, replica_count), payloads.clone(), Rc::new(listener));
         }
-        for (blob, bytes, digest) in parcels {
+        for (blob, bytes, digest) in payloads {
             self.hosts[to].disk.write_blob(blob, bytes, digest);
         }
-        self.write(life, move |sim| {
+        self.start_write(boot, move |sim| {
             let disk = &mut sim.hosts[to].disk;
-            blobs.iter().for_each(|blob| disk.blob_synced(*blob));
-            let hop = sim.hop_delay();
-            sim.after_in(hop, life, move |sim| {
+            blobs.iter().for_each(|blob| disk.sync_blob(*blob));
+            let delay = sim.channel_delay();
+            sim.after_in_process(delay, boot, move |sim| {
                 let process = sim.hosts[to].process_mut().expect("node is running");
-                let token = process.token();
-                let noted = move |sim: &mut Sim, known: Option<_>| {
-                    if known.is_some() {
+                let token = process.allocate_token();
+                let on_recorded = move |sim: &mut Sim, response: Option<_>| {
+                    if response.is_some() {
                         reply(sim, 0, true);
                     }
                 };
-                process.requests.insert(token, Box::new(noted));
+                process.requests.insert(token, Box::new(on_recorded));
                 sim.handle_node(to, NodeEvent::Stored { token, blobs });
             });
         });

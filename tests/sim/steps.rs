@@ -14,13 +14,13 @@ use crate::faults::Fault;
 use crate::workload::{Operation, Plan};
 
 const NODES: usize = 6;
-const FROM: Duration = Duration::from_secs(10);
-const UNTIL: Duration = Duration::from_millis(12_500);
-const DEATHS: usize = 3;
+const WINDOW_START: Duration = Duration::from_secs(10);
+const WINDOW_END: Duration = Duration::from_millis(12_500);
+const CRASHES: usize = 3;
 
 /// Replaces the random plan with the scenario: five nodes run, a sixth joins, and one crashes.
-pub fn make_scenario(plan: &mut Plan) {
-    let at = |milliseconds| FROM + Duration::from_millis(milliseconds);
+pub fn apply_scenario(plan: &mut Plan) {
+    let at = |milliseconds| WINDOW_START + Duration::from_millis(milliseconds);
     plan.faults = vec![(at(900), Fault::Crash(4, Duration::from_secs(9)))];
     plan.operations = vec![
         (at(5), Operation::Put(0, 4_000)),
@@ -35,27 +35,27 @@ pub fn make_scenario(plan: &mut Plan) {
         (at(1_300), Operation::Delete(1)),
         (at(1_500), Operation::Get(0, 1)),
     ];
-    plan.starts.resize(NODES, Duration::ZERO);
-    plan.starts[..NODES - 1].fill(Duration::from_millis(300));
-    plan.starts[NODES - 1] = at(600);
-    plan.nodes = NODES;
+    plan.start_times.resize(NODES, Duration::ZERO);
+    plan.start_times[..NODES - 1].fill(Duration::from_millis(300));
+    plan.start_times[NODES - 1] = at(600);
+    plan.node_count = NODES;
 }
 
 impl Sim {
     /// Counts the current event as a step, and crashes three nodes at the chosen one.
     pub fn count_step(&mut self) {
-        if self.now < Time(0) + FROM || self.now >= Time(0) + UNTIL {
+        if self.now < Time(0) + WINDOW_START || self.now >= Time(0) + WINDOW_END {
             return;
         }
         self.steps += 1;
-        if self.plan.deaths_at == Some(self.steps) {
-            let mut random = Rng::new(self.steps);
+        if self.plan.crash_step == Some(self.steps) {
+            let mut rng = Rng::new(self.steps);
             let mut nodes: Vec<usize> = (0..NODES).collect();
-            while nodes.len() > DEATHS {
-                nodes.remove(random.below(nodes.len() as u64) as usize);
+            while nodes.len() > CRASHES {
+                nodes.remove(rng.below(nodes.len() as u64) as usize);
             }
-            let span = random.span(Duration::from_millis(500), Duration::from_secs(10));
-            self.inject(Fault::CrashMany(nodes, span));
+            let downtime = rng.duration_between(Duration::from_millis(500), Duration::from_secs(10));
+            self.inject(Fault::CrashMany(nodes, downtime));
         }
     }
 }

@@ -9,31 +9,31 @@ use dlc_protocol::types::Time;
 
 pub struct Trace {
     hash: DefaultHasher,
-    is_shown: bool,
+    verbose: bool,
 }
 
 impl Trace {
-    pub fn new(is_shown: bool) -> Trace {
-        Trace { hash: DefaultHasher::new(), is_shown }
+    pub fn new(verbose: bool) -> Trace {
+        Trace { hash: DefaultHasher::new(), verbose }
     }
 
-    pub fn bytes(&mut self, bytes: &[u8]) {
+    pub fn hash_bytes(&mut self, bytes: &[u8]) {
         bytes.hash(&mut self.hash);
     }
 
     /// Records an event on one host.
-    pub fn note(&mut self, at: Time, host: usize, kind: &str, text: impl FnOnce() -> String) {
+    pub fn host_event(&mut self, at: Time, host: usize, kind: &str, text: impl FnOnce() -> String) {
         (at, host, kind).hash(&mut self.hash);
-        if self.is_shown {
+        if self.verbose {
             let text: String = text().chars().take(400).collect();
             println!("{at} node-{host} {kind:<12} {text}");
         }
     }
 
     /// Records a cluster-wide event.
-    pub fn story(&mut self, at: Time, kind: &str, text: impl FnOnce() -> String) {
+    pub fn cluster_event(&mut self, at: Time, kind: &str, text: impl FnOnce() -> String) {
         (at, kind).hash(&mut self.hash);
-        if self.is_shown {
+        if self.verbose {
             println!("{at} ------ {kind:<12} {}", text());
         }
     }

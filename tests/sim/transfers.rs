@@ -11,23 +11,23 @@ use std::time::Duration;
 
 use dlc_protocol::client::{ReadRequest, Refusal, Reply, Request, UploadRequest};
 use dlc_protocol::peer::Change;
-use dlc_protocol::sdfs::{CatalogCommand, Located};
+use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob};
 use dlc_protocol::types::{BlobId, Digest, FileName, REPLICAS, Time, Version};
 use dlc_sdfs::upload::{Upload, UploadOutput};
 
-use crate::clients::Content;
+use crate::clients::FileContent;
 use crate::cluster::Sim;
-use crate::devices::Parcel;
+use crate::devices::BlobPayload;
 use crate::history::{PutId, ReadId};
-use crate::network::{HostId, SLOW_MICROS};
-use crate::pushes::Heard;
+use crate::network::{HostId, SLOW_LINK_MICROS_PER_BYTE};
+use crate::pushes::PushEvent;
 
 /// Maximum number of locate attempts per `get`, and the delay between them.
-const LOCATES_MAX: u32 = 3;
-const LOCATE_WAIT: Duration = Duration::from_millis(500);
+const LOCATE_ATTEMPTS: u32 = 3;
+const LOCATE_BACKOFF: Duration = Duration::from_millis(500);
 
 /// The stored files, or `None` if the put was refused.
-pub type PutResult = Option<Vec<Located>>;
+pub type PutResult = Option<Vec<LocatedBlob>>;
 pub type PutHandler = Box<dyn FnOnce(&mut Sim, PutResult)>;
 /// Receives whether the get was answered.
 type GetHandler = Box<dyn FnOnce(&mut Sim, bool)>;
@@ -38,7 +38,7 @@ type UploadHandler = Box<dyn FnOnce(&mut Sim, &[BlobId], Result<Reply, Refusal>)
 struct RunningUpload {
     upload: Upload,
     host: HostId,
-    files: Vec<Content>,
+    files: Vec<FileContent>,
     /// The blobs of the last commit request.
     blobs: Vec<BlobId>,
     /// When the pending timer fires.
@@ -47,19 +47,19 @@ struct RunningUpload {
 }
 
 /// An in-flight put whose result will be checked.
-struct Put {
+struct PendingPut {
     host: HostId,
-    files: Vec<Content>,
+    files: Vec<FileContent>,
     history: Vec<PutId>,
 }
 
-struct Get {
+struct PendingGet {
     host: HostId,
     name: FileName,
     newest: u64,
     read: ReadId,
     /// Number of locate attempts so far.
-    locates: u32,
+    attempts: u32,
     done: GetHandler,
 }
 
@@ -69,28 +69,28 @@ fn broken_connection() -> Reply {
 
 impl Sim {
     /// Puts one or more files, and passes the result to `done`.
-    pub fn put(&mut self, host: HostId, files: Vec<Content>, done: PutHandler) {
+    pub fn put(&mut self, host: HostId, files: Vec<FileContent>, done: PutHandler) {
         let now = self.now;
         let history = files
             .iter()
             .map(|file| self.clients.histories.begin_put(now, &file.name, file.digest))
             .collect();
-        let put = Put { host, files: files.clone(), history };
-        let ended: UploadHandler =
+        let put = PendingPut { host, files: files.clone(), history };
+        let on_done: UploadHandler =
             Box::new(move |sim, blobs, result| sim.end_put(put, blobs, result, done));
-        self.upload(host, files, CatalogCommand::Put(Vec::new()).into(), ended);
+        self.upload(host, files, CatalogCommand::Put(Vec::new()).into(), on_done);
     }
 
     pub fn upload(
         &mut self,
         host: HostId,
-        files: Vec<Content>,
+        files: Vec<FileContent>,
         commit: Change,
         done: UploadHandler,
     ) {
-        let described = files.iter().map(|file| (file.name.clone(), file.bytes.len() as u64));
-        let id = self.request_id();
-        let upload = Upload::new(described.collect(), commit, id);
+        let sizes = files.iter().map(|file| (file.name.clone(), file.bytes.len() as u64));
+        let id = self.next_request_id();
+        let upload = Upload::new(sizes.collect(), commit, id);
         let running =
             RunningUpload { upload, host, files, blobs: Vec::new(), timer: None, done: Some(done) };
         self.drain_upload(&Rc::new(RefCell::new(running)));
@@ -124,34 +124,34 @@ impl Sim {
                     put.borrow_mut().blobs = blobs.collect();
                 }
                 let put = put.clone();
-                self.ask(host, request, move |sim, reply| {
+                self.send_request(host, request, move |sim, reply| {
                     let reply = reply.unwrap_or_else(broken_connection);
                     put.borrow_mut().upload.handle_reply(sim.now, reply);
                     sim.drain_upload(&put);
                 });
             }
-            UploadOutput::Abort(blobs) => self.ask(host, UploadRequest::PutAbort(blobs), |_, _| ()),
+            UploadOutput::Abort(blobs) => self.send_request(host, UploadRequest::PutAbort(blobs), |_, _| ()),
             UploadOutput::Transfer(transfer) => {
-                let parcel = |(blob, index): &(BlobId, usize)| {
+                let payload = |(blob, index): &(BlobId, usize)| {
                     let file = &put.borrow().files[*index];
                     (*blob, file.bytes.clone(), file.digest)
                 };
-                let parcels: Vec<Parcel> = transfer.files.iter().map(parcel).collect();
-                let digests: Vec<Digest> = parcels.iter().map(|it| it.2).collect();
+                let payloads: Vec<BlobPayload> = transfer.files.iter().map(payload).collect();
+                let digests: Vec<Digest> = payloads.iter().map(|it| it.2).collect();
                 let targets = transfer.targets.iter().map(|target| target.addr);
-                let (targets, copies): (Vec<SocketAddr>, usize) =
-                    (targets.collect(), transfer.copies);
+                let (targets, replica_count): (Vec<SocketAddr>, usize) =
+                    (targets.collect(), transfer.replica_count);
                 let put = put.clone();
-                let listener = move |sim: &mut Sim, heard: Heard| {
-                    if let Heard::End(answers) = heard {
+                let listener = move |sim: &mut Sim, event: PushEvent| {
+                    if let PushEvent::Finished(acks) = event {
                         let upload = &mut put.borrow_mut().upload;
-                        upload.handle_transfer(sim.now, &transfer, answers, &digests);
+                        upload.handle_transfer(sim.now, &transfer, acks, &digests);
                         // Deferred, because this may be called from within `drain_upload`.
                         let put = put.clone();
                         sim.after(Duration::ZERO, move |sim| sim.drain_upload(&put));
                     }
                 };
-                self.send_blobs(host, None, (&targets, copies), parcels, Rc::new(listener));
+                self.send_blobs(host, None, (&targets, replica_count), payloads, Rc::new(listener));
             }
             UploadOutput::Done(result) => {
                 let (done, blobs) = {
@@ -167,44 +167,44 @@ impl Sim {
 
     fn end_put(
         &mut self,
-        put: Put,
+        put: PendingPut,
         blobs: &[BlobId],
         result: Result<Reply, Refusal>,
         done: PutHandler,
     ) {
         let now = self.now;
-        let Put { host, files, history } = put;
-        let began = self.clients.histories.began(history[0]);
+        let PendingPut { host, files, history } = put;
+        let started = self.clients.histories.started_at(history[0]);
         // Allow for the data crossing a slow link once per replica. `scenarios` tests the cases in
         // which it must not.
         let bytes: u64 = files.iter().map(|file| file.bytes.len() as u64).sum();
-        let is_slow = result.is_ok() && began < self.network.slow_until;
-        let crossing =
-            Duration::from_micros(REPLICAS as u64 * SLOW_MICROS * bytes) * is_slow.into();
-        self.watch_service("put", host, began + crossing, result.is_ok());
+        let is_slow = result.is_ok() && started < self.network.slow_until;
+        let slow_link_delay =
+            Duration::from_micros(REPLICAS as u64 * SLOW_LINK_MICROS_PER_BYTE * bytes) * is_slow.into();
+        self.check_availability("put", host, started + slow_link_delay, result.is_ok());
         let versions = match result {
             Ok(Reply::Located(versions)) => versions,
             Ok(other) => {
-                return self.violate("P7", format!("unexpected reply to a put: {other:?}"));
+                return self.report_violation("P7", format!("unexpected reply to a put: {other:?}"));
             }
             Err(refusal) => {
-                let is_certain =
-                    matches!(refusal, Refusal::UnknownUpload | Refusal::TooFewCopies { .. });
+                let is_definite =
+                    matches!(refusal, Refusal::UnknownUpload | Refusal::TooFewReplicas { .. });
                 // A put that never sent its commit cannot take effect either.
-                if is_certain || blobs.is_empty() {
+                if is_definite || blobs.is_empty() {
                     let histories = &mut self.clients.histories;
                     history.iter().for_each(|id| histories.fail_put(*id));
                 }
                 return done(self, None);
             }
         };
-        self.trace.story(now, "put", || format!("{blobs:?} {versions:?}"));
-        for (place, (version, _)) in versions.iter().enumerate() {
-            let (id, blob) = (history[place], blobs[place]);
+        self.trace.cluster_event(now, "put", || format!("{blobs:?} {versions:?}"));
+        for (index, (version, _)) in versions.iter().enumerate() {
+            let (id, blob) = (history[index], blobs[index]);
             let histories = &mut self.clients.histories;
-            let checked = histories.end_put(id, now, *version, blob);
-            self.expect("P4", checked);
-            self.watch_put(&files[place], blob, id);
+            let verdict = histories.end_put(id, now, *version, blob);
+            self.check_ok("P4", verdict);
+            self.check_put_durability(&files[index], blob, id);
         }
         let files = versions.into_iter().map(|(_, file)| file);
         done(self, Some(files.collect()));
@@ -219,25 +219,25 @@ impl Sim {
         done: impl FnOnce(&mut Sim, bool) + 'static,
     ) {
         let read = self.clients.histories.begin_read(self.now, &name);
-        let get = Get { host, name, newest, read, locates: 0, done: Box::new(done) };
+        let get = PendingGet { host, name, newest, read, attempts: 0, done: Box::new(done) };
         self.locate(get);
     }
 
     /// Locates the versions and reads them. Retries if one of them cannot be read from any replica.
-    fn locate(&mut self, mut get: Get) {
-        get.locates += 1;
+    fn locate(&mut self, mut get: PendingGet) {
+        get.attempts += 1;
         let (host, name, newest) = (get.host, get.name.clone(), get.newest);
-        let request = ReadRequest::Locate { name, newest };
-        self.ask(host, request, move |sim, reply| match reply {
+        let request = ReadRequest::Locate { name, max_versions: newest };
+        self.send_request(host, request, move |sim, reply| match reply {
             Some(Reply::Located(versions)) => {
-                let files: Vec<Located> = versions.iter().map(|(_, it)| it.clone()).collect();
-                let (spent, found) = sim.read_blobs(host, &files);
+                let files: Vec<LocatedBlob> = versions.iter().map(|(_, it)| it.clone()).collect();
+                let (elapsed, found) = sim.read_blobs(host, &files);
                 let is_complete = found.iter().all(Option::is_some);
-                sim.after(spent, move |sim| {
+                sim.after(elapsed, move |sim| {
                     if is_complete {
                         sim.end_get(get, &versions);
-                    } else if get.locates < LOCATES_MAX {
-                        sim.after(LOCATE_WAIT, move |sim| sim.locate(get));
+                    } else if get.attempts < LOCATE_ATTEMPTS {
+                        sim.after(LOCATE_BACKOFF, move |sim| sim.locate(get));
                     } else {
                         (get.done)(sim, false);
                     }
@@ -245,27 +245,27 @@ impl Sim {
             }
             Some(Reply::Refused(Refusal::NotFound(_))) => {
                 let histories = &mut sim.clients.histories;
-                let checked = histories.end_read_without_file(get.read, sim.now);
-                sim.expect("P4", checked);
+                let verdict = histories.end_read_not_found(get.read, sim.now);
+                sim.check_ok("P4", verdict);
                 (get.done)(sim, true);
             }
             reply => (get.done)(sim, matches!(reply, Some(Reply::LocatedJob { .. }))),
         });
     }
 
-    fn end_get(&mut self, get: Get, versions: &[(Version, Located)]) {
+    fn end_get(&mut self, get: PendingGet, versions: &[(Version, LocatedBlob)]) {
         let (now, newest) = (self.now, get.newest);
         let numbers: Vec<Version> = versions.iter().map(|(version, _)| *version).collect();
         let is_gapless = numbers.windows(2).all(|pair| pair[0].0 == pair[1].0 + 1);
         if versions.is_empty() || versions.len() as u64 > newest || !is_gapless {
-            let what = format!("a get of the newest {newest} versions returned {numbers:?}");
-            return self.violate("P4", what);
+            let message = format!("a get of the newest {newest} versions returned {numbers:?}");
+            return self.report_violation("P4", message);
         }
-        for (place, (version, located)) in versions.iter().enumerate() {
+        for (index, (version, located)) in versions.iter().enumerate() {
             let (version, digest) = (*version, located.blob.digest);
             let histories = &mut self.clients.histories;
-            let checked = histories.add_read(get.read, now, version, digest, place == 0);
-            self.expect("P4", checked);
+            let verdict = histories.add_read(get.read, now, version, digest, index == 0);
+            self.check_ok("P4", verdict);
         }
         (get.done)(self, true);
     }

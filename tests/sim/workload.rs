@@ -6,7 +6,7 @@ use std::time::Duration;
 use dlc_protocol::scheduler::JobControl;
 use dlc_protocol::types::{FileName, Rng, Time};
 
-use crate::clients::Content;
+use crate::clients::FileContent;
 use crate::cluster::Sim;
 use crate::controls;
 use crate::faults::Fault;
@@ -17,14 +17,14 @@ pub const OPERATIONS_FROM: Duration = Duration::from_secs(8);
 /// When all faults are healed.
 pub const HEAL_AT: Duration = Duration::from_secs(42);
 /// Minimum duration of a run.
-pub const END: Duration = Duration::from_secs(60);
+pub const RUN_DURATION_MIN: Duration = Duration::from_secs(60);
 /// The cluster must have converged by then.
-pub const DEADLINE: Duration = Duration::from_secs(110);
+pub const CONVERGENCE_DEADLINE: Duration = Duration::from_secs(110);
 /// Event budget of a run: a constant part, and a part per node. Few seeds use even half of it, so
 /// exceeding it indicates a livelock or a message storm.
 pub const EVENTS_MAX: (u64, u64) = (20_000, 7_000);
 /// The number of files that clients put, get and delete.
-const FILES: u64 = 8;
+const FILE_COUNT: u64 = 8;
 
 /// A client command. The first field of `Put`, `Get`, `Delete` and `List` selects the file.
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ pub enum Operation {
     Get(u64, u64),
     Delete(u64),
     /// `keep-versions`
-    Keep(u64),
+    KeepVersions(u64),
     /// `ls`
     List(u64),
     /// Uploads this many files of a dataset at once.
@@ -53,38 +53,38 @@ pub enum Operation {
 /// Everything that is generated from the seed before a run.
 pub struct Plan {
     /// Includes the node that may join late.
-    pub nodes: usize,
-    pub introducers: usize,
+    pub node_count: usize,
+    pub introducer_count: usize,
     /// When each node starts.
-    pub starts: Vec<Duration>,
+    pub start_times: Vec<Duration>,
     pub operations: Vec<(Duration, Operation)>,
     pub faults: Vec<(Duration, Fault)>,
     /// Minimum inference time per image on the fastest machine.
-    pub service: Duration,
+    pub service_time: Duration,
     /// Multiplier for the sync latency of all disks.
-    pub disk_slowness: u32,
+    pub disk_latency_factor: u32,
     /// The step at which three nodes crash; see `steps`.
-    pub deaths_at: Option<u64>,
+    pub crash_step: Option<u64>,
 }
 
-fn file_name(number: u64) -> FileName {
-    FileName::new(&format!("dir/file {number}.bin")).expect("valid name")
+fn file_name(index: u64) -> FileName {
+    FileName::new(&format!("dir/file {index}.bin")).expect("valid name")
 }
 
-fn operation(random: &mut Rng) -> Operation {
-    let file = random.below(FILES);
-    match random.below(100) {
+fn operation(rng: &mut Rng) -> Operation {
+    let file = rng.below(FILE_COUNT);
+    match rng.below(100) {
         0..30 => {
-            let bytes = match random.below(10) {
-                0 => random.below(2),
+            let bytes = match rng.below(10) {
+                0 => rng.below(2),
                 // Some of these are large enough for chain replication.
-                1 => 100_000 + random.below(2_000_000),
-                _ => random.below(8_000),
+                1 => 100_000 + rng.below(2_000_000),
+                _ => rng.below(8_000),
             };
             Operation::Put(file, bytes)
         }
         30..62 => Operation::Get(file, 1),
-        62..68 => Operation::Get(file, 1 + random.below(4)),
+        62..68 => Operation::Get(file, 1 + rng.below(4)),
         68..76 => Operation::Delete(file),
         76..84 => Operation::List(file),
         84..92 => Operation::JobInfo,
@@ -93,84 +93,84 @@ fn operation(random: &mut Rng) -> Operation {
 }
 
 impl Plan {
-    pub fn draw(random: &mut Rng, faults: &mut Rng) -> Plan {
-        let nodes = 1 + random.below(9) as usize;
-        let introducers = 1 + random.below(2) as usize;
+    pub fn generate(rng: &mut Rng, faults: &mut Rng) -> Plan {
+        let nodes = 1 + rng.below(9) as usize;
+        let introducers = 1 + rng.below(2) as usize;
         let mut starts: Vec<Duration> =
-            (0..nodes).map(|_| random.span(Duration::ZERO, Duration::from_secs(4))).collect();
+            (0..nodes).map(|_| rng.duration_between(Duration::ZERO, Duration::from_secs(4))).collect();
         // Sometimes the last node joins late.
-        if nodes > 1 && random.chance(40) {
-            starts[nodes - 1] = random.span(Duration::from_secs(12), Duration::from_secs(35));
+        if nodes > 1 && rng.chance(40) {
+            starts[nodes - 1] = rng.duration_between(Duration::from_secs(12), Duration::from_secs(35));
         }
         let mut operations = Vec::new();
-        for _ in 0..100 + random.below(40) {
-            operations.push((random.span(OPERATIONS_FROM, HEAL_AT), operation(random)));
+        for _ in 0..100 + rng.below(40) {
+            operations.push((rng.duration_between(OPERATIONS_FROM, HEAL_AT), operation(rng)));
         }
-        let sets = 1 + random.below(2);
+        let sets = 1 + rng.below(2);
         for set in 0..sets {
-            let at = random.span(OPERATIONS_FROM, Duration::from_secs(11));
-            let files = 20 + random.below(60);
+            let at = rng.duration_between(OPERATIONS_FROM, Duration::from_secs(11));
+            let files = 20 + rng.below(60);
             operations.push((at, Operation::Upload(format!("set{set}.png"), files)));
-            for _ in 0..1 + random.below(2) {
-                let at = random.span(Duration::from_secs(12), Duration::from_secs(38));
-                let batch = match random.below(8) {
+            for _ in 0..1 + rng.below(2) {
+                let at = rng.duration_between(Duration::from_secs(12), Duration::from_secs(38));
+                let batch = match rng.below(8) {
                     0 => 64,
                     drawn => drawn as u32,
                 };
-                let weight = 1 + random.below(3) as u32;
+                let weight = 1 + rng.below(3) as u32;
                 operations.push((at, Operation::Infer(format!("set{set}.png"), batch, weight)));
             }
         }
-        if random.chance(25) {
-            let at = random.span(OPERATIONS_FROM, HEAL_AT);
-            operations.push((at, Operation::Keep(1 + random.below(4))));
+        if rng.chance(25) {
+            let at = rng.duration_between(OPERATIONS_FROM, HEAL_AT);
+            operations.push((at, Operation::KeepVersions(1 + rng.below(4))));
         }
-        for _ in 0..random.below(8) {
-            let at = random.span(Duration::from_secs(13), HEAL_AT);
-            operations.push((at, Operation::Control(random.below(8), controls::draw(random))));
+        for _ in 0..rng.below(8) {
+            let at = rng.duration_between(Duration::from_secs(13), HEAL_AT);
+            operations.push((at, Operation::Control(rng.below(8), controls::random_control(rng))));
         }
         // The scheduler's unit tests cover slower machines.
-        let service = match random.below(8) {
+        let service = match rng.below(8) {
             0 => Duration::from_micros(100),
-            _ => Duration::from_millis(1 + random.below(150.min(30 * nodes as u64))),
+            _ => Duration::from_millis(1 + rng.below(150.min(30 * nodes as u64))),
         };
-        let faults = Fault::draw(faults, nodes, introducers);
-        operations.extend(Plan::leader_bursts(random, &faults));
-        if random.chance(30) {
-            for _ in 0..1 + random.below(3) {
-                let at = random.span(Duration::from_secs(11), HEAL_AT);
-                let life = if random.chance(30) { random.below(10) } else { 1_000 };
-                operations.push((at, Operation::Classify(1 + random.below(30), life)));
+        let faults = Fault::generate(faults, nodes, introducers);
+        operations.extend(Plan::leader_bursts(rng, &faults));
+        if rng.chance(30) {
+            for _ in 0..1 + rng.below(3) {
+                let at = rng.duration_between(Duration::from_secs(11), HEAL_AT);
+                let polls_left = if rng.chance(30) { rng.below(10) } else { 1_000 };
+                operations.push((at, Operation::Classify(1 + rng.below(30), polls_left)));
             }
         }
         operations.sort_by_key(|(at, _)| *at);
-        let disk_slowness = [1, 1, 1, 5, 30][random.below(5) as usize];
+        let disk_slowness = [1, 1, 1, 5, 30][rng.below(5) as usize];
         Plan {
-            nodes,
-            introducers,
-            starts,
+            node_count: nodes,
+            introducer_count: introducers,
+            start_times: starts,
             operations,
             faults,
-            service,
-            disk_slowness,
-            deaths_at: None,
+            service_time: service,
+            disk_latency_factor: disk_slowness,
+            crash_step: None,
         }
     }
 
     /// Generates bursts of puts and gets on one file while a deposed leader may still believe that
     /// it is the leader, to provoke stale reads.
-    fn leader_bursts(random: &mut Rng, faults: &[(Duration, Fault)]) -> Vec<(Duration, Operation)> {
+    fn leader_bursts(rng: &mut Rng, faults: &[(Duration, Fault)]) -> Vec<(Duration, Operation)> {
         let mut operations = Vec::new();
         for (at, fault) in faults {
-            if !matches!(fault, Fault::IsolateLeader(_) | Fault::PauseLeader(_) | Fault::Deaf(..)) {
+            if !matches!(fault, Fault::IsolateLeader(_) | Fault::PauseLeader(_) | Fault::DropInbound(..)) {
                 continue;
             }
-            let file = random.below(FILES);
+            let file = rng.below(FILE_COUNT);
             for _ in 0..8 {
-                let put = random.span(Duration::ZERO, Duration::from_secs(4));
+                let put = rng.duration_between(Duration::ZERO, Duration::from_secs(4));
                 operations.push((*at + put, Operation::Put(file, 100)));
                 for _ in 0..3 {
-                    let get = random.span(Duration::ZERO, Duration::from_secs(5));
+                    let get = rng.duration_between(Duration::ZERO, Duration::from_secs(5));
                     operations.push((*at + get, Operation::Get(file, 1)));
                 }
             }
@@ -182,80 +182,80 @@ impl Plan {
 impl Sim {
     /// Schedules the plan's starts, operations and faults, and the final checks.
     pub fn schedule_plan(&mut self) {
-        for id in self.nodes..self.hosts.len() {
+        for id in self.node_count..self.hosts.len() {
             self.after(Duration::from_millis(10), move |sim| sim.start(id));
         }
-        for (id, at) in self.plan.starts.clone().into_iter().enumerate() {
+        for (id, at) in self.plan.start_times.clone().into_iter().enumerate() {
             self.after(at, move |sim| sim.start(id));
         }
         for model in ["lenet", "resnet50"] {
             self.after(Duration::from_secs(7), move |sim| sim.publish_model(model));
         }
         for (at, operation) in self.plan.operations.clone() {
-            self.after(at, move |sim| sim.operate(operation));
+            self.after(at, move |sim| sim.run_operation(operation));
         }
         for (at, fault) in self.plan.faults.clone() {
             self.after(at, move |sim| sim.inject(fault));
         }
-        self.after(OPERATIONS_FROM - Duration::from_secs(6), Sim::watch_health);
+        self.after(OPERATIONS_FROM - Duration::from_secs(6), Sim::sample_health_periodically);
         self.after(HEAL_AT, Sim::heal);
         // Repeated, because an earlier `pause` may take effect late.
         for seconds in [1, 5, 15, 40] {
             self.after(HEAL_AT + Duration::from_secs(seconds), Sim::resume_all);
         }
-        self.after(END.saturating_sub(Duration::from_secs(8)), Sim::wait_for_convergence);
+        self.after(RUN_DURATION_MIN.saturating_sub(Duration::from_secs(8)), Sim::wait_for_convergence);
     }
 
     /// Sends a client command to a random member.
-    pub fn operate(&mut self, operation: Operation) {
-        let Some(host) = self.some_member() else {
+    pub fn run_operation(&mut self, operation: Operation) {
+        let Some(host) = self.random_member() else {
             return;
         };
-        self.trace.story(self.now, "client", || format!("at node-{host}: {operation:?}"));
+        self.trace.cluster_event(self.now, "client", || format!("at node-{host}: {operation:?}"));
         match operation {
-            Operation::Put(number, bytes) => {
-                let content = self.content(file_name(number), bytes);
-                self.begin("put");
+            Operation::Put(index, bytes) => {
+                let content = self.generate_content(file_name(index), bytes);
+                self.count_started("put");
                 self.put(
                     host,
                     vec![content],
                     Box::new(|sim, receipts| {
                         if receipts.is_some() {
-                            sim.succeed("put");
+                            sim.count_succeeded("put");
                         }
                     }),
                 );
             }
-            Operation::Get(number, newest) => {
-                self.begin("get");
-                self.get(host, file_name(number), newest, |sim, done| {
+            Operation::Get(index, newest) => {
+                self.count_started("get");
+                self.get(host, file_name(index), newest, |sim, done| {
                     if done {
-                        sim.succeed("get");
+                        sim.count_succeeded("get");
                     }
                 });
             }
-            Operation::Delete(number) => self.delete(host, file_name(number)),
-            Operation::Keep(newest) => self.keep_versions(host, newest),
-            Operation::List(number) => self.list(host, file_name(number)),
+            Operation::Delete(index) => self.delete(host, file_name(index)),
+            Operation::KeepVersions(newest) => self.keep_versions(host, newest),
+            Operation::List(index) => self.list(host, file_name(index)),
             Operation::Upload(dataset, count) => self.upload_data(host, dataset, count),
             Operation::Infer(dataset, batch, weight) => {
                 let model = if batch % 2 == 0 { "lenet" } else { "resnet50" };
                 self.infer(host, model, dataset, batch, weight);
             }
-            Operation::Control(pick, control) => self.control(host, pick, control),
+            Operation::Control(pick, control) => self.control_random_job(host, pick, control),
             Operation::JobInfo => self.job_info(host),
             Operation::JobStats => self.job_stats(host),
-            Operation::Classify(count, life) => self.classify(host, count, life),
+            Operation::Classify(count, polls_left) => self.classify(host, count, polls_left),
         }
     }
 
     fn upload_data(&mut self, host: HostId, dataset: String, count: u64) {
-        self.begin("upload_data");
+        self.count_started("upload_data");
         let stem = dataset.trim_end_matches(".png").to_string();
         let files = (0..count)
-            .map(|number| {
-                let name = FileName::new(&format!("{stem}-{number}.png")).expect("valid name");
-                self.content(name, 200)
+            .map(|index| {
+                let name = FileName::new(&format!("{stem}-{index}.png")).expect("valid name");
+                self.generate_content(name, 200)
             })
             .collect();
         self.put(
@@ -263,12 +263,12 @@ impl Sim {
             files,
             Box::new(move |sim, receipts| {
                 if receipts.is_some() {
-                    return sim.succeed("upload_data");
+                    return sim.count_succeeded("upload_data");
                 }
                 if sim.now < Time(0) + HEAL_AT {
-                    let pause = Duration::from_secs(1);
-                    let host = sim.some_member();
-                    sim.after(pause, move |sim| {
+                    let backoff = Duration::from_secs(1);
+                    let host = sim.random_member();
+                    sim.after(backoff, move |sim| {
                         if let Some(host) = host {
                             sim.upload_data(host, dataset, count);
                         }
@@ -279,17 +279,17 @@ impl Sim {
     }
 
     /// Generates file content that differs from that of every other put.
-    pub fn content(&mut self, name: FileName, bytes: u64) -> Content {
+    pub fn generate_content(&mut self, name: FileName, bytes: u64) -> FileContent {
         let mut content = Vec::with_capacity(bytes as usize);
         while (content.len() as u64) < bytes {
             let word = self.streams.workload.next_u64().to_le_bytes();
-            let room = (bytes - content.len() as u64).min(8) as usize;
-            content.extend_from_slice(&word[..room]);
+            let length = (bytes - content.len() as u64).min(8) as usize;
+            content.extend_from_slice(&word[..length]);
             if content.len() >= 64 {
                 // 64 random bytes make it unique, and zeros are cheaper for the rest.
                 content.resize(bytes as usize, 0);
             }
         }
-        Content::new(name, content)
+        FileContent::new(name, content)
     }
 }

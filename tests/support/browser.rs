@@ -6,14 +6,14 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::{TIMEOUT, own_session, wait_until};
+use crate::{TIMEOUT, in_new_session, wait_until};
 
 /// A headless Chromium with one open page. Dropping it kills the browser.
 pub struct Browser {
     child: Child,
     requests: ChildStdin,
     replies: BufReader<ChildStdout>,
-    count: u64,
+    last_id: u64,
     /// The DevTools session of the page, once attached.
     session: Option<Value>,
     /// The console messages, exceptions and log entries of the page.
@@ -29,14 +29,14 @@ impl Browser {
         let script = "exec chromium --headless=new --no-sandbox --disable-gpu --remote-debugging-pipe \
                       about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
         let mut shell = Command::new("sh");
-        let shell = own_session(&mut shell).args(["-c", script]);
+        let shell = in_new_session(&mut shell).args(["-c", script]);
         let mut child =
             shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("a shell");
         let mut browser = Browser {
             requests: child.stdin.take().expect("piped"),
             replies: BufReader::new(child.stdout.take().expect("piped")),
             child,
-            count: 0,
+            last_id: 0,
             session: None,
             console: Vec::new(),
         };
@@ -58,15 +58,15 @@ impl Browser {
 
     /// Calls a DevTools method and returns its result.
     pub fn call(&mut self, method: &str, params: Value) -> Value {
-        self.count += 1;
-        let mut request = json!({ "id": self.count, "method": method, "params": params });
+        self.last_id += 1;
+        let mut request = json!({ "id": self.last_id, "method": method, "params": params });
         if let Some(session) = &self.session {
             request["sessionId"] = session.clone();
         }
         write!(self.requests, "{request}\0").expect("the browser runs");
         loop {
             let mut reply = self.read();
-            if reply["id"] == self.count {
+            if reply["id"] == self.last_id {
                 assert!(reply["error"].is_null(), "{method}: {reply}");
                 return reply["result"].take();
             }
@@ -103,7 +103,7 @@ impl Browser {
     }
 
     /// Selects `files` in the file input `selector`, as a user would in the file dialog.
-    pub fn choose(&mut self, selector: &str, files: &[PathBuf]) {
+    pub fn choose_files(&mut self, selector: &str, files: &[PathBuf]) {
         let expression = format!("document.querySelector('{selector}')");
         let found = self.call("Runtime.evaluate", json!({ "expression": expression }));
         let input = &found["result"]["objectId"];
@@ -111,7 +111,7 @@ impl Browser {
     }
 
     /// Scrolls the first element that matches `selector` into view and returns its centre.
-    fn point(&mut self, selector: &str) -> (f64, f64) {
+    fn centre_of(&mut self, selector: &str) -> (f64, f64) {
         let found = self.evaluate(&format!(
             "{{ const it = document.querySelector({selector:?}); it.scrollIntoView({{ block: 'center' }});
                const box = it.getBoundingClientRect(); [box.x + box.width / 2, box.y + box.height / 2] }}"
@@ -121,7 +121,7 @@ impl Browser {
 
     /// Clicks an element `times` times in a row.
     pub fn click(&mut self, selector: &str, times: u8) {
-        let (x, y) = self.point(selector);
+        let (x, y) = self.centre_of(selector);
         for count in 1..=times {
             for kind in ["mousePressed", "mouseReleased"] {
                 self.call(
@@ -135,7 +135,7 @@ impl Browser {
     /// Touches an element, drags `right` pixels to the right, and releases once the expression
     /// `until` is true.
     pub fn touch(&mut self, selector: &str, right: f64, until: &str) {
-        let (x, y) = self.point(selector);
+        let (x, y) = self.centre_of(selector);
         for (kind, x) in [("touchStart", x), ("touchMove", x + right)] {
             self.call(
                 "Input.dispatchTouchEvent",
@@ -169,19 +169,19 @@ impl Browser {
     }
 
     /// Runs `trigger`, waits for the browser to download a file to `path`, and returns its content.
-    pub fn download(&mut self, path: &Path, cause: impl FnOnce(&mut Browser)) -> Vec<u8> {
+    pub fn download(&mut self, path: &Path, trigger: impl FnOnce(&mut Browser)) -> Vec<u8> {
         let _ = std::fs::remove_file(path);
         self.call(
             "Page.setDownloadBehavior",
             json!({ "behavior": "allow", "downloadPath": path.parent() }),
         );
-        cause(self);
+        trigger(self);
         wait_until("the download", TIMEOUT, || path.metadata().is_ok_and(|it| it.len() > 0));
         std::fs::read(path).expect("failed to read the download")
     }
 
     /// Checks the current page against WCAG 2.2 AA with axe-core, in both colour schemes.
-    pub fn check_access(&mut self, state: &str) {
+    pub fn check_accessibility(&mut self, state: &str) {
         let Ok(axe) = std::fs::read_to_string(crate::root().join("data/axe/axe.min.js")) else {
             return crate::skipped("axe-core is missing; `make data` fetches it");
         };

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::key_file;
 use crate::namespaces::set_link;
-use crate::process::{Process, TIMEOUT, executable, own_session, wait_until};
+use crate::process::{Process, TIMEOUT, executable, in_new_session, wait_until};
 
 /// The exit status and output of a `dlc` run, with trailing whitespace trimmed.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub enum Failure {
     /// `SIGSTOP`, followed by `SIGCONT` on recovery.
     Stopped,
     /// The link to the node's network namespace is down until recovery.
-    Cut,
+    LinkDown,
 }
 
 /// An introducer and its nodes. Dropping the cluster kills them all.
@@ -55,7 +55,7 @@ impl Cluster {
         let introducer = Process::start(command, &dir.join("introducer.log"));
         Cluster {
             dir: dir.into(),
-            introducer: introducer.unwrap_or_else(|why| panic!("introducer: {why}")),
+            introducer: introducer.unwrap_or_else(|reason| panic!("introducer: {reason}")),
             nodes: BTreeMap::new(),
             models: crate::models::directory(),
         }
@@ -97,13 +97,13 @@ impl Cluster {
             .arg("--cluster-key")
             .arg(key_file(&self.dir))
             .args(arguments);
-        use_folder(&mut command, &self.dir);
+        redirect_xdg_dirs(&mut command, &self.dir);
         command
     }
 
     /// Starts a node with `--join`, without waiting for it to become a member.
     pub fn start(&mut self, name: &str) {
-        self.start_with(name, &["--join"]).unwrap_or_else(|why| panic!("node {name}: {why}"));
+        self.start_with(name, &["--join"]).unwrap_or_else(|reason| panic!("node {name}: {reason}"));
     }
 
     /// Starts a node with additional arguments.
@@ -135,53 +135,53 @@ impl Cluster {
         match failure {
             Failure::Killed => self.kill(name),
             Failure::Stopped => self.nodes[name].signal(Signal::STOP),
-            Failure::Cut => set_link(name, false),
+            Failure::LinkDown => set_link(name, false),
         }
     }
 
     /// Undoes [`Cluster::fail`].
-    pub fn repair(&mut self, name: &str, failure: Failure) {
+    pub fn recover(&mut self, name: &str, failure: Failure) {
         match failure {
             Failure::Killed => self.start(name),
             Failure::Stopped => self.nodes[name].signal(Signal::CONT),
-            Failure::Cut => set_link(name, true),
+            Failure::LinkDown => set_link(name, true),
         }
     }
 
     /// Runs `dlc` against `node`.
-    pub fn dlc(&self, node: &str, words: &[&str]) -> Output {
-        dlc(self.nodes[node].addr, &self.dir, words)
+    pub fn dlc(&self, node: &str, arguments: &[&str]) -> Output {
+        dlc(self.nodes[node].addr, &self.dir, arguments)
     }
 
     /// Runs `dlc`, asserts that it succeeds, and returns its stdout.
     #[track_caller]
-    pub fn ok(&self, node: &str, words: &[&str]) -> String {
-        let output = self.dlc(node, words);
-        assert_eq!(output.status, 0, "{words:?}: {output:?}");
+    pub fn ok(&self, node: &str, arguments: &[&str]) -> String {
+        let output = self.dlc(node, arguments);
+        assert_eq!(output.status, 0, "{arguments:?}: {output:?}");
         output.stdout
     }
 
     /// Runs `dlc --json`, asserts that it succeeds, and returns the parsed output.
     #[track_caller]
-    pub fn json(&self, node: &str, words: &[&str]) -> Value {
-        let words = [&["--json"], words].concat();
-        let text = self.ok(node, &words);
-        serde_json::from_str(&text).unwrap_or_else(|error| panic!("{words:?}: {error}: {text}"))
+    pub fn json(&self, node: &str, arguments: &[&str]) -> Value {
+        let arguments = [&["--json"], arguments].concat();
+        let text = self.ok(node, &arguments);
+        serde_json::from_str(&text).unwrap_or_else(|error| panic!("{arguments:?}: {error}: {text}"))
     }
 
     /// Runs `dlc`, asserts that it exits with status 1, and returns its stderr.
     #[track_caller]
-    pub fn refused(&self, node: &str, words: &[&str]) -> String {
-        let output = self.dlc(node, words);
-        assert_eq!(output.status, 1, "{words:?}: {output:?}");
+    pub fn refused(&self, node: &str, arguments: &[&str]) -> String {
+        let output = self.dlc(node, arguments);
+        assert_eq!(output.status, 1, "{arguments:?}: {output:?}");
         output.stderr
     }
 
     /// Returns the members in the view of `node`, which is empty until it has joined.
     pub fn members(&self, node: &str) -> Vec<Value> {
         let output = self.dlc(node, &["--json", "list_mem"]);
-        let shown: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
-        shown["members"].as_array().cloned().unwrap_or_default()
+        let response: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
+        response["members"].as_array().cloned().unwrap_or_default()
     }
 
     /// Returns the name of the coordinator according to `node`.
@@ -206,8 +206,8 @@ impl Cluster {
     #[track_caller]
     pub fn wait_for_members(&self, count: usize) {
         for node in self.nodes.keys() {
-            let what = format!("{node} sees {count} members");
-            wait_until(&what, TIMEOUT, || {
+            let description = format!("{node} sees {count} members");
+            wait_until(&description, TIMEOUT, || {
                 let members = self.members(node);
                 members.len() == count && members.iter().any(|it| it["role"] == "coordinator")
             });
@@ -222,8 +222,8 @@ impl Cluster {
         let count = self.nodes.len();
         let voters = (count - usize::from(count.is_multiple_of(2))).min(VOTERS_MAX);
         for node in self.nodes.keys() {
-            let what = format!("{node} sees {count} members and {voters} voters");
-            wait_until(&what, TIMEOUT, || {
+            let description = format!("{node} sees {count} members and {voters} voters");
+            wait_until(&description, TIMEOUT, || {
                 let members = self.members(node);
                 let with_role = |role| members.iter().filter(|it| it["role"] == role).count();
                 members.len() == count
@@ -309,8 +309,8 @@ impl Cluster {
     pub fn wait_for_jobs(&self, node: &str, timeout: Duration) -> usize {
         let mut count = 0;
         wait_until("every job has ended", timeout, || {
-            let shown = self.json(node, &["job_info"]);
-            let jobs = shown["jobs"].as_array().expect("a list");
+            let response = self.json(node, &["job_info"]);
+            let jobs = response["jobs"].as_array().expect("a list");
             count = jobs.len();
             jobs.iter().all(|job| job["status"] == "COMPLETED" || job["status"] == "CANCELLED")
         });
@@ -319,8 +319,8 @@ impl Cluster {
 
     /// Returns the number of finished queries of each job.
     pub fn finished_queries(&self, node: &str) -> Vec<u64> {
-        let shown = self.json(node, &["job_stats"]);
-        let jobs = shown["jobs"].as_array().expect("a list").iter();
+        let response = self.json(node, &["job_stats"]);
+        let jobs = response["jobs"].as_array().expect("a list").iter();
         jobs.map(|job| job["count"].as_u64().expect("a number")).collect()
     }
 }
@@ -359,28 +359,28 @@ pub fn introducer_command(dir: &Path, listen: &str) -> Command {
 }
 
 /// Builds a `dlc` command line that runs in `dir` against the node at `addr`.
-pub fn dlc_command(addr: SocketAddr, dir: &Path, words: &[&str]) -> Command {
+pub fn dlc_command(addr: SocketAddr, dir: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(executable("dlc"));
-    own_session(&mut command)
+    in_new_session(&mut command)
         .current_dir(dir)
         .args(["--node", &addr.to_string()])
         .arg("--cluster-key")
         .arg(key_file(dir))
-        .args(words)
+        .args(arguments)
         .stdin(Stdio::null());
-    use_folder(&mut command, dir);
+    redirect_xdg_dirs(&mut command, dir);
     command
 }
 
 /// Redirects the per-user cache and data directories into `dir`.
-fn use_folder(command: &mut Command, dir: &Path) {
+fn redirect_xdg_dirs(command: &mut Command, dir: &Path) {
     command.env("XDG_CACHE_HOME", dir.join("cache"));
     command.env("XDG_DATA_HOME", dir.join("kept"));
 }
 
 /// Runs `dlc` in `dir` against the node at `addr`.
-pub fn dlc(addr: SocketAddr, dir: &Path, words: &[&str]) -> Output {
-    let output = dlc_command(addr, dir, words).output().expect("failed to run dlc");
+pub fn dlc(addr: SocketAddr, dir: &Path, arguments: &[&str]) -> Output {
+    let output = dlc_command(addr, dir, arguments).output().expect("failed to run dlc");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_string();
     Output {
         status: output.status.code().unwrap_or(-1),

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use image::codecs::png::PngEncoder;
 use image::{ExtendedColorType, ImageEncoder as _};
 
-const SIDE: u32 = 28;
+const IMAGE_SIZE: u32 = 28;
 const IMAGES_HEADER: usize = 16;
 const LABELS_HEADER: usize = 8;
 
@@ -22,28 +22,28 @@ pub enum Split {
 }
 
 /// Returns the MNIST directory. If it is missing, reports the test as skipped and returns `None`.
-pub fn mnist() -> Option<PathBuf> {
-    let folder = crate::root().join("data/mnist");
-    if !folder.is_dir() {
+pub fn mnist_dir() -> Option<PathBuf> {
+    let directory = crate::root().join("data/mnist");
+    if !directory.is_dir() {
         crate::skipped("data/mnist is missing; `make data` fetches it");
         return None;
     }
-    Some(folder)
+    Some(directory)
 }
 
 /// Returns the label and PNG bytes of the first `count` digits, or `None` like [`mnist_dir`].
 pub fn read_digits(split: Split, count: usize) -> Option<Vec<(u8, Vec<u8>)>> {
-    let folder = mnist()?;
+    let directory = mnist_dir()?;
     let stem = match split {
         Split::Training => "train",
         Split::Test => "t10k",
     };
-    let read = |name| std::fs::read(folder.join(format!("{stem}-{name}-ubyte"))).expect(name);
+    let read = |name| std::fs::read(directory.join(format!("{stem}-{name}-ubyte"))).expect(name);
     let (images, labels) = (read("images-idx3"), read("labels-idx1"));
-    let files = images[IMAGES_HEADER..].chunks((SIDE * SIDE) as usize).map(|pixels| {
+    let files = images[IMAGES_HEADER..].chunks((IMAGE_SIZE * IMAGE_SIZE) as usize).map(|pixels| {
         let mut file = Vec::new();
         let written =
-            PngEncoder::new(&mut file).write_image(pixels, SIDE, SIDE, ExtendedColorType::L8);
+            PngEncoder::new(&mut file).write_image(pixels, IMAGE_SIZE, IMAGE_SIZE, ExtendedColorType::L8);
         written.expect("failed to encode the digit");
         file
     });
@@ -56,11 +56,11 @@ pub fn read_digits(split: Split, count: usize) -> Option<Vec<(u8, Vec<u8>)>> {
 pub fn write_digits(dir: &Path, split: Split, count: usize) -> Option<Vec<u8>> {
     let digits = read_digits(split, count)?;
     std::fs::create_dir_all(dir).expect("failed to create the directory");
-    let mut table = String::from("file,label\n");
-    for (number, (label, file)) in digits.iter().enumerate() {
-        std::fs::write(dir.join(format!("digit{number}.png")), file).expect("written");
-        table += &format!("digit{number}.png,{label}\n");
+    let mut csv = String::from("file,label\n");
+    for (index, (label, file)) in digits.iter().enumerate() {
+        std::fs::write(dir.join(format!("digit{index}.png")), file).expect("written");
+        csv += &format!("digit{index}.png,{label}\n");
     }
-    std::fs::write(dir.join("labels.csv"), table).expect("written");
+    std::fs::write(dir.join("labels.csv"), csv).expect("written");
     Some(digits.into_iter().map(|(label, _)| label).collect())
 }

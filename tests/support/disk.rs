@@ -11,8 +11,8 @@ pub struct Disk(PathBuf);
 impl Disk {
     /// Mounts a loopback ext4 image, which supports freezing. Returns `None` if that is not
     /// possible.
-    pub fn ext4(at: &Path, mebibytes: u64) -> Option<Disk> {
-        let image = at.with_extension("image");
+    pub fn ext4(mount_point: &Path, mebibytes: u64) -> Option<Disk> {
+        let image = mount_point.with_extension("image");
         let file = File::create(&image).unwrap();
         file.set_len(mebibytes << 20).unwrap();
         let image = image.to_str().unwrap();
@@ -20,23 +20,23 @@ impl Disk {
             crate::skipped("mkfs.ext4 does not work here");
             return None;
         }
-        Disk::mount(at, &["-oloop", image])
+        Disk::mount(mount_point, &["-oloop", image])
     }
 
     /// Mounts an empty tmpfs. Returns `None` if this user may not mount.
-    pub fn tmpfs(at: &Path, mebibytes: u64) -> Option<Disk> {
+    pub fn tmpfs(mount_point: &Path, mebibytes: u64) -> Option<Disk> {
         let size = format!("size={mebibytes}m");
-        Disk::mount(at, &["-t", "tmpfs", "-o", &size, "tmpfs"])
+        Disk::mount(mount_point, &["-t", "tmpfs", "-o", &size, "tmpfs"])
     }
 
-    fn mount(at: &Path, arguments: &[&str]) -> Option<Disk> {
-        fs::create_dir_all(at).unwrap();
-        let arguments = [arguments, &[at.to_str().unwrap()]].concat();
+    fn mount(mount_point: &Path, arguments: &[&str]) -> Option<Disk> {
+        fs::create_dir_all(mount_point).unwrap();
+        let arguments = [arguments, &[mount_point.to_str().unwrap()]].concat();
         if !run("mount", &arguments) {
             crate::skipped("this user may not mount a small file system");
             return None;
         }
-        Some(Disk(at.into()))
+        Some(Disk(mount_point.into()))
     }
 
     /// Returns the mount point.
@@ -61,10 +61,10 @@ impl Disk {
     }
 
     /// Blocks all writes until the guard is dropped.
-    pub fn freeze(&self) -> Frozen {
-        let at = self.0.to_str().unwrap();
-        assert!(run("fsfreeze", &["-f", at]));
-        Frozen(at.into())
+    pub fn freeze(&self) -> FreezeGuard {
+        let mount_point = self.0.to_str().unwrap();
+        assert!(run("fsfreeze", &["-f", mount_point]));
+        FreezeGuard(mount_point.into())
     }
 }
 
@@ -75,9 +75,9 @@ impl Drop for Disk {
 }
 
 /// Keeps a file system frozen until dropped.
-pub struct Frozen(String);
+pub struct FreezeGuard(String);
 
-impl Drop for Frozen {
+impl Drop for FreezeGuard {
     fn drop(&mut self) {
         run("fsfreeze", &["-u", &self.0]);
     }

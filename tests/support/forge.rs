@@ -29,7 +29,7 @@ pub fn png(chunks: &[Vec<u8>]) -> Vec<u8> {
 }
 
 /// Compresses `bytes` to a zlib stream.
-pub fn deflated(bytes: &[u8]) -> Vec<u8> {
+pub fn deflate(bytes: &[u8]) -> Vec<u8> {
     use std::io::Write;
     let mut encoder = flate2::write::ZlibEncoder::new(Vec::new(), flate2::Compression::best());
     encoder.write_all(bytes).and_then(|()| encoder.finish()).expect("written to memory")
@@ -101,18 +101,18 @@ impl FlatJpeg {
         frame.extend(self.height.to_be_bytes());
         frame.extend(self.width.to_be_bytes());
         frame.push(count as u8);
-        for (number, (across, down, _)) in self.components.iter().enumerate() {
-            frame.extend([number as u8 + 1, across << 4 | down, 0]);
+        for (position, (horizontal, vertical, _)) in self.components.iter().enumerate() {
+            frame.extend([position as u8 + 1, horizontal << 4 | vertical, 0]);
         }
         let marker = if self.progressive { 0xc2 } else { 0xc0 };
         bytes.extend(segment(marker, &frame));
         // DC table: code 0 is a zero difference, code 10 a 6-bit difference. AC table: code 0 is
         // end of block (EOB), code 10 an EOB run of 16,384 or more blocks.
-        bytes.extend(huffman(0x00, &[0, 6]));
-        bytes.extend(huffman(0x10, &[0x00, 0xe0]));
+        bytes.extend(huffman_table(0x00, &[0, 6]));
+        bytes.extend(huffman_table(0x10, &[0x00, 0xe0]));
         let all: Vec<usize> = (0..count).collect();
         let scans: Vec<Vec<usize>> = if self.separate_scans {
-            all.iter().map(|number| vec![*number]).collect()
+            all.iter().map(|position| vec![*position]).collect()
         } else {
             vec![all]
         };
@@ -120,7 +120,7 @@ impl FlatJpeg {
             bytes.extend(self.scan(scan));
         }
         if self.progressive {
-            bytes.extend(self.refine());
+            bytes.extend(self.ac_scans());
         }
         bytes.extend([0xff, 0xd9]);
         bytes
@@ -129,30 +129,30 @@ impl FlatJpeg {
     /// Encodes a scan of the components with these indexes.
     fn scan(&self, scan: &[usize]) -> Vec<u8> {
         let mut header = vec![scan.len() as u8];
-        header.extend(scan.iter().flat_map(|number| [*number as u8 + 1, 0]));
+        header.extend(scan.iter().flat_map(|position| [*position as u8 + 1, 0]));
         header.extend([0, if self.progressive { 0 } else { 63 }, 0]);
         let mut bits = BitWriter::default();
-        let largest = |side: fn(&(u8, u8, i8)) -> u8| {
-            u64::from(self.components.iter().map(side).max().unwrap_or(1))
+        let largest = |factor: fn(&(u8, u8, i8)) -> u8| {
+            u64::from(self.components.iter().map(factor).max().unwrap_or(1))
         };
-        let (across, down) = (largest(|c| c.0), largest(|c| c.1));
+        let (horizontal, vertical) = (largest(|c| c.0), largest(|c| c.1));
         let (width, height) = (u64::from(self.width), u64::from(self.height));
-        let alone = scan.len() == 1;
-        let units = width.div_ceil(8 * across) * height.div_ceil(8 * down);
+        let is_single_component = scan.len() == 1;
+        let mcus = width.div_ceil(8 * horizontal) * height.div_ceil(8 * vertical);
         let mut has_value = vec![false; scan.len()];
-        for _ in 0..if alone { 1 } else { units } {
-            for (index, number) in scan.iter().enumerate() {
-                let (h, v, value) = self.components[*number];
+        for _ in 0..if is_single_component { 1 } else { mcus } {
+            for (index, position) in scan.iter().enumerate() {
+                let (h, v, value) = self.components[*position];
                 let (h, v) = (u64::from(h), u64::from(v));
-                let blocks = if alone {
-                    (width * h).div_ceil(8 * across) * (height * v).div_ceil(8 * down)
+                let blocks = if is_single_component {
+                    (width * h).div_ceil(8 * horizontal) * (height * v).div_ceil(8 * vertical)
                 } else {
                     h * v
                 };
                 for _ in 0..blocks {
-                    let change = if has_value[index] { 0 } else { value };
+                    let difference = if has_value[index] { 0 } else { value };
                     has_value[index] = true;
-                    bits.push_difference(change);
+                    bits.push_difference(difference);
                     if !self.progressive {
                         bits.push(0, 1);
                     }
@@ -165,11 +165,11 @@ impl FlatJpeg {
     }
 
     /// Encodes the AC scan of the first component, which is all zeros, and its refinement scans.
-    fn refine(&self) -> Vec<u8> {
+    fn ac_scans(&self) -> Vec<u8> {
         let blocks = u64::from(self.width).div_ceil(8) * u64::from(self.height).div_ceil(8);
         let mut bytes = Vec::new();
-        for number in 0..=self.refinements {
-            let approximation = if number == 0 { 0x01 } else { 0x10 };
+        for position in 0..=self.refinements {
+            let approximation = if position == 0 { 0x01 } else { 0x10 };
             bytes.extend(segment(0xda, &[1, 1, 0, 1, 63, approximation]));
             let mut bits = BitWriter::default();
             for _ in 0..blocks.div_ceil(32_767) {
@@ -183,7 +183,7 @@ impl FlatJpeg {
 }
 
 /// Encodes a Huffman table with the two codes 0 and 10.
-fn huffman(kind: u8, symbols: &[u8; 2]) -> Vec<u8> {
+fn huffman_table(kind: u8, symbols: &[u8; 2]) -> Vec<u8> {
     let mut body = vec![kind, 1, 1];
     body.extend([0; 14]);
     body.extend(symbols);

@@ -40,30 +40,30 @@ pub(crate) fn key_file(dir: &Path) -> PathBuf {
     path
 }
 
-pub use self::attackers::Strangers;
+pub use self::attackers::Attackers;
 pub use self::browser::Browser;
 pub use self::cluster::{
     Cluster, Failure, Output, dlc, dlc_command, introducer_command, node_names,
 };
-pub use self::disk::{Disk, Frozen};
-pub use self::photographs::{enlarged, flowers, photographs, test_photographs, write_examples};
-pub use self::process::{Process, TIMEOUT, executable, own_session, root, wait_until};
+pub use self::disk::{Disk, FreezeGuard};
+pub use self::photographs::{upscale_to_camera_size, flowers_dir, sample_images, test_split, write_examples};
+pub use self::process::{Process, TIMEOUT, executable, in_new_session, root, wait_until};
 pub use self::terminal::Terminal;
 
 /// Skip reasons that are allowed even with `ALL_TESTS=1`. IPv6, a network and another file system
 /// cannot simply be installed, and the Python comparisons need gigabytes of packages.
-const OPTIONAL: [&str; 4] = ["IPv6", "REFERENCE_PYTHON", "no network", "copies take no room"];
+const OPTIONAL_SKIP_REASONS: [&str; 4] = ["IPv6", "REFERENCE_PYTHON", "no network", "copies take no room"];
 
 /// Reports that a test is skipped, bypassing the test harness's output capture.
 ///
 /// # Panics
 ///
 /// Panics if `ALL_TESTS=1` is set, unless `reason` contains one of `OPTIONAL_SKIP_REASONS`.
-pub fn skipped(why: &str) {
+pub fn skipped(reason: &str) {
     let is_required = std::env::var_os("ALL_TESTS").is_some_and(|value| value == "1");
-    let is_optional = OPTIONAL.iter().any(|word| why.contains(word));
-    assert!(is_optional || !is_required, "ALL_TESTS=1 forbids skipping this test: {why}");
-    writeln!(std::io::stderr(), "SKIPPED: {why}").expect("failed to write to stderr");
+    let is_optional = OPTIONAL_SKIP_REASONS.iter().any(|word| reason.contains(word));
+    assert!(is_optional || !is_required, "ALL_TESTS=1 forbids skipping this test: {reason}");
+    writeln!(std::io::stderr(), "SKIPPED: {reason}").expect("failed to write to stderr");
 }
 
 /// Returns the keyring of every cluster that the tests start.

@@ -27,25 +27,25 @@ pub fn is_in_hub() -> bool {
 
 /// Creates the namespaces and re-executes this program with `argument` in the hub. If that is not
 /// possible, reports `test_name` as skipped.
-pub fn run_in_hub(what: &str, argument: &str, nodes: usize) {
+pub fn run_in_hub(test_name: &str, argument: &str, nodes: usize) {
     let is_root = rustix::process::geteuid().is_root();
     let has_tools = ["ip", "nft"].iter().all(|tool| {
         let version = Command::new(tool).arg("-V").stdout(Stdio::null()).status();
         version.is_ok_and(|status| status.success())
     });
     if !is_root || !has_tools {
-        return crate::skipped(&format!("{what} needs root, `ip` and `nft`"));
+        return crate::skipped(&format!("{test_name} needs root, `ip` and `nft`"));
     }
-    let own = std::env::current_exe().expect("own path");
+    let program = std::env::current_exe().expect("own path");
     let status = unshared(libc::CLONE_NEWNS, || {
         create_namespaces(nodes)?;
         let mut hub = Command::new("ip");
-        hub.args(["netns", "exec", HUB]).arg(own).arg(argument).env(IN_HUB, "1");
+        hub.args(["netns", "exec", HUB]).arg(program).arg(argument).env(IN_HUB, "1");
         Ok(hub.status().expect("ip runs"))
     });
     match status {
         Ok(status) => assert!(status.success(), "the process inside the hub failed"),
-        Err(why) => crate::skipped(&format!("{what}: network namespaces cannot be created: {why}")),
+        Err(reason) => crate::skipped(&format!("{test_name}: network namespaces cannot be created: {reason}")),
     }
 }
 
@@ -54,7 +54,7 @@ pub fn run_in_hub(what: &str, argument: &str, nodes: usize) {
 /// # Errors
 ///
 /// Fails if this user may not create a network namespace, or if `ip` is missing.
-pub fn in_own_network<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, String> {
+pub fn in_network_namespace<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, String> {
     unshared(libc::CLONE_NEWNET, || {
         ip("link set lo up")?;
         Ok(work())
@@ -90,14 +90,14 @@ fn create_namespaces(nodes: usize) -> Result<(), String> {
     ip(&format!("-n {HUB} link set br0 up"))?;
     ip(&format!("-n {HUB} link set lo up"))?;
     for index in 0..=nodes {
-        let own = namespace(index);
-        ip(&format!("netns add {own}"))?;
-        ip(&format!("link add p{index} netns {HUB} type veth peer name eth0 netns {own}"))?;
+        let node_namespace = namespace(index);
+        ip(&format!("netns add {node_namespace}"))?;
+        ip(&format!("link add p{index} netns {HUB} type veth peer name eth0 netns {node_namespace}"))?;
         ip(&format!("-n {HUB} link set p{index} master br0 up"))?;
-        ip(&format!("-n {own} addr add {}/24 dev eth0", addr(index).ip()))?;
-        ip(&format!("-n {own} link set eth0 up"))?;
-        ip(&format!("-n {own} link set lo up"))?;
-        filter(index, "")?;
+        ip(&format!("-n {node_namespace} addr add {}/24 dev eth0", addr(index).ip()))?;
+        ip(&format!("-n {node_namespace} link set eth0 up"))?;
+        ip(&format!("-n {node_namespace} link set lo up"))?;
+        set_filter(index, "")?;
     }
     Ok(())
 }
@@ -127,10 +127,10 @@ fn run(program: &str, arguments: &str) -> Result<(), String> {
 }
 
 /// Adds the IP address of node `owner` to the machine of node `index`, or removes it.
-pub fn set_address(index: usize, of: usize, is_there: bool) {
-    let change = if is_there { "add" } else { "del" };
-    let (own, address) = (namespace(index), addr(of).ip());
-    ip(&format!("-n {own} addr {change} {address}/24 dev eth0")).expect("the device is there");
+pub fn set_address(index: usize, owner: usize, is_assigned: bool) {
+    let change = if is_assigned { "add" } else { "del" };
+    let (node_namespace, address) = (namespace(index), addr(owner).ip());
+    ip(&format!("-n {node_namespace} addr {change} {address}/24 dev eth0")).expect("the device is there");
 }
 
 /// Replaces the nftables rule for packets arriving at node `index`. The hub's packets always pass.
@@ -138,7 +138,7 @@ pub fn set_address(index: usize, of: usize, is_there: bool) {
 /// # Errors
 ///
 /// Fails if `nft` cannot be run or rejects the rule.
-pub fn filter(index: usize, rule: &str) -> Result<(), String> {
+pub fn set_filter(index: usize, rule: &str) -> Result<(), String> {
     let rules = format!(
         "flush ruleset\ntable inet bench {{\n chain arriving {{\n type filter hook input priority 0\n \
          iif lo accept\n ip saddr {HUB_ADDR} accept\n {rule}\n }}\n}}\n"
@@ -165,21 +165,21 @@ pub(crate) fn set_link(node: &str, is_up: bool) {
 }
 
 /// Limits the link of node `index` to 1 Gbit/s in each direction.
-pub fn limit(index: usize) {
-    limit_to(index, "tbf rate 1gbit burst 512kb latency 20ms");
+pub fn limit_to_gigabit(index: usize) {
+    set_qdisc(index, "tbf rate 1gbit burst 512kb latency 20ms");
 }
 
 /// Applies a `tc` queueing discipline to both directions of the link of node `index`.
-pub fn limit_to(index: usize, rate: &str) {
-    let own = namespace(index);
-    for (at, device) in [(own.as_str(), "eth0"), (HUB, &format!("p{index}"))] {
-        let arguments = format!("netns exec {at} tc qdisc replace dev {device} root {rate}");
+pub fn set_qdisc(index: usize, qdisc: &str) {
+    let node_namespace = namespace(index);
+    for (at, device) in [(node_namespace.as_str(), "eth0"), (HUB, &format!("p{index}"))] {
+        let arguments = format!("netns exec {at} tc qdisc replace dev {device} root {qdisc}");
         ip(&arguments).expect("`tc` works");
     }
 }
 
 /// Builds a command that runs `program` in the namespace of node `index`.
-pub fn inside(index: usize, program: impl AsRef<OsStr>) -> Command {
+pub fn command_in(index: usize, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", &namespace(index)]).arg(program);
     command
@@ -192,7 +192,7 @@ fn introducer() -> SocketAddr {
 
 /// Starts the introducer in the namespace of the first node.
 pub fn start_introducer(dir: &Path) -> Process {
-    let mut command = inside(1, executable("introducer"));
+    let mut command = command_in(1, executable("introducer"));
     command.args(["--listen", &introducer().to_string()]);
     spawn(command, dir, "n0")
 }
@@ -217,21 +217,21 @@ pub fn cluster(dir: &Path, count: usize) -> Cluster {
 
 /// Starts a joining node in namespace `index`, with the subdirectory `data_dir` of `dir` as its
 /// data directory.
-pub fn start_node(dir: &Path, name: &str, folder: &str, index: usize) -> Process {
-    let mut command = inside(index, executable("node"));
+pub fn start_node(dir: &Path, name: &str, data_dir: &str, index: usize) -> Process {
+    let mut command = command_in(index, executable("node"));
     command.args(["--join", "--name", name]);
     command.args(["--listen", &addr(index).to_string()]);
     command.args(["--introducer", &introducer().to_string()]);
     command.arg("--models").arg(crate::models::directory());
-    start(command, dir, folder)
+    start(command, dir, data_dir)
 }
 
 /// Requests `url` from the machine of node `index` and returns the HTTP status, or `000` if the
 /// server does not respond or its certificate is for another address.
-pub fn open(index: usize, url: &str) -> String {
-    let ask = "curl -gsk -o /dev/null -w '%{certs}' \"$0\" |
+pub fn http_status(index: usize, url: &str) -> String {
+    let script = "curl -gsk -o /dev/null -w '%{certs}' \"$0\" |
                curl -gs --cacert /dev/stdin -o /dev/null -w '%{http_code}' \"$0\"";
-    let output = inside(index, "sh").args(["-c", ask, url]).output();
+    let output = command_in(index, "sh").args(["-c", script, url]).output();
     String::from_utf8(output.expect("there is a shell").stdout).expect("a number")
 }
 
@@ -245,5 +245,5 @@ pub fn start(mut command: Command, dir: &Path, name: &str) -> Process {
 fn spawn(mut command: Command, dir: &Path, name: &str) -> Process {
     command.arg("--cluster-key").arg(key_file(dir));
     let process = Process::start(command, &dir.join(format!("{name}.log")));
-    process.unwrap_or_else(|why| panic!("{name}: {why}"))
+    process.unwrap_or_else(|reason| panic!("{name}: {reason}"))
 }

@@ -4,7 +4,7 @@
 /// The value of a protobuf field.
 pub enum Value {
     /// A varint.
-    Number(i64),
+    Varint(i64),
     /// A length-delimited value: a string, bytes or a nested message.
     Bytes(Vec<u8>),
 }
@@ -23,7 +23,7 @@ impl From<Vec<u8>> for Value {
 
 impl From<i64> for Value {
     fn from(number: i64) -> Value {
-        Value::Number(number)
+        Value::Varint(number)
     }
 }
 
@@ -40,7 +40,7 @@ pub fn message(fields: impl IntoIterator<Item = (u64, Value)>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (field, value) in fields {
         match value {
-            Value::Number(number) => {
+            Value::Varint(number) => {
                 put_varint(&mut bytes, field << 3);
                 put_varint(&mut bytes, number as u64);
             }
@@ -55,10 +55,10 @@ pub fn message(fields: impl IntoIterator<Item = (u64, Value)>) -> Vec<u8> {
 }
 
 /// Encodes an `AttributeProto` of type `INTS`.
-pub fn integers(name: &str, numbers: &[i64]) -> Vec<u8> {
-    let numbers = numbers.iter().map(|number| (8, (*number).into()));
+pub fn integers(name: &str, values: &[i64]) -> Vec<u8> {
+    let values = values.iter().map(|number| (8, (*number).into()));
     let fields = [(1, name.into()), (20, 7.into())];
-    message(fields.into_iter().chain(numbers))
+    message(fields.into_iter().chain(values))
 }
 
 /// Encodes an `AttributeProto` of type `INT`.
@@ -72,43 +72,43 @@ pub fn subgraph(name: &str, graph: Vec<u8>) -> Vec<u8> {
 }
 
 /// Encodes a `NodeProto`.
-pub fn node(kind: &str, inputs: &[&str], outputs: &[&str], attributes: &[Vec<u8>]) -> Vec<u8> {
+pub fn node(op_type: &str, inputs: &[&str], outputs: &[&str], attributes: &[Vec<u8>]) -> Vec<u8> {
     let inputs = inputs.iter().map(|name| (1, (*name).into()));
     let outputs = outputs.iter().map(|name| (2, (*name).into()));
     let attributes = attributes.iter().map(|it| (5, it.clone().into()));
-    let kind = [(4, kind.into())];
-    message(inputs.chain(outputs).chain(kind).chain(attributes))
+    let op_type = [(4, op_type.into())];
+    message(inputs.chain(outputs).chain(op_type).chain(attributes))
 }
 
 /// Encodes the `ValueInfoProto` of a graph input or output.
 ///
 /// `data_type` is 1 for float, 7 for int64 or 9 for bool. A dimension of -1 is dynamic.
-pub fn value(name: &str, kind: i64, sides: &[i64]) -> Vec<u8> {
-    let side = |side: &i64| match side {
+pub fn value(name: &str, data_type: i64, dims: &[i64]) -> Vec<u8> {
+    let dimension = |dimension: &i64| match dimension {
         -1 => message([(2, "n".into())]),
-        side => message([(1, (*side).into())]),
+        dimension => message([(1, (*dimension).into())]),
     };
-    let shape = message(sides.iter().map(|it| (1, side(it).into())));
-    let tensor = message([(1, kind.into()), (2, shape.into())]);
+    let shape_proto = message(dims.iter().map(|it| (1, dimension(it).into())));
+    let tensor = message([(1, data_type.into()), (2, shape_proto.into())]);
     message([(1, name.into()), (2, message([(1, tensor.into())]).into())])
 }
 
 /// Encodes a `TensorProto` with raw data.
-pub fn weights(name: &str, kind: i64, sides: &[i64], content: Vec<u8>) -> Vec<u8> {
-    let sides = sides.iter().map(|side| (1, (*side).into()));
-    let fields = [(2, kind.into()), (8, name.into()), (9, content.into())];
-    message(sides.chain(fields))
+pub fn weights(name: &str, data_type: i64, shape: &[i64], content: Vec<u8>) -> Vec<u8> {
+    let shape = shape.iter().map(|dimension| (1, (*dimension).into()));
+    let fields = [(2, data_type.into()), (8, name.into()), (9, content.into())];
+    message(shape.chain(fields))
 }
 
 /// Encodes a `TensorProto` of 32-bit floats.
-pub fn floats(name: &str, sides: &[i64], numbers: &[f32]) -> Vec<u8> {
-    weights(name, 1, sides, numbers.iter().flat_map(|it| it.to_le_bytes()).collect())
+pub fn floats(name: &str, shape: &[i64], values: &[f32]) -> Vec<u8> {
+    weights(name, 1, shape, values.iter().flat_map(|it| it.to_le_bytes()).collect())
 }
 
 /// Encodes a float `TensorProto` whose data is stored in an external file.
-pub fn external(name: &str, sides: &[i64], file: &str, offset: u64) -> Vec<u8> {
+pub fn external(name: &str, shape: &[i64], file: &str, offset: u64) -> Vec<u8> {
     let entry = |key: &str, value: &str| message([(1, key.into()), (2, value.into())]);
-    let sides = sides.iter().map(|side| (1, (*side).into()));
+    let shape = shape.iter().map(|dimension| (1, (*dimension).into()));
     let fields = [
         (2, 1.into()),
         (8, name.into()),
@@ -116,7 +116,7 @@ pub fn external(name: &str, sides: &[i64], file: &str, offset: u64) -> Vec<u8> {
         (13, entry("offset", &offset.to_string()).into()),
         (14, 1.into()),
     ];
-    message(sides.chain(fields))
+    message(shape.chain(fields))
 }
 
 /// Encodes a `GraphProto`.
@@ -141,12 +141,12 @@ pub fn file(graph: Vec<u8>) -> Vec<u8> {
 }
 
 /// Builds a model that predicts the brightest column of a `size` x `size` image.
-pub fn columns(channels: i64, side: i64) -> Vec<u8> {
+pub fn columns(channels: i64, size: i64) -> Vec<u8> {
     let sums = [integers("axes", &[1, 2]), integer("keepdims", 0)];
     file(graph(
         &[node("ReduceMean", &["image"], &["columns"], &sums)],
         &[],
-        &[value("image", 1, &[-1, channels, side, side])],
-        &[value("columns", 1, &[-1, side])],
+        &[value("image", 1, &[-1, channels, size, size])],
+        &[value("columns", 1, &[-1, size])],
     ))
 }

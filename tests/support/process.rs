@@ -13,8 +13,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the root directory of the repository.
 pub fn root() -> &'static Path {
-    let own = Path::new(env!("CARGO_MANIFEST_DIR"));
-    own.ancestors().nth(2).expect("this is tests/support")
+    let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    manifest_dir.ancestors().nth(2).expect("this is tests/support")
 }
 
 /// Returns the path of `node`, `introducer` or `dlc`, in `DLC_BIN` or else in `target/release`.
@@ -23,14 +23,14 @@ pub fn root() -> &'static Path {
 ///
 /// Panics if the executable has not been built.
 pub fn executable(name: &str) -> PathBuf {
-    let folder = std::env::var_os("DLC_BIN").map(PathBuf::from).unwrap_or_else(|| {
-        let mut folder = std::env::current_exe().expect("own path");
+    let directory = std::env::var_os("DLC_BIN").map(PathBuf::from).unwrap_or_else(|| {
+        let mut directory = std::env::current_exe().expect("own path");
         // target/PROFILE/deps/test or target/PROFILE/examples/demo
-        folder.pop();
-        folder.pop();
-        folder.with_file_name("release")
+        directory.pop();
+        directory.pop();
+        directory.with_file_name("release")
     });
-    let path = folder.join(name);
+    let path = directory.join(name);
     assert!(path.exists(), "{} is missing: run `make build` first", path.display());
     path
 }
@@ -40,7 +40,7 @@ pub fn executable(name: &str) -> PathBuf {
 /// Linux shares the CPU equally among sessions (autogroups, see `sched(7)`), so the process behaves
 /// as if it had a slow machine to itself. Nodes run inference at niceness 19, which gets about 1%
 /// of a core in a session with other busy processes.
-pub fn own_session(command: &mut Command) -> &mut Command {
+pub fn in_new_session(command: &mut Command) -> &mut Command {
     // SAFETY: the closure makes two system calls and allocates nothing.
     unsafe {
         command.pre_exec(|| {
@@ -93,7 +93,7 @@ impl Process {
     ///
     /// Fails if the process cannot be spawned.
     pub fn spawn(mut command: Command) -> Result<Process, String> {
-        own_session(&mut command).stdin(Stdio::piped()).stdout(Stdio::piped());
+        in_new_session(&mut command).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(|error| format!("{command:?}: {error}"))?;
         let stdin = child.stdin.take();
         let stdout = BufReader::new(child.stdout.take().expect("piped"));
@@ -160,12 +160,12 @@ impl Drop for Process {
 ///
 /// Panics with `description` after `timeout`.
 #[track_caller]
-pub fn wait_until(what: &str, timeout: Duration, mut is_done: impl FnMut() -> bool) {
+pub fn wait_until(description: &str, timeout: Duration, mut is_done: impl FnMut() -> bool) {
     const PAUSE_MIN: Duration = Duration::from_millis(20);
     const PAUSE_MAX: Duration = Duration::from_millis(200);
     let started = Instant::now();
     while !is_done() {
-        assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting for: {what}");
+        assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting for: {description}");
         std::thread::sleep((started.elapsed() / 50).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }

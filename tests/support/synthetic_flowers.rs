@@ -15,7 +15,7 @@ type Colour = [u8; 3];
 
 /// Name, number of petals, depth of the gaps between them, radius of the centre, petal colour and
 /// centre colour. Depth and radius are fractions of the flower's radius.
-const KINDS: [(&str, f32, f32, f32, Colour, Colour); 5] = [
+const CLASSES: [(&str, f32, f32, f32, Colour, Colour); 5] = [
     ("daisy", 14.0, 0.25, 0.3, [245, 245, 240], [240, 200, 40]),
     ("dandelion", 40.0, 0.1, 0.6, [250, 215, 30], [240, 190, 20]),
     ("roses", 5.0, 0.08, 0.5, [200, 30, 60], [140, 10, 30]),
@@ -24,9 +24,9 @@ const KINDS: [(&str, f32, f32, f32, Colour, Colour); 5] = [
 ];
 
 /// Draws flower `index`, and returns its class name and JPEG bytes.
-pub fn draw_flower(number: usize) -> (&'static str, Vec<u8>) {
-    let (name, petals, depth, centre_radius, petal, centre) = KINDS[number % KINDS.len()];
-    let mut seed = number as f32;
+pub fn draw_flower(index: usize) -> (&'static str, Vec<u8>) {
+    let (name, petals, depth, centre_radius, petal, centre) = CLASSES[index % CLASSES.len()];
+    let mut seed = index as f32;
     let mut random = || {
         seed += 0.7;
         (seed.sin() * 43_758.547).abs().fract()

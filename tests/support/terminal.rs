@@ -8,7 +8,7 @@ use std::process::{Child, Command};
 use std::ptr::{null, null_mut};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::{TIMEOUT, own_session, wait_until};
+use crate::{TIMEOUT, in_new_session, wait_until};
 
 /// Height of the emulated screen, large enough that nothing scrolls off.
 const ROWS: NonZero<u16> = NonZero::new(5_000).expect("above 0");
@@ -16,9 +16,9 @@ const PROMPT: &str = "dlc> ";
 
 /// A program running on a pseudoterminal. Dropping it kills the program.
 pub struct Terminal {
-    person: File,
+    master: File,
     /// The program's end of the pseudoterminal.
-    program: File,
+    slave: File,
     parser: Arc<Mutex<vt100::Parser>>,
     child: Child,
 }
@@ -27,31 +27,31 @@ impl Terminal {
     /// Starts `command` on a terminal that is `columns` wide.
     pub fn start(mut command: Command, columns: u16) -> Terminal {
         let size = libc::winsize { ws_row: 50, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-        let (mut person, mut program) = (0, 0);
+        let (mut master, mut slave) = (0, 0);
         // SAFETY: the pointers are valid or null, and nothing else owns the new descriptors.
-        let (person, program) = unsafe {
-            let opened = libc::openpty(&mut person, &mut program, null_mut(), null(), &size);
+        let (master, slave) = unsafe {
+            let opened = libc::openpty(&mut master, &mut slave, null_mut(), null(), &size);
             assert_eq!(opened, 0);
-            (File::from_raw_fd(person), File::from_raw_fd(program))
+            (File::from_raw_fd(master), File::from_raw_fd(slave))
         };
-        let side = || program.try_clone().expect("a descriptor");
-        command.stdin(side()).stdout(side()).stderr(side());
-        let child = own_session(&mut command).env("TERM", "xterm").spawn().expect("started");
+        let clone_slave = || slave.try_clone().expect("a descriptor");
+        command.stdin(clone_slave()).stdout(clone_slave()).stderr(clone_slave());
+        let child = in_new_session(&mut command).env("TERM", "xterm").spawn().expect("started");
         let columns = NonZero::new(columns).expect("above 0");
         let parser = Arc::new(Mutex::new(vt100::Parser::new(ROWS, columns, 0)));
-        let (shown, mut output) = (parser.clone(), person.try_clone().expect("a descriptor"));
+        let (shared_parser, mut output) = (parser.clone(), master.try_clone().expect("a descriptor"));
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
             while let Ok(count) = output.read(&mut bytes) {
-                shown.lock().expect("no panic").process(&bytes[..count]);
+                shared_parser.lock().expect("no panic").process(&bytes[..count]);
             }
         });
-        Terminal { person, program, parser, child }
+        Terminal { master, slave, parser, child }
     }
 
     /// Sends keystrokes to the program.
     pub fn type_keys(&mut self, keys: &str) {
-        self.person.write_all(keys.as_bytes()).expect("typed");
+        self.master.write_all(keys.as_bytes()).expect("typed");
     }
 
     fn parser(&self) -> MutexGuard<'_, vt100::Parser> {
@@ -108,8 +108,8 @@ impl Terminal {
 
     /// Returns the terminal settings, as printed by `stty -a`.
     pub fn settings(&self) -> String {
-        let program = self.program.try_clone().expect("a descriptor");
-        let output = Command::new("stty").arg("-a").stdin(program).output();
+        let slave = self.slave.try_clone().expect("a descriptor");
+        let output = Command::new("stty").arg("-a").stdin(slave).output();
         String::from_utf8(output.expect("stty runs").stdout).expect("text")
     }
 

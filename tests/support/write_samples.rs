@@ -10,10 +10,10 @@ use std::{fs, io};
 
 use test_support::digits::{Split, read_digits};
 use test_support::synthetic_flowers::draw_flower;
-use test_support::{root, test_photographs};
+use test_support::{root, test_split};
 
 const DIGITS: usize = 10_000;
-const DRAWINGS: usize = 400;
+const SYNTHETIC_FLOWERS: usize = 400;
 
 /// A label and the bytes of an image file.
 type Sample = (String, Vec<u8>);
@@ -35,8 +35,8 @@ fn main() -> ExitCode {
 fn write_samples(directory: &Path) -> io::Result<()> {
     let mut labels = String::from("file,label\n");
     for (stem, extension, samples) in [("lenet", "png", digits()?), ("resnet", "jpg", flowers())] {
-        for (number, (label, bytes)) in samples.iter().enumerate() {
-            let name = format!("{stem}{number}.{extension}");
+        for (index, (label, bytes)) in samples.iter().enumerate() {
+            let name = format!("{stem}{index}.{extension}");
             fs::write(directory.join(&name), bytes)?;
             labels += &format!("{name},{label}\n");
         }
@@ -51,15 +51,15 @@ fn digits() -> io::Result<Vec<Sample>> {
 }
 
 fn flowers() -> Vec<Sample> {
-    let photographs = test_photographs(&root().join("data/flowers"));
-    if !photographs.is_empty() {
-        return interleave_classes(photographs);
+    let images = test_split(&root().join("data/flowers"));
+    if !images.is_empty() {
+        return interleave_classes(images);
     }
     eprintln!(
         "samples: data/flowers has no test images, so resnet*.jpg are synthetic. Accuracy on \
          them is meaningless"
     );
-    (0..DRAWINGS).map(draw_flower).map(|(label, bytes)| (label.into(), bytes)).collect()
+    (0..SYNTHETIC_FLOWERS).map(draw_flower).map(|(label, bytes)| (label.into(), bytes)).collect()
 }
 
 /// Interleaves the classes round-robin, so that any prefix is a balanced dataset.

@@ -1,32 +1,32 @@
 //! `classify`: streams one result row per image, in the order of the user's paths.
 
 use clap::value_parser;
-use dlc_client::images::classifier::{Labels, Ranked};
-use dlc_client::images::run::Look;
+use dlc_client::images::classifier::{Classifier, Prediction};
+use dlc_client::images::run::CachedRun;
 use dlc_client::images::{classifier, files};
-use dlc_client::registry::{IMAGENET, WORDS};
+use dlc_client::registry::{IMAGENET, DEFAULT_MODEL};
 use dlc_client::{Client, ClientError, registry};
 use dlc_model::manifest::NOT_SURE;
 use dlc_photos::keywords;
-use dlc_photos::keywords::{Keywords, Place};
-use dlc_photos::report::Shown;
+use dlc_photos::keywords::{KeywordWriter, KeywordTarget};
+use dlc_photos::report::ClassifiedImage;
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::scheduler::RANKING_MAX;
 use dlc_util::terminal;
 
-use super::rows::{Output, Results, Rows};
-use crate::{Answer, Caller};
+use super::rows::{OutputOptions, Artifacts, RowWriter};
+use crate::{CommandOutput, Caller};
 
 /// Maximum number of notices about skipped files. The rest are only counted.
 const SKIPPED_MAX: usize = 10;
 /// Maximum number of rows that are ranked and printed at once.
-const TOGETHER: usize = 4096;
+const PRINT_BATCH_MAX: usize = 4096;
 
 /// Predictions count as collapsed if there are at least this many, all with the same label.
-const ALIKE_MIN: usize = 5;
+const COLLAPSE_IMAGES_MIN: usize = 5;
 /// Their log-odds must also have a standard deviation below this.
-const ALIKE_SPREAD: f32 = 0.25;
-const ALIKE_ADVICE: &str = r#"If they show different things, the model expects another pixel range. Write one of these lines into preprocessor_config.json beside its ONNX file, and use that file again:
+const COLLAPSE_STD_MAX: f32 = 0.25;
+const COLLAPSE_ADVICE: &str = r#"If they show different things, the model expects another pixel range. Write one of these lines into preprocessor_config.json beside its ONNX file, and use that file again:
   from 0 to 255: {"do_rescale": false, "do_normalize": false}
   from 0 to 1:   {"do_normalize": false}
   from -1 to 1:  {"image_mean": 0.5, "image_std": 0.5}"#;
@@ -51,10 +51,10 @@ pub struct ClassifyArguments {
     /// Write the matching labels as XMP keywords: beside the image in IMG.jpg.xmp, or inside it if
     /// it is a JPEG file. `remove` deletes the keywords of earlier runs
     #[arg(long, value_name = "PLACE", num_args = 0..=1, require_equals = true, default_missing_value = "beside")]
-    pub keywords: Option<Place>,
+    pub keywords: Option<KeywordTarget>,
     /// The input paths and the output options.
     #[command(flatten)]
-    pub output: Output,
+    pub output: OutputOptions,
 }
 
 /// Runs `classify`.
@@ -66,38 +66,38 @@ pub fn classify(
     client: &mut Client,
     arguments: &ClassifyArguments,
     caller: &mut Caller,
-) -> Result<Answer, ClientError> {
+) -> Result<CommandOutput, ClientError> {
     let paths = &arguments.output.paths;
-    if arguments.keywords == Some(Place::Remove) {
+    if arguments.keywords == Some(KeywordTarget::Remove) {
         return remove_keywords(paths);
     }
-    let words = arguments.labels.as_deref().map(classifier::parse_words);
-    let (words, results) = (words.transpose()?, Results::open(&arguments.output)?);
+    let prompts = arguments.labels.as_deref().map(classifier::parse_labels);
+    let (prompts, artifacts) = (prompts.transpose()?, Artifacts::open(&arguments.output)?);
     let files = files::find(paths)?;
     let model = find_model(client, arguments)?;
-    let mut labels = Labels::of(client, &model)?;
-    if let Some(words) = words {
-        labels = labels.replace(client, &model, words, 0.0)?;
+    let mut classifier = Classifier::load(client, &model)?;
+    if let Some(prompts) = prompts {
+        classifier = classifier.zero_shot(client, &model, prompts, 0.0)?;
     }
-    let look = Look::start(client, &model, labels.wanted(), files, files::title(paths))?;
+    let inference = CachedRun::start(client, &model, classifier.output_kind(), files, files::title(paths))?;
     // The header is written only now, when the run can already fail over to other nodes.
     let options = (arguments.top, arguments.provenance, arguments.keywords.is_some());
-    let rows = Rows::new(&arguments.output, options, &model.model, caller)?;
-    let mut run = Run {
-        look,
-        labels,
-        ranked: Vec::new(),
+    let rows = RowWriter::new(&arguments.output, options, &model.model, caller)?;
+    let mut run = ClassifyRun {
+        inference,
+        classifier,
+        predictions: Vec::new(),
         skipped: 0,
         failed: 0,
         rows,
-        keywords: arguments.keywords.map(|place| Keywords::new(place, paths)),
+        keywords: arguments.keywords.map(|target| KeywordWriter::new(target, paths)),
     };
-    run.print()?;
-    while run.ranked.len() < run.look.files.len() {
-        run.look.wait()?;
-        run.print()?;
+    run.write_finished()?;
+    while run.predictions.len() < run.inference.files.len() {
+        run.inference.poll()?;
+        run.write_finished()?;
     }
-    run.finish(results, &model.model.name, arguments)
+    run.finish(artifacts, &model.model.name, arguments)
 }
 
 /// Resolves `--model`. The default is SigLIP, with `imagenet` as the fallback on a node without it.
@@ -105,12 +105,12 @@ fn find_model(
     client: &mut Client,
     arguments: &ClassifyArguments,
 ) -> Result<PublishedModel, ClientError> {
-    match registry::find(client, arguments.model.as_deref().unwrap_or(WORDS)) {
+    match registry::find(client, arguments.model.as_deref().unwrap_or(DEFAULT_MODEL)) {
         Err(ClientError::Refused(Refusal::UnknownModel { .. }))
             if arguments.model.is_none() && arguments.labels.is_none() =>
         {
             terminal::notice(&format!(
-                "this node does not have {WORDS}, which `make models` fetches: trying {IMAGENET}, \
+                "this node does not have {DEFAULT_MODEL}, which `make models` fetches: trying {IMAGENET}, \
                  which knows only the 1,000 labels of ImageNet"
             ));
             registry::find(client, IMAGENET)
@@ -121,119 +121,119 @@ fn find_model(
 
 /// Returns whether a model predicts nearly the same for all images, which usually means that the
 /// pixel range differs from the one it was trained on.
-fn are_alike(shown: &[Shown]) -> bool {
-    let best: Vec<&(String, f32)> = shown.iter().filter_map(|it| it.best.ok()).collect();
-    let odds = best.iter().map(|(_, share)| (share / (1.0 - share).max(f32::EPSILON)).ln());
-    let mean = odds.clone().sum::<f32>() / best.len() as f32;
-    let variance = odds.map(|it| (it - mean).powi(2)).sum::<f32>() / best.len() as f32;
-    best.len() >= ALIKE_MIN
+fn predictions_collapsed(shown: &[ClassifiedImage]) -> bool {
+    let best: Vec<&(String, f32)> = shown.iter().filter_map(|it| it.prediction.ok()).collect();
+    let log_odds = best.iter().map(|(_, probability)| (probability / (1.0 - probability).max(f32::EPSILON)).ln());
+    let mean = log_odds.clone().sum::<f32>() / best.len() as f32;
+    let variance = log_odds.map(|it| (it - mean).powi(2)).sum::<f32>() / best.len() as f32;
+    best.len() >= COLLAPSE_IMAGES_MIN
         && best.iter().all(|it| it.0 == best[0].0)
-        && variance.sqrt() < ALIKE_SPREAD
+        && variance.sqrt() < COLLAPSE_STD_MAX
 }
 
 /// The state of a `classify` command.
-struct Run<'a, 'b, 'c> {
-    look: Look<'a>,
-    labels: Labels,
+struct ClassifyRun<'a, 'b, 'c> {
+    inference: CachedRun<'a>,
+    classifier: Classifier,
     /// The predictions for the files processed so far. `None` if a file is not an image.
-    ranked: Vec<Option<Ranked>>,
+    predictions: Vec<Option<Prediction>>,
     /// Number of files that are not images.
     skipped: usize,
     /// Number of images whose keywords could not be written.
     failed: usize,
-    rows: Rows<'b, 'c>,
-    keywords: Option<Keywords>,
+    rows: RowWriter<'b, 'c>,
+    keywords: Option<KeywordWriter>,
 }
 
-impl Run<'_, '_, '_> {
+impl ClassifyRun<'_, '_, '_> {
     /// Writes the rows and keywords of the finished files that are next in order.
-    fn print(&mut self) -> Result<(), ClientError> {
-        let begin = self.ranked.len();
-        let next = (begin..self.look.files.len()).take(TOGETHER);
-        let known = next.take_while(|index| self.look.has(*index));
-        let (mut seen, mut outcomes, mut notices) = (Vec::new(), Vec::new(), Vec::new());
-        for index in known {
-            match self.look.seen(index) {
+    fn write_finished(&mut self) -> Result<(), ClientError> {
+        let begin = self.predictions.len();
+        let next = (begin..self.inference.files.len()).take(PRINT_BATCH_MAX);
+        let finished = next.take_while(|index| self.inference.is_finished(*index));
+        let (mut digests, mut outcomes, mut notices) = (Vec::new(), Vec::new(), Vec::new());
+        for index in finished {
+            match self.inference.outcome(index) {
                 Ok((image, outcome)) => {
-                    seen.push(Some(image));
+                    digests.push(Some(image));
                     outcomes.push(outcome);
                 }
-                Err(why) => {
-                    seen.push(None);
-                    let path = self.look.files[index].path.display();
-                    notices.push(format!("skipped {path}: {why}"));
+                Err(reason) => {
+                    digests.push(None);
+                    let path = self.inference.files[index].path.display();
+                    notices.push(format!("skipped {path}: {reason}"));
                 }
             }
         }
         let shown = SKIPPED_MAX.saturating_sub(self.skipped);
         self.skipped += notices.len();
         notices.truncate(shown);
-        let (mut lines, mut ranked) = (Vec::new(), self.labels.rank(outcomes).into_iter());
+        let (mut lines, mut predictions) = (Vec::new(), self.classifier.rank(outcomes).into_iter());
         // Embedding keywords changes an image's digest. Cache its result under the new digest too.
         let mut changed = Vec::new();
-        for (index, image) in (begin..).zip(seen) {
-            let path = &self.look.files[index].path;
-            let row = image.and_then(|_| ranked.next());
+        for (index, image) in (begin..).zip(digests) {
+            let path = &self.inference.files[index].path;
+            let row = image.and_then(|_| predictions.next());
             if let (Some(keywords), Some(Ok(labels))) = (&self.keywords, &row) {
-                match keywords.write(path, &self.labels.keywords(labels)) {
+                match keywords.write(path, &self.classifier.keywords(labels)) {
                     Ok(new) => changed.extend(new.zip(image.flatten())),
-                    Err(why) => {
+                    Err(reason) => {
                         self.failed += 1;
                         if self.failed <= SKIPPED_MAX {
-                            notices.push(why);
+                            notices.push(reason);
                         }
                     }
                 }
             }
             if let Some(row) = &row {
-                lines.extend(self.rows.line(path, row));
+                lines.extend(self.rows.format_row(path, row));
             }
-            self.ranked.push(row);
+            self.predictions.push(row);
         }
-        let answers = &mut self.look.answers;
-        let changed = changed.into_iter().filter_map(|(new, old)| Some((new, answers.get(&old)?)));
+        let cache = &mut self.inference.cache;
+        let changed = changed.into_iter().filter_map(|(new, old)| Some((new, cache.get(&old)?)));
         let changed = changed.collect();
-        answers.add(changed);
+        cache.insert(changed);
         if !notices.is_empty() {
             let notices = notices.join("\n");
-            self.look.bar.suspend(|| terminal::notice(&notices));
+            self.inference.bar.suspend(|| terminal::notice(&notices));
         }
         if !lines.is_empty() {
-            self.look.bar.suspend(|| self.rows.write(&lines))?;
+            self.inference.bar.suspend(|| self.rows.write(&lines))?;
         }
         Ok(())
     }
 
     fn finish(
         self,
-        results: Results,
+        artifacts: Artifacts,
         model: &str,
         arguments: &ClassifyArguments,
-    ) -> Result<Answer, ClientError> {
-        self.look.bar.finish_and_clear();
+    ) -> Result<CommandOutput, ClientError> {
+        self.inference.bar.finish_and_clear();
         if let more @ 1.. = self.skipped.saturating_sub(SKIPPED_MAX) {
             terminal::notice(&format!("skipped {more} more files that are not images"));
         }
-        let files = self.look.files.iter().zip(&self.ranked);
+        let files = self.inference.files.iter().zip(&self.predictions);
         let shown = files.filter_map(|(file, row)| {
             let best = row.as_ref()?.as_ref().map(|labels| &labels[0]);
             let best = best.map_err(String::as_str);
-            Some(Shown { file, best })
+            Some(ClassifiedImage { file, prediction: best })
         });
-        let shown: Vec<Shown> = shown.collect();
+        let shown: Vec<ClassifiedImage> = shown.collect();
         if shown.is_empty() {
             let paths = files::title(&arguments.output.paths);
             return Err(ClientError::local(paths, "there are no images"));
         }
-        let answer = self.rows.finish(shown.len())?;
+        let summary = self.rows.finish(shown.len())?;
         // Sort only now, so that the sidecars already contain their keywords.
-        let failed = self.failed + results.write(model, &shown, &self.look.interruptible)?;
-        if self.labels.is_of_a_user() && are_alike(&shown) {
+        let failed = self.failed + artifacts.write(model, &shown, &self.inference.interruptible)?;
+        if self.classifier.is_imported() && predictions_collapsed(&shown) {
             terminal::notice(&format!(
-                "{model} gives nearly the same prediction for all these images. {ALIKE_ADVICE}"
+                "{model} gives nearly the same prediction for all these images. {COLLAPSE_ADVICE}"
             ));
         }
-        let unsure = shown.iter().filter(|it| it.best.is_ok_and(|best| best.0 == NOT_SURE));
+        let unsure = shown.iter().filter(|it| it.prediction.is_ok_and(|best| best.0 == NOT_SURE));
         if let unsure @ 1.. = unsure.count() {
             terminal::notice(&format!(
                 "{unsure} of {} images are `{NOT_SURE}`: name what they show, as in --labels \
@@ -246,16 +246,16 @@ impl Run<'_, '_, '_> {
                 "{failed} images could not be sorted or given keywords: see above"
             )));
         }
-        match shown.iter().filter(|it| it.best.is_err()).count() {
-            0 => Ok(answer),
+        match shown.iter().filter(|it| it.prediction.is_err()).count() {
+            0 => Ok(summary),
             errors => Err(ClientError::ErrorRows { errors, images: shown.len() }),
         }
     }
 }
 
 /// Runs `classify --keywords=remove`, which needs no cluster.
-pub fn remove_keywords(paths: &[std::path::PathBuf]) -> Result<Answer, ClientError> {
+pub fn remove_keywords(paths: &[std::path::PathBuf]) -> Result<CommandOutput, ClientError> {
     let photographs = keywords::remove(paths)?;
     let text = format!("Photos that no longer have keywords from `dlc`: {photographs}");
-    crate::answer(text, serde_json::json!({ "photographs": photographs }))
+    crate::command_output(text, serde_json::json!({ "photographs": photographs }))
 }

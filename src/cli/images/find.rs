@@ -3,20 +3,20 @@
 use std::path::PathBuf;
 
 use clap::value_parser;
-use dlc_client::images::classifier::{EASE, Labels, Word};
+use dlc_client::images::classifier::{SEARCH_MARGIN, Classifier, LabelPrompts};
 use dlc_client::images::files;
-use dlc_client::images::run::Look;
-use dlc_client::registry::WORDS;
+use dlc_client::images::run::CachedRun;
+use dlc_client::registry::DEFAULT_MODEL;
 use dlc_client::{Client, ClientError, registry};
 use dlc_model::manifest::NOT_SURE;
-use dlc_photos::report::Shown;
+use dlc_photos::report::ClassifiedImage;
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::{Outcome, Wanted};
+use dlc_protocol::scheduler::{Outcome, OutputKind};
 use dlc_protocol::types::Digest;
 use dlc_util::terminal;
 
-use super::rows::{Output, Results, Rows};
-use crate::{Answer, Caller};
+use super::rows::{OutputOptions, Artifacts, RowWriter};
+use crate::{CommandOutput, Caller};
 
 /// The arguments of `find`. Without `like`, the first path is the text.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -32,7 +32,7 @@ pub struct FindArguments {
     pub top: u32,
     /// The input paths and the output options.
     #[command(flatten)]
-    pub output: Output,
+    pub output: OutputOptions,
 }
 
 /// Runs `find`, and writes a row per match, best first.
@@ -43,68 +43,68 @@ pub fn find(
     client: &mut Client,
     arguments: &FindArguments,
     caller: &mut Caller,
-) -> Result<Answer, ClientError> {
+) -> Result<CommandOutput, ClientError> {
     let mut output = arguments.output.clone();
     let text = match &arguments.like {
-        Some(image) => files::readable(image),
-        None => files::readable(&output.paths.remove(0)),
+        Some(image) => files::escape_path(image),
+        None => files::escape_path(&output.paths.remove(0)),
     };
     if output.paths.is_empty() {
-        let why = "name the directory too, as in: find \"a dog on a beach\" ~/photos";
-        return Err(ClientError::Other(why.into()));
+        let reason = "name the directory too, as in: find \"a dog on a beach\" ~/photos";
+        return Err(ClientError::Other(reason.into()));
     }
-    let results = Results::open(&output)?;
+    let artifacts = Artifacts::open(&output)?;
     let files = files::find(&output.paths)?;
-    let model = registry::find(client, WORDS)?;
-    let labels = Labels::of(client, &model)?;
-    let (labels, known) = match &arguments.like {
+    let model = registry::find(client, DEFAULT_MODEL)?;
+    let classifier = Classifier::load(client, &model)?;
+    let (classifier, query_digest) = match &arguments.like {
         Some(image) => {
-            let (digest, numbers) = look_at(client, &model, image)?;
-            (labels.like(text.clone(), &numbers), Some(digest))
+            let (digest, embedding) = embed_image(client, &model, image)?;
+            (classifier.similar_to(text.clone(), &embedding), Some(digest))
         }
         None => {
-            let words = vec![Word::new(&text)];
-            (labels.replace(client, &model, words, EASE)?, None)
+            let prompts = vec![LabelPrompts::new(&text)];
+            (classifier.zero_shot(client, &model, prompts, SEARCH_MARGIN)?, None)
         }
     };
-    let mut look = Look::start(client, &model, Wanted::Features, files, text.clone())?;
-    look.finish()?;
-    let images = (0..look.files.len()).filter_map(|index| {
-        let (image, outcome) = look.seen(index).ok()?;
-        (known.is_none() || image != known).then_some((index, outcome))
+    let mut run = CachedRun::start(client, &model, OutputKind::Embedding, files, text.clone())?;
+    run.finish()?;
+    let images = (0..run.files.len()).filter_map(|index| {
+        let (image, outcome) = run.outcome(index).ok()?;
+        (query_digest.is_none() || image != query_digest).then_some((index, outcome))
     });
     let (indexes, outcomes): (Vec<usize>, Vec<Outcome>) = images.unzip();
-    let is_unread = |outcome: &&Outcome| !matches!(outcome, Outcome::Features(_));
-    if let unread @ 1.. = outcomes.iter().filter(is_unread).count() {
+    let is_error = |outcome: &&Outcome| !matches!(outcome, Outcome::Embedding(_));
+    if let errors @ 1.. = outcomes.iter().filter(is_error).count() {
         terminal::notice(&format!(
-            "{unread} images could not be searched: run `classify` to see why"
+            "{errors} images could not be searched: run `classify` to see why"
         ));
     }
-    let ranked = labels.rank(outcomes).into_iter().zip(indexes);
-    let fitting = ranked.filter_map(|(ranked, index)| {
-        let best = ranked.ok()?.swap_remove(0);
+    let predictions = classifier.rank(outcomes).into_iter().zip(indexes);
+    let matches = predictions.filter_map(|(predictions, index)| {
+        let best = predictions.ok()?.swap_remove(0);
         (best.0 != NOT_SURE).then_some((best, index))
     });
-    let mut fitting: Vec<_> = fitting.collect();
-    fitting.sort_by(|a, b| b.0.1.total_cmp(&a.0.1));
-    fitting.truncate(arguments.top as usize);
-    let mut rows = Rows::new(&output, (1, false, false), &model.model, caller)?;
-    for (best, index) in &fitting {
-        let line = rows.line(&look.files[*index].path, &Ok(vec![best.clone()]));
+    let mut matches: Vec<_> = matches.collect();
+    matches.sort_by(|a, b| b.0.1.total_cmp(&a.0.1));
+    matches.truncate(arguments.top as usize);
+    let mut rows = RowWriter::new(&output, (1, false, false), &model.model, caller)?;
+    for (best, index) in &matches {
+        let line = rows.format_row(&run.files[*index].path, &Ok(vec![best.clone()]));
         rows.write(&line)?;
     }
     let shown =
-        fitting.iter().map(|(best, index)| Shown { file: &look.files[*index], best: Ok(best) });
-    let shown: Vec<Shown> = shown.collect();
+        matches.iter().map(|(best, index)| ClassifiedImage { file: &run.files[*index], prediction: Ok(best) });
+    let shown: Vec<ClassifiedImage> = shown.collect();
     if shown.is_empty() {
         terminal::notice(&match arguments.like {
             Some(_) => format!("no other image is similar to {text}"),
             None => format!("no image matches {text:?}: try another query"),
         });
     }
-    let answer = rows.finish(shown.len())?;
-    match results.write(&model.model.name, &shown, &look.interruptible)? {
-        0 => Ok(answer),
+    let summary = rows.finish(shown.len())?;
+    match artifacts.write(&model.model.name, &shown, &run.interruptible)? {
+        0 => Ok(summary),
         failed => {
             Err(ClientError::Other(format!("{failed} images could not be sorted: see above")))
         }
@@ -112,25 +112,25 @@ pub fn find(
 }
 
 /// Returns the digest and the quantized embedding of one image.
-fn look_at(
+fn embed_image(
     client: &mut Client,
     model: &PublishedModel,
     image: &PathBuf,
 ) -> Result<(Digest, Vec<u8>), ClientError> {
-    let title = files::readable(image);
+    let title = files::escape_path(image);
     if image.is_dir() {
-        let why = "is a directory: --like takes a single image";
-        return Err(ClientError::local(title, why));
+        let reason = "is a directory: --like takes a single image";
+        return Err(ClientError::local(title, reason));
     }
     let files = files::find(std::slice::from_ref(image))?;
-    let mut look = Look::start(client, model, Wanted::Features, files, title.clone())?;
-    look.finish()?;
-    let why = match look.seen(0) {
-        Ok((Some(digest), Outcome::Features(numbers))) => return Ok((digest, numbers)),
+    let mut run = CachedRun::start(client, model, OutputKind::Embedding, files, title.clone())?;
+    run.finish()?;
+    let reason = match run.outcome(0) {
+        Ok((Some(digest), Outcome::Embedding(embedding))) => return Ok((digest, embedding)),
         Ok((_, outcome)) => {
             outcome.label().err().unwrap_or("the model returned no embedding").into()
         }
-        Err(why) => String::from(why),
+        Err(reason) => String::from(reason),
     };
-    Err(ClientError::local(title, why))
+    Err(ClientError::local(title, reason))
 }

@@ -6,7 +6,7 @@
 //! | [`classify`](mod@classify) | `classify`: one result row per image |
 //! | [`find`](mod@find) | `find`: search by text or by example |
 //! | [`rows`] | the output options that these two share |
-//! | [`train`](mod@train) | `train NAME FOLDER`: a linear probe for the user's own classes |
+//! | [`train`](mod@train) | `train NAME DIRECTORY`: a linear probe for the user's own classes |
 
 pub mod classify;
 pub mod find;

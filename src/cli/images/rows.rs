@@ -7,12 +7,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use dlc_client::ClientError;
-use dlc_client::images::classifier::{Ranked, row_json, split};
+use dlc_client::images::classifier::{Prediction, row_json, split_prediction};
 use dlc_client::images::files;
 use dlc_photos::report;
-use dlc_photos::report::Shown;
-use dlc_photos::sort::Sorted;
-use dlc_protocol::client::{csv_label, csv_line};
+use dlc_photos::report::ClassifiedImage;
+use dlc_photos::sort::OutputFolder;
+use dlc_protocol::client::{escape_csv_label, csv_line};
 use dlc_protocol::scheduler::Model;
 use dlc_protocol::types::Digest;
 use dlc_util::atomic_file::AtomicFile;
@@ -20,14 +20,14 @@ use dlc_util::signals::Interruptible;
 use dlc_util::{atomic_file, terminal};
 use serde_json::json;
 
-use crate::{Answer, Caller, answer};
+use crate::{CommandOutput, Caller, command_output};
 
 /// Bytes read from an existing file to recognize it as earlier output.
-const START_MAX: u64 = 100;
+const SIGNATURE_BYTES_MAX: u64 = 100;
 
 /// The input paths and output options of `classify` and `find`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-pub struct Output {
+pub struct OutputOptions {
     /// Write the rows to this file
     #[arg(long, value_name = "FILE")]
     pub out: Option<String>,
@@ -49,38 +49,38 @@ pub struct Output {
 }
 
 /// The report and the sorted directory, which are written once all images have labels.
-pub struct Results {
-    sorted: Option<Sorted>,
+pub struct Artifacts {
+    sorted: Option<OutputFolder>,
     report: Option<AtomicFile>,
 }
 
-impl Results {
+impl Artifacts {
     /// Validates the destinations, so that the command fails before any inference.
-    pub fn open(output: &Output) -> Result<Results, ClientError> {
+    pub fn open(output: &OutputOptions) -> Result<Artifacts, ClientError> {
         let sorted = output.sort_into.as_ref();
-        let sorted = sorted.map(|folder| Sorted::open(folder, &output.paths, output.link));
+        let sorted = sorted.map(|directory| OutputFolder::open(directory, &output.paths, output.link));
         let report = output.report.as_deref();
         if let Some(path) = report
             && output.out.as_deref() == report
         {
-            let why = "is given for both --out and --report: name two files";
-            return Err(ClientError::local(path, why));
+            let reason = "is given for both --out and --report: name two files";
+            return Err(ClientError::local(path, reason));
         }
-        let report = report.map(|path| writable(path, &[report::START]));
-        Ok(Results { sorted: sorted.transpose()?, report: report.transpose()? })
+        let report = report.map(|path| open_output(path, &[report::SIGNATURE]));
+        Ok(Artifacts { sorted: sorted.transpose()?, report: report.transpose()? })
     }
 
     /// Writes the report and sorts the images. Returns how many could not be sorted.
     pub fn write(
         self,
         model: &str,
-        shown: &[Shown],
+        shown: &[ClassifiedImage],
         interruptible: &Interruptible,
     ) -> Result<usize, ClientError> {
         if let Some(target) = self.report {
             report::write(&target, model, shown, interruptible)?;
-            remember(&target.local);
-            terminal::notice(&format!("the report is in {}", target.local));
+            record_digest(&target.display_path);
+            terminal::notice(&format!("the report is in {}", target.display_path));
         }
         let sorted = self.sorted.map(|it| it.sort(shown, interruptible));
         Ok(sorted.transpose()?.unwrap_or_default())
@@ -88,38 +88,38 @@ impl Results {
 }
 
 /// Formats result rows, and writes them to standard output or to the `--out` file.
-pub struct Rows<'a, 'b> {
+pub struct RowWriter<'a, 'b> {
     top: usize,
     model: Model,
     has_provenance: bool,
     /// Whether another output needs the labels, so that a broken pipe must not end the command.
-    has_other_use: bool,
-    is_unread: bool,
+    has_other_outputs: bool,
+    is_pipe_closed: bool,
     caller: &'a mut Caller<'b>,
     /// `None` if the rows are printed.
     file: Option<(AtomicFile, std::io::BufWriter<File>)>,
 }
 
-impl<'a, 'b> Rows<'a, 'b> {
+impl<'a, 'b> RowWriter<'a, 'b> {
     /// Opens the destination and writes any CSV header. Each row has up to `top` labels.
     pub fn new(
-        output: &Output,
-        (top, has_provenance, has_other_use): (u8, bool, bool),
+        output: &OutputOptions,
+        (top, has_provenance, has_other_outputs): (u8, bool, bool),
         model: &Model,
         caller: &'a mut Caller<'b>,
-    ) -> Result<Rows<'a, 'b>, ClientError> {
+    ) -> Result<RowWriter<'a, 'b>, ClientError> {
         let target = output.out.as_deref();
-        let target = target.map(|path| writable(path, &["file,", "{\""]));
+        let target = target.map(|path| open_output(path, &["file,", "{\""]));
         let file = target.transpose()?.map(|target| {
             let file = std::io::BufWriter::new(target.create()?);
             Ok::<_, ClientError>((target, file))
         });
-        let mut rows = Rows {
+        let mut rows = RowWriter {
             top: top.into(),
             model: model.clone(),
             has_provenance,
-            has_other_use: has_other_use || output.sort_into.is_some() || output.report.is_some(),
-            is_unread: false,
+            has_other_outputs: has_other_outputs || output.sort_into.is_some() || output.report.is_some(),
+            is_pipe_closed: false,
             file: file.transpose()?,
             caller,
         };
@@ -134,20 +134,20 @@ impl<'a, 'b> Rows<'a, 'b> {
     }
 
     /// Formats one row as CSV or JSON, including the line terminator.
-    pub fn line(&self, path: &Path, row: &Ranked) -> Vec<u8> {
+    pub fn format_row(&self, path: &Path, row: &Prediction) -> Vec<u8> {
         if self.caller.wants_json {
-            let file = Some(files::readable(path));
+            let file = Some(files::escape_path(path));
             format!("{}\n", row_json(file, row, self.top, &self.model)).into_bytes()
         } else {
-            let (labels, error) = split(row);
+            let (labels, error) = split_prediction(row);
             let mut fields = vec![path.as_os_str().as_bytes().to_vec()];
-            for place in 0..self.top {
-                let (label, share) = match labels.get(place) {
-                    Some((label, share)) => (csv_label(label), format!("{share:.6}")),
+            for rank in 0..self.top {
+                let (label, probability) = match labels.get(rank) {
+                    Some((label, probability)) => (escape_csv_label(label), format!("{probability:.6}")),
                     None => Default::default(),
                 };
-                fields.extend([label.into_bytes(), share.into_bytes()]);
-                if place == 0 {
+                fields.extend([label.into_bytes(), probability.into_bytes()]);
+                if rank == 0 {
                     fields.push(error.unwrap_or_default().into());
                 }
             }
@@ -169,12 +169,12 @@ impl<'a, 'b> Rows<'a, 'b> {
             Some((target, file)) => {
                 Ok(file.write_all(line).map_err(|error| target.error(error))?)
             }
-            None if self.is_unread => Ok(()),
+            None if self.is_pipe_closed => Ok(()),
             None => match (self.caller.print)(line) {
                 // As with `| head`.
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => {
-                    self.is_unread = true;
-                    self.has_other_use.then_some(()).ok_or(ClientError::Unread)
+                    self.is_pipe_closed = true;
+                    self.has_other_outputs.then_some(()).ok_or(ClientError::OutputClosed)
                 }
                 result => result.map_err(|error| ClientError::local("standard output", error)),
             },
@@ -182,24 +182,24 @@ impl<'a, 'b> Rows<'a, 'b> {
     }
 
     /// Commits the `--out` file, if any, and returns a summary of it.
-    pub fn finish(self, images: usize) -> Result<Answer, ClientError> {
+    pub fn finish(self, images: usize) -> Result<CommandOutput, ClientError> {
         let Some((target, mut file)) = self.file else {
-            return answer("", json!(null));
+            return command_output("", json!(null));
         };
         file.flush().map_err(|error| target.error(error))?;
         target.commit()?;
-        remember(&target.local);
-        let text = format!("{images} images: the rows are in {}", target.local);
-        answer(text, json!({ "images": images, "out": target.local }))
+        record_digest(&target.display_path);
+        let text = format!("{images} images: the rows are in {}", target.display_path);
+        command_output(text, json!({ "images": images, "out": target.display_path }))
     }
 }
 
 /// Returns the path of the cache file that records the digest of the output file `result`.
-fn record(result: &str) -> Option<PathBuf> {
+fn record_path(result: &str) -> Option<PathBuf> {
     let path = std::path::absolute(result).ok()?;
     let name = Digest::of(path.as_os_str().as_bytes()).to_string();
-    let folder = dlc_util::dirs::user_folder("XDG_CACHE_HOME", ".cache")?;
-    Some(folder.join("dlc/results").join(name))
+    let directory = dlc_util::dirs::user_dir("XDG_CACHE_HOME", ".cache")?;
+    Some(directory.join("dlc/results").join(name))
 }
 
 fn digest(result: &str) -> Option<String> {
@@ -207,34 +207,34 @@ fn digest(result: &str) -> Option<String> {
 }
 
 /// Records the digest of an output file, so that a later run does not overwrite the user's edits.
-fn remember(result: &str) {
-    if let (Some(record), Some(digest)) = (record(result), digest(result)) {
+fn record_digest(result: &str) {
+    if let (Some(record_file), Some(digest)) = (record_path(result), digest(result)) {
         // Best effort: without a record, the file is not protected.
-        let _ = std::fs::create_dir_all(record.with_file_name(""));
-        let _ = atomic_file::write(record, digest.as_bytes());
+        let _ = std::fs::create_dir_all(record_file.with_file_name(""));
+        let _ = atomic_file::write(record_file, digest.as_bytes());
     }
 }
 
 /// Opens an output file. An existing file is replaced only if it is empty, or is unmodified earlier
 /// output that begins with one of `signatures`. Otherwise `--out *.jpg` would destroy an image.
-fn writable(path: &str, starts: &[&str]) -> Result<AtomicFile, ClientError> {
+fn open_output(path: &str, signatures: &[&str]) -> Result<AtomicFile, ClientError> {
     let mut start = Vec::new();
     // `AtomicFile` reports what cannot be replaced at all.
-    let _ = File::open(path).and_then(|file| file.take(START_MAX).read_to_end(&mut start));
-    let is_own = starts.iter().any(|own| start.starts_with(own.as_bytes()));
-    let known = record(path).and_then(|record| std::fs::read_to_string(record).ok());
-    let is_changed = known.is_some() && known != digest(path);
-    if start.is_empty() || is_own && !is_changed {
+    let _ = File::open(path).and_then(|file| file.take(SIGNATURE_BYTES_MAX).read_to_end(&mut start));
+    let is_earlier_output = signatures.iter().any(|signature| start.starts_with(signature.as_bytes()));
+    let recorded = record_path(path).and_then(|record_file| std::fs::read_to_string(record_file).ok());
+    let is_changed = recorded.is_some() && recorded != digest(path);
+    if start.is_empty() || is_earlier_output && !is_changed {
         // Create it now, to detect a missing directory early.
         let target = AtomicFile::new(path)?;
         target.create()?;
         return Ok(target);
     }
-    let why = match is_own {
+    let reason = match is_earlier_output {
         true => "has changed since `classify` wrote it: name another file, or remove it",
         false => "exists and was not written by `classify`: name another file, or remove it",
     };
-    Err(ClientError::local(path, why))
+    Err(ClientError::local(path, reason))
 }
 
 #[cfg(test)]
@@ -242,15 +242,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn results_replace_only_older_ones() {
-        let folder = tempfile::tempdir().expect("created");
-        let path = folder.path().join("out").display().to_string();
-        let is_writable = || writable(&path, &["file,", report::START]).is_ok();
+    fn only_unmodified_earlier_output_is_replaced() {
+        let directory = tempfile::tempdir().expect("created");
+        let path = directory.path().join("out").display().to_string();
+        let is_writable = || open_output(&path, &["file,", report::SIGNATURE]).is_ok();
         assert!(is_writable());
         for (content, may_be_replaced) in [
             ("", true),
             ("file,label,confidence,error\n", true),
-            (report::START, true),
+            (report::SIGNATURE, true),
             ("<!doctype html>\n<html>", false),
             ("\u{fffd}JFIF", false),
             ("notes", false),
@@ -259,7 +259,7 @@ mod tests {
             assert_eq!(is_writable(), may_be_replaced, "{content}");
         }
         std::fs::write(&path, "file,label,confidence,error\n").expect("written");
-        remember(&path);
+        record_digest(&path);
         assert!(is_writable());
         std::fs::write(&path, "file,label,confidence,error,mine\n").expect("written");
         assert!(!is_writable());

@@ -1,4 +1,4 @@
-//! `train NAME FOLDER`: a linear probe with one class for each subdirectory of FOLDER.
+//! `train NAME DIRECTORY`: a linear probe with one class for each subdirectory of FOLDER.
 //!
 //! The cluster computes the backbone's embeddings of all images. The client then fits a linear head
 //! to them, which takes seconds, and publishes it with the backbone's weights.
@@ -7,84 +7,84 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::Instant;
 
-use dlc_client::images::run::Look;
-use dlc_client::probe::evaluation::{Image, Report};
+use dlc_client::images::run::CachedRun;
+use dlc_client::probe::evaluation::{LabeledImage, Evaluation};
 use dlc_client::probe::examples;
-use dlc_client::probe::examples::{Examples, Place};
-use dlc_client::registry::TAUGHT;
+use dlc_client::probe::examples::{Examples, Assignment};
+use dlc_client::registry::PROBE_SOURCE_PREFIX;
 use dlc_client::registry::probes::{embed_class_names, find_backbone, publish};
 use dlc_client::{Client, ClientError};
-use dlc_model::linear::{Layer, Matrix};
-use dlc_model::outputs::unpack_features;
-use dlc_protocol::scheduler::{Outcome, Wanted};
+use dlc_model::linear::{LinearHead, Matrix};
+use dlc_model::outputs::dequantize_embedding;
+use dlc_protocol::scheduler::{Outcome, OutputKind};
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
 use serde_json::json;
 
-use crate::{Answer, answer};
+use crate::{CommandOutput, command_output};
 
 /// Trains, evaluates and publishes the probe `name` on `backbone`, or on the default model.
 ///
 /// # Errors
 /// The name is invalid or taken, there are too few examples, or inference or publishing fails.
-pub fn learn(
+pub fn train_probe(
     client: &mut Client,
     name: &str,
-    folder: &str,
+    directory: &str,
     backbone: Option<&str>,
-) -> Result<Answer, ClientError> {
+) -> Result<CommandOutput, ClientError> {
     let started = Instant::now();
     let name = &ModelName::for_user_model(name)?;
-    let Examples { classes, files, places } = examples::find(Path::new(folder))?;
-    let base = find_backbone(client, name, backbone)?;
+    let Examples { classes, files, assignments } = examples::find(Path::new(directory))?;
+    let backbone_model = find_backbone(client, name, backbone)?;
     let title = format!("classes of {name}");
-    let mut look = Look::start(client, &base, Wanted::Features, files, title)?;
-    look.finish()?;
-    let (images, samples) = collect_samples(&look, &places, &classes);
-    drop(look);
-    let places: Vec<Place> = images.iter().map(|image| image.place).collect();
-    examples::check_counts(Path::new(folder), &classes, &places)?;
-    let texts = embed_class_names(client, &base, &classes, samples.columns);
-    let report = Report::new(&images, &samples, &classes, &texts);
-    let layer = train(&places, &samples, &texts);
-    let source = format!("{}on {folder}", TAUGHT);
-    publish(client, name, source, base, classes.clone(), layer)?;
+    let mut run = CachedRun::start(client, &backbone_model, OutputKind::Embedding, files, title)?;
+    run.finish()?;
+    let (images, embeddings) = collect_embeddings(&run, &assignments, &classes);
+    drop(run);
+    let assignments: Vec<Assignment> = images.iter().map(|image| image.assignment).collect();
+    examples::check_counts(Path::new(directory), &classes, &assignments)?;
+    let text_embeddings = embed_class_names(client, &backbone_model, &classes, embeddings.columns);
+    let evaluation = Evaluation::new(&images, &embeddings, &classes, &text_embeddings);
+    let head = fit_head(&assignments, &embeddings, &text_embeddings);
+    let source = format!("{}on {directory}", PROBE_SOURCE_PREFIX);
+    publish(client, name, source, backbone_model, classes.clone(), head)?;
     let seconds = started.elapsed().as_secs_f64();
     let text = format!(
         "{name} is ready. {}\nTraining took {seconds:.0} s. Use it with `classify --model {name} \
          PATH`",
-        report.text()
+        evaluation.to_text()
     );
-    let mut json = report.json();
+    let mut json = evaluation.to_json();
     json["model"] = json!(name);
     json["labels"] = json!(classes);
     json["images"] = json!(images.len());
     json["seconds"] = json!(seconds);
-    answer(text, json)
+    command_output(text, json)
 }
 
 /// Fits the linear head to the training split.
-fn train(places: &[Place], samples: &Matrix, texts: &Matrix) -> Layer {
-    let learned = (0..places.len()).filter(|image| !places[*image].is_test);
-    let learned: Vec<usize> = learned.collect();
-    let labels: Vec<usize> = learned.iter().map(|image| places[*image].class).collect();
-    Layer::train(&samples.select(&learned), &labels, texts)
+fn fit_head(assignments: &[Assignment], embeddings: &Matrix, text_embeddings: &Matrix) -> LinearHead {
+    let training = (0..assignments.len()).filter(|image| !assignments[*image].is_test);
+    let training: Vec<usize> = training.collect();
+    let labels: Vec<usize> = training.iter().map(|image| assignments[*image].class).collect();
+    LinearHead::train(&embeddings.select(&training), &labels, text_embeddings)
 }
 
 /// Returns the usable images and their embeddings. `assignments` has one entry per file. An image
 /// that occurs in several classes counts only for the first.
-fn collect_samples(look: &Look, places: &[Place], classes: &[String]) -> (Vec<Image>, Matrix) {
+fn collect_embeddings(run: &CachedRun, assignments: &[Assignment], classes: &[String]) -> (Vec<LabeledImage>, Matrix) {
     let mut class_of = HashMap::new();
-    let (mut images, mut numbers) = (Vec::new(), Vec::new());
-    for (index, place) in places.iter().copied().enumerate() {
-        let path = &look.files[index].path;
-        let why = match look.seen(index) {
-            Ok((image, Outcome::Features(features))) => {
-                let class = *class_of.entry(image).or_insert(place.class);
-                if class == place.class {
-                    numbers.extend(unpack_features(&features));
+    let (mut images, mut data) = (Vec::new(), Vec::new());
+    for (index, assignment) in assignments.iter().copied().enumerate() {
+        let path = &run.files[index].path;
+        let reason = match run.outcome(index) {
+            Ok((image, Outcome::Embedding(embedding))) => {
+                let class = *class_of.entry(image).or_insert(assignment.class);
+                if class == assignment.class {
+                    data.extend(dequantize_embedding(&embedding));
                     let path = path.clone();
-                    images.push(Image { path, place });
+                    images.push(LabeledImage { path, assignment });
                     continue;
                 }
                 format!("the same image is in {}", classes[class])
@@ -92,11 +92,11 @@ fn collect_samples(look: &Look, places: &[Place], classes: &[String]) -> (Vec<Im
             Ok((_, other)) => {
                 other.label().err().unwrap_or("the model returned no embedding").into()
             }
-            Err(why) => why.into(),
+            Err(reason) => reason.into(),
         };
-        terminal::notice(&format!("skipped {}: {why}", path.display()));
+        terminal::notice(&format!("skipped {}: {reason}", path.display()));
     }
-    let samples =
-        Matrix { rows: images.len(), columns: numbers.len() / images.len().max(1), numbers };
-    (images, samples)
+    let embeddings =
+        Matrix { rows: images.len(), columns: data.len() / images.len().max(1), data };
+    (images, embeddings)
 }

@@ -12,19 +12,19 @@ use std::path::Path;
 use std::sync::Once;
 use std::time::{Duration, SystemTime};
 
-use dlc_model::preprocess::DECODING;
+use dlc_model::preprocess::DECODER_VERSION;
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::{Outcome, Wanted};
+use dlc_protocol::scheduler::{Outcome, OutputKind};
 use dlc_protocol::types::Digest;
 use dlc_util::terminal::notice;
 
 /// Starts each record, so that a reader can resynchronize after corrupt bytes.
 const MAGIC: [u8; 4] = *b"\xffdlc";
 /// Length of a record's header in bytes: magic, checksum, key and content length.
-const HEADER: usize = 44;
+const HEADER_BYTES: usize = 44;
 /// The coarsest file timestamp resolution. A file that changed more recently may change again
 /// without getting a new timestamp.
-const DATE_STEP: Duration = Duration::from_secs(2);
+const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
 
 /// An append-only file of keyed records, shared by all processes with the same cache directory.
 ///
@@ -33,27 +33,27 @@ const DATE_STEP: Duration = Duration::from_secs(2);
 /// the others. A killed writer, or simultaneous appends over NFS, can damage records. Readers skip
 /// those, so the result is computed again.
 #[derive(Default)]
-pub struct Records {
+pub struct AppendLog {
     /// `None` if the file is not writable.
     file: Option<File>,
     bytes: Vec<u8>,
     /// The range in `bytes` of each record's content.
-    places: HashMap<Digest, Range<usize>>,
+    index: HashMap<Digest, Range<usize>>,
 }
 
-impl Records {
+impl AppendLog {
     /// Opens the cache file `name`. If that cannot be written, new records stay in memory.
-    pub fn open(name: &str) -> Records {
-        match dlc_util::dirs::user_folder("XDG_CACHE_HOME", ".cache") {
-            Some(folder) => Records::open_file(&folder.join("dlc/answers").join(name)),
+    pub fn open(name: &str) -> AppendLog {
+        match dlc_util::dirs::user_dir("XDG_CACHE_HOME", ".cache") {
+            Some(directory) => AppendLog::open_file(&directory.join("dlc/answers").join(name)),
             None => {
                 warn_uncached("neither HOME nor XDG_CACHE_HOME is set");
-                Records::default()
+                AppendLog::default()
             }
         }
     }
 
-    fn open_file(path: &Path) -> Records {
+    fn open_file(path: &Path) -> AppendLog {
         let directory = path.with_file_name("");
         let file = std::fs::create_dir_all(&directory)
             .and_then(|()| File::options().create(true).append(true).mode(0o600).open(path))
@@ -62,7 +62,7 @@ impl Records {
             });
         // A read-only cache is still useful.
         let bytes = std::fs::read(path).unwrap_or_default();
-        let mut records = Records { file: file.ok(), bytes, places: HashMap::new() };
+        let mut records = AppendLog { file: file.ok(), bytes, index: HashMap::new() };
         records.index_from(0);
         records
     }
@@ -72,9 +72,9 @@ impl Records {
         while offset < self.bytes.len() {
             match parse_record(&self.bytes[offset..]) {
                 Some((key, length)) => {
-                    let begin = offset + HEADER;
+                    let begin = offset + HEADER_BYTES;
                     offset = begin + length;
-                    self.places.insert(key, begin..offset);
+                    self.index.insert(key, begin..offset);
                 }
                 None => offset += 1,
             }
@@ -83,11 +83,11 @@ impl Records {
 
     /// Returns the content of the newest record with this key.
     pub fn get(&self, key: &Digest) -> Option<&[u8]> {
-        self.places.get(key).map(|place| &self.bytes[place.clone()])
+        self.index.get(key).map(|range| &self.bytes[range.clone()])
     }
 
     /// Appends records with a single write. If it fails, they are kept in memory only.
-    pub fn add(&mut self, records: impl IntoIterator<Item = (Digest, Vec<u8>)>) {
+    pub fn append(&mut self, records: impl IntoIterator<Item = (Digest, Vec<u8>)>) {
         let begin = self.bytes.len();
         for (key, content) in records {
             let length = (content.len() as u32).to_le_bytes();
@@ -129,70 +129,70 @@ fn warn_uncached(cause: &str) {
 }
 
 /// The cached outputs of one model, keyed by image digest.
-pub struct Answers {
-    wanted: Wanted,
-    records: Records,
+pub struct ResultCache {
+    output_kind: OutputKind,
+    records: AppendLog,
     /// Errors may be transient, so they are not persisted.
     errors: HashMap<Digest, String>,
 }
 
-impl Answers {
+impl ResultCache {
     /// Opens the cache for this model and output kind. Models with the same embedding digest share
     /// their embeddings.
-    pub fn open(network: &PublishedModel, wanted: Wanted) -> Answers {
-        let (kind, digest) = match wanted {
-            Wanted::Features => ("features", network.model.embedding_digest),
-            Wanted::Ranking | Wanted::Label => ("labels", network.model.digest),
+    pub fn open(published: &PublishedModel, output_kind: OutputKind) -> ResultCache {
+        let (kind, digest) = match output_kind {
+            OutputKind::Embedding => ("features", published.model.embedding_digest),
+            OutputKind::Ranking | OutputKind::Label => ("labels", published.model.digest),
         };
         let digest = &digest.to_string()[..16];
-        Answers {
-            wanted,
-            records: Records::open(&format!("{kind}-{digest}-{DECODING}")),
+        ResultCache {
+            output_kind,
+            records: AppendLog::open(&format!("{kind}-{digest}-{DECODER_VERSION}")),
             errors: HashMap::new(),
         }
     }
 
     /// Returns the digests of the images with a successful result.
-    pub fn images(&self) -> impl Iterator<Item = Digest> {
-        self.records.places.keys().copied()
+    pub fn digests(&self) -> impl Iterator<Item = Digest> {
+        self.records.index.keys().copied()
     }
 
     /// Returns whether `image` has a result or an error.
-    pub fn has(&self, image: &Digest) -> bool {
-        self.records.places.contains_key(image) || self.errors.contains_key(image)
+    pub fn contains(&self, image: &Digest) -> bool {
+        self.records.index.contains_key(image) || self.errors.contains_key(image)
     }
 
     /// Returns the outcome for `image`, or `None` if it is missing or cannot be decoded.
     pub fn get(&self, image: &Digest) -> Option<Outcome> {
-        if let Some(why) = self.errors.get(image) {
-            return Some(Outcome::Error(why.clone()));
+        if let Some(reason) = self.errors.get(image) {
+            return Some(Outcome::Error(reason.clone()));
         }
         let content = self.records.get(image)?;
-        Some(match self.wanted {
-            Wanted::Features => Outcome::Features(content.to_vec()),
+        Some(match self.output_kind {
+            OutputKind::Embedding => Outcome::Embedding(content.to_vec()),
             _ => Outcome::Ranking(serde_json::from_slice(content).ok()?),
         })
     }
 
     /// Stores outcomes. Errors last only as long as this value.
-    pub fn add(&mut self, answers: Vec<(Digest, Outcome)>) {
-        let mut known = Vec::new();
-        for (image, outcome) in answers {
+    pub fn insert(&mut self, outcomes: Vec<(Digest, Outcome)>) {
+        let mut records = Vec::new();
+        for (image, outcome) in outcomes {
             // An earlier error may have been transient, such as a lack of memory.
             self.errors.remove(&image);
             match outcome {
-                Outcome::Features(numbers) => known.push((image, numbers)),
+                Outcome::Embedding(embedding) => records.push((image, embedding)),
                 Outcome::Ranking(labels) => {
                     let text = serde_json::to_vec(&labels).expect("a ranking is serializable");
-                    known.push((image, text));
+                    records.push((image, text));
                 }
                 other => {
-                    let why = other.label().err().unwrap_or("the model returned no labels");
-                    self.errors.insert(image, why.into());
+                    let reason = other.label().err().unwrap_or("the model returned no labels");
+                    self.errors.insert(image, reason.into());
                 }
             }
         }
-        self.records.add(known);
+        self.records.append(records);
     }
 }
 
@@ -200,14 +200,14 @@ impl Answers {
 ///
 /// Returns `None` if the metadata cannot be read, or if the file changed so recently that another
 /// change could go unnoticed (Git's "racily clean" problem).
-pub fn identity(path: &Path, now: SystemTime) -> Option<Digest> {
-    let file = std::fs::metadata(path).ok()?;
-    let changed = Duration::new(file.ctime().try_into().ok()?, file.ctime_nsec() as u32);
+pub fn fingerprint(path: &Path, now: SystemTime) -> Option<Digest> {
+    let metadata = std::fs::metadata(path).ok()?;
+    let changed = Duration::new(metadata.ctime().try_into().ok()?, metadata.ctime_nsec() as u32);
     let now = now.duration_since(SystemTime::UNIX_EPOCH).ok()?;
-    now.checked_sub(changed + DATE_STEP)?;
-    let dates = [file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec()];
-    let numbers = [file.len(), file.ino()].into_iter().chain(dates.map(|it| it as u64));
-    let bytes = numbers.flat_map(u64::to_le_bytes);
+    now.checked_sub(changed + TIMESTAMP_RESOLUTION)?;
+    let timestamps = [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()];
+    let fields = [metadata.len(), metadata.ino()].into_iter().chain(timestamps.map(|it| it as u64));
+    let bytes = fields.flat_map(u64::to_le_bytes);
     let name = path.as_os_str().as_encoded_bytes().iter().copied();
     Some(Digest::of(&bytes.chain(name).collect::<Vec<u8>>()))
 }
@@ -218,84 +218,84 @@ mod tests {
 
     #[test]
     fn a_later_result_replaces_an_error() {
-        let records = Records::default();
-        let mut answers = Answers { wanted: Wanted::Features, records, errors: HashMap::new() };
+        let records = AppendLog::default();
+        let mut cache = ResultCache { output_kind: OutputKind::Embedding, records, errors: HashMap::new() };
         let image = Digest::of(b"image");
-        for outcome in [Outcome::Error("not enough memory".into()), Outcome::Features(vec![1, 2])] {
-            answers.add(vec![(image, outcome.clone())]);
-            assert_eq!(answers.get(&image), Some(outcome));
+        for outcome in [Outcome::Error("not enough memory".into()), Outcome::Embedding(vec![1, 2])] {
+            cache.insert(vec![(image, outcome.clone())]);
+            assert_eq!(cache.get(&image), Some(outcome));
         }
     }
 
     #[test]
-    fn records_survive_except_for_one_that_was_cut_off() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("new/records");
+    fn truncation_loses_only_the_last_record() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("new/records");
         let key = |number: u8| Digest::of(&[number]);
-        let given = [vec![1, 2, 3], Vec::new(), vec![7; 99]];
-        let records = (0..).map(key).zip(given.clone());
-        Records::open_file(&path).add(records);
-        let whole = std::fs::read(&path).unwrap();
-        for cut in whole.len() - HEADER - given[2].len()..whole.len() {
-            std::fs::write(&path, &whole[..cut]).unwrap();
+        let contents = [vec![1, 2, 3], Vec::new(), vec![7; 99]];
+        let records = (0..).map(key).zip(contents.clone());
+        AppendLog::open_file(&path).append(records);
+        let original = std::fs::read(&path).unwrap();
+        for cut in original.len() - HEADER_BYTES - contents[2].len()..original.len() {
+            std::fs::write(&path, &original[..cut]).unwrap();
             // The second time, another record follows.
             for number in 3..5 {
-                let mut records = Records::open_file(&path);
-                assert_eq!(records.get(&key(0)), Some(&given[0][..]));
-                assert_eq!(records.get(&key(1)), Some(&given[1][..]));
+                let mut records = AppendLog::open_file(&path);
+                assert_eq!(records.get(&key(0)), Some(&contents[0][..]));
+                assert_eq!(records.get(&key(1)), Some(&contents[1][..]));
                 assert_eq!(records.get(&key(2)), None, "cut at {cut}");
-                records.add([(key(number), vec![number])]);
+                records.append([(key(number), vec![number])]);
                 assert_eq!(records.get(&key(3)), Some(&[3][..]));
             }
         }
     }
 
     #[test]
-    fn a_record_that_another_writer_left_incomplete_is_not_completed_by_the_next_one() {
+    fn a_torn_record_is_not_completed_by_the_next_append() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("records");
         let torn = Digest::of(b"torn");
         let intact = Digest::of(b"intact");
-        let mut survivor = Records::open_file(&path);
-        Records::open_file(&path).add([(torn, vec![1; 100])]);
-        File::options().write(true).open(&path).unwrap().set_len(HEADER as u64 + 50).unwrap();
-        survivor.add([(intact, vec![2; 100])]);
-        let records = Records::open_file(&path);
+        let mut survivor = AppendLog::open_file(&path);
+        AppendLog::open_file(&path).append([(torn, vec![1; 100])]);
+        File::options().write(true).open(&path).unwrap().set_len(HEADER_BYTES as u64 + 50).unwrap();
+        survivor.append([(intact, vec![2; 100])]);
+        let records = AppendLog::open_file(&path);
         assert_eq!(records.get(&torn), None);
         assert_eq!(records.get(&intact), Some(&[2; 100][..]));
     }
 
     #[test]
-    fn a_damaged_byte_costs_only_its_own_record() {
+    fn a_corrupt_byte_loses_only_its_own_record() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("records");
         let key = |number: u8| Digest::of(&[number]);
-        Records::open_file(&path).add((0..3).map(|number| (key(number), vec![number; 8])));
-        let whole = std::fs::read(&path).unwrap();
-        for offset in whole.len() / 3..2 * whole.len() / 3 {
-            let mut damaged = whole.clone();
+        AppendLog::open_file(&path).append((0..3).map(|number| (key(number), vec![number; 8])));
+        let original = std::fs::read(&path).unwrap();
+        for offset in original.len() / 3..2 * original.len() / 3 {
+            let mut damaged = original.clone();
             damaged[offset] ^= 1;
             std::fs::write(&path, damaged).unwrap();
-            let records = Records::open_file(&path);
+            let records = AppendLog::open_file(&path);
             let found = [0, 1, 2].map(|number| records.get(&key(number)));
             assert_eq!(found, [Some(&[0; 8][..]), None, Some(&[2; 8][..])], "byte {offset}");
         }
     }
 
     #[test]
-    fn a_changed_file_has_another_identity() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a");
+    fn a_modified_file_has_a_new_fingerprint() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a");
         let now = SystemTime::now();
-        let identity = || identity(&path, now + 2 * DATE_STEP);
+        let fingerprint = || fingerprint(&path, now + 2 * TIMESTAMP_RESOLUTION);
         std::fs::write(&path, "one").unwrap();
         // Too recent: another write could get the same timestamp.
-        assert_eq!(super::identity(&path, now), None);
-        let old = identity().expect("the file is old enough");
-        assert_eq!(identity(), Some(old));
+        assert_eq!(super::fingerprint(&path, now), None);
+        let old = fingerprint().expect("the file is old enough");
+        assert_eq!(fingerprint(), Some(old));
         // Some programs restore the mtime after writing.
         let file = File::options().write(true).open(&path).unwrap();
-        file.set_modified(now - DATE_STEP).unwrap();
-        assert_ne!(identity(), Some(old));
+        file.set_modified(now - TIMESTAMP_RESOLUTION).unwrap();
+        assert_ne!(fingerprint(), Some(old));
     }
 }

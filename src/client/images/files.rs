@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crossbeam_channel::{Receiver, bounded};
 use dlc_model::heif;
-use dlc_model::jpeg_encoder::{QUALITY, to_jpeg};
-use dlc_model::manifest::Input;
-use dlc_model::preprocess::{FILE_BYTES_MAX, Format, ImageError, crop, decode, preview};
+use dlc_model::jpeg_encoder::{TRANSCODE_QUALITY, to_jpeg};
+use dlc_model::manifest::InputSpec;
+use dlc_model::preprocess::{FILE_BYTES_MAX, Format, ImageError, crop, decode, extract_preview};
 use dlc_protocol::patterns::compare_natural;
 use dlc_protocol::types::{Digest, FileName};
 use dlc_util::terminal::notice;
@@ -25,7 +25,7 @@ use walkdir::{DirEntry, WalkDir};
 use crate::ClientError;
 
 /// The file in a `--sort-into` directory that records the origin of each copy.
-pub const RECORD: &str = ".dlc-sorted.csv";
+pub const SORT_RECORD_FILE: &str = ".dlc-sorted.csv";
 /// Bytes needed to detect a file's format.
 const HEADER_BYTES: u64 = 64;
 /// Size limit of a local file in bytes, enough for 64 megapixels in any format. Files between
@@ -33,9 +33,9 @@ const HEADER_BYTES: u64 = 64;
 pub const UNCONVERTED_BYTES_MAX: u64 = 17 * FILE_BYTES_MAX;
 const READERS_MAX: usize = 8;
 /// Capacity of the queue between the reader threads and the uploader.
-const CONTENTS_MAX: usize = 8;
+const READ_QUEUE_MAX: usize = 8;
 /// Held while a large file is in memory.
-static LARGE: Mutex<()> = Mutex::new(());
+static LARGE_FILE_LOCK: Mutex<()> = Mutex::new(());
 
 /// An encoded image that is ready for upload.
 #[derive(Clone)]
@@ -50,23 +50,23 @@ pub struct Image {
 
 /// The result of reading a file. Once an image is queued for upload, `I` is just its [`Digest`].
 #[derive(Clone)]
-pub enum Content<I = Image> {
+pub enum FileContent<I = Image> {
     /// A usable image.
     Image(I),
     /// An image that cannot be classified, with the reason. It gets an error row.
-    Bad(String),
+    Invalid(String),
     /// Not an image, with the reason. It is skipped.
-    Other(String),
+    NotImage(String),
 }
 
 /// A file under the user's paths.
-pub struct Found {
+pub struct InputFile {
     /// The path as the user knows it, starting with one of the arguments.
     pub path: PathBuf,
     /// The absolute path. Symbolic links are not resolved.
-    pub whole: PathBuf,
+    pub absolute: PathBuf,
     /// Set if the directory walk already failed on this entry.
-    problem: Option<Content>,
+    problem: Option<FileContent>,
 }
 
 /// Lists the files under `paths` recursively, without duplicates, each directory in natural order.
@@ -75,29 +75,29 @@ pub struct Found {
 ///
 /// # Errors
 /// One of the paths does not exist, or is a directory without files.
-pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
-    let (mut known, mut all, mut left_out) = (HashSet::new(), Vec::new(), 0);
+pub fn find(paths: &[PathBuf]) -> Result<Vec<InputFile>, ClientError> {
+    let (mut seen, mut found, mut ignored) = (HashSet::new(), Vec::new(), 0);
     for start in paths {
-        let refuse = |why: &str| ClientError::local(start, why);
+        let path_error = |reason: &str| ClientError::local(start, reason);
         std::fs::metadata(start).map_err(|error| match error.kind() {
             ErrorKind::NotFound if paths.len() > 1 => {
-                refuse("no such file or directory. Put quotes around an argument that has spaces")
+                path_error("no such file or directory. Put quotes around an argument that has spaces")
             }
-            ErrorKind::NotFound => refuse("no such file or directory"),
-            _ => refuse(&error.to_string()),
+            ErrorKind::NotFound => path_error("no such file or directory"),
+            _ => path_error(&error.to_string()),
         })?;
         let walk = WalkDir::new(start).follow_links(true);
         let walk = walk.sort_by(|a, b| compare_natural(&name(a), &name(b)));
         let walk = walk.into_iter().filter_entry(|entry| {
             let is_sidecar = entry.path().extension() == Some(OsStr::new("xmp"));
-            if entry.depth() > 0 && (is_sidecar || entry.file_name() == RECORD) {
+            if entry.depth() > 0 && (is_sidecar || entry.file_name() == SORT_RECORD_FILE) {
                 // Metadata about the neighboring images.
                 return false;
             }
-            let is_folder = entry.file_type().is_dir();
-            let is_wanted = entry.depth() == 0 || !is_of_a_program(entry.path(), is_folder);
-            left_out += usize::from(!is_wanted);
-            is_wanted
+            let is_directory = entry.file_type().is_dir();
+            let is_included = entry.depth() == 0 || !is_ignored(entry.path(), is_directory);
+            ignored += usize::from(!is_included);
+            is_included
         });
         let (mut is_empty, root) = (true, std::path::absolute(start).unwrap_or(start.into()));
         for entry in walk {
@@ -105,30 +105,30 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<Found>, ClientError> {
                 Ok(entry) if entry.file_type().is_dir() => continue,
                 Ok(entry) => (entry.into_path(), None),
                 Err(error) => {
-                    (error.path().unwrap_or(Path::new("")).into(), Some(describe(&error)))
+                    (error.path().unwrap_or(Path::new("")).into(), Some(walk_error_content(&error)))
                 }
             };
             is_empty = false;
             // Overlapping arguments can reach the same file more than once.
-            let whole = match path.strip_prefix(start) {
+            let absolute = match path.strip_prefix(start) {
                 Ok(rest) if rest != Path::new("") => root.join(rest),
                 _ => root.clone(),
             };
-            if paths.len() == 1 || known.insert(whole.clone()) {
-                all.push(Found { path, whole, problem });
+            if paths.len() == 1 || seen.insert(absolute.clone()) {
+                found.push(InputFile { path, absolute, problem });
             }
         }
         if is_empty {
-            return Err(refuse("this directory has no files: is its disk mounted?"));
+            return Err(path_error("this directory has no files: is its disk mounted?"));
         }
     }
-    if left_out > 0 {
+    if ignored > 0 {
         notice(&format!(
-            "skipped {left_out} hidden or sorted files and directories: name them explicitly to \
+            "skipped {ignored} hidden or sorted files and directories: name them explicitly to \
              include them"
         ));
     }
-    Ok(all)
+    Ok(found)
 }
 
 /// Like [`DirEntry::file_name`], which is too slow for sorting large directories.
@@ -139,35 +139,35 @@ fn name(entry: &DirEntry) -> Cow<'_, str> {
 
 /// Returns whether a walk skips this entry: hidden files, thumbnail caches, trash and snapshot
 /// directories, and the output of `--sort-into`.
-pub fn is_of_a_program(path: &Path, is_folder: bool) -> bool {
+pub fn is_ignored(path: &Path, is_directory: bool) -> bool {
     const NAMES: [&str; 6] =
         ["@eaDir", "#recycle", "#snapshot", "$RECYCLE.BIN", "__MACOSX", "lost+found"];
     let name = path.file_name().unwrap_or_default();
     let is_known = NAMES.iter().any(|known| name == *known);
     let is_hidden = name.as_encoded_bytes().starts_with(b".");
-    is_known || is_hidden || is_folder && path.join(RECORD).exists()
+    is_known || is_hidden || is_directory && path.join(SORT_RECORD_FILE).exists()
 }
 
-fn describe(error: &walkdir::Error) -> Content {
+fn walk_error_content(error: &walkdir::Error) -> FileContent {
     match (error.loop_ancestor(), error.io_error()) {
         (Some(ancestor), _) => {
-            Content::Other(format!("symbolic link loop to {}", ancestor.display()))
+            FileContent::NotImage(format!("symbolic link loop to {}", ancestor.display()))
         }
         (_, Some(error)) if error.kind() == ErrorKind::NotFound => {
-            Content::Other("broken symbolic link".into())
+            FileContent::NotImage("broken symbolic link".into())
         }
-        (_, Some(error)) => Content::Bad(unreadable(error)),
-        _ => Content::Bad(error.to_string()),
+        (_, Some(error)) => FileContent::Invalid(unreadable_message(error)),
+        _ => FileContent::Invalid(error.to_string()),
     }
 }
 
-fn unreadable(error: &std::io::Error) -> String {
+fn unreadable_message(error: &std::io::Error) -> String {
     format!("the file cannot be read: {error}")
 }
 
 /// Reads the `files` with these indexes on background threads. Results arrive in any order.
-pub fn read_all(files: &Arc<[Found]>, indexes: Vec<usize>) -> Receiver<(usize, Content)> {
-    let (contents, read_contents) = bounded(CONTENTS_MAX);
+pub fn read_all(files: &Arc<[InputFile]>, indexes: Vec<usize>) -> Receiver<(usize, FileContent)> {
+    let (contents, read_contents) = bounded(READ_QUEUE_MAX);
     let next = Arc::new((AtomicUsize::new(0), indexes));
     let threads = std::thread::available_parallelism().map_or(1, NonZero::get);
     for _ in 0..threads.min(READERS_MAX) {
@@ -184,57 +184,57 @@ pub fn read_all(files: &Arc<[Found]>, indexes: Vec<usize>) -> Receiver<(usize, C
 }
 
 /// Reads one file. An I/O error becomes [`FileContent::Invalid`].
-pub fn read(file: &Found) -> Content {
-    let read = || read_file(&file.path).unwrap_or_else(|error| Content::Bad(unreadable(&error)));
+pub fn read(file: &InputFile) -> FileContent {
+    let read = || read_file(&file.path).unwrap_or_else(|error| FileContent::Invalid(unreadable_message(&error)));
     file.problem.clone().unwrap_or_else(read)
 }
 
 /// Joins `paths` into a title for jobs and messages.
 pub fn title(paths: &[PathBuf]) -> String {
-    let paths: Vec<String> = paths.iter().map(|path| readable(path)).collect();
+    let paths: Vec<String> = paths.iter().map(|path| escape_path(path)).collect();
     paths.join(", ")
 }
 
 /// Formats a path. Invalid UTF-8 is escaped, as in `\xe9`, so that such names stay distinguishable.
-pub fn readable(path: &Path) -> String {
+pub fn escape_path(path: &Path) -> String {
     let chunks = path.as_os_str().as_encoded_bytes().utf8_chunks();
     let texts = chunks.map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii()));
     texts.collect()
 }
 
 /// Reads the file at `path`, detects its format from its content, and converts it if necessary.
-pub fn read_file(path: &Path) -> std::io::Result<Content> {
+pub fn read_file(path: &Path) -> std::io::Result<FileContent> {
     // A pipe would block, and a device may never end.
     let metadata = std::fs::metadata(path)?;
     if !metadata.is_file() {
-        return Ok(Content::Other("not a regular file".into()));
+        return Ok(FileContent::NotImage("not a regular file".into()));
     }
     let mut file = File::open(path)?;
     let mut bytes = Vec::new();
     file.by_ref().take(HEADER_BYTES).read_to_end(&mut bytes)?;
-    let format = match Format::of(&bytes) {
+    let format = match Format::detect(&bytes) {
         Ok(format) => format,
-        Err(ImageError::NotAnImage) if is_photograph(path) => {
-            let why = "unknown image format: convert it to JPEG and try again";
-            return Ok(Content::Bad(why.into()));
+        Err(ImageError::NotAnImage) if has_image_extension(path) => {
+            let reason = "unknown image format: convert it to JPEG and try again";
+            return Ok(FileContent::Invalid(reason.into()));
         }
-        Err(error @ ImageError::NotAnImage) => return Ok(Content::Other(error.to_string())),
-        Err(error @ ImageError::Empty) if !is_photograph(path) => {
-            return Ok(Content::Other(error.to_string()));
+        Err(error @ ImageError::NotAnImage) => return Ok(FileContent::NotImage(error.to_string())),
+        Err(error @ ImageError::Empty) if !has_image_extension(path) => {
+            return Ok(FileContent::NotImage(error.to_string()));
         }
-        Err(error) => return Ok(Content::Bad(error.to_string())),
+        Err(error) => return Ok(FileContent::Invalid(error.to_string())),
     };
     // Large files are read one at a time, to bound memory use.
-    let _turn = (metadata.len() > FILE_BYTES_MAX).then(|| LARGE.lock());
+    let _guard = (metadata.len() > FILE_BYTES_MAX).then(|| LARGE_FILE_LOCK.lock());
     if metadata.len() > UNCONVERTED_BYTES_MAX {
-        return Ok(Content::Bad(too_large(metadata.len())));
+        return Ok(FileContent::Invalid(too_large_message(metadata.len())));
     }
     bytes.reserve_exact(metadata.len().saturating_sub(HEADER_BYTES) as usize);
     file.take(UNCONVERTED_BYTES_MAX).read_to_end(&mut bytes)?;
-    Ok(image(format, bytes, path.to_str()).map_or_else(Content::Bad, Content::Image))
+    Ok(image(format, bytes, path.to_str()).map_or_else(FileContent::Invalid, FileContent::Image))
 }
 
-fn too_large(bytes: u64) -> String {
+fn too_large_message(bytes: u64) -> String {
     let megabytes = bytes >> 20;
     format!("the file is too large ({megabytes} MiB): convert it to JPEG")
 }
@@ -248,10 +248,10 @@ fn too_large(bytes: u64) -> String {
 pub fn image(format: Format, bytes: Vec<u8>, name: Option<&str>) -> Result<Image, String> {
     let bytes = convert(format, &bytes)?.unwrap_or(bytes);
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(too_large(bytes.len() as u64));
+        return Err(too_large_message(bytes.len() as u64));
     }
     let digest = Digest::of(&bytes);
-    let named = |name: &str| FileName::of_input(name).ok();
+    let named = |name: &str| FileName::for_job_input(name).ok();
     let name = name.and_then(named).or_else(|| named(&digest.to_string()));
     Ok(Image { name: name.expect("a digest is a valid name"), digest, bytes: bytes.into() })
 }
@@ -262,26 +262,26 @@ fn convert(format: Format, bytes: &[u8]) -> Result<Option<Vec<u8>>, String> {
     match format {
         Format::Heif => heif::to_jpeg(bytes).map(Some),
         Format::Raw => {
-            let why = "this raw file has no preview: convert it to JPEG and try again";
-            Ok(Some(preview(bytes).ok_or(why)?))
+            let reason = "this raw file has no preview: convert it to JPEG and try again";
+            Ok(Some(extract_preview(bytes).ok_or(reason)?))
         }
-        Format::Tiff if let Some(preview) = preview(bytes) => Ok(Some(preview)),
+        Format::Tiff if let Some(preview) = extract_preview(bytes) => Ok(Some(preview)),
         _ if bytes.len() as u64 > FILE_BYTES_MAX => {
             let image = decode(bytes).map_err(|error| error.to_string())?;
-            Ok(Some(to_jpeg(image, QUALITY)))
+            Ok(Some(to_jpeg(image, TRANSCODE_QUALITY)))
         }
         _ => Ok(None),
     }
 }
 
 /// Returns a center crop of `side` by `side` pixels, encoded as JPEG.
-pub fn small_copy(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageError> {
-    let input = Input { channels: 3, height: side, width: side, ..Input::default() };
+pub fn square_thumbnail(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageError> {
+    let input = InputSpec { channels: 3, height: side, width: side, ..InputSpec::default() };
     Ok(to_jpeg(crop(image, &input)?, quality))
 }
 
 /// Returns the uncropped image as JPEG, with a longer side of at most `side` pixels.
-pub fn whole_copy(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageError> {
+pub fn thumbnail(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, ImageError> {
     let mut image = decode(image)?;
     if image.width().max(image.height()) > side {
         image = image.thumbnail(side, side);
@@ -290,22 +290,22 @@ pub fn whole_copy(image: &[u8], side: u32, quality: u8) -> Result<Vec<u8>, Image
 }
 
 /// Returns whether `path` has the extension of an image format, supported or not.
-pub fn is_photograph(path: &Path) -> bool {
-    const ENDINGS: &str =
+pub fn has_image_extension(path: &Path) -> bool {
+    const EXTENSIONS: &str =
         " jpg jpeg jpe jfif png webp gif bmp tif tiff heic heif hif avif jxl jp2 psd ";
-    is_raw(path) || ends_with(path, ENDINGS)
+    has_raw_extension(path) || has_extension(path, EXTENSIONS)
 }
 
 /// Returns whether `path` has the extension of a camera raw format.
-pub fn is_raw(path: &Path) -> bool {
-    const ENDINGS: &str = " 3fr arw cr2 cr3 crw dcr dng erf fff iiq kdc mef mos mrw nef nrw orf \
+pub fn has_raw_extension(path: &Path) -> bool {
+    const EXTENSIONS: &str = " 3fr arw cr2 cr3 crw dcr dng erf fff iiq kdc mef mos mrw nef nrw orf \
         pef raf raw rw2 rwl sr2 srf srw x3f ";
-    ends_with(path, ENDINGS)
+    has_extension(path, EXTENSIONS)
 }
 
-fn ends_with(path: &Path, endings: &str) -> bool {
-    let ending = path.extension().unwrap_or_default().to_string_lossy();
-    endings.contains(&format!(" {} ", ending.to_lowercase()))
+fn has_extension(path: &Path, extensions: &str) -> bool {
+    let extension = path.extension().unwrap_or_default().to_string_lossy();
+    extensions.contains(&format!(" {} ", extension.to_lowercase()))
 }
 
 #[cfg(test)]
@@ -316,19 +316,19 @@ mod tests {
 
     #[test]
     fn every_file_is_found_once_and_in_order() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| directory.path().join(name);
         std::fs::create_dir_all(at("b/ü x")).unwrap();
         for name in ["a10.png", "a2.png", "b/c", "b/ü x/d"] {
             std::fs::write(at(name), "x").unwrap();
         }
         symlink(at("a2.png"), at("link")).unwrap();
-        symlink(folder.path(), at("loop")).unwrap();
+        symlink(directory.path(), at("loop")).unwrap();
         symlink(at("nowhere"), at("broken")).unwrap();
         let text = |path: &Path| path.display().to_string();
-        let found = find(&[folder.path().into(), at("./b")]).unwrap();
+        let found = find(&[directory.path().into(), at("./b")]).unwrap();
         let names = found.iter().map(|found| {
-            let name = found.path.strip_prefix(folder.path()).unwrap();
+            let name = found.path.strip_prefix(directory.path()).unwrap();
             (text(name), found.problem.is_none())
         });
         let expected = [
@@ -359,15 +359,15 @@ mod tests {
     }
 
     #[test]
-    fn every_photograph_gets_a_row_and_other_files_do_not() {
-        let folder = tempfile::tempdir().unwrap();
+    fn every_image_gets_a_row_and_other_files_do_not() {
+        let directory = tempfile::tempdir().unwrap();
         let content = |name: &str, bytes: &[u8]| {
-            let path = folder.path().join(name);
+            let path = directory.path().join(name);
             std::fs::write(&path, bytes).unwrap();
             read_file(&path).unwrap()
         };
-        assert!(matches!(content("notes.txt", b"BMW and VW"), Content::Other(_)));
-        assert!(matches!(content("nothing", b""), Content::Other(_)));
+        assert!(matches!(content("notes.txt", b"BMW and VW"), FileContent::NotImage(_)));
+        assert!(matches!(content("nothing", b""), FileContent::NotImage(_)));
         for (name, bytes) in [
             ("new.NEF", &b"a format of next year"[..]),
             ("empty.jpg", b""),
@@ -375,15 +375,15 @@ mod tests {
             ("photo.heic", b"\0\0\0\x18ftypheic\0\0\0\0"),
             ("drawing", b"8BPS"),
         ] {
-            assert!(matches!(content(name, bytes), Content::Bad(_)), "{name}");
+            assert!(matches!(content(name, bytes), FileContent::Invalid(_)), "{name}");
         }
         // More bytes than a node accepts.
         let mut large = std::io::Cursor::new(Vec::new());
         let image = image::RgbImage::from_pixel(5000, 5000, image::Rgb([99; 3]));
         image.write_to(&mut large, image::ImageFormat::Bmp).unwrap();
-        let Content::Image(converted) = content("large.bmp", large.get_ref()) else {
+        let FileContent::Image(converted) = content("large.bmp", large.get_ref()) else {
             panic!("the large image was rejected");
         };
-        assert!(matches!(Format::of(&converted.bytes), Ok(Format::Jpeg)));
+        assert!(matches!(Format::detect(&converted.bytes), Ok(Format::Jpeg)));
     }
 }

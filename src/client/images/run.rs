@@ -5,84 +5,84 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::{Outcome, Wanted};
+use dlc_protocol::scheduler::{Outcome, OutputKind};
 use dlc_protocol::types::Digest;
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
 use indicatif::ProgressBar;
 use rayon::prelude::*;
 
-use super::batches::Computation;
-use super::cache::{Answers, Records, identity};
-use super::files::{Content, Found};
+use super::batches::InferencePipeline;
+use super::cache::{ResultCache, AppendLog, fingerprint};
+use super::files::{FileContent, InputFile};
 use super::{batches, files};
 use crate::{Client, ClientError};
 
 /// One pass of a model over a list of local files, backed by the result cache.
-pub struct Look<'a> {
+pub struct CachedRun<'a> {
     /// The inputs. Methods refer to them by index.
-    pub files: Arc<[Found]>,
+    pub files: Arc<[InputFile]>,
     /// The outcomes of this run and of earlier ones.
-    pub answers: Answers,
+    pub cache: ResultCache,
     /// Counts the finished files.
     pub bar: ProgressBar,
     /// The content of each file, or `None` until it has been read.
-    read: Vec<Option<Content<Digest>>>,
+    contents: Vec<Option<FileContent<Digest>>>,
     /// Maps file fingerprints to image digests, so that unchanged files are not read again.
-    known: Records,
+    digests: AppendLog,
     /// The fingerprint of each file.
-    identities: Vec<Option<Digest>>,
+    fingerprints: Vec<Option<Digest>>,
     /// All files before this index are finished.
     done: usize,
     /// `None` if nothing is left to compute.
-    computation: Option<Computation<'a>>,
+    pipeline: Option<InferencePipeline<'a>>,
     /// Turns Ctrl-C into an error for as long as the run exists.
     pub interruptible: Interruptible,
 }
 
-impl<'a> Look<'a> {
+impl<'a> CachedRun<'a> {
     /// Starts inference on the files without a cached result. `title` labels the jobs.
     pub fn start(
         client: &'a mut Client,
         model: &PublishedModel,
-        wanted: Wanted,
-        files: Vec<Found>,
+        output_kind: OutputKind,
+        files: Vec<InputFile>,
         title: String,
-    ) -> Result<Look<'a>, ClientError> {
-        let files: Arc<[Found]> = files.into();
+    ) -> Result<CachedRun<'a>, ClientError> {
+        let files: Arc<[InputFile]> = files.into();
         let now = SystemTime::now();
-        let identify = |file: &Found| identity(&file.whole, now);
-        let (answers, (known, identities)) = rayon::join(
-            || Answers::open(model, wanted),
-            || (Records::open("files"), Vec::from_par_iter(files.par_iter().map(identify))),
+        let fingerprint_of = |file: &InputFile| fingerprint(&file.absolute, now);
+        let (cache, (digests, fingerprints)) = rayon::join(
+            || ResultCache::open(model, output_kind),
+            || (AppendLog::open("files"), Vec::from_par_iter(files.par_iter().map(fingerprint_of))),
         );
         let image = |identity: &Option<Digest>| {
-            let image = Digest(known.get(identity.as_ref()?)?.try_into().ok()?);
-            answers.has(&image).then_some(Content::Image(image))
+            let image = Digest(digests.get(identity.as_ref()?)?.try_into().ok()?);
+            cache.contains(&image).then_some(FileContent::Image(image))
         };
-        let read: Vec<Option<Content<Digest>>> = identities.par_iter().map(image).collect();
+        let file_contents: Vec<Option<FileContent<Digest>>> = fingerprints.par_iter().map(image).collect();
         let bar = progress::files(files.len() as u64, "inference");
-        let left = (0..files.len()).filter(|index| read[*index].is_none());
-        let left: Vec<usize> = left.collect();
-        progress::begin_at(&bar, (files.len() - left.len()) as u64);
+        let uncached = (0..files.len()).filter(|index| file_contents[*index].is_none());
+        let uncached: Vec<usize> = uncached.collect();
+        progress::resume_at(&bar, (files.len() - uncached.len()) as u64);
         let interruptible = Interruptible::begin();
-        let computation = if left.is_empty() {
+        let pipeline = if uncached.is_empty() {
             None
         } else {
-            let order = batches::Order { model: model.model.key(), title, wanted };
-            let contents = files::read_all(&files, left);
-            let images: HashSet<Digest> = answers.images().collect();
-            Some(Computation::start(client, order, contents, images)?)
+            let spec = batches::JobSpec { model: model.model.key(), title, output_kind };
+            let contents = files::read_all(&files, uncached);
+            let images: HashSet<Digest> = cache.digests().collect();
+            Some(InferencePipeline::start(client, spec, contents, images)?)
         };
-        Ok(Look {
+        Ok(CachedRun {
             files,
-            answers,
+            cache,
             bar,
-            read,
-            known,
-            identities,
+            contents: file_contents,
+            digests,
+            fingerprints,
             done: 0,
-            computation,
+            pipeline,
             interruptible,
         })
     }
@@ -92,46 +92,46 @@ impl<'a> Look<'a> {
     /// # Errors
     /// The user interrupted the run, an upload failed, a job was cancelled, or no node is
     /// reachable.
-    pub fn wait(&mut self) -> Result<(), ClientError> {
+    pub fn poll(&mut self) -> Result<(), ClientError> {
         self.interruptible.check()?;
-        let Some(computation) = &mut self.computation else {
+        let Some(pipeline) = &mut self.pipeline else {
             return Ok(());
         };
-        let news = computation.news()?;
-        self.bar.inc(news.rows.len() as u64);
-        self.answers.add(news.rows);
-        let mut known = Vec::new();
-        for (index, read) in news.read {
-            let is_waiting = matches!(&read, Content::Image(image) if !self.answers.has(image));
+        let update = pipeline.poll_progress()?;
+        self.bar.inc(update.rows.len() as u64);
+        self.cache.insert(update.rows);
+        let mut digests = Vec::new();
+        for (index, content) in update.read {
+            let is_waiting = matches!(&content, FileContent::Image(image) if !self.cache.contains(image));
             self.bar.inc(u64::from(!is_waiting));
-            if let (Some(identity), Content::Image(image)) = (self.identities[index], &read) {
-                known.push((identity, image.0.to_vec()));
+            if let (Some(fingerprint), FileContent::Image(image)) = (self.fingerprints[index], &content) {
+                digests.push((fingerprint, image.0.to_vec()));
             }
-            self.read[index] = Some(read);
+            self.contents[index] = Some(content);
         }
-        self.known.add(known);
-        while self.has(self.done) {
+        self.digests.append(digests);
+        while self.is_finished(self.done) {
             self.done += 1;
         }
         // Drop the finished pipeline, since the caller may keep polling while it prints the rest.
-        self.computation.take_if(|_| self.done == self.files.len());
+        self.pipeline.take_if(|_| self.done == self.files.len());
         Ok(())
     }
 
     /// Blocks until every file is finished.
     pub fn finish(&mut self) -> Result<(), ClientError> {
-        while self.computation.is_some() {
-            self.wait()?;
+        while self.pipeline.is_some() {
+            self.poll()?;
         }
         self.bar.finish_and_clear();
         Ok(())
     }
 
     /// Returns whether the file with this index has an outcome, or is known not to be an image.
-    pub fn has(&self, index: usize) -> bool {
-        match self.read.get(index) {
-            Some(Some(Content::Image(image))) => self.answers.has(image),
-            read => matches!(read, Some(Some(_))),
+    pub fn is_finished(&self, index: usize) -> bool {
+        match self.contents.get(index) {
+            Some(Some(FileContent::Image(image))) => self.cache.contains(image),
+            content => matches!(content, Some(Some(_))),
         }
     }
 
@@ -143,14 +143,14 @@ impl<'a> Look<'a> {
     ///
     /// # Panics
     /// If the file has not been read yet: check [`CachedRun::is_finished`] first.
-    pub fn seen(&self, index: usize) -> Result<(Option<Digest>, Outcome), &str> {
-        match self.read[index].as_ref().expect("the file is finished") {
-            Content::Other(why) => Err(why),
-            Content::Bad(why) => Ok((None, Outcome::Error(why.clone()))),
-            Content::Image(image) => {
-                let answer = self.answers.get(image);
-                let broken = || Outcome::Error("the cached result is corrupt".into());
-                Ok((Some(*image), answer.unwrap_or_else(broken)))
+    pub fn outcome(&self, index: usize) -> Result<(Option<Digest>, Outcome), &str> {
+        match self.contents[index].as_ref().expect("the file is finished") {
+            FileContent::NotImage(reason) => Err(reason),
+            FileContent::Invalid(reason) => Ok((None, Outcome::Error(reason.clone()))),
+            FileContent::Image(image) => {
+                let outcome = self.cache.get(image);
+                let corrupt = || Outcome::Error("the cached result is corrupt".into());
+                Ok((Some(*image), outcome.unwrap_or_else(corrupt)))
             }
         }
     }

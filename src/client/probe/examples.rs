@@ -1,4 +1,4 @@
-//! Finds the labeled examples for `train NAME FOLDER`, with one subdirectory per class.
+//! Finds the labeled examples for `train NAME DIRECTORY`, with one subdirectory per class.
 //!
 //! This is the layout of torchvision's `ImageFolder`. A dataset may also be split beforehand, as in
 //! `train/daisy` and `test/daisy`; the probe is then trained on one split and evaluated on the
@@ -12,7 +12,7 @@ use unicode_normalization::UnicodeNormalization as _;
 
 use crate::ClientError;
 use crate::images::files;
-use crate::images::files::{Found, is_of_a_program};
+use crate::images::files::{InputFile, is_ignored};
 
 /// Minimum number of training images per class.
 const IMAGES_MIN: usize = 5;
@@ -23,14 +23,14 @@ pub struct Examples {
     /// The class names, in alphabetical order.
     pub classes: Vec<String>,
     /// All files, grouped by class.
-    pub files: Vec<Found>,
+    pub files: Vec<InputFile>,
     /// The class and split of each entry of `files`.
-    pub places: Vec<Place>,
+    pub assignments: Vec<Assignment>,
 }
 
 /// The class and split of an example.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct Assignment {
     /// Index into [`Examples::classes`].
     pub class: usize,
     /// Whether the example is held out for evaluation.
@@ -42,20 +42,20 @@ pub struct Place {
 /// # Errors
 /// The directory is unreadable or has fewer than two classes, a class name contains a control
 /// character, or a class has too few training images.
-pub fn find(folder: &Path) -> Result<Examples, ClientError> {
-    let mut classes: BTreeMap<String, (String, Vec<(Found, bool)>)> = BTreeMap::new();
-    let folders = class_folders(folder)?.into_iter();
-    let folders = folders.flat_map(|(path, is_test)| {
-        let classes = divide(path.clone(), name_of(&path)).into_iter();
+pub fn find(directory: &Path) -> Result<Examples, ClientError> {
+    let mut classes: BTreeMap<String, (String, Vec<(InputFile, bool)>)> = BTreeMap::new();
+    let directories = class_directories(directory)?.into_iter();
+    let directories = directories.flat_map(|(path, is_test)| {
+        let classes = expand_nested(path.clone(), name_of(&path)).into_iter();
         classes.map(move |(path, name)| (path, name, is_test))
     });
-    for (path, name, is_test) in folders {
+    for (path, name, is_test) in directories {
         // macOS and Linux use different Unicode normalization forms for the same name.
         let name: String = name.nfc().collect();
         let key = name.to_lowercase();
         if name.contains(char::is_control) {
-            let why = "has a line break or another control character in its name: rename it";
-            return Err(ClientError::local(&path, why));
+            let reason = "has a line break or another control character in its name: rename it";
+            return Err(ClientError::local(&path, reason));
         }
         match files::find(&[path]) {
             Ok(found) => {
@@ -67,21 +67,21 @@ pub fn find(folder: &Path) -> Result<Examples, ClientError> {
         }
     }
     if classes.len() < 2 {
-        let why = format!(
+        let reason = format!(
             "has {} subdirectories with images, but at least 2 are needed: create one per class",
             classes.len()
         );
-        return Err(ClientError::local(folder, why));
+        return Err(ClientError::local(directory, reason));
     }
     let mut examples = Examples::default();
     for (class, (name, files)) in classes.into_values().enumerate() {
         examples.classes.push(name);
         for (file, is_test) in files {
             examples.files.push(file);
-            examples.places.push(Place { class, is_test });
+            examples.assignments.push(Assignment { class, is_test });
         }
     }
-    check_counts(folder, &examples.classes, &examples.places)?;
+    check_counts(directory, &examples.classes, &examples.assignments)?;
     let count = examples.classes.len();
     notice(&format!("{count} classes: {}", examples.classes.join(", ")));
     Ok(examples)
@@ -89,75 +89,75 @@ pub fn find(folder: &Path) -> Result<Examples, ClientError> {
 
 /// Checks that every class has enough training images.
 pub fn check_counts(
-    folder: &Path,
+    directory: &Path,
     classes: &[String],
-    places: &[Place],
+    assignments: &[Assignment],
 ) -> Result<(), ClientError> {
     for (class, name) in classes.iter().enumerate() {
-        let is_learned = |place: &&Place| place.class == class && !place.is_test;
-        let count = places.iter().filter(is_learned).count();
+        let is_training = |assignment: &&Assignment| assignment.class == class && !assignment.is_test;
+        let count = assignments.iter().filter(is_training).count();
         if count < IMAGES_MIN {
-            let why = format!(
+            let reason = format!(
                 "the class {name:?} has {count} images for training, but at least {IMAGES_MIN} are \
                  needed: add some, or remove its directory"
             );
-            return Err(ClientError::local(folder, why));
+            return Err(ClientError::local(directory, reason));
         }
     }
     Ok(())
 }
 
 /// Returns the class directories, and for each whether it belongs to a test split.
-fn class_folders(folder: &Path) -> Result<Vec<(PathBuf, bool)>, ClientError> {
-    let mut inside = subfolders(folder)?;
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    if let beside @ 1.. = entries.filter(|entry| entry.path().is_file()).count() {
-        let folder = folder.display();
-        notice(&format!("{folder}: {beside} files outside the class subdirectories are not used"));
+fn class_directories(directory: &Path) -> Result<Vec<(PathBuf, bool)>, ClientError> {
+    let mut children = subdirectories(directory)?;
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    if let stray @ 1.. = entries.filter(|entry| entry.path().is_file()).count() {
+        let directory = directory.display();
+        notice(&format!("{directory}: {stray} files outside the class subdirectories are not used"));
     }
     // An unpacked archive often has a single top-level directory.
-    while let [only] = &inside[..]
-        && let Ok(deeper) = subfolders(only)
+    while let [only] = &children[..]
+        && let Ok(deeper) = subdirectories(only)
         && deeper.len() > 1
     {
-        inside = deeper;
+        children = deeper;
     }
-    let has_classes = |path: &PathBuf| subfolders(path).is_ok_and(|it| !it.is_empty());
-    let part = |path: &PathBuf| is_for_judging(path).filter(|_| has_classes(path));
-    let parts: Vec<Option<bool>> = inside.iter().map(part).collect();
-    let is_divided = parts.contains(&Some(false))
-        && (parts.contains(&Some(true)) || inside.iter().all(|it| is_for_judging(it).is_some()));
-    if !is_divided {
-        return Ok(inside.into_iter().map(|path| (path, false)).collect());
+    let has_classes = |path: &PathBuf| subdirectories(path).is_ok_and(|it| !it.is_empty());
+    let split = |path: &PathBuf| is_test_split(path).filter(|_| has_classes(path));
+    let splits: Vec<Option<bool>> = children.iter().map(split).collect();
+    let is_split = splits.contains(&Some(false))
+        && (splits.contains(&Some(true)) || children.iter().all(|it| is_test_split(it).is_some()));
+    if !is_split {
+        return Ok(children.into_iter().map(|path| (path, false)).collect());
     }
-    let mut folders = Vec::new();
-    for (path, part) in inside.iter().zip(parts) {
-        match part {
-            Some(is_test) => folders.extend(subfolders(path)?.into_iter().map(|it| (it, is_test))),
+    let mut directories = Vec::new();
+    for (path, split) in children.iter().zip(splits) {
+        match split {
+            Some(is_test) => directories.extend(subdirectories(path)?.into_iter().map(|it| (it, is_test))),
             None => notice(&format!("skipped {}: it has no classes", path.display())),
         }
     }
-    Ok(folders)
+    Ok(directories)
 }
 
 /// Expands a directory that contains only subdirectories into classes such as `Rosa/canina`.
-fn divide(path: PathBuf, name: String) -> Vec<(PathBuf, String)> {
+fn expand_nested(path: PathBuf, name: String) -> Vec<(PathBuf, String)> {
     let mut entries = std::fs::read_dir(&path).into_iter().flatten().flatten();
     let has_files = entries.any(|entry| entry.path().is_file());
-    let folders = subfolders(&path).unwrap_or_default();
-    if has_files || folders.is_empty() {
+    let directories = subdirectories(&path).unwrap_or_default();
+    if has_files || directories.is_empty() {
         return vec![(path, name)];
     }
-    let inside = folders.into_iter().flat_map(|folder| {
-        let name = format!("{name}/{}", name_of(&folder));
-        divide(folder, name)
+    let children = directories.into_iter().flat_map(|directory| {
+        let name = format!("{name}/{}", name_of(&directory));
+        expand_nested(directory, name)
     });
-    inside.collect()
+    children.collect()
 }
 
 /// Returns whether a directory is named like a test split (`true`), a training split (`false`), or
 /// neither.
-fn is_for_judging(path: &Path) -> Option<bool> {
+fn is_test_split(path: &Path) -> Option<bool> {
     let name = name_of(path).to_lowercase();
     let has = |words: &[&str]| words.iter().any(|word| name.contains(word));
     if has(&["train"]) {
@@ -168,11 +168,11 @@ fn is_for_judging(path: &Path) -> Option<bool> {
 }
 
 /// Returns the sorted subdirectories, without hidden and system directories.
-fn subfolders(folder: &Path) -> Result<Vec<PathBuf>, ClientError> {
-    let entries = std::fs::read_dir(folder).map_err(|error| ClientError::local(folder, error))?;
+fn subdirectories(directory: &Path) -> Result<Vec<PathBuf>, ClientError> {
+    let entries = std::fs::read_dir(directory).map_err(|error| ClientError::local(directory, error))?;
     let paths = entries.flatten().map(|entry| entry.path());
-    let is_wanted = |path: &PathBuf| path.is_dir() && !is_of_a_program(path, true);
-    let mut paths: Vec<PathBuf> = paths.filter(is_wanted).collect();
+    let is_included = |path: &PathBuf| path.is_dir() && !is_ignored(path, true);
+    let mut paths: Vec<PathBuf> = paths.filter(is_included).collect();
     paths.sort();
     Ok(paths)
 }
@@ -188,19 +188,19 @@ mod tests {
 
     /// Creates these directories with five files each, and returns the name, training count and
     /// test count of each class.
-    fn classes(folders: &[&str]) -> Result<Vec<(String, usize, usize)>, String> {
-        let folder = tempfile::tempdir().expect("created");
-        for name in folders {
-            let path = folder.path().join(name);
+    fn classes(directories: &[&str]) -> Result<Vec<(String, usize, usize)>, String> {
+        let directory = tempfile::tempdir().expect("created");
+        for name in directories {
+            let path = directory.path().join(name);
             std::fs::create_dir_all(&path).expect("created");
             let files = (0..IMAGES_MIN).filter(|_| !name.contains("empty"));
             files
                 .for_each(|file| std::fs::write(path.join(file.to_string()), "").expect("written"));
         }
-        let examples = find(folder.path()).map_err(|error| error.to_string())?;
+        let examples = find(directory.path()).map_err(|error| error.to_string())?;
         let count = |class, is_test| {
-            let place = Place { class, is_test };
-            examples.places.iter().filter(|it| **it == place).count()
+            let assignment = Assignment { class, is_test };
+            examples.assignments.iter().filter(|it| **it == assignment).count()
         };
         let classes = examples.classes.iter().enumerate();
         let classes = classes.map(|(n, name)| (name.clone(), count(n, false), count(n, true)));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn each_folder_of_a_person_is_a_class() {
+    fn each_visible_subdirectory_is_a_class() {
         let found = classes(&["b", "a", "a/deep", "@eaDir", "lost+found", "empty"]);
         assert_eq!(found, Ok(vec![("a".into(), 10, 0), ("b".into(), 5, 0)]));
         let found = classes(&["Rosa/canina", "Rosa/gallica", "oak"]);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_divided_folder_has_images_to_learn_from_and_to_judge() {
+    fn a_split_dataset_has_training_and_test_images() {
         let found = classes(&["train/a", "train/b", "Val/a", "test/a", "test/b"]);
         assert_eq!(found, Ok(vec![("a".into(), 5, 10), ("b".into(), 5, 5)]));
         let few = classes(&["train/a", "train/b", "test/c"]).expect_err("no training images");

@@ -25,63 +25,63 @@
 //! The graph also shows whether the input is channels-last, and whether the output is a sigmoid, a
 //! softmax, logits, or a single value for binary classification: see [`dlc_model::onnx`].
 
-use dlc_model::onnx::{Description, Scaling};
+use dlc_model::onnx::{GraphInfo, PixelRange};
 use serde_json::{Value, json};
 
-use super::directory::Folder;
-use super::preprocessor::{HUGGING_FACE, list};
+use super::directory::ModelDirectory;
+use super::preprocessor::{HUGGING_FACE_CONFIG, parse_floats};
 
-const LISTS: [&str; 3] = ["labels.txt", "classes.txt", "class_names.txt"];
+const LABEL_FILES: [&str; 3] = ["labels.txt", "classes.txt", "class_names.txt"];
 
 /// The metadata found in and beside an ONNX file.
-pub struct Said {
+pub struct ExportMetadata {
     /// Settings in the format of `preprocessor_config.json`, each with its source, by precedence.
-    pub images: Vec<(Value, &'static str)>,
+    pub preprocessing: Vec<(Value, &'static str)>,
     /// The labels in output order, and their source.
     pub labels: Option<(Vec<String>, &'static str)>,
     /// Whether the labels are independent rather than mutually exclusive.
-    pub has_several_labels: bool,
+    pub is_multi_label: bool,
 }
 
-impl Said {
+impl ExportMetadata {
     /// Reads all sources. Fails on an invalid companion file, or a model that is not a classifier.
-    pub fn collect(network: &Description, folder: &Folder) -> Result<Said, String> {
-        let config = folder.json("config.json")?;
-        let images = [
-            (Some(folder.json(HUGGING_FACE)?), HUGGING_FACE),
+    pub fn collect(model: &GraphInfo, directory: &ModelDirectory) -> Result<ExportMetadata, String> {
+        let config = directory.read_json("config.json")?;
+        let preprocessing = [
+            (Some(directory.read_json(HUGGING_FACE_CONFIG)?), HUGGING_FACE_CONFIG),
             (Some(config["pretrained_cfg"].clone()), "config.json"),
-            (keras_hub(&folder.json("image_converter.json")?["config"]), "image_converter.json"),
-            (ultralytics(network)?, "as in Ultralytics"),
-            (custom_vision(network), "as in Custom Vision"),
-            (network.scaling.map(scaled), "the model rescales them itself"),
-            (keras(network), "a guess, as usual in Keras"),
+            (keras_hub_settings(&directory.read_json("image_converter.json")?["config"]), "image_converter.json"),
+            (ultralytics_settings(model)?, "as in Ultralytics"),
+            (custom_vision_settings(model), "as in Custom Vision"),
+            (model.pixel_range.map(scaling_settings), "the model rescales them itself"),
+            (keras_settings(model), "a guess, as usual in Keras"),
         ];
         let mut labels = vec![(configured_labels(&config)?, "config.json")];
-        for name in LISTS {
-            labels.push((folder.text(name)?.map(|text| lines(&text)), name));
+        for name in LABEL_FILES {
+            labels.push((directory.read_text(name)?.map(|text| lines(&text)), name));
         }
-        let inside = network.metadata.get("names").map(|names| quoted(names));
-        labels.push((inside.or(Some(network.keys.clone())), "the file"));
-        let labels = labels.into_iter().filter_map(|(labels, place)| Some((labels?, place)));
-        let labels = labels.filter(|(labels, _)| !labels.is_empty()).map(|(mut labels, place)| {
-            if let ([only], Some(1)) = (&labels[..], network.outputs) {
+        let embedded = model.metadata.get("names").map(|names| parse_quoted_strings(names));
+        labels.push((embedded.or(Some(model.class_names.clone())), "the file"));
+        let labels = labels.into_iter().filter_map(|(labels, source)| Some((labels?, source)));
+        let labels = labels.filter(|(labels, _)| !labels.is_empty()).map(|(mut labels, source)| {
+            if let ([only], Some(1)) = (&labels[..], model.output_count) {
                 labels.insert(0, format!("not {only}"));
             }
-            (labels, place)
+            (labels, source)
         });
         // The directory may also hold another model's labels, so prefer a list of matching length.
-        let wanted = network.outputs.map(|count| count.max(2) as usize);
-        Ok(Said {
-            images: images.into_iter().filter_map(|(said, place)| Some((said?, place))).collect(),
-            labels: labels.min_by_key(|(labels, _)| Some(labels.len()) != wanted),
-            has_several_labels: config["problem_type"] == "multi_label_classification",
+        let expected_count = model.output_count.map(|count| count.max(2) as usize);
+        Ok(ExportMetadata {
+            preprocessing: preprocessing.into_iter().filter_map(|(settings, source)| Some((settings?, source))).collect(),
+            labels: labels.min_by_key(|(labels, _)| Some(labels.len()) != expected_count),
+            is_multi_label: config["problem_type"] == "multi_label_classification",
         })
     }
 }
 
-fn keras_hub(config: &Value) -> Option<Value> {
-    let [height, width] = list(&config["image_size"]).try_into().ok()?;
-    let [mut scales, mut offsets] = ["scale", "offset"].map(|key| list(&config[key]));
+fn keras_hub_settings(config: &Value) -> Option<Value> {
+    let [height, width] = parse_floats(&config["image_size"]).try_into().ok()?;
+    let [mut scales, mut offsets] = ["scale", "offset"].map(|key| parse_floats(&config[key]));
     scales.resize(3, scales.first().copied().unwrap_or(1.0));
     offsets.resize(3, offsets.first().copied().unwrap_or(0.0));
     let mean: Vec<f64> =
@@ -94,8 +94,8 @@ fn keras_hub(config: &Value) -> Option<Value> {
     }))
 }
 
-fn ultralytics(network: &Description) -> Result<Option<Value>, String> {
-    let (Some(task), Some(size)) = (network.metadata.get("task"), network.metadata.get("imgsz"))
+fn ultralytics_settings(model: &GraphInfo) -> Result<Option<Value>, String> {
+    let (Some(task), Some(size)) = (model.metadata.get("task"), model.metadata.get("imgsz"))
     else {
         return Ok(None);
     };
@@ -103,14 +103,14 @@ fn ultralytics(network: &Description) -> Result<Option<Value>, String> {
         return Err(format!("has the task {task:?}: export a classifier, whose name ends in -cls"));
     }
     let size: Value = serde_json::from_str(size).unwrap_or_default();
-    let share = (size[0] == size[1]).then_some(1.0);
-    Ok(Some(json!({ "size": size, "crop_pct": share, "do_normalize": false })))
+    let crop_fraction = (size[0] == size[1]).then_some(1.0);
+    Ok(Some(json!({ "size": size, "crop_pct": crop_fraction, "do_normalize": false })))
 }
 
-fn custom_vision(network: &Description) -> Option<Value> {
-    let said = |key| network.metadata.get(key).map(String::as_str);
-    let (order, range) = match (said("Image.BitmapPixelFormat"), said("Image.NominalPixelRange")) {
-        (None, None) if network.keys.is_empty() => return None,
+fn custom_vision_settings(model: &GraphInfo) -> Option<Value> {
+    let property = |key| model.metadata.get(key).map(String::as_str);
+    let (order, range) = match (property("Image.BitmapPixelFormat"), property("Image.NominalPixelRange")) {
+        (None, None) if model.class_names.is_empty() => return None,
         (None, None) => ("Bgr8", "NominalRange_0_255"),
         (order, range) => (order.unwrap_or_default(), range.unwrap_or_default()),
     };
@@ -120,17 +120,17 @@ fn custom_vision(network: &Description) -> Option<Value> {
     }))
 }
 
-fn scaled(scaling: Scaling) -> Value {
-    json!({ "do_rescale": scaling == Scaling::Unit, "do_normalize": false })
+fn scaling_settings(scaling: PixelRange) -> Value {
+    json!({ "do_rescale": scaling == PixelRange::Unit, "do_normalize": false })
 }
 
-fn keras(network: &Description) -> Option<Value> {
-    if !network.is_channels_last && !["tf2onnx", "keras2onnx"].contains(&&network.producer[..]) {
+fn keras_settings(model: &GraphInfo) -> Option<Value> {
+    if !model.is_channels_last && !["tf2onnx", "keras2onnx"].contains(&&model.producer[..]) {
         return None;
     }
-    let layer = network.first_layer.to_lowercase();
-    let is_of = |families: &[&str]| families.iter().any(|family| layer.contains(family));
-    let mut said = if is_of(&[
+    let layer = model.first_convolution.to_lowercase();
+    let is_family = |families: &[&str]| families.iter().any(|family| layer.contains(family));
+    let mut settings = if is_family(&[
         "mobilenet",
         "xception",
         "inception",
@@ -140,13 +140,13 @@ fn keras(network: &Description) -> Option<Value> {
         "152v2",
     ]) {
         json!({ "mean": 0.5, "std": 0.5 })
-    } else if is_of(&["resnet", "vgg"]) {
+    } else if is_family(&["resnet", "vgg"]) {
         json!({ "do_rescale": false, "do_flip_channel_order": true, "mean": [103.939, 116.779, 123.68] })
     } else {
-        json!({ "do_normalize": is_of(&["densenet"]) })
+        json!({ "do_normalize": is_family(&["densenet"]) })
     };
-    (said["size"], said["interpolation"]) = (json!(224), json!("linear"));
-    Some(said)
+    (settings["size"], settings["interpolation"]) = (json!(224), json!("linear"));
+    Some(settings)
 }
 
 fn configured_labels(config: &Value) -> Result<Option<Vec<String>>, String> {
@@ -173,12 +173,12 @@ fn lines(text: &str) -> Vec<String> {
 }
 
 /// Extracts the strings from the `repr` of a Python dictionary: `{0: 'rose', 1: "cat's ear"}`.
-fn quoted(text: &str) -> Vec<String> {
-    let (mut letters, mut texts) = (text.chars(), Vec::new());
-    while let Some(quote) = letters.find(|it| ['\'', '"'].contains(it)) {
+fn parse_quoted_strings(text: &str) -> Vec<String> {
+    let (mut characters, mut texts) = (text.chars(), Vec::new());
+    while let Some(quote) = characters.find(|it| ['\'', '"'].contains(it)) {
         let mut text = String::new();
-        while let Some(letter) = letters.next().filter(|it| *it != quote) {
-            text.extend(if letter == '\\' { letters.next() } else { Some(letter) });
+        while let Some(character) = characters.next().filter(|it| *it != quote) {
+            text.extend(if character == '\\' { characters.next() } else { Some(character) });
         }
         texts.push(text);
     }
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn labels_are_read_as_their_exporters_write_them() {
         assert_eq!(
-            quoted(r#"{0: 'a, b', 1: "cat's", 2: 'x\'"\\', 3: 'ü'}"#),
+            parse_quoted_strings(r#"{0: 'a, b', 1: "cat's", 2: 'x\'"\\', 3: 'ü'}"#),
             ["a, b", "cat's", "x'\"\\", "ü"]
         );
         assert_eq!(lines("0 Class 1\r\n1 Class 2\r\n\r\n"), ["Class 1", "Class 2"]);

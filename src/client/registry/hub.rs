@@ -17,22 +17,22 @@ use tempfile::TempDir;
 use ureq::http::StatusCode;
 use ureq::tls::{RootCerts, TlsConfig};
 
-use super::directory::SETTINGS_BYTES_MAX;
+use super::directory::CONFIG_BYTES_MAX;
 use crate::ClientError;
 
 const ENDPOINT: &str = "https://huggingface.co";
 /// A download fails if it receives no data for this long.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between checks for Ctrl-C during a download.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
-const NETWORK: &str = "onnx/model.onnx";
+const MODEL_FILE: &str = "onnx/model.onnx";
 /// Optional configuration files in the root of the repository.
-const SETTINGS: [&str; 2] = ["config.json", "preprocessor_config.json"];
+const CONFIG_FILES: [&str; 2] = ["config.json", "preprocessor_config.json"];
 /// Optional ONNX external data.
-const WEIGHTS: &str = "onnx/model.onnx_data";
-const PART_BYTES: usize = 1 << 20;
+const EXTERNAL_DATA_FILE: &str = "onnx/model.onnx_data";
+const CHUNK_BYTES: usize = 1 << 20;
 
-/// `OWNER/NAME` or `OWNER/NAME@REVISION`.
+/// `OWNER_FILE/NAME` or `OWNER_FILE/NAME@REVISION`.
 pub struct Repository<'a> {
     owner: &'a str,
     name: &'a str,
@@ -62,8 +62,8 @@ impl<'a> Repository<'a> {
         is_valid.then_some(Repository { owner, name, revision })
     }
 
-    fn error(&self, why: String) -> ClientError {
-        ClientError::local(self.to_string(), why)
+    fn error(&self, reason: String) -> ClientError {
+        ClientError::local(self.to_string(), reason)
     }
 
     /// Downloads the model and its companion files. Returns the temporary directory that holds them
@@ -71,24 +71,24 @@ impl<'a> Repository<'a> {
     pub fn download(&self) -> Result<(TempDir, PathBuf), ClientError> {
         let Repository { owner, name, .. } = self;
         let interruptible = Interruptible::begin();
-        let local = |error| self.error(unstored(error));
-        let folder = TempDir::new().map_err(local)?;
+        let io_error = |error| self.error(write_error(error));
+        let directory = TempDir::new().map_err(io_error)?;
         // `import` falls back to this directory's name if the model's own name is taken.
-        let files = folder.path().join(format!("{owner}-{name}"));
-        std::fs::create_dir_all(files.join("onnx")).map_err(local)?;
-        let network = files.join("onnx").join(format!("{name}.onnx"));
-        if !self.fetch(NETWORK, &network, FILE_BYTES_MAX, &interruptible)? {
+        let files = directory.path().join(format!("{owner}-{name}"));
+        std::fs::create_dir_all(files.join("onnx")).map_err(io_error)?;
+        let model_path = files.join("onnx").join(format!("{name}.onnx"));
+        if !self.fetch(MODEL_FILE, &model_path, FILE_BYTES_MAX, &interruptible)? {
             return Err(self.error(format!(
-                "has no file {NETWORK}: check the name, or export the model with `optimum-cli \
+                "has no file {MODEL_FILE}: check the name, or export the model with `optimum-cli \
                  export onnx --model {owner}/{name} DIR` and use DIR/model.onnx"
             )));
         }
-        for name in SETTINGS {
-            self.fetch(name, &files.join(name), SETTINGS_BYTES_MAX, &interruptible)?;
+        for name in CONFIG_FILES {
+            self.fetch(name, &files.join(name), CONFIG_BYTES_MAX, &interruptible)?;
         }
-        let left = FILE_BYTES_MAX - network.metadata().map_err(local)?.len();
-        self.fetch(WEIGHTS, &files.join(WEIGHTS), left, &interruptible)?;
-        Ok((folder, network))
+        let remaining = FILE_BYTES_MAX - model_path.metadata().map_err(io_error)?.len();
+        self.fetch(EXTERNAL_DATA_FILE, &files.join(EXTERNAL_DATA_FILE), remaining, &interruptible)?;
+        Ok((directory, model_path))
     }
 
     /// Downloads the file `name`, of at most `bytes_max`, to `path`. Returns whether it exists.
@@ -96,7 +96,7 @@ impl<'a> Repository<'a> {
         &self,
         name: &str,
         path: &Path,
-        most: u64,
+        bytes_max: u64,
         interruptible: &Interruptible,
     ) -> Result<bool, ClientError> {
         let endpoint = std::env::var("HF_ENDPOINT").unwrap_or_else(|_| ENDPOINT.into());
@@ -104,19 +104,19 @@ impl<'a> Repository<'a> {
         let revision = self.revision.replace('/', "%2F");
         let url = format!("{endpoint}/{}/{}/resolve/{revision}/{name}", self.owner, self.name);
         let bar = progress::bytes(0, "download");
-        let (sender, ended) = bounded(1);
-        let (path, shown) = (path.to_path_buf(), bar.clone());
+        let (sender, receiver) = bounded(1);
+        let (path, thread_bar) = (path.to_path_buf(), bar.clone());
         // A read can block forever and cannot be interrupted, so it gets its own thread.
-        std::thread::spawn(move || sender.send(save(&endpoint, &url, &path, most, &shown)));
-        let (mut bytes, mut heard) = (0, Instant::now());
+        std::thread::spawn(move || sender.send(save(&endpoint, &url, &path, bytes_max, &thread_bar)));
+        let (mut bytes, mut last_progress) = (0, Instant::now());
         let result = loop {
-            if let Ok(result) = ended.recv_timeout(POLL_PERIOD) {
+            if let Ok(result) = receiver.recv_timeout(POLL_PERIOD) {
                 break result;
             } else if bar.position() > bytes {
-                (bytes, heard) = (bar.position(), Instant::now());
+                (bytes, last_progress) = (bar.position(), Instant::now());
             }
-            if heard.elapsed() > TIMEOUT || interruptible.check().is_err() {
-                let seconds = TIMEOUT.as_secs();
+            if last_progress.elapsed() > STALL_TIMEOUT || interruptible.check().is_err() {
+                let seconds = STALL_TIMEOUT.as_secs();
                 break Err(format!(
                     "the download stalled for {seconds} s: run the same command again"
                 ));
@@ -124,11 +124,11 @@ impl<'a> Repository<'a> {
         };
         bar.finish_and_clear();
         interruptible.check()?;
-        result.map_err(|why| self.error(why))
+        result.map_err(|reason| self.error(reason))
     }
 }
 
-fn unstored(error: std::io::Error) -> String {
+fn write_error(error: std::io::Error) -> String {
     format!("cannot be stored on this machine: {error}")
 }
 
@@ -138,7 +138,7 @@ fn save(
     endpoint: &str,
     url: &str,
     path: &Path,
-    most: u64,
+    bytes_max: u64,
     bar: &ProgressBar,
 ) -> Result<bool, String> {
     let mut request = agent().get(url);
@@ -151,8 +151,8 @@ fn save(
              connection, or set HF_ENDPOINT to a mirror"
         )
     })?;
-    let reason = response.headers().get("x-error-code");
-    match (response.status(), reason.map(|reason| reason.as_bytes())) {
+    let error_code = response.headers().get("x-error-code");
+    match (response.status(), error_code.map(|error_code| error_code.as_bytes())) {
         (StatusCode::OK, _) => {}
         (StatusCode::NOT_FOUND, None | Some(b"EntryNotFound")) => return Ok(false),
         (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND, _) => {
@@ -165,19 +165,19 @@ fn save(
     }
     let mut body = response.into_body();
     bar.set_length(body.content_length().unwrap_or(0));
-    let mut file = File::create(path).map_err(unstored)?;
-    let (mut reader, mut part) = (body.as_reader(), vec![0; PART_BYTES]);
-    let cut = |error| format!("the download was interrupted: {error}. Run the same command again");
+    let mut file = File::create(path).map_err(write_error)?;
+    let (mut reader, mut chunk) = (body.as_reader(), vec![0; CHUNK_BYTES]);
+    let read_error = |error| format!("the download was interrupted: {error}. Run the same command again");
     while !bar.is_finished()
-        && let count @ 1.. = reader.read(&mut part).map_err(cut)?
+        && let count @ 1.. = reader.read(&mut chunk).map_err(read_error)?
     {
-        if bar.length().unwrap_or(0).max(bar.position() + count as u64) > most {
+        if bar.length().unwrap_or(0).max(bar.position() + count as u64) > bytes_max {
             return Err(format!(
                 "is too large ({url}): the limit is 2 GB for a model and 32 MB for a configuration \
                  file. Choose a smaller model"
             ));
         }
-        file.write_all(&part[..count]).map_err(unstored)?;
+        file.write_all(&chunk[..count]).map_err(write_error)?;
         bar.inc(count as u64);
     }
     Ok(true)

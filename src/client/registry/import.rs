@@ -5,26 +5,26 @@ use std::path::Path;
 
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_model::onnx;
-use dlc_model::onnx::Wishes;
+use dlc_model::onnx::AdaptOptions;
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::scheduler::Model;
 use dlc_protocol::types::{Digest, ModelName};
 use dlc_util::terminal;
 
-use super::directory::Folder;
-use super::exporters::Said;
+use super::directory::ModelDirectory;
+use super::exporters::ExportMetadata;
 use super::preprocessor::Preprocessor;
 use super::stored::StoredFiles;
-use super::{IMAGENET, IfTaken, is_file, local, publish, published};
+use super::{IMAGENET, IfTaken, is_onnx_path, local, publish, published};
 use crate::{Client, ClientError};
 
 /// Upper bound of the numeric suffix that makes a model's name unique.
 const NAMES_MAX: usize = 1_000;
 /// Maximum length of a derived name, which leaves room for the suffix.
-const NAME_LENGTH: usize = 55;
+const NAME_LENGTH_MAX: usize = 55;
 
 /// A model that has been adapted for the nodes, but not published yet.
-struct Network {
+struct PreparedModel {
     file: Vec<u8>,
     /// With placeholders for the name and the weights.
     manifest: Manifest,
@@ -42,11 +42,11 @@ struct Network {
 pub fn import(
     client: &mut Client,
     path: &Path,
-    shown: &str,
+    display_name: &str,
     source: &str,
 ) -> Result<PublishedModel, ClientError> {
-    let local = |why: String| ClientError::local(shown, why);
-    let Network { file, mut manifest, note } = read(client, path).map_err(local)?;
+    let import_error = |reason: String| ClientError::local(display_name, reason);
+    let PreparedModel { file, mut manifest, note } = prepare(client, path).map_err(import_error)?;
     let weights = Digest::of(&file);
     manifest.digest = Some(weights.to_string());
     let models = published(client)?;
@@ -55,15 +55,15 @@ pub fn import(
         manifest.weights = name.file("onnx");
         manifest.name = name;
         let bytes = manifest.to_bytes();
-        Manifest::parse(&bytes, shown).map_err(|error| ClientError::Other(error.to_string()))?;
-        let Some(known) = models.iter().find(|it| it.model.name == manifest.name.as_str()) else {
+        Manifest::parse(&bytes, display_name).map_err(|error| ClientError::Other(error.to_string()))?;
+        let Some(existing) = models.iter().find(|it| it.model.name == manifest.name.as_str()) else {
             break;
         };
-        if known.model.digest == Model::digest_of(Digest::of(&bytes), weights) {
-            return Ok(known.clone());
+        if existing.model.digest == Model::digest_of(Digest::of(&bytes), weights) {
+            return Ok(existing.clone());
         }
         // Replace the model if only its companion files changed. Otherwise try the next name.
-        if known.weights.blob.digest == weights && known.model.source == source {
+        if existing.weights.blob.digest == weights && existing.model.source == source {
             if_taken = IfTaken::Replace;
             break;
         }
@@ -73,10 +73,10 @@ pub fn import(
     let weights = stored.store(client, file, "onnx")?;
     let published = publish(client, &mut stored, &manifest, weights, source.into(), if_taken);
     match &published {
-        Ok(_) => terminal::notice(&format!("{shown} is published as {name}: {note}")),
+        Ok(_) => terminal::notice(&format!("{display_name} is published as {name}: {note}")),
         // Another client took the name in the meantime.
         Err(ClientError::Refused(Refusal::ModelReplaced(_))) => {
-            return import(client, path, shown, source);
+            return import(client, path, display_name, source);
         }
         // Report the original error rather than a cleanup failure.
         Err(_) => drop(stored.discard(client)),
@@ -85,41 +85,41 @@ pub fn import(
 }
 
 /// Imports a model without labels again if a label file has since been added beside its source.
-pub fn add_labels(
+pub fn refresh_labels(
     client: &mut Client,
-    known: PublishedModel,
+    existing: PublishedModel,
 ) -> Result<PublishedModel, ClientError> {
-    let Model { source, labels, .. } = &known.model;
-    let is_better = |it: Network| {
-        !it.manifest.labels.is_empty() && Digest::of(&it.file) == known.weights.blob.digest
+    let Model { source, labels, .. } = &existing.model;
+    let has_new_labels = |it: PreparedModel| {
+        !it.manifest.labels.is_empty() && Digest::of(&it.file) == existing.weights.blob.digest
     };
-    if *labels == 0 && is_file(source) && read(client, Path::new(source)).is_ok_and(is_better) {
+    if *labels == 0 && is_onnx_path(source) && prepare(client, Path::new(source)).is_ok_and(has_new_labels) {
         return import(client, Path::new(source), source, source);
     }
-    Ok(known)
+    Ok(existing)
 }
 
-fn read(client: &mut Client, path: &Path) -> Result<Network, String> {
-    let folder = Folder::of(path)?;
-    let file = folder.read_network()?;
+fn prepare(client: &mut Client, path: &Path) -> Result<PreparedModel, String> {
+    let directory = ModelDirectory::locate(path)?;
+    let file = directory.read_model()?;
     let description = onnx::describe(&file)?;
-    let said = Said::collect(&description, &folder)?;
-    let preprocessor = Preprocessor(&said.images);
-    let input = preprocessor.input(&description.input)?;
-    let [mut mean, mut std] = preprocessor.normalisation(input.channels);
-    let wishes = Wishes {
-        is_blue_first: preprocessor.is_blue_first() && input.channels == 3,
-        has_several_labels: said.has_several_labels,
+    let metadata = ExportMetadata::collect(&description, &directory)?;
+    let preprocessor = Preprocessor(&metadata.preprocessing);
+    let input = preprocessor.input(&description.input_shape)?;
+    let [mut mean, mut std] = preprocessor.normalization(input.channels);
+    let options = AdaptOptions {
+        is_bgr: preprocessor.is_bgr() && input.channels == 3,
+        is_multi_label: metadata.is_multi_label,
     };
-    if wishes.is_blue_first {
+    if options.is_bgr {
         // The settings are in the model's channel order, but the manifest is in RGB order.
         mean.reverse();
         std.reverse();
     }
     let imagenet = || Some(local::read_manifest(client, &IMAGENET.parse().ok()?).ok()?.labels);
-    let (labels, labelled) = match said.labels {
-        Some((labels, place)) => (labels, format!("the labels in {place}")),
-        None => match (description.outputs == Some(1000)).then(imagenet).flatten() {
+    let (labels, label_source) = match metadata.labels {
+        Some((labels, source)) => (labels, format!("the labels in {source}")),
+        None => match (description.output_count == Some(1000)).then(imagenet).flatten() {
             Some(labels) => (labels, "the labels of ImageNet".into()),
             None => (
                 Vec::new(),
@@ -129,14 +129,14 @@ fn read(client: &mut Client, path: &Path) -> Result<Network, String> {
         },
     };
     let output = match (
-        description.gives_probabilities,
-        said.has_several_labels || description.outputs == Some(1),
+        description.outputs_probabilities,
+        metadata.is_multi_label || description.output_count == Some(1),
     ) {
         (true, _) => "as probabilities",
         (false, true) => "after a sigmoid",
         (false, false) => "after a softmax",
     };
-    let note = format!("{}, its first output {output}, {labelled}", preprocessor.note(&input));
+    let note = format!("{}, its first output {output}, {label_source}", preprocessor.describe(&input));
     let name = ModelName::new("model").expect("a valid name");
     let manifest = Manifest {
         weights: name.file("onnx"),
@@ -148,28 +148,28 @@ fn read(client: &mut Client, path: &Path) -> Result<Network, String> {
         std,
         labels,
         backbone: None,
-        layer: None,
+        head: None,
     };
-    let file = onnx::adapt(&file, &description, wishes)?.unwrap_or(file);
-    Ok(Network { file, manifest, note })
+    let file = onnx::adapt(&file, &description, options)?.unwrap_or(file);
+    Ok(PreparedModel { file, manifest, note })
 }
 
 /// Returns candidate names in order of preference: the file stem, the directory name, then the stem
 /// with a numeric suffix.
 fn names(path: &Path) -> impl Iterator<Item = ModelName> {
-    let clean = |name: Option<&OsStr>| -> String {
+    let sanitize = |name: Option<&OsStr>| -> String {
         let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         let name = name.unwrap_or_default().to_string_lossy().into_owned();
         let name = name.chars().map(|c| if allowed(c) { c } else { '_' });
         let name = name.skip_while(|c| "-.".contains(*c));
-        name.take(NAME_LENGTH).collect()
+        name.take(NAME_LENGTH_MAX).collect()
     };
     let absolute = std::path::absolute(path).unwrap_or_default();
     // Hugging Face puts `model.onnx` in a directory named `onnx`.
-    let folder = absolute.ancestors().skip(1).find(|it| !it.ends_with("onnx"));
-    let own = clean(path.file_stem());
-    let folder = clean(folder.and_then(Path::file_name));
-    let names = [own.clone(), folder].into_iter();
-    let numbered = (2..NAMES_MAX).map(move |number| format!("{own}-{number}"));
+    let directory = absolute.ancestors().skip(1).find(|it| !it.ends_with("onnx"));
+    let stem = sanitize(path.file_stem());
+    let directory = sanitize(directory.and_then(Path::file_name));
+    let names = [stem.clone(), directory].into_iter();
+    let numbered = (2..NAMES_MAX).map(move |number| format!("{stem}-{number}"));
     names.chain(numbered).filter_map(|name| ModelName::for_user_model(&name).ok())
 }

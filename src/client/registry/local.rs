@@ -54,10 +54,10 @@ fn read_local(client: &mut Client, file: &ModelFile) -> Result<Vec<u8>, ClientEr
     loop {
         let request =
             ConnectionRequest::ReadLocalModel { file: file.clone(), offset: content.len() as u64 };
-        let part = ask!(client.request(request), Reply::Bytes)?;
-        if part.is_empty() {
+        let chunk = ask!(client.request(request), Reply::Bytes)?;
+        if chunk.is_empty() {
             return Ok(content);
         }
-        content.extend_from_slice(&part);
+        content.extend_from_slice(&chunk);
     }
 }

@@ -6,17 +6,17 @@ use std::path::PathBuf;
 
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::sdfs::Located;
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::ModelName;
 use dlc_util::atomic_file;
 use dlc_util::terminal::notice;
 
 use super::stored::StoredFiles;
-use super::{IfTaken, TAUGHT, find, published};
+use super::{IfTaken, PROBE_SOURCE_PREFIX, find, published};
 use crate::{Client, ClientError};
 
 fn directory() -> Option<PathBuf> {
-    Some(dlc_util::dirs::user_folder("XDG_DATA_HOME", ".local/share")?.join("dlc/networks"))
+    Some(dlc_util::dirs::user_dir("XDG_DATA_HOME", ".local/share")?.join("dlc/networks"))
 }
 
 fn file(name: &ModelName) -> Option<PathBuf> {
@@ -24,12 +24,12 @@ fn file(name: &ModelName) -> Option<PathBuf> {
 }
 
 /// Saves the manifest of a probe. A failure only prints a notice.
-pub fn keep(manifest: &Manifest) {
+pub fn save(manifest: &Manifest) {
     let name = &manifest.name;
-    let save = |directory: PathBuf| {
+    let write = |directory: PathBuf| {
         Ok(atomic_file::write(directory.join(name.file("toml")), &manifest.to_bytes())?)
     };
-    if let Err(error) = writable_directory().and_then(save) {
+    if let Err(error) = writable_directory().and_then(write) {
         notice(&format!("{name} is published, but lasts only as long as the cluster: {error}"));
     }
 }
@@ -49,7 +49,7 @@ fn writable_directory() -> Result<PathBuf, ClientError> {
 }
 
 /// Deletes the saved manifest. Returns whether there was one.
-pub fn forget(name: &ModelName) -> Result<bool, ClientError> {
+pub fn delete(name: &ModelName) -> Result<bool, ClientError> {
     let Some(file) = file(name).filter(|file| file.exists()) else {
         return Ok(false);
     };
@@ -77,17 +77,17 @@ pub fn publish(
     let manifest = Manifest::read(&file);
     let manifest = manifest.map_err(|error| ClientError::Other(error.to_string()))?;
     let Some(weights) = find_weights(client, &manifest)? else {
-        let why = format!("the weights of its backbone have changed: train {name} again");
-        return Err(ClientError::local(&file, why));
+        let reason = format!("the weights of its backbone have changed: train {name} again");
+        return Err(ClientError::local(&file, reason));
     };
-    let source = format!("{TAUGHT}earlier");
+    let source = format!("{PROBE_SOURCE_PREFIX}earlier");
     let stored = &mut StoredFiles::default();
     super::publish(client, stored, &manifest, weights, source, IfTaken::Replace).map(Some)
 }
 
 /// Locates the weights that `probe` was trained on, and publishes its backbone if necessary.
-fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<Located>, ClientError> {
-    let matches = |weights: &Located| Some(weights.blob.digest) == probe.weights_digest();
+fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<LocatedBlob>, ClientError> {
+    let matches = |weights: &LocatedBlob| Some(weights.blob.digest) == probe.weights_digest();
     if let Some(weights) = published(client)?.into_iter().map(|it| it.weights).find(matches) {
         return Ok(Some(weights));
     }

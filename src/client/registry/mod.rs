@@ -29,7 +29,7 @@ use std::time::Duration;
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::scheduler::{JobCommand, Model, ModelFiles};
-use dlc_protocol::sdfs::Located;
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
 
@@ -42,14 +42,14 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 /// Number of polls after which the user is told about the wait.
 const SILENT_POLLS: usize = 250;
 /// SigLIP, the default model for zero-shot classification and the default backbone for probes.
-pub const WORDS: &str = "siglip";
+pub const DEFAULT_MODEL: &str = "siglip";
 /// Dimension of the default model's image and text embeddings.
-pub const FEATURES: usize = 768;
+pub const EMBEDDING_DIM: usize = 768;
 /// ResNet-50 with the 1,000 labels of ImageNet.
 pub const IMAGENET: &str = "imagenet";
 
 /// Prefix of the `source` of every linear probe.
-pub const TAUGHT: &str = "trained ";
+pub const PROBE_SOURCE_PREFIX: &str = "trained ";
 
 /// Lists the published models.
 pub fn published(client: &mut Client) -> Result<Vec<PublishedModel>, ClientError> {
@@ -57,7 +57,7 @@ pub fn published(client: &mut Client) -> Result<Vec<PublishedModel>, ClientError
 }
 
 /// Returns whether `name` has the extension `.onnx`, in any case.
-pub fn is_file(name: &str) -> bool {
+pub fn is_onnx_path(name: &str) -> bool {
     let extension = Path::new(name).extension();
     extension.is_some_and(|it| it.eq_ignore_ascii_case("onnx"))
 }
@@ -72,9 +72,9 @@ pub fn is_file(name: &str) -> bool {
 /// and publishing can fail too.
 pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientError> {
     let path = Path::new(name);
-    if is_file(name) {
-        let whole = std::path::absolute(path).map_err(|error| ClientError::local(path, error))?;
-        return import::import(client, path, name, &whole.to_string_lossy());
+    if is_onnx_path(name) {
+        let absolute = std::path::absolute(path).map_err(|error| ClientError::local(path, error))?;
+        return import::import(client, path, name, &absolute.to_string_lossy());
     }
     if let Some(repository) = Repository::parse(name).filter(|_| !path.exists()) {
         return find_repository(client, &repository);
@@ -85,8 +85,8 @@ pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientErr
         return Ok(model);
     }
     if path.is_file() || (path.exists() && name.contains('/')) {
-        let why = "is not an ONNX file: export the model with `torch.onnx.export` to NAME.onnx";
-        return Err(ClientError::local(path, why));
+        let reason = "is not an ONNX file: export the model with `torch.onnx.export` to NAME.onnx";
+        return Err(ClientError::local(path, reason));
     }
     Err(Refusal::UnknownModel { model: name.into(), known: available(client)? }.into())
 }
@@ -108,7 +108,7 @@ fn find_named(
     name: &ModelName,
 ) -> Result<Option<PublishedModel>, ClientError> {
     if let Some(model) = published(client)?.into_iter().find(|it| it.model.name == name.as_str()) {
-        return import::add_labels(client, model).map(Some);
+        return import::refresh_labels(client, model).map(Some);
     }
     if removed(client)?.contains(name) {
         return Ok(None);
@@ -141,12 +141,12 @@ fn available(client: &mut Client) -> Result<Vec<String>, ClientError> {
 /// Unpublishes a model, and deletes this user's saved copy if it is a probe. Returns whether there
 /// was such a copy.
 pub fn remove(client: &mut Client, name: &ModelName) -> Result<bool, ClientError> {
-    let was_published = match client.change(JobCommand::Remove(name.to_string())) {
+    let was_published = match client.change(JobCommand::RemoveModel(name.to_string())) {
         Ok(_) => true,
         Err(ClientError::Refused(Refusal::UnknownModel { .. })) => false,
         Err(error) => return Err(error),
     };
-    let was_saved = local_manifests::forget(name)?;
+    let was_saved = local_manifests::delete(name)?;
     if !was_published && !was_saved {
         return Err(ClientError::NothingToRemove(name.clone()));
     }
@@ -164,10 +164,10 @@ pub fn removed(client: &mut Client) -> Result<BTreeSet<ModelName>, ClientError> 
 /// Downloads and parses the manifest of a published model.
 pub fn read_manifest(
     client: &mut Client,
-    network: &PublishedModel,
+    model: &PublishedModel,
 ) -> Result<Manifest, ClientError> {
-    let name = network.manifest.blob.name.as_str();
-    let manifest = Manifest::parse(&transfer::read(client, &network.manifest)?, name);
+    let name = model.manifest.blob.name.as_str();
+    let manifest = Manifest::parse(&transfer::read(client, &model.manifest)?, name);
     manifest.map_err(|error| ClientError::Other(error.to_string()))
 }
 
@@ -184,7 +184,7 @@ fn publish(
     client: &mut Client,
     stored: &mut StoredFiles,
     manifest: &Manifest,
-    weights: Located,
+    weights: LocatedBlob,
     source: String,
     if_taken: IfTaken,
 ) -> Result<PublishedModel, ClientError> {
@@ -204,17 +204,17 @@ fn publish(
         source,
         labels: manifest.labels.len() as u32,
     };
-    try_on_node(client, &files)?;
+    warm_up(client, &files)?;
     let publish = JobCommand::Publish { model: model.clone(), is_new: if_taken == IfTaken::Refuse };
     let version = ask!(client.change(publish), Reply::Published)?;
     Ok(PublishedModel { model, version, weights: files.weights, manifest: files.manifest })
 }
 
 /// Waits until this client's node has loaded the model and run it once.
-fn try_on_node(client: &mut Client, files: &ModelFiles) -> Result<(), ClientError> {
-    let trial = NodeRequest::TryModel(Box::new(files.clone()));
+fn warm_up(client: &mut Client, files: &ModelFiles) -> Result<(), ClientError> {
+    let request = NodeRequest::TryModel(Box::new(files.clone()));
     let mut polls = 0;
-    while let Reply::Pending = client.request(trial.clone())? {
+    while let Reply::Pending = client.request(request.clone())? {
         polls += 1;
         if polls == SILENT_POLLS {
             let name = &files.name;

@@ -1,6 +1,6 @@
 //! Publishes linear probes: a new linear head on the frozen weights of a backbone model.
 
-use dlc_model::linear::{Layer, Matrix};
+use dlc_model::linear::{LinearHead, Matrix};
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::types::ModelName;
@@ -8,7 +8,7 @@ use dlc_util::terminal;
 
 use super::hub::Repository;
 use super::stored::StoredFiles;
-use super::{IfTaken, TAUGHT, WORDS, is_file, local_manifests};
+use super::{IfTaken, PROBE_SOURCE_PREFIX, DEFAULT_MODEL, is_onnx_path, local_manifests};
 use crate::images::classifier;
 use crate::{Client, ClientError};
 
@@ -21,22 +21,22 @@ pub fn find_backbone(
     name: &ModelName,
     backbone: Option<&str>,
 ) -> Result<PublishedModel, ClientError> {
-    let unusable = |why: &str| ClientError::Other(format!("cannot train {name}: {why}"));
-    let found = match super::find(client, backbone.unwrap_or(WORDS)) {
+    let cannot_train = |reason: &str| ClientError::Other(format!("cannot train {name}: {reason}"));
+    let found = match super::find(client, backbone.unwrap_or(DEFAULT_MODEL)) {
         Err(ClientError::Refused(Refusal::UnknownModel { .. })) if backbone.is_none() => {
-            return Err(unusable(&format!(
-                "this node does not have the model {WORDS}: run `make models`, or choose another \
+            return Err(cannot_train(&format!(
+                "this node does not have the model {DEFAULT_MODEL}: run `make models`, or choose another \
                  backbone with --model"
             )));
         }
         found => found?,
     };
     // Checked last, because publishing the backbone may have taken the name.
-    let is_in_the_way = |it: &PublishedModel| {
-        it.model.name == name.as_str() && !it.model.source.starts_with(TAUGHT)
+    let is_conflict = |it: &PublishedModel| {
+        it.model.name == name.as_str() && !it.model.source.starts_with(PROBE_SOURCE_PREFIX)
     };
-    if super::published(client)?.iter().any(is_in_the_way) {
-        return Err(unusable(
+    if super::published(client)?.iter().any(is_conflict) {
+        return Err(cannot_train(
             "the name belongs to a model that `train` did not create: choose another name, or \
              run `models remove` first",
         ));
@@ -60,14 +60,14 @@ pub fn embed_class_names(
     dimensions: usize,
 ) -> Matrix {
     let zeros = Matrix::zeros(names.len(), dimensions);
-    if backbone.model.name != WORDS {
+    if backbone.model.name != DEFAULT_MODEL {
         return zeros;
     }
     let texts: Vec<String> = names.iter().map(|name| name.replace('/', " ")).collect();
-    let encoded = classifier::encode(client, backbone, &texts).map_err(|why| why.to_string());
+    let encoded = classifier::embed_texts(client, backbone, &texts).map_err(|reason| reason.to_string());
     let rows = encoded.and_then(|rows| Ok(Matrix::try_from(rows)?));
-    rows.unwrap_or_else(|why| {
-        terminal::notice(&format!("training without text embeddings of the class names: {why}"));
+    rows.unwrap_or_else(|reason| {
+        terminal::notice(&format!("training without text embeddings of the class names: {reason}"));
         zeros
     })
 }
@@ -79,7 +79,7 @@ pub fn publish(
     source: String,
     backbone: PublishedModel,
     labels: Vec<String>,
-    layer: Layer,
+    head: LinearHead,
 ) -> Result<(), ClientError> {
     let original = super::read_manifest(client, &backbone)?;
     let manifest = Manifest {
@@ -87,18 +87,18 @@ pub fn publish(
         digest: Some(backbone.weights.blob.digest.to_string()),
         labels,
         backbone: original.backbone.or_else(|| Some(reference(&backbone).into())),
-        layer: Some(layer),
+        head: Some(head),
         ..original
     };
     let stored = &mut StoredFiles::default();
     super::publish(client, stored, &manifest, backbone.weights, source, IfTaken::Replace)?;
-    local_manifests::keep(&manifest);
+    local_manifests::save(&manifest);
     Ok(())
 }
 
 /// Returns the `--model` argument that resolves to this model on a cluster that lacks it.
 fn reference(published: &PublishedModel) -> &str {
     let source = &published.model.source;
-    let is_imported = is_file(source) || Repository::parse(source).is_some();
+    let is_imported = is_onnx_path(source) || Repository::parse(source).is_some();
     if is_imported { source } else { &published.model.name }
 }

@@ -4,7 +4,7 @@
 //! of a user's file, and models with the same weights share them.
 
 use dlc_protocol::client::Refusal;
-use dlc_protocol::sdfs::{CatalogCommand, Located};
+use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob};
 use dlc_protocol::types::{Digest, FileName};
 
 use crate::transfer::Content;
@@ -27,7 +27,7 @@ impl StoredFiles {
         client: &mut Client,
         bytes: Vec<u8>,
         extension: &str,
-    ) -> Result<Located, ClientError> {
+    ) -> Result<LocatedBlob, ClientError> {
         let digest = Digest::of(&bytes);
         let stem = &digest.to_string()[..NAME_DIGITS];
         let name = FileName::new(&format!("models/{stem}.{extension}"))?;
@@ -38,7 +38,7 @@ impl StoredFiles {
         };
         let is_new = newest.is_none();
         // A file whose replicas are all on dead nodes is uploaded again.
-        let is_usable = |file: &Located| file.blob.digest == digest && !file.sources.is_empty();
+        let is_usable = |file: &LocatedBlob| file.blob.digest == digest && !file.sources.is_empty();
         if let Some(file) = newest.filter(is_usable) {
             return Ok(file);
         }

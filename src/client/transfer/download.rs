@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use dlc_protocol::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
-use dlc_protocol::sdfs::Located;
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{FileName, JobId, Version};
 use dlc_transport::pull::{PullError, PullSink, Puller};
 use dlc_util::atomic_file::AtomicFile;
@@ -16,15 +16,15 @@ use indicatif::ProgressBar;
 use crate::{Client, ClientError};
 
 /// Attempts to locate and read a file. Replicas move, so a later lookup may return better sources.
-const LOCATES_MAX: u32 = 3;
+const LOCATE_ATTEMPTS_MAX: u32 = 3;
 /// Delay between these attempts.
-const LOCATE_WAIT: Duration = Duration::from_millis(500);
+const LOCATE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The result of [`get`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Downloaded {
     /// The downloaded versions, newest first.
-    Versions(Vec<(Version, Located)>),
+    Versions(Vec<(Version, LocatedBlob)>),
     /// Nothing was downloaded, because the name is the result file of an unfinished job. Fetch its
     /// rows with [`ReadRequest::Rows`].
     Job {
@@ -50,37 +50,37 @@ pub fn get(
     path: impl Fn(Version) -> String,
 ) -> Result<Downloaded, ClientError> {
     let mut puller = Puller::new(client.dialer().clone(), None);
-    let mut locates = 0;
+    let mut attempts = 0;
     loop {
-        if locates > 0 {
-            std::thread::sleep(LOCATE_WAIT);
+        if attempts > 0 {
+            std::thread::sleep(LOCATE_RETRY_DELAY);
         }
-        locates += 1;
+        attempts += 1;
         let name = name.clone();
         let request: Request = if stale {
-            NodeRequest::LocateStale { name, newest }.into()
+            NodeRequest::LocateStale { name, max_versions: newest }.into()
         } else {
-            ReadRequest::Locate { name, newest }.into()
+            ReadRequest::Locate { name, max_versions: newest }.into()
         };
         let versions = match client.request(request) {
             Ok(Reply::Located(versions)) => versions,
             Ok(Reply::LocatedJob { job, inputs }) => return Ok(Downloaded::Job { job, inputs }),
             Ok(_) => return Err(client.unexpected()),
-            Err(ClientError::Refused(Refusal::Busy)) if locates < LOCATES_MAX => continue,
+            Err(ClientError::Refused(Refusal::Busy)) if attempts < LOCATE_ATTEMPTS_MAX => continue,
             Err(error) => return Err(error),
         };
-        let (numbers, files): (Vec<Version>, Vec<Located>) = versions.iter().cloned().unzip();
-        let mut local = LocalFiles::new(numbers.into_iter().map(&path), None)?;
-        let results = puller.read(&files, &mut local).into_iter().zip(&versions);
+        let (version_numbers, files): (Vec<Version>, Vec<LocatedBlob>) = versions.iter().cloned().unzip();
+        let mut sink = FileSink::new(version_numbers.into_iter().map(&path), None)?;
+        let results = puller.read(&files, &mut sink).into_iter().zip(&versions);
         let mut failed = results.filter_map(|(it, file)| Some((it.err()?, file)));
         match failed.next() {
             None => {
-                local.targets.iter().try_for_each(AtomicFile::commit)?;
+                sink.targets.iter().try_for_each(AtomicFile::commit)?;
                 return Ok(Downloaded::Versions(versions));
             }
-            Some((PullError::Sink(why), _)) => return Err(ClientError::Other(why)),
-            Some(_) if locates < LOCATES_MAX => {}
-            Some((_, (version, file))) => return Err(unreadable(*version, file)),
+            Some((PullError::Sink(reason), _)) => return Err(ClientError::Other(reason)),
+            Some(_) if attempts < LOCATE_ATTEMPTS_MAX => {}
+            Some((_, (version, file))) => return Err(unreadable_error(*version, file)),
         }
     }
 }
@@ -89,20 +89,20 @@ pub fn get(
 ///
 /// # Errors
 /// No reachable node has an intact replica.
-pub fn read(client: &mut Client, file: &Located) -> Result<Vec<u8>, ClientError> {
+pub fn read(client: &mut Client, file: &LocatedBlob) -> Result<Vec<u8>, ClientError> {
     let mut content = vec![Vec::new()];
     let mut puller = Puller::new(client.dialer().clone(), None);
     if puller.read(std::slice::from_ref(file), &mut content)[0].is_ok() {
         return Ok(content.concat());
     }
     let name = &file.blob.name;
-    let why = format!(
+    let reason = format!(
         "no live node has an intact replica of {name:?}: start the stopped nodes and try again"
     );
-    Err(ClientError::Other(why))
+    Err(ClientError::Other(reason))
 }
 
-fn unreadable(version: Version, file: &Located) -> ClientError {
+fn unreadable_error(version: Version, file: &LocatedBlob) -> ClientError {
     let (name, version) = (&file.blob.name, version.0);
     ClientError::Other(format!(
         "every replica of {name:?} version {version} is corrupt or unreachable. Corrupt replicas \
@@ -112,57 +112,57 @@ fn unreadable(version: Version, file: &Located) -> ClientError {
 }
 
 /// A [`PullSink`] that writes each blob to a local file atomically.
-pub struct LocalFiles {
+pub struct FileSink {
     /// One for each blob.
     targets: Vec<AtomicFile>,
     /// If set, each file is committed as soon as it is complete, and counted here. Otherwise the
     /// caller commits the files.
-    complete: Option<ProgressBar>,
-    open: Option<File>,
+    completed: Option<ProgressBar>,
+    current_file: Option<File>,
     bar: ProgressBar,
 }
 
-impl LocalFiles {
+impl FileSink {
     /// Creates a sink with one path per blob.
     ///
     /// With `completed`, each file is committed as soon as it is complete, and advances that bar.
     pub fn new(
         paths: impl IntoIterator<Item: AsRef<Path>>,
-        complete: Option<ProgressBar>,
-    ) -> Result<LocalFiles, ClientError> {
+        completed: Option<ProgressBar>,
+    ) -> Result<FileSink, ClientError> {
         let targets = paths.into_iter().map(AtomicFile::new);
-        Ok(LocalFiles {
+        Ok(FileSink {
             targets: targets.collect::<Result<_, _>>()?,
-            complete,
-            open: None,
+            completed,
+            current_file: None,
             bar: ProgressBar::hidden(),
         })
     }
 }
 
-impl PullSink for LocalFiles {
-    fn begin(&mut self, number: usize, bytes: u64) -> Result<(), String> {
-        let created = self.targets[number].create();
-        self.open = Some(created.map_err(|error| error.to_string())?);
+impl PullSink for FileSink {
+    fn begin(&mut self, index: usize, bytes: u64) -> Result<(), String> {
+        let created = self.targets[index].create();
+        self.current_file = Some(created.map_err(|error| error.to_string())?);
         self.bar = progress::large_file(bytes, "download");
         Ok(())
     }
 
-    fn add(&mut self, number: usize, bytes: &[u8]) -> Result<(), String> {
-        let file = self.open.as_mut().expect("`begin` opened the file");
+    fn append(&mut self, index: usize, bytes: &[u8]) -> Result<(), String> {
+        let file = self.current_file.as_mut().expect("`begin` opened the file");
         let written = file.write_all(bytes);
-        written.map_err(|error| self.targets[number].error(error).to_string())?;
+        written.map_err(|error| self.targets[index].error(error).to_string())?;
         self.bar.inc(bytes.len() as u64);
         Ok(())
     }
 
-    fn end(&mut self, number: usize) -> Result<(), String> {
-        self.open = None;
+    fn finish(&mut self, index: usize) -> Result<(), String> {
+        self.current_file = None;
         self.bar.finish_and_clear();
-        if let Some(complete) = &self.complete {
-            let committed = self.targets[number].commit();
+        if let Some(completed) = &self.completed {
+            let committed = self.targets[index].commit();
             committed.map_err(|error| error.to_string())?;
-            complete.inc(1);
+            completed.inc(1);
         }
         Ok(())
     }

@@ -9,10 +9,10 @@ mod download;
 mod upload;
 
 use dlc_protocol::client::{ReadRequest, Reply};
-use dlc_protocol::sdfs::Located;
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{FileName, Version};
 
-pub use self::download::{Downloaded, LocalFiles, get, read};
+pub use self::download::{Downloaded, FileSink, get, read};
 pub use self::upload::{Content, put, put_one, upload};
 use crate::{Client, ClientError, ask};
 
@@ -21,8 +21,8 @@ pub fn locate(
     client: &mut Client,
     name: &FileName,
     newest: u64,
-) -> Result<Vec<(Version, Located)>, ClientError> {
+) -> Result<Vec<(Version, LocatedBlob)>, ClientError> {
     let name = name.clone();
-    let locate = ReadRequest::Locate { name, newest };
+    let locate = ReadRequest::Locate { name, max_versions: newest };
     ask!(client.request(locate), Reply::Located)
 }

@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Sender, bounded};
 use dlc_protocol::client::{Refusal, Reply, UploadRequest};
 use dlc_protocol::peer::{BlobHeader, Change};
-use dlc_protocol::sdfs::{CatalogCommand, Located};
+use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob};
 use dlc_protocol::types::{BlobId, Digest, FileName, Time, Version};
 use dlc_protocol::{CHUNK_MAX, WireError};
 use dlc_sdfs::upload::{Transfer, Upload, UploadOutput};
 use dlc_transport::Dialer;
-use dlc_transport::push::{News, PushSink, Source, push};
+use dlc_transport::push::{PushEvent, PushSink, BlobSource, push};
 use dlc_util::progress;
 use indicatif::ProgressBar;
 
@@ -52,17 +52,17 @@ impl Content {
     /// # Errors
     /// `path` is not a readable regular file.
     pub fn file(path: &Path) -> Result<Content, ClientError> {
-        let failed = |error| ClientError::local(path, error);
-        let metadata = std::fs::metadata(path).map_err(failed)?;
-        let why = if metadata.is_file() {
-            File::open(path).map_err(failed)?;
+        let local_error = |error| ClientError::local(path, error);
+        let metadata = std::fs::metadata(path).map_err(local_error)?;
+        let reason = if metadata.is_file() {
+            File::open(path).map_err(local_error)?;
             return Ok(Content::File(path.into(), metadata.len()));
         } else if metadata.is_dir() {
             "is a directory: `put` uploads a single file; use `upload_data` for many"
         } else {
             "is not a regular file: copy its content to a file first"
         };
-        Err(ClientError::local(path, why))
+        Err(ClientError::local(path, reason))
     }
 
     /// Returns the length in bytes.
@@ -85,15 +85,15 @@ impl Content {
             Content::Bytes(bytes, digest) => return Ok(sink(bytes).map(|()| *digest)),
             Content::File(path, length) => (path, *length),
         };
-        let failed = |error| ClientError::local(path, error);
-        let mut file = File::open(path).map_err(failed)?.take(length);
+        let local_error = |error| ClientError::local(path, error);
+        let mut file = File::open(path).map_err(local_error)?.take(length);
         let mut buffer = vec![0; CHUNK_MAX.min(length as usize + 1)];
         let mut hasher = blake3::Hasher::new();
         while hasher.count() < length {
-            let count = file.read(&mut buffer).map_err(failed)?;
+            let count = file.read(&mut buffer).map_err(local_error)?;
             if count == 0 {
-                let why = "was truncated during the upload: put it again";
-                return Err(ClientError::local(path, why));
+                let reason = "was truncated during the upload: put it again";
+                return Err(ClientError::local(path, reason));
             }
             hasher.update(&buffer[..count]);
             if let Err(error) = sink(&buffer[..count]) {
@@ -104,7 +104,7 @@ impl Content {
     }
 
     /// Returns the file's inode number and ctime. Unlike mtime, programs cannot set ctime.
-    fn changed_at(&self) -> Option<(u64, i64, i64)> {
+    fn change_stamp(&self) -> Option<(u64, i64, i64)> {
         let Content::File(path, _) = self else {
             return None;
         };
@@ -118,7 +118,7 @@ pub fn put_one(
     client: &mut Client,
     content: Content,
     name: &FileName,
-) -> Result<(Version, Located), ClientError> {
+) -> Result<(Version, LocatedBlob), ClientError> {
     let bar = progress::large_file(content.bytes(), "store");
     let versions = put(client, vec![(name.clone(), content)], &bar);
     // A transfer thread may still hold a clone of the bar, so dropping it is not enough.
@@ -131,7 +131,7 @@ pub fn put(
     client: &mut Client,
     files: Vec<(FileName, Content)>,
     bar: &ProgressBar,
-) -> Result<Vec<(Version, Located)>, ClientError> {
+) -> Result<Vec<(Version, LocatedBlob)>, ClientError> {
     let commit = CatalogCommand::Put(Vec::new()).into();
     let Reply::Located(versions) = upload(client, files, commit, bar)? else {
         return Err(client.unexpected());
@@ -152,8 +152,8 @@ pub fn upload(
 ) -> Result<Reply, ClientError> {
     let started = Instant::now();
     let now = || Time(started.elapsed().as_nanos() as u64);
-    let described = files.iter().map(|(name, content)| (name.clone(), content.bytes()));
-    let mut upload = Upload::new(described.collect(), commit, client.request_id());
+    let sizes = files.iter().map(|(name, content)| (name.clone(), content.bytes()));
+    let mut upload = Upload::new(sizes.collect(), commit, client.next_request_id());
     let (mut local_error, mut target_error) = (None, None);
     let files: Arc<[(FileName, Content)]> = files.into();
     let (sender, events) = bounded(EVENTS_MAX);
@@ -170,17 +170,17 @@ pub fn upload(
                 }
                 UploadOutput::Abort(blobs) => drop(client.request(UploadRequest::PutAbort(blobs))),
                 UploadOutput::Transfer(transfer) => {
-                    let outgoing = Outgoing {
+                    let task = TransferTask {
                         transfer,
                         files: files.clone(),
                         digests: RefCell::default(),
                         events: sender.clone(),
                     };
                     let (dialer, bar) = (client.dialer().clone(), bar.clone());
-                    std::thread::spawn(move || outgoing.run(&dialer, &bar));
+                    std::thread::spawn(move || task.run(&dialer, &bar));
                 }
                 UploadOutput::Done(result) => {
-                    let result = result.map_err(|refusal| explain(refusal, target_error));
+                    let result = result.map_err(|refusal| with_target_error(refusal, target_error));
                     return local_error.map_or(result, Err);
                 }
             }
@@ -188,24 +188,24 @@ pub fn upload(
         let timeout = upload.poll_timeout();
         let timeout = timeout.map_or(WAIT_MAX, |at| at.since(now()));
         match events.recv_timeout(timeout) {
-            Ok(Event::Failed(why)) => target_error = Some(why),
-            Ok(Event::Ended(transfer, answers, digests)) => {
-                upload.handle_transfer(now(), &transfer, &answers, &digests);
+            Ok(Event::TargetFailed(reason)) => target_error = Some(reason),
+            Ok(Event::Finished(transfer, replies, digests)) => {
+                upload.handle_transfer(now(), &transfer, &replies, &digests);
             }
-            Ok(Event::Unreadable(error)) => {
+            Ok(Event::ReadFailed(error)) => {
                 upload.abort(Refusal::Failed(error.to_string()));
                 local_error.get_or_insert(error);
             }
-            Ok(Event::Working) | Err(_) => {}
+            Ok(Event::Heartbeat) | Err(_) => {}
         }
         upload.handle_timeout(now());
     }
 }
 
 /// Appends the last error of a target if the upload failed for lack of replicas.
-fn explain(refusal: Refusal, target_error: Option<String>) -> ClientError {
+fn with_target_error(refusal: Refusal, target_error: Option<String>) -> ClientError {
     match (&refusal, target_error) {
-        (Refusal::TooFewCopies { .. }, Some(error)) => {
+        (Refusal::TooFewReplicas { .. }, Some(error)) => {
             ClientError::Other(format!("{refusal}. The last error was: {error}"))
         }
         _ => refusal.into(),
@@ -214,17 +214,17 @@ fn explain(refusal: Refusal, target_error: Option<String>) -> ClientError {
 
 enum Event {
     /// The transfer is still running. Its thread learns from a failed send that the upload is over.
-    Working,
+    Heartbeat,
     /// A target failed with this error.
-    Failed(String),
+    TargetFailed(String),
     /// The transfer finished, with the targets' replies and the digests of the files sent.
-    Ended(Transfer, Vec<(usize, bool)>, Vec<Digest>),
+    Finished(Transfer, Vec<(usize, bool)>, Vec<Digest>),
     /// A local file cannot be read, which aborts the whole upload.
-    Unreadable(ClientError),
+    ReadFailed(ClientError),
 }
 
 /// The state of one transfer thread.
-struct Outgoing {
+struct TransferTask {
     transfer: Transfer,
     files: Arc<[(FileName, Content)]>,
     /// The digests of all files, from the latest complete read.
@@ -232,7 +232,7 @@ struct Outgoing {
     events: Sender<Event>,
 }
 
-impl Outgoing {
+impl TransferTask {
     /// Pushes the files down the chain, and waits until the targets have stored them durably.
     fn run(self, dialer: &Dialer, bar: &ProgressBar) {
         let (targets, files) = (&self.transfer.targets, &self.transfer.files);
@@ -243,43 +243,43 @@ impl Outgoing {
         };
         let headers: Vec<BlobHeader> = files.iter().map(header).collect();
         let addresses: Vec<SocketAddr> = targets.iter().map(|target| target.addr).collect();
-        let mut tell = |news| {
-            if let News::Taken(bytes) = news {
+        let mut on_event = |push_event| {
+            if let PushEvent::Sent(bytes) = push_event {
                 bar.set_position(bytes);
             }
-            let event = match news {
-                News::Answer(place, Err(why)) => {
-                    Event::Failed(format!("{}: {why}", targets[place].node))
+            let event = match push_event {
+                PushEvent::Reply(position, Err(reason)) => {
+                    Event::TargetFailed(format!("{}: {reason}", targets[position].node))
                 }
-                _ => Event::Working,
+                _ => Event::Heartbeat,
             };
             // The receiver is gone once the upload has ended.
             self.events.send(event).is_ok()
         };
-        let change_times = || -> Vec<_> {
-            let times = files.iter().map(|it| self.files[it.1].1.changed_at());
+        let change_stamps = || -> Vec<_> {
+            let times = files.iter().map(|it| self.files[it.1].1.change_stamp());
             times.collect()
         };
-        let before = change_times();
-        let chain = (&addresses[..], self.transfer.copies);
-        let pushed = push(dialer, &headers, chain, &self, &mut tell);
-        let ended = pushed.and_then(|answers| {
+        let before = change_stamps();
+        let chain = (&addresses[..], self.transfer.replica_count);
+        let pushed = push(dialer, &headers, chain, &self, &mut on_event);
+        let ended = pushed.and_then(|replies| {
             // Appending to a file is harmless, but an overwrite could have produced a mix of old
             // and new content. Reading the files again compares their digests.
-            if change_times() != before {
+            if change_stamps() != before {
                 let _ = self.read(&mut |_| Ok(()))?;
             }
-            Ok(answers)
+            Ok(replies)
         });
         let digests = self.digests.take().unwrap_or_default();
         let _ = self.events.send(match ended {
-            Ok(answers) => Event::Ended(self.transfer, answers, digests),
-            Err(error) => Event::Unreadable(error),
+            Ok(replies) => Event::Finished(self.transfer, replies, digests),
+            Err(error) => Event::ReadFailed(error),
         });
     }
 }
 
-impl Source for Outgoing {
+impl BlobSource for TransferTask {
     type Error = ClientError;
 
     fn read(&self, sink: &mut PushSink) -> Result<Result<Vec<Digest>, WireError>, ClientError> {
@@ -291,16 +291,16 @@ impl Source for Outgoing {
             }
         }
         // Every read must produce the same digests.
-        let known = self.digests.replace(Some(digests.clone()));
-        let changed = known.and_then(|it| it.iter().zip(&digests).position(|(a, b)| a != b));
-        if let Some(place) = changed {
-            let (name, content) = &self.files[self.transfer.files[place].1];
+        let previous = self.digests.replace(Some(digests.clone()));
+        let changed = previous.and_then(|it| it.iter().zip(&digests).position(|(a, b)| a != b));
+        if let Some(position) = changed {
+            let (name, content) = &self.files[self.transfer.files[position].1];
             let path = match content {
                 Content::File(path, _) => path.as_path(),
                 Content::Bytes(..) => name.as_str().as_ref(),
             };
-            let why = "was modified during the upload: put it again when nothing is writing to it";
-            return Err(ClientError::local(path, why));
+            let reason = "was modified during the upload: put it again when nothing is writing to it";
+            return Err(ClientError::local(path, reason));
         }
         Ok(Ok(digests))
     }

@@ -14,20 +14,20 @@ use dlc_node::io::NodeEvent;
 use dlc_protocol::membership::{Datagram, JoinRefusal};
 use dlc_protocol::types::{Time, View};
 
-use super::ping::{Exchange, MembershipCore, PingCommand, Step, send_newest, send_queued};
+use super::ping::{Exchange, MembershipHandler, PingCommand, Step, send_latest, send_queued};
 use crate::Shared;
-use crate::config::NamedAddresses;
+use crate::config::ResolvedHosts;
 use crate::net::address;
 use crate::storage::writers::DiskCommand;
-use crate::supervisor::Ending;
+use crate::supervisor::ExitReason;
 
 /// How often the driver checks whether this machine's address has changed.
-const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A join that takes longer than this is logged. A freshly started introducer normally holds back
 /// new nodes for 3 s.
-const SLOW_JOIN: Duration = Duration::from_millis(3500);
+const SLOW_JOIN_THRESHOLD: Duration = Duration::from_millis(3500);
 /// Minimum interval between saves of the members' addresses.
-const ADDRESSES_INTERVAL: Duration = Duration::from_secs(1);
+const MEMBERS_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct MembershipDriver {
     membership: Membership,
@@ -41,27 +41,27 @@ pub(crate) struct MembershipDriver {
     disk: Sender<DiskCommand>,
     /// Whether the view has changed since it was last sent.
     view_changed: bool,
-    joining: Option<Join>,
+    joining: Option<JoinProgress>,
     /// Overflow queue of `events`.
     queued_events: VecDeque<NodeEvent>,
     /// Overflow queue of `disk`.
     queued_commands: VecDeque<DiskCommand>,
     /// When to save the members' addresses, or `None` if they have not changed.
-    addresses_due: Option<Time>,
-    addresses_saved: Option<Time>,
+    members_save_due: Option<Time>,
+    members_saved_at: Option<Time>,
     /// The listen address, which gives the port and whether the node is loopback-only.
     listen: SocketAddr,
-    named: NamedAddresses,
+    resolved: ResolvedHosts,
     /// When to check this machine's address next.
-    address_due: Time,
+    address_check_due: Time,
     /// Whether the name was set with `--name`.
     has_fixed_name: bool,
     /// The UDP reachability last reported to `node`.
-    gets_datagrams: bool,
+    udp_reachable: bool,
 }
 
 /// A join in progress.
-struct Join {
+struct JoinProgress {
     since: Time,
     /// The status last sent to `node`.
     sent: String,
@@ -76,15 +76,15 @@ impl MembershipDriver {
         events: Sender<NodeEvent>,
         (views, unread_views): (Sender<View>, Receiver<View>),
         disk: Sender<DiskCommand>,
-        (listen, named): (SocketAddr, NamedAddresses),
+        (listen, resolved): (SocketAddr, ResolvedHosts),
         has_fixed_name: bool,
     ) -> MembershipDriver {
         MembershipDriver {
             listen,
-            named,
-            address_due: Time(0),
+            resolved,
+            address_check_due: Time(0),
             has_fixed_name,
-            gets_datagrams: true,
+            udp_reachable: true,
             membership,
             shared,
             events,
@@ -95,76 +95,76 @@ impl MembershipDriver {
             joining: None,
             queued_events: VecDeque::new(),
             queued_commands: VecDeque::new(),
-            addresses_due: None,
-            addresses_saved: None,
+            members_save_due: None,
+            members_saved_at: None,
         }
     }
 
     /// Tells `node` what the join is waiting for, and logs it if the join is slow.
     fn report_join(&mut self) {
-        let Some(status) = self.membership.status() else {
+        let Some(status) = self.membership.join_status() else {
             self.joining = None;
             return;
         };
         let now = self.shared.clock.now();
-        let joining = self.joining.get_or_insert_with(|| Join {
+        let joining = self.joining.get_or_insert_with(|| JoinProgress {
             since: now,
             sent: String::new(),
             logged: String::new(),
         });
         if joining.sent != status {
             joining.sent.clone_from(&status);
-            self.queued_events.push_back(NodeEvent::JoinWaits(status.clone()));
+            self.queued_events.push_back(NodeEvent::JoinDelayed(status.clone()));
         }
-        if now.since(joining.since) >= SLOW_JOIN && joining.logged != status {
+        if now.since(joining.since) >= SLOW_JOIN_THRESHOLD && joining.logged != status {
             log::warn!("not joined yet: {status}");
             joining.logged = status;
         }
     }
 
     /// Notifies the state machine if this machine's address has changed.
-    fn observe_address(&mut self, now: Time) {
-        if now < self.address_due {
+    fn check_address(&mut self, now: Time) {
+        if now < self.address_check_due {
             return;
         }
-        self.address_due = now + ADDRESS_INTERVAL;
-        let known = self.membership.me().addr;
-        let member = self.membership.correspondent();
-        let Some(addr) = address::observe(self.listen, &self.named, member) else {
+        self.address_check_due = now + ADDRESS_CHECK_INTERVAL;
+        let current = self.membership.me().addr;
+        let member = self.membership.routing_peer();
+        let Some(addr) = address::discover(self.listen, &self.resolved, member) else {
             return;
         };
         // A member keeps its address while the machine is offline.
-        let is_offline = addr.ip().is_loopback() && !known.ip().is_loopback();
-        if addr == known || is_offline && self.membership.is_member() {
+        let is_offline = addr.ip().is_loopback() && !current.ip().is_loopback();
+        if addr == current || is_offline && self.membership.is_member() {
             return;
         }
         log::info!("advertising address {addr}");
-        *self.shared.announced.write() = addr;
-        self.membership.handle_address(now, addr);
+        *self.shared.advertised_addr.write() = addr;
+        self.membership.handle_address_change(now, addr);
     }
 
     /// Restarts the process as a new node if another live node has the same name or runs on a copy
     /// of this data directory. Returns whether it does. A name conflict alone never overrides
     /// `--name`.
-    fn take_new_name(&self, reason: &JoinRefusal) -> bool {
+    fn restart_with_new_name(&self, reason: &JoinRefusal) -> bool {
         let (free, holder) = match reason {
-            JoinRefusal::NameInUse { free, holder } if !self.has_fixed_name => (free, holder),
-            JoinRefusal::Copy { free, holder } => (free, holder),
+            JoinRefusal::NameInUse { suggested_name: free, holder } if !self.has_fixed_name => (free, holder),
+            JoinRefusal::ClonedDataDirectory { suggested_name: free, holder } => (free, holder),
             _ => return false,
         };
         log::warn!("restarting as {free}: {reason}");
-        let ending = Ending::Replaced(free.clone(), *holder);
-        self.shared.supervisor.end_process(ending);
+        let exit_reason = ExitReason::Replaced(free.clone(), *holder);
+        self.shared.supervisor.request_exit(exit_reason);
         true
     }
 
     /// Tells `node` when a firewall starts or stops blocking inbound datagrams.
-    fn report_datagrams(&mut self) {
-        let arrive = self.membership.gets_datagrams();
-        if arrive != std::mem::replace(&mut self.gets_datagrams, arrive) {
-            let (addr, state) = (self.listen, if arrive { "open" } else { "closed: open it" });
+    fn report_udp_reachability(&mut self) {
+        let reachable = self.membership.receives_datagrams();
+        if reachable != std::mem::replace(&mut self.udp_reachable, reachable) {
+            let (addr, state) = (self.listen, if reachable { "open" } else { "closed: open it" });
             log::warn!("firewall on this machine: UDP port {} is {state}", addr.port());
-            self.queued_events.push_back(NodeEvent::Datagrams(arrive));
+            self.queued_events.push_back(NodeEvent::ReceivesDatagrams(reachable));
         }
     }
 
@@ -173,22 +173,22 @@ impl MembershipDriver {
         if !std::mem::take(&mut self.view_changed) {
             return;
         }
-        if self.addresses_due.is_none() {
+        if self.members_save_due.is_none() {
             let now = self.shared.clock.now();
-            let earliest = self.addresses_saved.map_or(now, |at| at + ADDRESSES_INTERVAL);
-            self.addresses_due = Some(earliest.max(now));
+            let earliest = self.members_saved_at.map_or(now, |at| at + MEMBERS_SAVE_INTERVAL);
+            self.members_save_due = Some(earliest.max(now));
         }
         let view = self.membership.view().clone();
-        send_newest(&self.views, &self.unread_views, view);
+        send_latest(&self.views, &self.unread_views, view);
     }
 
     /// Persists the members' addresses, so that the node can rejoin while no introducer is up.
-    fn save_addresses(&mut self) {
+    fn save_member_addresses(&mut self) {
         let now = self.shared.clock.now();
-        if self.addresses_due.is_some_and(|due| due <= now) && self.membership.is_member() {
-            self.addresses_due = None;
-            self.addresses_saved = Some(now);
-            let addresses = DiskCommand::Members(self.membership.member_addrs());
+        if self.members_save_due.is_some_and(|due| due <= now) && self.membership.is_member() {
+            self.members_save_due = None;
+            self.members_saved_at = Some(now);
+            let addresses = DiskCommand::SaveMembers(self.membership.member_addrs());
             self.queued_commands.push_back(addresses);
         }
     }
@@ -218,7 +218,7 @@ fn counters(stats: &Stats) -> Vec<(&'static str, u64)> {
     ]
 }
 
-impl MembershipCore for MembershipDriver {
+impl MembershipHandler for MembershipDriver {
     fn handle_datagram(&mut self, now: Time, from: SocketAddr, datagram: Datagram) {
         self.membership.handle_datagram(now, from, datagram);
     }
@@ -226,21 +226,21 @@ impl MembershipCore for MembershipDriver {
     fn handle_command(&mut self, now: Time, command: PingCommand) {
         match command {
             PingCommand::Join { is_new } => self.membership.handle_join(now, is_new),
-            PingCommand::Named(named) => {
-                let introducers = named.introducers.clone();
-                self.membership.set_introducers(introducers, named.has_first);
-                self.named = named;
-                self.address_due = now;
+            PingCommand::Resolved(resolved) => {
+                let introducers = resolved.introducers.clone();
+                self.membership.set_introducers(introducers, resolved.has_first_introducer);
+                self.resolved = resolved;
+                self.address_check_due = now;
             }
-            PingCommand::Entered(cluster) => self.membership.handle_entered(now, cluster),
+            PingCommand::ClusterSaved(cluster) => self.membership.handle_cluster_id_saved(now, cluster),
             PingCommand::Leave => self.membership.handle_leave(now),
-            PingCommand::Condition(own) => self.membership.handle_condition(now, own),
+            PingCommand::Health(health) => self.membership.handle_health(now, health),
             // Sending a reply fails if the client has disconnected.
             PingCommand::Request { request, reply, .. } => {
                 let _ = reply.try_send(self.membership.handle_request(now, request));
             }
-            PingCommand::Exchanged { id, result } => {
-                self.membership.handle_exchanged(now, id, result)
+            PingCommand::ExchangeCompleted { id, result } => {
+                self.membership.handle_exchange_result(now, id, result)
             }
             PingCommand::ConnectionClosed(node) => {
                 self.membership.handle_connection_closed(now, &node);
@@ -269,8 +269,8 @@ impl MembershipCore for MembershipDriver {
                 return Ok(Some(Step::Exchange(Exchange { id, to, request })));
             }
             Output::ViewChanged => self.view_changed = true,
-            Output::Enter { cluster, begins } => {
-                self.queued_events.push_back(NodeEvent::Enter { cluster, begins });
+            Output::SaveClusterId { cluster, is_founder: begins } => {
+                self.queued_events.push_back(NodeEvent::PrepareJoin { cluster, bootstrap: begins });
             }
             Output::Joined { member, cluster } => {
                 *self.shared.cluster.write() = Some(cluster);
@@ -278,15 +278,15 @@ impl MembershipCore for MembershipDriver {
                 self.queued_events.push_back(NodeEvent::Joined { member, cluster });
             }
             Output::JoinRefused { reason } | Output::Evicted { reason }
-                if self.take_new_name(&reason) => {}
+                if self.restart_with_new_name(&reason) => {}
             Output::JoinRefused { reason } => {
                 log::error!("cannot join: {reason}");
                 self.queued_events.push_back(NodeEvent::JoinRefused(reason.to_string()));
             }
             Output::Left => self.queued_events.push_back(NodeEvent::Left),
             Output::Evicted { reason } => return Err(reason.to_string()),
-            Output::Incarnation(incarnation) => {
-                self.queued_commands.push_back(DiskCommand::Incarnation(incarnation));
+            Output::SaveIncarnation(incarnation) => {
+                self.queued_commands.push_back(DiskCommand::SaveIncarnation(incarnation));
             }
         }
         // Flush now, so that `node` learns that it has joined before it receives the first view.
@@ -294,18 +294,18 @@ impl MembershipCore for MembershipDriver {
         Ok(Some(Step::Handled))
     }
 
-    fn end_turn(&mut self) {
+    fn end_iteration(&mut self) {
         let clock = self.shared.clock;
-        self.membership.set_wall(clock.now(), clock.wall());
-        self.observe_address(clock.now());
+        self.membership.set_wall_time(clock.now(), clock.wall());
+        self.check_address(clock.now());
         self.report_join();
-        self.report_datagrams();
+        self.report_udp_reachability();
         for event in self.membership.take_events() {
-            self.shared.history.add(event.at, &event.member, &event);
+            self.shared.history.record(event.at, &event.member, &event);
         }
         send_queued(&mut self.queued_events, &self.events);
         self.send_view();
-        self.save_addresses();
+        self.save_member_addresses();
         send_queued(&mut self.queued_commands, &self.disk);
     }
 }

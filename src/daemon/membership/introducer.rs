@@ -11,18 +11,18 @@ use dlc_protocol::WireError;
 use dlc_protocol::client::{Refusal, Reply};
 use dlc_protocol::membership::{Datagram, MembershipReply, WaitReason};
 use dlc_protocol::peer::Purpose;
-use dlc_protocol::types::{NodeId, Server, StorageId, Time};
-use dlc_transport::Bound;
-use dlc_transport::secure::{Keyring, Sessions};
+use dlc_protocol::types::{NodeId, ServerId, StorageId, Time};
+use dlc_transport::BoundSockets;
+use dlc_transport::secure::{Keyring, DatagramSessions};
 
-use super::ping::{Exchange, MembershipCore, PingCommand, PingHandle, PingThread, Step};
-use crate::counters::count;
+use super::ping::{Exchange, MembershipHandler, PingCommand, PingHandle, PingThread, Step};
+use crate::counters::increment;
 use crate::net::connections;
 use crate::net::connections::{Connection, Service};
-use crate::node_service::{answer, ask_membership};
-use crate::{Running, Shared, StartError, random, start_keys};
+use crate::node_service::{send_reply, call_membership};
+use crate::{Daemon, Shared, StartError, random_bytes, start_key_reloader};
 
-impl MembershipCore for Introducer {
+impl MembershipHandler for Introducer {
     fn handle_datagram(&mut self, now: Time, from: SocketAddr, datagram: Datagram) {
         Introducer::handle_datagram(self, now, from, datagram);
     }
@@ -50,20 +50,20 @@ impl Service for IntroducerService {
     fn serve(&self, connection: &mut Connection, purpose: Purpose) -> Result<(), WireError> {
         match purpose {
             Purpose::Membership => {
-                let Some(mut reply) = ask_membership(connection, &self.ping)? else {
+                let Some(mut reply) = call_membership(connection, &self.ping)? else {
                     return Ok(());
                 };
                 if !connection.is_local() {
-                    name_for_others(&mut reply, connection.to.ip());
+                    rewrite_loopback_addresses(&mut reply, connection.to.ip());
                 }
-                answer(connection, &reply)
+                send_reply(connection, &reply)
             }
             Purpose::Client => {
                 let reason = "an introducer does not accept commands: use the address of a node";
-                answer(connection, &Reply::Refused(Refusal::Failed(reason.into())))
+                send_reply(connection, &Reply::Refused(Refusal::Failed(reason.into())))
             }
             Purpose::Peer { .. } | Purpose::Blobs | Purpose::Relay(_) => {
-                count(&self.shared.counters.peers_refused);
+                increment(&self.shared.counters.peers_refused);
                 Ok(())
             }
         }
@@ -72,14 +72,14 @@ impl Service for IntroducerService {
 
 /// Replaces the loopback addresses in a reply to a remote client with `local_ip`, the address at
 /// which that client reached this machine.
-fn name_for_others(reply: &mut MembershipReply, here: IpAddr) {
-    let named = match reply {
+fn rewrite_loopback_addresses(reply: &mut MembershipReply, local_ip: IpAddr) {
+    let addresses = match reply {
         MembershipReply::Members(members) => &mut members[..],
         MembershipReply::Wait(WaitReason::MembersSilent { last }) => from_mut(last),
         _ => &mut [],
     };
-    let own = named.iter_mut().filter(|addr| addr.ip().is_loopback());
-    own.for_each(|addr| addr.set_ip(here));
+    let loopback = addresses.iter_mut().filter(|addr| addr.ip().is_loopback());
+    loopback.for_each(|addr| addr.set_ip(local_ip));
 }
 
 /// Starts an introducer on bound sockets.
@@ -87,21 +87,21 @@ fn name_for_others(reply: &mut MembershipReply, here: IpAddr) {
 /// # Errors
 ///
 /// Fails if the system refuses a thread, a file descriptor or random bytes.
-pub fn start_introducer(bound: Bound, keyring: Keyring) -> Result<Running, StartError> {
-    let seed = u64::from_le_bytes(random()?);
-    let me = Server {
+pub fn start_introducer(bound: BoundSockets, keyring: Keyring) -> Result<Daemon, StartError> {
+    let seed = u64::from_le_bytes(random_bytes()?);
+    let me = ServerId {
         node: NodeId::new("introducer").expect("a valid name"),
-        storage: StorageId(u128::from_le_bytes(random()?)),
+        storage: StorageId(u128::from_le_bytes(random_bytes()?)),
     };
-    let (shared, endings) = Shared::new(me, bound.listen, None, keyring);
+    let (shared, exit_reasons) = Shared::new(me, bound.listen, None, keyring);
     let (ping, commands) = PingHandle::new()?;
     let waker = ping.waker.clone();
     let (stop, stopped) = bounded(0);
     // An introducer never initiates an exchange.
     let (exchanges, _) = bounded::<Exchange>(0);
     let thread = PingThread {
-        core: Introducer::new(seed, shared.clock.now()),
-        sessions: Sessions::new(shared.keyring.clone(), random()?),
+        handler: Introducer::new(seed, shared.clock.now()),
+        sessions: DatagramSessions::new(shared.keyring.clone(), random_bytes()?),
         socket: bound.socket,
         waker: waker.clone(),
         commands,
@@ -110,15 +110,15 @@ pub fn start_introducer(bound: Bound, keyring: Keyring) -> Result<Running, Start
         shared: shared.clone(),
     };
     let service = IntroducerService { shared: shared.clone(), ping };
-    start_keys(&shared, None, stopped)?;
+    start_key_reloader(&shared, None, stopped)?;
     shared.supervisor.spawn("ping", move || thread.run())?;
     connections::start(bound.listener, &shared, Arc::new(service))?;
-    Ok(Running {
+    Ok(Daemon {
         handle: Arc::new(|_| Reply::Refused(Refusal::NotJoined)),
         addr: bound.addr,
         shared,
-        endings,
-        ping: waker,
+        exit_reasons,
+        ping_waker: waker,
         stop: Some(stop),
     })
 }
@@ -128,17 +128,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_machines_get_addresses_that_work_there() {
-        let [own, other, outside]: [SocketAddr; 3] =
+    fn loopback_addresses_are_rewritten_for_remote_clients() {
+        let [loopback, other, external]: [SocketAddr; 3] =
             ["127.0.0.1:7000", "10.0.0.2:7000", "10.0.0.1:7000"]
                 .map(|it| it.parse().expect("valid"));
-        let named = |mut reply| {
-            name_for_others(&mut reply, outside.ip());
+        let rewritten = |mut reply| {
+            rewrite_loopback_addresses(&mut reply, external.ip());
             reply
         };
         let silent = |last| MembershipReply::Wait(WaitReason::MembersSilent { last });
-        assert_eq!(named(silent(own)), silent(outside));
+        assert_eq!(rewritten(silent(loopback)), silent(external));
         let members = MembershipReply::Members;
-        assert_eq!(named(members(vec![own, other])), members(vec![outside, other]));
+        assert_eq!(rewritten(members(vec![loopback, other])), members(vec![external, other]));
     }
 }

@@ -14,25 +14,25 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, TryRecvError, TrySendError, bounded};
 use dlc_membership::{ExchangeError, ExchangeId};
 use dlc_protocol::membership::{Datagram, MembershipReply, MembershipRequest};
-use dlc_protocol::types::{ClusterId, Condition, NodeId, Time};
+use dlc_protocol::types::{ClusterId, Health, NodeId, Time};
 use dlc_protocol::{DATAGRAM_MAX, WireError, decode_datagram, encode_datagram};
 use dlc_transport::canonical;
-use dlc_transport::secure::{Opened, Sessions};
+use dlc_transport::secure::{OpenOutcome, DatagramSessions};
 
 use crate::Shared;
-use crate::config::NamedAddresses;
-use crate::counters::{add, count};
+use crate::config::ResolvedHosts;
+use crate::counters::{add, increment};
 use crate::net::wake::Waker;
 
 /// Capacity of the command channel.
 const COMMANDS_MAX: usize = 256;
 /// Maximum number of datagrams, and of commands, per loop iteration.
-const TURN_MAX: usize = 1000;
+const INPUTS_PER_ITERATION_MAX: usize = 1000;
 /// Delay after receiving a datagram that cannot be decrypted. During a flood it batches the reads,
 /// which takes less CPU time from running jobs.
-const STRANGERS_PAUSE: Duration = Duration::from_millis(1);
+const UNAUTHENTICATED_BACKOFF: Duration = Duration::from_millis(1);
 /// Maximum time between iterations, since each one retries the sends to full channels.
-const TURN_INTERVAL: Duration = Duration::from_millis(500);
+const WAIT_MAX: Duration = Duration::from_millis(500);
 /// How long [`PingHandle::call`] blocks on a full channel.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -44,12 +44,12 @@ pub(crate) enum PingCommand {
         is_new: bool,
     },
     /// The configured hosts now resolve to these addresses.
-    Named(NamedAddresses),
+    Resolved(ResolvedHosts),
     /// The id of the first cluster that this node joins is durable.
-    Entered(ClusterId),
+    ClusterSaved(ClusterId),
     Leave,
     /// This node's health has changed.
-    Condition(Condition),
+    Health(Health),
     /// A request received over TCP.
     Request {
         request: MembershipRequest,
@@ -58,7 +58,7 @@ pub(crate) enum PingCommand {
         reply: Sender<MembershipReply>,
     },
     /// An [`Exchange`] has completed.
-    Exchanged {
+    ExchangeCompleted {
         id: ExchangeId,
         result: Result<MembershipReply, ExchangeError>,
     },
@@ -86,7 +86,7 @@ impl PingHandle {
     }
 
     /// Drops the command if the channel is full.
-    pub(crate) fn send_hint(&self, command: PingCommand) {
+    pub(crate) fn send_best_effort(&self, command: PingCommand) {
         if self.commands.try_send(command).is_ok() {
             self.waker.wake();
         }
@@ -100,7 +100,7 @@ impl PingHandle {
     }
 
     /// Sends a command and blocks for its reply. Returns `None` on timeout.
-    pub(crate) fn ask<T>(&self, command: impl FnOnce(Sender<T>) -> PingCommand) -> Option<T> {
+    pub(crate) fn call<T>(&self, command: impl FnOnce(Sender<T>) -> PingCommand) -> Option<T> {
         let (reply, replies) = bounded(1);
         if self.send(command(reply), SEND_TIMEOUT) {
             replies.recv_timeout(REPLY_TIMEOUT).ok()
@@ -134,7 +134,7 @@ pub(crate) enum Step {
 }
 
 /// A membership state machine, together with the code that handles its outputs.
-pub(crate) trait MembershipCore: Send {
+pub(crate) trait MembershipHandler: Send {
     fn handle_datagram(&mut self, now: Time, from: SocketAddr, datagram: Datagram);
     fn handle_command(&mut self, now: Time, command: PingCommand);
     fn handle_timeout(&mut self, _now: Time) {}
@@ -144,12 +144,12 @@ pub(crate) trait MembershipCore: Send {
     /// Returns the next action, or `None` if there is none. An error terminates the process.
     fn poll_step(&mut self) -> Result<Option<Step>, String>;
     /// Called at the end of each loop iteration.
-    fn end_turn(&mut self) {}
+    fn end_iteration(&mut self) {}
 }
 
 pub(crate) struct PingThread<C> {
-    pub(crate) core: C,
-    pub(crate) sessions: Sessions,
+    pub(crate) handler: C,
+    pub(crate) sessions: DatagramSessions,
     pub(crate) socket: UdpSocket,
     pub(crate) waker: Waker,
     pub(crate) commands: Receiver<PingCommand>,
@@ -159,32 +159,32 @@ pub(crate) struct PingThread<C> {
     pub(crate) shared: Arc<Shared>,
 }
 
-impl<C: MembershipCore> PingThread<C> {
+impl<C: MembershipHandler> PingThread<C> {
     pub(crate) fn run(mut self) -> Result<(), String> {
         let clock = self.shared.clock;
-        let failed =
+        let socket_error =
             |error: io::Error| format!("the UDP socket failed: {error}: restart the process");
         while self.stop.try_recv() != Err(TryRecvError::Disconnected) {
-            let timeout = clock.until(self.core.poll_timeout(), TURN_INTERVAL);
-            self.waker.wait(self.socket.as_fd(), timeout).map_err(failed)?;
-            let has_strangers = self.drain_socket().map_err(failed)?;
-            self.carry_out()?;
-            for _ in 0..TURN_MAX {
+            let timeout = clock.until(self.handler.poll_timeout(), WAIT_MAX);
+            self.waker.wait(self.socket.as_fd(), timeout).map_err(socket_error)?;
+            let saw_unauthenticated = self.drain_socket().map_err(socket_error)?;
+            self.drain_outputs()?;
+            for _ in 0..INPUTS_PER_ITERATION_MAX {
                 let Ok(command) = self.commands.try_recv() else {
                     break;
                 };
-                self.core.handle_command(clock.now(), command);
-                self.carry_out()?;
+                self.handler.handle_command(clock.now(), command);
+                self.drain_outputs()?;
             }
             let now = clock.now();
-            if self.core.poll_timeout().is_some_and(|due| due <= now) {
-                self.core.handle_timeout(now);
-                self.carry_out()?;
+            if self.handler.poll_timeout().is_some_and(|due| due <= now) {
+                self.handler.handle_timeout(now);
+                self.drain_outputs()?;
             }
-            self.core.end_turn();
-            self.carry_out()?;
-            if has_strangers {
-                std::thread::sleep(STRANGERS_PAUSE);
+            self.handler.end_iteration();
+            self.drain_outputs()?;
+            if saw_unauthenticated {
+                std::thread::sleep(UNAUTHENTICATED_BACKOFF);
             }
         }
         Ok(())
@@ -192,61 +192,61 @@ impl<C: MembershipCore> PingThread<C> {
 
     /// Handles the pending datagrams. Returns whether any could not be decrypted.
     fn drain_socket(&mut self) -> io::Result<bool> {
-        let mut has_strangers = false;
+        let mut saw_unauthenticated = false;
         // One byte more than the maximum, so that an oversized datagram is not silently truncated
         // to a valid length.
         let mut buffer = [0; DATAGRAM_MAX + 1];
         let counters = &self.shared.counters;
-        for _ in 0..TURN_MAX {
+        for _ in 0..INPUTS_PER_ITERATION_MAX {
             let (length, from) = match self.socket.recv_from(&mut buffer) {
                 Ok((length, from)) => (length, canonical(from)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    return Ok(has_strangers);
+                    return Ok(saw_unauthenticated);
                 }
                 // ICMP port unreachable, caused by an earlier datagram.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => continue,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error),
             };
-            count(&counters.datagrams_received);
+            increment(&counters.datagrams_received);
             add(&counters.datagram_bytes_received, length as u64);
             let now = self.shared.clock.now();
             match self.sessions.open(now, from, &buffer[..length]) {
-                Opened::Message(message) => match decode_datagram(&message) {
-                    Ok(datagram) => self.core.handle_datagram(now, from, datagram),
+                OpenOutcome::Message(message) => match decode_datagram(&message) {
+                    Ok(datagram) => self.handler.handle_datagram(now, from, datagram),
                     Err(error) => {
-                        count(&counters.datagrams_bad);
+                        increment(&counters.datagrams_bad);
                         log::debug!("datagram from {from} dropped: {error}");
                     }
                 },
-                Opened::Nothing => {}
-                Opened::Unreadable => {
-                    count(&counters.datagrams_bad);
-                    has_strangers = true;
+                OpenOutcome::Consumed => {}
+                OpenOutcome::Unreadable => {
+                    increment(&counters.datagrams_bad);
+                    saw_unauthenticated = true;
                 }
-                Opened::Version(version) => {
-                    count(&counters.datagrams_bad);
-                    log::debug!("datagram from {from} dropped: {}", WireError::Version(version));
+                OpenOutcome::VersionMismatch(version) => {
+                    increment(&counters.datagrams_bad);
+                    log::debug!("datagram from {from} dropped: {}", WireError::VersionMismatch(version));
                 }
             }
         }
-        Ok(has_strangers)
+        Ok(saw_unauthenticated)
     }
 
     /// Executes all pending outputs of the state machine.
-    fn carry_out(&mut self) -> Result<(), String> {
-        while let Some(step) = self.core.poll_step()? {
+    fn drain_outputs(&mut self) -> Result<(), String> {
+        while let Some(step) = self.handler.poll_step()? {
             match step {
                 Step::Transmit(to, datagram) => self.transmit(to, &datagram),
                 Step::Exchange(exchange) => {
                     let id = exchange.id;
                     if self.exchanges.try_send(exchange).is_err() {
                         // The state machine retries after a timeout, or tries another process.
-                        count(&self.shared.counters.orders_refused);
+                        increment(&self.shared.counters.orders_refused);
                         let result = Err(ExchangeError::TimedOut);
                         let now = self.shared.clock.now();
-                        let command = PingCommand::Exchanged { id, result };
-                        self.core.handle_command(now, command);
+                        let command = PingCommand::ExchangeCompleted { id, result };
+                        self.handler.handle_command(now, command);
                     }
                 }
                 Step::Handled => {}
@@ -260,7 +260,7 @@ impl<C: MembershipCore> PingThread<C> {
         match encode_datagram(datagram) {
             Ok(message) => self.sessions.send(self.shared.clock.now(), to, message),
             Err(error) => {
-                count(&self.shared.counters.datagrams_unsent);
+                increment(&self.shared.counters.datagrams_unsent);
                 log::error!("datagram to {to} not sent: {error}");
             }
         }
@@ -271,11 +271,11 @@ impl<C: MembershipCore> PingThread<C> {
         while let Some((to, bytes)) = self.sessions.poll_output() {
             match self.socket.send_to(&bytes, to) {
                 Ok(bytes) => {
-                    count(&counters.datagrams_sent);
+                    increment(&counters.datagrams_sent);
                     add(&counters.datagram_bytes_sent, bytes as u64);
                 }
                 Err(error) => {
-                    count(&counters.datagrams_unsent);
+                    increment(&counters.datagrams_unsent);
                     log::debug!("datagram to {to} not sent: {error}");
                 }
             }
@@ -284,7 +284,7 @@ impl<C: MembershipCore> PingThread<C> {
 }
 
 /// Sends `value` without blocking, discarding the oldest unread values if the channel is full.
-pub(crate) fn send_newest<T>(sender: &Sender<T>, receiver: &Receiver<T>, mut value: T) {
+pub(crate) fn send_latest<T>(sender: &Sender<T>, receiver: &Receiver<T>, mut value: T) {
     while let Err(TrySendError::Full(unsent)) = sender.try_send(value) {
         let _ = receiver.try_recv();
         value = unsent;

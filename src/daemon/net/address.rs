@@ -5,31 +5,31 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use dlc_transport::source_towards;
+use dlc_transport::source_ip_for;
 
-use crate::config::NamedAddresses;
+use crate::config::ResolvedHosts;
 
 /// Addresses reserved for documentation (RFC 5737, RFC 3849), which select the default route.
-const ANYWHERE: [IpAddr; 2] = [
+const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
 /// The address to advertise for a node listening on `listen`, or `None` if there is no route.
 /// `member` is the address of any other known member.
-pub(crate) fn observe(
+pub(crate) fn discover(
     listen: SocketAddr,
-    named: &NamedAddresses,
+    resolved: &ResolvedHosts,
     member: Option<SocketAddr>,
 ) -> Option<SocketAddr> {
-    if named.advertised.is_some() {
-        return named.advertised;
+    if resolved.advertised.is_some() {
+        return resolved.advertised;
     }
     if listen.ip().is_loopback() {
         return Some(listen);
     }
-    let others = member.iter().chain(&named.introducers);
-    let ip = others.copied().find_map(source_towards)?;
+    let destinations = member.iter().chain(&resolved.introducers);
+    let ip = destinations.copied().find_map(source_ip_for)?;
     Some(SocketAddr::new(ip, listen.port()))
 }
 
@@ -37,11 +37,11 @@ pub(crate) fn observe(
 ///
 /// This is `advertised`, unless that is a loopback or unspecified address, as in a single-machine
 /// cluster. Then it is the source address of the default route.
-pub fn outside(announced: IpAddr) -> Option<IpAddr> {
-    if announced.is_loopback() || announced.is_unspecified() {
-        let mut ways = ANYWHERE.map(|ip| SocketAddr::new(ip, 9)).into_iter();
-        ways.find_map(source_towards)
+pub fn external_ip(advertised: IpAddr) -> Option<IpAddr> {
+    if advertised.is_loopback() || advertised.is_unspecified() {
+        let mut probes = DEFAULT_ROUTE_PROBES.map(|ip| SocketAddr::new(ip, 9)).into_iter();
+        probes.find_map(source_ip_for)
     } else {
-        Some(announced)
+        Some(advertised)
     }
 }

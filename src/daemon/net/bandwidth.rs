@@ -18,7 +18,7 @@ use dlc_transport::dial;
 use dlc_transport::secure::Channel;
 
 use crate::Shared;
-use crate::node_request::{CoreRequest, ask};
+use crate::node_request::{DriverRequest, call_driver};
 use crate::node_service::NodeService;
 
 /// A link is slow if fewer bytes than this arrive within [`SAMPLE_TIME`].
@@ -29,32 +29,32 @@ const SENDERS_MAX: usize = 3;
 /// Generous, because queueing on a saturated link delays packets by seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Transfers count as sustained if writes are pending at two consecutive polls this far apart.
-const WATCH_PERIOD: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum interval between measurements.
-const PAUSE: Duration = Duration::from_secs(10);
+const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) fn run(service: &NodeService, stop: &Receiver<()>) -> Result<(), String> {
-    let (mut is_slow, mut is_busy, mut due) = (false, false, Time(0));
+    let (mut is_slow, mut is_busy, mut next_measurement) = (false, false, Time(0));
     let (blobs, clock) = (&service.blobs, service.shared.clock);
-    while stop.recv_timeout(WATCH_PERIOD) == Err(RecvTimeoutError::Timeout) {
-        let was_busy = std::mem::replace(&mut is_busy, blobs.awaits_bytes());
-        if clock.now() < due || !(is_slow || was_busy && is_busy) {
+    while stop.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        let was_busy = std::mem::replace(&mut is_busy, blobs.has_pending_writes());
+        if clock.now() < next_measurement || !(is_slow || was_busy && is_busy) {
             continue;
         }
-        let (began, written) = (clock.now(), blobs.written());
-        due = began + if is_slow { 3 * PAUSE } else { PAUSE };
+        let (started, written) = (clock.now(), blobs.bytes_written());
+        next_measurement = started + if is_slow { 3 * MEASUREMENT_INTERVAL } else { MEASUREMENT_INTERVAL };
         let Some(sampled) = measure(service) else { continue };
         // File transfers compete with the samples, so their bytes count too. A slow node ignores
         // them, because they may come from its own machine.
-        let share = SAMPLE_TIME.div_duration_f64(clock.now().since(began).max(SAMPLE_TIME));
-        let files = if is_slow { 0.0 } else { (blobs.written() - written) as f64 * share };
-        if is_slow != (sampled + (files as usize) < SAMPLE_BYTES) {
+        let window_fraction = SAMPLE_TIME.div_duration_f64(clock.now().since(started).max(SAMPLE_TIME));
+        let file_bytes = if is_slow { 0.0 } else { (blobs.bytes_written() - written) as f64 * window_fraction };
+        if is_slow != (sampled + (file_bytes as usize) < SAMPLE_BYTES) {
             is_slow = !is_slow;
             // Fails only during shutdown.
             let _ = service.messages.send(NodeEvent::SlowLink(is_slow));
             if is_slow {
                 // The senders fail over to the next nodes in their chains.
-                service.uploads.end_all();
+                service.uploads.abort_remote();
             }
         }
     }
@@ -64,16 +64,16 @@ pub(crate) fn run(service: &NodeService, stop: &Receiver<()>) -> Result<(), Stri
 /// The total bytes received from other machines in [`SAMPLE_TIME`], or `None` if none responds.
 fn measure(service: &NodeService) -> Option<usize> {
     let request = NodeRequest::Members.into();
-    let request = |reply| CoreRequest::Request { request, reply };
-    let Reply::Members(mut members) = ask(&service.core_requests, request)? else {
+    let request = |reply| DriverRequest::Request { request, reply };
+    let Reply::Members(mut members) = call_driver(&service.driver_requests, request)? else {
         return None;
     };
-    let own = service.shared.announced.read().ip();
-    members.retain(|it| it.reachable && it.addr.ip() != own && !it.addr.ip().is_loopback());
+    let local_ip = service.shared.advertised_addr.read().ip();
+    members.retain(|it| it.reachable && it.addr.ip() != local_ip && !it.addr.ip().is_loopback());
     members.sort_by_key(|it| it.slow);
     std::thread::scope(|scope| {
         let start = |addr| {
-            std::thread::Builder::new().spawn_scoped(scope, move || receive(addr, &service.shared))
+            std::thread::Builder::new().spawn_scoped(scope, move || receive_sample(addr, &service.shared))
         };
         let threads =
             Vec::from_iter(members.iter().take(SENDERS_MAX).flat_map(|it| start(it.addr)));
@@ -81,14 +81,14 @@ fn measure(service: &NodeService) -> Option<usize> {
     })
 }
 
-fn receive(from: SocketAddr, shared: &Shared) -> Result<usize, WireError> {
+fn receive_sample(from: SocketAddr, shared: &Shared) -> Result<usize, WireError> {
     let mut channel = dial(from, Purpose::Blobs, &shared.keyring, CONNECT_TIMEOUT, SAMPLE_TIME)?;
-    send_message(&mut channel, &BlobRequest::Sample)?;
-    let (end, mut bytes) = (shared.clock.now() + SAMPLE_TIME, 0);
-    while bytes < SAMPLE_BYTES && shared.clock.now() < end {
+    send_message(&mut channel, &BlobRequest::BandwidthProbe)?;
+    let (deadline, mut bytes) = (shared.clock.now() + SAMPLE_TIME, 0);
+    while bytes < SAMPLE_BYTES && shared.clock.now() < deadline {
         match read_frame(&mut channel) {
             Ok(Frame::Chunk(chunk)) => bytes += chunk.len(),
-            Err(error) if shared.clock.now() < end => return Err(error),
+            Err(error) if shared.clock.now() < deadline => return Err(error),
             _ => break,
         }
     }

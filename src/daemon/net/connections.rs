@@ -12,19 +12,19 @@ use std::time::Duration;
 use dlc_protocol::peer::{Hello, Purpose};
 use dlc_protocol::{PROTOCOL_VERSION, WireError, read_message};
 use dlc_transport::secure::{Channel, Key, Keyring};
-use dlc_transport::{canonical, set_options};
+use dlc_transport::{canonical, set_tcp_options};
 use parking_lot::Mutex;
 
-use super::handshakes::{GREETING_TIMEOUT, Greetings};
+use super::handshakes::{HANDSHAKE_TIMEOUT, PendingHandshakes};
 use crate::Shared;
-use crate::counters::count;
+use crate::counters::increment;
 
 /// Maximum number of authenticated connections. Further ones are closed.
 pub(crate) const CONNECTIONS_MAX: usize = 256;
 /// Timeout of each read within a frame, and of each write.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay after a failed `accept`, for example when file descriptors are exhausted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The application protocol on inbound connections.
 pub(crate) trait Service: Send + Sync + 'static {
@@ -39,7 +39,7 @@ pub(crate) struct Connection {
     /// The local address.
     pub(crate) to: SocketAddr,
     /// The lowest slot that was free when the connection was accepted.
-    pub(crate) number: usize,
+    pub(crate) slot: usize,
 }
 
 impl Connection {
@@ -51,41 +51,41 @@ impl Connection {
 
 #[derive(Debug, Default)]
 pub(crate) struct Connections {
-    greetings: Greetings,
+    handshakes: PendingHandshakes,
     /// Authenticated connections by slot, each with the key that it used.
     open: Mutex<BTreeMap<usize, (Arc<TcpStream>, Key)>>,
 }
 
-fn warn(from: SocketAddr, what: &str) {
-    log::warn!("refused connection from {from}: {what} (counted in `stats`)");
+fn log_refusal(from: SocketAddr, reason: &str) {
+    log::warn!("refused connection from {from}: {reason} (counted in `stats`)");
 }
 
 impl Connections {
     /// Returns the new connection's slot, or `None` at the connection limit.
     fn add(&self, stream: &Arc<TcpStream>, key: &Key) -> Option<usize> {
         let mut open = self.open.lock();
-        let number = (0..CONNECTIONS_MAX).find(|number| !open.contains_key(number))?;
-        open.insert(number, (stream.clone(), key.clone()));
-        Some(number)
+        let slot = (0..CONNECTIONS_MAX).find(|slot| !open.contains_key(slot))?;
+        open.insert(slot, (stream.clone(), key.clone()));
+        Some(slot)
     }
 
     /// Closes the connections whose key has been removed from the key file.
-    pub(crate) fn end_removed_keys(&self, keyring: &Keyring) {
+    pub(crate) fn close_revoked(&self, keyring: &Keyring) {
         for (stream, key) in self.open.lock().values() {
-            if !keyring.has(key) {
+            if !keyring.contains(key) {
                 let _ = stream.shutdown(Shutdown::Both);
             }
         }
     }
 
     /// Shuts down the read half of all connections. Replies can still be written.
-    pub(crate) fn end_reading(&self) {
+    pub(crate) fn shutdown_reads(&self) {
         for (stream, _) in self.open.lock().values() {
             let _ = stream.shutdown(Shutdown::Read);
         }
     }
 
-    pub(crate) fn end(&self) {
+    pub(crate) fn close_all(&self) {
         for (stream, _) in self.open.lock().values() {
             let _ = stream.shutdown(Shutdown::Both);
         }
@@ -93,24 +93,24 @@ impl Connections {
 }
 
 /// Unregisters a connection when its thread exits or panics.
-struct OpenConnection {
+struct ConnectionGuard {
     shared: Arc<Shared>,
-    number: usize,
+    slot: usize,
 }
 
-impl OpenConnection {
+impl ConnectionGuard {
     /// Returns `None` at the connection limit.
-    fn new(shared: &Arc<Shared>, stream: &Arc<TcpStream>, key: &Key) -> Option<OpenConnection> {
-        let number = shared.connections.add(stream, key)?;
-        count(&shared.counters.connections_accepted);
-        count(&shared.counters.connections_open);
-        Some(OpenConnection { shared: shared.clone(), number })
+    fn new(shared: &Arc<Shared>, stream: &Arc<TcpStream>, key: &Key) -> Option<ConnectionGuard> {
+        let slot = shared.connections.add(stream, key)?;
+        increment(&shared.counters.connections_accepted);
+        increment(&shared.counters.connections_open);
+        Some(ConnectionGuard { shared: shared.clone(), slot })
     }
 }
 
-impl Drop for OpenConnection {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.shared.connections.open.lock().remove(&self.number);
+        self.shared.connections.open.lock().remove(&self.slot);
         let open = &self.shared.counters.connections_open;
         open.fetch_sub(1, Ordering::Relaxed);
     }
@@ -122,8 +122,8 @@ pub(crate) fn start<S: Service>(
     shared: &Arc<Shared>,
     service: Arc<S>,
 ) -> Result<(), String> {
-    let own = shared.clone();
-    shared.supervisor.spawn("connections", move || run(listener, own, service))
+    let thread_shared = shared.clone();
+    shared.supervisor.spawn("connections", move || run(listener, thread_shared, service))
 }
 
 /// Accepts connections until shutdown, when the process connects to itself to unblock `accept`.
@@ -135,53 +135,53 @@ fn run<S: Service>(
     loop {
         let accepted = listener.accept().map_err(|error| error.to_string());
         if shared.supervisor.is_stopping() {
-            shared.connections.greetings.end();
+            shared.connections.handshakes.close_all();
             return Ok(());
         }
         let started = accepted
-            .and_then(|(stream, from)| start_one(stream, canonical(from), &shared, &service));
+            .and_then(|(stream, from)| spawn_connection(stream, canonical(from), &shared, &service));
         // The client has disconnected, or a resource such as threads is temporarily exhausted.
         if let Err(error) = started {
             log::warn!("cannot serve a connection: {error}");
-            std::thread::sleep(ACCEPT_PAUSE);
+            std::thread::sleep(ACCEPT_BACKOFF);
         }
     }
 }
 
-fn start_one<S: Service>(
+fn spawn_connection<S: Service>(
     stream: TcpStream,
     from: SocketAddr,
     shared: &Arc<Shared>,
     service: &Arc<S>,
 ) -> Result<(), String> {
-    let (stream, greetings) = (Arc::new(stream), &shared.connections.greetings);
-    greetings.add(from.ip(), &stream);
-    let (own, shared, service) = (stream.clone(), shared.clone(), service.clone());
+    let (stream, handshakes) = (Arc::new(stream), &shared.connections.handshakes);
+    handshakes.add(from.ip(), &stream);
+    let (thread_stream, shared, service) = (stream.clone(), shared.clone(), service.clone());
     let supervisor = shared.supervisor.clone();
     // Linux limits thread names to 15 bytes.
     let name = format!("connection-{}", from.port() % 10_000);
     let started = supervisor.spawn_temporary(&name, move || {
-        let greeted = Channel::accept(&own, &shared.keyring, GREETING_TIMEOUT);
-        shared.connections.greetings.remove(&own);
-        if let Err(error) = greeted.and_then(|channel| serve(channel, from, &shared, &*service)) {
-            report(&error, from, &shared);
+        let authenticated = Channel::accept(&thread_stream, &shared.keyring, HANDSHAKE_TIMEOUT);
+        shared.connections.handshakes.remove(&thread_stream);
+        if let Err(error) = authenticated.and_then(|channel| serve(channel, from, &shared, &*service)) {
+            report_error(&error, from, &shared);
         }
         Ok(())
     });
-    started.inspect_err(|_| greetings.remove(&stream))
+    started.inspect_err(|_| handshakes.remove(&stream))
 }
 
 /// Counts and logs the error that ended a connection.
-fn report(error: &WireError, from: SocketAddr, shared: &Shared) {
+fn report_error(error: &WireError, from: SocketAddr, shared: &Shared) {
     match error {
         WireError::Io(error) => log::debug!("connection from {from}: {error}"),
-        WireError::Stranger => {
-            count(&shared.counters.strangers_refused);
-            let what = "authentication failed: the peer does not have the cluster key";
-            warn(from, what);
+        WireError::Unauthenticated => {
+            increment(&shared.counters.strangers_refused);
+            let reason = "authentication failed: the peer does not have the cluster key";
+            log_refusal(from, reason);
         }
         error => {
-            count(&shared.counters.frames_bad);
+            increment(&shared.counters.frames_bad);
             log::warn!("connection from {from} closed: {error}");
         }
     }
@@ -194,42 +194,42 @@ fn serve(
     service: &impl Service,
 ) -> Result<(), WireError> {
     let purpose = read_hello(&mut channel, shared)?;
-    let Some(open) = OpenConnection::new(shared, channel.stream(), channel.key()) else {
-        count(&shared.counters.connections_refused);
-        let what = "too many connections are open: close some clients";
-        warn(from, what);
+    let Some(guard) = ConnectionGuard::new(shared, channel.stream(), channel.key()) else {
+        increment(&shared.counters.connections_refused);
+        let reason = "too many connections are open: close some clients";
+        log_refusal(from, reason);
         return Ok(());
     };
     // A concurrent shutdown or key revocation may have missed this connection.
-    if shared.supervisor.is_stopping() || !shared.keyring.has(channel.key()) {
+    if shared.supervisor.is_stopping() || !shared.keyring.contains(channel.key()) {
         return Ok(());
     }
     let mut connection = Connection {
         from,
         to: canonical(channel.stream().local_addr()?),
         channel,
-        number: open.number,
+        slot: guard.slot,
     };
     service.serve(&mut connection, purpose)
 }
 
 fn read_hello(channel: &mut Channel, shared: &Shared) -> Result<Purpose, WireError> {
-    set_options(channel.stream())?;
+    set_tcp_options(channel.stream())?;
     channel.stream().set_write_timeout(Some(FRAME_TIMEOUT))?;
     channel.stream().set_read_timeout(Some(FRAME_TIMEOUT))?;
     let hello: Hello = read_message(channel)?;
     if hello.version != PROTOCOL_VERSION {
-        return Err(WireError::Version(hello.version));
+        return Err(WireError::VersionMismatch(hello.version));
     }
-    let own = canonical(channel.stream().local_addr()?);
+    let local_addr = canonical(channel.stream().local_addr()?);
     // A client behind a tunnel dials a loopback address on its own machine.
     let is_client = matches!(hello.purpose, Purpose::Client | Purpose::Relay(_));
-    let is_tunnel = is_client && hello.to.ip().is_loopback() && !own.ip().is_loopback();
+    let is_tunnel = is_client && hello.to.ip().is_loopback() && !local_addr.ip().is_loopback();
     // The advertised address may belong to a router that forwards a port.
-    let is_forwarded = hello.to == *shared.announced.read();
-    if hello.to == own || is_forwarded || is_tunnel {
+    let is_forwarded = hello.to == *shared.advertised_addr.read();
+    if hello.to == local_addr || is_forwarded || is_tunnel {
         Ok(hello.purpose)
     } else {
-        Err(WireError::Redirected(hello.to, own))
+        Err(WireError::Redirected(hello.to, local_addr))
     }
 }

@@ -10,22 +10,22 @@ use dlc_protocol::membership::{MembershipReply, MembershipRequest, WaitReason};
 use dlc_protocol::peer::Purpose;
 use dlc_protocol::types::Time;
 use dlc_protocol::{DATAGRAM_MAX, WireError, read_message, send_message};
-use dlc_transport::secure::{Keyring, Opened, Sessions};
-use dlc_transport::{datagrams_to, dial};
+use dlc_transport::secure::{Keyring, OpenOutcome, DatagramSessions};
+use dlc_transport::{connect_udp, dial};
 
 use crate::membership::ping::{Exchange, PingCommand, PingHandle};
-use crate::random;
+use crate::random_bytes;
 
 /// Pool size. Once this many hosts are unreachable at the same time, other requests are delayed.
-pub(crate) const DIALLERS: usize = 4;
+pub(crate) const DIAL_THREADS: usize = 4;
 /// Capacity of the pool's request channel.
 pub(crate) const EXCHANGES_MAX: usize = 64;
 // The sum of these two timeouts is shorter than the state machine's own timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Number of UDP reachability probes sent to a new node.
-const DATAGRAMS: u64 = 3;
-const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(200);
+const UDP_PROBE_ATTEMPTS: u64 = 3;
+const UDP_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 /// By this time the exchange has expired in the state machine.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -36,7 +36,7 @@ pub(crate) fn run(
 ) -> Result<(), String> {
     for Exchange { id, to, request } in exchanges {
         let result = exchange(to, &request, keyring);
-        ping.send(PingCommand::Exchanged { id, result }, REPORT_TIMEOUT);
+        ping.send(PingCommand::ExchangeCompleted { id, result }, REPORT_TIMEOUT);
     }
     Ok(())
 }
@@ -46,20 +46,20 @@ pub(crate) fn exchange(
     request: &MembershipRequest,
     keyring: &Keyring,
 ) -> Result<MembershipReply, ExchangeError> {
-    let ask = || -> Result<MembershipReply, WireError> {
+    let round_trip = || -> Result<MembershipReply, WireError> {
         let purpose = Purpose::Membership;
         let mut channel = dial(to, purpose, keyring, CONNECT_TIMEOUT, REPLY_TIMEOUT)?;
         send_message(&mut channel, request)?;
         read_message(&mut channel)
     };
-    match (ask(), request) {
+    match (round_trip(), request) {
         (Ok(MembershipReply::Present { digest, .. }), MembershipRequest::Probe { is_new, .. }) => {
-            let gets_datagrams = !is_new || gets_datagrams(to, keyring);
-            Ok(MembershipReply::Present { digest, gets_datagrams })
+            let udp_reachable = !is_new || is_udp_reachable(to, keyring);
+            Ok(MembershipReply::Present { digest, gets_datagrams: udp_reachable })
         }
         (Err(WireError::KeyRefused(key)), MembershipRequest::Join(_)) => {
             let key = key.display().to_string();
-            Ok(MembershipReply::Wait(WaitReason::OtherKey(key)))
+            Ok(MembershipReply::Wait(WaitReason::KeyMismatch(key)))
         }
         (Err(WireError::Io(error)), _) => Err(match error.kind() {
             io::ErrorKind::ConnectionRefused => ExchangeError::Refused,
@@ -72,21 +72,21 @@ pub(crate) fn exchange(
 
 /// Whether the process at `to` receives unsolicited datagrams. The probes come from a fresh port,
 /// because a stateful firewall lets through anything that looks like a reply.
-fn gets_datagrams(to: SocketAddr, keyring: &Keyring) -> bool {
-    let (Ok(number), Ok(socket)) = (random(), datagrams_to(to)) else {
+fn is_udp_reachable(to: SocketAddr, keyring: &Keyring) -> bool {
+    let (Ok(nonce), Ok(socket)) = (random_bytes(), connect_udp(to)) else {
         return false;
     };
-    let mut sessions = Sessions::new(keyring.clone(), number);
-    let mut ask = |attempt: u64| -> io::Result<bool> {
-        socket.set_read_timeout(Some(DATAGRAM_TIMEOUT))?;
-        let now = Time(0) + DATAGRAM_TIMEOUT * attempt as u32;
+    let mut sessions = DatagramSessions::new(keyring.clone(), nonce);
+    let mut round_trip = |attempt: u64| -> io::Result<bool> {
+        socket.set_read_timeout(Some(UDP_PROBE_TIMEOUT))?;
+        let now = Time(0) + UDP_PROBE_TIMEOUT * attempt as u32;
         sessions.send(now, to, Vec::new());
-        while let Some((_, question)) = sessions.poll_output() {
-            socket.send(&question)?;
+        while let Some((_, probe)) = sessions.poll_output() {
+            socket.send(&probe)?;
         }
-        let mut answer = [0; DATAGRAM_MAX];
-        let length = socket.recv(&mut answer)?;
-        Ok(sessions.open(now, to, &answer[..length]) == Opened::Nothing)
+        let mut response = [0; DATAGRAM_MAX];
+        let length = socket.recv(&mut response)?;
+        Ok(sessions.open(now, to, &response[..length]) == OpenOutcome::Consumed)
     };
-    (0..DATAGRAMS).any(|attempt| ask(attempt).unwrap_or(false))
+    (0..UDP_PROBE_ATTEMPTS).any(|attempt| round_trip(attempt).unwrap_or(false))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 
-use crate::config::{Host, NamedAddresses, NodeArguments};
+use crate::config::{HostPort, ResolvedHosts, NodeArguments};
 use crate::membership::ping::{PingCommand, PingHandle};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
@@ -18,15 +18,15 @@ pub(crate) fn run(
     stop: &Receiver<()>,
     ping: &PingHandle,
 ) -> Result<(), String> {
-    let mut known = NamedAddresses::find(arguments, Host::literal);
+    let mut reported = ResolvedHosts::resolve_with(arguments, HostPort::literal);
     loop {
-        let look_up = |host: &Host| {
-            let address = host.look_up();
+        let resolve = |host: &HostPort| {
+            let address = host.resolve();
             address.inspect_err(|error| log::debug!("{error}")).ok()
         };
-        let found = NamedAddresses::find(arguments, look_up);
-        if found != known && ping.send(PingCommand::Named(found.clone()), SEND_TIMEOUT) {
-            known = found;
+        let resolved = ResolvedHosts::resolve_with(arguments, resolve);
+        if resolved != reported && ping.send(PingCommand::Resolved(resolved.clone()), SEND_TIMEOUT) {
+            reported = resolved;
         }
         if stop.recv_timeout(LOOKUP_INTERVAL) != Err(RecvTimeoutError::Timeout) {
             return Ok(());

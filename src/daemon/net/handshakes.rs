@@ -11,36 +11,36 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 /// At this limit, a new handshake evicts a pending one.
-const GREETINGS_MAX: usize = 1_024;
+const HANDSHAKES_MAX: usize = 1_024;
 /// Deadline for the whole handshake.
-pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Pending handshakes, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Greetings(Mutex<VecDeque<(IpAddr, Arc<TcpStream>)>>);
+pub(crate) struct PendingHandshakes(Mutex<VecDeque<(IpAddr, Arc<TcpStream>)>>);
 
-impl Greetings {
+impl PendingHandshakes {
     /// Registers a handshake. At the limit, evicts the oldest one of the host that has the most.
     pub(crate) fn add(&self, from: IpAddr, stream: &Arc<TcpStream>) {
-        let mut all = self.0.lock();
-        if all.len() >= GREETINGS_MAX {
-            let mut machines: BTreeMap<IpAddr, (usize, usize)> = BTreeMap::new();
-            for (place, (machine, _)) in all.iter().enumerate() {
-                machines.entry(*machine).or_insert((0, place)).0 += 1;
+        let mut pending = self.0.lock();
+        if pending.len() >= HANDSHAKES_MAX {
+            let mut hosts: BTreeMap<IpAddr, (usize, usize)> = BTreeMap::new();
+            for (index, (host, _)) in pending.iter().enumerate() {
+                hosts.entry(*host).or_insert((0, index)).0 += 1;
             }
-            let most = machines.into_values().max_by_key(|(count, _)| *count);
-            if let Some((_, oldest)) = most.and_then(|(_, place)| all.remove(place)) {
+            let busiest = hosts.into_values().max_by_key(|(count, _)| *count);
+            if let Some((_, oldest)) = busiest.and_then(|(_, index)| pending.remove(index)) {
                 let _ = oldest.shutdown(Shutdown::Both);
             }
         }
-        all.push_back((from, stream.clone()));
+        pending.push_back((from, stream.clone()));
     }
 
     pub(crate) fn remove(&self, stream: &Arc<TcpStream>) {
         self.0.lock().retain(|(_, it)| !Arc::ptr_eq(it, stream));
     }
 
-    pub(crate) fn end(&self) {
+    pub(crate) fn close_all(&self) {
         for (_, stream) in self.0.lock().drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
         }
@@ -55,22 +55,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_with_most_handshakes_loses_its_oldest() {
+    fn evicts_oldest_handshake_of_busiest_host() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
         let addr = listener.local_addr().expect("bound");
-        let greetings = Greetings::default();
-        let connect = |machine: u8, times: usize| {
-            let theirs = TcpStream::connect(addr).expect("it listens");
-            theirs.set_read_timeout(Some(test_support::TIMEOUT)).expect("open");
-            let own = Arc::new(listener.accept().expect("connected").0);
-            (0..times).for_each(|_| greetings.add([10, 0, 0, machine].into(), &own));
-            (theirs, own)
+        let handshakes = PendingHandshakes::default();
+        let connect = |host: u8, times: usize| {
+            let client = TcpStream::connect(addr).expect("it listens");
+            client.set_read_timeout(Some(test_support::TIMEOUT)).expect("open");
+            let accepted = Arc::new(listener.accept().expect("connected").0);
+            (0..times).for_each(|_| handshakes.add([10, 0, 0, host].into(), &accepted));
+            (client, accepted)
         };
         let (_, member) = connect(1, 1);
-        let (mut stranger, _its_thread) = connect(2, 1);
-        connect(2, GREETINGS_MAX - 1);
-        assert_eq!(stranger.read(&mut [0]).expect("closed"), 0);
-        let left = greetings.0.lock();
-        assert!(left.len() == GREETINGS_MAX && Arc::ptr_eq(&left[0].1, &member));
+        let (mut attacker, _accepted) = connect(2, 1);
+        connect(2, HANDSHAKES_MAX - 1);
+        assert_eq!(attacker.read(&mut [0]).expect("closed"), 0);
+        let remaining = handshakes.0.lock();
+        assert!(remaining.len() == HANDSHAKES_MAX && Arc::ptr_eq(&remaining[0].1, &member));
     }
 }

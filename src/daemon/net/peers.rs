@@ -13,14 +13,14 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::peer::{PeerMessage, Purpose};
-use dlc_protocol::types::{ClusterId, Server};
+use dlc_protocol::types::{ClusterId, ServerId};
 use dlc_protocol::{WireError, write_message};
 use dlc_transport::dial;
 use dlc_transport::secure::Channel;
 
 use super::wake::Waker;
 use crate::Shared;
-use crate::counters::{add, count};
+use crate::counters::{add, increment};
 use crate::membership::ping::{PingCommand, PingHandle};
 
 /// Capacity of each peer's send queue.
@@ -32,7 +32,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// A member is reported unreachable once connecting has failed for this long. By then membership
 /// has removed a member that crashed.
-const UNREACHABLE: Duration = Duration::from_secs(4);
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(4);
 
 /// Sends messages to one member. Dropping it stops the thread.
 pub(crate) struct PeerHandle {
@@ -45,8 +45,8 @@ pub(crate) struct PeerHandle {
 impl PeerHandle {
     /// Starts the thread for the member `to` at `addr`.
     pub(crate) fn start(
-        number: u64,
-        to: Server,
+        index: u64,
+        to: ServerId,
         addr: SocketAddr,
         cluster: ClusterId,
         (ping, node): (PingHandle, Sender<NodeEvent>),
@@ -65,7 +65,7 @@ impl PeerHandle {
             shared: shared.clone(),
         };
         // Linux limits thread names to 15 bytes.
-        let name = format!("peer-{}", number % 100_000);
+        let name = format!("peer-{}", index % 100_000);
         shared.supervisor.spawn_temporary(&name, move || thread.run())?;
         Ok(PeerHandle { addr, queue: Some(queue), waker })
     }
@@ -74,7 +74,7 @@ impl PeerHandle {
     pub(crate) fn send(&self, message: PeerMessage, shared: &Shared) {
         let queue = self.queue.as_ref().expect("set until dropped");
         if queue.try_send(message).is_err() {
-            count(&shared.counters.messages_lost);
+            increment(&shared.counters.messages_lost);
         }
         self.waker.wake();
     }
@@ -88,7 +88,7 @@ impl Drop for PeerHandle {
 }
 
 struct PeerThread {
-    to: Server,
+    to: ServerId,
     addr: SocketAddr,
     cluster: ClusterId,
     messages: Receiver<PeerMessage>,
@@ -99,7 +99,7 @@ struct PeerThread {
 }
 
 /// Why a connection ended.
-enum ConnectionEnd {
+enum CloseReason {
     /// The [`PeerHandle`] was dropped, because the member left or changed its address.
     HandleDropped,
     /// The connection broke, or the peer closed it.
@@ -110,29 +110,29 @@ impl PeerThread {
     fn run(self) -> Result<(), String> {
         let mut backoff = BACKOFF_MIN;
         // Start of the current run of failed connection attempts.
-        let mut failing = None;
+        let mut failing_since = None;
         loop {
             match self.connect() {
                 Ok(mut channel) => {
-                    failing = None;
-                    self.report_connection(true);
-                    let since = self.shared.clock.now();
+                    failing_since = None;
+                    self.report_reachability(true);
+                    let connected_at = self.shared.clock.now();
                     match self.send_messages(&mut channel) {
-                        ConnectionEnd::HandleDropped => return Ok(()),
-                        ConnectionEnd::Closed => {
+                        CloseReason::HandleDropped => return Ok(()),
+                        CloseReason::Closed => {
                             log::debug!("connection to {} at {} closed", self.to.node, self.addr);
                             self.report_closed();
                         }
                     }
-                    if self.shared.clock.now().since(since) > BACKOFF_MAX {
+                    if self.shared.clock.now().since(connected_at) > BACKOFF_MAX {
                         backoff = BACKOFF_MIN;
                     }
                 }
                 Err(error) => {
                     log::debug!("cannot connect to {}: {error}", self.to.node);
                     let now = self.shared.clock.now();
-                    if *failing.get_or_insert(now) + UNREACHABLE <= now {
-                        self.report_connection(false);
+                    if *failing_since.get_or_insert(now) + UNREACHABLE_AFTER <= now {
+                        self.report_reachability(false);
                     }
                     // The peer may have crashed before a connection was ever established.
                     if let WireError::Io(error) = error
@@ -150,16 +150,16 @@ impl PeerThread {
     }
 
     /// Tells the node state machine whether the member is reachable.
-    fn report_connection(&self, is_reachable: bool) {
+    fn report_reachability(&self, is_reachable: bool) {
         let to = self.to.clone();
         // The `node` thread may have exited already.
-        let _ = self.node.send(NodeEvent::Connection { to, is_reachable });
+        let _ = self.node.send(NodeEvent::Reachability { to, is_reachable });
     }
 
     /// Tells membership that the member may have crashed.
     fn report_closed(&self) {
         let closed = PingCommand::ConnectionClosed(self.to.node.clone());
-        self.ping.send_hint(closed);
+        self.ping.send_best_effort(closed);
     }
 
     fn connect(&self) -> Result<Channel, WireError> {
@@ -172,54 +172,54 @@ impl PeerThread {
         dial(self.addr, purpose, keyring, CONNECT_TIMEOUT, WRITE_TIMEOUT)
     }
 
-    fn send_messages(&self, channel: &mut Channel) -> ConnectionEnd {
+    fn send_messages(&self, channel: &mut Channel) -> CloseReason {
         loop {
-            if !self.shared.keyring.has(channel.key()) {
-                return ConnectionEnd::Closed;
+            if !self.shared.keyring.contains(channel.key()) {
+                return CloseReason::Closed;
             }
             let mut sent = 0;
             loop {
                 match self.messages.try_recv() {
                     Ok(message) => {
                         if let Err(error) = write_message(channel, &message) {
-                            count(&self.shared.counters.messages_lost);
+                            increment(&self.shared.counters.messages_lost);
                             match error {
                                 WireError::TooLarge(..) => {
                                     log::error!("message to {} dropped: {error}", self.to.node);
                                 }
-                                _ => return ConnectionEnd::Closed,
+                                _ => return CloseReason::Closed,
                             }
                         }
                         sent += 1;
                     }
                     Err(TryRecvError::Empty) => break,
-                    Err(TryRecvError::Disconnected) => return ConnectionEnd::HandleDropped,
+                    Err(TryRecvError::Disconnected) => return CloseReason::HandleDropped,
                 }
             }
             if sent > 0 {
                 add(&self.shared.counters.messages_sent, sent);
                 if channel.flush().is_err() {
-                    return ConnectionEnd::Closed;
+                    return CloseReason::Closed;
                 }
             }
             // The peer never writes, so a readable socket means that it was closed.
             match self.waker.wait(channel.as_fd(), WAIT_MAX) {
                 Ok(false) => {}
-                Ok(true) | Err(_) => return ConnectionEnd::Closed,
+                Ok(true) | Err(_) => return CloseReason::Closed,
             }
         }
     }
 
     /// Discards all messages for `duration`. Returns whether the [`PeerHandle`] was dropped.
-    fn drop_messages(&self, span: Duration) -> bool {
-        let until = self.shared.clock.now() + span;
+    fn drop_messages(&self, duration: Duration) -> bool {
+        let deadline = self.shared.clock.now() + duration;
         loop {
-            let left = until.since(self.shared.clock.now());
-            match self.messages.recv_timeout(left) {
-                Ok(_) => count(&self.shared.counters.messages_lost),
+            let remaining = deadline.since(self.shared.clock.now());
+            match self.messages.recv_timeout(remaining) {
+                Ok(_) => increment(&self.shared.counters.messages_lost),
                 Err(error) => return error.is_disconnected(),
             }
-            if left.is_zero() {
+            if remaining.is_zero() {
                 return false;
             }
         }

@@ -13,47 +13,47 @@ use std::time::Duration;
 use dlc_protocol::peer::BlobHeader;
 use dlc_protocol::types::{BlobId, Digest};
 use dlc_protocol::{CHUNK_MAX, Frame, WireError, read_frame_into, read_message};
-use dlc_transport::push::{PushSink, Source};
+use dlc_transport::push::{PushSink, BlobSource};
 use dlc_transport::secure::Channel;
 use parking_lot::{Condvar, Mutex};
 
-use crate::storage::disk::{BlobBatch, BlobWriter, Blobs, DiskError};
+use crate::storage::disk::{BlobBatch, BlobWriter, BlobStore, DiskError};
 
 /// How long to wait for a superseded upload to end. Bounded, because its disk write may hang.
-const END_TIME: Duration = Duration::from_secs(1);
+const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The uploads in progress, keyed by their first blob.
 #[derive(Default)]
-pub(crate) struct Uploads {
+pub(crate) struct ActiveUploads {
     open: Mutex<BTreeMap<BlobId, Arc<TcpStream>>>,
     ended: Condvar,
 }
 
-impl Uploads {
+impl ActiveUploads {
     /// Registers an upload. Drop the permit once all its bytes have been received.
     ///
     /// An earlier upload of the same blobs has lost its sender, and is aborted so that it releases
     /// its disk reservation.
-    pub(crate) fn begin(&self, headers: &[BlobHeader], stream: Arc<TcpStream>) -> Turn<'_> {
-        let turn = Turn {
+    pub(crate) fn begin(&self, headers: &[BlobHeader], stream: Arc<TcpStream>) -> UploadPermit<'_> {
+        let permit = UploadPermit {
             uploads: self,
             blob: headers.first().map(|header| header.blob),
             stream: stream.clone(),
         };
-        if let Some(blob) = turn.blob {
+        if let Some(blob) = permit.blob {
             let mut open = self.open.lock();
             if let Some(earlier) = open.get(&blob) {
                 let _ = earlier.shutdown(Shutdown::Both);
                 let is_open = |open: &mut BTreeMap<_, _>| open.contains_key(&blob);
-                self.ended.wait_while_for(&mut open, is_open, END_TIME);
+                self.ended.wait_while_for(&mut open, is_open, ABORT_TIMEOUT);
             }
             open.insert(blob, stream);
         }
-        turn
+        permit
     }
 
     /// Aborts all uploads from other machines.
-    pub(crate) fn end_all(&self) {
+    pub(crate) fn abort_remote(&self) {
         let ip = |addr: std::io::Result<SocketAddr>| addr.map(|it| it.ip()).ok();
         for stream in
             self.open.lock().values().filter(|it| ip(it.peer_addr()) != ip(it.local_addr()))
@@ -64,17 +64,17 @@ impl Uploads {
 }
 
 /// Keeps an upload registered until it is dropped.
-pub(crate) struct Turn<'a> {
-    uploads: &'a Uploads,
+pub(crate) struct UploadPermit<'a> {
+    uploads: &'a ActiveUploads,
     blob: Option<BlobId>,
     stream: Arc<TcpStream>,
 }
 
-impl Drop for Turn<'_> {
+impl Drop for UploadPermit<'_> {
     fn drop(&mut self) {
         let mut open = self.uploads.open.lock();
-        let own = |stream: &Arc<TcpStream>| Arc::ptr_eq(stream, &self.stream);
-        if let Some(blob) = self.blob.filter(|blob| open.get(blob).is_some_and(own)) {
+        let is_same_stream = |stream: &Arc<TcpStream>| Arc::ptr_eq(stream, &self.stream);
+        if let Some(blob) = self.blob.filter(|blob| open.get(blob).is_some_and(is_same_stream)) {
             open.remove(&blob);
             self.uploads.ended.notify_all();
         }
@@ -82,15 +82,15 @@ impl Drop for Turn<'_> {
 }
 
 /// The blobs of one upload request, whose bytes arrive as a single stream.
-pub(crate) struct Incoming<'a> {
-    blobs: &'a Blobs,
+pub(crate) struct IncomingUpload<'a> {
+    blobs: &'a BlobStore,
     headers: &'a [BlobHeader],
-    arrived: Mutex<Arrived>,
+    progress: Mutex<UploadProgress>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct Arrived {
+struct UploadProgress {
     /// The temporary file of each blob started so far.
     files: Vec<PathBuf>,
     /// Total bytes written to these files.
@@ -98,7 +98,7 @@ struct Arrived {
     /// Set once all blobs have been received and verified.
     digests: Option<Vec<Digest>>,
     /// The upload has completed or was aborted, so readers must stop.
-    has_ended: bool,
+    is_closed: bool,
 }
 
 /// Why an upload could not be stored.
@@ -107,7 +107,7 @@ pub(crate) enum StoreError {
     #[error(transparent)]
     Disk(#[from] DiskError),
     #[error("digest mismatch: the data changed in transit; check the RAM of the machines involved")]
-    Changed,
+    DigestMismatch,
     #[error(transparent)]
     Wire(#[from] WireError),
 }
@@ -116,34 +116,34 @@ pub(crate) enum StoreError {
 #[derive(Default)]
 struct Chunk {
     bytes: Vec<u8>,
-    taken: usize,
+    consumed: usize,
 }
 
-impl<'a> Incoming<'a> {
-    pub(crate) fn new(blobs: &'a Blobs, headers: &'a [BlobHeader]) -> Incoming<'a> {
-        Incoming { blobs, headers, arrived: Mutex::default(), changed: Condvar::new() }
+impl<'a> IncomingUpload<'a> {
+    pub(crate) fn new(blobs: &'a BlobStore, headers: &'a [BlobHeader]) -> IncomingUpload<'a> {
+        IncomingUpload { blobs, headers, progress: Mutex::default(), changed: Condvar::new() }
     }
 
     /// Receives the blobs and writes them to disk. They are durable only once the returned batch is
     /// committed.
     pub(crate) fn store(&self, from: &mut Channel) -> Result<BlobBatch<'a>, StoreError> {
         let total = self.headers.iter().map(|header| header.bytes).sum();
-        let mut room = self.blobs.reserve_space(total)?;
+        let mut reservation = self.blobs.reserve_space(total)?;
         let (mut batch, mut chunk) = (self.blobs.batch()?, Chunk::default());
         let mut digests = Vec::with_capacity(self.headers.len());
         for header in self.headers {
-            let mut writer = room.create(header.blob, &header.name, header.bytes)?;
-            self.arrived.lock().files.push(writer.path().into());
+            let mut writer = reservation.create(header.blob, &header.name, header.bytes)?;
+            self.progress.lock().files.push(writer.path().into());
             self.write(from, &mut chunk, &mut writer, header.bytes)?;
             digests.push(batch.add(writer)?);
         }
-        if chunk.taken < chunk.bytes.len() {
+        if chunk.consumed < chunk.bytes.len() {
             return Err(WireError::Malformed("more bytes than declared".into()).into());
         }
         if read_message::<Vec<Digest>>(from)? != digests {
-            return Err(StoreError::Changed);
+            return Err(StoreError::DigestMismatch);
         }
-        self.arrived.lock().digests = Some(digests);
+        self.progress.lock().digests = Some(digests);
         self.changed.notify_all();
         Ok(batch)
     }
@@ -153,72 +153,72 @@ impl<'a> Incoming<'a> {
         from: &mut Channel,
         chunk: &mut Chunk,
         writer: &mut BlobWriter<'_>,
-        mut left: u64,
+        mut remaining: u64,
     ) -> Result<(), StoreError> {
-        while left > 0 {
-            if chunk.taken == chunk.bytes.len() {
+        while remaining > 0 {
+            if chunk.consumed == chunk.bytes.len() {
                 let buffer = std::mem::take(&mut chunk.bytes);
                 chunk.bytes = match read_frame_into(from, buffer)? {
                     Frame::Chunk(bytes) if !bytes.is_empty() => bytes,
                     _ => return Err(WireError::Malformed("expected a data chunk".into()).into()),
                 };
-                chunk.taken = 0;
+                chunk.consumed = 0;
             }
-            let end = chunk.bytes.len().min(chunk.taken + left as usize);
-            let part = &chunk.bytes[chunk.taken..end];
+            let end = chunk.bytes.len().min(chunk.consumed + remaining as usize);
+            let part = &chunk.bytes[chunk.consumed..end];
             writer.write(part)?;
-            left -= part.len() as u64;
-            self.arrived.lock().bytes += part.len() as u64;
+            remaining -= part.len() as u64;
+            self.progress.lock().bytes += part.len() as u64;
             self.changed.notify_all();
-            chunk.taken = end;
+            chunk.consumed = end;
         }
         Ok(())
     }
 
     /// Returns a guard that closes the upload on drop, which stops the thread reading from it.
-    pub(crate) fn end_later(&self) -> impl Drop {
-        struct End<'a, 'b>(&'b Incoming<'a>);
-        impl Drop for End<'_, '_> {
+    pub(crate) fn close_on_drop(&self) -> impl Drop {
+        struct CloseGuard<'a, 'b>(&'b IncomingUpload<'a>);
+        impl Drop for CloseGuard<'_, '_> {
             fn drop(&mut self) {
-                self.0.arrived.lock().has_ended = true;
+                self.0.progress.lock().is_closed = true;
                 self.0.changed.notify_all();
             }
         }
-        End(self)
+        CloseGuard(self)
     }
 
-    pub(crate) fn has_ended(&self) -> bool {
-        self.arrived.lock().has_ended
+    pub(crate) fn is_closed(&self) -> bool {
+        self.progress.lock().is_closed
     }
 
     /// Blocks until `ready` returns `Some`, or the upload is closed.
-    fn wait<T>(&self, ready: impl Fn(&mut Arrived) -> Option<T>) -> Result<T, Ended> {
-        let mut arrived = self.arrived.lock();
-        while !arrived.has_ended {
-            if let Some(found) = ready(&mut arrived) {
-                return Ok(found);
+    fn wait<T>(&self, ready: impl Fn(&mut UploadProgress) -> Option<T>) -> Result<T, UploadClosed> {
+        let mut progress = self.progress.lock();
+        while !progress.is_closed {
+            if let Some(value) = ready(&mut progress) {
+                return Ok(value);
             }
-            self.changed.wait(&mut arrived);
+            self.changed.wait(&mut progress);
         }
-        Err(Ended)
+        Err(UploadClosed)
     }
 
-    fn open(&self, number: usize) -> Result<File, Ended> {
-        let temporary = self.arrived.lock().files[number].clone();
-        let opened = self.blobs.open_incoming(&temporary, self.headers[number].blob);
-        opened.map_err(|_| Ended)
+    fn open(&self, index: usize) -> Result<File, UploadClosed> {
+        let temporary = self.progress.lock().files[index].clone();
+        let opened = self.blobs.open_incoming(&temporary, self.headers[index].blob);
+        opened.map_err(|_| UploadClosed)
     }
 }
 
 /// The upload ended before all of its bytes could be read.
-pub(crate) struct Ended;
+pub(crate) struct UploadClosed;
 
-impl Source for Incoming<'_> {
-    type Error = Ended;
+impl BlobSource for IncomingUpload<'_> {
+    type Error = UploadClosed;
 
-    fn read(&self, sink: &mut PushSink) -> Result<Result<Vec<Digest>, WireError>, Ended> {
+    fn read(&self, sink: &mut PushSink) -> Result<Result<Vec<Digest>, WireError>, UploadClosed> {
         let (mut start, mut buffer) = (0, Vec::new());
-        for (number, header) in self.headers.iter().enumerate() {
+        for (index, header) in self.headers.iter().enumerate() {
             let (mut position, mut file) = (0, None);
             while position < header.bytes {
                 let next = start + position;
@@ -227,9 +227,9 @@ impl Source for Incoming<'_> {
                 buffer.resize(count.min(CHUNK_MAX as u64) as usize, 0);
                 let file = match &file {
                     Some(file) => file,
-                    None => file.insert(self.open(number)?),
+                    None => file.insert(self.open(index)?),
                 };
-                file.read_exact_at(&mut buffer, position).map_err(|_| Ended)?;
+                file.read_exact_at(&mut buffer, position).map_err(|_| UploadClosed)?;
                 if let Err(error) = sink(&buffer) {
                     return Ok(Err(error));
                 }

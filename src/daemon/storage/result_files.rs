@@ -11,16 +11,16 @@ use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{Blob, Digest, FileName};
 use dlc_scheduler::jobs::Job;
 use dlc_transport::Dialer;
-use dlc_transport::push::{PushSink, Source, push};
+use dlc_transport::push::{PushSink, BlobSource, push};
 
-pub(crate) type Order = (Box<Job>, Placement);
+pub(crate) type ResultUpload = (Box<Job>, Placement);
 
 struct ResultFile {
     content: Vec<u8>,
     digest: Digest,
 }
 
-impl Source for ResultFile {
+impl BlobSource for ResultFile {
     type Error = std::convert::Infallible;
 
     fn read(&self, sink: &mut PushSink) -> Result<Result<Vec<Digest>, WireError>, Self::Error> {
@@ -29,23 +29,23 @@ impl Source for ResultFile {
 }
 
 pub(crate) fn run(
-    orders: Receiver<Order>,
+    uploads: Receiver<ResultUpload>,
     dialer: &Dialer,
     results: Sender<NodeEvent>,
 ) -> Result<(), String> {
-    for (job, Placement { blob: id, targets, copies }) in orders {
-        let (content, name) = (job.csv(), FileName::of_job(job.id));
+    for (job, Placement { blob: id, targets, replicas: replica_count }) in uploads {
+        let (content, name) = (job.to_csv(), FileName::for_job_results(job.id));
         let (bytes, digest) = (content.len() as u64, Digest::of(&content));
         let header = BlobHeader { blob: id, name: name.clone(), bytes };
         let addresses: Vec<SocketAddr> = targets.iter().map(|target| target.addr).collect();
-        let Ok(answers) = push(
+        let Ok(acks) = push(
             dialer,
             &[header],
-            (&addresses, copies.into()),
+            (&addresses, replica_count.into()),
             &ResultFile { content, digest },
             &mut |_| true,
         );
-        let replicas = answers.iter().filter(|it| it.1).map(|it| targets[it.0].server()).collect();
+        let replicas = acks.iter().filter(|it| it.1).map(|it| targets[it.0].server_id()).collect();
         // Fails only during shutdown.
         let _ = results.send(NodeEvent::Pushed(UploadedFile {
             blob: Blob { id, name, bytes, digest },

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use crossbeam_channel::Sender;
 use dlc_protocol::CHUNK_MAX;
-use dlc_protocol::client::{FolderCopies, NodeRequest, Reply, SURVEY_FOLDERS};
+use dlc_protocol::client::{ShardReplicas, NodeRequest, Reply, BLOB_SHARDS};
 use dlc_protocol::types::{BlobId, Time};
 
 use crate::Shared;
-use crate::counters::{add, count};
-use crate::node_request::{CoreRequest, ask};
-use crate::storage::disk::{Blobs, DiskError};
+use crate::counters::{add, increment};
+use crate::node_request::{DriverRequest, call_driver};
+use crate::storage::disk::{BlobStore, DiskError};
 use crate::worker::priority::Priority;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
@@ -22,19 +22,19 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone)]
-pub(crate) struct CopyChecker {
-    pub(crate) blobs: Arc<Blobs>,
+pub(crate) struct Scrubber {
+    pub(crate) blobs: Arc<BlobStore>,
     pub(crate) shared: Arc<Shared>,
-    pub(crate) core_requests: Sender<CoreRequest>,
+    pub(crate) driver_requests: Sender<DriverRequest>,
 }
 
-impl CopyChecker {
+impl Scrubber {
     /// Lists the replicas that the state machine expects in one shard. Returns `None` on timeout.
-    pub(crate) fn folder_copies(&self, folder: u8) -> Option<FolderCopies> {
-        let request = NodeRequest::FolderCopies(folder).into();
-        let request = |reply| CoreRequest::Request { request, reply };
-        match ask(&self.core_requests, request) {
-            Some(Reply::FolderCopies(held)) => Some(held),
+    pub(crate) fn shard_replicas(&self, shard: u8) -> Option<ShardReplicas> {
+        let request = NodeRequest::ShardReplicas(shard).into();
+        let request = |reply| DriverRequest::Request { request, reply };
+        match call_driver(&self.driver_requests, request) {
+            Some(Reply::ShardReplicas(listing)) => Some(listing),
             _ => None,
         }
     }
@@ -43,7 +43,7 @@ impl CopyChecker {
     ///
     /// The inner result is the state of the replica. `on_read` is called with the size of each
     /// read. If it fails, the check is aborted and its error becomes the outer result.
-    pub(crate) fn check<E>(
+    pub(crate) fn verify<E>(
         &self,
         blob: BlobId,
         mut on_read: impl FnMut(u64) -> Result<(), E>,
@@ -51,43 +51,43 @@ impl CopyChecker {
         let mut reader = match self.blobs.open_checked(blob) {
             Ok(reader) => reader,
             // The file was deleted after the replicas were listed.
-            Err(DiskError::NoBlob(_)) if !self.is_listed(blob) => return Ok(Ok(())),
-            Err(error) => return Ok(Err(self.report(blob, error))),
+            Err(DiskError::BlobNotFound(_)) if !self.is_listed(blob) => return Ok(Ok(())),
+            Err(error) => return Ok(Err(self.report_if_lost(blob, error))),
         };
-        reader.forget_cached();
-        let mut buffer = vec![0; CHUNK_MAX.min(reader.left() as usize)];
+        reader.evict_from_page_cache();
+        let mut buffer = vec![0; CHUNK_MAX.min(reader.remaining() as usize)];
         loop {
             match reader.read(&mut buffer) {
                 Ok(0) => break,
                 Ok(count) => on_read(count as u64)?,
-                Err(error) => return Ok(Err(self.report(blob, error))),
+                Err(error) => return Ok(Err(self.report_if_lost(blob, error))),
             }
         }
         // Avoid polluting the page cache with cold files.
-        reader.forget_cached();
-        count(&self.shared.counters.copies_checked);
+        reader.evict_from_page_cache();
+        increment(&self.shared.counters.copies_checked);
         add(&self.shared.counters.copy_bytes_checked, reader.trailer().bytes);
         Ok(Ok(()))
     }
 
     /// Whether the state machine lists `blob` among this node's replicas.
     fn is_listed(&self, blob: BlobId) -> bool {
-        let folder = (blob.counter % u64::from(SURVEY_FOLDERS)) as u8;
-        let listed = self.folder_copies(folder);
-        listed.is_some_and(|listed| listed.copies.iter().any(|(held, _)| *held == blob))
+        let shard = (blob.counter % u64::from(BLOB_SHARDS)) as u8;
+        let listed = self.shard_replicas(shard);
+        listed.is_some_and(|listed| listed.replicas.iter().any(|(id, _)| *id == blob))
     }
 
     /// Notifies the state machine if `error` means that the replica is lost. Returns `error`.
-    pub(crate) fn report(&self, blob: BlobId, error: DiskError) -> DiskError {
-        if error.is_loss() {
+    pub(crate) fn report_if_lost(&self, blob: BlobId, error: DiskError) -> DiskError {
+        if error.is_data_loss() {
             // A missing blob has usually just been deleted, which is not an error.
-            if !matches!(error, DiskError::NoBlob(_)) {
-                count(&self.shared.counters.blobs_corrupt);
+            if !matches!(error, DiskError::BlobNotFound(_)) {
+                increment(&self.shared.counters.blobs_corrupt);
                 log::error!("{error}");
             }
             // Fails only under overload or during shutdown. The next check reports it again.
-            let report = CoreRequest::Corrupt(blob);
-            let _ = self.core_requests.send_timeout(report, SEND_TIMEOUT);
+            let report = DriverRequest::Corrupt(blob);
+            let _ = self.driver_requests.send_timeout(report, SEND_TIMEOUT);
         }
         error
     }
@@ -96,29 +96,29 @@ impl CopyChecker {
     ///
     /// The caller picks `first_shard` at random, so that a node that restarts often still covers
     /// all shards.
-    pub(crate) fn scrub(self, period: Duration, first: u8) -> Result<(), String> {
-        Priority::Copying.apply();
-        let slot = period / u32::from(SURVEY_FOLDERS);
-        let mut folder = first;
-        let mut begun = self.shared.clock.now();
-        while self.scrub_folder(folder, begun, slot).is_ok() {
-            folder = folder.wrapping_add(1);
+    pub(crate) fn run(self, period: Duration, first_shard: u8) -> Result<(), String> {
+        Priority::Background.apply();
+        let slot = period / u32::from(BLOB_SHARDS);
+        let mut shard = first_shard;
+        let mut started = self.shared.clock.now();
+        while self.scrub_shard(shard, started, slot).is_ok() {
+            shard = shard.wrapping_add(1);
             // If the disk cannot keep up with the period, the next shard starts immediately.
-            begun = self.shared.clock.now().max(begun + slot);
+            started = self.shared.clock.now().max(started + slot);
         }
         Ok(())
     }
 
     /// Verifies the replicas of one shard, pacing the reads over `slot`.
-    fn scrub_folder(&self, folder: u8, begun: Time, slot: Duration) -> Result<(), Stopping> {
-        let copies = self.folder_copies(folder).unwrap_or_default().copies;
-        let total: u64 = copies.iter().map(|(_, bytes)| bytes).sum();
+    fn scrub_shard(&self, shard: u8, started: Time, slot: Duration) -> Result<(), Stopping> {
+        let replicas = self.shard_replicas(shard).unwrap_or_default().replicas;
+        let total: u64 = replicas.iter().map(|(_, bytes)| bytes).sum();
         let mut done = 0;
-        for (blob, _) in copies {
-            let checked = self.check(blob, |bytes| {
+        for (blob, _) in replicas {
+            let checked = self.verify(blob, |bytes| {
                 done += bytes;
-                let part = done as f64 / total.max(1) as f64;
-                self.wait_until(begun + slot.mul_f64(part.min(1.0)))
+                let fraction = done as f64 / total.max(1) as f64;
+                self.wait_until(started + slot.mul_f64(fraction.min(1.0)))
             })?;
             // `report_if_lost` has already logged corrupt replicas.
             if let Err(error) = checked
@@ -127,19 +127,19 @@ impl CopyChecker {
                 log::warn!("scrub: {error}");
             }
         }
-        self.wait_until(begun + slot)
+        self.wait_until(started + slot)
     }
 
-    fn wait_until(&self, due: Time) -> Result<(), Stopping> {
+    fn wait_until(&self, deadline: Time) -> Result<(), Stopping> {
         loop {
             if self.shared.supervisor.is_stopping() {
                 return Err(Stopping);
             }
-            let left = due.since(self.shared.clock.now());
-            if left.is_zero() {
+            let remaining = deadline.since(self.shared.clock.now());
+            if remaining.is_zero() {
                 return Ok(());
             }
-            std::thread::sleep(left.min(STOP_CHECK_INTERVAL));
+            std::thread::sleep(remaining.min(STOP_CHECK_INTERVAL));
         }
     }
 }

@@ -17,7 +17,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct InferenceActivity {
     is_running: AtomicBool,
     /// When the last batch ended, in nanoseconds; 0 before the first batch.
-    ended: AtomicU64,
+    last_batch_end: AtomicU64,
 }
 
 impl InferenceActivity {
@@ -26,12 +26,12 @@ impl InferenceActivity {
     }
 
     pub(crate) fn end_batch(&self, now: Time) {
-        self.ended.store(now.0.max(1), Ordering::Relaxed);
+        self.last_batch_end.store(now.0.max(1), Ordering::Relaxed);
         self.is_running.store(false, Ordering::Relaxed);
     }
 
     fn is_busy(&self, now: Time) -> bool {
-        let ended = Time(self.ended.load(Ordering::Relaxed));
+        let ended = Time(self.last_batch_end.load(Ordering::Relaxed));
         self.is_running.load(Ordering::Relaxed) || (ended.0 > 0 && ended + BATCH_GAP > now)
     }
 }
@@ -40,29 +40,29 @@ impl InferenceActivity {
 pub(crate) struct Throttle<'a> {
     shared: &'a Shared,
     /// Duty cycle in percent, 1 to 100.
-    share: u32,
+    duty_cycle: u32,
     /// When the current unit of work started.
-    since: Time,
+    work_started: Time,
 }
 
 impl<'a> Throttle<'a> {
-    pub(crate) fn new(shared: &'a Shared, share: u32) -> Throttle<'a> {
-        let since = shared.clock.now();
-        Throttle { shared, share, since }
+    pub(crate) fn new(shared: &'a Shared, duty_cycle: u32) -> Throttle<'a> {
+        let work_started = shared.clock.now();
+        Throttle { shared, duty_cycle, work_started }
     }
 
     /// Sleeps as long as the duty cycle requires. Call it after each unit of work.
     pub(crate) fn pause(&mut self) {
         let now = self.shared.clock.now();
-        if self.share < 100
+        if self.duty_cycle < 100
             && self.shared.inference.is_busy(now)
             && !self.shared.supervisor.is_stopping()
         {
-            let worked = now.since(self.since);
-            let pause = worked * (100 - self.share) / self.share;
+            let worked = now.since(self.work_started);
+            let pause = worked * (100 - self.duty_cycle) / self.duty_cycle;
             std::thread::sleep(pause.min(PAUSE_MAX));
         }
-        self.since = self.shared.clock.now();
+        self.work_started = self.shared.clock.now();
     }
 }
 

@@ -16,18 +16,18 @@ use dlc_raft::LogWrite;
 
 use crate::Shared;
 use crate::membership::ping::{PingCommand, PingHandle};
-use crate::storage::disk::{Blobs, DataDirectory, DiskError, Journal};
+use crate::storage::disk::{BlobStore, DataDirectory, DiskError, Journal};
 
 /// Capacity of the channel to the `log` thread. Raft has at most two writes in flight.
 pub(crate) const WRITES_MAX: usize = 4;
 /// Membership cannot join until it learns that the cluster id is durable. `ping` never blocks, so
 /// its channel drains long before this timeout.
-const ENTERED_TIMEOUT: Duration = Duration::from_secs(60);
+const CLUSTER_SAVED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between retries on a full disk, and between free-space checks.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The disk is reported full when less than this is available for uploads, and stays full until
 /// twice as much is. The hysteresis keeps a single replica from making the state flap.
-const FREE_BYTES_FOR_COPIES: u64 = 16 << 20;
+const FULL_THRESHOLD_BYTES: u64 = 16 << 20;
 /// Capacity of the channel to the `disk` thread.
 pub(crate) const COMMANDS_MAX: usize = 64;
 
@@ -35,11 +35,11 @@ pub(crate) enum DiskCommand {
     /// Removes these blobs, then reports [`NodeEvent::Removed`].
     Remove(Vec<BlobId>),
     /// Saves the cluster id, then tells membership that it is durable.
-    Cluster(ClusterId),
+    SaveCluster(ClusterId),
     /// Saves this node's incarnation.
-    Incarnation(Incarnation),
+    SaveIncarnation(Incarnation),
     /// Saves the members' addresses.
-    Members(Vec<SocketAddr>),
+    SaveMembers(Vec<SocketAddr>),
 }
 
 /// Returns `true` if the write of `what` succeeded, and `false` if the disk is full.
@@ -47,7 +47,7 @@ pub(crate) enum DiskCommand {
 /// # Errors
 ///
 /// Fails on any other disk error.
-fn is_written(what: &str, result: Result<(), DiskError>) -> Result<bool, String> {
+fn check_write(what: &str, result: Result<(), DiskError>) -> Result<bool, String> {
     match &result {
         Err(error) if !error.is_full() => return Err(error.to_string()),
         Err(error) => log::error!("{error}. Writing the {what} will be retried"),
@@ -60,19 +60,19 @@ fn is_written(what: &str, result: Result<(), DiskError>) -> Result<bool, String>
 pub(crate) fn run_log(
     mut journal: Journal,
     writes: Receiver<LogWrite>,
-    blobs: &Blobs,
+    blobs: &BlobStore,
     shared: &Shared,
     results: Sender<NodeEvent>,
 ) -> Result<(), String> {
-    blobs.set_reserve(journal.reserve());
+    blobs.set_log_reserve(journal.reserved_bytes());
     for mut write in writes {
-        while !is_written("log", append(&mut journal, &mut write))? {
+        while !check_write("log", append(&mut journal, &mut write))? {
             if shared.supervisor.is_stopping() {
                 return Ok(());
             }
             std::thread::sleep(RETRY_INTERVAL);
         }
-        blobs.set_reserve(journal.reserve());
+        blobs.set_log_reserve(journal.reserved_bytes());
         if results.send(NodeEvent::Persisted(write.ticket)).is_err() {
             break;
         }
@@ -98,7 +98,7 @@ fn append(journal: &mut Journal, write: &mut LogWrite) -> Result<(), DiskError> 
 /// Runs the `disk` thread until its channel is closed. The thread holds the data directory's lock.
 pub(crate) fn run_disk(
     mut directory: DataDirectory,
-    blobs: Arc<Blobs>,
+    blobs: Arc<BlobStore>,
     commands: Receiver<DiskCommand>,
     shared: &Shared,
     results: Sender<NodeEvent>,
@@ -111,13 +111,13 @@ pub(crate) fn run_disk(
         if let Some(history) = shared.history.take_unsaved() {
             directory.set_history(history);
         }
-        if is_written("node's identity", directory.save())?
+        if check_write("node's identity", directory.save())?
             && let Some(cluster) = unsaved_cluster.take()
         {
-            ping.send(PingCommand::Entered(cluster), ENTERED_TIMEOUT);
+            ping.send(PingCommand::ClusterSaved(cluster), CLUSTER_SAVED_TIMEOUT);
         }
-        let new = disk_state(&blobs, state == DiskState::Full);
-        if new != std::mem::replace(&mut state, new) && results.send(NodeEvent::Disk(new)).is_err()
+        let new_state = disk_state(&blobs, state == DiskState::Full);
+        if new_state != std::mem::replace(&mut state, new_state) && results.send(NodeEvent::Disk(new_state)).is_err()
         {
             break;
         }
@@ -135,24 +135,24 @@ pub(crate) fn run_disk(
                     break;
                 }
             }
-            DiskCommand::Cluster(cluster) => {
+            DiskCommand::SaveCluster(cluster) => {
                 directory.set_cluster(cluster);
                 unsaved_cluster = Some(cluster);
             }
-            DiskCommand::Incarnation(incarnation) => directory.set_incarnation(incarnation),
-            DiskCommand::Members(members) => directory.set_members(members),
+            DiskCommand::SaveIncarnation(incarnation) => directory.set_incarnation(incarnation),
+            DiskCommand::SaveMembers(members) => directory.set_members(members),
         }
     }
     if let Some(history) = shared.history.take_unsaved() {
         directory.set_history(history);
     }
-    is_written("node's identity", directory.save()).map(|_| ())
+    check_write("node's identity", directory.save()).map(|_| ())
 }
 
-fn disk_state(blobs: &Blobs, was_full: bool) -> DiskState {
-    let wanted = if was_full { 2 * FREE_BYTES_FOR_COPIES } else { FREE_BYTES_FOR_COPIES };
+fn disk_state(blobs: &BlobStore, was_full: bool) -> DiskState {
+    let threshold = if was_full { 2 * FULL_THRESHOLD_BYTES } else { FULL_THRESHOLD_BYTES };
     match blobs.free_bytes() {
-        Ok(free) if free < wanted => DiskState::Full,
+        Ok(free) if free < threshold => DiskState::Full,
         Ok(_) => DiskState::Ok,
         // The blob directory is gone.
         Err(_) => DiskState::Failing,

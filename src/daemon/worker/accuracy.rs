@@ -18,8 +18,8 @@ pub fn accuracy(rows: impl Iterator<Item = Row>, labels: &[u8]) -> Result<Accura
     let mut accuracy = Accuracy::default();
     for row in rows {
         if let Some(label) = labels.get(row.file.as_str()) {
-            let is_right = row.outcome.label().is_ok_and(|(answer, _)| answer == label);
-            accuracy.right += u64::from(is_right);
+            let is_correct = row.outcome.label().is_ok_and(|(predicted, _)| predicted == label);
+            accuracy.correct += u64::from(is_correct);
             accuracy.labelled += 1;
         }
     }
@@ -31,13 +31,13 @@ fn read_labels(text: &[u8]) -> Result<HashMap<String, String>, String> {
     let mut reader = csv::Reader::from_reader(text);
     let header = reader.headers().map_err(|error| error.to_string())?.clone();
     let column = |name: &str| {
-        let place = header.iter().position(|title| title.trim() == name);
-        place.ok_or_else(|| format!("its header has no column {name:?}"))
+        let index = header.iter().position(|heading| heading.trim() == name);
+        index.ok_or_else(|| format!("its header has no column {name:?}"))
     };
     let (file, label) = (column("file")?, column("label")?);
     let row = |record: csv::Result<csv::StringRecord>| {
         let record = record.map_err(|error| error.to_string())?;
-        let cell = |place: usize| record.get(place).unwrap_or_default().to_string();
+        let cell = |index: usize| record.get(index).unwrap_or_default().to_string();
         Ok((cell(file), cell(label)))
     };
     reader.records().map(row).collect()
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_compared_with_the_labels_of_their_files() {
+    fn predictions_are_compared_with_ground_truth() {
         let row = |(file, label): (&str, &str)| Row {
             file: FileName::new(file).expect("valid"),
             outcome: match label {
@@ -62,8 +62,8 @@ mod tests {
         let rows = [("a1", "x"), ("a,2", "y"), ("a3", ""), ("a4", "x")];
         let compare = |labels: &[u8]| accuracy(rows.into_iter().map(row), labels);
         let labels = b"number,label,file\n1,x,a1\n2,z,\"a,2\"\n3,x,a3\n9,x,elsewhere\n";
-        let found = compare(labels).expect("valid labels");
-        assert_eq!((found.right, found.labelled), (1, 3));
+        let result = compare(labels).expect("valid labels");
+        assert_eq!((result.correct, result.labelled), (1, 3));
         let error = compare(b"name,label\n").expect_err("no files");
         assert!(error.contains("\"file\""), "{error}");
         compare(b"file,label\na\n").expect_err("a cell is missing");

@@ -6,60 +6,60 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
-use dlc_model::backend::Network;
+use dlc_model::backend::Backend;
 use dlc_model::linear::Matrix;
-use dlc_model::outputs::{EMBEDDING_DIMENSIONS_MAX, normalize, pack_features};
+use dlc_model::outputs::{EMBEDDING_DIMENSIONS_MAX, normalize, quantize_embedding};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::scheduler::{ModelKey, Outcome, TaskResult, Wanted};
+use dlc_protocol::scheduler::{ModelKey, Outcome, TaskResult, OutputKind};
 use dlc_protocol::types::Time;
 
-use super::load::{Loaded, Networks};
+use super::load::{LoadedModel, ModelCache};
 use super::priority::Priority;
 use crate::Shared;
-use crate::counters::{add, count};
+use crate::counters::{add, increment};
 
 /// A task whose inputs are decoded.
-pub(crate) struct Task {
+pub(crate) struct DecodedTask {
     /// Initially holds only the rows of the inputs that could not be read or decoded.
     pub(crate) result: TaskResult,
     pub(crate) model: ModelKey,
-    pub(crate) loaded: Arc<Loaded>,
-    pub(crate) wanted: Wanted,
+    pub(crate) loaded: Arc<LoadedModel>,
+    pub(crate) output_kind: OutputKind,
     /// For each input in `pixels`, its index in the job.
     pub(crate) indices: Vec<u32>,
     /// The input tensors, concatenated.
     pub(crate) pixels: Vec<f32>,
     /// When this node received the task.
-    pub(crate) assigned: Time,
+    pub(crate) assigned_at: Time,
 }
 
 pub(crate) fn run(
-    tasks: Receiver<Task>,
+    tasks: Receiver<DecodedTask>,
     results: Sender<NodeEvent>,
-    networks: &Networks,
+    models: &ModelCache,
     shared: &Shared,
 ) -> Result<(), String> {
-    Priority::Computing.apply();
+    Priority::Compute.apply();
     for task in tasks {
         shared.inference.begin_batch();
-        let answers = classify(&task.loaded, &task.pixels, task.indices.len(), task.wanted);
-        let ended = shared.clock.now();
-        shared.inference.end_batch(ended);
+        let outcomes = classify(&task.loaded, &task.pixels, task.indices.len(), task.output_kind);
+        let finished = shared.clock.now();
+        shared.inference.end_batch(finished);
         let counters = &shared.counters;
         add(&counters.images_classified, task.indices.len() as u64);
-        count(&counters.tasks);
-        let lasted = ended.since(task.assigned).as_micros() as u64;
-        add(&counters.task_us, lasted);
+        increment(&counters.tasks);
+        let latency_us = finished.since(task.assigned_at).as_micros() as u64;
+        add(&counters.task_us, latency_us);
         let name = &task.loaded.manifest.name;
-        let failed = |why| vec![Outcome::Error(format!("model {name}: {why}")); task.indices.len()];
-        let (answers, mut result) = (answers.unwrap_or_else(failed), task.result);
-        result.rows.extend(task.indices.into_iter().zip(answers));
+        let failed = |reason| vec![Outcome::Error(format!("model {name}: {reason}")); task.indices.len()];
+        let (outcomes, mut result) = (outcomes.unwrap_or_else(failed), task.result);
+        result.rows.extend(task.indices.into_iter().zip(outcomes));
         result.rows.sort_by_key(|(index, _)| *index);
-        if task.loaded.network.has_ended() {
+        if task.loaded.backend.has_exited() {
             // The sandbox has exited. Other jobs continue while the model is reloaded. The send
             // fails only during shutdown.
-            networks.remove(&task.model);
-            let _ = results.send(NodeEvent::Unloaded(vec![task.model]));
+            models.remove(&task.model);
+            let _ = results.send(NodeEvent::ModelsEvicted(vec![task.model]));
         }
         if results.send(NodeEvent::TaskDone(result)).is_err() {
             break;
@@ -69,32 +69,32 @@ pub(crate) fn run(
 }
 
 fn classify(
-    loaded: &Loaded,
+    loaded: &LoadedModel,
     pixels: &[f32],
     count: usize,
-    wanted: Wanted,
+    output_kind: OutputKind,
 ) -> Result<Vec<Outcome>, String> {
-    let Loaded { network, manifest } = loaded;
+    let LoadedModel { backend, manifest } = loaded;
     if count == 0 {
         // No input of the task could be decoded, and a linear head cannot take an empty matrix.
         return Ok(Vec::new());
     }
-    if wanted == Wanted::Features {
-        let embeddings = embed(network.as_ref(), pixels, count)?;
+    if output_kind == OutputKind::Embedding {
+        let embeddings = embed(backend.as_ref(), pixels, count)?;
         return Ok(embeddings.iter().map(|embedding| embedding_outcome(embedding)).collect());
     }
-    let answers = match &manifest.layer {
-        Some(layer) => {
-            let embeddings = embed(network.as_ref(), pixels, count)?;
-            layer.probabilities(&Matrix::try_from(embeddings)?).into()
+    let outputs = match &manifest.head {
+        Some(head) => {
+            let embeddings = embed(backend.as_ref(), pixels, count)?;
+            head.probabilities(&Matrix::try_from(embeddings)?).into()
         }
-        None => network.classify(pixels, count)?,
+        None => backend.classify(pixels, count)?,
     };
-    let outcomes = answers.iter().map(|answer| {
-        let labels = manifest.rank(answer);
+    let outcomes = outputs.iter().map(|output| {
+        let labels = manifest.rank(output);
         match labels {
-            Err(why) => Outcome::Error(why),
-            Ok(labels) if wanted == Wanted::Ranking => Outcome::Ranking(labels),
+            Err(reason) => Outcome::Error(reason),
+            Ok(labels) if output_kind == OutputKind::Ranking => Outcome::Ranking(labels),
             Ok(mut labels) => {
                 let (label, confidence) = labels.swap_remove(0);
                 Outcome::Label { label, confidence }
@@ -105,8 +105,8 @@ fn classify(
 }
 
 /// Computes L2-normalized embeddings.
-fn embed(model: &dyn Network, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
-    let mut embeddings = model.features(pixels, count)?;
+fn embed(model: &dyn Backend, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
+    let mut embeddings = model.embed(pixels, count)?;
     embeddings.iter_mut().for_each(|embedding| normalize(embedding));
     Ok(embeddings)
 }
@@ -122,5 +122,5 @@ fn embedding_outcome(embedding: &[f32]) -> Outcome {
     if !embedding.iter().all(|value| value.is_finite()) {
         return Outcome::Error("the embedding contains NaN or infinity: check the model".into());
     }
-    Outcome::Features(pack_features(embedding))
+    Outcome::Embedding(quantize_embedding(embedding))
 }

@@ -88,7 +88,7 @@ labels = ["a", "b"]
 "#;
 
     #[test]
-    fn a_directory_lists_models_by_name_and_skips_those_without_weights() {
+    fn list_models_sorts_by_name_and_reports_missing_weights() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let write = |name: &str, text: &str| {
             std::fs::write(dir.path().join(name), text).expect("written");
@@ -114,7 +114,7 @@ labels = ["a", "b"]
     }
 
     #[test]
-    fn a_missing_directory_is_an_error_that_names_it() {
+    fn list_models_names_a_missing_directory() {
         let error = list_models(Path::new("no/such/models")).expect_err("missing");
         assert!(error.to_string().starts_with("no/such/models: "), "{error}");
     }

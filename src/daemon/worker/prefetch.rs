@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::scheduler::{AssignedInput, Assignment, ModelKey};
-use dlc_protocol::sdfs::Located;
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{BlobId, Digest, Member, Time};
 
 /// Cache capacity, in bytes. The batch being decoded may exceed it.
@@ -16,23 +16,23 @@ const DECODED_BYTES_MAX: usize = 64 << 20;
 const PENDING_MAX: usize = 8_192;
 /// Limits on one prefetch batch, in inputs and in bytes, to bound memory use. A batch may always
 /// hold one input per compute thread.
-const STEP_INPUTS: usize = 64;
-const STEP_BYTES: u64 = 64 << 20;
+const BATCH_INPUTS_MAX: usize = 64;
+const BATCH_BYTES_MAX: u64 = 64 << 20;
 /// When the cache is full, entries older than this are evicted: their job has ended, or other
 /// nodes have processed them.
-const STALE: Duration = Duration::from_secs(30);
+const STALE_AFTER: Duration = Duration::from_secs(30);
 
 /// A preprocessed image: the model's input tensor.
-pub(crate) type Decoded = Vec<f32>;
+pub(crate) type InputTensor = Vec<f32>;
 
 #[derive(Default)]
 pub(crate) struct Prefetcher {
     /// Keyed by blob, model digest and sequence number, with the time at which decoding started.
     /// An input hinted by two jobs with the same model is decoded and stored twice.
-    decoded: BTreeMap<(BlobId, Digest, u64), (Time, Decoded)>,
-    next: u64,
+    decoded: BTreeMap<(BlobId, Digest, u64), (Time, InputTensor)>,
+    next_sequence: u64,
     decoded_bytes: usize,
-    pending: VecDeque<(ModelKey, Located)>,
+    pending: VecDeque<(ModelKey, LocatedBlob)>,
 }
 
 impl Prefetcher {
@@ -48,8 +48,8 @@ impl Prefetcher {
                 if self.pending.len() >= PENDING_MAX {
                     return;
                 }
-                let want = want(input, &assignment.holders);
-                self.pending.push_back((hint.model.clone(), want));
+                let file = locate(input, &assignment.holders);
+                self.pending.push_back((hint.model.clone(), file));
             }
         }
     }
@@ -60,12 +60,12 @@ impl Prefetcher {
         &mut self,
         model: &ModelKey,
         inputs: &[AssignedInput],
-    ) -> Vec<Option<Decoded>> {
+    ) -> Vec<Option<InputTensor>> {
         let mut missing = BTreeSet::new();
         let take = |input: &AssignedInput| {
-            let copies = (input.blob.id, model.1, 0)..=(input.blob.id, model.1, u64::MAX);
-            let copy = self.decoded.range(copies).next().map(|(key, _)| *key);
-            let decoded = copy.and_then(|key| self.decoded.remove(&key));
+            let key_range = (input.blob.id, model.1, 0)..=(input.blob.id, model.1, u64::MAX);
+            let first_key = self.decoded.range(key_range).next().map(|(key, _)| *key);
+            let decoded = first_key.and_then(|key| self.decoded.remove(&key));
             let decoded = decoded.map(|(_, decoded)| decoded);
             match &decoded {
                 Some(decoded) => self.decoded_bytes -= size_of_val(&decoded[..]),
@@ -74,20 +74,20 @@ impl Prefetcher {
             decoded
         };
         let taken = inputs.iter().map(take).collect();
-        let is_missing = |of: &ModelKey, blob| missing.contains(&blob) && of == model;
-        self.pending.retain(|(model, want)| !is_missing(model, want.blob.id));
+        let is_missing = |key: &ModelKey, blob| missing.contains(&blob) && key == model;
+        self.pending.retain(|(model, file)| !is_missing(model, file.blob.id));
         taken
     }
 
     /// Returns the next batch to prefetch, and its model. If the cache is full, evicts stale
     /// entries, and clears the queue if that does not free enough space.
-    pub(crate) fn next_step(
+    pub(crate) fn next_batch(
         &mut self,
         now: Time,
-        lanes: usize,
-    ) -> Option<(ModelKey, Vec<Located>)> {
+        compute_threads: usize,
+    ) -> Option<(ModelKey, Vec<LocatedBlob>)> {
         if self.decoded_bytes >= DECODED_BYTES_MAX {
-            let is_stale = |_: &_, (begun, _): &mut (Time, Decoded)| *begun + STALE <= now;
+            let is_stale = |_: &_, (started, _): &mut (Time, InputTensor)| *started + STALE_AFTER <= now;
             let stale = self.decoded.extract_if(.., is_stale);
             let bytes = stale.map(|(_, (_, decoded))| size_of_val(&decoded[..]));
             self.decoded_bytes -= bytes.sum::<usize>();
@@ -97,45 +97,45 @@ impl Prefetcher {
         }
         let model = self.pending.front()?.0.clone();
         let mut bytes = 0;
-        let belongs = |(number, (of, want)): &(usize, &(ModelKey, Located))| {
-            bytes += want.blob.bytes;
-            let fits = *number < lanes || (*number < STEP_INPUTS && bytes <= STEP_BYTES);
-            fits && *of == model
+        let fits_batch = |(index, (key, file)): &(usize, &(ModelKey, LocatedBlob))| {
+            bytes += file.blob.bytes;
+            let fits = *index < compute_threads || (*index < BATCH_INPUTS_MAX && bytes <= BATCH_BYTES_MAX);
+            fits && *key == model
         };
         let pending = self.pending.iter().enumerate();
-        let count = pending.take_while(belongs).count();
-        let wants = self.pending.drain(..count).map(|(_, want)| want);
-        Some((model, wants.collect()))
+        let count = pending.take_while(fits_batch).count();
+        let files = self.pending.drain(..count).map(|(_, file)| file);
+        Some((model, files.collect()))
     }
 
     /// Returns the unprocessed tail of a batch to the front of the queue.
-    pub(crate) fn postpone(&mut self, model: &ModelKey, wants: Vec<Located>) {
-        let wants = wants.into_iter().rev();
-        wants.for_each(|want| self.pending.push_front((model.clone(), want)));
+    pub(crate) fn requeue(&mut self, model: &ModelKey, files: Vec<LocatedBlob>) {
+        let files = files.into_iter().rev();
+        files.for_each(|file| self.pending.push_front((model.clone(), file)));
     }
 
     pub(crate) fn add_decoded(
         &mut self,
         model: &ModelKey,
         blob: BlobId,
-        begun: Time,
-        decoded: Decoded,
+        started: Time,
+        decoded: InputTensor,
     ) {
         self.decoded_bytes += size_of_val(&decoded[..]);
-        self.decoded.insert((blob, model.1, self.next), (begun, decoded));
-        self.next += 1;
+        self.decoded.insert((blob, model.1, self.next_sequence), (started, decoded));
+        self.next_sequence += 1;
     }
 }
 
 /// Pairs an input's blob with its holders. `input.sources` contains indices into `holders`.
-pub(crate) fn want(input: &AssignedInput, holders: &[Member]) -> Located {
-    let source = |place: &u16| holders.get(usize::from(*place)).cloned();
-    Located { blob: input.blob.clone(), sources: input.sources.iter().filter_map(source).collect() }
+pub(crate) fn locate(input: &AssignedInput, holders: &[Member]) -> LocatedBlob {
+    let source = |index: &u16| holders.get(usize::from(*index)).cloned();
+    LocatedBlob { blob: input.blob.clone(), sources: input.sources.iter().filter_map(source).collect() }
 }
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::scheduler::{AssignmentId, Hint, Wanted};
+    use dlc_protocol::scheduler::{AssignmentId, PrefetchHint, OutputKind};
     use dlc_protocol::types::{JobId, Term};
     use test_fixtures::inputs;
 
@@ -156,9 +156,9 @@ mod tests {
             token: 0,
             job: JobId(0),
             model: model(1),
-            wanted: Wanted::Label,
+            output_kind: OutputKind::Label,
             inputs: Vec::new(),
-            hints: vec![Hint { model: model(1), inputs: inputs.map(input).collect() }],
+            hints: vec![PrefetchHint { model: model(1), inputs: inputs.map(input).collect() }],
             holders: Vec::new(),
         }
     }
@@ -169,10 +169,10 @@ mod tests {
 
     /// Decodes each input of the next batch to `count` copies of its blob counter.
     fn decode(prefetcher: &mut Prefetcher, now: Time, count: usize) {
-        let (model, wants) = prefetcher.next_step(now, 1).expect("pending");
-        for want in wants {
-            let decoded = vec![want.blob.id.counter as f32; count];
-            prefetcher.add_decoded(&model, want.blob.id, now, decoded);
+        let (model, files) = prefetcher.next_batch(now, 1).expect("pending");
+        for file in files {
+            let decoded = vec![file.blob.id.counter as f32; count];
+            prefetcher.add_decoded(&model, file.blob.id, now, decoded);
         }
     }
 
@@ -181,14 +181,14 @@ mod tests {
     }
 
     /// Takes these inputs, and returns the first element of each cache hit.
-    fn take(prefetcher: &mut Prefetcher, model: &ModelKey, numbers: &[u64]) -> Vec<Option<f32>> {
-        let inputs: Vec<AssignedInput> = numbers.iter().map(|number| input(*number)).collect();
+    fn take(prefetcher: &mut Prefetcher, model: &ModelKey, counters: &[u64]) -> Vec<Option<f32>> {
+        let inputs: Vec<AssignedInput> = counters.iter().map(|counter| input(*counter)).collect();
         let taken = prefetcher.take(model, &inputs).into_iter();
         taken.map(|it| it.map(|it| it[0])).collect()
     }
 
     #[test]
-    fn a_task_takes_the_inputs_that_are_decoded_for_its_model() {
+    fn cache_hits_require_the_same_model() {
         let mut prefetcher = Prefetcher::default();
         prefetcher.add_hints(&mut assignment(0..4));
         decode(&mut prefetcher, second(0), 2);
@@ -213,9 +213,9 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_comes_too_early_ends_the_prefetch_of_its_inputs() {
+    fn cache_miss_cancels_the_pending_prefetch() {
         let mut prefetcher = Prefetcher::default();
-        let last = STEP_INPUTS as u64;
+        let last = BATCH_INPUTS_MAX as u64;
         prefetcher.add_hints(&mut assignment(0..last + 1));
         decode(&mut prefetcher, second(0), 2);
         let taken = take(&mut prefetcher, &model(1), &[0, last]);
@@ -228,10 +228,10 @@ mod tests {
         let mut prefetcher = Prefetcher::default();
         prefetcher.add_hints(&mut assignment(0..PENDING_MAX as u64 + 9));
         assert_eq!(prefetcher.pending.len(), PENDING_MAX);
-        decode(&mut prefetcher, second(0), DECODED_BYTES_MAX / 4 / STEP_INPUTS);
-        assert!(prefetcher.next_step(second(29), 1).is_none() && prefetcher.is_idle());
+        decode(&mut prefetcher, second(0), DECODED_BYTES_MAX / 4 / BATCH_INPUTS_MAX);
+        assert!(prefetcher.next_batch(second(29), 1).is_none() && prefetcher.is_idle());
         prefetcher.add_hints(&mut assignment(9_000..9_003));
-        assert_eq!(prefetcher.next_step(second(30), 1).expect("room").1.len(), 3);
+        assert_eq!(prefetcher.next_batch(second(30), 1).expect("room").1.len(), 3);
         assert!(prefetcher.decoded_bytes == 0 && prefetcher.decoded.is_empty());
     }
 }

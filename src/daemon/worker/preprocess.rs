@@ -9,29 +9,29 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError};
 use dlc_model::manifest::Manifest;
-use dlc_model::preprocess::{FILE_BYTES_MAX, prepare};
+use dlc_model::preprocess::{FILE_BYTES_MAX, preprocess_image};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::scheduler::{AssignedInput, Assignment, Outcome, TaskResult};
-use dlc_protocol::sdfs::Located;
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::Time;
 use rayon::prelude::*;
 
-use super::infer::Task;
-use super::load::Networks;
-use super::prefetch::{Decoded, Prefetcher, want};
+use super::infer::DecodedTask;
+use super::load::ModelCache;
+use super::prefetch::{InputTensor, Prefetcher, locate};
 use crate::Shared;
-use crate::storage::reader::{Reader, read_here};
+use crate::storage::reader::{ReplicaReader, read_local};
 
-pub(crate) struct PrepareThread {
-    pub(crate) reader: Reader,
+pub(crate) struct PreprocessThread {
+    pub(crate) reader: ReplicaReader,
     pub(crate) shared: Arc<Shared>,
     pub(crate) results: Sender<NodeEvent>,
-    pub(crate) infer: Sender<Task>,
-    pub(crate) networks: Networks,
+    pub(crate) infer: Sender<DecodedTask>,
+    pub(crate) models: ModelCache,
     pub(crate) prefetcher: Prefetcher,
 }
 
-impl PrepareThread {
+impl PreprocessThread {
     /// Runs until `tasks` is closed. Each task is paired with the time at which it was assigned.
     pub(crate) fn run(mut self, tasks: Receiver<(Assignment, Time)>) -> Result<(), String> {
         loop {
@@ -41,7 +41,7 @@ impl PrepareThread {
                 tasks.try_recv()
             };
             let is_running = match task {
-                Ok((assignment, assigned)) => self.prepare(assignment, assigned),
+                Ok((assignment, assigned_at)) => self.preprocess(assignment, assigned_at),
                 Err(TryRecvError::Empty) => {
                     self.prefetch(&tasks);
                     true
@@ -55,26 +55,26 @@ impl PrepareThread {
     }
 
     /// Decodes the inputs of a task and sends them to `infer`. Returns `false` on shutdown.
-    pub(crate) fn prepare(&mut self, mut assignment: Assignment, assigned: Time) -> bool {
+    pub(crate) fn preprocess(&mut self, mut assignment: Assignment, assigned_at: Time) -> bool {
         let (id, model) = (assignment.id, assignment.model.clone());
         let inputs = std::mem::take(&mut assignment.inputs);
         let (rows, waited) = Default::default();
         let mut result = TaskResult { id, rows, waited };
-        let Some(loaded) = self.networks.get(&model, assigned) else {
+        let Some(loaded) = self.models.get(&model, assigned_at) else {
             // The model's sandbox has just exited, or the model was evicted.
-            let why = format!("model {} is not loaded on this node", model.0);
-            let row = |input: &AssignedInput| (input.index, Outcome::Unread(why.clone()));
+            let reason = format!("model {} is not loaded on this node", model.0);
+            let row = |input: &AssignedInput| (input.index, Outcome::Unavailable(reason.clone()));
             result.rows.extend(inputs.iter().map(row));
             return self.results.send(NodeEvent::TaskDone(result)).is_ok();
         };
         let prefetched = self.prefetcher.take(&model, &inputs);
         let missing = inputs.iter().zip(&prefetched);
         let missing = missing.filter(|(_, prefetched)| prefetched.is_none());
-        let missing: Vec<Located> =
-            missing.map(|(input, _)| want(input, &assignment.holders)).collect();
+        let missing: Vec<LocatedBlob> =
+            missing.map(|(input, _)| locate(input, &assignment.holders)).collect();
         self.prefetcher.add_hints(&mut assignment);
-        let mut decoded = self.decode(&missing, &loaded.manifest, || true).into_iter();
-        result.waited = self.reader.waited_since(assigned);
+        let mut decoded = self.read_and_decode(&missing, &loaded.manifest, || true).into_iter();
+        result.waited = self.reader.waited_since(assigned_at);
         let mut indices = Vec::new();
         let mut pixels = Vec::with_capacity(inputs.len() * loaded.manifest.input.len());
         for (input, prefetched) in inputs.iter().zip(prefetched) {
@@ -91,26 +91,26 @@ impl PrepareThread {
             return self.results.send(NodeEvent::TaskDone(result)).is_ok();
         }
         let task =
-            Task { result, model, loaded, wanted: assignment.wanted, indices, pixels, assigned };
+            DecodedTask { result, model, loaded, output_kind: assignment.output_kind, indices, pixels, assigned_at };
         self.infer.send(task).is_ok()
     }
 
     /// Reads and decodes the next batch of hinted inputs. Stops early when a task arrives.
     pub(crate) fn prefetch(&mut self, tasks: &Receiver<(Assignment, Time)>) {
-        let begun = self.shared.clock.now();
-        let lanes = rayon::current_num_threads();
-        let Some((model, mut wants)) = self.prefetcher.next_step(begun, lanes) else {
+        let started = self.shared.clock.now();
+        let compute_threads = rayon::current_num_threads();
+        let Some((model, mut files)) = self.prefetcher.next_batch(started, compute_threads) else {
             return;
         };
-        let Some(loaded) = self.networks.get(&model, begun) else {
+        let Some(loaded) = self.models.get(&model, started) else {
             return;
         };
         // If an input cannot be decoded, its task decodes it again and reports the error.
-        let decoded = self.decode(&wants, &loaded.manifest, || tasks.is_empty());
-        self.prefetcher.postpone(&model, wants.split_off(decoded.len()));
-        for (want, decoded) in wants.iter().zip(decoded) {
+        let decoded = self.read_and_decode(&files, &loaded.manifest, || tasks.is_empty());
+        self.prefetcher.requeue(&model, files.split_off(decoded.len()));
+        for (file, decoded) in files.iter().zip(decoded) {
             if let Ok(decoded) = decoded {
-                self.prefetcher.add_decoded(&model, want.blob.id, begun, decoded);
+                self.prefetcher.add_decoded(&model, file.blob.id, started, decoded);
             }
         }
     }
@@ -120,34 +120,34 @@ impl PrepareThread {
     ///
     /// Local reads run on the compute threads too, because reading a small file takes as long as
     /// decoding it.
-    fn decode(
+    fn read_and_decode(
         &mut self,
-        wants: &[Located],
+        files: &[LocatedBlob],
         manifest: &Manifest,
-        goes_on: impl Fn() -> bool + Sync,
-    ) -> Vec<Result<Decoded, Outcome>> {
-        let copies = &self.reader.copies;
+        should_continue: impl Fn() -> bool + Sync,
+    ) -> Vec<Result<InputTensor, Outcome>> {
+        let scrubber = &self.reader.scrubber;
         // Hand out inputs dynamically, because decoding time varies widely with image size.
-        let next = wants.iter().enumerate().take_while(|_| goes_on());
-        let here = next.par_bridge().map(|(number, want)| {
-            let content = read_here(copies, want, FILE_BYTES_MAX);
-            (number, decode(want, content, manifest))
+        let next = files.iter().enumerate().take_while(|_| should_continue());
+        let local = next.par_bridge().map(|(index, file)| {
+            let content = read_local(scrubber, file, FILE_BYTES_MAX);
+            (index, decode(file, content, manifest))
         });
-        let here: BTreeMap<usize, Result<Decoded, Outcome>> = here.collect();
-        let mut decoded: Vec<_> = here.into_values().collect();
+        let local: BTreeMap<usize, Result<InputTensor, Outcome>> = local.collect();
+        let mut decoded: Vec<_> = local.into_values().collect();
         let unread = decoded.iter().enumerate();
-        let unread = unread.filter_map(|(number, decoded)| match decoded {
-            Err(Outcome::Unread(why)) => Some((number, why.clone())),
+        let unread = unread.filter_map(|(index, decoded)| match decoded {
+            Err(Outcome::Unavailable(reason)) => Some((index, reason.clone())),
             _ => None,
         });
         let (unread, reasons): (Vec<usize>, Vec<String>) = unread.unzip();
         if !unread.is_empty() {
-            let wants: Vec<Located> = unread.iter().map(|number| wants[*number].clone()).collect();
-            let contents = self.reader.read_elsewhere(&wants, reasons);
-            let found = wants.par_iter().zip(contents);
-            let found = found.map(|(want, content)| decode(want, content, manifest));
-            for (number, found) in unread.into_iter().zip(found.collect::<Vec<_>>()) {
-                decoded[number] = found;
+            let files: Vec<LocatedBlob> = unread.iter().map(|index| files[*index].clone()).collect();
+            let contents = self.reader.read_remote(&files, reasons);
+            let remote = files.par_iter().zip(contents);
+            let remote = remote.map(|(file, content)| decode(file, content, manifest));
+            for (index, remote) in unread.into_iter().zip(remote.collect::<Vec<_>>()) {
+                decoded[index] = remote;
             }
         }
         decoded
@@ -155,13 +155,13 @@ impl PrepareThread {
 }
 
 fn decode(
-    want: &Located,
+    file: &LocatedBlob,
     content: Result<Vec<u8>, String>,
     manifest: &Manifest,
-) -> Result<Decoded, Outcome> {
+) -> Result<InputTensor, Outcome> {
     // An oversized file fails permanently. Other reads may succeed once a holder is back.
-    let content = content.map_err(|why| {
-        if want.blob.bytes > FILE_BYTES_MAX { Outcome::Error(why) } else { Outcome::Unread(why) }
+    let content = content.map_err(|reason| {
+        if file.blob.bytes > FILE_BYTES_MAX { Outcome::Error(reason) } else { Outcome::Unavailable(reason) }
     })?;
-    prepare(&content, manifest).map_err(|error| Outcome::Error(error.to_string()))
+    preprocess_image(&content, manifest).map_err(|error| Outcome::Error(error.to_string()))
 }

@@ -10,9 +10,9 @@ pub(crate) enum Priority {
     Responsive = 0,
     /// The scrubber. Repairs use `storage::throttle` instead: with this priority alone, jobs drop
     /// to a fifth of their throughput.
-    Copying = 18,
+    Background = 18,
     /// CPU-bound threads.
-    Computing = 19,
+    Compute = 19,
 }
 
 /// The shortest time slice that Linux accepts. Since Linux 6.12, a waking thread immediately
@@ -28,7 +28,7 @@ impl Priority {
             sched_policy: libc::SCHED_OTHER as u32,
             sched_flags: 0,
             // Never decrease the nice value, which only root may do.
-            sched_nice: own_niceness().max(self as i32),
+            sched_nice: current_niceness().max(self as i32),
             sched_priority: 0,
             // 0 selects the default slice.
             sched_runtime: SLICE_MIN_NANOS * u64::from(self == Priority::Responsive),
@@ -42,7 +42,7 @@ impl Priority {
     }
 }
 
-fn own_niceness() -> i32 {
+fn current_niceness() -> i32 {
     rustix::process::getpriority_process(None).unwrap_or(0)
 }
 
@@ -51,11 +51,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_takes_its_priority_and_hands_it_on() {
+    fn priority_is_inherited_and_never_raised() {
         let thread = std::thread::spawn(|| {
-            Priority::Computing.apply();
+            Priority::Compute.apply();
             Priority::Responsive.apply();
-            std::thread::spawn(own_niceness).join().expect("no panic")
+            std::thread::spawn(current_niceness).join().expect("no panic")
         });
         assert_eq!(thread.join().expect("no panic"), 19);
     }

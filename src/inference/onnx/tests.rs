@@ -7,36 +7,36 @@ use test_support::onnx::{columns, external, file, graph, integer, integers, node
 
 use super::*;
 
-fn input(channels: u32, side: u32) -> Input {
+fn input(channels: u32, side: u32) -> InputSpec {
     let (height, width) = (side, side);
-    Input { channels, height, width, ..Input::default() }
+    InputSpec { channels, height, width, ..InputSpec::default() }
 }
 
-fn load(input: Input, file: &[u8]) -> Result<OnnxNetwork> {
-    OnnxLoader::default().load(input, file, Digest::of(file))
+fn load(input: InputSpec, file: &[u8]) -> Result<OrtBackend> {
+    OrtLoader::default().load(input, file, Digest::of(file))
 }
 
 #[test]
-fn each_image_gets_its_own_answer_on_any_number_of_lanes() {
+fn outputs_keep_input_order_with_any_thread_count() {
     let (side, count) = (4, 7);
     let mut images = vec![0.0; count * 3 * side * side];
     for image in 0..count {
         images[image * 3 * side * side + image % side] = 100.0;
     }
-    for lanes in [1, 3] {
-        let lanes = rayon::ThreadPoolBuilder::new().num_threads(lanes).build();
+    for threads in [1, 3] {
+        let threads = rayon::ThreadPoolBuilder::new().num_threads(threads).build();
         let classify = || {
-            let network = load(input(3, 4), &columns(3, 4)).expect("valid");
+            let model = load(input(3, 4), &columns(3, 4)).expect("valid");
             (1..=count)
                 .map(|count| {
                     let images = &images[..count * 3 * side * side];
-                    network.classify(images, count).expect("probabilities")
+                    model.classify(images, count).expect("probabilities")
                 })
                 .collect::<Vec<_>>()
         };
-        for answers in lanes.expect("started").install(classify) {
-            for (image, answer) in answers.iter().enumerate() {
-                let best = rank(answer).expect("finite")[0].0;
+        for batch in threads.expect("started").install(classify) {
+            for (image, probabilities) in batch.iter().enumerate() {
+                let best = rank(probabilities).expect("finite")[0].0;
                 assert_eq!(best, image % side);
             }
         }
@@ -44,14 +44,14 @@ fn each_image_gets_its_own_answer_on_any_number_of_lanes() {
 }
 
 #[test]
-fn probabilities_stay_as_they_are() {
+fn softmax_is_applied_only_to_logits() {
     // Computes the mean of each column, followed by the given operators.
-    let network = |last: &[&str]| {
+    let model = |last: &[&str]| {
         let sums = [integers("axes", &[1, 2]), integer("keepdims", 0)];
         let mut nodes = vec![node("ReduceMean", &["x"], &["0"], &sums)];
-        for (place, kind) in last.iter().enumerate() {
-            let [from, to] = [place, place + 1].map(|name| name.to_string());
-            nodes.push(node(kind, &[&from], &[&to], &[]));
+        for (index, operator) in last.iter().enumerate() {
+            let [from, to] = [index, index + 1].map(|name| name.to_string());
+            nodes.push(node(operator, &[&from], &[&to], &[]));
         }
         let output = value(&last.len().to_string(), 1, &[1, 2]);
         file(graph(&nodes, &[], &[value("x", 1, &[1, 3, 2, 2])], &[output]))
@@ -65,29 +65,29 @@ fn probabilities_stay_as_they_are() {
         (&["Softmax", "Abs"], [0.119, 0.881]),
         (&["Exp", "Log"], [0.119, 0.881]),
     ] {
-        let network = load(input(3, 2), &network(last)).expect("valid");
-        let answer = network.classify(&images, 1).expect("probabilities").concat();
-        let error = answer.iter().zip(expected).map(|(a, b)| (a - b).abs());
-        assert!(error.fold(0.0, f32::max) < 0.001, "{last:?}: {answer:?}");
+        let model = load(input(3, 2), &model(last)).expect("valid");
+        let probabilities = model.classify(&images, 1).expect("probabilities").concat();
+        let error = probabilities.iter().zip(expected).map(|(a, b)| (a - b).abs());
+        assert!(error.fold(0.0, f32::max) < 0.001, "{last:?}: {probabilities:?}");
     }
 }
 
 #[test]
-fn files_that_cannot_be_used_are_refused_with_a_reason() {
+fn unusable_files_are_rejected_with_a_reason() {
     let simple = |node: Vec<u8>, output: Vec<u8>, extra: &[Vec<u8>]| {
         file(graph(&[node], extra, &[value("x", 1, &[-1, 3, 2, 2])], &[output]))
     };
-    let same = |kind| simple(node(kind, &["x"], &["y"], &[]), value("y", 1, &[-1, 3, 2, 2]), &[]);
-    let whole = columns(3, 2);
-    let foreign = external("w", &[1], "/etc/shadow", 0);
+    let same = |operator| simple(node(operator, &["x"], &["y"], &[]), value("y", 1, &[-1, 3, 2, 2]), &[]);
+    let valid = columns(3, 2);
+    let external_weights = external("w", &[1], "/etc/shadow", 0);
     let two = [value("x", 1, &[-1, 3, 2, 2]), value("z", 1, &[1])];
     let sum = node("Add", &["x", "z"], &["y"], &[]);
     for (file, reason) in [
         (b"PK\x03\x04 a zip file".to_vec(), "not an ONNX file"),
-        (whole[..whole.len() / 2].to_vec(), "not an ONNX file"),
+        (valid[..valid.len() / 2].to_vec(), "not an ONNX file"),
         (same("Frobnicate"), "Frobnicate"),
         (same("Relu"), "instead of one float32 per label"),
-        (simple(node("Relu", &["x"], &["y"], &[]), value("y", 1, &[1]), &[foreign]), "/etc/shadow"),
+        (simple(node("Relu", &["x"], &["y"], &[]), value("y", 1, &[1]), &[external_weights]), "/etc/shadow"),
         (file(graph(&[sum], &[], &two, &[value("y", 1, &[1])])), "2 inputs"),
         (columns(3, 5), "[-1, 3, 5, 5]"),
         (columns(1, 2), "[-1, 1, 2, 2]"),
@@ -98,8 +98,8 @@ fn files_that_cannot_be_used_are_refused_with_a_reason() {
 }
 
 #[test]
-fn networks_with_the_same_file_share_its_sessions() {
-    let (mut loader, file) = (OnnxLoader::default(), columns(3, 2));
+fn models_with_the_same_file_share_sessions() {
+    let (mut loader, file) = (OrtLoader::default(), columns(3, 2));
     let digest = Digest::of(&file);
     let first = loader.load(input(3, 2), &file, digest).expect("valid");
     let second = loader.load(input(3, 2), &file, digest).expect("valid");
@@ -112,7 +112,7 @@ fn networks_with_the_same_file_share_its_sessions() {
 const TOLERANCE: f32 = 1e-3;
 
 #[test]
-fn logits_are_those_of_onnx_runtime_in_python() {
+fn logits_match_onnx_runtime_in_python() {
     let Some(python) = std::env::var_os("REFERENCE_PYTHON") else {
         test_support::skipped(
             "set REFERENCE_PYTHON to a Python with torch, torchvision, timm, onnx and onnxruntime",
@@ -123,10 +123,10 @@ fn logits_are_those_of_onnx_runtime_in_python() {
     let script = test_support::root().join("tests/reference/models.py");
     let status = Command::new(&python).arg(script).arg(dir.path()).status();
     assert!(status.expect("Python starts").success(), "{python:?}");
-    let numbers = |path: std::path::PathBuf| -> Vec<f32> {
+    let read_floats = |path: std::path::PathBuf| -> Vec<f32> {
         let bytes = std::fs::read(path).expect("the script wrote it");
-        let numbers = bytes.as_chunks::<4>().0.iter();
-        numbers.map(|bytes| f32::from_le_bytes(*bytes)).collect()
+        let read_floats = bytes.as_chunks::<4>().0.iter();
+        read_floats.map(|bytes| f32::from_le_bytes(*bytes)).collect()
     };
     let mut count = 0;
     for entry in std::fs::read_dir(dir.path()).expect("listed") {
@@ -135,24 +135,24 @@ fn logits_are_those_of_onnx_runtime_in_python() {
             continue;
         }
         let file = std::fs::read(&path).expect("written");
-        let mut read = |external: onnx::External| {
+        let mut read = |external: onnx::ExternalData| {
             let data = std::fs::read(dir.path().join(&external.file)).expect("written");
             let from = &data[external.offset as usize..];
             Ok(from[..external.length.map_or(from.len(), |it| it as usize)].to_vec())
         };
-        let packed = onnx::pack(&file, &mut read).expect("valid");
-        let file = packed.map_or_else(|| file.clone(), |parts| parts.concat());
-        let images = numbers(path.with_extension("images"));
-        let expected = numbers(path.with_extension("logits"));
+        let inlined = onnx::inline_external_data(&file, &mut read).expect("valid");
+        let file = inlined.map_or_else(|| file.clone(), |chunks| chunks.concat());
+        let images = read_floats(path.with_extension("images"));
+        let expected = read_floats(path.with_extension("logits"));
         let side = (images.len() / 9).isqrt() as u32;
-        let network = load(input(3, side), &file).expect("usable");
-        let found = network.compute(&images, 3, Output::Answers).expect("logits").concat();
-        assert!(found.iter().all(|logit| logit.is_finite()));
-        let pairs = found.iter().zip(&expected);
-        let difference = pairs.fold(0f32, |most, (a, b)| most.max((a - b).abs()));
+        let model = load(input(3, side), &file).expect("usable");
+        let actual = model.compute(&images, 3, Output::Scores).expect("logits").concat();
+        assert!(actual.iter().all(|logit| logit.is_finite()));
+        let pairs = actual.iter().zip(&expected);
+        let difference = pairs.fold(0f32, |max, (a, b)| max.max((a - b).abs()));
         println!("{}: {difference:.1e}", path.display());
         assert!(
-            found.len() == expected.len() && difference < TOLERANCE,
+            actual.len() == expected.len() && difference < TOLERANCE,
             "{}: {difference}",
             path.display()
         );

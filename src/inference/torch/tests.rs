@@ -4,16 +4,16 @@ use std::path::Path;
 
 use dlc_model::linear::Matrix;
 use dlc_model::outputs::{normalize, rank};
-use dlc_model::preprocess::prepare;
+use dlc_model::preprocess::preprocess_image;
 use tch::nn::{self, ModuleT, VarStore};
 use test_support::digits::{Split, read_digits};
 use test_support::{models, root};
 
 use super::*;
-use crate::Engines;
+use crate::ModelLoader;
 
 /// A label and the contents of an image file.
-type Labelled = (String, Vec<u8>);
+type LabeledImage = (String, Vec<u8>);
 
 fn read_model(models: &Path, name: &str) -> (Manifest, Vec<u8>) {
     let manifest = Manifest::read(&models.join(format!("{name}.toml"))).expect("valid");
@@ -21,46 +21,46 @@ fn read_model(models: &Path, name: &str) -> (Manifest, Vec<u8>) {
     (manifest, weights)
 }
 
-pub(crate) fn committed(name: &str) -> (Manifest, Vec<u8>) {
+pub(crate) fn read_builtin(name: &str) -> (Manifest, Vec<u8>) {
     read_model(&models::directory(), name)
 }
 
-fn load(manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Network>> {
-    Engines::new("cpu")?.start(manifest, weights, true)
+fn load(manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Backend>> {
+    ModelLoader::new("cpu")?.load_backend(manifest, weights, true)
 }
 
-pub(crate) fn labelled_digits() -> Option<Vec<Labelled>> {
+pub(crate) fn labeled_digits() -> Option<Vec<LabeledImage>> {
     let digits = read_digits(Split::Test, 10_000)?.into_iter();
     Some(digits.map(|(label, file)| (label.to_string(), file)).collect())
 }
 
 /// Counts the images that a model in the directory `models` classifies correctly, using the same
 /// code path as a node.
-pub(crate) fn count_right(models: &Path, name: &str, images: &[Labelled]) -> usize {
+pub(crate) fn count_correct(models: &Path, name: &str, images: &[LabeledImage]) -> usize {
     let (manifest, weights) = read_model(models, name);
-    let network = load(&manifest, &weights).expect("valid");
-    let pixels = images.iter().flat_map(|(_, file)| prepare(file, &manifest).expect("an image"));
+    let backend = load(&manifest, &weights).expect("valid");
+    let pixels = images.iter().flat_map(|(_, file)| preprocess_image(file, &manifest).expect("an image"));
     let pixels = Vec::from_iter(pixels);
-    let answers: Vec<Vec<f32>> = match &manifest.layer {
+    let outputs: Vec<Vec<f32>> = match &manifest.head {
         Some(head) => {
-            let mut embeddings = network.features(&pixels, images.len()).expect("embeddings");
+            let mut embeddings = backend.embed(&pixels, images.len()).expect("embeddings");
             embeddings.iter_mut().for_each(|embedding| normalize(embedding));
             head.probabilities(&Matrix::try_from(embeddings).expect("a matrix")).into()
         }
-        None => network.classify(&pixels, images.len()).expect("probabilities"),
+        None => backend.classify(&pixels, images.len()).expect("probabilities"),
     };
-    let best = |answer: &Vec<f32>| &manifest.labels[rank(answer).expect("finite")[0].0];
-    let pairs = answers.iter().map(best).zip(images);
-    pairs.filter(|(found, (label, _))| *found == label).count()
+    let top_label = |probabilities: &Vec<f32>| &manifest.labels[rank(probabilities).expect("finite")[0].0];
+    let pairs = outputs.iter().map(top_label).zip(images);
+    pairs.filter(|(actual, (label, _))| *actual == label).count()
 }
 
 #[test]
 fn the_committed_lenet_is_accurate() {
-    let Some(digits) = labelled_digits() else {
+    let Some(digits) = labeled_digits() else {
         return;
     };
-    let right = count_right(&root().join("models"), "lenet", &digits);
-    assert!(right >= 9_930, "{right} of 10,000");
+    let correct = count_correct(&root().join("models"), "lenet", &digits);
+    assert!(correct >= 9_930, "{correct} of 10,000");
 }
 
 #[test]
@@ -71,27 +71,27 @@ fn the_committed_flowers_head_is_accurate() {
         );
     }
     // On synthetic drawings, this only shows that the head matches the backbone. Chance is 20 %.
-    let drawn = (0..50).map(test_support::synthetic_flowers::draw_flower);
-    let drawn = drawn.map(|(kind, file)| (kind.to_string(), file));
-    let (flowers, percent) = match test_support::flowers() {
-        Some(folder) => (test_support::test_photographs(&folder), 92),
-        None => (drawn.collect(), 35),
+    let synthetic = (0..50).map(test_support::synthetic_flowers::draw_flower);
+    let synthetic = synthetic.map(|(kind, file)| (kind.to_string(), file));
+    let (flowers, percent) = match test_support::flowers_dir() {
+        Some(directory) => (test_support::test_split(&directory), 92),
+        None => (synthetic.collect(), 35),
     };
-    let right = count_right(&root().join("models"), "resnet50", &flowers);
+    let correct = count_correct(&root().join("models"), "resnet50", &flowers);
     let total = flowers.len();
-    assert!(right > 0 && right * 100 >= total * percent, "{right} of {total}");
+    assert!(correct > 0 && correct * 100 >= total * percent, "{correct} of {total}");
 }
 
 /// LeNet written the conventional PyTorch way.
-fn plain_lenet(path: &nn::Path) -> impl ModuleT + use<> {
+fn reference_lenet(path: &nn::Path) -> impl ModuleT + use<> {
     let padded = nn::ConvConfig { padding: 2, ..Default::default() };
     let linear =
         |name, inputs, outputs| nn::linear(path / name, inputs, outputs, Default::default());
     nn::seq_t()
         .add(nn::conv2d(path / "conv1", 1, 6, 5, padded))
-        .add_fn(|maps| maps.relu().max_pool2d_default(2))
+        .add_fn(|activations| activations.relu().max_pool2d_default(2))
         .add(nn::conv2d(path / "conv2", 6, 16, 5, Default::default()))
-        .add_fn(|maps| maps.relu().max_pool2d_default(2).flat_view())
+        .add_fn(|activations| activations.relu().max_pool2d_default(2).flat_view())
         .add(linear("fc1", 400, 120))
         .add_fn(Tensor::relu)
         .add(linear("fc2", 120, 84))
@@ -102,49 +102,49 @@ fn plain_lenet(path: &nn::Path) -> impl ModuleT + use<> {
 /// The reference models use `tch::nn` layers, with unfolded batch norms and the default memory
 /// format. Half precision, which GPUs use, is tested on the CPU.
 #[test]
-fn each_image_gets_the_answer_of_the_plain_network_on_any_number_of_lanes() {
-    for (name, sides, counts) in
+fn outputs_match_the_reference_model_with_any_thread_count() {
+    for (name, size, counts) in
         [("lenet", (28, 28), [1, 5, 50]), ("imagenet", (64, 32), [1, 3, 13])]
     {
-        let (mut manifest, weights) = committed(name);
-        (manifest.input.height, manifest.input.width) = sides;
+        let (mut manifest, weights) = read_builtin(name);
+        (manifest.input.height, manifest.input.width) = size;
         let mut store = VarStore::new(Device::Cpu);
-        let plain: Box<dyn ModuleT> = match name {
-            "lenet" => Box::new(plain_lenet(&store.root())),
+        let reference: Box<dyn ModuleT> = match name {
+            "lenet" => Box::new(reference_lenet(&store.root())),
             _ => Box::new(tch::vision::resnet::resnet50(&store.root(), 1000)),
         };
         let file = models::directory().join(&manifest.weights);
         store.load(file).expect("the same tensors");
         store.float();
-        let shape = [counts[2], manifest.input.channels, sides.0, sides.1].map(i64::from);
-        let numbers = 0..counts[2] as usize * manifest.input.len();
-        let pixels = Vec::from_iter(numbers.map(|number| (number as f32).powf(1.1).sin()));
+        let shape = [counts[2], manifest.input.channels, size.0, size.1].map(i64::from);
+        let indices = 0..counts[2] as usize * manifest.input.len();
+        let pixels = Vec::from_iter(indices.map(|value| (value as f32).powf(1.1).sin()));
         let images = Tensor::from_slice(&pixels).view(shape);
-        let expected = tch::no_grad(|| plain.forward_t(&images, false)).log_softmax(1, None);
-        let check = |engine: &Engine, lanes: usize, count: u32, tolerance: f64| {
+        let expected = tch::no_grad(|| reference.forward_t(&images, false)).log_softmax(1, None);
+        let check = |backend: &TorchBackend, threads: usize, count: u32, tolerance: f64| {
             let pixels = &pixels[..count as usize * manifest.input.len()];
-            let lanes = rayon::ThreadPoolBuilder::new().num_threads(lanes).build();
-            let found = lanes.expect("started").install(|| engine.classify(pixels, count as usize));
-            let found = Tensor::from_slice2(&found.expect("probabilities")).log();
-            let difference = (found - expected.narrow(0, 0, count.into())).abs().max();
+            let threads = rayon::ThreadPoolBuilder::new().num_threads(threads).build();
+            let actual = threads.expect("started").install(|| backend.classify(pixels, count as usize));
+            let actual = Tensor::from_slice2(&actual.expect("probabilities")).log();
+            let difference = (actual - expected.narrow(0, 0, count.into())).abs().max();
             let difference = difference.double_value(&[]);
             assert!(difference < tolerance, "{name}, {count}: {difference:.1e}");
         };
-        let load = |kind| Engine::load(&manifest, &weights, (kind, Device::Cpu)).expect("valid");
+        let load = |kind| TorchBackend::load(&manifest, &weights, (kind, Device::Cpu)).expect("valid");
         check(&load(Kind::Half), 1, 1, 0.1);
-        let engine = load(Kind::Float);
+        let backend = load(Kind::Float);
         for count in counts {
-            check(&engine, 1, count, 1e-3);
-            check(&engine, 3, count, 1e-3);
+            check(&backend, 1, count, 1e-3);
+            check(&backend, 3, count, 1e-3);
         }
         // A task is empty if none of its images can be decoded.
-        assert_eq!(engine.classify(&[], 0), Ok(Vec::new()));
+        assert_eq!(backend.classify(&[], 0), Ok(Vec::new()));
     }
 }
 
 #[test]
-fn weights_and_labels_that_the_manifest_does_not_mean_are_refused() {
-    let (mut manifest, mut weights) = committed("lenet");
+fn label_count_and_digest_mismatches_are_rejected() {
+    let (mut manifest, mut weights) = read_builtin("lenet");
     manifest.labels.pop();
     let error = load(&manifest, &weights).err().expect("ten outputs");
     assert!(error.to_string().contains("the model has 10"), "{error}");
@@ -155,11 +155,11 @@ fn weights_and_labels_that_the_manifest_does_not_mean_are_refused() {
 
 #[test]
 fn errors_name_the_wrong_tensor() {
-    let (mut manifest, weights) = committed("lenet");
+    let (mut manifest, weights) = read_builtin("lenet");
     manifest.digest = None;
-    let refusal = |weights: &[u8]| load(&manifest, weights).err().map(|it| it.to_string());
+    let load_error = |weights: &[u8]| load(&manifest, weights).err().map(|it| it.to_string());
     let file = tempfile::NamedTempFile::new().expect("a file");
-    let filled = |length, number| Some(Tensor::full(length, number, tch::kind::FLOAT_CPU));
+    let filled = |length, value| Some(Tensor::full(length, value, tch::kind::FLOAT_CPU));
     let integers = || Some(Tensor::zeros(84, tch::kind::INT64_CPU));
     for (name, tensor, reason) in [
         ("fc1.weight", None, Some("no tensor fc1.weight")),
@@ -175,23 +175,23 @@ fn errors_name_the_wrong_tensor() {
         tensors.retain(|(other, _)| other != name);
         tensors.extend(tensor.map(|tensor| (name.to_string(), tensor)));
         Tensor::write_safetensors(&tensors, &file).expect("written");
-        match (refusal(&std::fs::read(&file).expect("readable")), reason) {
+        match (load_error(&std::fs::read(&file).expect("readable")), reason) {
             (Some(error), Some(reason)) => assert!(error.contains(reason), "{error}"),
             (error, reason) => assert_eq!(error.as_deref(), reason),
         }
     }
-    assert!(refusal(&weights[..weights.len() - 1]).is_some_and(|it| it.contains("intact")));
-    assert!(refusal(b"PK\x03\x04").is_some_and(|it| it.contains("pickle")));
+    assert!(load_error(&weights[..weights.len() - 1]).is_some_and(|it| it.contains("intact")));
+    assert!(load_error(b"PK\x03\x04").is_some_and(|it| it.contains("pickle")));
 }
 
 #[test]
 fn a_batch_that_does_not_fit_into_memory_is_an_error() {
-    let (manifest, weights) = committed("resnet50");
-    let engine = Engine::start(&manifest, &weights, Device::Cpu).expect("valid");
+    let (manifest, weights) = read_builtin("resnet50");
+    let backend = TorchBackend::start(&manifest, &weights, Device::Cpu).expect("valid");
     // `expand` allocates nothing, but no machine has enough memory for the activations.
     let image = Tensor::zeros([1, 3, 28, 28], tch::kind::FLOAT_CPU);
     let batch = image.expand([1 << 40, 3, 28, 28], false);
-    assert!(engine.module.forward(&batch).is_err());
+    assert!(backend.module.forward(&batch).is_err());
 }
 
 #[test]

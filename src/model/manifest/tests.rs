@@ -12,18 +12,18 @@ std = [0.229, 0.224, 0.225]
 labels = ["a", "b"]
 "#;
 
-fn refusal(text: &str) -> String {
+fn parse_error(text: &str) -> String {
     Manifest::parse(text.as_bytes(), "models/net.toml")
         .expect_err("the manifest must be rejected")
         .to_string()
 }
 
 #[test]
-fn a_valid_manifest_is_read_as_it_stands() {
+fn parses_a_valid_manifest() {
     let manifest = Manifest::parse(VALID.as_bytes(), "net.toml").expect("valid");
     assert_eq!(manifest.architecture, Architecture::Resnet50);
     assert_eq!(manifest.input.len(), 3 * 224 * 200);
-    assert_eq!(manifest.input.scaling(), Resize::Shorter(256));
+    assert_eq!(manifest.input.effective_resize(), Resize::Shorter(256));
     assert_eq!(manifest.labels, ["a", "b"]);
     assert_eq!(manifest.weights_digest(), None);
 }
@@ -32,11 +32,11 @@ fn a_valid_manifest_is_read_as_it_stands() {
 fn resize_defaults_to_the_larger_side() {
     let text = VALID.replace(", resize = 256", "");
     let manifest = Manifest::parse(text.as_bytes(), "net.toml").expect("valid");
-    assert_eq!(manifest.input.scaling(), Resize::Shorter(224));
+    assert_eq!(manifest.input.effective_resize(), Resize::Shorter(224));
 }
 
 #[test]
-fn each_bad_field_is_named_with_its_file() {
+fn errors_name_the_file_and_the_invalid_field() {
     let cases = [
         ("name = \"net\"", "name = \"../net\"", "line 2: \"../net\" is not a valid model name"),
         ("name = \"net\"", "name = \"resnet\"", "alias of resnet50"),
@@ -64,25 +64,25 @@ fn each_bad_field_is_named_with_its_file() {
     for (from, to, expected) in cases {
         let text = VALID.replacen(from, to, 1);
         assert_ne!(text, VALID, "{from:?} is not in the valid manifest");
-        let refusal = refusal(&text);
-        assert!(refusal.starts_with("models/net.toml: "), "{refusal}");
-        assert!(refusal.contains(expected), "{to:?} gave: {refusal}");
-        assert!(!refusal.contains('\n'), "{refusal:?}");
+        let error = parse_error(&text);
+        assert!(error.starts_with("models/net.toml: "), "{error}");
+        assert!(error.contains(expected), "{to:?} gave: {error}");
+        assert!(!error.contains('\n'), "{error:?}");
     }
 }
 
 #[test]
-fn lenet_takes_only_its_own_shape() {
+fn lenet_requires_28_by_28_input() {
     let text = VALID
         .replace("\"resnet50\"", "\"lenet\"")
         .replace("channels = 3", "channels = 1")
         .replace("[0.485, 0.456, 0.406]", "[0.5]")
         .replace("[0.229, 0.224, 0.225]", "[0.5]");
-    assert!(refusal(&text).contains("height = 28"));
+    assert!(parse_error(&text).contains("height = 28"));
 }
 
 #[test]
-fn a_digest_is_parsed() {
+fn parses_the_weights_digest() {
     let digest = Digest::of(b"weights");
     let text = format!("digest = \"{digest}\"\n{VALID}");
     let manifest = Manifest::parse(text.as_bytes(), "net.toml").expect("valid");

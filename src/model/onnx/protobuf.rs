@@ -15,7 +15,7 @@ pub struct Field<'a> {
     /// The payload.
     pub value: Value<'a>,
     /// Offset of the field's tag in the message.
-    pub begin: usize,
+    pub start: usize,
     /// Offset just past the field's payload.
     pub end: usize,
 }
@@ -24,7 +24,7 @@ pub struct Field<'a> {
 #[derive(Clone, Copy)]
 pub enum Value<'a> {
     /// A variable-length integer.
-    Number(u64),
+    Varint(u64),
     /// A string, a nested message, a packed array or a fixed-width number.
     Bytes(&'a [u8]),
 }
@@ -32,20 +32,20 @@ pub enum Value<'a> {
 /// Iterates over the fields of a message.
 pub struct Fields<'a> {
     message: &'a [u8],
-    place: usize,
+    position: usize,
 }
 
 /// Returns an iterator over the fields of `message`. Stop iterating at the first error.
 pub fn fields(message: &[u8]) -> Fields<'_> {
-    Fields { message, place: 0 }
+    Fields { message, position: 0 }
 }
 
 impl<'a> Fields<'a> {
-    fn number(&mut self) -> Option<u64> {
+    fn read_varint(&mut self) -> Option<u64> {
         let mut value = 0;
         for shift in (0..64).step_by(7) {
-            let byte = *self.message.get(self.place)?;
-            self.place += 1;
+            let byte = *self.message.get(self.position)?;
+            self.position += 1;
             value |= u64::from(byte & 0x7f) << shift;
             if byte & 0x80 == 0 {
                 return Some(value);
@@ -54,27 +54,27 @@ impl<'a> Fields<'a> {
         None
     }
 
-    fn bytes(&mut self, length: u64) -> Option<Value<'a>> {
-        let end = self.place.checked_add(usize::try_from(length).ok()?)?;
-        let bytes = self.message.get(self.place..end)?;
-        self.place = end;
+    fn read_bytes(&mut self, length: u64) -> Option<Value<'a>> {
+        let end = self.position.checked_add(usize::try_from(length).ok()?)?;
+        let bytes = self.message.get(self.position..end)?;
+        self.position = end;
         Some(Value::Bytes(bytes))
     }
 
-    fn field(&mut self) -> Option<Field<'a>> {
-        let begin = self.place;
-        let key = self.number()?;
-        let value = match key & 7 {
-            0 => Value::Number(self.number()?),
-            1 => self.bytes(8)?,
+    fn read_field(&mut self) -> Option<Field<'a>> {
+        let start = self.position;
+        let tag = self.read_varint()?;
+        let value = match tag & 7 {
+            0 => Value::Varint(self.read_varint()?),
+            1 => self.read_bytes(8)?,
             2 => {
-                let length = self.number()?;
-                self.bytes(length)?
+                let length = self.read_varint()?;
+                self.read_bytes(length)?
             }
-            5 => self.bytes(4)?,
+            5 => self.read_bytes(4)?,
             _ => return None,
         };
-        Some(Field { number: key >> 3, value, begin, end: self.place })
+        Some(Field { number: tag >> 3, value, start, end: self.position })
     }
 }
 
@@ -82,65 +82,65 @@ impl<'a> Iterator for Fields<'a> {
     type Item = Result<Field<'a>, String>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        (self.place < self.message.len()).then(|| self.field().ok_or_else(|| MALFORMED.into()))
+        (self.position < self.message.len()).then(|| self.read_field().ok_or_else(|| MALFORMED.into()))
     }
 }
 
 /// Returns the payloads of all non-varint fields with this number.
-pub fn all(message: &[u8], number: u64) -> Result<Vec<&[u8]>, String> {
-    let mut found = Vec::new();
+pub fn get_repeated(message: &[u8], number: u64) -> Result<Vec<&[u8]>, String> {
+    let mut payloads = Vec::new();
     for field in fields(message) {
         let field = field?;
         if let (true, Value::Bytes(bytes)) = (field.number == number, field.value) {
-            found.push(bytes);
+            payloads.push(bytes);
         }
-        if found.len() > FIELDS_MAX {
+        if payloads.len() > FIELDS_MAX {
             return Err(MALFORMED.into());
         }
     }
-    Ok(found)
+    Ok(payloads)
 }
 
 /// Returns the payload of the last non-varint field with this number. An absent field yields an
 /// empty slice, which parses as an empty message.
-pub fn last(message: &[u8], number: u64) -> Result<&[u8], String> {
-    Ok(all(message, number)?.pop().unwrap_or_default())
+pub fn get_bytes(message: &[u8], number: u64) -> Result<&[u8], String> {
+    Ok(get_repeated(message, number)?.pop().unwrap_or_default())
 }
 
 /// Returns the string field with this number, replacing invalid UTF-8.
-pub fn text(message: &[u8], number: u64) -> Result<String, String> {
-    Ok(String::from_utf8_lossy(last(message, number)?).into())
+pub fn get_string(message: &[u8], number: u64) -> Result<String, String> {
+    Ok(String::from_utf8_lossy(get_bytes(message, number)?).into())
 }
 
 /// Returns the first varint field with this number.
-pub fn number(message: &[u8], field_number: u64) -> Option<u64> {
+pub fn get_integer(message: &[u8], field_number: u64) -> Option<u64> {
     fields(message).map_while(Result::ok).find_map(|field| match field.value {
-        Value::Number(value) if field.number == field_number => Some(value),
+        Value::Varint(value) if field.number == field_number => Some(value),
         _ => None,
     })
 }
 
-fn varint(mut number: u64) -> Vec<u8> {
+fn encode_varint(mut value: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
-    while number > 0x7f {
-        bytes.push(number as u8 | 0x80);
-        number >>= 7;
+    while value > 0x7f {
+        bytes.push(value as u8 | 0x80);
+        value >>= 7;
     }
-    bytes.push(number as u8);
+    bytes.push(value as u8);
     bytes
 }
 
 /// Encodes the tag and the length prefix of a length-delimited field.
-pub fn header(number: u64, length: usize) -> Vec<u8> {
-    [varint(number << 3 | 2), varint(length as u64)].concat()
+pub fn encode_header(number: u64, length: usize) -> Vec<u8> {
+    [encode_varint(number << 3 | 2), encode_varint(length as u64)].concat()
 }
 
 /// Encodes a length-delimited field.
 pub fn field(number: u64, content: &[u8]) -> Vec<u8> {
-    [&header(number, content.len()), content].concat()
+    [&encode_header(number, content.len()), content].concat()
 }
 
 /// Encodes a varint field.
-pub fn integer(number: u64, value: u64) -> Vec<u8> {
-    [varint(number << 3), varint(value)].concat()
+pub fn encode_integer(number: u64, value: u64) -> Vec<u8> {
+    [encode_varint(number << 3), encode_varint(value)].concat()
 }

@@ -17,13 +17,13 @@ use image::{DynamicImage, ImageDecoder as _, ImageFormat, ImageReader, Limits};
 use image_webp::WebPDecoder;
 use png::{DecodingError, Transformations};
 
-use super::orientation::{in_png_text, in_tiff};
-use super::pixels::{Decoded, from_pixels, put_on_white};
-use super::{DECODED_BYTES_MAX, ImageError, check_size, damaged, jpeg, raw};
-use crate::manifest::Input;
+use super::orientation::{orientation_from_png_text, orientation_from_tiff};
+use super::pixels::{DecodedImage, from_pixels, composite_on_white};
+use super::{DECODED_BYTES_MAX, ImageError, check_size, corrupt, jpeg, raw};
+use crate::manifest::InputSpec;
 
 /// Memory that a decoder may use in addition to the pixels, for row buffers and chunks.
-const OTHER_BYTES_MAX: usize = 16 << 20;
+const OVERHEAD_BYTES_MAX: usize = 16 << 20;
 
 /// Decodes an image file and applies its EXIF orientation, using at most [`DECODED_BYTES_MAX`].
 ///
@@ -67,7 +67,7 @@ impl Format {
     ///
     /// Fails if the file is empty, ends within its signature, or has an unsupported or unknown
     /// format.
-    pub fn of(bytes: &[u8]) -> Result<Format, ImageError> {
+    pub fn detect(bytes: &[u8]) -> Result<Format, ImageError> {
         /// Offset, magic bytes, and the format, or its name if it is unsupported.
         const SIGNATURES: [(usize, &[u8], Result<Format, &str>); 26] = [
             (0, PNG, Ok(Format::Png)),
@@ -99,11 +99,11 @@ impl Format {
         ];
         const PNG: &[u8] = b"\x89PNG\r\n\x1a\n";
         const JPEG: &[u8] = b"\xff\xd8\xff";
-        let has = |at: usize, signature: &[u8]| {
-            let rest = bytes.get(at..);
+        let has = |offset: usize, signature: &[u8]| {
+            let rest = bytes.get(offset..);
             rest.is_some_and(|rest| rest.starts_with(signature))
         };
-        let known = SIGNATURES.iter().find(|(at, signature, _)| has(*at, signature));
+        let known = SIGNATURES.iter().find(|(offset, signature, _)| has(*offset, signature));
         match known {
             Some((_, _, Ok(format))) => Ok(*format),
             Some((_, _, Err(name))) => Err(ImageError::UnsupportedFormat(name)),
@@ -127,117 +127,117 @@ fn is_heif(bytes: &[u8]) -> bool {
 
 /// Decodes an image in its stored orientation. Given an `input`, a JPEG may be decoded at a reduced
 /// scale, and its rows below the crop may be left black.
-pub(super) fn decode_as_stored(bytes: &[u8], input: Option<&Input>) -> Result<Decoded, ImageError> {
-    let format = Format::of(bytes)?;
+pub(super) fn decode_as_stored(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedImage, ImageError> {
+    let format = Format::detect(bytes)?;
     // A decoder can panic on a corrupt file, which must not crash the node.
     let decoded = catch_unwind(|| match format {
         Format::Png => decode_png(bytes),
         Format::Jpeg => jpeg::decode(bytes, input),
         Format::WebP => decode_webp(bytes),
-        Format::Gif => decode_other(bytes, ImageFormat::Gif, "GIF"),
-        Format::Bmp => decode_other(bytes, ImageFormat::Bmp, "BMP"),
-        Format::Tiff | Format::Raw => match raw::preview(bytes) {
+        Format::Gif => decode_generic(bytes, ImageFormat::Gif, "GIF"),
+        Format::Bmp => decode_generic(bytes, ImageFormat::Bmp, "BMP"),
+        Format::Tiff | Format::Raw => match raw::extract_preview(bytes) {
             Some(preview) => jpeg::decode(&preview, input),
-            None if format == Format::Raw => Err(damaged("raw", "no embedded preview")),
-            None => decode_other(bytes, ImageFormat::Tiff, "TIFF"),
+            None if format == Format::Raw => Err(corrupt("raw", "no embedded preview")),
+            None => decode_generic(bytes, ImageFormat::Tiff, "TIFF"),
         },
         Format::Heif => Err(ImageError::Heif),
     });
     let mut decoded = decoded.unwrap_or_else(|panic| {
-        let refusal = panic.downcast().map(|refusal| *refusal);
-        Err(refusal.unwrap_or_else(|_| damaged("image", "the decoder panicked")))
+        let error = panic.downcast().map(|error| *error);
+        Err(error.unwrap_or_else(|_| corrupt("image", "the decoder panicked")))
     })?;
     if format != Format::Jpeg {
-        put_on_white(&mut decoded.image);
+        composite_on_white(&mut decoded.image);
     }
     Ok(decoded)
 }
 
 /// Decodes a PNG. The decoder requires an `IEND` chunk, so a missing one is appended.
-fn decode_png(bytes: &[u8]) -> Result<Decoded, ImageError> {
-    const LAST_CHUNK: &[u8] = b"\0\0\0\0IEND\xae\x42\x60\x82";
+fn decode_png(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
+    const IEND_CHUNK: &[u8] = b"\0\0\0\0IEND\xae\x42\x60\x82";
     match decode_complete_png(bytes) {
-        Err(ImageError::Truncated(name)) => decode_complete_png(&[bytes, LAST_CHUNK].concat())
+        Err(ImageError::Truncated(name)) => decode_complete_png(&[bytes, IEND_CHUNK].concat())
             .map_err(|_| ImageError::Truncated(name)),
         decoded => decoded,
     }
 }
 
-fn decode_complete_png(bytes: &[u8]) -> Result<Decoded, ImageError> {
-    let limits = png::Limits { bytes: OTHER_BYTES_MAX };
+fn decode_complete_png(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
+    let limits = png::Limits { bytes: OVERHEAD_BYTES_MAX };
     let mut decoder = png::Decoder::new_with_limits(Cursor::new(bytes), limits);
     decoder.ignore_checksums(true);
     // An ICC profile could be a decompression bomb. Text chunks are not decompressed here.
     decoder.set_ignore_iccp_chunk(true);
     decoder.set_transformations(Transformations::EXPAND | Transformations::STRIP_16);
-    let (width, height) = decoder.read_header_info().map_err(png_refusal)?.size();
+    let (width, height) = decoder.read_header_info().map_err(convert_png_error)?.size();
     // The bytes per pixel depend on later chunks. Check width and height first.
     check_size((width, height), 0)?;
-    let mut reader = decoder.read_info().map_err(png_refusal)?;
+    let mut reader = decoder.read_info().map_err(convert_png_error)?;
     let length = reader.output_buffer_size().unwrap_or(usize::MAX);
-    let turn = check_size((width, height), length as u64)?;
-    let (colour, _) = reader.output_color_type();
+    let permit = check_size((width, height), length as u64)?;
+    let (color_type, _) = reader.output_color_type();
     let mut pixels = vec![0; length];
-    reader.next_frame(&mut pixels).map_err(png_refusal)?;
-    let image = from_pixels(colour.samples() as u8, (width, height), pixels);
-    let image = image.ok_or_else(|| damaged("PNG", "invalid palette"))?;
+    reader.next_frame(&mut pixels).map_err(convert_png_error)?;
+    let image = from_pixels(color_type.samples() as u8, (width, height), pixels);
+    let image = image.ok_or_else(|| corrupt("PNG", "invalid palette"))?;
     // The EXIF chunk may follow the pixel data.
     let _ = reader.finish();
     let orientation = match &reader.info().exif_metadata {
-        Some(exif) => in_tiff(exif),
-        None => in_png_text(reader.info()),
+        Some(exif) => orientation_from_tiff(exif),
+        None => orientation_from_png_text(reader.info()),
     };
-    Ok(Decoded::whole(image, orientation, turn))
+    Ok(DecodedImage::full_size(image, orientation, permit))
 }
 
-fn decode_webp(bytes: &[u8]) -> Result<Decoded, ImageError> {
-    let mut decoder = WebPDecoder::new(Cursor::new(bytes)).map_err(webp_refusal)?;
+fn decode_webp(bytes: &[u8]) -> Result<DecodedImage, ImageError> {
+    let mut decoder = WebPDecoder::new(Cursor::new(bytes)).map_err(convert_webp_error)?;
     let (width, height) = decoder.dimensions();
     let length = decoder.output_buffer_size().unwrap_or(usize::MAX);
     // The decoder keeps its own copy of the pixels.
-    let turn = check_size((width, height), length.saturating_mul(2) as u64)?;
+    let permit = check_size((width, height), length.saturating_mul(2) as u64)?;
     decoder.set_memory_limit(DECODED_BYTES_MAX as usize);
     let exif = decoder.exif_metadata().ok().flatten();
     let mut pixels = vec![0; length];
-    decoder.read_image(&mut pixels).map_err(webp_refusal)?;
+    decoder.read_image(&mut pixels).map_err(convert_webp_error)?;
     let channels = if decoder.has_alpha() { 4 } else { 3 };
     let image = from_pixels(channels, (width, height), pixels);
-    let image = image.ok_or_else(|| damaged("WebP", "incomplete pixel data"))?;
-    let orientation = in_tiff(&exif.unwrap_or_default());
-    Ok(Decoded::whole(image, orientation, turn))
+    let image = image.ok_or_else(|| corrupt("WebP", "incomplete pixel data"))?;
+    let orientation = orientation_from_tiff(&exif.unwrap_or_default());
+    Ok(DecodedImage::full_size(image, orientation, permit))
 }
 
-fn decode_other(
+fn decode_generic(
     bytes: &[u8],
     format: ImageFormat,
     name: &'static str,
-) -> Result<Decoded, ImageError> {
-    let refuse = |error| match error {
+) -> Result<DecodedImage, ImageError> {
+    let convert_error = |error| match error {
         Failure::IoError(cause) if cause.kind() == ErrorKind::UnexpectedEof => {
             ImageError::Truncated(name)
         }
-        Failure::Unsupported(_) => ImageError::UnsupportedKind(name),
-        error => damaged(name, &error.to_string()),
+        Failure::Unsupported(_) => ImageError::UnsupportedVariant(name),
+        error => corrupt(name, &error.to_string()),
     };
     let open = || ImageReader::with_format(Cursor::new(bytes), format);
-    let decoder = open().into_decoder().map_err(refuse)?;
+    let decoder = open().into_decoder().map_err(convert_error)?;
     let ((width, height), length) = (decoder.dimensions(), decoder.total_bytes());
     // The decoder keeps its own copy of the pixels.
-    let turn = check_size((width, height), length.saturating_mul(2))?;
+    let permit = check_size((width, height), length.saturating_mul(2))?;
     let mut reader = open();
     let mut limits = Limits::default();
     // The limit also has to cover the compressed input and a fourth channel.
-    limits.max_alloc = Some(3 * length + bytes.len() as u64 + OTHER_BYTES_MAX as u64);
+    limits.max_alloc = Some(3 * length + bytes.len() as u64 + OVERHEAD_BYTES_MAX as u64);
     reader.limits(limits);
     let image = match reader.decode() {
         Err(Failure::Limits(_)) => return Err(ImageError::TooLarge { width, height }),
-        decoded => decoded.map_err(refuse)?,
+        decoded => decoded.map_err(convert_error)?,
     };
-    Ok(Decoded::whole(to_bytes(image), in_tiff(bytes), turn))
+    Ok(DecodedImage::full_size(to_8_bit(image), orientation_from_tiff(bytes), permit))
 }
 
 /// Converts an image to 8 bits per channel. 16-bit samples keep their high byte.
-fn to_bytes(image: DynamicImage) -> DynamicImage {
+fn to_8_bit(image: DynamicImage) -> DynamicImage {
     let size = (image.width(), image.height());
     let channels = image.color().channel_count();
     match image {
@@ -245,8 +245,8 @@ fn to_bytes(image: DynamicImage) -> DynamicImage {
         | DynamicImage::ImageLumaA16(_)
         | DynamicImage::ImageRgb16(_)
         | DynamicImage::ImageRgba16(_) => {
-            let words = image.as_bytes().as_chunks::<2>().0.iter();
-            let pixels = words.map(|word| (u16::from_ne_bytes(*word) >> 8) as u8);
+            let samples = image.as_bytes().as_chunks::<2>().0.iter();
+            let pixels = samples.map(|sample| (u16::from_ne_bytes(*sample) >> 8) as u8);
             from_pixels(channels, size, pixels.collect()).expect("the sample count is unchanged")
         }
         DynamicImage::ImageRgb32F(_) => image.into_rgb8().into(),
@@ -255,20 +255,20 @@ fn to_bytes(image: DynamicImage) -> DynamicImage {
     }
 }
 
-fn webp_refusal(error: image_webp::DecodingError) -> ImageError {
+fn convert_webp_error(error: image_webp::DecodingError) -> ImageError {
     match &error {
         image_webp::DecodingError::IoError(cause) if cause.kind() == ErrorKind::UnexpectedEof => {
             ImageError::Truncated("WebP")
         }
-        error => damaged("WebP", &error.to_string()),
+        error => corrupt("WebP", &error.to_string()),
     }
 }
 
-fn png_refusal(error: DecodingError) -> ImageError {
+fn convert_png_error(error: DecodingError) -> ImageError {
     match &error {
         DecodingError::IoError(cause) if cause.kind() == ErrorKind::UnexpectedEof => {
             ImageError::Truncated("PNG")
         }
-        error => damaged("PNG", &error.to_string()),
+        error => corrupt("PNG", &error.to_string()),
     }
 }

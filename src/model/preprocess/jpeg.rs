@@ -12,10 +12,10 @@ use std::sync::LazyLock;
 
 use image::metadata::Orientation;
 
-use super::orientation::in_tiff;
-use super::pixels::{Decoded, from_pixels};
-use super::{ImageError, PIXELS_MAX, check_size, damaged, rows_needed, side_min};
-use crate::manifest::{Filter, Input};
+use super::orientation::orientation_from_tiff;
+use super::pixels::{DecodedImage, from_pixels};
+use super::{ImageError, PIXELS_MAX, check_size, corrupt, rows_needed, decoded_side_min};
+use crate::manifest::{Filter, InputSpec};
 
 /// `make libtorch` and `make dist` install this library on the executable's rpath.
 const LIBRARY: &str = "libjpeg.so.62";
@@ -25,76 +25,76 @@ const VERSION: c_int = 62;
 /// Each scan visits every block, so a small file with many scans could take hours.
 const SCANS_MAX: c_int = 32;
 /// Maximum number of pixels before DCT scaling. Larger images take seconds to read at any scale.
-const PIXELS_READ_MAX: u64 = 4 * PIXELS_MAX;
+const SOURCE_PIXELS_MAX: u64 = 4 * PIXELS_MAX;
 const EXIF_MARKER: c_int = 0xe1;
-const EXIF: &[u8] = b"Exif\0\0";
+const EXIF_HEADER: &[u8] = b"Exif\0\0";
 
 // Values of `J_COLOR_SPACE`.
-const GREY: c_int = 1;
+const GRAYSCALE: c_int = 1;
 const RGB: c_int = 2;
 const YCBCR: c_int = 3;
 const CMYK: c_int = 4;
 const YCCK: c_int = 5;
 /// `JCS_EXT_RGBX`: four bytes per pixel, the last of which is padding.
-const RGB_PADDED: c_int = 7;
+const RGBX: c_int = 7;
 
 /// TensorFlow decodes with this less accurate inverse DCT, and small models are sensitive to the
 /// difference.
-const FAST_TRANSFORM: c_int = 1;
+const JDCT_IFAST: c_int = 1;
 
 /// Value of `global_state` while the scans of a multi-scan file are being buffered.
-const READS_AHEAD: c_int = 203;
+const DSTATE_PRELOAD: c_int = 203;
 
 /// `jpeg_decompress_struct`.
 #[repr(C)]
 struct Decompress {
-    errors: *mut Errors,
-    memory: *mut c_void,
-    progress: *mut Progress,
+    err: *mut ErrorManager,
+    mem: *mut c_void,
+    progress: *mut ProgressManager,
     /// Reserved for the application. Set to non-null after a premature end of file.
-    ended: *mut c_void,
+    client_data: *mut c_void,
     is_decompressor: c_int,
-    phase: c_int,
+    global_state: c_int,
     source: *mut c_void,
     width: c_uint,
     height: c_uint,
-    components: c_int,
-    stored_colours: c_int,
-    colours: c_int,
-    scale: c_uint,
-    scale_divisor: c_uint,
+    num_components: c_int,
+    jpeg_color_space: c_int,
+    out_color_space: c_int,
+    scale_num: c_uint,
+    scale_denom: c_uint,
     gamma: f64,
     buffers: [c_int; 2],
-    transform: c_int,
+    dct_method: c_int,
     settings: [c_int; 9],
     output_width: c_uint,
     output_height: c_uint,
-    colour_components: c_int,
+    out_color_components: c_int,
     output_components: c_int,
-    more_output: [c_int; 2],
-    colour_map: *mut c_void,
-    output_row: c_uint,
-    scan: c_int,
+    _output_rest: [c_int; 2],
+    colormap: *mut c_void,
+    output_scanline: c_uint,
+    input_scan_number: c_int,
     tables: [u64; 28],
-    markers: *const Marker,
-    more: [u64; 28],
+    marker_list: *const Marker,
+    _rest: [u64; 28],
 }
 
 type Callback = unsafe extern "C-unwind" fn(&mut Decompress);
 
 /// `jpeg_error_mgr`.
 #[repr(C)]
-struct Errors {
-    fail: Option<Callback>,
-    warn: Option<unsafe extern "C-unwind" fn(&mut Decompress, c_int)>,
-    print: Option<Callback>,
-    describe: Option<unsafe extern "C-unwind" fn(&mut Decompress, *mut c_char)>,
-    more: [u64; 17],
+struct ErrorManager {
+    error_exit: Option<Callback>,
+    emit_message: Option<unsafe extern "C-unwind" fn(&mut Decompress, c_int)>,
+    output_message: Option<Callback>,
+    format_message: Option<unsafe extern "C-unwind" fn(&mut Decompress, *mut c_char)>,
+    _rest: [u64; 17],
 }
 
 /// `jpeg_progress_mgr`.
 #[repr(C)]
-struct Progress {
+struct ProgressManager {
     monitor: Option<Callback>,
     passes: [c_long; 3],
 }
@@ -111,16 +111,16 @@ struct Marker {
 
 /// Entry points of the library. They unwind when one of this module's callbacks rejects the image.
 struct Functions {
-    standard_errors: unsafe extern "C-unwind" fn(&mut Errors) -> *mut Errors,
-    create: unsafe extern "C-unwind" fn(&mut Decompress, c_int, usize),
-    read_from: unsafe extern "C-unwind" fn(&mut Decompress, *const u8, c_ulong),
-    keep_markers: unsafe extern "C-unwind" fn(&mut Decompress, c_int, c_uint),
+    std_error: unsafe extern "C-unwind" fn(&mut ErrorManager) -> *mut ErrorManager,
+    create_decompress: unsafe extern "C-unwind" fn(&mut Decompress, c_int, usize),
+    mem_src: unsafe extern "C-unwind" fn(&mut Decompress, *const u8, c_ulong),
+    save_markers: unsafe extern "C-unwind" fn(&mut Decompress, c_int, c_uint),
     read_header: unsafe extern "C-unwind" fn(&mut Decompress, c_int) -> c_int,
-    compute_size: Callback,
-    has_scans: unsafe extern "C-unwind" fn(&mut Decompress) -> c_int,
-    start: unsafe extern "C-unwind" fn(&mut Decompress) -> c_int,
-    read_rows: unsafe extern "C-unwind" fn(&mut Decompress, &mut *mut u8, c_uint) -> c_uint,
-    destroy: Callback,
+    calc_output_dimensions: Callback,
+    has_multiple_scans: unsafe extern "C-unwind" fn(&mut Decompress) -> c_int,
+    start_decompress: unsafe extern "C-unwind" fn(&mut Decompress) -> c_int,
+    read_scanlines: unsafe extern "C-unwind" fn(&mut Decompress, &mut *mut u8, c_uint) -> c_uint,
+    destroy_decompress: Callback,
 }
 
 static FUNCTIONS: LazyLock<Result<Functions, String>> =
@@ -131,16 +131,16 @@ fn load() -> Result<Functions, libloading::Error> {
     unsafe {
         let library = Box::leak(Box::new(libloading::Library::new(LIBRARY)?));
         Ok(Functions {
-            standard_errors: *library.get(b"jpeg_std_error")?,
-            create: *library.get(b"jpeg_CreateDecompress")?,
-            read_from: *library.get(b"jpeg_mem_src")?,
-            keep_markers: *library.get(b"jpeg_save_markers")?,
+            std_error: *library.get(b"jpeg_std_error")?,
+            create_decompress: *library.get(b"jpeg_CreateDecompress")?,
+            mem_src: *library.get(b"jpeg_mem_src")?,
+            save_markers: *library.get(b"jpeg_save_markers")?,
             read_header: *library.get(b"jpeg_read_header")?,
-            compute_size: *library.get(b"jpeg_calc_output_dimensions")?,
-            has_scans: *library.get(b"jpeg_has_multiple_scans")?,
-            start: *library.get(b"jpeg_start_decompress")?,
-            read_rows: *library.get(b"jpeg_read_scanlines")?,
-            destroy: *library.get(b"jpeg_destroy_decompress")?,
+            calc_output_dimensions: *library.get(b"jpeg_calc_output_dimensions")?,
+            has_multiple_scans: *library.get(b"jpeg_has_multiple_scans")?,
+            start_decompress: *library.get(b"jpeg_start_decompress")?,
+            read_scanlines: *library.get(b"jpeg_read_scanlines")?,
+            destroy_decompress: *library.get(b"jpeg_destroy_decompress")?,
         })
     }
 }
@@ -149,14 +149,14 @@ fn load() -> Result<Functions, libloading::Error> {
 struct Decoder {
     functions: &'static Functions,
     state: Box<Decompress>,
-    _errors: Box<Errors>,
-    _progress: Box<Progress>,
+    _errors: Box<ErrorManager>,
+    _progress: Box<ProgressManager>,
 }
 
 impl Drop for Decoder {
     fn drop(&mut self) {
         // SAFETY: `jpeg_destroy_decompress` may be called in any state, even after an error.
-        unsafe { (self.functions.destroy)(&mut self.state) };
+        unsafe { (self.functions.destroy_decompress)(&mut self.state) };
     }
 }
 
@@ -164,45 +164,45 @@ impl Drop for Decoder {
 /// 1/8 at most) and skips the rows below the crop.
 ///
 /// If the library rejects the file, this unwinds with an [`ImageError`] as the payload.
-pub(super) fn decode(bytes: &[u8], input: Option<&Input>) -> Result<Decoded, ImageError> {
+pub(super) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedImage, ImageError> {
     let functions = FUNCTIONS.as_ref();
     let functions = functions.map_err(|error| ImageError::NoDecoder(error.clone()))?;
     let mut decoder = Decoder::new(functions);
     let state = &mut *decoder.state;
     // SAFETY: `bytes` outlives `decoder`, and the calls are in the order that libjpeg requires.
     unsafe {
-        (functions.read_from)(state, bytes.as_ptr(), bytes.len() as c_ulong);
-        (functions.keep_markers)(state, EXIF_MARKER, 0xffff);
+        (functions.mem_src)(state, bytes.as_ptr(), bytes.len() as c_ulong);
+        (functions.save_markers)(state, EXIF_MARKER, 0xffff);
         (functions.read_header)(state, 1);
     }
-    state.colours = match (state.stored_colours, input.map(|input| input.channels)) {
-        (GREY, _) | (YCBCR, Some(1)) => GREY,
+    state.out_color_space = match (state.jpeg_color_space, input.map(|input| input.channels)) {
+        (GRAYSCALE, _) | (YCBCR, Some(1)) => GRAYSCALE,
         (CMYK | YCCK, _) => CMYK,
         // Four-byte pixels resize twice as fast as three-byte ones.
-        (RGB | YCBCR, Some(3)) => RGB_PADDED,
+        (RGB | YCBCR, Some(3)) => RGBX,
         (RGB | YCBCR, _) => RGB,
-        _ => return Err(damaged("JPEG", "unknown color space")),
+        _ => return Err(corrupt("JPEG", "unknown color space")),
     };
     if input.is_some_and(|input| input.filter == Filter::Linear) {
-        state.transform = FAST_TRANSFORM;
+        state.dct_method = JDCT_IFAST;
     }
     let shorter = state.width.min(state.height);
-    let fits = |by: &u32| input.is_some_and(|input| shorter / by >= side_min(input));
-    state.scale_divisor = [8, 4, 2].into_iter().find(fits).unwrap_or(1);
+    let is_large_enough = |divisor: &u32| input.is_some_and(|input| shorter / divisor >= decoded_side_min(input));
+    state.scale_denom = [8, 4, 2].into_iter().find(is_large_enough).unwrap_or(1);
     // SAFETY: the header has been read.
-    unsafe { (functions.compute_size)(state) };
+    unsafe { (functions.calc_output_dimensions)(state) };
     let size = (state.output_width, state.output_height);
     let row_length = size.0 as usize * state.output_components as usize;
     let length = row_length * size.1 as usize;
     let (width, height) = (state.width, state.height);
-    let stored = u64::from(width) * u64::from(height);
+    let source_pixels = u64::from(width) * u64::from(height);
     // For a multi-scan file, libjpeg buffers all DCT coefficients, at up to two bytes per sample.
     // SAFETY: the header has been read.
-    let has_scans = unsafe { (functions.has_scans)(state) } != 0;
-    let kept = if has_scans { 2 * stored * state.components as u64 } else { 0 };
-    let turn = match check_size(size, length as u64 + kept) {
-        Ok(turn) if stored <= PIXELS_READ_MAX && kept <= 8 * PIXELS_MAX => turn,
-        Err(error @ ImageError::NoMemory(_)) => return Err(error),
+    let has_multiple_scans = unsafe { (functions.has_multiple_scans)(state) } != 0;
+    let coefficient_bytes = if has_multiple_scans { 2 * source_pixels * state.num_components as u64 } else { 0 };
+    let permit = match check_size(size, length as u64 + coefficient_bytes) {
+        Ok(permit) if source_pixels <= SOURCE_PIXELS_MAX && coefficient_bytes <= 8 * PIXELS_MAX => permit,
+        Err(error @ ImageError::OutOfMemory(_)) => return Err(error),
         _ => return Err(ImageError::TooLarge { width, height }),
     };
     let orientation = decoder.orientation();
@@ -211,20 +211,20 @@ pub(super) fn decode(bytes: &[u8], input: Option<&Input>) -> Result<Decoded, Ima
     let mut pixels = vec![0; length];
     // SAFETY: each chunk is large enough for one output scanline.
     unsafe {
-        (functions.start)(state);
+        (functions.start_decompress)(state);
         for row in pixels.chunks_exact_mut(row_length).take(rows as usize) {
-            (functions.read_rows)(state, &mut row.as_mut_ptr(), 1);
+            (functions.read_scanlines)(state, &mut row.as_mut_ptr(), 1);
         }
     }
-    let channels = match state.colours {
+    let channels = match state.out_color_space {
         CMYK => {
-            pixels = to_rgb(&pixels);
+            pixels = cmyk_to_rgb(&pixels);
             3
         }
         _ => state.output_components as u8,
     };
     let image = from_pixels(channels, size, pixels).expect("the buffer matches the dimensions");
-    Ok(Decoded { image, size: (width, height), orientation, turn })
+    Ok(DecodedImage { image, original_size: (width, height), orientation, permit })
 }
 
 impl Decoder {
@@ -233,17 +233,17 @@ impl Decoder {
         let (mut state, mut errors) = unsafe {
             (
                 Box::<Decompress>::new_zeroed().assume_init(),
-                Box::<Errors>::new_zeroed().assume_init(),
+                Box::<ErrorManager>::new_zeroed().assume_init(),
             )
         };
-        let mut progress = Box::new(Progress { monitor: Some(check_scans), passes: [0; 3] });
+        let mut progress = Box::new(ProgressManager { monitor: Some(limit_scans), passes: [0; 3] });
         // SAFETY: libjpeg initializes both structs, and verifies the size of the larger one.
         unsafe {
-            (functions.standard_errors)(&mut errors);
-            errors.fail = Some(fail);
-            errors.warn = Some(warn);
-            state.errors = &raw mut *errors;
-            (functions.create)(&mut state, VERSION, size_of::<Decompress>());
+            (functions.std_error)(&mut errors);
+            errors.error_exit = Some(on_error);
+            errors.emit_message = Some(on_message);
+            state.err = &raw mut *errors;
+            (functions.create_decompress)(&mut state, VERSION, size_of::<Decompress>());
         }
         state.progress = &raw mut *progress;
         Decoder { functions, state, _errors: errors, _progress: progress }
@@ -251,12 +251,12 @@ impl Decoder {
 
     /// Returns the orientation from the first EXIF segment.
     fn orientation(&self) -> Orientation {
-        let mut next = self.state.markers;
+        let mut next = self.state.marker_list;
         // SAFETY: the marker list is valid until `jpeg_destroy_decompress`.
         while let Some(marker) = unsafe { next.as_ref() } {
             let data = unsafe { &*slice_from_raw_parts(marker.data, marker.length as usize) };
-            if let Some(exif) = data.strip_prefix(EXIF) {
-                return in_tiff(exif);
+            if let Some(exif) = data.strip_prefix(EXIF_HEADER) {
+                return orientation_from_tiff(exif);
             }
             next = marker.next;
         }
@@ -265,18 +265,18 @@ impl Decoder {
 }
 
 /// Converts CMYK to RGB. Following Adobe's convention, the values are inverted: 255 means no ink.
-fn to_rgb(pixels: &[u8]) -> Vec<u8> {
-    let through = |ink: u8, black: u8| ((u32::from(ink) * u32::from(black) + 127) / 255) as u8;
+fn cmyk_to_rgb(pixels: &[u8]) -> Vec<u8> {
+    let multiply = |ink: u8, black: u8| ((u32::from(ink) * u32::from(black) + 127) / 255) as u8;
     let pixels = pixels.as_chunks::<4>().0.iter();
     pixels
         .flat_map(|[cyan, magenta, yellow, black]| {
-            [cyan, magenta, yellow].map(|ink| through(*ink, *black))
+            [cyan, magenta, yellow].map(|ink| multiply(*ink, *black))
         })
         .collect()
 }
 
 /// Aborts decoding by unwinding through libjpeg. `decode_as_stored` catches the payload.
-fn refuse(error: ImageError) -> ! {
+fn reject(error: ImageError) -> ! {
     resume_unwind(Box::new(error))
 }
 
@@ -285,44 +285,44 @@ fn message(state: &mut Decompress) -> String {
     let mut text = [0; 256];
     // SAFETY: `err` was set by `Decoder::new`.
     unsafe {
-        if let Some(describe) = (*state.errors).describe {
-            describe(state, text.as_mut_ptr());
+        if let Some(format_message) = (*state.err).format_message {
+            format_message(state, text.as_mut_ptr());
         }
         CStr::from_ptr(text.as_ptr()).to_string_lossy().into()
     }
 }
 
-unsafe extern "C-unwind" fn fail(state: &mut Decompress) {
+unsafe extern "C-unwind" fn on_error(state: &mut Decompress) {
     let message = message(state);
-    refuse(if state.ended.is_null() {
-        damaged("JPEG", &message)
+    reject(if state.client_data.is_null() {
+        corrupt("JPEG", &message)
     } else {
         ImageError::Truncated("JPEG")
     })
 }
 
 /// Handles a libjpeg message. A negative `level` is a warning; all others are trace messages.
-unsafe extern "C-unwind" fn warn(state: &mut Decompress, level: c_int) {
+unsafe extern "C-unwind" fn on_message(state: &mut Decompress, level: c_int) {
     if level >= 0 {
         return;
     }
     let text = message(state);
     if text.starts_with("Premature end of JPEG") {
         // The pixels may still be complete: some phones omit the end-of-image marker.
-        state.ended = &raw mut *state as *mut c_void;
-        if state.phase == READS_AHEAD {
-            refuse(ImageError::Truncated("JPEG"));
+        state.client_data = &raw mut *state as *mut c_void;
+        if state.global_state == DSTATE_PRELOAD {
+            reject(ImageError::Truncated("JPEG"));
         }
     }
-    let are_pixels_wrong =
+    let fatal_warnings =
         ["premature end of data", "bad Huffman", "bad arithmetic", "instead of RST"];
-    if are_pixels_wrong.iter().any(|sign| text.contains(sign)) {
-        unsafe { fail(state) };
+    if fatal_warnings.iter().any(|warning| text.contains(warning)) {
+        unsafe { on_error(state) };
     }
 }
 
-unsafe extern "C-unwind" fn check_scans(state: &mut Decompress) {
-    if state.scan > SCANS_MAX {
-        refuse(damaged("JPEG", "too many scans"));
+unsafe extern "C-unwind" fn limit_scans(state: &mut Decompress) {
+    if state.input_scan_number > SCANS_MAX {
+        reject(corrupt("JPEG", "too many scans"));
     }
 }

@@ -7,23 +7,23 @@ use png::Info;
 const TEXT_BYTES_MAX: usize = 1 << 20;
 
 /// Reads the orientation from a TIFF file or an EXIF block, which has the same structure.
-pub(super) fn in_tiff(bytes: &[u8]) -> Orientation {
+pub(super) fn orientation_from_tiff(bytes: &[u8]) -> Orientation {
     const ORIENTATION: u32 = 0x112;
-    let found = tag(bytes, ORIENTATION).and_then(|number| number.try_into().ok());
+    let found = tiff_integer(bytes, ORIENTATION).and_then(|value| value.try_into().ok());
     let found = found.and_then(Orientation::from_exif);
     found.unwrap_or(Orientation::NoTransforms)
 }
 
 /// Reads the orientation from a PNG text chunk, where older software stores hex-encoded EXIF data.
-pub(super) fn in_png_text(info: &Info) -> Orientation {
+pub(super) fn orientation_from_png_text(info: &Info) -> Orientation {
     let is_exif = |keyword: &str| {
         ["exif", "APP1"].iter().any(|kind| keyword.strip_prefix("Raw profile type ") == Some(kind))
     };
     let mut plain = info.uncompressed_latin1_text.iter();
     let plain = plain.find(|text| is_exif(&text.keyword));
-    let mut packed = info.compressed_latin1_text.iter();
-    let packed = packed.find(|text| is_exif(&text.keyword)).cloned();
-    let text = match (plain, packed) {
+    let mut compressed = info.compressed_latin1_text.iter();
+    let compressed = compressed.find(|text| is_exif(&text.keyword)).cloned();
+    let text = match (plain, compressed) {
         (Some(text), _) => text.text.clone(),
         (None, Some(mut text)) => {
             let _ = text.decompress_text_with_limit(TEXT_BYTES_MAX);
@@ -37,49 +37,49 @@ pub(super) fn in_png_text(info: &Info) -> Orientation {
         digits.chars().filter_map(|digit| digit.to_digit(16)).map(|digit| digit as u8).collect();
     let block: Vec<u8> =
         digits.as_chunks::<2>().0.iter().map(|[high, low]| high << 4 | low).collect();
-    in_tiff(block.strip_prefix(b"Exif\0\0").unwrap_or(&block))
+    orientation_from_tiff(block.strip_prefix(b"Exif\0\0").unwrap_or(&block))
 }
 
 /// Returns the value of an integer TIFF tag.
-pub(super) fn tag(bytes: &[u8], wanted: u32) -> Option<u32> {
-    let value = tiff_value(bytes, wanted)?;
-    (value.len() <= 4).then(|| number(bytes, value))
+pub(super) fn tiff_integer(bytes: &[u8], tag_id: u32) -> Option<u32> {
+    let value = tiff_value(bytes, tag_id)?;
+    (value.len() <= 4).then(|| read_integer(bytes, value))
 }
 
 /// Decodes an integer in the byte order of a TIFF file: `II` is little-endian, `MM` big-endian.
-fn number(file: &[u8], digits: &[u8]) -> u32 {
-    let add = |sum: u32, digit: &u8| sum << 8 | u32::from(*digit);
+fn read_integer(file: &[u8], bytes: &[u8]) -> u32 {
+    let add = |sum: u32, byte: &u8| sum << 8 | u32::from(*byte);
     if file.starts_with(b"I") {
-        digits.iter().rev().fold(0, add)
+        bytes.iter().rev().fold(0, add)
     } else {
-        digits.iter().fold(0, add)
+        bytes.iter().fold(0, add)
     }
 }
 
 /// Returns the raw value of a TIFF tag, searching the first image file directory (IFD) and then the
 /// EXIF IFD.
-pub fn tiff_value(bytes: &[u8], wanted: u32) -> Option<&[u8]> {
-    const EXIF: u32 = 0x8769;
-    let first = number(bytes, bytes.get(4..8)?);
-    let value = value_in(bytes, first, wanted);
-    value.or_else(|| value_in(bytes, number(bytes, value_in(bytes, first, EXIF)?), wanted))
+pub fn tiff_value(bytes: &[u8], tag_id: u32) -> Option<&[u8]> {
+    const EXIF_IFD: u32 = 0x8769;
+    let first = read_integer(bytes, bytes.get(4..8)?);
+    let value = find_in_ifd(bytes, first, tag_id);
+    value.or_else(|| find_in_ifd(bytes, read_integer(bytes, find_in_ifd(bytes, first, EXIF_IFD)?), tag_id))
 }
 
 /// Looks up a tag in the IFD at the offset `directory`. Each 12-byte entry holds a tag, a type, a
 /// count, and the value, or its offset if it exceeds four bytes (TIFF 6.0, section 2).
-fn value_in(bytes: &[u8], directory: u32, wanted: u32) -> Option<&[u8]> {
-    let part = |at: usize, length: usize| bytes.get(at..at.checked_add(length)?);
-    let number = |at, length| Some(number(bytes, part(at, length)?) as usize);
+fn find_in_ifd(bytes: &[u8], directory: u32, tag_id: u32) -> Option<&[u8]> {
+    let slice = |start: usize, length: usize| bytes.get(start..start.checked_add(length)?);
+    let read_integer = |start, length| Some(read_integer(bytes, slice(start, length)?) as usize);
     let directory = directory as usize;
-    let mut entries = (0..number(directory, 2)?).map(|index| directory + 2 + 12 * index);
-    let entry = entries.find(|entry| number(*entry, 2) == Some(wanted as usize))?;
-    let size = match number(entry + 2, 2)? {
+    let mut entries = (0..read_integer(directory, 2)?).map(|index| directory + 2 + 12 * index);
+    let entry = entries.find(|entry| read_integer(*entry, 2) == Some(tag_id as usize))?;
+    let size = match read_integer(entry + 2, 2)? {
         1 | 2 | 7 => 1,
         3 => 2,
         4 => 4,
         _ => return None,
     };
-    let length = number(entry + 4, 4)?.checked_mul(size)?;
-    let place = if length > 4 { number(entry + 8, 4)? } else { entry + 8 };
-    part(place, length)
+    let length = read_integer(entry + 4, 4)?.checked_mul(size)?;
+    let offset = if length > 4 { read_integer(entry + 8, 4)? } else { entry + 8 };
+    slice(offset, length)
 }

@@ -3,23 +3,23 @@
 use image::metadata::Orientation;
 use image::{DynamicImage, ImageBuffer};
 
-use super::Turn;
+use super::DecodePermit;
 
 /// A decoded image in its stored orientation.
-pub(super) struct Decoded {
+pub(super) struct DecodedImage {
     pub image: DynamicImage,
     /// Width and height declared in the file. `image` is smaller if decoded at a reduced scale.
-    pub size: (u32, u32),
+    pub original_size: (u32, u32),
     /// The transform that makes the image upright.
     pub orientation: Orientation,
     /// Must be held for as long as `image` is in memory.
-    pub turn: Turn,
+    pub permit: DecodePermit,
 }
 
-impl Decoded {
+impl DecodedImage {
     /// Wraps an image that was decoded at full resolution.
-    pub fn whole(image: DynamicImage, orientation: Orientation, turn: Turn) -> Decoded {
-        Decoded { size: (image.width(), image.height()), image, orientation, turn }
+    pub fn full_size(image: DynamicImage, orientation: Orientation, permit: DecodePermit) -> DecodedImage {
+        DecodedImage { original_size: (image.width(), image.height()), image, orientation, permit }
     }
 }
 
@@ -39,15 +39,15 @@ pub(super) fn from_pixels(
 }
 
 /// Composites an 8-bit image onto a white background. The alpha channel is left unchanged.
-pub fn put_on_white(image: &mut DynamicImage) {
+pub fn composite_on_white(image: &mut DynamicImage) {
     fn blend<const N: usize>(pixels: &mut [u8]) {
         for pixel in pixels.as_chunks_mut::<N>().0 {
             let alpha = u32::from(pixel[N - 1]);
             if alpha < 255 {
                 let on_white =
                     |value: u8| (u32::from(value) * alpha + 255 * (255 - alpha) + 127) / 255;
-                let colours = pixel[..N - 1].iter_mut();
-                colours.for_each(|value| *value = on_white(*value) as u8);
+                let colors = pixel[..N - 1].iter_mut();
+                colors.for_each(|value| *value = on_white(*value) as u8);
             }
         }
     }

@@ -4,10 +4,10 @@ use std::ops::Range;
 
 use image::metadata::Orientation;
 
-use super::orientation::{in_tiff, tag};
+use super::orientation::{orientation_from_tiff, tiff_integer};
 
 /// Most raw files contain a TIFF header, which starts within this many bytes.
-const HEADERS_BYTES: usize = 64 << 10;
+const HEADER_SEARCH_BYTES: usize = 64 << 10;
 /// Maximum number of segments before the first scan. Without a limit, a file full of start-of-image
 /// markers would take hours to search.
 const SEGMENTS_MAX: usize = 64;
@@ -15,39 +15,39 @@ const SEGMENTS_MAX: usize = 64;
 /// Returns the largest JPEG embedded in a raw file, tagged with the raw file's orientation.
 ///
 /// Returns `None` if there is none, or if the file is a TIFF whose own image is larger.
-pub fn preview(bytes: &[u8]) -> Option<Vec<u8>> {
+pub fn extract_preview(bytes: &[u8]) -> Option<Vec<u8>> {
     const WIDTH: u32 = 0x100;
     const HEIGHT: u32 = 0x101;
     let starts = bytes.windows(3).enumerate();
     let starts = starts.filter(|(_, start)| *start == b"\xff\xd8\xff");
-    let files = starts.filter_map(|(at, _)| Some((pixels(&bytes[at..])?, &bytes[at..])));
-    let (size, jpeg) = files.max_by_key(|(size, _)| *size)?;
-    let headers = &bytes[..bytes.len().min(HEADERS_BYTES)];
+    let candidates = starts.filter_map(|(offset, _)| Some((pixel_count(&bytes[offset..])?, &bytes[offset..])));
+    let (size, jpeg) = candidates.max_by_key(|(size, _)| *size)?;
+    let headers = &bytes[..bytes.len().min(HEADER_SEARCH_BYTES)];
     let is_tiff =
-        |at: &usize| [b"II*\0", b"MM\0*"].iter().any(|it| headers[*at..].starts_with(*it));
+        |offset: &usize| [b"II*\0", b"MM\0*"].iter().any(|it| headers[*offset..].starts_with(*it));
     let tiff = &bytes[(0..headers.len()).find(is_tiff).unwrap_or_default()..];
-    let own = |number| u64::from(tag(bytes, number).unwrap_or_default());
-    if is_tiff(&0) && size < own(WIDTH) * own(HEIGHT) {
+    let dimension = |tag_id| u64::from(tiff_integer(bytes, tag_id).unwrap_or_default());
+    if is_tiff(&0) && size < dimension(WIDTH) * dimension(HEIGHT) {
         return None;
     }
     let mut output = b"\xff\xd8".to_vec();
-    let orientation = in_tiff(tiff);
+    let orientation = orientation_from_tiff(tiff);
     if orientation != Orientation::NoTransforms {
         // Prepend an EXIF segment: the first one takes precedence.
         output.extend(b"\xff\xe1\0\x22Exif\0\0MM\0*\0\0\0\x08\0\x01\x01\x12\0\x03\0\0\0\x01\0");
         output.extend([orientation.to_exif(), 0, 0, 0, 0, 0, 0]);
     }
-    output.extend(&jpeg[2..end(jpeg)]);
+    output.extend(&jpeg[2..jpeg_end(jpeg)]);
     Some(output)
 }
 
 /// Returns the pixel count of a lossy 8-bit JPEG, or `None` for any other data.
 ///
 /// The marker codes are defined in ITU-T T.81, annex B.
-fn pixels(jpeg: &[u8]) -> Option<u64> {
+fn pixel_count(jpeg: &[u8]) -> Option<u64> {
     let mut size = None;
-    for (marker, place) in segments(jpeg).take(SEGMENTS_MAX) {
-        match (marker, &jpeg[place]) {
+    for (marker, payload) in jpeg_segments(jpeg).take(SEGMENTS_MAX) {
+        match (marker, &jpeg[payload]) {
             (0xc0..=0xc2, [8, h1, h0, w1, w0, ..]) => {
                 let side = |high: &u8, low: &u8| u64::from(u16::from_be_bytes([*high, *low]));
                 size = Some(side(h1, h0) * side(w1, w0));
@@ -63,19 +63,19 @@ fn pixels(jpeg: &[u8]) -> Option<u64> {
 /// Iterates over the segments of a JPEG file, yielding each marker and the range of its payload.
 ///
 /// Callers should stop at the start-of-scan marker (0xDA), which entropy-coded data follows.
-pub fn segments(jpeg: &[u8]) -> impl Iterator<Item = (u8, Range<usize>)> {
-    let mut at = 2;
+pub fn jpeg_segments(jpeg: &[u8]) -> impl Iterator<Item = (u8, Range<usize>)> {
+    let mut offset = 2;
     std::iter::from_fn(move || {
         // A marker may be preceded by 0xFF fill bytes.
-        while jpeg.get(at..at + 2)? == [0xff; 2] {
-            at += 1;
+        while jpeg.get(offset..offset + 2)? == [0xff; 2] {
+            offset += 1;
         }
-        let &[0xff, marker, high, low] = jpeg.get(at..at + 4)? else {
+        let &[0xff, marker, high, low] = jpeg.get(offset..offset + 4)? else {
             return None;
         };
-        let start = at + 4;
-        at += 2 + usize::from(u16::from_be_bytes([high, low]));
-        (start <= at && at <= jpeg.len()).then_some((marker, start..at))
+        let start = offset + 4;
+        offset += 2 + usize::from(u16::from_be_bytes([high, low]));
+        (start <= offset && offset <= jpeg.len()).then_some((marker, start..offset))
     })
 }
 
@@ -83,20 +83,20 @@ pub fn segments(jpeg: &[u8]) -> impl Iterator<Item = (u8, Range<usize>)> {
 /// length of the slice if there is no such marker.
 ///
 /// Within entropy-coded data, 0xFF is followed only by 0x00 or a restart marker.
-pub fn end(jpeg: &[u8]) -> usize {
-    let mut at = 2;
-    while let Some(&[0xff, marker, high, low]) = jpeg.get(at..at + 4) {
-        at += 2 + usize::from(u16::from_be_bytes([high, low]));
+pub fn jpeg_end(jpeg: &[u8]) -> usize {
+    let mut offset = 2;
+    while let Some(&[0xff, marker, high, low]) = jpeg.get(offset..offset + 4) {
+        offset += 2 + usize::from(u16::from_be_bytes([high, low]));
         if marker == 0xda {
             let is_marker =
                 |pair: &[u8]| pair[0] == 0xff && !matches!(pair[1], 0 | 0xd0..=0xd7 | 0xff);
-            let rest = jpeg.get(at..).unwrap_or_default();
+            let rest = jpeg.get(offset..).unwrap_or_default();
             let Some(length) = rest.windows(2).position(is_marker) else {
                 break;
             };
-            at += length;
-            if jpeg[at + 1] == 0xd9 {
-                return at + 2;
+            offset += length;
+            if jpeg[offset + 1] == 0xd9 {
+                return offset + 2;
             }
         }
     }

@@ -9,13 +9,13 @@ use test_support::forge;
 use super::*;
 
 fn manifest(channels: u32, height: u32, width: u32, resize: u32) -> Manifest {
-    let numbers = |number: &str| vec![number; channels as usize].join(", ");
+    let per_channel = |value: &str| vec![value; channels as usize].join(", ");
     let text = format!(
         "name = \"net\"\narchitecture = \"onnx\"\nweights = \"net.onnx\"\n\
          input = {{ channels = {channels}, height = {height}, width = {width}, resize = {resize} }}\n\
          mean = [{}]\nstd = [{}]\nlabels = [\"a\"]\n",
-        numbers("0.5"),
-        numbers("0.25")
+        per_channel("0.5"),
+        per_channel("0.25")
     );
     Manifest::parse(text.as_bytes(), "net.toml").expect("valid")
 }
@@ -41,57 +41,57 @@ fn value(byte: u8) -> f32 {
 }
 
 /// Normalizes interleaved 8-bit pixels into one plane per element of `mean`.
-fn normalise(pixels: &[u8], mean: &[f32], std: &[f32]) -> Vec<f32> {
-    let mut numbers = Vec::with_capacity(pixels.len());
+fn normalize(pixels: &[u8], mean: &[f32], std: &[f32]) -> Vec<f32> {
+    let mut tensor = Vec::with_capacity(pixels.len());
     let channels = if mean.len() == 1 { 1 } else { 3 };
-    append_planes(pixels, channels, mean, std, &mut numbers);
-    numbers
+    append_planes(pixels, channels, mean, std, &mut tensor);
+    tensor
 }
 
 /// Regression test for a file found by the fuzzer.
 #[test]
-fn a_panic_of_the_decoder_is_an_error() {
+fn decoder_panic_becomes_an_error() {
     let bytes = include_bytes!("../../../data/fixtures/decoder_panics.jpg");
-    for network in [
+    for source in [
         &include_bytes!("../../../models/lenet.toml")[..],
         include_bytes!("../../../models/resnet50.toml"),
     ] {
-        let manifest = Manifest::parse(network, "net.toml").expect("valid");
-        assert!(prepare(bytes, &manifest).is_err());
+        let manifest = Manifest::parse(source, "net.toml").expect("valid");
+        assert!(preprocess_image(bytes, &manifest).is_err());
     }
 }
 
 #[test]
-fn normalised_numbers_match_the_definition_except_for_rounding() {
+fn normalization_matches_the_formula_within_rounding() {
     let bytes: Vec<u8> = (0..=255).collect();
-    let numbers = normalise(&bytes, &[0.485], &[0.229]);
-    for (byte, number) in bytes.iter().zip(numbers) {
-        let defined = (f32::from(*byte) / 255.0 - 0.485) / 0.229;
-        assert!((number - defined).abs() < 1e-6, "{byte}");
+    let tensor = normalize(&bytes, &[0.485], &[0.229]);
+    for (byte, element) in bytes.iter().zip(tensor) {
+        let expected = (f32::from(*byte) / 255.0 - 0.485) / 0.229;
+        assert!((element - expected).abs() < 1e-6, "{byte}");
     }
 }
 
 #[test]
-fn a_grey_image_of_the_right_size_is_not_scaled() {
+fn image_of_the_input_size_is_not_resized() {
     let image = GrayImage::from_fn(28, 28, |x, y| Luma([(x * 9 + y) as u8]));
-    let numbers = prepare(&png(image.clone()), &manifest(1, 28, 28, 28)).expect("accepted");
+    let tensor = preprocess_image(&png(image.clone()), &manifest(1, 28, 28, 28)).expect("accepted");
     let expected: Vec<f32> = image.iter().map(|byte| value(*byte)).collect();
-    assert_eq!(numbers, expected);
+    assert_eq!(tensor, expected);
 }
 
 /// Asserts that a solid-color image yields `values`, one per input channel.
 #[track_caller]
 fn assert_flat(file: &[u8], values: &[u8]) {
-    let numbers = prepare(file, &manifest(values.len() as u32, 4, 4, 4));
+    let tensor = preprocess_image(file, &manifest(values.len() as u32, 4, 4, 4));
     let planes = values.iter().flat_map(|byte| [value(*byte); 16]);
-    assert_eq!(numbers, Ok(planes.collect()));
+    assert_eq!(tensor, Ok(planes.collect()));
 }
 
 #[test]
-fn every_kind_of_pixel_becomes_the_planes_of_the_network() {
-    let colour = |pixel| png(RgbImage::from_pixel(4, 4, Rgb(pixel)));
-    assert_flat(&colour([10, 20, 30]), &[10, 20, 30]);
-    assert_flat(&colour([200; 3]), &[200]);
+fn every_pixel_format_converts_to_the_input_channels() {
+    let color = |pixel| png(RgbImage::from_pixel(4, 4, Rgb(pixel)));
+    assert_flat(&color([10, 20, 30]), &[10, 20, 30]);
+    assert_flat(&color([200; 3]), &[200]);
     assert_flat(&png(GrayImage::from_pixel(4, 4, Luma([50]))), &[50; 3]);
     // Transparent pixels are composited onto white.
     for (alpha, expected) in [(0, 255), (51, 214), (255, 50)] {
@@ -99,47 +99,47 @@ fn every_kind_of_pixel_becomes_the_planes_of_the_network() {
         assert_flat(&png(image), &[expected; 3]);
     }
     // 16-bit samples are truncated to their high byte.
-    let deep = image::ImageBuffer::from_pixel(4, 4, Rgb([0x12ff_u16, 0x8000, 0xfffe]));
-    assert_flat(&png(deep), &[0x12, 0x80, 0xff]);
-    let grey = image::ImageBuffer::from_pixel(4, 4, Luma([0x43ff_u16]));
-    assert_flat(&png(grey.clone()), &[0x43]);
-    assert_flat(&encode(&grey.into(), ImageFormat::Tiff), &[0x43]);
+    let rgb16 = image::ImageBuffer::from_pixel(4, 4, Rgb([0x12ff_u16, 0x8000, 0xfffe]));
+    assert_flat(&png(rgb16), &[0x12, 0x80, 0xff]);
+    let gray = image::ImageBuffer::from_pixel(4, 4, Luma([0x43ff_u16]));
+    assert_flat(&png(gray.clone()), &[0x43]);
+    assert_flat(&encode(&gray.into(), ImageFormat::Tiff), &[0x43]);
 }
 
 #[test]
-fn the_shorter_side_is_scaled_and_the_centre_is_cut_out() {
+fn resizes_the_shorter_side_and_crops_the_center() {
     // The left half is black and the right half is white, so the edge is at the center of the crop.
     let image = GrayImage::from_fn(80, 40, |x, _| Luma([if x < 40 { 0 } else { 255 }]));
-    let numbers = prepare(&png(image), &manifest(1, 10, 10, 20)).expect("accepted");
-    for row in numbers.chunks(10) {
+    let tensor = preprocess_image(&png(image), &manifest(1, 10, 10, 20)).expect("accepted");
+    for row in tensor.chunks(10) {
         assert_eq!(row[..4], [value(0); 4]);
         assert_eq!(row[6..], [value(255); 4]);
     }
 }
 
 #[test]
-fn photographs_and_strips_are_brought_to_the_networks_shape() {
+fn any_aspect_ratio_yields_the_input_shape() {
     let manifest = manifest(3, 224, 224, 256);
-    let numbers = prepare(&jpeg(&gradient(500, 375).into()), &manifest).expect("accepted");
-    assert_eq!(numbers.len(), manifest.input.len());
+    let tensor = preprocess_image(&jpeg(&gradient(500, 375).into()), &manifest).expect("accepted");
+    assert_eq!(tensor.len(), manifest.input.len());
     for (width, height) in [(1, 1), (1, 16_384), (16_384, 1), (2000, 30)] {
-        let numbers = prepare(&png(gradient(width, height)), &manifest).expect("accepted");
-        assert_eq!(numbers.len(), manifest.input.len(), "{width}x{height}");
+        let tensor = preprocess_image(&png(gradient(width, height)), &manifest).expect("accepted");
+        assert_eq!(tensor.len(), manifest.input.len(), "{width}x{height}");
     }
 }
 
 #[test]
-fn every_truncation_is_refused() {
+fn truncated_files_are_rejected() {
     let manifest = manifest(3, 64, 64, 64);
     let jpeg = jpeg(&gradient(200, 150).into());
-    assert!(prepare(&jpeg, &manifest).is_ok());
-    for kept in (2..jpeg.len()).step_by(7) {
-        assert!(prepare(&jpeg[..kept], &manifest).is_err(), "{kept} bytes of JPEG");
+    assert!(preprocess_image(&jpeg, &manifest).is_ok());
+    for length in (2..jpeg.len()).step_by(7) {
+        assert!(preprocess_image(&jpeg[..length], &manifest).is_err(), "{length} bytes of JPEG");
     }
-    let half = prepare(&jpeg[..jpeg.len() / 2], &manifest).expect_err("truncated");
+    let half = preprocess_image(&jpeg[..jpeg.len() / 2], &manifest).expect_err("truncated");
     assert_eq!(half, ImageError::Truncated("JPEG"));
     let png = png(gradient(200, 150));
-    let half = prepare(&png[..png.len() / 2], &manifest).expect_err("truncated");
+    let half = preprocess_image(&png[..png.len() / 2], &manifest).expect_err("truncated");
     assert_eq!(half, ImageError::Truncated("PNG"));
 }
 
@@ -148,7 +148,7 @@ fn textured(width: u32, height: u32) -> RgbImage {
     let mut rng = dlc_protocol::types::Rng::new(11);
     RgbImage::from_fn(width, height, |x, y| {
         let grain = rng.below(60) as u32;
-        let value = |number: u32| ((number + grain) % 256) as u8;
+        let value = |base: u32| ((base + grain) % 256) as u8;
         Rgb([value(x * 2), value(y * 3), value(x + y)])
     })
 }
@@ -174,7 +174,7 @@ fn jpeg_with_orientation(image: &DynamicImage, orientation: u8) -> Vec<u8> {
 }
 
 /// Returns the maximum difference between two input tensors, in 8-bit levels.
-fn difference(left: &[f32], right: &[f32]) -> f32 {
+fn max_difference(left: &[f32], right: &[f32]) -> f32 {
     assert_eq!(left.len(), right.len());
     let differences = left.iter().zip(right).map(|(left, right)| (left - right).abs());
     differences.fold(0.0, f32::max) * 0.25 * 255.0
@@ -186,20 +186,20 @@ fn all_eight_orientations_are_applied() {
     // `inverse[n - 1]` is the orientation that undoes orientation n.
     let inverse = [1, 2, 3, 4, 5, 8, 7, 6];
     let manifest = manifest(3, 17, 24, 28);
-    let expected = prepare(&png(upright.clone()), &manifest).expect("accepted");
+    let expected = preprocess_image(&png(upright.clone()), &manifest).expect("accepted");
     for (orientation, inverse) in (1..=8).zip(inverse) {
         let mut stored = upright.clone();
         stored.apply_orientation(Orientation::from_exif(inverse).expect("1 to 8"));
         let file = png_with_orientation(&stored, orientation);
         assert_eq!(decode(&file), Ok(upright.clone()), "{orientation}");
-        let numbers = prepare(&file, &manifest).expect("accepted");
+        let tensor = preprocess_image(&file, &manifest).expect("accepted");
         // The two resize passes run in the opposite order, and each one rounds.
-        assert!(difference(&numbers, &expected) < 1.01, "{orientation}");
-        let mut turned = decode(&jpeg(&stored)).expect("accepted");
-        turned.apply_orientation(Orientation::from_exif(orientation).expect("1 to 8"));
+        assert!(max_difference(&tensor, &expected) < 1.01, "{orientation}");
+        let mut rotated = decode(&jpeg(&stored)).expect("accepted");
+        rotated.apply_orientation(Orientation::from_exif(orientation).expect("1 to 8"));
         assert_eq!(
             decode(&jpeg_with_orientation(&stored, orientation)),
-            Ok(turned),
+            Ok(rotated),
             "{orientation}"
         );
     }
@@ -208,7 +208,7 @@ fn all_eight_orientations_are_applied() {
 }
 
 #[test]
-fn sizes_and_margins_are_rounded_as_torchvision_rounds_them() {
+fn size_and_crop_rounding_matches_torchvision() {
     for (size, side, expected) in [
         ((500, 375), 256, (341, 256)),
         ((375, 500), 256, (256, 341)),
@@ -217,71 +217,71 @@ fn sizes_and_margins_are_rounded_as_torchvision_rounds_them() {
         ((100, 100), 28, (28, 28)),
         ((1, 16_384), 256, (256, 4_194_304)),
     ] {
-        assert_eq!(scaled_size(size.0, size.1, side), expected);
+        assert_eq!(resized_size(size.0, size.1, side), expected);
     }
     // Python: round(0.5) = 0, round(1.5) = 2, round(2.5) = 2, round(58.5) = 58.
-    for (whole, margin_expected) in [(224, 0), (225, 0), (226, 1), (227, 2), (229, 2), (341, 58)] {
-        assert_eq!(margin(whole, 224), margin_expected, "{whole}");
+    for (whole, expected_offset) in [(224, 0), (225, 0), (226, 1), (227, 2), (229, 2), (341, 58)] {
+        assert_eq!(crop_offset(whole, 224), expected_offset, "{whole}");
     }
 }
 
 #[test]
-fn scaling_only_the_centre_gives_the_same_pixels_as_scaling_everything() {
+fn resizing_only_the_crop_matches_resizing_the_full_image() {
     for (width, height) in [(61, 40), (40, 61), (27, 28), (90, 33), (29, 300), (28, 28), (7, 5)] {
         let image = DynamicImage::from(textured(width, height));
         let manifest = manifest(3, 20, 23, 28);
-        let (scaled_width, scaled_height) = scaled_size(width, height, 28);
-        let (all, size) = ([width, height].map(Span::all), (scaled_width, scaled_height));
+        let (scaled_width, scaled_height) = resized_size(width, height, 28);
+        let (all, size) = ([width, height].map(Span::full), (scaled_width, scaled_height));
         let whole = scale(&image, all, size, false, Filter::Bilinear).expect("scaled");
-        let (left, top) = (margin(scaled_width, 23), margin(scaled_height, 20));
+        let (left, top) = (crop_offset(scaled_width, 23), crop_offset(scaled_height, 20));
         let expected = whole.crop_imm(left, top, 23, 20).into_rgb8();
-        let numbers = prepare(&png(image), &manifest).expect("accepted");
-        let expected = normalise(&expected, &manifest.mean, &manifest.std);
-        assert!(difference(&numbers, &expected) < 1.01, "{width}x{height}");
+        let tensor = preprocess_image(&png(image), &manifest).expect("accepted");
+        let expected = normalize(&expected, &manifest.mean, &manifest.std);
+        assert!(max_difference(&tensor, &expected) < 1.01, "{width}x{height}");
     }
 }
 
 #[test]
-fn grey_jpegs_work_with_grey_and_colour_networks() {
+fn grayscale_jpegs_work_with_one_and_three_channels() {
     let image = DynamicImage::from(DynamicImage::from(textured(28, 28)).into_luma8());
     let file = jpeg(&image);
     let pixels = decode(&file).expect("accepted");
     assert_eq!(pixels.color(), image::ColorType::L8);
     let expected: Vec<f32> = pixels.as_bytes().iter().map(|byte| value(*byte)).collect();
-    assert_eq!(prepare(&file, &manifest(1, 28, 28, 28)), Ok(expected.clone()));
-    let planes = prepare(&file, &manifest(3, 28, 28, 28)).expect("accepted");
+    assert_eq!(preprocess_image(&file, &manifest(1, 28, 28, 28)), Ok(expected.clone()));
+    let planes = preprocess_image(&file, &manifest(3, 28, 28, 28)).expect("accepted");
     assert!(planes.chunks(784).all(|plane| plane == expected));
 }
 
 #[test]
-fn grey_matches_the_luma_of_a_jpeg() {
+fn grayscale_conversion_matches_jpeg_luma() {
     let manifest = manifest(1, 28, 28, 28);
     // Use solid colors, because JPEG blurs chroma. The JPEG stores luma directly, whereas the PNG
     // is converted.
-    for colour in [[200, 30, 60], [10, 220, 90], [40, 50, 230]] {
-        let image = DynamicImage::from(RgbImage::from_pixel(30, 40, Rgb(colour)));
-        let from_jpeg = prepare(&jpeg(&image), &manifest).expect("accepted");
-        let from_png = prepare(&png(image), &manifest).expect("accepted");
-        assert!(difference(&from_jpeg, &from_png) < 2.01, "{colour:?}");
+    for color in [[200, 30, 60], [10, 220, 90], [40, 50, 230]] {
+        let image = DynamicImage::from(RgbImage::from_pixel(30, 40, Rgb(color)));
+        let from_jpeg = preprocess_image(&jpeg(&image), &manifest).expect("accepted");
+        let from_png = preprocess_image(&png(image), &manifest).expect("accepted");
+        assert!(max_difference(&from_jpeg, &from_png) < 2.01, "{color:?}");
     }
 }
 
 #[test]
-fn palettes_are_applied_and_the_first_picture_of_an_animation_is_taken() {
+fn palettes_are_expanded_and_animations_use_the_first_frame() {
     let palette = [
         forge::png_header(4, 4, 8, 3, false),
         forge::chunk(b"PLTE", &[1, 2, 3, 70, 80, 90]),
         forge::chunk(b"tRNS", &[0, 255]),
-        forge::chunk(b"IDAT", &forge::deflated(&[0, 1, 1, 1, 1].repeat(4))),
+        forge::chunk(b"IDAT", &forge::deflate(&[0, 1, 1, 1, 1].repeat(4))),
     ];
     assert_flat(&forge::png(&palette), &[70, 80, 90]);
     let mut control = [0; 26];
     (control[7], control[11]) = (4, 4);
-    let later = forge::deflated(&[0, 200, 200, 200, 200].repeat(4));
+    let later = forge::deflate(&[0, 200, 200, 200, 200].repeat(4));
     let animation = [
         forge::png_header(4, 4, 8, 0, false),
         forge::chunk(b"acTL", &[0, 0, 0, 1, 0, 0, 0, 0]),
-        forge::chunk(b"IDAT", &forge::deflated(&[0, 9, 9, 9, 9].repeat(4))),
+        forge::chunk(b"IDAT", &forge::deflate(&[0, 9, 9, 9, 9].repeat(4))),
         forge::chunk(b"fcTL", &control),
         forge::chunk(b"fdAT", &[&[0, 0, 0, 1], &later[..]].concat()),
     ];
@@ -289,7 +289,7 @@ fn palettes_are_applied_and_the_first_picture_of_an_animation_is_taken() {
 }
 
 #[test]
-fn jpegs_of_four_components_are_inverted_cmyk_as_adobe_stores_it() {
+fn four_component_jpegs_decode_as_adobe_inverted_cmyk() {
     let flat = |values: &[i8], adobe| {
         let file = forge::FlatJpeg { adobe, ..forge::FlatJpeg::new(24, 16, values) };
         decode(&file.encode()).expect("accepted").into_rgb8()
@@ -301,12 +301,12 @@ fn jpegs_of_four_components_are_inverted_cmyk_as_adobe_stores_it() {
     let ycck = flat(&[0, 0, 0, 50], Some(2));
     assert_eq!(ycck.get_pixel(5, 5), &Rgb([89, 89, 89]));
     // Three components that are RGB, not YCbCr.
-    let colours = flat(&[40, 0, -40], Some(0));
-    assert_eq!(colours.get_pixel(5, 5), &Rgb([168, 128, 88]));
+    let rgb = flat(&[40, 0, -40], Some(0));
+    assert_eq!(rgb.get_pixel(5, 5), &Rgb([168, 128, 88]));
 }
 
 #[test]
-fn progressive_and_subsampled_jpegs_work_with_grey_and_colour_networks() {
+fn progressive_and_subsampled_jpegs_work_with_one_and_three_channels() {
     for (progressive, sampling) in [
         (false, (1, 1)),
         (true, (1, 1)),
@@ -321,62 +321,62 @@ fn progressive_and_subsampled_jpegs_work_with_grey_and_colour_networks() {
         (flat.components[0].0, flat.components[0].1) = sampling;
         let file = flat.encode();
         for channels in [1, 3] {
-            let numbers = prepare(&file, &manifest(channels, 28, 28, 28)).expect("accepted");
-            let even = numbers.iter().all(|number| *number == value(168));
-            assert!(even, "{progressive} {sampling:?} {channels}");
+            let tensor = preprocess_image(&file, &manifest(channels, 28, 28, 28)).expect("accepted");
+            let is_uniform = tensor.iter().all(|element| *element == value(168));
+            assert!(is_uniform, "{progressive} {sampling:?} {channels}");
         }
     }
 }
 
 #[test]
-fn a_damaged_jpeg_is_refused_and_not_painted_grey() {
+fn corrupt_jpeg_is_rejected_instead_of_padded() {
     let mut file = jpeg(&textured(120, 90).into());
     let middle = file.len() / 2;
     // Overwrite part of the scan with a marker that must not occur there.
     file[middle..middle + 4].copy_from_slice(&[0xff, 0xc4, 0x00, 0x02]);
-    let refusal = decode(&file).expect_err("corrupt").to_string();
-    assert!(refusal.contains("JPEG"), "{refusal}");
+    let error = decode(&file).expect_err("corrupt").to_string();
+    assert!(error.contains("JPEG"), "{error}");
 }
 
 #[test]
-fn numbers_are_appended_and_an_error_leaves_them_unchanged() {
+fn preprocess_into_appends_and_changes_nothing_on_error() {
     let manifest = manifest(3, 8, 8, 8);
-    let mut numbers = vec![7.0];
-    prepare_into(&png(gradient(20, 10)), &manifest, &mut numbers).expect("accepted");
-    assert_eq!((numbers[0], numbers.len()), (7.0, 193));
-    prepare_into(b"no image", &manifest, &mut numbers).expect_err("rejected");
-    assert_eq!(numbers.len(), 193);
+    let mut tensor = vec![7.0];
+    preprocess_into(&png(gradient(20, 10)), &manifest, &mut tensor).expect("accepted");
+    assert_eq!((tensor[0], tensor.len()), (7.0, 193));
+    preprocess_into(b"no image", &manifest, &mut tensor).expect_err("rejected");
+    assert_eq!(tensor.len(), 193);
 }
 
 #[test]
-fn a_jpeg_gives_the_same_numbers_as_its_decoded_pixels() {
+fn jpeg_and_its_decoded_pixels_yield_the_same_tensor() {
     for (width, height) in [(45, 37), (64, 48), (15, 90)] {
         let file = jpeg(&textured(width, height).into());
         let pixels = png(decode(&file).expect("accepted"));
         for (channels, tolerance) in [(3, 1.01), (1, 3.01)] {
             let manifest = manifest(channels, 28, 28, 28);
-            let numbers = prepare(&file, &manifest).expect("accepted");
-            let expected = prepare(&pixels, &manifest).expect("accepted");
-            let found = difference(&numbers, &expected);
+            let tensor = preprocess_image(&file, &manifest).expect("accepted");
+            let expected = preprocess_image(&pixels, &manifest).expect("accepted");
+            let found = max_difference(&tensor, &expected);
             assert!(found < tolerance, "{width}x{height}: {found}");
         }
     }
 }
 
 #[test]
-fn a_webp_file_gives_the_pixels_that_it_was_made_of() {
+fn webp_round_trips() {
     let image = textured(31, 17);
     let mut file = Vec::new();
     let encoder = image_webp::WebPEncoder::new(&mut file);
     let encoded = encoder.encode(&image, 31, 17, image_webp::ColorType::Rgb8);
     encoded.expect("in memory");
     assert_eq!(decode(&file).expect("decoded").to_rgb8(), image);
-    let cut = decode(&file[..file.len() / 2]).expect_err("truncated");
-    assert!(cut.to_string().contains("WebP"), "{cut}");
+    let truncated = decode(&file[..file.len() / 2]).expect_err("truncated");
+    assert!(truncated.to_string().contains("WebP"), "{truncated}");
 }
 
 #[test]
-fn gif_bmp_and_tiff_files_give_the_pixels_that_they_were_made_of() {
+fn gif_bmp_and_tiff_round_trip() {
     let image = DynamicImage::from(RgbImage::from_fn(31, 17, |x, y| {
         Rgb([(x / 8 * 60) as u8, (y / 6 * 90) as u8, 200])
     }));
@@ -388,24 +388,24 @@ fn gif_bmp_and_tiff_files_give_the_pixels_that_they_were_made_of() {
 
 /// Phones and editors write JPEG files that deviate from the standard.
 #[test]
-fn odd_jpegs_give_the_pixels_of_ordinary_ones() {
+fn nonconforming_jpegs_decode_like_conforming_ones() {
     let plain = jpeg(&textured(64, 48).into());
     let expected = decode(&plain).expect("accepted");
     let tables = plain.windows(2).position(|pair| pair == b"\xff\xdb").expect("tables");
     let mut stray = plain.clone();
     stray.splice(tables..tables, *b"\0\xe1\0\x06AAAA");
-    let mut endless = plain[..plain.len() - 2].to_vec();
-    endless.extend(b"\0\0\x01\x0a\x0e\0\0\0Image_UTC_Data, and more of the phone");
+    let mut without_end_marker = plain[..plain.len() - 2].to_vec();
+    without_end_marker.extend(b"\0\0\x01\x0a\x0e\0\0\0Image_UTC_Data, and more of the phone");
     let longer = [&plain[..], b"\r\n\r\n"].concat();
-    for (name, file) in [("stray", stray), ("no end", endless), ("longer", longer)] {
+    for (name, file) in [("stray", stray), ("no end", without_end_marker), ("longer", longer)] {
         assert_eq!(decode(&file).as_ref(), Ok(&expected), "{name}");
     }
     // One scan per component, with either luma or chroma at the highest resolution.
     for sampling in [[(2, 2), (1, 1), (1, 1)], [(1, 1), (2, 2), (2, 2)]] {
         let mut flat = forge::FlatJpeg::new(45, 37, &[40, 0, -40]);
         flat.separate_scans = true;
-        for (component, (across, down)) in flat.components.iter_mut().zip(sampling) {
-            (component.0, component.1) = (across, down);
+        for (component, (horizontal, vertical)) in flat.components.iter_mut().zip(sampling) {
+            (component.0, component.1) = (horizontal, vertical);
         }
         let image = decode(&flat.encode()).expect("accepted").into_rgb8();
         let ordinary = forge::FlatJpeg::new(45, 37, &[40, 0, -40]).encode();
@@ -414,47 +414,47 @@ fn odd_jpegs_give_the_pixels_of_ordinary_ones() {
 }
 
 #[test]
-fn large_jpegs_are_decoded_smaller_but_not_too_small() {
+fn dct_scaling_respects_the_reducing_gap() {
     let image = DynamicImage::from(gradient(1200, 800));
     let file = jpeg(&image);
     let manifest = manifest(3, 90, 90, 100);
     let small = decode::decode_as_stored(&file, Some(&manifest.input)).expect("small");
     assert_eq!((small.image.width(), small.image.height()), (300, 200));
-    let numbers = prepare(&file, &manifest).expect("accepted");
-    let whole = prepare(&png(decode(&file).expect("accepted")), &manifest).expect("accepted");
-    assert!(difference(&numbers, &whole) < 2.01);
+    let tensor = preprocess_image(&file, &manifest).expect("accepted");
+    let whole = preprocess_image(&png(decode(&file).expect("accepted")), &manifest).expect("accepted");
+    assert!(max_difference(&tensor, &whole) < 2.01);
     // The crop is based on the original size: 333 is not divisible by 4.
     let file = jpeg(&gradient(500, 333).into());
     let manifest = self::manifest(3, 28, 28, 28);
-    let numbers = prepare(&file, &manifest).expect("accepted");
-    let whole = prepare(&png(decode(&file).expect("accepted")), &manifest).expect("accepted");
-    assert!(difference(&numbers, &whole) < 3.01);
+    let tensor = preprocess_image(&file, &manifest).expect("accepted");
+    let whole = preprocess_image(&png(decode(&file).expect("accepted")), &manifest).expect("accepted");
+    assert!(max_difference(&tensor, &whole) < 3.01);
     // A 108-megapixel phone photo.
     let mut flat = forge::FlatJpeg::new(12_000, 9_000, &[40, 0, 0]);
     flat.components[0].0 = 2;
     flat.components[0].1 = 2;
-    assert!(prepare(&flat.encode(), &manifest).is_ok());
+    assert!(preprocess_image(&flat.encode(), &manifest).is_ok());
 }
 
 #[test]
-fn pixels_far_below_the_crop_are_not_read() {
+fn rows_below_the_crop_are_not_decoded() {
     for (orientation, filter) in
         [(1, Filter::Bilinear), (1, Filter::Lanczos), (6, Filter::Bilinear)]
     {
         // The crop ends at 75 % of the height.
         let whole = jpeg_with_orientation(&textured(300, 600).into(), orientation);
-        let cut = &whole[..whole.len() * 85 / 100];
-        assert_eq!(decode(cut), Err(ImageError::Truncated("JPEG")));
+        let truncated = &whole[..whole.len() * 85 / 100];
+        assert_eq!(decode(truncated), Err(ImageError::Truncated("JPEG")));
         let mut manifest = manifest(3, 64, 64, 64);
         manifest.input.filter = filter;
-        assert_eq!(prepare(cut, &manifest), prepare(&whole, &manifest));
+        assert_eq!(preprocess_image(truncated, &manifest), preprocess_image(&whole, &manifest));
     }
 }
 
 #[test]
-fn notes_on_the_orientation_are_found_wherever_programs_put_them() {
+fn orientation_is_found_in_every_metadata_location() {
     let stored = DynamicImage::from(textured(20, 12));
-    let turned = stored.rotate90();
+    let rotated = stored.rotate90();
     // The orientation as a 32-bit LONG instead of a SHORT.
     let mut long = forge::exif(6);
     long[12..22].copy_from_slice(b"\0\x04\0\0\0\x01\0\0\0\x06");
@@ -462,12 +462,12 @@ fn notes_on_the_orientation_are_found_wherever_programs_put_them() {
     let block = [b"Exif\0\0", &forge::exif(6)[..]].concat();
     let text = format!("\nexif\n {}\n{}\n", block.len(), digits(&block));
     let plain = [b"Raw profile type exif\0", text.as_bytes()].concat();
-    let packed = [b"Raw profile type APP1\0\0", &forge::deflated(text.as_bytes())[..]].concat();
-    for (kind, body) in [(b"eXIf", long), (b"tEXt", plain), (b"zTXt", packed)] {
+    let compressed = [b"Raw profile type APP1\0\0", &forge::deflate(text.as_bytes())[..]].concat();
+    for (kind, body) in [(b"eXIf", long), (b"tEXt", plain), (b"zTXt", compressed)] {
         let mut file = png(stored.clone());
         let end = file.len() - 12;
         file.splice(end..end, forge::chunk(kind, &body));
-        assert_eq!(decode(&file), Ok(turned.clone()), "{kind:?}");
+        assert_eq!(decode(&file), Ok(rotated.clone()), "{kind:?}");
     }
     // The first of two EXIF segments takes precedence.
     let mut file = jpeg_with_orientation(&stored, 1);
@@ -478,7 +478,7 @@ fn notes_on_the_orientation_are_found_wherever_programs_put_them() {
 }
 
 #[test]
-fn a_png_without_an_end_or_with_wrong_checksums_is_used() {
+fn png_without_iend_or_with_bad_checksums_is_accepted() {
     let image = DynamicImage::from(textured(20, 12));
     let file = png(image.clone());
     let without_end = &file[..file.len() - 12];
@@ -490,7 +490,7 @@ fn a_png_without_an_end_or_with_wrong_checksums_is_used() {
 }
 
 #[test]
-fn of_a_cameras_raw_file_the_largest_preview_is_used() {
+fn raw_files_use_their_largest_preview() {
     let (small, large) = (textured(16, 8), DynamicImage::from(textured(64, 40)));
     let expected = decode(&jpeg(&large)).expect("accepted").rotate90();
     let pixels = vec![0xff; 1000];

@@ -9,36 +9,36 @@ use std::collections::{BTreeMap, BTreeSet};
 use dlc_protocol::client::{
     LOCATED_MAX, PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest,
 };
-use dlc_protocol::failpoints::Bug;
+use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::peer::{Change, PeerMessage};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::types::{BlobId, Index, RequestId, Server};
+use dlc_protocol::types::{BlobId, Index, RequestId, ServerId};
 use dlc_protocol::{FRAME_MAX, failpoints};
 use dlc_raft::ReadId;
 use dlc_scheduler::jobs::{BATCH_MAX, WEIGHT_MAX};
 use dlc_sdfs::Candidates;
 
-use super::{Commit, Coordinator};
+use super::{CommitOwner, Coordinator};
 use crate::context::Context;
-use crate::state::{Applied, rebuild_refusal};
+use crate::state::{ApplyOutcome, rebuild_refusal};
 
 /// Maximum number of pending requests. Beyond that, the forwarding node is told to retry.
-const WAITING_MAX: usize = 10_000;
+const PENDING_MAX: usize = 10_000;
 /// Maximum size of an encoded change from a client. The rest of a frame is left for what the
 /// coordinator adds: the replicas of uploads, and the headers of the entry and of its message.
 const CHANGE_BYTES_MAX: usize = FRAME_MAX / 2;
 
 /// The node that forwarded a request, and that node's token for it.
-type ReplyTo = (Server, u64);
+type ReplyTo = (ServerId, u64);
 
 /// The requests that wait for a reply.
 #[derive(Default)]
-pub(super) struct Commands {
+pub(super) struct PendingRequests {
     /// Changes that are not applied yet.
     changes: BTreeMap<RequestId, (Change, Vec<ReplyTo>)>,
     /// Replies that are held back until the entry at this index is durable.
-    answers: BTreeMap<ReplyTo, (Index, Reply)>,
+    replies: BTreeMap<ReplyTo, (Index, Reply)>,
     durable: Index,
     /// The reads that arrived in this iteration.
     new_reads: Vec<(ReplyTo, ReadRequest)>,
@@ -46,22 +46,22 @@ pub(super) struct Commands {
     reads: BTreeMap<ReadId, Vec<(ReplyTo, ReadRequest)>>,
 }
 
-impl Commands {
+impl PendingRequests {
     fn waiters(&self) -> impl Iterator<Item = &ReplyTo> {
         let changes = self.changes.values().flat_map(|(_, waiters)| waiters);
         let reads = self.reads.values().flatten().chain(&self.new_reads);
         let reads = reads.map(|(waiter, _)| waiter);
-        changes.chain(self.answers.keys()).chain(reads)
+        changes.chain(self.replies.keys()).chain(reads)
     }
 
     fn is_full(&self) -> bool {
         let reads = self.new_reads.len() + self.reads.len();
-        self.changes.len() + self.answers.len() + reads >= WAITING_MAX
+        self.changes.len() + self.replies.len() + reads >= PENDING_MAX
     }
 
     pub(super) fn check_invariants(&self) {
         let changes = self.changes.values().flat_map(|(_, waiters)| waiters);
-        let waiters: Vec<&ReplyTo> = changes.chain(self.answers.keys()).collect();
+        let waiters: Vec<&ReplyTo> = changes.chain(self.replies.keys()).collect();
         let distinct: BTreeSet<&ReplyTo> = waiters.iter().copied().collect();
         assert_eq!(waiters.len(), distinct.len(), "a request is pending twice");
     }
@@ -69,30 +69,30 @@ impl Commands {
 
 impl Coordinator {
     /// Returns the number of requests that wait for a reply.
-    pub fn waiting(&self) -> usize {
-        self.commands.waiters().count()
+    pub fn pending_requests(&self) -> usize {
+        self.pending.waiters().count()
     }
 
     /// Shuts down a deposed coordinator, and tells all waiting nodes to retry with its successor.
-    pub fn dismiss(self, ctx: &mut Context) {
-        for to in self.commands.waiters() {
+    pub fn step_down(self, ctx: &mut Context) {
+        for to in self.pending.waiters() {
             send_retry(ctx, to.clone());
         }
     }
 
     /// Handles a forwarded client request.
     pub fn handle_request(&mut self, ctx: &mut Context, to: ReplyTo, request: Request) {
-        if self.commands.is_full() || !self.is_active(ctx) {
+        if self.pending.is_full() || !self.is_active(ctx) {
             return send_retry(ctx, to);
         }
         match request {
             Request::Upload(request) => {
-                self.touch_disks(ctx);
+                self.probe_disks(ctx);
                 let reply = self.handle_upload_request(ctx, &to, request);
-                answer(ctx, to, reply.unwrap_or_else(Reply::Refused));
+                send_reply(ctx, to, reply.unwrap_or_else(Reply::Refused));
             }
-            Request::Read(request) => self.commands.new_reads.push((to, request)),
-            Request::Change(id, request) => self.change(ctx, to, id, request),
+            Request::Read(request) => self.pending.new_reads.push((to, request)),
+            Request::Change(id, request) => self.handle_change(ctx, to, id, request),
             // Nodes serve these themselves.
             Request::Connection(_) | Request::Node(_) => {}
         }
@@ -123,29 +123,29 @@ impl Coordinator {
     }
 
     /// Proposes a change, unless it is already pending or applied.
-    fn change(&mut self, ctx: &mut Context, to: ReplyTo, id: RequestId, request: Change) {
-        if let Some((index, outcome)) = ctx.state.outcome(&id).cloned() {
+    fn handle_change(&mut self, ctx: &mut Context, to: ReplyTo, id: RequestId, request: Change) {
+        if let Some((index, outcome)) = ctx.state.cached_outcome(&id).cloned() {
             let reply = self.outcome_reply(ctx, &request, outcome);
-            return self.answer_when_durable(ctx, index, to, reply);
+            return self.reply_when_durable(ctx, index, to, reply);
         }
-        if let Some((_, waiters)) = self.commands.changes.get_mut(&id) {
-            if !waiters.contains(&to) || failpoints::is(Bug::WaitersPileUp) {
+        if let Some((_, waiters)) = self.pending.changes.get_mut(&id) {
+            if !waiters.contains(&to) || failpoints::is_active(Failpoint::WaitersPileUp) {
                 waiters.push(to);
-            } else if self.new_files.contains_key(&Commit::Upload(id)) {
+            } else if self.new_files.contains_key(&CommitOwner::Upload(id)) {
                 // A retransmission, so the client has waited for a second. Replicating large files
                 // can outlast its timeout, so tell it to ask again.
                 waiters.retain(|waiter| *waiter != to);
-                answer(ctx, to, Reply::Pending);
+                send_reply(ctx, to, Reply::Pending);
             }
             return;
         }
-        let accepted = self.admit(ctx, &request).map(|()| match request.uploads() {
+        let accepted = self.validate_change(ctx, &request).map(|()| match request.uploads() {
             [] => self.propose_change(ctx, id, request.clone()),
-            files => drop(self.new_files.insert(Commit::Upload(id), self.planner.add_new(files))),
+            files => drop(self.new_files.insert(CommitOwner::Upload(id), self.planner.add_new_files(files))),
         });
         match accepted {
-            Ok(()) => drop(self.commands.changes.insert(id, (request, vec![to]))),
-            Err(refusal) => answer(ctx, to, Reply::Refused(refusal)),
+            Ok(()) => drop(self.pending.changes.insert(id, (request, vec![to]))),
+            Err(refusal) => send_reply(ctx, to, Reply::Refused(refusal)),
         }
     }
 
@@ -156,7 +156,7 @@ impl Coordinator {
         id: RequestId,
         files: Vec<UploadedFile>,
     ) {
-        if let Some((change, _)) = self.commands.changes.get(&id) {
+        if let Some((change, _)) = self.pending.changes.get(&id) {
             self.propose_change(ctx, id, change.clone().with_uploads(files));
         }
     }
@@ -165,9 +165,9 @@ impl Coordinator {
     fn propose_change(&self, ctx: &mut Context, id: RequestId, mut change: Change) {
         match &mut change {
             Change::Job(JobCommand::Submit { at, .. }) => *at = ctx.wall_now(),
-            Change::Job(JobCommand::Attend { inputs, batch, at, .. }) => {
+            Change::Job(JobCommand::SubmitEphemeral { inputs, batch, at, .. }) => {
                 (*batch, *at) =
-                    (batch_for(inputs.len(), self.scheduler.capacity()), ctx.wall_now());
+                    (choose_batch_size(inputs.len(), self.scheduler.capacity()), ctx.wall_now());
             }
             _ => {}
         }
@@ -178,31 +178,31 @@ impl Coordinator {
     ///
     /// Everything else is checked when the entry is applied, so that the refusal is cached under
     /// the request id: a retry of a refused request must not succeed.
-    fn admit(&mut self, ctx: &Context, change: &Change) -> Result<(), Refusal> {
+    fn validate_change(&mut self, ctx: &Context, change: &Change) -> Result<(), Refusal> {
         use CatalogCommand::*;
         use JobCommand::*;
         check_encoding(change)?;
-        let bad = |why: &str| Err(Refusal::BadArgument(why.into()));
+        let bad_argument = |reason: &str| Err(Refusal::BadArgument(reason.into()));
         match change {
-            Change::Catalog(Put(files)) | Change::Job(Attend { inputs: files, .. }) => {
+            Change::Catalog(Put(files)) | Change::Job(SubmitEphemeral { inputs: files, .. }) => {
                 let are_inputs = matches!(change, Change::Job(_));
                 let mut names = files.iter().map(|file| &file.blob.name);
-                match names.find(|name| name.is_reserved() || name.input().is_some() != are_inputs)
+                match names.find(|name| name.is_reserved() || name.job_input_name().is_some() != are_inputs)
                 {
                     Some(name) => Err(Refusal::Reserved(name.clone())),
                     None => self.uploads.commit(ctx.now, files),
                 }
             }
             Change::Catalog(Delete(names)) if names.len() > LOCATED_MAX + 1 => Err(Refusal::Busy),
-            Change::Catalog(Adopt(_) | Rebuilt) if !ctx.state.is_rebuilding => {
+            Change::Catalog(Adopt(_) | EndRebuild) if !ctx.state.is_rebuilding => {
                 Err(Refusal::Failed(
                     "the catalog is complete: another `rebuild` has finished in the meantime"
                         .into(),
                 ))
             }
             Change::Catalog(Adopt(files)) if files.len() > PUT_FILES_MAX => Err(Refusal::Busy),
-            Change::Catalog(Keep(Some(0))) => {
-                bad("cannot keep 0 versions: keep at least 1, or `all`")
+            Change::Catalog(SetRetention(Some(0))) => {
+                bad_argument("cannot keep 0 versions: keep at least 1, or `all`")
             }
             Change::Job(Control { control: JobControl::Weight(weight), .. }) => {
                 check_range("weight", *weight, WEIGHT_MAX)
@@ -211,12 +211,12 @@ impl Coordinator {
                 check_range("batch size", *batch, BATCH_MAX)
                     .and(check_range("weight", *weight, WEIGHT_MAX))
             }
-            Change::Catalog(Replicas(_) | Rebuilding)
-            | Change::Job(Finished(_) | Completed { .. }) => {
-                bad("only the coordinator may propose this change")
+            Change::Catalog(ChangeReplicas(_) | BeginRebuild)
+            | Change::Job(TasksFinished(_) | Completed { .. }) => {
+                bad_argument("only the coordinator may propose this change")
             }
-            Change::Catalog(Delete(_) | Adopt(_) | Rebuilt | Keep(_))
-            | Change::Job(Publish { .. } | Remove(_) | Control { .. } | Finish(_) | CancelAll) => {
+            Change::Catalog(Delete(_) | Adopt(_) | EndRebuild | SetRetention(_))
+            | Change::Job(Publish { .. } | RemoveModel(_) | Control { .. } | Release(_) | CancelAll) => {
                 Ok(())
             }
         }
@@ -228,61 +228,61 @@ impl Coordinator {
         ctx: &mut Context,
         id: RequestId,
         index: Index,
-        outcome: Applied,
+        outcome: ApplyOutcome,
     ) {
-        if let Some((request, waiters)) = self.commands.changes.remove(&id) {
+        if let Some((request, waiters)) = self.pending.changes.remove(&id) {
             let blobs: Vec<BlobId> = request.uploads().iter().map(|file| file.blob.id).collect();
-            self.uploads.finished(&blobs);
+            self.uploads.finish(&blobs);
             let reply = self.outcome_reply(ctx, &request, outcome);
             for to in waiters {
-                self.answer_when_durable(ctx, index, to, reply.clone());
+                self.reply_when_durable(ctx, index, to, reply.clone());
             }
         }
     }
 
-    fn answer_when_durable(&mut self, ctx: &mut Context, index: Index, to: ReplyTo, reply: Reply) {
-        if index <= self.commands.durable {
-            answer(ctx, to, reply);
+    fn reply_when_durable(&mut self, ctx: &mut Context, index: Index, to: ReplyTo, reply: Reply) {
+        if index <= self.pending.durable {
+            send_reply(ctx, to, reply);
         } else {
-            self.commands.answers.insert(to, (index, reply));
+            self.pending.replies.insert(to, (index, reply));
         }
     }
 
     /// Sends the replies that waited for the entries up to `index` to become durable.
     pub fn handle_durable(&mut self, ctx: &mut Context, index: Index) {
-        self.commands.durable = index;
+        self.pending.durable = index;
         let is_due = |_: &ReplyTo, (at, _): &mut (Index, Reply)| *at <= index;
-        for (to, (_, reply)) in self.commands.answers.extract_if(.., is_due) {
-            answer(ctx, to, reply);
+        for (to, (_, reply)) in self.pending.replies.extract_if(.., is_due) {
+            send_reply(ctx, to, reply);
         }
     }
 
     /// Starts one leadership confirmation for all reads of this iteration.
     pub(super) fn begin_reads(&mut self, ctx: &mut Context) {
-        let reads = std::mem::take(&mut self.commands.new_reads);
+        let reads = std::mem::take(&mut self.pending.new_reads);
         if reads.is_empty() {
             return;
         }
-        match ctx.consensus.read() {
-            Some(id) => drop(self.commands.reads.insert(id, reads)),
+        match ctx.raft.begin_read() {
+            Some(id) => drop(self.pending.reads.insert(id, reads)),
             None => reads.into_iter().for_each(|(to, _)| send_retry(ctx, to)),
         }
     }
 
     /// Serves the reads of `id` if the leadership was confirmed, and has them retried otherwise.
     pub fn handle_confirmation(&mut self, ctx: &mut Context, id: ReadId, is_leader: bool) {
-        let reads = if failpoints::is(Bug::ReadsKept) {
-            self.commands.reads.get(&id).cloned()
+        let reads = if failpoints::is_active(Failpoint::ReadsLeaked) {
+            self.pending.reads.get(&id).cloned()
         } else {
-            self.commands.reads.remove(&id)
+            self.pending.reads.remove(&id)
         };
         for (to, request) in reads.unwrap_or_default() {
             if is_leader {
                 if let ReadRequest::Rows { job, .. } = request {
-                    self.attended.handle_question(ctx.now, job);
+                    self.leases.renew(ctx.now, job);
                 }
                 let reply = self.read(ctx, &request);
-                answer(ctx, to, reply.unwrap_or_else(Reply::Refused));
+                send_reply(ctx, to, reply.unwrap_or_else(Reply::Refused));
             } else {
                 send_retry(ctx, to);
             }
@@ -290,9 +290,9 @@ impl Coordinator {
     }
 }
 
-fn answer(ctx: &mut Context, (server, token): ReplyTo, reply: Reply) {
+fn send_reply(ctx: &mut Context, (server, token): ReplyTo, reply: Reply) {
     let reply = Box::new(reply);
-    ctx.send(server, PeerMessage::Answer { token, reply });
+    ctx.send(server, PeerMessage::ForwardReply { token, reply });
 }
 
 /// Tells the node that forwarded a request to send it again.
@@ -303,9 +303,9 @@ fn send_retry(ctx: &mut Context, (server, token): ReplyTo) {
 /// Chooses the batch size of an ephemeral job: up to four times a node's `parallelism`, because
 /// compute threads wait for each other at the end of a task. It is smaller if the job would not
 /// keep all `nodes` busy otherwise.
-fn batch_for(images: usize, (nodes, most): (usize, u16)) -> u32 {
-    let rounds = 1 + images / (2 * usize::from(most) * nodes).max(1);
-    (rounds.min(4) as u32 * u32::from(most)).clamp(1, BATCH_MAX)
+fn choose_batch_size(images: usize, (nodes, parallelism): (usize, u16)) -> u32 {
+    let rounds = 1 + images / (2 * usize::from(parallelism) * nodes).max(1);
+    (rounds.min(4) as u32 * u32::from(parallelism)).clamp(1, BATCH_MAX)
 }
 
 /// Refuses a change whose log entry could not be replicated or decoded: once committed, it would
@@ -324,12 +324,12 @@ fn check_encoding(change: &Change) -> Result<(), Refusal> {
     Err(Refusal::BadArgument(format!("the request cannot be written to the log: {problem}")))
 }
 
-fn check_range(what: &str, value: u32, most: u32) -> Result<(), Refusal> {
-    if (1..=most).contains(&value) {
+fn check_range(name: &str, value: u32, max: u32) -> Result<(), Refusal> {
+    if (1..=max).contains(&value) {
         Ok(())
     } else {
         Err(Refusal::BadArgument(format!(
-            "{value} is not a valid {what}: use a whole number from 1 to {most}"
+            "{value} is not a valid {name}: use a whole number from 1 to {max}"
         )))
     }
 }
@@ -339,9 +339,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tasks_of_a_small_job_are_smaller() {
-        assert_eq!((batch_for(24, (6, 2)), batch_for(23, (6, 2))), (4, 2));
-        assert_eq!((batch_for(999, (6, 2)), batch_for(5, (0, 0))), (8, 1));
-        assert_eq!(batch_for(1 << 20, (1, 60_000)), BATCH_MAX);
+    fn small_jobs_get_smaller_batches() {
+        assert_eq!((choose_batch_size(24, (6, 2)), choose_batch_size(23, (6, 2))), (4, 2));
+        assert_eq!((choose_batch_size(999, (6, 2)), choose_batch_size(5, (0, 0))), (8, 1));
+        assert_eq!(choose_batch_size(1 << 20, (1, 60_000)), BATCH_MAX);
     }
 }

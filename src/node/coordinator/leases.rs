@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::client::SILENCE_MAX;
+use dlc_protocol::client::LEASE_TTL;
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
+use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{JobId, Time};
 
@@ -16,13 +16,13 @@ use crate::context::Context;
 
 /// The lease expiry time of each ephemeral job.
 #[derive(Default)]
-pub(super) struct AttendedJobs(BTreeMap<JobId, Time>);
+pub(super) struct Leases(BTreeMap<JobId, Time>);
 
-impl AttendedJobs {
+impl Leases {
     /// Renews the lease of `job`, if it has one.
-    pub(super) fn handle_question(&mut self, now: Time, job: JobId) {
-        if let Some(until) = self.0.get_mut(&job) {
-            *until = now + SILENCE_MAX;
+    pub(super) fn renew(&mut self, now: Time, job: JobId) {
+        if let Some(expiry) = self.0.get_mut(&job) {
+            *expiry = now + LEASE_TTL;
         }
     }
 
@@ -33,15 +33,15 @@ impl AttendedJobs {
 
 impl Coordinator {
     /// Grants leases to new ephemeral jobs, and cancels those whose leases have expired.
-    pub(super) fn cancel_unattended(&mut self, ctx: &mut Context) {
+    pub(super) fn expire_leases(&mut self, ctx: &mut Context) {
         let now = ctx.now;
-        let attended = ctx.state.jobs.unfinished().filter(|job| job.is_attended && !job.cancelled);
-        let until = |job| (job, self.attended.0.get(&job).copied().unwrap_or(now + SILENCE_MAX));
-        self.attended.0 = attended.map(|job| until(job.id)).collect();
-        for (job, until) in self.attended.0.iter_mut().filter(|it| *it.1 <= now) {
-            *until = now + SILENCE_MAX;
-            if !failpoints::is(Bug::ClientAwaited) {
-                ctx.propose(None, JobCommand::Finish(*job));
+        let ephemeral = ctx.state.jobs.unfinished().filter(|job| job.is_ephemeral && !job.cancelled);
+        let expiry = |job| (job, self.leases.0.get(&job).copied().unwrap_or(now + LEASE_TTL));
+        self.leases.0 = ephemeral.map(|job| expiry(job.id)).collect();
+        for (job, expiry) in self.leases.0.iter_mut().filter(|it| *it.1 <= now) {
+            *expiry = now + LEASE_TTL;
+            if !failpoints::is_active(Failpoint::LeaseNeverExpires) {
+                ctx.propose(None, JobCommand::Release(*job));
             }
         }
     }

@@ -26,31 +26,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Bug;
+use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::{Assignment, JobCommand, Report, ScheduleMessage};
-use dlc_protocol::sdfs::{CatalogCommand, Located, StoreMessage, UploadedFile};
+use dlc_protocol::scheduler::{Assignment, JobCommand, WorkerReport, SchedulerMessage};
+use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob, SdfsMessage, UploadedFile};
 use dlc_protocol::types::{
-    Blob, BlobId, Index, JobId, Member, NodeId, RequestId, Server, Term, Time, Version, View,
+    Blob, BlobId, Index, JobId, Member, NodeId, RequestId, ServerId, Term, Time, Version, View,
 };
 use dlc_raft::{Entry, Payload, Role};
-use dlc_scheduler::{ScheduleOutput, Scheduler};
+use dlc_scheduler::{SchedulerOutput, Scheduler};
 use dlc_sdfs::pending_uploads::PendingUploads;
-use dlc_sdfs::planner::{NewFiles, Orders, Planner};
+use dlc_sdfs::planner::{NewFiles, PullCommands, Planner};
 use dlc_sdfs::{Candidates, Ring};
 
-use self::commands::Commands;
-use self::leases::AttendedJobs;
-use self::result_files::Step;
+use self::commands::PendingRequests;
+use self::leases::Leases;
+use self::result_files::ResultStage;
 use crate::context::Context;
-use crate::state::{Applied, State};
+use crate::state::{ApplyOutcome, ReplicatedState};
 
 /// While uploads are pending, every disk is probed with a write at this interval.
-const TOUCH_PERIOD: Duration = Duration::from_secs(1);
+const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// On whose behalf a group of new files is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Commit {
+enum CommitOwner {
     /// A client request.
     Upload(RequestId),
     /// A job, for its result file.
@@ -66,20 +66,20 @@ pub struct Coordinator {
     scheduler: Scheduler,
     uploads: PendingUploads,
     /// The uploaded files that wait for enough replicas before they are proposed.
-    new_files: BTreeMap<Commit, NewFiles>,
+    new_files: BTreeMap<CommitOwner, NewFiles>,
     planner: Planner,
     /// The members that get no new replicas, because this node cannot reach them.
-    unreachable: BTreeSet<Server>,
+    unreachable: BTreeSet<ServerId>,
     /// The index of the last proposed replica set change.
     replicas_changed: Index,
     /// When the members' disks were last probed for an upload.
-    disks_touched: Time,
+    disks_probed_at: Time,
     /// The entry that a prospective voter must persist first, to prove that its disk works.
-    disk_proof: Option<Index>,
+    voter_probe: Option<Index>,
     /// The jobs that have all their rows but have not ended yet.
-    results: BTreeMap<JobId, Step>,
-    commands: Commands,
-    attended: AttendedJobs,
+    results: BTreeMap<JobId, ResultStage>,
+    pending: PendingRequests,
+    leases: Leases,
 }
 
 impl Coordinator {
@@ -94,11 +94,11 @@ impl Coordinator {
             planner: Planner::default(),
             unreachable: BTreeSet::new(),
             replicas_changed: Index(0),
-            disks_touched: Time(0),
-            disk_proof: None,
+            disks_probed_at: Time(0),
+            voter_probe: None,
             results: BTreeMap::new(),
-            commands: Commands::default(),
-            attended: AttendedJobs::default(),
+            pending: PendingRequests::default(),
+            leases: Leases::default(),
         };
         coordinator.handle_view(ctx);
         coordinator
@@ -106,7 +106,7 @@ impl Coordinator {
 
     /// Returns whether this node is no longer the leader, or leads a later term.
     pub fn is_deposed(&self, ctx: &Context) -> bool {
-        ctx.consensus.role() != Role::Leader || ctx.consensus.term() != self.term
+        ctx.raft.role() != Role::Leader || ctx.raft.term() != self.term
     }
 
     /// Returns whether it may act: it has applied all committed entries, and its node is a member.
@@ -114,7 +114,7 @@ impl Coordinator {
     /// A sole voter leads as soon as it starts. Its view is empty until it has rejoined, and repair
     /// would then accept zero replicas.
     fn is_active(&self, ctx: &Context) -> bool {
-        self.is_ready && ctx.view.server(&ctx.me).is_some()
+        self.is_ready && ctx.view.live_member(&ctx.me).is_some()
     }
 
     /// Runs all work that a timer or a newly applied entry has made due.
@@ -127,7 +127,7 @@ impl Coordinator {
         self.uploads.handle_timeout(ctx.now);
         self.planner.handle_timeout(ctx.now);
         self.commit_new_files(ctx);
-        self.cancel_unattended(ctx);
+        self.expire_leases(ctx);
         self.publish_results(ctx);
         self.schedule(ctx);
         self.repair(ctx);
@@ -140,9 +140,9 @@ impl Coordinator {
             self.scheduler.poll_timeout(),
             self.uploads.poll_timeout(),
             self.new_files.values().map(NewFiles::poll_timeout).min(),
-            self.planner.poll_timeout(self.is_settled(ctx)),
-            self.results.values().filter_map(Step::poll_timeout).min(),
-            self.attended.poll_timeout(),
+            self.planner.poll_timeout(self.replica_changes_applied(ctx)),
+            self.results.values().filter_map(ResultStage::poll_timeout).min(),
+            self.leases.poll_timeout(),
         ];
         let next = times.into_iter().flatten().min();
         next.filter(|_| self.is_active(ctx))
@@ -151,7 +151,7 @@ impl Coordinator {
     /// Handles a change of the membership view.
     pub fn handle_view(&mut self, ctx: &mut Context) {
         let members = ctx.view.members.values();
-        let staying = members.filter(|it| !it.condition.is_leaving);
+        let staying = members.filter(|it| !it.health.is_leaving);
         let staying = staying.map(|it| it.node.clone()).collect();
         let has_failed = |node: &NodeId| ctx.view.failed.contains(node);
         self.scheduler.handle_members(ctx.now, &ctx.state.jobs, &staying, &has_failed);
@@ -161,16 +161,16 @@ impl Coordinator {
     /// The failure detector may never remove a member that only this leader cannot reach, so such
     /// members are tracked separately.
     fn update_unreachable(&mut self, ctx: &Context) {
-        let members = ctx.view.members.values().map(Member::server);
-        let silent = members.filter(|server| !ctx.consensus.is_answering(server));
+        let members = ctx.view.members.values().map(Member::server_id);
+        let silent = members.filter(|server| !ctx.raft.is_responsive(server));
         self.unreachable = silent.chain(ctx.unreachable.iter().cloned()).collect();
     }
 
     /// Makes every member write to its log, which is the only way to detect hanging disks.
-    fn touch_disks(&mut self, ctx: &mut Context) {
-        if self.disks_touched + TOUCH_PERIOD <= ctx.now {
-            self.disks_touched = ctx.now;
-            ctx.consensus.touch_disks(ctx.now);
+    fn probe_disks(&mut self, ctx: &mut Context) {
+        if self.disks_probed_at + DISK_PROBE_INTERVAL <= ctx.now {
+            self.disks_probed_at = ctx.now;
+            ctx.raft.propose_noop(ctx.now);
         }
     }
 
@@ -179,64 +179,64 @@ impl Coordinator {
         if self.new_files.is_empty() {
             return;
         }
-        let last = self.uploads.missed().cloned().collect();
+        let deprioritized = self.uploads.failed_targets().cloned().collect();
         let members =
-            (&Candidates::new(&ctx.view, &self.unreachable), &Ring::new(&ctx.view, &last));
-        let mut orders = Orders::new();
-        let advance = |(commit, files): (&Commit, _)| {
-            Some((*commit, self.planner.advance(ctx.now, files, members, &mut orders)?))
+            (&Candidates::new(&ctx.view, &self.unreachable), &Ring::new(&ctx.view, &deprioritized));
+        let mut pulls = PullCommands::new();
+        let advance = |(commit, files): (&CommitOwner, _)| {
+            Some((*commit, self.planner.advance(ctx.now, files, members, &mut pulls)?))
         };
         for (commit, files) in self.new_files.iter_mut().filter_map(advance).collect::<Vec<_>>() {
             self.new_files.remove(&commit);
             match (commit, files) {
-                (Commit::Upload(id), Ok(files)) => self.propose_upload(ctx, id, files),
-                (Commit::Upload(id), Err(refusal)) => {
-                    self.handle_outcome(ctx, id, Index(0), Applied::Refused(refusal))
+                (CommitOwner::Upload(id), Ok(files)) => self.propose_upload(ctx, id, files),
+                (CommitOwner::Upload(id), Err(refusal)) => {
+                    self.handle_outcome(ctx, id, Index(0), ApplyOutcome::Refused(refusal))
                 }
-                (Commit::Result(_), Ok(files)) => ctx.propose(None, CatalogCommand::Put(files)),
-                (Commit::Result(job), Err(_)) => self.set_step(job, Step::again(ctx.now)),
+                (CommitOwner::Result(_), Ok(files)) => ctx.propose(None, CatalogCommand::Put(files)),
+                (CommitOwner::Result(job), Err(_)) => self.set_stage(job, ResultStage::retry(ctx.now)),
             }
         }
         if !self.new_files.is_empty() {
-            self.touch_disks(ctx);
+            self.probe_disks(ctx);
         }
-        self.send_orders(ctx, orders);
+        self.send_pulls(ctx, pulls);
     }
 
-    fn send_orders(&self, ctx: &mut Context, orders: Orders) {
-        for (to, blobs) in orders {
-            ctx.send(to, PeerMessage::Store(StoreMessage::Pull { term: self.term, blobs }));
+    fn send_pulls(&self, ctx: &mut Context, pulls: PullCommands) {
+        for (to, blobs) in pulls {
+            ctx.send(to, PeerMessage::Sdfs(SdfsMessage::Pull { term: self.term, blobs }));
         }
     }
 
     /// Returns whether all proposed replica set changes have been applied.
-    fn is_settled(&self, ctx: &Context) -> bool {
+    fn replica_changes_applied(&self, ctx: &Context) -> bool {
         self.replicas_changed <= ctx.state.applied
     }
 
     /// Handles a member's report about its replicas.
-    pub fn handle_store_report(&mut self, ctx: &mut Context, from: Server, report: StoreMessage) {
+    pub fn handle_sdfs_report(&mut self, ctx: &mut Context, from: ServerId, report: SdfsMessage) {
         let catalog = &ctx.state.catalog;
         match report {
-            StoreMessage::Stored(blobs) => {
+            SdfsMessage::Stored(blobs) => {
                 self.planner.handle_stored(&from, &blobs, catalog, &ctx.view)
             }
-            StoreMessage::Missing(blobs) => {
+            SdfsMessage::Missing(blobs) => {
                 self.planner.handle_missing(ctx.now, &from, &blobs, catalog)
             }
-            StoreMessage::Unlisted { question, blobs } => {
-                self.handle_unlisted(ctx, from, question, blobs)
+            SdfsMessage::Unlisted { report_id, blobs } => {
+                self.handle_unlisted(ctx, from, report_id, blobs)
             }
-            StoreMessage::Discarded(files) => self.adopt(ctx, &from, files),
-            StoreMessage::Copying(_) => self.planner.handle_copying(ctx.now, from),
+            SdfsMessage::Discarded(files) => self.adopt(ctx, &from, files),
+            SdfsMessage::PullProgress(_) => self.planner.handle_progress(ctx.now, from),
             // The coordinator sends these; the node handles them.
-            StoreMessage::Pull { .. } | StoreMessage::Release { .. } => {}
+            SdfsMessage::Pull { .. } | SdfsMessage::Release { .. } => {}
         }
     }
 
     /// Adopts the files of a log that `rebuild` has replaced, as the newest versions.
-    fn adopt(&mut self, ctx: &mut Context, from: &Server, mut files: Vec<(Version, Located)>) {
-        files.retain(|(version, file)| !ctx.state.catalog.has_had(*version, &file.blob));
+    fn adopt(&mut self, ctx: &mut Context, from: &ServerId, mut files: Vec<(Version, LocatedBlob)>) {
+        files.retain(|(version, file)| !ctx.state.catalog.has_ever_contained(*version, &file.blob));
         // A `rebuild` in progress must adopt files in upload order, so do not interleave with it.
         if files.is_empty() || !self.is_active(ctx) || ctx.state.is_rebuilding {
             return;
@@ -245,7 +245,7 @@ impl Coordinator {
         log::warn!("adopting {count} files from {node} that `rebuild` did not find");
         let adopted = files.into_iter().map(|(_, file)| UploadedFile {
             blob: file.blob,
-            replicas: file.sources.iter().map(Member::server).collect(),
+            replicas: file.sources.iter().map(Member::server_id).collect(),
         });
         ctx.propose(None, CatalogCommand::Adopt(adopted.collect()));
     }
@@ -255,8 +255,8 @@ impl Coordinator {
     fn handle_unlisted(
         &mut self,
         ctx: &mut Context,
-        from: Server,
-        question: u64,
+        from: ServerId,
+        report_id: u64,
         blobs: Vec<BlobId>,
     ) {
         if !self.is_active(ctx) {
@@ -267,24 +267,24 @@ impl Coordinator {
             blobs.into_iter().partition(|it| catalog.record(it).is_some());
         released.retain(|blob| !self.may_list(&ctx.state, blob));
         // An unapplied entry may list this replica, or remove another one from the replica set.
-        if self.is_settled(ctx) || failpoints::is(Bug::ReleasedInHaste) {
+        if self.replica_changes_applied(ctx) || failpoints::is_active(Failpoint::PrematureRelease) {
             self.planner.handle_stored(&from, &listed, catalog, view);
-            let goes = |blob: &BlobId| {
+            let may_release = |blob: &BlobId| {
                 catalog.record(blob).is_some_and(|it| self.planner.may_release(&from, it, view))
             };
-            released.extend(listed.into_iter().filter(goes));
+            released.extend(listed.into_iter().filter(may_release));
         }
         if !released.is_empty() {
-            let release = StoreMessage::Release { term: self.term, question, blobs: released };
-            ctx.send(from, PeerMessage::Store(release));
+            let release = SdfsMessage::Release { term: self.term, report_id, blobs: released };
+            ctx.send(from, PeerMessage::Sdfs(release));
         }
     }
 
     /// Returns whether the catalog lists `blob` or may list it later. Replicas of all other blobs
     /// are garbage.
-    pub fn may_list(&self, state: &State, blob: &BlobId) -> bool {
+    pub fn may_list(&self, state: &ReplicatedState, blob: &BlobId) -> bool {
         let is_listed = state.catalog.record(blob).is_some();
-        let is_uploaded = self.uploads.has(blob);
+        let is_uploaded = self.uploads.contains(blob);
         // `rebuild` adopts the blobs that it finds on disk. It can still begin while the catalog
         // has never contained a file; only this coordinator's own uploads are certainly exempt.
         let is_new = self.uploads.has_issued(blob);
@@ -293,8 +293,8 @@ impl Coordinator {
     }
 
     /// Handles a worker's status or result.
-    pub fn handle_worker_report(&mut self, ctx: &Context, from: &Server, report: Report) {
-        if ctx.view.server(from).is_some() {
+    pub fn handle_worker_report(&mut self, ctx: &Context, from: &ServerId, report: WorkerReport) {
+        if ctx.view.live_member(from).is_some() {
             let jobs = &ctx.state.jobs;
             self.scheduler.handle_report(ctx.now, jobs, &from.node, report);
         }
@@ -305,7 +305,7 @@ impl Coordinator {
         &mut self,
         ctx: &mut Context,
         entry: &Entry,
-        outcome: Option<(Option<RequestId>, Applied)>,
+        outcome: Option<(Option<RequestId>, ApplyOutcome)>,
     ) {
         if matches!(entry.payload, Payload::Empty) && entry.term == self.term {
             self.is_ready = true;
@@ -323,19 +323,19 @@ impl Coordinator {
             let holds = |node: &NodeId, input: &Blob| {
                 let record = ctx.state.catalog.record(&input.id);
                 let mut replicas = record.into_iter().flat_map(|record| &record.replicas);
-                replicas.any(|server| server.node == *node && ctx.view.server(server).is_some())
+                replicas.any(|server| server.node == *node && ctx.view.live_member(server).is_some())
             };
             let output = self.scheduler.poll_output(now, &ctx.state.jobs, &holds);
             match output {
-                Some(ScheduleOutput::Assign(to, mut assignment)) => {
+                Some(SchedulerOutput::Assign(to, mut assignment)) => {
                     add_sources(&mut assignment, &ctx.state, &ctx.view);
-                    let message = ScheduleMessage::Assign(assignment);
-                    if let Some(to) = ctx.view.members.get(&to).map(Member::server) {
-                        ctx.send(to, PeerMessage::Schedule(message));
+                    let message = SchedulerMessage::Assign(assignment);
+                    if let Some(to) = ctx.view.members.get(&to).map(Member::server_id) {
+                        ctx.send(to, PeerMessage::Scheduler(message));
                     }
                 }
-                Some(ScheduleOutput::Propose(tasks)) => {
-                    ctx.propose(None, JobCommand::Finished(tasks));
+                Some(SchedulerOutput::Propose(tasks)) => {
+                    ctx.propose(None, JobCommand::TasksFinished(tasks));
                 }
                 None => return,
             }
@@ -343,34 +343,34 @@ impl Coordinator {
     }
 
     fn repair(&mut self, ctx: &mut Context) {
-        if !self.is_settled(ctx) {
+        if !self.replica_changes_applied(ctx) {
             return;
         }
-        let (members, mut orders) = (Candidates::new(&ctx.view, &self.unreachable), Orders::new());
-        let changes = self.planner.plan(ctx.now, &ctx.state.catalog, &members, &mut orders);
-        if !failpoints::is(Bug::NoRepair) {
-            self.send_orders(ctx, orders);
+        let (members, mut pulls) = (Candidates::new(&ctx.view, &self.unreachable), PullCommands::new());
+        let changes = self.planner.plan(ctx.now, &ctx.state.catalog, &members, &mut pulls);
+        if !failpoints::is_active(Failpoint::NoRepair) {
+            self.send_pulls(ctx, pulls);
         }
         if !changes.is_empty() {
-            ctx.propose(None, CatalogCommand::Replicas(changes));
-            self.replicas_changed = ctx.consensus.last_index();
+            ctx.propose(None, CatalogCommand::ChangeReplicas(changes));
+            self.replicas_changed = ctx.raft.last_index();
         }
     }
 
     fn change_voters(&mut self, ctx: &mut Context) {
-        let voters: BTreeSet<Server> = ctx.consensus.voters().iter().cloned().collect();
+        let voters: BTreeSet<ServerId> = ctx.raft.voters().iter().cloned().collect();
         let members = || ctx.view.members.values();
-        let live = members().map(|it| (it.server(), it.machine())).collect();
+        let live = members().map(|it| (it.server_id(), it.machine())).collect();
         let caught_up =
-            |server: &Server| ctx.consensus.caught_up(server) && ctx.consensus.is_answering(server);
+            |server: &ServerId| ctx.raft.is_caught_up(server) && ctx.raft.is_responsive(server);
         let leaving =
-            members().filter(|it| it.condition.is_leaving && !failpoints::is(Bug::VoteLeftBehind));
-        let mut leaving: BTreeSet<Server> = leaving.map(Member::server).collect();
+            members().filter(|it| it.health.is_leaving && !failpoints::is_active(Failpoint::LeavingVoterNotReplaced));
+        let mut leaving: BTreeSet<ServerId> = leaving.map(Member::server_id).collect();
         // A coordinator behind a slow link delays every request, so it steps down. Its successor
         // may make it a standby again.
-        let me = ctx.view.server(&ctx.me);
+        let me = ctx.view.live_member(&ctx.me);
         if ctx.stopping.is_some()
-            || me.is_some_and(|it| it.condition.is_slow && ctx.view.avoids(it))
+            || me.is_some_and(|it| it.health.is_slow && ctx.view.should_avoid(it))
         {
             leaving.insert(ctx.me.clone());
         }
@@ -378,16 +378,16 @@ impl Coordinator {
         let added = next.iter().flat_map(|next| next.difference(&voters)).next();
         // A voter with a hanging disk could block every commit, including this change.
         if let Some(added) = added {
-            let touch = || ctx.consensus.touch_disks(ctx.now);
-            let proof = *self.disk_proof.get_or_insert_with(touch);
-            if !ctx.consensus.has_on_disk(added, proof) {
+            let send_probe = || ctx.raft.propose_noop(ctx.now);
+            let probe_index = *self.voter_probe.get_or_insert_with(send_probe);
+            if !ctx.raft.has_persisted(added, probe_index) {
                 return;
             }
         }
         // Raft refuses while another change is pending. The next iteration retries with this probe.
-        let is_settled = next.is_none_or(|next| ctx.consensus.propose_voters(ctx.now, next));
-        if is_settled {
-            self.disk_proof = None;
+        let is_done = next.is_none_or(|next| ctx.raft.propose_voters(ctx.now, next));
+        if is_done {
+            self.voter_probe = None;
         }
     }
 
@@ -395,22 +395,22 @@ impl Coordinator {
     ///
     /// # Panics
     /// If an invariant is violated.
-    pub fn check_invariants(&self, state: &State) {
-        if let Err(broken) = self.scheduler.check_invariants(&state.jobs) {
-            panic!("{broken}");
+    pub fn check_invariants(&self, state: &ReplicatedState) {
+        if let Err(violation) = self.scheduler.check_invariants(&state.jobs) {
+            panic!("{violation}");
         }
-        self.commands.check_invariants();
+        self.pending.check_invariants();
     }
 }
 
 /// Fills in the live holders of a task's inputs and of its prefetch hints.
-fn add_sources(assignment: &mut Assignment, state: &State, view: &View) {
+fn add_sources(assignment: &mut Assignment, state: &ReplicatedState, view: &View) {
     let holders = &mut assignment.holders;
     let hinted = assignment.hints.iter_mut().flat_map(|hint| &mut hint.inputs);
     for input in assignment.inputs.iter_mut().chain(hinted) {
         let record = state.catalog.record(&input.blob.id);
         let replicas = record.into_iter().flat_map(|record| &record.replicas);
-        for member in replicas.filter_map(|server| view.server(server)) {
+        for member in replicas.filter_map(|server| view.live_member(server)) {
             let is_member = |holder: &Member| holder.node == member.node;
             let known = holders.iter().position(is_member);
             let position = known.unwrap_or_else(|| {

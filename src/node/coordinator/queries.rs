@@ -2,18 +2,18 @@
 
 use dlc_protocol::client::{
     JobInfo, JobStatus, LOCATED_MAX, PublishedModel, ROWS_MAX, ReadRequest, Refusal, Reply, Row,
-    UNDER_MAX, UnderReplicated, UnderReplicatedFile,
+    UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile,
 };
 use dlc_protocol::peer::Change;
 use dlc_protocol::scheduler::{JobCommand, LoadFailure};
-use dlc_protocol::sdfs::{Located, UploadedFile};
+use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{DiskState, FileName, JobId, Version};
 use dlc_scheduler::jobs::Job;
 use dlc_sdfs::catalog::VersionRecord;
 
 use super::Coordinator;
 use crate::context::Context;
-use crate::state::Applied;
+use crate::state::ApplyOutcome;
 
 impl Coordinator {
     /// Serves a read. Call it only after the leadership has been confirmed.
@@ -21,48 +21,48 @@ impl Coordinator {
         let (catalog, jobs) = (&ctx.state.catalog, &ctx.state.jobs);
         let job = |id: &JobId| jobs.job(*id).ok_or(Refusal::UnknownJob(*id));
         let rows = |job: &Job, rows: Option<Vec<Row>>| match job.completed {
-            Some(_) => Reply::RowsFiled,
+            Some(_) => Reply::RowsInResultFile,
             None => Reply::Rows(rows.unwrap_or_default()),
         };
         Ok(match request {
-            ReadRequest::Locate { name, newest } => ctx.locate(name, *newest),
-            ReadRequest::LocateData { dataset, after } => {
-                self.locate_data(ctx, dataset, after.as_ref())
+            ReadRequest::Locate { name, max_versions: newest } => ctx.locate(name, *newest),
+            ReadRequest::LocateDataset { dataset, after } => {
+                self.locate_dataset(ctx, dataset, after.as_ref())
             }
             ReadRequest::Replicas(name) => {
                 let record = catalog.newest(name).ok_or(Refusal::NotFound(name.clone()));
-                Reply::Located(vec![self.readable(ctx, record?)])
+                Reply::Located(vec![self.locate_readable(ctx, record?)])
             }
             ReadRequest::UnderReplicated => Reply::UnderReplicated(self.under_replicated(ctx)),
-            ReadRequest::Kept => Reply::Kept(catalog.kept()),
+            ReadRequest::Retention => Reply::Retention(catalog.retention()),
             ReadRequest::Models => Reply::Models(published_models(ctx)),
             ReadRequest::RemovedModels => Reply::RemovedModels(jobs.removed_models().to_vec()),
             ReadRequest::Jobs => self.describe_jobs(ctx, None),
-            ReadRequest::LateNodes => Reply::LateNodes(self.scheduler.late_nodes(ctx.now)),
+            ReadRequest::Stragglers => Reply::Stragglers(self.scheduler.late_nodes(ctx.now)),
             ReadRequest::Rows { job: id, from, count } => {
-                self.check_network(ctx, job(id)?)?;
+                self.check_model_loadable(ctx, job(id)?)?;
                 rows(job(id)?, jobs.rows(*id, *from, ROWS_MAX.min(*count)))
             }
             ReadRequest::Tail { job: id, count } => {
                 rows(job(id)?, jobs.tail(*id, ROWS_MAX.min(*count)))
             }
             ReadRequest::Progress(id) => {
-                self.check_network(ctx, job(id)?)?;
+                self.check_model_loadable(ctx, job(id)?)?;
                 self.describe_jobs(ctx, Some(*id))
             }
         })
     }
 
     /// Locates a version, omitting holders that have reported their replica as corrupt.
-    fn readable(&self, ctx: &Context, record: &VersionRecord) -> (Version, Located) {
-        let holders = self.planner.readable(record, &ctx.view);
-        (record.version, Located::at(&record.blob, holders, &ctx.view))
+    fn locate_readable(&self, ctx: &Context, record: &VersionRecord) -> (Version, LocatedBlob) {
+        let holders = self.planner.readable_holders(record, &ctx.view);
+        (record.version, LocatedBlob::from_holders(&record.blob, holders, &ctx.view))
     }
 
-    fn locate_data(&self, ctx: &Context, dataset: &str, after: Option<&FileName>) -> Reply {
+    fn locate_dataset(&self, ctx: &Context, dataset: &str, after: Option<&FileName>) -> Reply {
         let found = ctx.state.catalog.matching_after(dataset, after);
         let located =
-            Vec::from_iter(found.take(LOCATED_MAX).map(|record| self.readable(ctx, record)));
+            Vec::from_iter(found.take(LOCATED_MAX).map(|record| self.locate_readable(ctx, record)));
         if located.is_empty() && after.is_none() && !dataset.is_empty() {
             Reply::Refused(Refusal::EmptyDataset(dataset.into()))
         } else {
@@ -71,16 +71,16 @@ impl Coordinator {
     }
 
     /// Fails if a job is stuck because every live node has rejected its model.
-    fn check_network(&self, ctx: &Context, job: &Job) -> Result<(), Refusal> {
-        let status = job.status(self.scheduler.started(job.id));
+    fn check_model_loadable(&self, ctx: &Context, job: &Job) -> Result<(), Refusal> {
+        let status = job.status(self.scheduler.has_started(job.id));
         let is_waiting =
-            matches!(status, JobStatus::Queued | JobStatus::InProgress) && job.counted < job.total;
+            matches!(status, JobStatus::Queued | JobStatus::InProgress) && job.row_count < job.total;
         let mut failures = self.scheduler.load_failures(&job.model);
         failures.retain(|(_, failure)| matches!(failure, LoadFailure::Refused(_)));
         match failures.first() {
             Some((node, failure)) if is_waiting && failures.len() == ctx.view.members.len() => {
-                let why = format!("{node}: {}", failure.reason());
-                Err(Refusal::ModelNotLoaded(job.model.name.clone(), why))
+                let reason = format!("{node}: {}", failure.reason());
+                Err(Refusal::ModelNotLoaded(job.model.name.clone(), reason))
             }
             _ => Ok(()),
         }
@@ -88,36 +88,36 @@ impl Coordinator {
 
     fn under_replicated(&self, ctx: &Context) -> UnderReplicated {
         let members = || ctx.view.members.values();
-        let bad_disks = members().filter(|it| it.condition.disk != DiskState::Ok);
+        let bad_disks = members().filter(|it| it.health.disk != DiskState::Ok);
         let unreachable = ctx.unreachable.iter();
-        let unreachable = unreachable.filter_map(|server| ctx.view.server(server));
+        let unreachable = unreachable.filter_map(|server| ctx.view.live_member(server));
         let (versions, stored) = ctx.state.catalog.size();
-        let mut under = UnderReplicated {
+        let mut report = UnderReplicated {
             versions,
-            stored,
-            rate: self.planner.rate(ctx.now),
-            disks: bad_disks.map(|it| (it.node.clone(), it.condition.disk)).collect(),
-            slow: members().filter(|it| it.condition.is_slow).map(|it| it.node.clone()).collect(),
+            stored_bytes: stored,
+            rate: self.planner.repair_rate(ctx.now),
+            disks: bad_disks.map(|it| (it.node.clone(), it.health.disk)).collect(),
+            slow: members().filter(|it| it.health.is_slow).map(|it| it.node.clone()).collect(),
             unreachable: unreachable.map(|it| (it.node.clone(), it.addr)).collect(),
             ..UnderReplicated::default()
         };
         let shortage = |record| Some((record, self.planner.shortage(record, &ctx.view)?));
-        for (record, (copies, wanted)) in ctx.state.catalog.records().filter_map(shortage) {
-            under.total += 1;
+        for (record, (replicas, target)) in ctx.state.catalog.records().filter_map(shortage) {
+            report.total += 1;
             // A version without any replica cannot be repaired.
-            if copies > 0 {
-                under.bytes += record.blob.bytes * (wanted - copies) as u64;
+            if replicas > 0 {
+                report.missing_bytes += record.blob.bytes * (target - replicas) as u64;
             }
-            if under.files.len() < UNDER_MAX {
-                under.files.push(UnderReplicatedFile {
+            if report.files.len() < UNDER_REPLICATED_MAX {
+                report.files.push(UnderReplicatedFile {
                     file: record.blob.name.clone(),
                     version: record.version,
-                    copies: copies as u64,
-                    wanted: wanted as u64,
+                    replicas: replicas as u64,
+                    target: target as u64,
                 });
             }
         }
-        under
+        report
     }
 
     /// Describes all jobs, or `only` one.
@@ -127,30 +127,30 @@ impl Coordinator {
             let stats = self.scheduler.stats(jobs.job(info.job)?, ctx.now, ctx.uptime());
             Some((info, stats))
         };
-        let infos = jobs.infos(&|job| self.scheduler.started(job)).into_iter();
+        let infos = jobs.infos(&|job| self.scheduler.has_started(job)).into_iter();
         let infos = infos.filter(|info| only.is_none_or(|job| job == info.job));
         Reply::Jobs(infos.filter_map(describe).collect())
     }
 
     /// Converts the outcome of an applied change into its reply.
-    pub(super) fn outcome_reply(&self, ctx: &Context, request: &Change, outcome: Applied) -> Reply {
+    pub(super) fn outcome_reply(&self, ctx: &Context, request: &Change, outcome: ApplyOutcome) -> Reply {
         match (outcome, request) {
-            (Applied::Refused(refusal), _) => Reply::Refused(refusal),
-            (Applied::Deleted(versions), _) => Reply::Deleted(versions),
-            (Applied::Published(version), _) => Reply::Published(version),
-            (Applied::Submitted(job), _) => Reply::Submitted(job),
+            (ApplyOutcome::Refused(refusal), _) => Reply::Refused(refusal),
+            (ApplyOutcome::Deleted(versions), _) => Reply::Deleted(versions),
+            (ApplyOutcome::Published(version), _) => Reply::Published(version),
+            (ApplyOutcome::Submitted(job), _) => Reply::Submitted(job),
             // The coordinator knows that a task was assigned before any row reaches the log.
             (
-                Applied::Controlled(JobStatus::Queued),
+                ApplyOutcome::Controlled(JobStatus::Queued),
                 Change::Job(JobCommand::Control { job, .. }),
-            ) if self.scheduler.started(*job) => Reply::Status(JobStatus::InProgress),
-            (Applied::Controlled(status), _) => Reply::Status(status),
-            (Applied::Put(versions), _) => {
+            ) if self.scheduler.has_started(*job) => Reply::Status(JobStatus::InProgress),
+            (ApplyOutcome::Controlled(status), _) => Reply::Status(status),
+            (ApplyOutcome::Put(versions), _) => {
                 let versions = versions.into_iter().map(|(_, _, version)| version);
-                let files = request.uploads().iter().map(|file| locate_new(ctx, file));
+                let files = request.uploads().iter().map(|file| locate_committed(ctx, file));
                 Reply::Located(versions.zip(files).collect())
             }
-            (Applied::Done, _) => Reply::Done,
+            (ApplyOutcome::Done, _) => Reply::Done,
         }
     }
 }
@@ -169,8 +169,8 @@ fn published_models(ctx: &Context) -> Vec<PublishedModel> {
 }
 
 /// Locates a file that was just committed, and may already have been deleted.
-fn locate_new(ctx: &Context, file: &UploadedFile) -> Located {
+fn locate_committed(ctx: &Context, file: &UploadedFile) -> LocatedBlob {
     let record = ctx.state.catalog.record(&file.blob.id);
     let replicas = record.map_or(&file.replicas, |record| &record.replicas);
-    Located::at(&file.blob, replicas, &ctx.view)
+    LocatedBlob::from_holders(&file.blob, replicas, &ctx.view)
 }

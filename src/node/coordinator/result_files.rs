@@ -12,16 +12,16 @@ use dlc_protocol::types::{BlobId, FileName, JobId, Time};
 use dlc_scheduler::jobs::Job;
 use dlc_sdfs::Candidates;
 
-use super::{Commit, Coordinator};
+use super::{CommitOwner, Coordinator};
 use crate::context::Context;
 use crate::io::Output;
 
 /// The delay before a failed upload is retried.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The progress of ending a job that has all its rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum ResultStage {
     /// Its result file will be uploaded at this time.
     Due(Time),
     /// Its result file is being replicated or committed.
@@ -30,13 +30,13 @@ pub(super) enum Step {
     Ending,
 }
 
-impl Step {
-    pub(super) fn again(now: Time) -> Step {
-        Step::Due(now + PAUSE)
+impl ResultStage {
+    pub(super) fn retry(now: Time) -> ResultStage {
+        ResultStage::Due(now + RETRY_DELAY)
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Time> {
-        if let Step::Due(at) = self { Some(*at) } else { None }
+        if let ResultStage::Due(at) = self { Some(*at) } else { None }
     }
 }
 
@@ -44,35 +44,35 @@ impl Coordinator {
     /// Advances every job that has all its rows by one step.
     pub(super) fn publish_results(&mut self, ctx: &mut Context) {
         // An ephemeral job lasts until its client has read the rows and released it.
-        let is_over = |job: &&Job| job.is_final() && (job.cancelled || !job.is_attended);
+        let is_over = |job: &&Job| job.is_final() && (job.cancelled || !job.is_ephemeral);
         let complete =
             ctx.state.jobs.unfinished().filter(|job| is_over(job) && !ctx.state.is_rebuilding);
-        let complete: Vec<(JobId, bool)> = complete.map(|job| (job.id, job.is_attended)).collect();
+        let complete: Vec<(JobId, bool)> = complete.map(|job| (job.id, job.is_ephemeral)).collect();
         self.results.retain(|job, _| complete.binary_search_by_key(job, |it| it.0).is_ok());
-        for (job, is_attended) in complete {
-            match *self.results.entry(job).or_insert(Step::Due(ctx.now)) {
-                Step::Ending => {}
-                _ if is_attended => {
-                    self.set_step(job, Step::Ending);
+        for (job, is_ephemeral) in complete {
+            match *self.results.entry(job).or_insert(ResultStage::Due(ctx.now)) {
+                ResultStage::Ending => {}
+                _ if is_ephemeral => {
+                    self.set_stage(job, ResultStage::Ending);
                     self.end_job(ctx, job, None);
                 }
-                _ if ctx.state.catalog.has_been_put(&FileName::of_job(job)) => {
-                    self.set_step(job, Step::Ending);
+                _ if ctx.state.catalog.has_been_put(&FileName::for_job_results(job)) => {
+                    self.set_stage(job, ResultStage::Ending);
                     self.compute_accuracy(ctx, job);
                 }
-                Step::Due(at) if at <= ctx.now => {
-                    let step =
-                        self.push_result(ctx, job).map_or(Step::again(ctx.now), Step::Storing);
-                    self.set_step(job, step);
+                ResultStage::Due(at) if at <= ctx.now => {
+                    let stage =
+                        self.push_result(ctx, job).map_or(ResultStage::retry(ctx.now), ResultStage::Storing);
+                    self.set_stage(job, stage);
                 }
-                Step::Due(_) | Step::Storing(_) => {}
+                ResultStage::Due(_) | ResultStage::Storing(_) => {}
             }
         }
     }
 
-    pub(super) fn set_step(&mut self, job: JobId, step: Step) {
-        if let Some(Step::Storing(blob)) = self.results.insert(job, step) {
-            self.uploads.finished(&[blob]);
+    pub(super) fn set_stage(&mut self, job: JobId, stage: ResultStage) {
+        if let Some(ResultStage::Storing(blob)) = self.results.insert(job, stage) {
+            self.uploads.finish(&[blob]);
         }
     }
 
@@ -80,7 +80,7 @@ impl Coordinator {
     fn push_result(&mut self, ctx: &mut Context, job: JobId) -> Option<BlobId> {
         // The job id serves as the token. The gateway's tokens start at a random value, so they do
         // not collide with it.
-        let (names, from) = (vec![FileName::of_job(job)], (ctx.me.clone(), job.0));
+        let (names, from) = (vec![FileName::for_job_results(job)], (ctx.me.clone(), job.0));
         let members = Candidates::new(&ctx.view, &self.unreachable);
         let placement =
             self.uploads.begin(ctx.now, names, Vec::new(), &from, &members).ok()?.pop()?;
@@ -91,28 +91,28 @@ impl Coordinator {
 
     /// Handles a finished upload of a result file, and queues the file for its commit.
     pub fn handle_pushed(&mut self, ctx: &Context, file: UploadedFile) {
-        let is_awaited = |job: &JobId| self.results.get(job) == Some(&Step::Storing(file.blob.id));
+        let is_awaited = |job: &JobId| self.results.get(job) == Some(&ResultStage::Storing(file.blob.id));
         if let Some(job) = file.blob.name.job().filter(is_awaited) {
             let files = [file];
             match self.uploads.commit(ctx.now, &files) {
                 Ok(()) => {
-                    drop(self.new_files.insert(Commit::Result(job), self.planner.add_new(&files)))
+                    drop(self.new_files.insert(CommitOwner::Result(job), self.planner.add_new_files(&files)))
                 }
-                Err(_) => self.set_step(job, Step::again(ctx.now)),
+                Err(_) => self.set_stage(job, ResultStage::retry(ctx.now)),
             }
         }
     }
 
     /// Starts scoring the job if its dataset has labels, and ends it immediately otherwise.
     fn compute_accuracy(&self, ctx: &mut Context, job: JobId) {
-        let order = || {
+        let output = || {
             let job = Box::new(ctx.state.jobs.job(job)?.clone());
-            let labels = FileName::of_labels(&job.dataset).ok()?;
-            let labels = ctx.located(ctx.state.catalog.newest(&labels)?);
+            let labels = FileName::for_labels(&job.dataset).ok()?;
+            let labels = ctx.locate_blob(ctx.state.catalog.newest(&labels)?);
             Some(Output::ComputeAccuracy { job, labels })
         };
-        match order() {
-            Some(order) => ctx.outputs.push_back(order),
+        match output() {
+            Some(output) => ctx.outputs.push_back(output),
             None => self.end_job(ctx, job, None),
         }
     }

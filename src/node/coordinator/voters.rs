@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use dlc_protocol::types::Server;
+use dlc_protocol::types::ServerId;
 
 const VOTERS_MAX: usize = 7;
 
 /// Returns the voters after the next change, or `None` if no change is needed or possible.
 ///
-/// `live` maps the live members to their machines. `caught_up` tells whether a server's log is
+/// `live` maps the live members to their machines. `is_caught_up` tells whether a server's log is
 /// recent enough to vote and its disk works. `me` is the leader.
 ///
 /// Dead voters are replaced first. `leaving` members count as dead, so they are replaced while they
@@ -20,49 +20,49 @@ const VOTERS_MAX: usize = 7;
 /// that the cluster does not depend on it while it leaves. Voters are spread over machines as long
 /// as there are enough.
 pub fn next(
-    voters: &BTreeSet<Server>,
-    live: &BTreeMap<Server, IpAddr>,
-    caught_up: &dyn Fn(&Server) -> bool,
-    me: &Server,
-    leaving: &BTreeSet<Server>,
-) -> Option<BTreeSet<Server>> {
-    let stays = |server: &&Server| live.contains_key(*server) && !leaving.contains(*server);
+    voters: &BTreeSet<ServerId>,
+    live: &BTreeMap<ServerId, IpAddr>,
+    caught_up: &dyn Fn(&ServerId) -> bool,
+    me: &ServerId,
+    leaving: &BTreeSet<ServerId>,
+) -> Option<BTreeSet<ServerId>> {
+    let stays = |server: &&ServerId| live.contains_key(*server) && !leaving.contains(*server);
     let staying = live.keys().filter(stays).count();
     if staying == 0 {
         return None;
     }
-    let most = staying.min(VOTERS_MAX);
-    let size = most - usize::from(most.is_multiple_of(2));
+    let limit = staying.min(VOTERS_MAX);
+    let target = limit - usize::from(limit.is_multiple_of(2));
     // The number of other voters on this server's machine.
-    let neighbours = |server: &Server| {
+    let colocated_voters = |server: &ServerId| {
         let others = voters.iter().filter(stays).filter(|it| *it != server);
         others.filter(|it| live.get(*it) == live.get(server)).count()
     };
     let healthy = voters.iter().filter(stays).count();
-    let gone = voters.iter().find(|server| !stays(server) && *server != me);
-    let new = live.keys().filter(stays);
-    let new = new.filter(|server| !voters.contains(*server) && caught_up(server));
-    let new = new.min_by_key(|server| neighbours(server));
+    let departed = voters.iter().find(|server| !stays(server) && *server != me);
+    let candidate = live.keys().filter(stays);
+    let candidate = candidate.filter(|server| !voters.contains(*server) && caught_up(server));
+    let candidate = candidate.min_by_key(|server| colocated_voters(server));
     let others = || voters.iter().filter(|server| *server != me);
-    let moves = || {
-        let is_apart = new.is_some_and(|new| neighbours(new) == 0);
-        is_apart && others().any(|server| neighbours(server) > 0)
+    let improves_spread = || {
+        let is_on_own_machine = candidate.is_some_and(|candidate| colocated_voters(candidate) == 0);
+        is_on_own_machine && others().any(|server| colocated_voters(server) > 0)
     };
     let mut changed = voters.clone();
     // Add before removing, so that the log stays on as many disks as before.
-    if healthy < size || (healthy == size && gone.is_none() && !leaving.contains(me) && moves()) {
-        changed.insert(new?.clone());
+    if healthy < target || (healthy == target && departed.is_none() && !leaving.contains(me) && improves_spread()) {
+        changed.insert(candidate?.clone());
         return Some(changed);
     }
-    let own = (leaving.contains(me) && voters.contains(me)).then_some(me);
+    let leaving_leader = (leaving.contains(me) && voters.contains(me)).then_some(me);
     let surplus =
-        (healthy > size).then(|| others().max_by_key(|server| neighbours(server))).flatten();
-    let removed = gone.or(own).or(surplus)?;
+        (healthy > target).then(|| others().max_by_key(|server| colocated_voters(server))).flatten();
+    let removed = departed.or(leaving_leader).or(surplus)?;
     changed.remove(removed);
     // Without a working majority the change could never commit, and this log would still win
     // elections against that of every voter that returns.
-    let left = changed.iter().filter(|server| live.contains_key(*server) && caught_up(server));
-    (left.count() * 2 > changed.len()).then_some(changed)
+    let working = changed.iter().filter(|server| live.contains_key(*server) && caught_up(server));
+    (working.count() * 2 > changed.len()).then_some(changed)
 }
 
 #[cfg(test)]
@@ -71,29 +71,29 @@ mod tests {
 
     use super::*;
 
-    fn servers(numbers: impl IntoIterator<Item = u64>) -> BTreeSet<Server> {
+    fn servers(numbers: impl IntoIterator<Item = u64>) -> BTreeSet<ServerId> {
         numbers.into_iter().map(server).collect()
     }
 
     /// Places every server on its own machine.
-    fn apart(numbers: impl IntoIterator<Item = u64>) -> BTreeMap<Server, IpAddr> {
+    fn on_separate_machines(numbers: impl IntoIterator<Item = u64>) -> BTreeMap<ServerId, IpAddr> {
         on_machines(numbers.into_iter().map(|number| (number, number)))
     }
 
     /// Places servers according to `(server, machine)` pairs.
-    fn on_machines(pairs: impl IntoIterator<Item = (u64, u64)>) -> BTreeMap<Server, IpAddr> {
+    fn on_machines(pairs: impl IntoIterator<Item = (u64, u64)>) -> BTreeMap<ServerId, IpAddr> {
         let addr = |number: u64| IpAddr::from([10, 0, 0, number as u8]);
         let pairs = pairs.into_iter();
         pairs.map(|(it, machine)| (server(it), addr(machine))).collect()
     }
 
     /// Applies changes until none is needed, and asserts that each adds or removes one server.
-    fn settle(
-        mut voters: BTreeSet<Server>,
-        live: &BTreeMap<Server, IpAddr>,
+    fn converge(
+        mut voters: BTreeSet<ServerId>,
+        live: &BTreeMap<ServerId, IpAddr>,
         me: u64,
         leaving: &[u64],
-    ) -> BTreeSet<Server> {
+    ) -> BTreeSet<ServerId> {
         let leaving = servers(leaving.iter().copied());
         for _ in 0..50 {
             let Some(changed) = next(&voters, live, &|_| true, &server(me), &leaving) else {
@@ -111,37 +111,37 @@ mod tests {
 
     #[test]
     fn the_number_of_voters_follows_the_number_of_members() {
-        for (live, size) in
+        for (live, target) in
             [(1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (6, 5), (7, 7), (8, 7), (20, 7)]
         {
-            let live = apart(0..live);
-            assert_eq!(settle(servers([0]), &live, 0, &[]).len(), size);
-            assert_eq!(settle(live.keys().take(7).cloned().collect(), &live, 0, &[]).len(), size);
+            let live = on_separate_machines(0..live);
+            assert_eq!(converge(servers([0]), &live, 0, &[]).len(), target);
+            assert_eq!(converge(live.keys().take(7).cloned().collect(), &live, 0, &[]).len(), target);
         }
     }
 
     #[test]
     fn dead_voters_are_replaced_and_the_leader_stays() {
-        let voters = settle(servers(0..5), &apart([0, 1, 2, 5, 6]), 0, &[]);
+        let voters = converge(servers(0..5), &on_separate_machines([0, 1, 2, 5, 6]), 0, &[]);
         assert_eq!(voters, servers([0, 1, 2, 5, 6]));
-        let voters = settle(servers(0..5), &apart([2, 3, 4]), 4, &[]);
+        let voters = converge(servers(0..5), &on_separate_machines([2, 3, 4]), 4, &[]);
         assert_eq!(voters, servers([2, 3, 4]));
     }
 
     #[test]
     fn voters_are_on_different_machines_while_there_are_enough() {
         let three_on_one = on_machines([(0, 0), (1, 0), (2, 0), (3, 1)]);
-        let voters = settle(servers(0..3), &three_on_one, 0, &[]);
+        let voters = converge(servers(0..3), &three_on_one, 0, &[]);
         assert!(voters.contains(&server(0)) && voters.contains(&server(3)), "{voters:?}");
         let three_machines = on_machines([(0, 0), (1, 0), (2, 1), (3, 2)]);
-        assert_eq!(settle(servers(0..3), &three_machines, 0, &[]), servers([0, 2, 3]));
-        assert_eq!(settle(servers([1]), &three_machines, 1, &[]), servers([1, 2, 3]));
+        assert_eq!(converge(servers(0..3), &three_machines, 0, &[]), servers([0, 2, 3]));
+        assert_eq!(converge(servers([1]), &three_machines, 1, &[]), servers([1, 2, 3]));
     }
 
     /// Voter 0 is down temporarily and voter 2 permanently: without 0 there is never a majority.
     #[test]
     fn no_voter_is_removed_without_a_majority() {
-        let next = next(&servers(0..3), &apart([1]), &|_| true, &server(1), &servers([]));
+        let next = next(&servers(0..3), &on_separate_machines([1]), &|_| true, &server(1), &servers([]));
         assert_eq!(next, None);
     }
 
@@ -150,7 +150,7 @@ mod tests {
     fn no_voter_is_removed_if_the_others_cannot_commit_that() {
         let next = next(
             &servers(0..5),
-            &apart(0..5),
+            &on_separate_machines(0..5),
             &|voter| *voter != server(1) && *voter != server(2),
             &server(0),
             &servers([4]),
@@ -160,26 +160,26 @@ mod tests {
 
     /// If only voter 1 and the leader remained, it could not leave once its disk began to hang.
     #[test]
-    fn a_leaving_leader_goes_before_voters_that_stay() {
-        let next = next(&servers(0..3), &apart(0..3), &|_| true, &server(0), &servers([0]));
+    fn a_leaving_leader_is_removed_before_surplus_voters() {
+        let next = next(&servers(0..3), &on_separate_machines(0..3), &|_| true, &server(0), &servers([0]));
         assert_eq!(next, Some(servers([1, 2])));
     }
 
     #[test]
     fn a_leaving_leader_hands_over_and_goes_last() {
-        assert_eq!(settle(servers([0]), &apart([0, 1]), 0, &[0]), servers([1]));
-        assert_eq!(settle(servers(0..3), &apart(0..4), 0, &[0]), servers([1, 2, 3]));
-        assert_eq!(settle(servers([0]), &apart([0]), 0, &[0]), servers([0]));
+        assert_eq!(converge(servers([0]), &on_separate_machines([0, 1]), 0, &[0]), servers([1]));
+        assert_eq!(converge(servers(0..3), &on_separate_machines(0..4), 0, &[0]), servers([1, 2, 3]));
+        assert_eq!(converge(servers([0]), &on_separate_machines([0]), 0, &[0]), servers([0]));
     }
 
     /// Otherwise one hanging disk would block all writes once voter 2 has left.
     #[test]
     fn a_leaving_voter_is_replaced_while_it_can_still_vote() {
-        assert_eq!(settle(servers(0..3), &apart(0..4), 0, &[2]), servers([0, 1, 3]));
+        assert_eq!(converge(servers(0..3), &on_separate_machines(0..4), 0, &[2]), servers([0, 1, 3]));
     }
 
     #[test]
     fn a_server_votes_only_once_its_log_has_caught_up() {
-        assert_eq!(next(&servers([0]), &apart(0..3), &|_| false, &server(0), &servers([])), None);
+        assert_eq!(next(&servers([0]), &on_separate_machines(0..3), &|_| false, &server(0), &servers([])), None);
     }
 }

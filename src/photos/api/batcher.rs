@@ -8,53 +8,53 @@ use std::sync::{Arc, Weak};
 use crossbeam_channel::{Sender, bounded};
 use dlc_client::Client;
 use dlc_client::images::batches;
-use dlc_client::images::batches::Order;
+use dlc_client::images::batches::JobSpec;
 use dlc_client::images::files::Image;
-use dlc_http::message::Refused;
+use dlc_http::message::HttpError;
 use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::types::Digest;
 use parking_lot::Mutex;
 
 /// The outcome for each image of a batch, by content hash.
-type Answers = Result<Arc<HashMap<Digest, Outcome>>, Refused>;
+type BatchResult = Result<Arc<HashMap<Digest, Outcome>>, HttpError>;
 
 /// One queue for each job specification that has requests in flight.
 #[derive(Default)]
-pub struct Waiting(Mutex<Vec<(Order, Weak<Group>)>>);
+pub struct Batcher(Mutex<Vec<(JobSpec, Weak<Queue>)>>);
 
 #[derive(Default)]
-struct Group {
+struct Queue {
     /// The requests that will form the next job.
-    next: Mutex<Vec<(Vec<Image>, Sender<Answers>)>>,
+    pending: Mutex<Vec<(Vec<Image>, Sender<BatchResult>)>>,
     /// Held while a job runs.
-    turn: Mutex<()>,
+    running: Mutex<()>,
 }
 
-impl Waiting {
+impl Batcher {
     /// Blocks until there is an outcome for each of `images`. The first request to acquire the lock
     /// runs the job on behalf of all queued requests, so the result may include other images.
-    pub fn ask(&self, client: &Client, order: Order, images: Vec<Image>) -> Answers {
-        let (group, (sender, answers)) = (self.group(&order), bounded(1));
-        group.next.lock().push((images, sender));
-        let _turn = group.turn.lock();
-        if answers.is_empty() {
-            let (images, senders): (Vec<_>, Vec<_>) = group.next.lock().drain(..).unzip();
-            let found = batches::compute(&mut client.clone(), &order, images.concat());
-            let found = found.map(Arc::new).map_err(Refused::from);
-            senders.iter().for_each(|sender| drop(sender.send(found.clone())));
+    pub fn infer(&self, client: &Client, spec: JobSpec, images: Vec<Image>) -> BatchResult {
+        let (queue, (sender, receiver)) = (self.queue_for(&spec), bounded(1));
+        queue.pending.lock().push((images, sender));
+        let _running = queue.running.lock();
+        if receiver.is_empty() {
+            let (images, senders): (Vec<_>, Vec<_>) = queue.pending.lock().drain(..).unzip();
+            let result = batches::infer(&mut client.clone(), &spec, images.concat());
+            let result = result.map(Arc::new).map_err(HttpError::from);
+            senders.iter().for_each(|sender| drop(sender.send(result.clone())));
         }
-        answers.try_recv().expect("this request or an earlier one ran the job")
+        receiver.try_recv().expect("this request or an earlier one ran the job")
     }
 
-    fn group(&self, order: &Order) -> Arc<Group> {
-        let mut groups = self.0.lock();
-        groups.retain(|(_, group)| group.strong_count() > 0);
-        let known =
-            groups.iter().find_map(|(other, group)| group.upgrade().filter(|_| other == order));
-        known.unwrap_or_else(|| {
-            let group = Arc::default();
-            groups.push((order.clone(), Arc::downgrade(&group)));
-            group
+    fn queue_for(&self, spec: &JobSpec) -> Arc<Queue> {
+        let mut queues = self.0.lock();
+        queues.retain(|(_, queue)| queue.strong_count() > 0);
+        let existing =
+            queues.iter().find_map(|(other, queue)| queue.upgrade().filter(|_| other == spec));
+        existing.unwrap_or_else(|| {
+            let queue = Arc::default();
+            queues.push((spec.clone(), Arc::downgrade(&queue)));
+            queue
         })
     }
 }

@@ -13,77 +13,77 @@ mod train;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 
-use dlc_client::images::batches::{Order, PAGE};
-use dlc_client::images::cache::Answers;
-use dlc_client::images::classifier::{EASE, Labels, Word};
+use dlc_client::images::batches::{JobSpec, PAGE_TITLE_PREFIX};
+use dlc_client::images::cache::ResultCache;
+use dlc_client::images::classifier::{SEARCH_MARGIN, Classifier, LabelPrompts};
 use dlc_client::images::files::Image;
 use dlc_client::images::{classifier, files};
-use dlc_client::registry::WORDS;
+use dlc_client::registry::DEFAULT_MODEL;
 use dlc_client::{Client, registry};
 use dlc_http::Application;
-use dlc_http::message::{Refused, Request, Response, refuse};
+use dlc_http::message::{HttpError, Request, Response, http_error};
 use dlc_model::manifest::NOT_SURE;
 use dlc_model::preprocess::{FILE_BYTES_MAX, Format};
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::{Outcome, RANKING_MAX, Wanted};
+use dlc_protocol::scheduler::{Outcome, RANKING_MAX, OutputKind};
 use dlc_protocol::types::{Digest, ModelName};
-use dlc_util::sandbox::Isolated;
+use dlc_util::sandbox::Sandbox;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::api::batcher::Waiting;
-use crate::api::thumbnails::Folders;
-use crate::api::train::Lesson;
+use crate::api::batcher::Batcher;
+use crate::api::thumbnails::PhotoDirectories;
+use crate::api::train::TrainRequest;
 
 /// The maximum number of images in a training or search request.
-pub const EXAMPLES_MAX: usize = 100_000;
+pub const IMAGES_MAX: usize = 100_000;
 /// The maximum size of a training or search request, in bytes. Each image takes 67 bytes.
 const JSON_BYTES_MAX: usize = 16 << 20;
-const TITLE: &str = "images from HTTP";
+const JOB_TITLE: &str = "images from HTTP";
 
 /// Handles the `POST` requests that work on images.
-pub struct Images {
+pub struct ImageApi {
     client: Client,
     /// The client for model lookups. It is locked so that only one request publishes a model.
-    finder: Mutex<Client>,
-    waiting: Waiting,
-    examples: Mutex<Option<Arc<Examples>>>,
-    folders: Folders,
+    registry_client: Mutex<Client>,
+    batcher: Batcher,
+    index: Mutex<Option<Arc<EmbeddingIndex>>>,
+    folders: PhotoDirectories,
     /// Serializes training requests.
-    lesson: Mutex<()>,
+    training: Mutex<()>,
 }
 
 /// The default model, with the image embeddings that it has computed. They are cached on disk, and
 /// survive a restart of the node.
-pub struct Examples {
+pub struct EmbeddingIndex {
     /// The model that computes the embeddings.
-    pub network: PublishedModel,
+    pub backbone: PublishedModel,
     /// The model's zero-shot classifier for the default labels.
-    pub labels: Labels,
-    answers: Mutex<Answers>,
+    pub classifier: Classifier,
+    cache: Mutex<ResultCache>,
 }
 
-impl Examples {
+impl EmbeddingIndex {
     /// Looks up embeddings by content hash (in hexadecimal), and returns them in the same order.
     ///
     /// # Errors
     ///
     /// Fails with 409 if some are not cached. The field `missing` lists them.
-    pub fn outcomes<'a>(
+    pub fn embeddings<'a>(
         &self,
         images: impl IntoIterator<Item = &'a String>,
-    ) -> Result<Vec<Outcome>, Refused> {
-        let (known, mut outcomes, mut missing) = (self.answers.lock(), Vec::new(), Vec::new());
+    ) -> Result<Vec<Outcome>, HttpError> {
+        let (cache, mut outcomes, mut missing) = (self.cache.lock(), Vec::new(), Vec::new());
         for image in images {
-            match Digest::parse(image).and_then(|it| known.get(&it)) {
+            match Digest::parse(image).and_then(|it| cache.get(&it)) {
                 Some(outcome) => outcomes.push(outcome),
                 None => missing.push(image),
             }
         }
         if !missing.is_empty() {
-            let why = "some images are unknown: upload them to /api/examples first";
-            return Err(Refused(409, json!({ "error": why, "missing": missing })));
+            let reason = "some images are unknown: upload them to /api/examples first";
+            return Err(HttpError(409, json!({ "error": reason, "missing": missing })));
         }
         Ok(outcomes)
     }
@@ -92,12 +92,12 @@ impl Examples {
 /// The body of `/api/find`: a text query, and the content hashes of the images to search.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Search {
+struct SearchRequest {
     text: String,
     images: Vec<String>,
 }
 
-impl Application for Images {
+impl Application for ImageApi {
     fn page_path(&self) -> &str {
         "teach"
     }
@@ -126,101 +126,101 @@ impl Application for Images {
         let json = |json| Response::json(200, &json);
         let answer = match path[..] {
             ["api", "classify"] => self.classify(request, body).map(json),
-            ["api", "examples"] => self.add_examples(request, body).map(json),
+            ["api", "examples"] => self.embed_images(request, body).map(json),
             ["api", "train"] => self.train(&body).map(json),
             ["api", "find"] => self.find(&body).map(json),
             // For formats that the browser cannot decode itself.
-            ["api", "copy"] => thumbnails::copy(request, || Ok(body)),
-            ["api", "photos"] => self.folders.answer(request),
-            _ => Err(refuse(
+            ["api", "copy"] => thumbnails::thumbnail_response(request, || Ok(body)),
+            ["api", "photos"] => self.folders.respond(request),
+            _ => Err(http_error(
                 404,
                 "POST is supported only for /api/classify, examples, find, train, copy and photos",
             )),
         };
-        answer.unwrap_or_else(|Refused(status, json)| Response::json(status, &json))
+        answer.unwrap_or_else(|HttpError(status, json)| Response::json(status, &json))
     }
 }
 
-impl Images {
+impl ImageApi {
     /// Creates the handler for the node that `client` is connected to.
-    pub fn new(client: Client, directories: Vec<PathBuf>) -> Images {
-        let folders = Folders(directories);
-        let (finder, waiting, examples, lesson) =
-            (Mutex::new(client.clone()), Waiting::default(), Mutex::default(), Mutex::default());
-        Images { client, finder, waiting, examples, folders, lesson }
+    pub fn new(client: Client, directories: Vec<PathBuf>) -> ImageApi {
+        let folders = PhotoDirectories(directories);
+        let (registry_client, batcher, index, training) =
+            (Mutex::new(client.clone()), Batcher::default(), Mutex::default(), Mutex::default());
+        ImageApi { client, registry_client, batcher, index, folders, training }
     }
 
-    fn classify(&self, request: &Request, body: Vec<u8>) -> Result<Value, Refused> {
+    fn classify(&self, request: &Request, body: Vec<u8>) -> Result<Value, HttpError> {
         let parameter = |name| request.query.get(name).map(String::as_str);
         let top = parameter("top").unwrap_or("1").parse().ok();
         let top = top.filter(|top| (1..=RANKING_MAX).contains(top));
         let top = top.ok_or_else(|| {
-            refuse(400, format!("top must be an integer from 1 to {RANKING_MAX}"))
+            http_error(400, format!("top must be an integer from 1 to {RANKING_MAX}"))
         })?;
-        let name = parameter("model").unwrap_or(WORDS);
+        let name = parameter("model").unwrap_or(DEFAULT_MODEL);
         // An HTTP request must not make the node read a local file or download from Hugging Face.
-        if ModelName::resolve(name).is_err() || registry::is_file(name) {
-            return Err(refuse(
+        if ModelName::resolve(name).is_err() || registry::is_onnx_path(name) {
+            return Err(http_error(
                 400,
                 format!("model {name:?} is not published: publish it with `dlc classify --model`"),
             ));
         }
-        let image = image(body).map_err(|why| refuse(400, why))?;
-        let ask = |network: &PublishedModel, wanted| {
-            let order = Order { model: network.model.key(), title: TITLE.into(), wanted };
-            let answers = self.waiting.ask(&self.client, order, vec![image.clone()]);
-            answers.map(|answers| answers[&image.digest].clone())
+        let image = image(body).map_err(|reason| http_error(400, reason))?;
+        let infer = |published: &PublishedModel, output_kind| {
+            let spec = JobSpec { model: published.model.key(), title: JOB_TITLE.into(), output_kind };
+            let outcomes = self.batcher.infer(&self.client, spec, vec![image.clone()]);
+            outcomes.map(|outcomes| outcomes[&image.digest].clone())
         };
-        let Some(words) = parameter("labels").map(classifier::list) else {
-            let network = registry::find(&mut self.finder.lock(), name)?;
-            let ranked = classifier::ranking(ask(&network, Wanted::Ranking)?);
-            return Ok(classifier::row_json(None, &ranked, top, &network.model));
+        let Some(prompts) = parameter("labels").map(classifier::parse_label_list) else {
+            let published = registry::find(&mut self.registry_client.lock(), name)?;
+            let ranked = classifier::into_prediction(infer(&published, OutputKind::Ranking)?);
+            return Ok(classifier::row_json(None, &ranked, top, &published.model));
         };
-        if words.is_empty() {
-            return Err(refuse(400, "labels is empty: give a list such as labels=rose,tulip"));
+        if prompts.is_empty() {
+            return Err(http_error(400, "labels is empty: give a list such as labels=rose,tulip"));
         }
-        let Examples { network, labels, .. } = &*self.examples()?;
-        let labels = labels.replace(&mut self.client.clone(), network, words, 0.0)?;
-        let ranked = labels.rank(vec![ask(network, Wanted::Features)?]).swap_remove(0);
-        Ok(classifier::row_json(None, &ranked, top, &network.model))
+        let EmbeddingIndex { backbone: published, classifier, .. } = &*self.index()?;
+        let classifier = classifier.zero_shot(&mut self.client.clone(), published, prompts, 0.0)?;
+        let ranked = classifier.rank(vec![infer(published, OutputKind::Embedding)?]).swap_remove(0);
+        Ok(classifier::row_json(None, &ranked, top, &published.model))
     }
 
     /// Embeds an image. Returns its content hash, which `train` and `find` take, and its best
     /// default label.
     ///
     /// With the parameter `sizes`, the body is a concatenation of images with these byte lengths.
-    /// The parameter `page` reports the sorter page's progress; see [`PAGE`].
-    fn add_examples(&self, request: &Request, body: Vec<u8>) -> Result<Value, Refused> {
+    /// The parameter `page` reports the sorter page's progress; see [`PAGE_TITLE_PREFIX`].
+    fn embed_images(&self, request: &Request, body: Vec<u8>) -> Result<Value, HttpError> {
         let sizes = request.query.get("sizes");
         let files = match sizes {
-            Some(sizes) => split(&body, sizes)
-                .ok_or_else(|| refuse(400, "sizes does not add up to the length of the body"))?,
+            Some(sizes) => split_body(&body, sizes)
+                .ok_or_else(|| http_error(400, "sizes does not add up to the length of the body"))?,
             None => vec![body],
         };
         let images: Vec<Result<Image, String>> = files.into_iter().map(image).collect();
-        let examples = self.examples()?;
+        let index = self.index()?;
         let is_new = |image: &&Image| {
-            !matches!(examples.answers.lock().get(&image.digest), Some(Outcome::Features(_)))
+            !matches!(index.cache.lock().get(&image.digest), Some(Outcome::Embedding(_)))
         };
-        let new: Vec<Image> = images.iter().flatten().filter(is_new).cloned().collect();
+        let uncached: Vec<Image> = images.iter().flatten().filter(is_new).cloned().collect();
         let title = request
             .query
             .get("page")
             .filter(|it| it.len() < 40)
-            .map_or(TITLE.into(), |it| format!("{PAGE}{it}"));
-        let order = Order { model: examples.network.model.key(), title, wanted: Wanted::Features };
-        let found = self.waiting.ask(&self.client, order, new)?;
-        examples.answers.lock().add(found.iter().map(|(image, it)| (*image, it.clone())).collect());
+            .map_or(JOB_TITLE.into(), |it| format!("{PAGE_TITLE_PREFIX}{it}"));
+        let spec = JobSpec { model: index.backbone.model.key(), title, output_kind: OutputKind::Embedding };
+        let outcomes = self.batcher.infer(&self.client, spec, uncached)?;
+        index.cache.lock().insert(outcomes.iter().map(|(image, it)| (*image, it.clone())).collect());
         let describe = |image: Result<Image, String>| {
             let digest = image?.digest;
-            let outcome = examples.answers.lock().get(&digest).expect("it was just cached");
-            let (label, share) = examples.labels.rank(vec![outcome]).swap_remove(0)?.swap_remove(0);
+            let outcome = index.cache.lock().get(&digest).expect("it was just cached");
+            let (label, probability) = index.classifier.rank(vec![outcome]).swap_remove(0)?.swap_remove(0);
             Ok::<_, String>(
-                json!({ "image": digest.to_string(), "label": label, "confidence": share }),
+                json!({ "image": digest.to_string(), "label": label, "confidence": probability }),
             )
         };
         let mut rows =
-            images.into_iter().map(|image| describe(image).map_err(|why| refuse(400, why)));
+            images.into_iter().map(|image| describe(image).map_err(|reason| http_error(400, reason)));
         match sizes {
             Some(_) => Ok(
                 json!({ "images": rows.map(|row| row.unwrap_or_else(|it| it.1)).collect::<Vec<_>>() }),
@@ -230,58 +230,58 @@ impl Images {
     }
 
     /// Returns the images that match a text query, best match first.
-    fn find(&self, body: &[u8]) -> Result<Value, Refused> {
-        let Search { text, images } = parse(body)?;
-        if images.len() > EXAMPLES_MAX {
-            return Err(refuse(413, "there are too many images for one search"));
+    fn find(&self, body: &[u8]) -> Result<Value, HttpError> {
+        let SearchRequest { text, images } = parse_json(body)?;
+        if images.len() > IMAGES_MAX {
+            return Err(http_error(413, "there are too many images for one search"));
         }
-        let examples = self.examples()?;
-        let (outcomes, words) = (examples.outcomes(&images)?, vec![Word::new(&text)]);
-        let labels =
-            examples.labels.replace(&mut self.client.clone(), &examples.network, words, EASE)?;
-        let ranked = labels.rank(outcomes).into_iter().zip(images);
-        let fitting = ranked.filter_map(|(ranked, image)| {
-            let (label, share) = ranked.ok()?.swap_remove(0);
-            (label != NOT_SURE).then_some((share, image))
+        let index = self.index()?;
+        let (outcomes, prompts) = (index.embeddings(&images)?, vec![LabelPrompts::new(&text)]);
+        let classifier =
+            index.classifier.zero_shot(&mut self.client.clone(), &index.backbone, prompts, SEARCH_MARGIN)?;
+        let ranked = classifier.rank(outcomes).into_iter().zip(images);
+        let hits = ranked.filter_map(|(ranked, image)| {
+            let (label, probability) = ranked.ok()?.swap_remove(0);
+            (label != NOT_SURE).then_some((probability, image))
         });
-        let mut fitting: Vec<(f32, String)> = fitting.collect();
-        fitting.sort_by(|a, b| b.0.total_cmp(&a.0));
-        let found = fitting.into_iter();
-        let found = found.map(|(share, image)| json!({ "image": image, "confidence": share }));
+        let mut hits: Vec<(f32, String)> = hits.collect();
+        hits.sort_by(|a, b| b.0.total_cmp(&a.0));
+        let found = hits.into_iter();
+        let found = found.map(|(probability, image)| json!({ "image": image, "confidence": probability }));
         Ok(json!({ "found": found.collect::<Vec<Value>>() }))
     }
 
-    fn train(&self, body: &[u8]) -> Result<Value, Refused> {
-        let _turn = self.lesson.lock();
-        let (lesson, mut client): (Lesson, _) = (parse(body)?, self.client.clone());
-        lesson.check(&mut client)?;
-        lesson.learn(&mut client, &*self.examples()?)
+    fn train(&self, body: &[u8]) -> Result<Value, HttpError> {
+        let _guard = self.training.lock();
+        let (request, mut client): (TrainRequest, _) = (parse_json(body)?, self.client.clone());
+        request.validate(&mut client)?;
+        request.run(&mut client, &*self.index()?)
     }
 
     /// Returns the index for the currently published default model, reopening it if the model has
     /// changed.
-    fn examples(&self) -> Result<Arc<Examples>, Refused> {
-        let mut client = self.finder.lock();
-        let (network, mut known) = (registry::find(&mut client, WORDS)?, self.examples.lock());
-        if let Some(known) = known.as_ref().filter(|it| it.network.model == network.model) {
-            return Ok(known.clone());
+    fn index(&self) -> Result<Arc<EmbeddingIndex>, HttpError> {
+        let mut client = self.registry_client.lock();
+        let (published, mut current) = (registry::find(&mut client, DEFAULT_MODEL)?, self.index.lock());
+        if let Some(current) = current.as_ref().filter(|it| it.backbone.model == published.model) {
+            return Ok(current.clone());
         }
-        let (labels, answers) =
-            (Labels::of(&mut client, &network)?, Answers::open(&network, Wanted::Features));
-        Ok(known.insert(Arc::new(Examples { network, labels, answers: answers.into() })).clone())
+        let (labels, cache) =
+            (Classifier::load(&mut client, &published)?, ResultCache::open(&published, OutputKind::Embedding));
+        Ok(current.insert(Arc::new(EmbeddingIndex { backbone: published, classifier: labels, cache: cache.into() })).clone())
     }
 }
 
-fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Refused> {
+fn parse_json<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, HttpError> {
     if body.len() > JSON_BYTES_MAX {
-        return Err(refuse(413, "the request is too large"));
+        return Err(http_error(413, "the request is too large"));
     }
-    serde_json::from_slice(body).map_err(|error| refuse(400, error))
+    serde_json::from_slice(body).map_err(|error| http_error(400, error))
 }
 
 /// Splits `body` into parts with the comma-separated byte lengths in `sizes`. Returns `None` unless
 /// they cover it exactly.
-fn split(mut body: &[u8], sizes: &str) -> Option<Vec<Vec<u8>>> {
+fn split_body(mut body: &[u8], sizes: &str) -> Option<Vec<Vec<u8>>> {
     let part = |size: &str| Some(body.split_off(..size.parse().ok()?)?.to_vec());
     let parts: Option<Vec<_>> = sizes.split(',').map(part).collect();
     parts.filter(|_| body.is_empty())
@@ -293,9 +293,9 @@ fn split(mut body: &[u8], sizes: &str) -> Option<Vec<Vec<u8>>> {
 ///
 /// Returns the reason why nodes cannot process the file.
 pub fn image(file: Vec<u8>) -> Result<Image, String> {
-    static HEIF: LazyLock<Isolated> = LazyLock::new(|| Isolated::new(&["heif"]));
-    match Format::of(&file).map_err(|why| why.to_string())? {
-        Format::Heif => files::image(Format::Jpeg, HEIF.ask(&[&file])?, None),
+    static HEIF: LazyLock<Sandbox> = LazyLock::new(|| Sandbox::new(&["heif"]));
+    match Format::detect(&file).map_err(|reason| reason.to_string())? {
+        Format::Heif => files::image(Format::Jpeg, HEIF.request(&[&file])?, None),
         format => files::image(format, file, None),
     }
 }

@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 
 use dlc_client::images::classifier;
-use dlc_client::images::classifier::{Labels, Ranked, WORDS_MAX, Word};
-use dlc_client::registry::{FEATURES, probes};
+use dlc_client::images::classifier::{Classifier, Prediction, LABELS_MAX, LabelPrompts};
+use dlc_client::registry::{EMBEDDING_DIM, probes};
 use dlc_client::{Client, registry};
-use dlc_http::message::{Refused, refuse};
-use dlc_model::linear::Layer;
+use dlc_http::message::{HttpError, http_error};
+use dlc_model::linear::LinearHead;
 use dlc_model::manifest;
 use dlc_model::manifest::NOT_SURE;
 use dlc_protocol::scheduler::Outcome;
@@ -20,19 +20,19 @@ use dlc_protocol::types::ModelName;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{EXAMPLES_MAX, Examples};
+use super::{IMAGES_MAX, EmbeddingIndex};
 
 /// The limit on labels times images, which bounds a request to a few seconds.
-const SIZE_MAX: usize = 1_000_000;
+const PROBLEM_SIZE_MAX: usize = 1_000_000;
 /// Pseudo-labels fill a class up to this many examples, if twice as many images match its label.
-const EXAMPLES_OF_WORD: usize = 20;
+const EXAMPLES_PER_CLASS: usize = 20;
 /// The probability that the probe needs to override a zero-shot result of [`NOT_SURE`].
-const SURE: f32 = 0.6;
+const OVERRIDE_PROBABILITY: f32 = 0.6;
 
 /// The body of `/api/train`. Images are identified by their content hashes.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Lesson {
+pub struct TrainRequest {
     /// Zero-shot labels, which need no examples.
     #[serde(default)]
     words: Vec<String>,
@@ -52,22 +52,22 @@ pub struct Lesson {
 /// The examples of each label, as indices into all embeddings of the request.
 type Classes = BTreeMap<String, Vec<usize>>;
 
-impl Lesson {
+impl TrainRequest {
     /// Validates the request.
     ///
     /// # Errors
     ///
     /// Fails with 400 for missing or invalid labels or an invalid model name, with 413 if the
     /// request is too large, and with 409 if the model name is taken.
-    pub fn check(&self, client: &mut Client) -> Result<(), Refused> {
+    pub fn validate(&self, client: &mut Client) -> Result<(), HttpError> {
         if self.words.is_empty() && self.labels.len() < 2 || self.labels.values().any(Vec::is_empty)
         {
-            return Err(refuse(400, "give some words, or at least two labels with an image each"));
+            return Err(http_error(400, "give some words, or at least two labels with an image each"));
         }
         let images = self.images.len() + self.labels.values().flatten().count();
         let labels = self.words.len() + self.labels.len();
-        if images > EXAMPLES_MAX || labels > WORDS_MAX || images * labels > SIZE_MAX {
-            return Err(refuse(
+        if images > IMAGES_MAX || labels > LABELS_MAX || images * labels > PROBLEM_SIZE_MAX {
+            return Err(http_error(
                 413,
                 "there are too many photographs or names for one page: sort them in parts",
             ));
@@ -75,21 +75,21 @@ impl Lesson {
         let mut labels = self.words.iter().chain(self.labels.keys());
         labels
             .try_for_each(|label| manifest::check_label(label))
-            .map_err(|why| refuse(400, why))?;
+            .map_err(|reason| http_error(400, reason))?;
         match &self.model_name()? {
             Some(name) if !self.replace && probes::is_taken(client, name)? => {
-                let why = format!(
+                let reason = format!(
                     "a model named {name} already exists: use another name, or send \"replace\": true"
                 );
-                Err(Refused(409, json!({ "error": why, "taken": name })))
+                Err(HttpError(409, json!({ "error": reason, "taken": name })))
             }
             _ => Ok(()),
         }
     }
 
-    fn model_name(&self) -> Result<Option<ModelName>, Refused> {
+    fn model_name(&self) -> Result<Option<ModelName>, HttpError> {
         let name = self.name.as_deref().map(ModelName::for_user_model).transpose();
-        name.map_err(|error| refuse(400, error.to_string()))
+        name.map_err(|error| http_error(400, error.to_string()))
     }
 
     /// Builds the classifier, predicts a label for each of `images`, and publishes the classifier
@@ -103,73 +103,73 @@ impl Lesson {
     /// # Panics
     ///
     /// May panic if the request has not passed [`Self::validate`].
-    pub fn learn(&self, client: &mut Client, known: &Examples) -> Result<Value, Refused> {
-        let all = known.outcomes(self.images.iter().chain(self.labels.values().flatten()))?;
-        let (others, mut next) = (&all[..self.images.len()], self.images.len()..);
-        let places = |(label, images): (&String, &Vec<_>)| {
+    pub fn run(&self, client: &mut Client, index: &EmbeddingIndex) -> Result<Value, HttpError> {
+        let embeddings = index.embeddings(self.images.iter().chain(self.labels.values().flatten()))?;
+        let (unlabelled, mut next) = (&embeddings[..self.images.len()], self.images.len()..);
+        let assign_indices = |(label, images): (&String, &Vec<_>)| {
             (label.clone(), next.by_ref().take(images.len()).collect())
         };
-        let mut classes: Classes = self.labels.iter().map(places).collect();
-        let (mut sorter, mut ranked) = (None, Vec::new());
+        let mut classes: Classes = self.labels.iter().map(assign_indices).collect();
+        let (mut classifier, mut ranked) = (None, Vec::new());
         if !self.words.is_empty() {
-            let words = self.words.iter().map(|word| Word::new(word)).collect();
-            let words = known.labels.replace(client, &known.network, words, 0.0)?;
-            (ranked, sorter) = (words.rank(others.to_vec()), Some(words));
-            self.add_examples(&mut classes, &ranked);
+            let zero_shot = self.words.iter().map(|label| LabelPrompts::new(label)).collect();
+            let zero_shot = index.classifier.zero_shot(client, &index.backbone, zero_shot, 0.0)?;
+            (ranked, classifier) = (zero_shot.rank(unlabelled.to_vec()), Some(zero_shot));
+            self.add_pseudo_labels(&mut classes, &ranked);
         }
         if !self.labels.is_empty() && classes.len() >= 2 {
-            let trained = sorter.insert(train(client, known, &classes, &all));
-            let mut by_words = ranked.into_iter();
-            let choose = |new: Ranked| match by_words.next() {
-                Some(old) if best(&old).0 == NOT_SURE && best(&new).1 < SURE => old,
+            let probe = classifier.insert(train_probe(client, index, &classes, &embeddings));
+            let mut zero_shot_results = ranked.into_iter();
+            let choose = |new: Prediction| match zero_shot_results.next() {
+                Some(old) if top_prediction(&old).0 == NOT_SURE && top_prediction(&new).1 < OVERRIDE_PROBABILITY => old,
                 _ => new,
             };
-            ranked = trained.rank(others.to_vec()).into_iter().map(choose).collect();
+            ranked = probe.rank(unlabelled.to_vec()).into_iter().map(choose).collect();
         }
-        let (labels, layer) = sorter.expect("validated: it has words or two labels").into_parts();
+        let (labels, head) = classifier.expect("validated: it has words or two labels").into_parts();
         let proposals = self.images.iter().zip(&ranked);
         let proposals = proposals.map(
-            |(image, it)| json!({ "image": image, "label": best(it).0, "confidence": best(it).1 }),
+            |(image, it)| json!({ "image": image, "label": top_prediction(it).0, "confidence": top_prediction(it).1 }),
         );
-        let answer = json!({ "labels": labels, "proposals": proposals.collect::<Vec<_>>(), "model": self.name });
+        let response = json!({ "labels": labels, "proposals": proposals.collect::<Vec<_>>(), "model": self.name });
         if let Some(name) = &self.model_name()? {
-            let source = format!("{}on a page", registry::TAUGHT);
+            let source = format!("{}on a page", registry::PROBE_SOURCE_PREFIX);
             let backbone = probes::find_backbone(client, name, None)?;
-            probes::publish(client, name, source, backbone, labels, layer)?;
+            probes::publish(client, name, source, backbone, labels, head)?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Adds confident zero-shot predictions as examples, and drops classes that still have none.
-    fn add_examples(&self, classes: &mut Classes, ranked: &[Ranked]) {
-        for word in &self.words {
-            let mut fitting: Vec<usize> =
-                (0..ranked.len()).filter(|it| best(&ranked[*it]).0 == word).collect();
-            fitting.sort_by(|a, b| best(&ranked[*b]).1.total_cmp(&best(&ranked[*a]).1));
-            let examples = classes.entry(word.clone()).or_default();
-            let better = &fitting[..fitting.len().div_ceil(2)];
+    fn add_pseudo_labels(&self, classes: &mut Classes, ranked: &[Prediction]) {
+        for label in &self.words {
+            let mut matching: Vec<usize> =
+                (0..ranked.len()).filter(|it| top_prediction(&ranked[*it]).0 == label).collect();
+            matching.sort_by(|a, b| top_prediction(&ranked[*b]).1.total_cmp(&top_prediction(&ranked[*a]).1));
+            let examples = classes.entry(label.clone()).or_default();
+            let better = &matching[..matching.len().div_ceil(2)];
             // Sample evenly from the better half, because the very best matches look alike.
-            let count = EXAMPLES_OF_WORD.saturating_sub(examples.len()).min(better.len());
-            examples.extend((0..count).map(|number| better[number * better.len() / count]));
+            let count = EXAMPLES_PER_CLASS.saturating_sub(examples.len()).min(better.len());
+            examples.extend((0..count).map(|sample| better[sample * better.len() / count]));
         }
         classes.retain(|_, examples| !examples.is_empty());
     }
 }
 
-fn best(ranked: &Ranked) -> (&str, f32) {
+fn top_prediction(ranked: &Prediction) -> (&str, f32) {
     ranked.as_ref().map_or((NOT_SURE, 0.0), |labels| (&labels[0].0, labels[0].1))
 }
 
 /// Trains a linear probe on the examples in `classes`.
-fn train(client: &mut Client, known: &Examples, classes: &Classes, all: &[Outcome]) -> Labels {
+fn train_probe(client: &mut Client, index: &EmbeddingIndex, classes: &Classes, embeddings: &[Outcome]) -> Classifier {
     let examples = classes.values().enumerate();
     let examples =
-        examples.flat_map(|(class, places)| places.iter().map(move |it| (class, all[*it].clone())));
-    let (numbers, examples): (Vec<usize>, Vec<Outcome>) = examples.unzip();
+        examples.flat_map(|(class, indices)| indices.iter().map(move |it| (class, embeddings[*it].clone())));
+    let (targets, examples): (Vec<usize>, Vec<Outcome>) = examples.unzip();
     let labels: Vec<String> = classes.keys().cloned().collect();
-    let names = probes::embed_class_names(client, &known.network, &labels, FEATURES);
-    known.labels.with_layer(
+    let label_embeddings = probes::embed_class_names(client, &index.backbone, &labels, EMBEDDING_DIM);
+    index.classifier.with_head(
         labels,
-        Layer::train(&classifier::samples(&examples, FEATURES), &numbers, &names),
+        LinearHead::train(&classifier::embedding_matrix(&examples, EMBEDDING_DIM), &targets, &label_embeddings),
     )
 }

@@ -6,23 +6,23 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use dlc_client::images::files::{is_photograph, is_raw};
+use dlc_client::images::files::{has_image_extension, has_raw_extension};
 
-use crate::report::Shown;
+use crate::report::ClassifiedImage;
 
 /// The extensions of metadata sidecars: Apple Photos, DxO, RawTherapee and XMP.
-const SIDECARS: [&str; 4] = ["aae", "dop", "pp3", "xmp"];
+const SIDECAR_EXTENSIONS: [&str; 4] = ["aae", "dop", "pp3", "xmp"];
 
 /// The files of one shot, which are sorted together.
 #[derive(Default)]
-pub struct Photograph<'a> {
+pub struct Photo<'a> {
     /// The images, followed by the sidecars.
     pub files: Vec<PathBuf>,
     /// The most probable prediction among its images.
     best: Option<&'a (String, f32)>,
 }
 
-impl Photograph<'_> {
+impl Photo<'_> {
     /// Returns the label of the most probable prediction, or `""` if there is none.
     pub fn label(&self) -> &str {
         self.best.map_or("", |best| &best.0)
@@ -30,37 +30,37 @@ impl Photograph<'_> {
 }
 
 /// Groups `images` and their sidecars into photos. Photos without any prediction are dropped.
-pub fn collect<'a>(images: &[Shown<'a>]) -> Vec<Photograph<'a>> {
-    let place = |image: &Shown<'a>| Some((real(&image.file.path).ok()?, image.best.ok()));
-    let images: BTreeMap<PathBuf, _> = images.iter().filter_map(place).collect();
+pub fn group<'a>(images: &[ClassifiedImage<'a>]) -> Vec<Photo<'a>> {
+    let entry = |image: &ClassifiedImage<'a>| Some((canonicalize_parent(&image.file.path).ok()?, image.prediction.ok()));
+    let images: BTreeMap<PathBuf, _> = images.iter().filter_map(entry).collect();
     let folders: BTreeSet<&Path> = images.keys().filter_map(|path| path.parent()).collect();
-    let beside = folders.into_iter().flat_map(std::fs::read_dir).flatten();
-    let beside = beside.flatten().map(|entry| entry.path());
-    let files = images.keys().cloned().chain(beside.filter(|it| is_sidecar(it)));
+    let siblings = folders.into_iter().flat_map(std::fs::read_dir).flatten();
+    let siblings = siblings.flatten().map(|entry| entry.path());
+    let files = images.keys().cloned().chain(siblings.filter(|it| is_sidecar(it)));
     let files: Vec<PathBuf> = files.collect();
     // `cat.jpg` and `cat.png` are separate photos, unless there is also a `cat.nef` or `cat.xmp`.
     let joins =
-        |file: &&PathBuf| is_raw(file) || is_sidecar(file) && file.with_extension("") == stem(file);
+        |file: &&PathBuf| has_raw_extension(file) || is_sidecar(file) && file.with_extension("") == stem(file);
     let joined: HashSet<PathBuf> = files.iter().filter(joins).map(|it| stem(it)).collect();
-    let mut photographs: BTreeMap<PathBuf, Photograph> = BTreeMap::new();
+    let mut photos: BTreeMap<PathBuf, Photo> = BTreeMap::new();
     for file in files {
         let key = match stem(&file) {
             stem if joined.contains(&stem) => stem,
             _ if is_sidecar(&file) => file.with_extension(""),
             _ => file.clone(),
         };
-        let photograph = photographs.entry(key).or_default();
+        let photo = photos.entry(key).or_default();
         let best = images.get(&file).copied().flatten();
-        let is_better = |best: &&(String, f32)| photograph.best.is_none_or(|it| it.1 < best.1);
-        photograph.best = best.filter(is_better).or(photograph.best);
-        photograph.files.push(file);
+        let is_better = |best: &&(String, f32)| photo.best.is_none_or(|it| it.1 < best.1);
+        photo.best = best.filter(is_better).or(photo.best);
+        photo.files.push(file);
     }
-    let photographs = photographs.into_values();
-    photographs.filter(|it| it.best.is_some()).collect()
+    let photos = photos.into_values();
+    photos.filter(|it| it.best.is_some()).collect()
 }
 
 /// Canonicalizes the parent directory only. If the file itself is a symlink, it keeps its own name.
-fn real(path: &Path) -> io::Result<PathBuf> {
+fn canonicalize_parent(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
     let folder = path.parent().unwrap_or(&path).canonicalize()?;
     Ok(folder.join(path.file_name().unwrap_or_default()))
@@ -68,8 +68,8 @@ fn real(path: &Path) -> io::Result<PathBuf> {
 
 /// Whether `path` has the extension of a sidecar.
 pub fn is_sidecar(path: &Path) -> bool {
-    let ending = path.extension().unwrap_or_default();
-    SIDECARS.iter().any(|it| ending.eq_ignore_ascii_case(it))
+    let extension = path.extension().unwrap_or_default();
+    SIDECAR_EXTENSIONS.iter().any(|it| extension.eq_ignore_ascii_case(it))
 }
 
 /// Strips image and sidecar extensions: `IMG.jpg`, `IMG.jpg.xmp` and `IMG.xmp` all become `IMG`.
@@ -78,16 +78,16 @@ pub fn stem(path: &Path) -> PathBuf {
         true => path.with_extension(""),
         false => path.into(),
     };
-    match is_photograph(&image) {
+    match has_image_extension(&image) {
         true => image.with_extension(""),
         false => image,
     }
 }
 
 /// Appends to `name` the extensions that [`stem`] strips from `file`.
-pub fn with_endings(name: &Path, file: &Path) -> PathBuf {
-    let endings = &file.as_os_str().as_bytes()[stem(file).as_os_str().len()..];
+pub fn with_extensions_of(name: &Path, file: &Path) -> PathBuf {
+    let extensions = &file.as_os_str().as_bytes()[stem(file).as_os_str().len()..];
     let mut path = name.as_os_str().to_os_string();
-    path.push(OsStr::from_bytes(endings));
+    path.push(OsStr::from_bytes(extensions));
     path.into()
 }

@@ -6,12 +6,12 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, chown, fchown, symlink};
 use std::path::Path;
 
-use dlc_util::atomic_file::copy_tags;
+use dlc_util::atomic_file::copy_xattrs;
 use rustix::fs::{CWD, RenameFlags, ioctl_ficlone, renameat_with};
 use rustix::io::Errno;
 use tempfile::{Builder, NamedTempFile, TempPath};
 
-use crate::jpeg_metadata::pixels;
+use crate::jpeg_metadata::image_data;
 
 /// Copies `original` to a temporary file in `folder`, as a reflink if the file system supports it.
 /// Preserves the modification time, permissions and owner where possible.
@@ -24,7 +24,7 @@ pub fn copy(original: &Path, folder: &Path) -> io::Result<TempPath> {
     let times = FileTimes::new().set_modified(metadata.modified()?);
     // Best effort: only root can change owners, and some file systems lack owners and permissions.
     let _ = fchown(&new, Some(metadata.uid()), Some(metadata.gid()));
-    copy_tags(original, new.as_file());
+    copy_xattrs(original, new.as_file());
     let _ = new.as_file().set_permissions(metadata.permissions());
     let _ = new.as_file().set_times(times);
     Ok(new.into_temp_path())
@@ -40,16 +40,16 @@ pub fn link(original: &Path, folder: &Path) -> io::Result<TempPath> {
 }
 
 /// Whether `original` can be reflinked into `folder`, so that a copy takes no space.
-pub fn shares_blocks(original: &Path, folder: &Path) -> bool {
-    let share = || {
+pub fn can_reflink(original: &Path, folder: &Path) -> bool {
+    let try_reflink = || {
         let probe = tempfile::tempfile_in(folder)?;
         io::Result::Ok(ioctl_ficlone(probe, File::open(original)?)?)
     };
-    share().is_ok()
+    try_reflink().is_ok()
 }
 
 /// Renames a file. Fails if `new` exists.
-pub fn rename(old: &Path, new: &Path) -> io::Result<()> {
+pub fn rename_no_replace(old: &Path, new: &Path) -> io::Result<()> {
     match renameat_with(CWD, old, CWD, new, RenameFlags::NOREPLACE) {
         // Network file systems lack `RENAME_NOREPLACE`, so check and rename non-atomically.
         Err(Errno::INVAL | Errno::NOSYS) if new.symlink_metadata().is_err() => {
@@ -60,12 +60,12 @@ pub fn rename(old: &Path, new: &Path) -> io::Result<()> {
 }
 
 /// Creates a folder if it is missing. Under `sudo`, it gets the owner of its parent.
-pub fn make_folder(folder: &Path) -> io::Result<()> {
+pub fn create_folder(folder: &Path) -> io::Result<()> {
     if !folder.exists() {
         std::fs::create_dir_all(folder)?;
-        let around = folder.canonicalize()?;
-        let around = around.parent().unwrap_or(&around).metadata()?;
-        let _ = chown(folder, Some(around.uid()), Some(around.gid()));
+        let parent = folder.canonicalize()?;
+        let parent = parent.parent().unwrap_or(&parent).metadata()?;
+        let _ = chown(folder, Some(parent.uid()), Some(parent.gid()));
     }
     Ok(())
 }
@@ -73,8 +73,8 @@ pub fn make_folder(folder: &Path) -> io::Result<()> {
 /// Returns the file's size and modification time, as a cheap way to detect changes.
 pub fn stamp(path: &Path) -> io::Result<String> {
     let metadata = path.metadata()?;
-    let (seconds, rest) = (metadata.mtime(), metadata.mtime_nsec());
-    Ok(format!("{} {seconds}.{rest:09}", metadata.len()))
+    let (seconds, nanoseconds) = (metadata.mtime(), metadata.mtime_nsec());
+    Ok(format!("{} {seconds}.{nanoseconds:09}", metadata.len()))
 }
 
 /// Whether both paths resolve to the same inode.
@@ -85,13 +85,13 @@ pub fn is_linked(a: &Path, b: &Path) -> io::Result<bool> {
 
 /// Whether both files have the same image data, ignoring JPEG metadata that other programs may have
 /// edited.
-pub fn is_same_picture(a: &Path, b: &Path) -> io::Result<bool> {
+pub fn has_same_image_data(a: &Path, b: &Path) -> io::Result<bool> {
     let (a, b) = (read(a)?, read(b)?);
-    Ok(pixels(&a) == pixels(&b))
+    Ok(image_data(&a) == image_data(&b))
 }
 
 /// Whether both files have the same content.
-pub fn is_same(a: &Path, b: &Path) -> io::Result<bool> {
-    let is_possible = a.metadata()?.len() == b.metadata()?.len();
-    Ok(is_possible && (is_linked(a, b)? || read(a)? == read(b)?))
+pub fn has_same_content(a: &Path, b: &Path) -> io::Result<bool> {
+    let is_same_size = a.metadata()?.len() == b.metadata()?.len();
+    Ok(is_same_size && (is_linked(a, b)? || read(a)? == read(b)?))
 }

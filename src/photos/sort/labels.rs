@@ -4,15 +4,15 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 /// File systems allow 255 bytes per name. This leaves room for a numeric suffix.
-const BYTES_MAX: usize = 240;
+const NAME_BYTES_MAX: usize = 240;
 /// Device names that Windows reserves.
-const DEVICES: [&str; 6] = ["aux", "com", "con", "lpt", "nul", "prn"];
+const RESERVED_NAMES: [&str; 6] = ["aux", "com", "con", "lpt", "nul", "prn"];
 
 /// The folder names in use, keyed by their lowercase form.
 #[derive(Default)]
-pub struct Folders(HashMap<String, String>);
+pub struct LabelFolders(HashMap<String, String>);
 
-impl Folders {
+impl LabelFolders {
     /// Registers the folder that contains `copy`.
     pub fn add(&mut self, copy: &Path) {
         let folder = copy.parent().map(|it| it.display().to_string());
@@ -23,7 +23,7 @@ impl Folders {
     /// Returns the folder name for `label`, and reserves it. Labels that differ only in case (the
     /// dog `Cardigan`, the garment `cardigan`) get a numeric suffix, because they would collide on
     /// Windows and macOS.
-    pub fn of(&mut self, label: &str) -> String {
+    pub fn folder_for(&mut self, label: &str) -> String {
         let name = folder_name(label);
         let names = (1..).map(|number| numbered(Path::new(&name), number));
         let mut names = names.map(|name| name.display().to_string());
@@ -37,18 +37,18 @@ impl Folders {
 
 /// Sanitizes a label: replaces forbidden characters, limits the length, and avoids reserved names.
 pub fn folder_name(label: &str) -> String {
-    let allowed = |c: char| match c {
+    let sanitize = |c: char| match c {
         '/' | '\\' | ':' | '*' | '?' | '"' | '<' | '>' | '|' => '_',
         c if c.is_control() => '_',
         c => c,
     };
-    let name: String = label.chars().map(allowed).collect();
+    let name: String = label.chars().map(sanitize).collect();
     let name = name.trim_matches(['.', ' ']);
-    let name = &name[..name.floor_char_boundary(BYTES_MAX)];
+    let name = &name[..name.floor_char_boundary(NAME_BYTES_MAX)];
     let first = name.split('.').next().unwrap_or_default().to_lowercase();
     let device = first.trim_end_matches(|c: char| c.is_ascii_digit());
     match name.trim_end_matches(['.', ' ']) {
-        name if name.is_empty() || DEVICES.contains(&device) => format!("{name}_"),
+        name if name.is_empty() || RESERVED_NAMES.contains(&device) => format!("{name}_"),
         name => name.into(),
     }
 }
@@ -63,6 +63,6 @@ pub fn numbered(path: &Path, number: usize) -> PathBuf {
 }
 
 /// Returns a key for comparing paths case-insensitively, as Windows and macOS do.
-pub fn small(path: &Path) -> String {
+pub fn fold_case(path: &Path) -> String {
     path.to_string_lossy().to_lowercase()
 }

@@ -11,111 +11,111 @@ use super::labels::folder_name;
 use super::*;
 
 /// A temporary photo folder. Its subfolder `sorted` is the output folder.
-struct Photographs(TempDir);
+struct Library(TempDir);
 
-impl Photographs {
+impl Library {
     /// Creates `files`, each with its own path as its content.
-    fn new(files: &[&str]) -> Photographs {
-        let made = Photographs(tempfile::tempdir().expect("made"));
-        files.iter().for_each(|file| made.write(file, file));
-        made
+    fn new(files: &[&str]) -> Library {
+        let library = Library(tempfile::tempdir().expect("made"));
+        files.iter().for_each(|file| library.write(file, file));
+        library
     }
 
-    fn at(&self, path: &str) -> PathBuf {
+    fn path(&self, path: &str) -> PathBuf {
         self.0.path().join(path)
     }
 
     fn write(&self, path: &str, content: &str) {
-        let path = self.at(path);
+        let path = self.path(path);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("made");
         std::fs::write(path, content).expect("written");
     }
 
     fn rename(&self, old: &str, new: &str) {
-        std::fs::create_dir_all(self.at(new).parent().expect("a folder")).expect("made");
-        std::fs::rename(self.at(old), self.at(new)).expect("renamed");
+        std::fs::create_dir_all(self.path(new).parent().expect("a folder")).expect("made");
+        std::fs::rename(self.path(old), self.path(new)).expect("renamed");
     }
 
     /// Sorts with fake predictions. Each file gets the label of the first `(fragment, label)` pair
     /// whose fragment is in its path, or an error if there is none.
-    fn sort(&self, labels: &[(&str, &str)], has_links: bool) -> Result<usize, ClientError> {
+    fn sort(&self, labels: &[(&str, &str)], use_links: bool) -> Result<usize, ClientError> {
         let folder = [self.0.path().to_path_buf()];
-        let sorted = Sorted::open(&self.at("sorted"), &[], has_links)?;
+        let sorted = OutputFolder::open(&self.path("sorted"), &[], use_links)?;
         let found = files::find(&folder)?;
-        let best: Vec<Option<(String, f32)>> = found
+        let predictions: Vec<Option<(String, f32)>> = found
             .iter()
             .map(|file| {
                 let file = file.path.strip_prefix(self.0.path()).expect("inside");
                 let file = file.display().to_string();
-                let place = labels.iter().position(|(path, _)| file.contains(path))?;
+                let index = labels.iter().position(|(path, _)| file.contains(path))?;
                 // Earlier pairs get higher probabilities.
-                Some((labels[place].1.into(), 1.0 / (1 + place) as f32))
+                Some((labels[index].1.into(), 1.0 / (1 + index) as f32))
             })
             .collect();
-        let shown = found
+        let classified = found
             .iter()
-            .zip(&best)
-            .map(|(file, best)| Shown { file, best: best.as_ref().ok_or("it is broken") });
-        sorted.sort(&shown.collect::<Vec<_>>(), &Interruptible::begin())
+            .zip(&predictions)
+            .map(|(file, predictions)| ClassifiedImage { file, prediction: predictions.as_ref().ok_or("it is broken") });
+        sorted.sort(&classified.collect::<Vec<_>>(), &Interruptible::begin())
     }
 
     /// Returns the path and content of each file in the output folder.
-    fn sorted(&self) -> Vec<(String, String)> {
-        let files = WalkDir::new(self.at("sorted")).min_depth(2).sort_by_file_name();
+    fn output(&self) -> Vec<(String, String)> {
+        let files = WalkDir::new(self.path("sorted")).min_depth(2).sort_by_file_name();
         let read = |file: walkdir::DirEntry| {
-            let name = file.path().strip_prefix(self.at("sorted")).expect("inside");
+            let name = file.path().strip_prefix(self.path("sorted")).expect("inside");
             let content = std::fs::read_to_string(file.path()).expect("read");
             (name.display().to_string(), content)
         };
         files.into_iter().flatten().map(read).collect()
     }
 
-    fn check(&self, expected: &[(&str, &str)]) {
+    fn assert_output(&self, expected: &[(&str, &str)]) {
         let expected = expected.iter().map(|(a, b)| (a.to_string(), b.to_string()));
-        assert_eq!(self.sorted(), expected.collect::<Vec<_>>());
+        assert_eq!(self.output(), expected.collect::<Vec<_>>());
     }
 }
 
 #[test]
-fn photographs_with_one_name_arrive_once_and_move_with_their_label() {
-    let photographs = Photographs::new(&["day1/IMG_1.jpg", "day2/IMG_1.jpg", "day3/IMG_2.jpg"]);
-    photographs.write("other/IMG_1.jpg", "day1/IMG_1.jpg");
+fn photos_with_the_same_name_are_copied_once_and_follow_their_label() {
+    let library = Library::new(&["day1/IMG_1.jpg", "day2/IMG_1.jpg", "day3/IMG_2.jpg"]);
+    library.write("other/IMG_1.jpg", "day1/IMG_1.jpg");
     let old = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
-    let original = photographs.at("day1/IMG_1.jpg");
+    let original = library.path("day1/IMG_1.jpg");
     let file = File::options().write(true).open(&original).expect("there");
     file.set_modified(old).expect("set");
     file.set_permissions(Permissions::from_mode(0o640)).expect("set");
     for _ in 0..2 {
-        photographs.sort(&[("IMG", "rose")], false).expect("sorted");
-        photographs.check(&[
+        library.sort(&[("IMG", "rose")], false).expect("sorted");
+        library.assert_output(&[
             ("rose/IMG_1-2.jpg", "day2/IMG_1.jpg"),
             ("rose/IMG_1.jpg", "day1/IMG_1.jpg"),
             ("rose/IMG_2.jpg", "day3/IMG_2.jpg"),
         ]);
     }
-    let copy = photographs.at("sorted/rose/IMG_1.jpg");
+    let copy = library.path("sorted/rose/IMG_1.jpg");
     assert!(!is_linked(&original, &copy).expect("there"));
     let metadata = copy.metadata().expect("there");
     assert_eq!(metadata.modified().expect("known"), old);
     assert_eq!(metadata.mode() & 0o777, 0o640);
 
     let labels = [("day2", "tulip"), ("IMG", "rose")];
-    photographs.sort(&labels, false).expect("sorted");
-    photographs.check(&[
+    library.sort(&labels, false).expect("sorted");
+    library.assert_output(&[
         ("rose/IMG_1.jpg", "day1/IMG_1.jpg"),
         ("rose/IMG_2.jpg", "day3/IMG_2.jpg"),
         ("tulip/IMG_1.jpg", "day2/IMG_1.jpg"),
     ]);
-    photographs.sort(&[("IMG", "rose")], false).expect("sorted");
-    assert!(!photographs.at("sorted/tulip").exists(), "it is empty");
+    library.sort(&[("IMG", "rose")], false).expect("sorted");
+    assert!(!library.path("sorted/tulip").exists(), "it is empty");
     // The whole tree is moved, and one original is replaced.
-    photographs.write("day3/IMG_2.jpg", "cropped");
-    let moved = Photographs(tempfile::tempdir().expect("made"));
+    library.write("day3/IMG_2.jpg", "cropped");
+    let moved = Library(tempfile::tempdir().expect("made"));
     for name in ["day1", "day2", "day3", "sorted"] {
-        std::fs::rename(photographs.at(name), moved.at(name)).expect("moved");
+        std::fs::rename(library.path(name), moved.path(name)).expect("moved");
     }
     moved.sort(&[("IMG", "flower")], false).expect("sorted");
-    moved.check(&[
+    moved.assert_output(&[
         ("flower/IMG_1-2.jpg", "day2/IMG_1.jpg"),
         ("flower/IMG_1.jpg", "day1/IMG_1.jpg"),
         ("flower/IMG_2.jpg", "cropped"),
@@ -124,7 +124,7 @@ fn photographs_with_one_name_arrive_once_and_move_with_their_label() {
     moved.rename("day1", "Rome/first day");
     let labels = [("Rome", "church"), ("IMG", "flower")];
     moved.sort(&labels, false).expect("sorted");
-    moved.check(&[
+    moved.assert_output(&[
         ("church/IMG_1.jpg", "day1/IMG_1.jpg"),
         ("flower/IMG_1-2.jpg", "day2/IMG_1.jpg"),
         ("flower/IMG_2.jpg", "cropped"),
@@ -133,8 +133,8 @@ fn photographs_with_one_name_arrive_once_and_move_with_their_label() {
 }
 
 #[test]
-fn all_files_of_a_photograph_stay_together() {
-    let photographs = Photographs::new(&[
+fn companion_files_stay_together() {
+    let library = Library::new(&[
         "a/DSC_1.JPG",
         "a/DSC_1.JPG.xmp",
         "a/DSC_1.NEF",
@@ -159,7 +159,7 @@ fn all_files_of_a_photograph_stay_together() {
         ("cat.png", "dog"),
         ("dog", "dog"),
     ];
-    photographs.sort(&labels, false).expect("sorted");
+    library.sort(&labels, false).expect("sorted");
     let expected = [
         ("cat/cat.jpg", "b/cat.jpg"),
         ("dog/cat.png", "b/cat.png"),
@@ -174,11 +174,11 @@ fn all_files_of_a_photograph_stay_together() {
         ("rose/broken.NEF", "b/broken.NEF"),
         ("rose/broken.jpg", "b/broken.jpg"),
     ];
-    photographs.check(&expected);
+    library.assert_output(&expected);
     // With `--keywords`, a new label also changes the sidecar.
-    photographs.write("a/DSC_1.JPG.xmp", "daisy");
-    photographs.write("b/DSC_1.xmp", "new");
-    photographs.sort(&[("DSC", "daisy")], false).expect("sorted");
+    library.write("a/DSC_1.JPG.xmp", "daisy");
+    library.write("b/DSC_1.xmp", "new");
+    library.sort(&[("DSC", "daisy")], false).expect("sorted");
     let daisies = [
         ("daisy/DSC_1-2.NEF", "b/DSC_1.NEF"),
         ("daisy/DSC_1-2.xmp", "new"),
@@ -188,20 +188,20 @@ fn all_files_of_a_photograph_stay_together() {
         ("daisy/DSC_1.xmp", "a/DSC_1.xmp"),
     ];
     let expected = [&expected[..1], &daisies, &expected[1..5], &expected[10..]].concat();
-    photographs.check(&expected);
+    library.assert_output(&expected);
 }
 
 #[test]
-fn what_a_person_has_done_in_the_sorted_folder_stays() {
-    let photographs = Photographs::new(&["1.jpg", "2.jpg", "3.jpg", "4.jpg", "5.jpg"]);
-    photographs.write("sorted/rose/5.jpg", "mine");
-    photographs.sort(&[("", "rose")], false).expect("sorted");
-    photographs.write("sorted/rose/1.jpg", "cropped");
-    std::fs::remove_file(photographs.at("sorted/rose/2.jpg")).expect("there");
-    photographs.rename("sorted/rose/3.jpg", "sorted/best/3.jpg");
-    photographs.write("sorted/rose/4.jpg.xmp", "edits of darktable");
-    photographs.sort(&[("", "tulip")], false).expect("sorted");
-    photographs.check(&[
+fn user_edits_in_the_output_folder_are_preserved() {
+    let library = Library::new(&["1.jpg", "2.jpg", "3.jpg", "4.jpg", "5.jpg"]);
+    library.write("sorted/rose/5.jpg", "mine");
+    library.sort(&[("", "rose")], false).expect("sorted");
+    library.write("sorted/rose/1.jpg", "cropped");
+    std::fs::remove_file(library.path("sorted/rose/2.jpg")).expect("there");
+    library.rename("sorted/rose/3.jpg", "sorted/best/3.jpg");
+    library.write("sorted/rose/4.jpg.xmp", "edits of darktable");
+    library.sort(&[("", "tulip")], false).expect("sorted");
+    library.assert_output(&[
         ("best/3.jpg", "3.jpg"),
         ("rose/1.jpg", "cropped"),
         ("rose/4.jpg", "4.jpg"),
@@ -211,81 +211,81 @@ fn what_a_person_has_done_in_the_sorted_folder_stays() {
     ]);
     // The user deletes all label folders, but not the index, which is hidden.
     for folder in ["best", "rose", "tulip"] {
-        std::fs::remove_dir_all(photographs.at("sorted").join(folder)).expect("there");
+        std::fs::remove_dir_all(library.path("sorted").join(folder)).expect("there");
     }
-    photographs.sort(&[("", "rose")], false).expect("sorted");
-    assert_eq!(photographs.sorted().len(), 5);
+    library.sort(&[("", "rose")], false).expect("sorted");
+    assert_eq!(library.output().len(), 5);
 }
 
 #[test]
-fn a_lost_or_damaged_record_leads_to_no_second_copies() {
-    let photographs = Photographs::new(&["a/1.jpg", "a/1.jpg.xmp", "b/1.jpg", "outside"]);
-    photographs.sort(&[("jpg", "rose")], false).expect("sorted");
-    let expected = photographs.sorted();
-    let outside = photographs.at("outside").display().to_string();
-    let half = std::fs::read_to_string(photographs.at("sorted").join(RECORD)).expect("there");
+fn a_lost_or_corrupt_index_causes_no_duplicates() {
+    let library = Library::new(&["a/1.jpg", "a/1.jpg.xmp", "b/1.jpg", "outside"]);
+    library.sort(&[("jpg", "rose")], false).expect("sorted");
+    let expected = library.output();
+    let outside = library.path("outside").display().to_string();
+    let half = std::fs::read_to_string(library.path("sorted").join(SORT_RECORD_FILE)).expect("there");
     let half = &half[..half.len() / 2];
     for damaged in ["", "\0\u{fffd}\n\"", half, &format!("../outside,a/1.jpg\n{outside},b/1.jpg")] {
-        photographs.write("sorted/.dlc-sorted.csv", damaged);
-        photographs.sort(&[("jpg", "rose")], false).expect("sorted");
-        assert_eq!(photographs.sorted(), expected, "{damaged}");
-        assert!(photographs.at("outside").exists());
+        library.write("sorted/.dlc-sorted.csv", damaged);
+        library.sort(&[("jpg", "rose")], false).expect("sorted");
+        assert_eq!(library.output(), expected, "{damaged}");
+        assert!(library.path("outside").exists());
     }
-    photographs.sort(&[("jpg", "tulip")], false).expect("sorted");
+    library.sort(&[("jpg", "tulip")], false).expect("sorted");
     let moved = expected.into_iter();
     let moved = moved.map(|(path, content)| (path.replace("rose", "tulip"), content));
-    assert_eq!(photographs.sorted(), moved.collect::<Vec<_>>());
+    assert_eq!(library.output(), moved.collect::<Vec<_>>());
 }
 
 #[test]
-fn links_are_made_only_if_somebody_asks_for_them() {
-    let photographs = Photographs::new(&["a.jpg", "inner/b.jpg"]);
-    symlink("inner/b.jpg", photographs.at("link.jpg")).expect("made");
-    for has_links in [true, false, true] {
-        photographs.sort(&[("", "rose")], has_links).expect("sorted");
-        photographs.check(&[
+fn links_are_created_only_on_request() {
+    let library = Library::new(&["a.jpg", "inner/b.jpg"]);
+    symlink("inner/b.jpg", library.path("link.jpg")).expect("made");
+    for use_links in [true, false, true] {
+        library.sort(&[("", "rose")], use_links).expect("sorted");
+        library.assert_output(&[
             ("rose/a.jpg", "a.jpg"),
             ("rose/b.jpg", "inner/b.jpg"),
             ("rose/link.jpg", "inner/b.jpg"),
         ]);
         for name in ["a.jpg", "link.jpg"] {
-            let copy = photographs.at("sorted/rose").join(name);
-            let is_link = is_linked(&photographs.at(name), &copy).expect("there");
-            assert_eq!(is_link, has_links, "{name}");
+            let copy = library.path("sorted/rose").join(name);
+            let is_link = is_linked(&library.path(name), &copy).expect("there");
+            assert_eq!(is_link, use_links, "{name}");
         }
     }
 }
 
 #[test]
-fn too_little_room_is_noticed_before_the_first_copy() {
-    let photographs = Photographs::new(&["a.jpg"]);
-    let large = File::create(photographs.at("b.jpg")).expect("made");
+fn insufficient_space_is_detected_before_copying() {
+    let library = Library::new(&["a.jpg"]);
+    let large = File::create(library.path("b.jpg")).expect("made");
     // A sparse file, which takes no space itself.
     large.set_len(1 << 43).expect("sparse files are supported");
-    if copies::shares_blocks(&photographs.at("b.jpg"), photographs.0.path()) {
+    if copies::can_reflink(&library.path("b.jpg"), library.0.path()) {
         return test_support::skipped("this file system supports reflinks");
     }
-    let error = photographs.sort(&[("", "rose")], false).expect_err("not enough space");
+    let error = library.sort(&[("", "rose")], false).expect_err("not enough space");
     assert!(error.to_string().contains("--link"), "{error}");
-    photographs.check(&[]);
-    photographs.sort(&[("b", "rose")], true).expect("links fit");
+    library.assert_output(&[]);
+    library.sort(&[("b", "rose")], true).expect("links fit");
 }
 
 #[test]
 fn only_one_command_sorts_into_a_folder() {
-    let photographs = Photographs::new(&["a.jpg"]);
-    let first = Sorted::open(&photographs.at("sorted"), &[], false).expect("open");
-    let error = photographs.sort(&[("", "rose")], false).expect_err("busy");
+    let library = Library::new(&["a.jpg"]);
+    let first = OutputFolder::open(&library.path("sorted"), &[], false).expect("open");
+    let error = library.sort(&[("", "rose")], false).expect_err("busy");
     assert!(error.to_string().contains("another command"), "{error}");
     drop(first);
-    photographs.sort(&[("", "rose")], false).expect("sorted");
-    let inside = [photographs.at("sorted/rose/a.jpg")];
-    let error = Sorted::open(&photographs.at("sorted"), &inside, false).err();
+    library.sort(&[("", "rose")], false).expect("sorted");
+    let inside = [library.path("sorted/rose/a.jpg")];
+    let error = OutputFolder::open(&library.path("sorted"), &inside, false).err();
     assert!(error.expect("refused").to_string().contains("choose another folder"));
 }
 
 #[test]
-fn labels_become_folders_on_every_disk() {
+fn labels_become_portable_folder_names() {
     for (label, folder) in [
         ("rose", "rose"),
         ("AC/DC: live?", "AC_DC_ live_"),
@@ -300,24 +300,24 @@ fn labels_become_folders_on_every_disk() {
         assert_eq!(folder_name(label), folder);
     }
     assert_eq!(folder_name(&"ü".repeat(300)).len(), 240);
-    let photographs = Photographs::new(&["1.jpg", "2.jpg"]);
+    let library = Library::new(&["1.jpg", "2.jpg"]);
     let labels = [("1.jpg", "cardigan"), ("2.jpg", "Cardigan")];
     for labels in [&labels[..], &labels[1..]] {
-        photographs.sort(labels, false).expect("sorted");
-        photographs.check(&[("Cardigan-2/2.jpg", "2.jpg"), ("cardigan/1.jpg", "1.jpg")]);
+        library.sort(labels, false).expect("sorted");
+        library.assert_output(&[("Cardigan-2/2.jpg", "2.jpg"), ("cardigan/1.jpg", "1.jpg")]);
     }
 }
 
 /// Cameras reuse file names after the card is erased.
 #[test]
-fn another_photograph_with_the_same_name_replaces_nothing() {
-    let photographs = Photographs::new(&["card/1.jpg", "card/1.jpg.xmp"]);
-    photographs.sort(&[("1.jpg", "daisy")], false).expect("sorted");
-    std::fs::remove_file(photographs.at("card/1.jpg.xmp")).expect("there");
-    photographs.write("card/1.jpg", "the next day");
+fn a_reused_file_name_overwrites_nothing() {
+    let library = Library::new(&["card/1.jpg", "card/1.jpg.xmp"]);
+    library.sort(&[("1.jpg", "daisy")], false).expect("sorted");
+    std::fs::remove_file(library.path("card/1.jpg.xmp")).expect("there");
+    library.write("card/1.jpg", "the next day");
     for _ in 0..2 {
-        photographs.sort(&[("1.jpg", "daisy")], false).expect("sorted");
-        photographs.check(&[
+        library.sort(&[("1.jpg", "daisy")], false).expect("sorted");
+        library.assert_output(&[
             ("daisy/1-2.jpg", "the next day"),
             ("daisy/1.jpg", "card/1.jpg"),
             ("daisy/1.jpg.xmp", "card/1.jpg.xmp"),

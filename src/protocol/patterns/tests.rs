@@ -40,7 +40,7 @@ fn names_that_differ_only_in_zeros_are_not_equal() {
 }
 
 #[test]
-fn a_data_set_means_stem_anything_extension() {
+fn a_pattern_matches_anything_between_stem_and_extension() {
     let check = |dataset: &str, names: &[&str]| {
         let all = [
             "lenet.png",

@@ -55,7 +55,7 @@ impl FileName {
     }
 
     /// Returns the name of the result file of `job`. Only jobs may write files with such names.
-    pub fn of_job(job: JobId) -> FileName {
+    pub fn for_job_results(job: JobId) -> FileName {
         FileName(format!("{job}.csv").into())
     }
 
@@ -64,7 +64,7 @@ impl FileName {
     ///
     /// # Errors
     /// The result is not a valid name, for example because it is too long.
-    pub fn of_labels(dataset: &str) -> Result<FileName, NameError> {
+    pub fn for_labels(dataset: &str) -> Result<FileName, NameError> {
         FileName::new(&format!("labels/{dataset}.csv"))
     }
 
@@ -72,18 +72,18 @@ impl FileName {
     ///
     /// # Errors
     /// The result is not a valid name, for example because it is too long.
-    pub fn of_input(name: &str) -> Result<FileName, NameError> {
+    pub fn for_job_input(name: &str) -> Result<FileName, NameError> {
         FileName::new(&format!("{INPUT_PREFIX}{name}"))
     }
 
     /// Returns the name that was passed to [`FileName::for_job_input`], or `None` for other files.
-    pub fn input(&self) -> Option<&str> {
+    pub fn job_input_name(&self) -> Option<&str> {
         self.0.strip_prefix(INPUT_PREFIX)
     }
 
     /// Returns the target number of replicas, provided that enough members are live.
-    pub fn replicas(&self) -> usize {
-        match self.input() {
+    pub fn replication_factor(&self) -> usize {
+        match self.job_input_name() {
             Some(_) => INPUT_REPLICAS,
             None => REPLICAS,
         }
@@ -151,7 +151,7 @@ pub struct Blob {
     /// The SDFS name that it was uploaded under.
     pub name: FileName,
     /// The size in bytes.
-    #[serde(deserialize_with = "file_bytes")]
+    #[serde(deserialize_with = "deserialize_file_size")]
     pub bytes: u64,
     /// The digest of the content.
     pub digest: Digest,
@@ -164,8 +164,8 @@ const FILE_BYTES_MAX: u64 = 1 << 42;
 ///
 /// # Errors
 /// The size exceeds 4 TiB.
-pub fn file_bytes<'a, D: Deserializer<'a>>(decoder: D) -> Result<u64, D::Error> {
-    let bytes = u64::deserialize(decoder)?;
+pub fn deserialize_file_size<'a, D: Deserializer<'a>>(deserializer: D) -> Result<u64, D::Error> {
+    let bytes = u64::deserialize(deserializer)?;
     if bytes <= FILE_BYTES_MAX {
         Ok(bytes)
     } else {

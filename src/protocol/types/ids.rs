@@ -18,9 +18,9 @@ impl TryFrom<Arc<str>> for NodeId {
 
     fn try_from(name: Arc<str>) -> Result<NodeId, NameError> {
         // `.` and `..` are excluded because node names are also used as directory names.
-        let folder = matches!(&*name, "." | "..");
-        let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-        if name.is_empty() || folder || name.len() > Self::LENGTH_MAX || !name.chars().all(allowed)
+        let is_dot_name = matches!(&*name, "." | "..");
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+        if name.is_empty() || is_dot_name || name.len() > Self::LENGTH_MAX || !name.chars().all(is_allowed)
         {
             return Err(NameError::Node(name.to_string()));
         }
@@ -92,14 +92,14 @@ pub struct Incarnation(pub u64);
 /// Voters, learners and replica holders are tracked by this id rather than by name, because a node
 /// that has lost its disk no longer has the state that the cluster relies on.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Server {
+pub struct ServerId {
     /// The node's name.
     pub node: NodeId,
     /// The node's data directory.
     pub storage: StorageId,
 }
 
-impl fmt::Debug for Server {
+impl fmt::Debug for ServerId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{:?}", self.node, self.storage)
     }

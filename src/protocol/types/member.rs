@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterId, Incarnation, NodeId, Server, StorageId, WallTime};
+use super::{ClusterId, Incarnation, NodeId, ServerId, StorageId, WallTime};
 
 /// The number of ring successors that each member monitors.
 pub const SUCCESSORS: usize = 3;
@@ -16,9 +16,9 @@ pub const SUCCESSORS: usize = 3;
 /// and every node computes the same order.
 pub fn ring_position(name: &str) -> u64 {
     let digest = blake3::hash(name.as_bytes());
-    let mut first = [0; 8];
-    first.copy_from_slice(&digest.as_bytes()[..8]);
-    u64::from_be_bytes(first)
+    let mut prefix = [0; 8];
+    prefix.copy_from_slice(&digest.as_bytes()[..8]);
+    u64::from_be_bytes(prefix)
 }
 
 /// The identity that a node persists across restarts.
@@ -66,24 +66,24 @@ pub struct Member {
     /// Its state according to the failure detector.
     pub state: MemberState,
     /// Its self-reported health.
-    pub condition: Condition,
+    pub health: Health,
 }
 
 impl Member {
     /// Returns whether its replicas count towards the replication factor: it is not leaving, and
     /// its disk does not hang.
-    pub fn keeps_copies(&self) -> bool {
-        !self.condition.is_leaving && self.condition.disk != DiskState::Hanging
+    pub fn retains_replicas(&self) -> bool {
+        !self.health.is_leaving && self.health.disk != DiskState::Hanging
     }
 
     /// Returns whether the two addresses can reach each other: they have the same IP version, and
     /// either both or neither are loopback addresses.
-    pub fn reaches(&self, other: &Member) -> bool {
-        let network = |member: &Member| {
+    pub fn can_reach(&self, other: &Member) -> bool {
+        let address_scope = |member: &Member| {
             let ip = member.addr.ip().to_canonical();
             (ip.is_ipv4(), ip.is_loopback())
         };
-        network(self) == network(other)
+        address_scope(self) == address_scope(other)
     }
 
     /// Returns its IP address. Members with the same IP address are assumed to share a machine.
@@ -93,12 +93,12 @@ impl Member {
 
     /// Returns the process id shown to users: name and join time, as `NAME:HH:MM:SS`.
     pub fn process_id(&self) -> String {
-        format!("{}:{}", self.node, self.joined.clock())
+        format!("{}:{}", self.node, self.joined.format_time())
     }
 
     /// Returns its name together with the id of its data directory.
-    pub fn server(&self) -> Server {
-        Server { node: self.node.clone(), storage: self.storage }
+    pub fn server_id(&self) -> ServerId {
+        ServerId { node: self.node.clone(), storage: self.storage }
     }
 }
 
@@ -106,7 +106,7 @@ impl Member {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
     /// Increases with each change. Local to this node, so not comparable between nodes.
-    pub number: u64,
+    pub revision: u64,
     /// Alive and suspect members, including the node itself.
     pub members: BTreeMap<NodeId, Member>,
     /// Members that have failed and not rejoined, for as long as the node remembers them.
@@ -115,7 +115,7 @@ pub struct View {
 
 impl View {
     /// Returns the member `server`, if it is live and still has the same data directory.
-    pub fn server(&self, server: &Server) -> Option<&Member> {
+    pub fn live_member(&self, server: &ServerId) -> Option<&Member> {
         self.members.get(&server.node).filter(|member| member.storage == server.storage)
     }
 
@@ -124,15 +124,15 @@ impl View {
     ///
     /// This applies only while fewer than half of the members are degraded. Otherwise `member` is
     /// no worse than the rest.
-    pub fn avoids(&self, member: &Member) -> bool {
-        let is_bad = |it: &&Member| it.condition.is_slow || it.condition.disk == DiskState::Failing;
-        is_bad(&member) && 2 * self.members.values().filter(is_bad).count() < self.members.len()
+    pub fn should_avoid(&self, member: &Member) -> bool {
+        let is_degraded = |it: &&Member| it.health.is_slow || it.health.disk == DiskState::Failing;
+        is_degraded(&member) && 2 * self.members.values().filter(is_degraded).count() < self.members.len()
     }
 }
 
 /// A member's self-reported health, which is gossiped to all views.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Condition {
+pub struct Health {
     /// The member was told to leave, and is handing off its replicas first.
     pub is_leaving: bool,
     /// The state of its disk.
@@ -142,7 +142,7 @@ pub struct Condition {
 }
 
 /// The warning about a member with a slow link. It follows the member's name.
-pub const SLOW_LINK: &str =
+pub const SLOW_LINK_WARNING: &str =
     "receives less than 1 MB/s from the other machines: check the links between them";
 
 /// The health of a node's disk. `Display` completes a sentence that starts "the disk of NODE".

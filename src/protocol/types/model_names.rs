@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_name_leads_out_of_a_directory() {
+    fn names_cannot_escape_a_directory() {
         for name in ["", ".", "..", "../x/Cargo", "/etc/passwd", "a/b", "a\\b", ".hidden", "a\0"] {
             assert!(ModelName::resolve(name).is_err(), "{name:?}");
             let encoded = crate::encode(&name);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alias_names_its_model_and_no_new_one() {
+    fn an_alias_resolves_and_is_reserved() {
         assert_eq!(ModelName::resolve("resnet"), ModelName::new("resnet50"));
         assert!(ModelName::new("resnet").is_err());
     }

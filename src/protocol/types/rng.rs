@@ -32,13 +32,13 @@ impl Rng {
     }
 
     /// Returns a duration in `low..high`, or `low` if that range is empty.
-    pub fn span(&mut self, low: Duration, high: Duration) -> Duration {
+    pub fn duration_between(&mut self, low: Duration, high: Duration) -> Duration {
         let width = high.saturating_sub(low).as_nanos() as u64;
         low + Duration::from_nanos(self.below(width.max(1)))
     }
 
     /// Returns a number in `[0, 1)` with 24 random bits, the precision of an `f32`.
-    pub fn unit(&mut self) -> f32 {
+    pub fn next_f32(&mut self) -> f32 {
         (self.next_u64() >> 40) as f32 / (1 << 24) as f32
     }
 

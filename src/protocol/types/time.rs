@@ -33,15 +33,15 @@ impl Time {
 
 impl Add<Duration> for Time {
     type Output = Time;
-    fn add(self, span: Duration) -> Time {
-        Time(self.0.saturating_add(span.as_nanos() as u64))
+    fn add(self, duration: Duration) -> Time {
+        Time(self.0.saturating_add(duration.as_nanos() as u64))
     }
 }
 
 impl Sub<Duration> for Time {
     type Output = Time;
-    fn sub(self, span: Duration) -> Time {
-        Time(self.0.saturating_sub(span.as_nanos() as u64))
+    fn sub(self, duration: Duration) -> Time {
+        Time(self.0.saturating_sub(duration.as_nanos() as u64))
     }
 }
 
@@ -53,41 +53,41 @@ impl fmt::Display for Time {
 
 /// An event rate over a sliding window of 10 s. All times are milliseconds on the same clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecentRate {
+pub struct SlidingWindowRate {
     /// The start time and count of each bucket, in ascending order.
     buckets: VecDeque<(u64, u64)>,
 }
 
-impl RecentRate {
-    const WINDOW: u64 = 10_000;
+impl SlidingWindowRate {
+    const WINDOW_MS: u64 = 10_000;
     /// The width of a bucket, in milliseconds.
-    pub const BUCKET: u64 = 50;
+    pub const BUCKET_MS: u64 = 50;
 
     /// Records `count` events at time `at`, which must not go backwards.
     pub fn add(&mut self, at: u64, count: u64) {
-        let start = at / Self::BUCKET * Self::BUCKET;
+        let start = at / Self::BUCKET_MS * Self::BUCKET_MS;
         match self.buckets.back_mut() {
             Some(last) if last.0 >= start => last.1 += count,
             _ => self.buckets.push_back((start, count)),
         }
-        let oldest = start.saturating_sub(Self::WINDOW);
+        let oldest = start.saturating_sub(Self::WINDOW_MS);
         while self.buckets.front().is_some_and(|first| first.0 < oldest) {
             self.buckets.pop_front();
         }
     }
 
     /// Returns the start of the oldest retained bucket, or 0 if there is none.
-    pub fn began(&self) -> u64 {
+    pub fn oldest_bucket(&self) -> u64 {
         self.buckets.front().map_or(0, |first| first.0)
     }
 
     /// Returns the events per second in the 10 s before `now`, or after `since` if that is later.
     /// A shorter window than 1 s counts as 1 s.
-    pub fn rate(&self, began: u64, now: u64) -> f64 {
+    pub fn rate(&self, since: u64, now: u64) -> f64 {
         let recent =
-            |(start, _): &&(u64, u64)| start + Self::WINDOW > now && start + Self::BUCKET > began;
+            |(start, _): &&(u64, u64)| start + Self::WINDOW_MS > now && start + Self::BUCKET_MS > since;
         let count: u64 = self.buckets.iter().filter(recent).map(|b| b.1).sum();
-        let window = now.saturating_sub(began).clamp(1_000, Self::WINDOW);
+        let window = now.saturating_sub(since).clamp(1_000, Self::WINDOW_MS);
         count as f64 * 1_000.0 / window as f64
     }
 }
@@ -102,14 +102,14 @@ pub struct WallTime(pub u64);
 
 impl WallTime {
     /// Formats the date and time as `2026-12-31 23:59:59.999 UTC`.
-    pub fn date(self) -> String {
+    pub fn format_datetime(self) -> String {
         let time = i64::try_from(self.0).ok().map(jiff::Timestamp::from_millisecond);
         let text = |time: jiff::Timestamp| time.strftime("%F %T.%3f UTC").to_string();
-        time.and_then(Result::ok).map_or_else(|| self.clock(), text)
+        time.and_then(Result::ok).map_or_else(|| self.format_time(), text)
     }
 
     /// Formats the time of day as `HH:MM:SS`, in UTC.
-    pub fn clock(self) -> String {
+    pub fn format_time(self) -> String {
         let seconds = self.0 / 1000 % 86_400;
         format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
     }
@@ -120,9 +120,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_recent_rate_covers_the_last_ten_seconds_at_most() {
-        let mut recent = RecentRate::default();
-        let rate = |recent: &RecentRate, second: u64| recent.rate(recent.began(), second * 1_000);
+    fn the_rate_covers_at_most_the_last_ten_seconds() {
+        let mut recent = SlidingWindowRate::default();
+        let rate = |recent: &SlidingWindowRate, second: u64| recent.rate(recent.oldest_bucket(), second * 1_000);
         assert_eq!(rate(&recent, 5), 0.0);
         recent.add(5_000, 100);
         assert_eq!(rate(&recent, 5), 100.0, "the window is at least one second");

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::types::{Index, Server};
+use dlc_protocol::types::{Index, ServerId};
 
 use crate::tests::harness::{Cluster, ms, server};
 use crate::{Payload, Role};
 
-fn servers(slots: impl IntoIterator<Item = usize>) -> BTreeSet<Server> {
+fn servers(slots: impl IntoIterator<Item = usize>) -> BTreeSet<ServerId> {
     slots.into_iter().map(server).collect()
 }
 
 fn rebuild(cluster: &mut Cluster, slot: usize) {
-    cluster.call(slot, |core, now| core.rebuild(now, [7].as_slice().into()));
+    cluster.call(slot, |raft, now| raft.rebuild(now, [7].as_slice().into()));
 }
 
 #[test]
@@ -37,8 +37,8 @@ fn only_the_longest_remaining_log_can_rebuild() {
     rebuild(&mut cluster, long);
     cluster.run(ms(1000));
     assert_eq!(cluster.leader(), Some(long));
-    assert!(cluster.core(long).commit() > index);
-    assert!(cluster.core(short).commit() > index);
+    assert!(cluster.raft(long).commit() > index);
+    assert!(cluster.raft(short).commit() > index);
     cluster.heal_and_check();
 }
 
@@ -51,42 +51,42 @@ fn returning_voters_copy_the_rebuilt_log() {
         cluster.run(ms(500));
         let alone = seed as usize % 3;
         let pair: Vec<usize> = (0..3).filter(|slot| *slot != alone).collect();
-        cluster.has_two_logs = true;
+        cluster.has_divergent_logs = true;
         cluster.isolate(&[alone]);
         cluster.hosts[alone].live = servers([alone]);
-        cluster.call(alone, |core, now| core.handle_members(now, servers([alone])));
+        cluster.call(alone, |raft, now| raft.handle_members(now, servers([alone])));
         cluster.run(ms(3000));
         rebuild(&mut cluster, alone);
         cluster.run(ms(1000));
-        assert_eq!(cluster.core(alone).role(), Role::Leader);
-        let kept = cluster.propose(alone).expect("the server is the leader");
+        assert_eq!(cluster.raft(alone).role(), Role::Leader);
+        let proposed = cluster.propose(alone).expect("the server is the leader");
         let command = cluster.next_command.to_le_bytes();
-        let leads = |slot: &&usize| cluster.core(**slot).role() == Role::Leader;
+        let leads = |slot: &&usize| cluster.raft(**slot).role() == Role::Leader;
         let leader = *pair.iter().find(leads).expect("the majority side has a leader");
         for _ in 0..1 + seed % 7 {
             cluster.propose(leader);
         }
         cluster.run(ms(500));
         if seed % 2 == 0 {
-            let index = cluster.core(leader).applied();
+            let index = cluster.raft(leader).applied();
             let state = [7_u8; 100].as_slice().into();
-            cluster.call(leader, |core, _| core.compact(index, state));
+            cluster.call(leader, |raft, _| raft.compact(index, state));
             cluster.run(ms(100));
         }
-        cluster.empty_rejections_to_lose = seed % 3;
+        cluster.empty_rejections_to_drop = seed % 3;
         cluster.cut_links.clear();
         cluster.set_live(&servers(0..3));
         cluster.run(ms(5000));
         assert!(cluster.counts.discarded > 0, "seed {seed}");
-        let last = cluster.core(alone).commit();
+        let last = cluster.raft(alone).commit();
         for slot in 0..3 {
-            let core = cluster.core(slot);
-            core.check_invariants();
-            assert_eq!(core.commit(), last, "seed {seed}: slot {slot}");
+            let raft = cluster.raft(slot);
+            raft.check_invariants();
+            assert_eq!(raft.commit(), last, "seed {seed}: slot {slot}");
             for index in (1..=last.0).map(Index) {
-                assert_eq!(core.entry(index), cluster.core(alone).entry(index));
+                assert_eq!(raft.entry(index), cluster.raft(alone).entry(index));
             }
-            let entry = core.entry(kept).expect("in memory");
+            let entry = raft.entry(proposed).expect("in memory");
             assert!(matches!(&entry.payload, Payload::Command(bytes) if **bytes == command));
         }
     }

@@ -5,38 +5,38 @@ use crate::tests::harness::{Cluster, ms, server};
 use crate::tests::{append, entry, message, one_of_three, outputs, sent_and_written};
 use crate::{Config, Payload};
 
-fn part(bytes: u64, offset: u64, part: &[u8]) -> Content {
-    Content::Snapshot {
+fn chunk(bytes: u64, offset: u64, data: &[u8]) -> MessageBody {
+    MessageBody::Snapshot {
         index: Index(5),
         last_term: Term(2),
         voters: (0..3).map(server).collect(),
         bytes,
         offset,
-        part: part.into(),
+        chunk: data.into(),
         round: 0,
     }
 }
 
 #[test]
-fn a_snapshot_arrives_in_parts_and_is_used_once_it_is_on_disk() {
-    let mut core = one_of_three(1);
-    let received = |offset| Content::SnapshotReceived { index: Index(5), offset, round: 0 };
-    core.handle_message(Time(1), server(0), message(3, part(6, 0, b"")));
-    let (_, written) = sent_and_written(&mut core);
-    core.handle_persisted(Time(1), written[0].ticket);
+fn snapshot_arrives_in_chunks_and_is_restored_once_persisted() {
+    let mut raft = one_of_three(1);
+    let received = |offset| MessageBody::SnapshotReceived { index: Index(5), offset, round: 0 };
+    raft.handle_message(Time(1), server(0), message(3, chunk(6, 0, b"")));
+    let (_, written) = sent_and_written(&mut raft);
+    raft.handle_persisted(Time(1), written[0].ticket);
     assert_eq!(
-        sent_and_written(&mut core).0,
+        sent_and_written(&mut raft).0,
         [received(0)],
         "the reply waits until the new term is on disk"
     );
     // Duplicate and out-of-order chunks are ignored.
     for (offset, bytes, has) in [(0, "abc", 3), (0, "abc", 3), (4, "ef", 3), (1, "bcd", 3)] {
-        let content = part(6, offset, bytes.as_bytes());
-        core.handle_message(Time(2), server(0), message(3, content));
-        assert_eq!(sent_and_written(&mut core).0, [received(has)], "{offset}");
+        let content = chunk(6, offset, bytes.as_bytes());
+        raft.handle_message(Time(2), server(0), message(3, content));
+        assert_eq!(sent_and_written(&mut raft).0, [received(has)], "{offset}");
     }
-    core.handle_message(Time(3), server(0), message(3, part(6, 3, b"def")));
-    let (sent, written) = sent_and_written(&mut core);
+    raft.handle_message(Time(3), server(0), message(3, chunk(6, 3, b"def")));
+    let (sent, written) = sent_and_written(&mut raft);
     assert_eq!(sent, [received(6)]);
     let [write] = &written[..] else {
         panic!("expected one write, got {written:?}");
@@ -47,24 +47,24 @@ fn a_snapshot_arrives_in_parts_and_is_used_once_it_is_on_disk() {
     assert_eq!(write.truncate_from, None, "the old log does not cover the snapshot");
     // Until the write is done, the server accepts no entries and starts no election.
     let entries = vec![entry(3, 6, Payload::Empty)];
-    core.handle_message(Time(4), server(0), message(3, append((5, 2), entries, 6)));
-    assert_eq!(sent_and_written(&mut core), (vec![], vec![]));
-    core.handle_timeout(Time(0) + ms(9000));
-    assert_eq!(core.role(), Role::Follower);
-    core.handle_persisted(Time(0) + ms(9001), write.ticket);
-    let found = outputs(&mut core);
+    raft.handle_message(Time(4), server(0), message(3, append((5, 2), entries, 6)));
+    assert_eq!(sent_and_written(&mut raft), (vec![], vec![]));
+    raft.handle_timeout(Time(0) + ms(9000));
+    assert_eq!(raft.role(), Role::Follower);
+    raft.handle_persisted(Time(0) + ms(9001), write.ticket);
+    let found = outputs(&mut raft);
     assert!(found.contains(&Output::Restore(snapshot)), "{found:?}");
-    assert_eq!((core.commit(), core.last_index()), (Index(5), Index(5)));
-    core.handle_message(Time(0) + ms(9002), server(0), message(3, part(6, 6, b"")));
-    let matched = Content::Appended { matched: Index(5), verified: Index(5), round: 0 };
-    assert!(sent_and_written(&mut core).0.contains(&matched));
-    core.check_invariants();
+    assert_eq!((raft.commit(), raft.last_index()), (Index(5), Index(5)));
+    raft.handle_message(Time(0) + ms(9002), server(0), message(3, chunk(6, 6, b"")));
+    let matched = MessageBody::AppendAccepted { matched: Index(5), verified: Index(5), round: 0 };
+    assert!(sent_and_written(&mut raft).0.contains(&matched));
+    raft.check_invariants();
 }
 
 #[test]
-fn only_lost_parts_are_sent_again() {
-    let config = Config { part_bytes: 40, retained_bytes: 0, ..Config::default() };
-    let mut cluster = Cluster::with(config, 3, 71);
+fn only_lost_chunks_are_retransmitted() {
+    let config = Config { chunk_bytes: 40, retained_bytes: 0, ..Config::default() };
+    let mut cluster = Cluster::with_config(config, 3, 71);
     cluster.crash(1);
     cluster.crash(2);
     cluster.run(ms(200));
@@ -86,8 +86,8 @@ fn only_lost_parts_are_sent_again() {
     cluster.run(ms(10_000));
     assert_eq!(cluster.counts.restored, 2);
     let trace = cluster.trace.take().unwrap();
-    let parts = trace.lines().filter(|line| line.contains("Snapshot {"));
-    let full = parts.filter(|line| !line.contains("chunk: []"));
+    let chunks = trace.lines().filter(|line| line.contains("Snapshot {"));
+    let full = chunks.filter(|line| !line.contains("chunk: []"));
     let state = cluster.hosts[2].disk.state.snapshot.clone().unwrap().state.len();
     assert_eq!(full.count(), state.div_ceil(40), "{trace}");
 }
@@ -95,23 +95,23 @@ fn only_lost_parts_are_sent_again() {
 /// Otherwise a server without a quorum would rewrite the same snapshot indefinitely.
 #[test]
 fn entries_that_are_not_applied_do_not_count_towards_the_next_snapshot() {
-    let mut core = one_of_three(1);
+    let mut raft = one_of_three(1);
     let command = |index| entry(2, index, Payload::Command([7; 1000].as_slice().into()));
     let entries = (2..12).map(command).collect();
-    core.handle_message(Time(1), server(0), message(2, append((1, 1), entries, 4)));
+    raft.handle_message(Time(1), server(0), message(2, append((1, 1), entries, 4)));
     for _ in 0..3 {
-        for write in sent_and_written(&mut core).1 {
-            core.handle_persisted(Time(2), write.ticket);
+        for write in sent_and_written(&mut raft).1 {
+            raft.handle_persisted(Time(2), write.ticket);
         }
     }
-    assert_eq!((core.applied(), core.last_index()), (Index(4), Index(11)));
-    let (log, _) = core.log_bytes();
+    assert_eq!((raft.applied(), raft.last_index()), (Index(4), Index(11)));
+    let (log, _) = raft.log_bytes();
     assert!((3000..4000).contains(&log), "{log}");
-    core.compact(core.applied(), [1].as_slice().into());
-    assert_eq!(core.log_bytes(), (0, 1));
+    raft.compact(raft.applied(), [1].as_slice().into());
+    assert_eq!(raft.log_bytes(), (0, 1));
     // The old log covers the snapshot, so a full disk may skip it.
-    let (_, written) = sent_and_written(&mut core);
+    let (_, written) = sent_and_written(&mut raft);
     assert!(written[0].snapshot.is_some());
     assert_eq!(written[0].truncate_from, Some(Index(5)));
-    core.check_invariants();
+    raft.check_invariants();
 }

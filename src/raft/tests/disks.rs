@@ -2,16 +2,16 @@
 
 use super::harness::{Cluster, ms, server};
 use super::{append, entry, message, one_of_three, sent_and_written};
-use crate::quorum::copies_needed;
+use crate::quorum::replicas_needed;
 use crate::*;
 
 #[test]
-fn a_leader_whose_disk_hangs_hands_over() {
+fn leader_with_a_stalled_disk_steps_down() {
     for count in [3, 5, 7] {
         let mut cluster = Cluster::with_voters(count, count, 1);
         cluster.run(ms(500));
         let old = cluster.leader().unwrap();
-        cluster.hanging_disks.insert(old);
+        cluster.stalled_disks.insert(old);
         cluster.propose(old).unwrap();
         cluster.run(ms(6500));
         let new = cluster.leader().unwrap();
@@ -26,11 +26,11 @@ fn a_leader_whose_disk_hangs_hands_over() {
 /// With all disks stalled, no server could take over, so the leader keeps serving what needs no
 /// disk.
 #[test]
-fn a_leader_without_successor_keeps_answering_reads() {
+fn leader_keeps_serving_reads_if_all_disks_stall() {
     let mut cluster = Cluster::with_voters(3, 3, 1);
     cluster.run(ms(500));
     let leader = cluster.leader().unwrap();
-    cluster.hanging_disks.extend(0..3);
+    cluster.stalled_disks.extend(0..3);
     cluster.propose(leader).unwrap();
     cluster.run(ms(20_000));
     assert_eq!(cluster.leader(), Some(leader));
@@ -42,39 +42,39 @@ fn a_leader_without_successor_keeps_answering_reads() {
 }
 
 #[test]
-fn no_answer_waits_for_a_disk_that_hangs() {
-    for (count, hung) in [(3, 1), (4, 1), (5, 1), (5, 2), (7, 3)] {
+fn durability_does_not_wait_for_stalled_disks() {
+    for (count, stalled) in [(3, 1), (4, 1), (5, 1), (5, 2), (7, 3)] {
         let mut cluster = Cluster::with_voters(count, count - 1 + count % 2, 1);
         cluster.run(ms(500));
         let leader = cluster.leader().unwrap();
         let others = (0..count).filter(|slot| *slot != leader);
-        cluster.hanging_disks.extend(others.take(hung));
+        cluster.stalled_disks.extend(others.take(stalled));
         let index = cluster.propose(leader).unwrap();
         cluster.run(ms(2000));
-        let is_enough = count - hung >= copies_needed(count);
+        let is_enough = count - stalled >= replicas_needed(count);
         let durable = cluster.hosts[leader].durable;
-        assert_eq!(durable >= index.0, is_enough, "{hung} of {count} disks are stalled");
+        assert_eq!(durable >= index.0, is_enough, "{stalled} of {count} disks are stalled");
         cluster.run(ms(2500));
         let durable = cluster.hosts[leader].durable;
-        assert!(durable >= index.0, "{hung} of {count} disks are stalled");
+        assert!(durable >= index.0, "{stalled} of {count} disks are stalled");
         // Disks that recover count toward durability again.
-        cluster.hanging_disks.clear();
+        cluster.stalled_disks.clear();
         cluster.run(ms(500));
         cluster.heal_and_check();
     }
 }
 
 #[test]
-fn a_disk_that_hung_delays_no_election() {
-    let mut core = one_of_three(1);
+fn past_disk_stall_does_not_delay_elections() {
+    let mut raft = one_of_three(1);
     let entries = vec![entry(1, 2, Payload::Empty)];
-    core.handle_message(Time(1), server(0), message(1, append((1, 1), entries, 1)));
-    let (_, written) = sent_and_written(&mut core);
-    let answers = Time(0) + ms(15_000);
-    core.handle_persisted(answers, written[0].ticket);
-    core.handle_timeout(answers);
-    let next = core.poll_timeout().expect("an election timer is pending");
-    assert!(next <= answers + ms(1200), "the next election is not until {next}");
+    raft.handle_message(Time(1), server(0), message(1, append((1, 1), entries, 1)));
+    let (_, written) = sent_and_written(&mut raft);
+    let completed_at = Time(0) + ms(15_000);
+    raft.handle_persisted(completed_at, written[0].ticket);
+    raft.handle_timeout(completed_at);
+    let next = raft.poll_timeout().expect("an election timer is pending");
+    assert!(next <= completed_at + ms(1200), "the next election is not until {next}");
 }
 
 #[test]

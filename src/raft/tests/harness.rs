@@ -8,12 +8,12 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::types::{Index, NodeId, Rng, Server, StorageId, Term, Time};
+use dlc_protocol::types::{Index, NodeId, Rng, ServerId, StorageId, Term, Time};
 
-use crate::quorum::{copies_needed, majority};
+use crate::quorum::{replicas_needed, majority};
 use crate::{
-    Config, Consensus, Content, Entry, HardState, LogWrite, Message, Output, Payload, ReadId,
-    Recovered, Role, Snapshot,
+    Config, Raft, MessageBody, Entry, HardState, LogWrite, Message, Output, Payload, ReadId,
+    PersistentState, Role, Snapshot,
 };
 
 pub(crate) fn ms(count: u64) -> Duration {
@@ -22,14 +22,14 @@ pub(crate) fn ms(count: u64) -> Duration {
 
 /// Returns the server in `slot`. Slots from 7 on reuse the first node names with different storage
 /// ids, to model nodes that returned with a wiped disk.
-pub(crate) fn server(slot: usize) -> Server {
-    Server {
+pub(crate) fn server(slot: usize) -> ServerId {
+    ServerId {
         node: NodeId::new(&format!("n{}", slot % 7)).unwrap(),
         storage: StorageId(slot as u128 + 1),
     }
 }
 
-fn slot_of(server: &Server) -> usize {
+fn slot_of(server: &ServerId) -> usize {
     server.storage.0 as usize - 1
 }
 
@@ -48,7 +48,7 @@ fn state_after(committed: &[(Entry, Term)], index: Index) -> Arc<[u8]> {
 /// A server's persisted state and its pending writes.
 #[derive(Default)]
 pub(crate) struct Disk {
-    pub(crate) state: Recovered,
+    pub(crate) state: PersistentState,
     queue: VecDeque<(Time, LogWrite)>,
 }
 
@@ -105,10 +105,10 @@ impl Disk {
 
 /// A simulated server, up or down. Tests identify it by its slot, an index into [`Cluster::hosts`].
 pub(crate) struct Host {
-    pub(crate) core: Option<Consensus>,
+    pub(crate) raft: Option<Raft>,
     pub(crate) disk: Disk,
     pub(crate) starts: u64,
-    pub(crate) live: BTreeSet<Server>,
+    pub(crate) live: BTreeSet<ServerId>,
     /// Index of the last entry that was applied or covered by a restored snapshot.
     pub(crate) applied: u64,
     /// The highest index that this server has reported as durable since it last started.
@@ -118,7 +118,7 @@ pub(crate) struct Host {
 }
 
 enum Event {
-    Deliver(Server, usize, Message),
+    Deliver(ServerId, usize, Message),
     Stalled(usize, u64, Duration),
     DiskDone(usize, u64),
 }
@@ -165,9 +165,9 @@ pub(crate) struct Cluster {
     pub(crate) hosts: Vec<Host>,
     pub(crate) conditions: Conditions,
     /// Servers whose disks complete no writes.
-    pub(crate) hanging_disks: BTreeSet<usize>,
+    pub(crate) stalled_disks: BTreeSet<usize>,
     /// Servers whose disks were last reported to everyone as stalled.
-    failing: BTreeSet<Server>,
+    reported_stalled: BTreeSet<ServerId>,
     /// One-way links that drop every message.
     pub(crate) cut_links: BTreeSet<(usize, usize)>,
     config: Config,
@@ -177,13 +177,13 @@ pub(crate) struct Cluster {
     pub(crate) committed: Vec<(Entry, Term)>,
     /// After a rebuild, both sides of a partition commit their own entries. Raft's safety
     /// properties do not hold then, so most checks are disabled.
-    pub(crate) has_two_logs: bool,
+    pub(crate) has_divergent_logs: bool,
     leaders: BTreeMap<Term, (usize, u64)>,
     /// The pending reads, each with the number of entries that were committed when it began.
     reads: BTreeMap<(usize, u64, ReadId), usize>,
     pub(crate) counts: Counts,
     /// Number of upcoming empty-log rejections to drop.
-    pub(crate) empty_rejections_to_lose: u64,
+    pub(crate) empty_rejections_to_drop: u64,
     pub(crate) next_command: u64,
     steps: u64,
     /// A text trace of all outputs, if enabled.
@@ -193,34 +193,34 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Creates `count` live servers. The first bootstraps the cluster and is its only voter.
     pub(crate) fn new(count: usize, seed: u64) -> Cluster {
-        Cluster::with(Config::default(), count, seed)
+        Cluster::with_config(Config::default(), count, seed)
     }
 
-    pub(crate) fn with(config: Config, count: usize, seed: u64) -> Cluster {
+    pub(crate) fn with_config(config: Config, count: usize, seed: u64) -> Cluster {
         let mut cluster = Cluster {
             now: Time(0),
             rng: Rng::new(seed),
             hosts: Vec::new(),
             conditions: Conditions::good(),
-            hanging_disks: BTreeSet::new(),
-            failing: BTreeSet::new(),
+            stalled_disks: BTreeSet::new(),
+            reported_stalled: BTreeSet::new(),
             cut_links: BTreeSet::new(),
             config,
             events: BTreeMap::new(),
             sequence: 0,
             committed: Vec::new(),
-            has_two_logs: false,
+            has_divergent_logs: false,
             leaders: BTreeMap::new(),
             reads: BTreeMap::new(),
             counts: Counts::default(),
-            empty_rejections_to_lose: 0,
+            empty_rejections_to_drop: 0,
             next_command: 0,
             steps: 0,
             trace: None,
         };
         for slot in 0..count {
             cluster.hosts.push(Host {
-                core: None,
+                raft: None,
                 disk: Disk::default(),
                 starts: 0,
                 live: (0..count).map(server).collect(),
@@ -230,7 +230,7 @@ impl Cluster {
             });
             cluster.start(slot);
         }
-        cluster.call(0, |core, now| core.bootstrap(now));
+        cluster.call(0, |raft, now| raft.bootstrap(now));
         cluster
     }
 
@@ -245,40 +245,40 @@ impl Cluster {
 
     /// Makes the first `size` servers the voters. This must add or remove at most one.
     pub(crate) fn resize_voters(&mut self, size: usize) {
-        let wanted: BTreeSet<Server> = (0..size).map(server).collect();
+        let expected: BTreeSet<ServerId> = (0..size).map(server).collect();
         for _ in 0..1000 {
             self.run(ms(20));
             let Some(leader) = self.leader() else {
                 continue;
             };
-            let core = self.core(leader);
-            if core.voters().iter().eq(&wanted) && core.commit() == core.last_index() {
+            let raft = self.raft(leader);
+            if raft.voters().iter().eq(&expected) && raft.commit() == raft.last_index() {
                 return;
             }
-            self.change_voters(leader, wanted.clone());
+            self.change_voters(leader, expected.clone());
         }
-        panic!("the voters did not become {wanted:?}");
+        panic!("the voters did not become {expected:?}");
     }
 
-    pub(crate) fn change_voters(&mut self, slot: usize, voters: BTreeSet<Server>) -> bool {
+    pub(crate) fn change_voters(&mut self, slot: usize, voters: BTreeSet<ServerId>) -> bool {
         let mut accepted = false;
-        self.call(slot, |core, now| accepted = core.propose_voters(now, voters));
+        self.call(slot, |raft, now| accepted = raft.propose_voters(now, voters));
         accepted
     }
 
-    pub(crate) fn core(&self, slot: usize) -> &Consensus {
-        self.hosts[slot].core.as_ref().expect("the server is down")
+    pub(crate) fn raft(&self, slot: usize) -> &Raft {
+        self.hosts[slot].raft.as_ref().expect("the server is down")
     }
 
     pub(crate) fn is_up(&self, slot: usize) -> bool {
-        self.hosts[slot].core.is_some()
+        self.hosts[slot].raft.is_some()
     }
 
     /// Returns the running leader with the highest term.
     pub(crate) fn leader(&self) -> Option<usize> {
         (0..self.hosts.len())
-            .filter(|slot| self.is_up(*slot) && self.core(*slot).role() == Role::Leader)
-            .max_by_key(|slot| self.core(*slot).term())
+            .filter(|slot| self.is_up(*slot) && self.raft(*slot).role() == Role::Leader)
+            .max_by_key(|slot| self.raft(*slot).term())
     }
 
     pub(crate) fn start(&mut self, slot: usize) {
@@ -291,29 +291,29 @@ impl Cluster {
         host.durable = 0;
         let recovered = host.disk.state.clone();
         if let Some(snapshot) = &recovered.snapshot
-            && !self.has_two_logs
+            && !self.has_divergent_logs
         {
             self.check_snapshot(snapshot);
         }
         let host = &mut self.hosts[slot];
-        host.core = Some(Consensus::new(config, server(slot), recovered, seed, now));
+        host.raft = Some(Raft::new(config, server(slot), recovered, seed, now));
         let live = host.live.clone();
-        self.call(slot, |core, now| core.handle_members(now, live));
+        self.call(slot, |raft, now| raft.handle_members(now, live));
     }
 
     pub(crate) fn crash(&mut self, slot: usize) {
         let host = &mut self.hosts[slot];
-        host.core = None;
+        host.raft = None;
         host.disk.crash(&mut self.rng);
     }
 
     /// Reports `live` as the live members to all servers.
-    pub(crate) fn set_live(&mut self, live: &BTreeSet<Server>) {
+    pub(crate) fn set_live(&mut self, live: &BTreeSet<ServerId>) {
         for slot in 0..self.hosts.len() {
             let mut live = live.clone();
             live.insert(server(slot));
             self.hosts[slot].live = live.clone();
-            self.call(slot, |core, now| core.handle_members(now, live));
+            self.call(slot, |raft, now| raft.handle_members(now, live));
         }
     }
 
@@ -331,13 +331,13 @@ impl Cluster {
         self.next_command += 1;
         let command: Arc<[u8]> = self.next_command.to_le_bytes().as_slice().into();
         let mut index = None;
-        self.call(slot, |core, now| index = core.propose(now, command));
+        self.call(slot, |raft, now| index = raft.propose(now, command));
         index
     }
 
     pub(crate) fn read(&mut self, slot: usize) -> Option<ReadId> {
         let host = &mut self.hosts[slot];
-        let id = host.core.as_mut()?.read()?;
+        let id = host.raft.as_mut()?.begin_read()?;
         self.reads.insert((slot, host.starts, id), self.committed.len());
         self.drain(slot);
         Some(id)
@@ -347,21 +347,21 @@ impl Cluster {
     pub(crate) fn compact(&mut self, slot: usize) {
         let index = Index(self.hosts[slot].applied);
         let state = state_after(&self.committed, index);
-        self.call(slot, |core, _| core.compact(index, state));
+        self.call(slot, |raft, _| raft.compact(index, state));
     }
 
     /// Calls a method of the server in `slot` and executes its outputs. Does nothing if it is down.
-    pub(crate) fn call(&mut self, slot: usize, call: impl FnOnce(&mut Consensus, Time)) {
+    pub(crate) fn call(&mut self, slot: usize, call: impl FnOnce(&mut Raft, Time)) {
         let now = self.now;
-        if let Some(core) = self.hosts[slot].core.as_mut() {
-            call(core, now);
+        if let Some(raft) = self.hosts[slot].raft.as_mut() {
+            call(raft, now);
             self.drain(slot);
         }
     }
 
     fn drain(&mut self, slot: usize) {
         self.check_leader(slot);
-        while let Some(output) = self.hosts[slot].core.as_mut().unwrap().poll_output() {
+        while let Some(output) = self.hosts[slot].raft.as_mut().unwrap().poll_output() {
             if let Some(trace) = &mut self.trace {
                 writeln!(trace, "{} {slot} {output:?}", self.now).unwrap();
             }
@@ -391,7 +391,7 @@ impl Cluster {
         self.check_leader(slot);
         self.steps += 1;
         if self.steps.is_multiple_of(16) {
-            self.core(slot).check_invariants();
+            self.raft(slot).check_invariants();
         }
     }
 
@@ -401,30 +401,30 @@ impl Cluster {
             Some((done, _)) => *done,
             None => self.now,
         };
-        let done = after.max(self.now) + self.rng.span(low, high);
+        let done = after.max(self.now) + self.rng.duration_between(low, high);
         self.hosts[slot].disk.queue.push_back((done, write));
         let starts = self.hosts[slot].starts;
         self.schedule(done, Event::DiskDone(slot, starts));
     }
 
-    fn transmit(&mut self, slot: usize, to: Server, message: Message) {
+    fn transmit(&mut self, slot: usize, to: ServerId, message: Message) {
         self.check_send(slot, &to, &message);
         let target = slot_of(&to);
         let is_from_empty_log =
-            matches!(message.content, Content::Rejected { previous_index: Index(0), .. });
-        if is_from_empty_log && self.empty_rejections_to_lose > 0 {
-            self.empty_rejections_to_lose -= 1;
+            matches!(message.body, MessageBody::AppendRejected { previous_index: Index(0), .. });
+        if is_from_empty_log && self.empty_rejections_to_drop > 0 {
+            self.empty_rejections_to_drop -= 1;
             return;
         }
-        let copies = 1 + u64::from(self.rng.chance(self.conditions.duplicated));
-        for _ in 0..copies {
+        let deliveries = 1 + u64::from(self.rng.chance(self.conditions.duplicated));
+        for _ in 0..deliveries {
             if self.rng.chance(self.conditions.loss) || self.cut_links.contains(&(slot, target)) {
                 continue;
             }
             let (low, high) = self.conditions.delay;
-            let mut at = self.now + self.rng.span(low, high);
+            let mut at = self.now + self.rng.duration_between(low, high);
             if self.rng.chance(self.conditions.delayed) {
-                at = at + self.rng.span(Duration::ZERO, ms(3000));
+                at = at + self.rng.duration_between(Duration::ZERO, ms(3000));
             }
             self.schedule(at, Event::Deliver(server(slot), target, message.clone()));
         }
@@ -441,22 +441,22 @@ impl Cluster {
         while let Some(at) = self.next_time().filter(|at| *at <= end) {
             self.now = self.now.max(at);
             self.step();
-            self.report_failing_disks();
+            self.report_stalled_disks();
         }
         self.now = end;
     }
 
     /// Tells all servers which disks are stalled, whenever that set changes.
-    fn report_failing_disks(&mut self) {
-        let fails = |slot: &usize| {
-            let core = self.hosts[*slot].core.as_ref();
-            core.is_some_and(|core| core.is_disk_failing(self.now))
+    fn report_stalled_disks(&mut self) {
+        let is_stalled = |slot: &usize| {
+            let raft = self.hosts[*slot].raft.as_ref();
+            raft.is_some_and(|raft| raft.is_disk_stalled(self.now))
         };
-        let failing: BTreeSet<Server> = (0..self.hosts.len()).filter(fails).map(server).collect();
-        if failing != self.failing {
-            self.failing = failing.clone();
+        let stalled: BTreeSet<ServerId> = (0..self.hosts.len()).filter(is_stalled).map(server).collect();
+        if stalled != self.reported_stalled {
+            self.reported_stalled = stalled.clone();
             for slot in 0..self.hosts.len() {
-                self.call(slot, |core, _| core.handle_hanging_disks(failing.clone()));
+                self.call(slot, |raft, _| raft.handle_stalled_disks(stalled.clone()));
             }
         }
     }
@@ -470,7 +470,7 @@ impl Cluster {
 
     fn timer(&self, slot: usize) -> Option<Time> {
         let host = &self.hosts[slot];
-        let at = host.core.as_ref()?.poll_timeout()?;
+        let at = host.raft.as_ref()?.poll_timeout()?;
         Some(at.max(host.paused_until))
     }
 
@@ -491,7 +491,7 @@ impl Cluster {
         }
         for slot in 0..self.hosts.len() {
             if self.timer(slot).is_some_and(|at| at <= self.now) {
-                self.call(slot, |core, now| core.handle_timeout(now));
+                self.call(slot, |raft, now| raft.handle_timeout(now));
                 return;
             }
         }
@@ -504,25 +504,25 @@ impl Cluster {
                     let at = self.hosts[slot].paused_until;
                     self.schedule(at, Event::Deliver(from, slot, message));
                 } else if !self.cut_links.contains(&(slot_of(&from), slot)) {
-                    self.call(slot, |core, now| core.handle_message(now, from, message));
+                    self.call(slot, |raft, now| raft.handle_message(now, from, message));
                 }
             }
             Event::Stalled(slot, starts, span) => {
                 if self.hosts[slot].starts == starts && self.is_up(slot) {
-                    self.call(slot, |core, now| core.handle_stall(now, span));
+                    self.call(slot, |raft, now| raft.handle_stall(now, span));
                 }
             }
             Event::DiskDone(slot, starts) => {
                 if self.hosts[slot].starts != starts || !self.is_up(slot) {
                     return;
                 }
-                if self.hanging_disks.contains(&slot) {
+                if self.stalled_disks.contains(&slot) {
                     return self.schedule(self.now + ms(10), Event::DiskDone(slot, starts));
                 }
                 let (_, write) = self.hosts[slot].disk.queue.pop_front().unwrap();
                 let ticket = write.ticket;
                 self.hosts[slot].disk.write(write);
-                self.call(slot, |core, now| core.handle_persisted(now, ticket));
+                self.call(slot, |raft, now| raft.handle_persisted(now, ticket));
             }
         }
     }
@@ -533,20 +533,20 @@ impl Cluster {
     /// Election safety and leader completeness: a term has at most one leader, and that leader has
     /// all previously committed entries (Raft, section 5.4.3).
     fn check_leader(&mut self, slot: usize) {
-        let core = self.hosts[slot].core.as_ref().unwrap();
-        if core.role() != Role::Leader {
+        let raft = self.hosts[slot].raft.as_ref().unwrap();
+        if raft.role() != Role::Leader {
             return;
         }
-        let (term, me) = (core.term(), (slot, self.hosts[slot].starts));
+        let (term, me) = (raft.term(), (slot, self.hosts[slot].starts));
         let known = *self.leaders.entry(term).or_insert(me);
         assert_eq!(known, me, "two leaders in {term:?}");
-        if self.has_two_logs {
+        if self.has_divergent_logs {
             return;
         }
         let lacks = |(entry, committed): &(Entry, Term)| {
-            let held = core.entry(entry.index);
+            let held = raft.entry(entry.index);
             let is_held =
-                held == Some(entry) || held.is_none() && entry.index <= core.snapshot_index();
+                held == Some(entry) || held.is_none() && entry.index <= raft.snapshot_index();
             *committed < term && !is_held
         };
         assert!(
@@ -562,13 +562,13 @@ impl Cluster {
         host.applied += 1;
         assert_eq!(host.applied, entry.index.0, "applied out of order");
         assert!(host.disk.holds(&entry), "applied before it was on disk");
-        let core = host.core.as_ref().unwrap();
-        let term = core.term();
-        if self.has_two_logs {
+        let raft = host.raft.as_ref().unwrap();
+        let term = raft.term();
+        if self.has_divergent_logs {
             return;
         }
-        if core.role() == Role::Leader {
-            let voters = core.voters().to_vec();
+        if raft.role() == Role::Leader {
+            let voters = raft.voters().to_vec();
             let held = voters.iter().filter(|voter| self.hosts[slot_of(voter)].disk.holds(&entry));
             assert!(
                 held.count() >= majority(voters.len()),
@@ -588,22 +588,22 @@ impl Cluster {
         let entries = self.committed[..index.0 as usize].iter();
         let mut entries = entries.map(|(entry, _)| entry).rev();
         assert_eq!(entries.clone().next().map(|last| last.term), Some(*term));
-        let named = entries.find_map(|entry| match &entry.payload {
+        let configuration = entries.find_map(|entry| match &entry.payload {
             Payload::Voters(voters) => Some(voters),
             _ => None,
         });
-        assert_eq!(named, Some(voters), "wrong voters at {index:?}");
+        assert_eq!(configuration, Some(voters), "wrong voters at {index:?}");
         assert!(*state == state_after(&self.committed, *index), "the snapshot has the wrong state");
     }
 
     /// A restored snapshot is correct, is on disk, and moves the state forward.
     fn check_restore(&mut self, slot: usize, snapshot: &Snapshot) {
-        if snapshot.index == Index(0) && self.has_two_logs {
+        if snapshot.index == Index(0) && self.has_divergent_logs {
             self.hosts[slot].applied = 0;
             self.counts.discarded += 1;
             return;
         }
-        if !self.has_two_logs {
+        if !self.has_divergent_logs {
             self.check_snapshot(snapshot);
         }
         let index = &snapshot.index;
@@ -617,18 +617,18 @@ impl Cluster {
 
     /// A durable entry is persisted on min(4, n) of the n responsive live members.
     fn check_durable(&mut self, slot: usize, index: Index) {
-        if self.has_two_logs {
+        if self.has_divergent_logs {
             self.hosts[slot].durable = index.0;
             return;
         }
         let (entry, _) = self.committed[index.0 as usize - 1].clone();
-        let core = self.hosts[slot].core.as_ref().expect("the leader is up");
-        let mut live: Vec<&Server> = self.hosts[slot].live.iter().collect();
-        live.retain(|member| core.is_answering(member));
+        let raft = self.hosts[slot].raft.as_ref().expect("the leader is up");
+        let mut live: Vec<&ServerId> = self.hosts[slot].live.iter().collect();
+        live.retain(|member| raft.is_responsive(member));
         let held =
             live.iter().filter(|member| self.hosts[slot_of(member)].disk.holds(&entry)).count();
         assert!(
-            held >= copies_needed(live.len()),
+            held >= replicas_needed(live.len()),
             "{index:?} is on {held} disks of {}",
             live.len()
         );
@@ -638,30 +638,30 @@ impl Cluster {
     }
 
     /// A message asserts only persisted state, so that a crash cannot invalidate it.
-    fn check_send(&self, slot: usize, to: &Server, message: &Message) {
-        if self.has_two_logs {
+    fn check_send(&self, slot: usize, to: &ServerId, message: &Message) {
+        if self.has_divergent_logs {
             return;
         }
         let disk = &self.hosts[slot].disk.state;
         let HardState { term, vote } = &disk.hard_state;
         assert!(*term >= message.term, "a term was sent before it was on disk");
-        let is_vote_on_disk = |whom: &Server| *term > message.term || vote.as_ref() == Some(whom);
-        match &message.content {
-            Content::Vote(_) => assert!(is_vote_on_disk(&server(slot))),
-            Content::VoteReply { granted: true } => {
+        let is_vote_on_disk = |whom: &ServerId| *term > message.term || vote.as_ref() == Some(whom);
+        match &message.body {
+            MessageBody::Vote(_) => assert!(is_vote_on_disk(&server(slot))),
+            MessageBody::VoteReply { granted: true } => {
                 assert!(is_vote_on_disk(to), "a vote was sent before it was on disk");
             }
-            Content::Appended { matched, .. } => {
-                let core = self.core(slot);
+            MessageBody::AppendAccepted { matched, .. } => {
+                let raft = self.raft(slot);
                 let disk = &self.hosts[slot].disk;
                 for index in disk.first().0..=matched.0 {
                     let held = disk.entry(Index(index));
                     // The server may have dropped entries that its snapshot covers.
                     let committed = self.committed.get(index as usize - 1).map(|(entry, _)| entry);
-                    let known = core.entry(Index(index));
-                    let wanted = known.or(committed.filter(|_| index <= core.snapshot_index().0));
+                    let known = raft.entry(Index(index));
+                    let expected = known.or(committed.filter(|_| index <= raft.snapshot_index().0));
                     assert!(
-                        held.is_some() && held == wanted,
+                        held.is_some() && held == expected,
                         "entry {index} was acknowledged before it was on disk"
                     );
                 }
@@ -690,9 +690,9 @@ impl Cluster {
     /// applies a new command within 1 s.
     pub(crate) fn heal_and_check(&mut self) {
         self.cut_links.clear();
-        self.hanging_disks.clear();
+        self.stalled_disks.clear();
         self.conditions = Conditions::good();
-        let live: BTreeSet<Server> = (0..self.hosts.len()).map(server).collect();
+        let live: BTreeSet<ServerId> = (0..self.hosts.len()).map(server).collect();
         for slot in 0..self.hosts.len() {
             if !self.is_up(slot) {
                 self.start(slot);
@@ -707,7 +707,7 @@ impl Cluster {
         self.run(ms(1000));
         assert!(read.is_some() && self.counts.reads_ready > ready, "a read did not complete");
         for slot in 0..self.hosts.len() {
-            self.core(slot).check_invariants();
+            self.raft(slot).check_invariants();
             assert!(self.hosts[slot].applied >= index.0, "{slot} did not apply {index:?}");
         }
         assert!(self.hosts[leader].durable >= index.0, "not durable in 1 s");

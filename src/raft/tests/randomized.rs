@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dlc_protocol::types::Server;
+use dlc_protocol::types::ServerId;
 
 use super::harness::{Cluster, Conditions, ms, server};
 use crate::{Config, Entry, Payload, Role};
@@ -52,7 +52,7 @@ fn inject_fault(cluster: &mut Cluster) {
         }
         9 => cluster.conditions = Conditions::good(),
         10 => {
-            let mut live: BTreeSet<Server> =
+            let mut live: BTreeSet<ServerId> =
                 (0..count).filter(|slot| cluster.is_up(*slot)).map(server).collect();
             if cluster.rng.chance(30) {
                 live.remove(&server(slot));
@@ -81,12 +81,12 @@ fn change_random_voter(cluster: &mut Cluster) {
     let count = cluster.hosts.len() as u64;
     let preferred = cluster.rng.below(count) as usize;
     let leader = (0..count as usize)
-        .filter(|slot| cluster.is_up(*slot) && cluster.core(*slot).role() == Role::Leader)
-        .max_by_key(|slot| (*slot == preferred, cluster.core(*slot).term()));
+        .filter(|slot| cluster.is_up(*slot) && cluster.raft(*slot).role() == Role::Leader)
+        .max_by_key(|slot| (*slot == preferred, cluster.raft(*slot).term()));
     let Some(leader) = leader else {
         return;
     };
-    let mut voters: BTreeSet<Server> = cluster.core(leader).voters().iter().cloned().collect();
+    let mut voters: BTreeSet<ServerId> = cluster.raft(leader).voters().iter().cloned().collect();
     let server = server(cluster.rng.below(count) as usize);
     let removed = voters.len() > 2 && cluster.rng.chance(50) && voters.remove(&server);
     if !removed {
@@ -103,14 +103,14 @@ fn run_random_faults(seed: u64, rounds: usize) -> Cluster {
         config.entries_bytes_max = 100;
         config.in_flight_max = 1 + (seed % 5) as usize;
         config.writes_max = 1 + (seed % 7) as usize;
-        config.caught_up_entries = 4;
+        config.promotion_lag_max = 4;
     }
     if seed % 2 == 1 {
         config.retained_bytes = [0, 200][seed as usize / 2 % 2];
-        config.part_bytes = 1 + (seed % 100) as usize;
-        config.part_timeout = ms(300);
+        config.chunk_bytes = 1 + (seed % 100) as usize;
+        config.chunk_timeout = ms(300);
     }
-    let mut cluster = Cluster::with(config, count, seed);
+    let mut cluster = Cluster::with_config(config, count, seed);
     cluster.run(ms(100));
     for round in 0..rounds {
         if round < 2 * count {
@@ -144,7 +144,7 @@ fn run_random_faults(seed: u64, rounds: usize) -> Cluster {
 /// Repeatedly crashes leaders in the middle of replication, as in figure 8 of the Raft paper.
 fn crash_leaders(seed: u64) {
     let config = Config { entries_bytes_max: 1, ..Config::default() };
-    let mut cluster = Cluster::with(config, 5, seed);
+    let mut cluster = Cluster::with_config(config, 5, seed);
     for size in 1..=5 {
         cluster.resize_voters(size);
     }
@@ -179,7 +179,7 @@ fn crash_leaders(seed: u64) {
 }
 
 #[test]
-fn nothing_is_lost_when_leaders_fall_one_after_another() {
+fn no_entry_is_lost_when_leaders_crash_repeatedly() {
     let seeds: u64 = std::env::var("RAFT_SEEDS").map_or(200, |n| n.parse().unwrap());
     for seed in 0..seeds {
         let run = std::panic::catch_unwind(|| crash_leaders(seed));
@@ -193,7 +193,7 @@ fn run_seed(seed: u64) -> Cluster {
 }
 
 #[test]
-fn raft_holds_under_random_faults() {
+fn safety_holds_under_random_faults() {
     if let Ok(seed) = std::env::var("RAFT_SEED") {
         run_seed(seed.parse().unwrap());
         return;
@@ -221,10 +221,10 @@ fn raft_holds_under_random_faults() {
 /// Pauses all servers as if they were applying a slow entry, the leader slightly longer than the
 /// rest, and returns whether the leader survives. If `is_reported`, each server is told how long it
 /// was paused.
-fn leader_survives_long_work(seed: u64, is_reported: bool) -> bool {
+fn leader_survives_pause(seed: u64, is_reported: bool) -> bool {
     let mut cluster = Cluster::with_voters(5, 5, seed);
     let leader = cluster.leader().expect("a leader");
-    let term = cluster.core(leader).term();
+    let term = cluster.raft(leader).term();
     let work = ms(300) + ms(cluster.rng.below(1500));
     for slot in 0..5 {
         let own = if slot == leader { work + ms(250) } else { work - ms(cluster.rng.below(100)) };
@@ -235,13 +235,13 @@ fn leader_survives_long_work(seed: u64, is_reported: bool) -> bool {
         }
     }
     cluster.run(ms(5000));
-    cluster.leader() == Some(leader) && cluster.core(leader).term() == term
+    cluster.leader() == Some(leader) && cluster.raft(leader).term() == term
 }
 
 #[test]
-fn long_work_on_all_servers_does_not_depose_the_leader() {
+fn pause_of_all_servers_does_not_depose_the_leader() {
     let survived =
-        |is_reported| (0..200).filter(|seed| leader_survives_long_work(*seed, is_reported)).count();
+        |is_reported| (0..200).filter(|seed| leader_survives_pause(*seed, is_reported)).count();
     assert_eq!(survived(true), 200);
     assert!(survived(false) < 150, "the scenario is too mild to detect a regression");
 }
@@ -252,19 +252,19 @@ fn long_work_on_all_servers_does_not_depose_the_leader() {
 #[test]
 fn failpoints_are_caught() {
     use dlc_protocol::failpoints;
-    use dlc_protocol::failpoints::Bug;
-    for bug in [
-        Bug::AckBeforeFsync,
-        Bug::VoteTwice,
-        Bug::TermNotPersisted,
-        Bug::VoteForShorterLog,
-        Bug::OldEntryByCounting,
-        Bug::VotersInHaste,
-        Bug::SnapshotBeforeFsync,
-        Bug::ReadWithoutConfirmation,
-        Bug::WipedVoterVotes,
+    use dlc_protocol::failpoints::Failpoint;
+    for failpoint in [
+        Failpoint::AckBeforeFsync,
+        Failpoint::VoteTwice,
+        Failpoint::TermNotPersisted,
+        Failpoint::VoteForShorterLog,
+        Failpoint::OldEntryByCounting,
+        Failpoint::PrematureVoterChange,
+        Failpoint::SnapshotBeforeFsync,
+        Failpoint::ReadWithoutConfirmation,
+        Failpoint::WipedVoterVotes,
     ] {
-        failpoints::plant(Some(bug));
+        failpoints::activate(Some(failpoint));
         let caught = (0..2000).find(|seed| {
             let found = std::panic::catch_unwind(|| {
                 crash_leaders(*seed);
@@ -273,8 +273,8 @@ fn failpoints_are_caught() {
             });
             found.is_err()
         });
-        failpoints::plant(None);
-        let seed = caught.unwrap_or_else(|| panic!("{bug:?} was not caught"));
-        println!("{bug:?} was caught at seed {seed}");
+        failpoints::activate(None);
+        let seed = caught.unwrap_or_else(|| panic!("{failpoint:?} was not caught"));
+        println!("{failpoint:?} was caught at seed {seed}");
     }
 }

@@ -6,27 +6,27 @@ use crate::*;
 
 #[test]
 fn a_pending_write_does_not_count_for_entries_that_replaced_its_own() {
-    let mut core = one_of_three(0);
+    let mut raft = one_of_three(0);
     let old = vec![entry(1, 2, Payload::Empty), entry(1, 3, Payload::Empty)];
-    core.handle_message(Time(0), server(1), message(1, append((1, 1), old, 1)));
-    outputs(&mut core);
+    raft.handle_message(Time(0), server(1), message(1, append((1, 1), old, 1)));
+    outputs(&mut raft);
     let new = vec![entry(2, 2, Payload::Empty), entry(2, 3, Payload::Empty)];
-    core.handle_message(Time(1), server(2), message(2, append((1, 1), new, 3)));
-    let writes = outputs(&mut core);
+    raft.handle_message(Time(1), server(2), message(2, append((1, 1), new, 3)));
+    let writes = outputs(&mut raft);
     let [Output::Persist(write)] = &writes[..] else {
         panic!("{writes:?}");
     };
     assert_eq!(write.truncate_from, Some(Index(2)));
     assert_eq!(write.entries.len(), 2);
-    core.handle_persisted(Time(2), 1);
+    raft.handle_persisted(Time(2), 1);
     assert!(
-        !outputs(&mut core)
+        !outputs(&mut raft)
             .iter()
             .any(|output| matches!(output, Output::Apply(entry) if entry.index > Index(1)))
     );
-    core.check_invariants();
-    core.handle_persisted(Time(3), 2);
-    let applies = outputs(&mut core);
+    raft.check_invariants();
+    raft.handle_persisted(Time(3), 2);
+    let applies = outputs(&mut raft);
     assert!(
         applies
             .iter()
@@ -35,30 +35,30 @@ fn a_pending_write_does_not_count_for_entries_that_replaced_its_own() {
 }
 
 #[test]
-fn a_leader_drops_answers_to_what_it_never_sent() {
+fn leader_drops_replies_to_appends_it_never_sent() {
     let mut cluster = Cluster::with_voters(3, 3, 5);
     let leader = cluster.leader().unwrap();
-    let term = cluster.core(leader).term().0;
-    let commit = cluster.core(leader).commit();
-    let lies = [
-        Content::Appended { matched: Index(99), verified: Index(99), round: 0 },
-        Content::Appended { matched: Index(2), verified: Index(1), round: 0 },
-        Content::Appended { matched: Index(1), verified: Index(1), round: 99 },
-        Content::Rejected {
+    let term = cluster.raft(leader).term().0;
+    let commit = cluster.raft(leader).commit();
+    let bogus_replies = [
+        MessageBody::AppendAccepted { matched: Index(99), verified: Index(99), round: 0 },
+        MessageBody::AppendAccepted { matched: Index(2), verified: Index(1), round: 0 },
+        MessageBody::AppendAccepted { matched: Index(1), verified: Index(1), round: 99 },
+        MessageBody::AppendRejected {
             previous_index: Index(1),
             hint_index: Index(u64::MAX),
             hint_term: Term(u64::MAX),
             round: 99,
         },
     ];
-    let dropped = cluster.core(leader).dropped();
-    for lie in lies {
-        cluster.call(leader, |core, now| {
-            core.handle_message(now, server((leader + 1) % 3), message(term, lie));
+    let dropped = cluster.raft(leader).dropped();
+    for reply in bogus_replies {
+        cluster.call(leader, |raft, now| {
+            raft.handle_message(now, server((leader + 1) % 3), message(term, reply));
         });
     }
-    assert_eq!(cluster.core(leader).dropped(), dropped + 4);
-    assert_eq!(cluster.core(leader).commit(), commit);
+    assert_eq!(cluster.raft(leader).dropped(), dropped + 4);
+    assert_eq!(cluster.raft(leader).commit(), commit);
 }
 
 #[test]
@@ -66,16 +66,16 @@ fn proposals_before_one_poll_share_a_write_and_an_append() {
     let mut cluster = Cluster::with_voters(3, 3, 3);
     let leader = cluster.leader().unwrap();
     let now = cluster.now;
-    let core = cluster.hosts[leader].core.as_mut().unwrap();
+    let raft = cluster.hosts[leader].raft.as_mut().unwrap();
     for command in 0..100_u8 {
-        core.propose(now, [command].as_slice().into()).unwrap();
+        raft.propose(now, [command].as_slice().into()).unwrap();
     }
-    let outputs = outputs(core);
+    let outputs = outputs(raft);
     assert_eq!(outputs.len(), 3, "one write and two appends");
     let size = |output: &Output| match output {
         Output::Persist(write) => write.entries.len(),
-        Output::Send { message, .. } => match &message.content {
-            Content::Append { entries, .. } => entries.len(),
+        Output::Send { message, .. } => match &message.body {
+            MessageBody::Append { entries, .. } => entries.len(),
             _ => 0,
         },
         _ => 0,
@@ -88,14 +88,14 @@ fn appends_are_bounded_in_bytes_and_number() {
     let mut cluster = Cluster::with_voters(2, 2, 3);
     let leader = cluster.leader().unwrap();
     let now = cluster.now;
-    let core = cluster.hosts[leader].core.as_mut().unwrap();
+    let raft = cluster.hosts[leader].raft.as_mut().unwrap();
     for _ in 0..40 {
         let command = vec![0; 600 << 10];
-        core.propose(now, command.into()).unwrap();
+        raft.propose(now, command.into()).unwrap();
     }
-    let sent = outputs(core).into_iter().filter(|output| matches!(output, Output::Send { .. }));
+    let sent = outputs(raft).into_iter().filter(|output| matches!(output, Output::Send { .. }));
     assert_eq!(sent.count(), Config::default().in_flight_max);
-    core.check_invariants();
+    raft.check_invariants();
 }
 
 #[test]
@@ -106,20 +106,20 @@ fn a_reply_to_an_older_term_is_ignored() {
     cluster.isolate(&[leader]);
     let index = cluster.propose(leader).unwrap();
     cluster.run(ms(50));
-    let term = cluster.core(leader).term().0;
-    let stale = Content::Appended { matched: index, verified: index, round: 0 };
+    let term = cluster.raft(leader).term().0;
+    let stale = MessageBody::AppendAccepted { matched: index, verified: index, round: 0 };
     for other in others {
         let stale = message(term - 1, stale.clone());
-        cluster.call(leader, |core, now| {
-            core.handle_message(now, server(other), stale);
+        cluster.call(leader, |raft, now| {
+            raft.handle_message(now, server(other), stale);
         });
     }
-    assert!(cluster.core(leader).commit() < index);
+    assert!(cluster.raft(leader).commit() < index);
     cluster.heal_and_check();
 }
 
 #[test]
-fn a_diverged_log_is_brought_back_in_few_messages() {
+fn divergent_log_is_repaired_in_few_messages() {
     let mut cluster = Cluster::with_voters(3, 3, 47);
     let old = cluster.leader().unwrap();
     cluster.isolate(&[old]);
@@ -136,8 +136,8 @@ fn a_diverged_log_is_brought_back_in_few_messages() {
     cluster.cut_links.clear();
     cluster.run(ms(400));
     assert_eq!(
-        cluster.core(old).commit(),
-        cluster.core(new).commit(),
+        cluster.raft(old).commit(),
+        cluster.raft(new).commit(),
         "300 entries took more than four heartbeats"
     );
     cluster.heal_and_check();

@@ -6,19 +6,19 @@ use super::harness::{Cluster, Conditions, ms, server};
 use crate::*;
 
 #[test]
-fn a_leader_that_removes_itself_stops_when_that_is_committed() {
+fn leader_steps_down_once_its_removal_is_committed() {
     let mut cluster = Cluster::with_voters(3, 3, 19);
     let old = cluster.leader().unwrap();
-    let rest: BTreeSet<Server> = (0..3).filter(|slot| *slot != old).map(server).collect();
+    let rest: BTreeSet<ServerId> = (0..3).filter(|slot| *slot != old).map(server).collect();
     assert!(cluster.change_voters(old, rest.clone()));
-    assert_eq!(cluster.core(old).role(), Role::Leader);
+    assert_eq!(cluster.raft(old).role(), Role::Leader);
     cluster.run(ms(5000));
     let new = cluster.leader().unwrap();
     assert_ne!(new, old);
-    assert!(cluster.core(new).voters().iter().eq(&rest));
-    let term = cluster.core(new).term();
+    assert!(cluster.raft(new).voters().iter().eq(&rest));
+    let term = cluster.raft(new).term();
     cluster.run(ms(5000));
-    assert_eq!(cluster.core(new).term(), term, "a removed voter campaigned");
+    assert_eq!(cluster.raft(new).term(), term, "a removed voter campaigned");
     cluster.heal_and_check();
 }
 
@@ -31,11 +31,11 @@ fn a_removed_voter_can_be_elected_until_its_removal_is_committed() {
         cluster.conditions.disk = (ms(300), ms(301));
         assert!(cluster.change_voters(old, [server(old)].into()));
         cluster.run(ms(50));
-        assert_eq!(cluster.core(1 - old).voters(), [server(old)]);
+        assert_eq!(cluster.raft(1 - old).voters(), [server(old)]);
         cluster.crash(old);
         cluster.conditions = Conditions::good();
         cluster.start(old);
-        survived += usize::from(cluster.core(old).voters().len() == 1);
+        survived += usize::from(cluster.raft(old).voters().len() == 1);
         cluster.run(ms(5000));
         assert!(cluster.leader().is_some(), "seed {seed}: no leader");
         cluster.heal_and_check();
@@ -44,7 +44,7 @@ fn a_removed_voter_can_be_elected_until_its_removal_is_committed() {
 }
 
 #[test]
-fn changes_of_voters_that_allow_two_majorities_are_refused() {
+fn configuration_changes_that_allow_disjoint_majorities_are_refused() {
     let mut cluster = Cluster::with_voters(5, 3, 23);
     let leader = cluster.leader().unwrap();
     let mut change = |slot, voters: &[usize]| {
@@ -61,10 +61,10 @@ fn changes_of_voters_that_allow_two_majorities_are_refused() {
 }
 
 #[test]
-fn a_server_without_the_log_is_not_made_a_voter() {
+fn lagging_server_is_not_promoted() {
     let mut cluster = Cluster::with_voters(4, 3, 29);
     let leader = cluster.leader().unwrap();
-    let voters: BTreeSet<Server> = (0..4).map(server).collect();
+    let voters: BTreeSet<ServerId> = (0..4).map(server).collect();
     cluster.isolate(&[3]);
     for _ in 0..200 {
         cluster.propose(leader);
@@ -84,24 +84,24 @@ fn a_new_leader_changes_no_voters_before_it_has_committed() {
         cluster.run(Duration::from_micros(100));
     }
     let leader = cluster.leader().unwrap();
-    let voters: BTreeSet<Server> = (0..2).map(server).collect();
+    let voters: BTreeSet<ServerId> = (0..2).map(server).collect();
     assert!(!cluster.change_voters(leader, voters.clone()));
     cluster.run(ms(100));
     assert!(cluster.change_voters(leader, voters));
 }
 
 #[test]
-fn learners_hold_copies_and_never_vote() {
+fn learners_hold_replicas_and_never_vote() {
     let mut cluster = Cluster::new(4, 37);
     cluster.run(ms(100));
     cluster.isolate(&[3]);
     let indexes: Vec<Index> = (0..500).filter_map(|_| cluster.propose(0)).collect();
     cluster.run(ms(1000));
     let last = *indexes.last().unwrap();
-    assert!(cluster.core(0).commit() >= last, "one voter commits alone");
+    assert!(cluster.raft(0).commit() >= last, "one voter commits alone");
     assert!(cluster.hosts[0].durable < last.0, "durability needs four replicas, not three");
-    assert!(cluster.core(0).caught_up(&server(1)) && !cluster.core(0).caught_up(&server(3)));
-    let live: BTreeSet<Server> = (0..3).map(server).collect();
+    assert!(cluster.raft(0).is_caught_up(&server(1)) && !cluster.raft(0).is_caught_up(&server(3)));
+    let live: BTreeSet<ServerId> = (0..3).map(server).collect();
     cluster.set_live(&live);
     assert_eq!(cluster.hosts[0].durable, last.0, "all three live members have the entry");
     cluster.crash(0);

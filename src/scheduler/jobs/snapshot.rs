@@ -9,17 +9,17 @@ use dlc_protocol::types::{Blob, JobId};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Job, Jobs, Published};
+use super::{Job, Jobs, ModelVersion};
 
 #[derive(Serialize, Deserialize)]
 struct JobsSnapshot<'a> {
     uptime: Duration,
-    models: Cow<'a, BTreeMap<String, Published>>,
+    models: Cow<'a, BTreeMap<String, ModelVersion>>,
     removed_models: Cow<'a, [String]>,
     lists: Vec<Arc<[Blob]>>,
     jobs: Vec<JobSnapshot<'a>>,
     history: Cow<'a, VecDeque<JobId>>,
-    next: u64,
+    next_id: u64,
     revision: u64,
 }
 
@@ -31,13 +31,13 @@ struct JobSnapshot<'a> {
 }
 
 impl Serialize for Jobs {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut lists: Vec<Arc<[Blob]>> = Vec::new();
         let mut jobs = Vec::with_capacity(self.jobs.len());
         for job in self.jobs.values() {
             let list = job.completed.is_none().then(|| {
-                let known = lists.iter().position(|it| Arc::ptr_eq(it, &job.inputs));
-                known.unwrap_or_else(|| {
+                let position = lists.iter().position(|it| Arc::ptr_eq(it, &job.inputs));
+                position.unwrap_or_else(|| {
                     lists.push(Arc::clone(&job.inputs));
                     lists.len() - 1
                 }) as u32
@@ -52,22 +52,22 @@ impl Serialize for Jobs {
             jobs,
             lists,
             history: Cow::Borrowed(&self.history),
-            next: self.next,
+            next_id: self.next_id,
             revision: self.revision,
         };
-        snapshot.serialize(to)
+        snapshot.serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Jobs {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Jobs, D::Error> {
-        let snapshot = JobsSnapshot::deserialize(from)?;
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Jobs, D::Error> {
+        let snapshot = JobsSnapshot::deserialize(deserializer)?;
         let mut jobs = Jobs {
             uptime: snapshot.uptime,
             models: snapshot.models.into_owned(),
             removed_models: snapshot.removed_models.into_owned(),
             history: snapshot.history.into_owned(),
-            next: snapshot.next,
+            next_id: snapshot.next_id,
             revision: snapshot.revision,
             ..Jobs::default()
         };
@@ -76,8 +76,8 @@ impl<'de> Deserialize<'de> for Jobs {
             if let Some(index) = list {
                 let list = snapshot.lists.get(index as usize);
                 let list = list.filter(|list| list.len() as u64 == job.total);
-                let broken = || format!("the snapshot lacks the input list of job {}", job.id);
-                job.inputs = Arc::clone(list.ok_or_else(|| D::Error::custom(broken()))?);
+                let message = || format!("the snapshot lacks the input list of job {}", job.id);
+                job.inputs = Arc::clone(list.ok_or_else(|| D::Error::custom(message()))?);
                 jobs.unfinished.insert(job.id);
             }
             jobs.jobs.insert(job.id, job);

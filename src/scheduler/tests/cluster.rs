@@ -7,11 +7,11 @@ use dlc_protocol::scheduler::JobControl;
 use dlc_protocol::types::{JobId, NodeId, Rng, Time};
 use test_fixtures::node;
 
-use super::harness::{Plan, Setting, World, label_of};
-use crate::backlog::LOSSES_MAX;
+use super::harness::{JobSpec, Scenario, Simulation, label_of};
+use crate::backlog::CRASHES_MAX;
 
-fn plan(model: &'static str, at_ms: u64, inputs: u32, batch: u32, micros: u64) -> Plan {
-    Plan {
+fn job_spec(model: &'static str, at_ms: u64, inputs: u32, batch: u32, micros: u64) -> JobSpec {
+    JobSpec {
         model,
         at: Duration::from_millis(at_ms),
         inputs,
@@ -23,41 +23,41 @@ fn plan(model: &'static str, at_ms: u64, inputs: u32, batch: u32, micros: u64) -
     }
 }
 
-fn faultless_setting(nodes: usize, jobs: Vec<Plan>) -> Setting {
-    Setting {
+fn fault_free_scenario(nodes: usize, jobs: Vec<JobSpec>) -> Scenario {
+    Scenario {
         nodes,
-        slowness: vec![1; nodes],
+        slowdown: vec![1; nodes],
         delay: (Duration::from_micros(100), Duration::from_micros(200)),
         loss_percent: 0,
         duplicate_percent: 0,
         jobs,
         controls: Vec::new(),
-        trouble_until: Duration::ZERO,
-        deaths: 0,
+        faults_until: Duration::ZERO,
+        crashes: 0,
         leader_changes: 0,
     }
 }
 
 /// Checks that every input has exactly one row, with the expected contents. Inputs of a cancelled
 /// job may have none.
-fn check_rows(world: &World, plans: &[Plan]) {
-    for (job, plan) in world.jobs.jobs().zip(plans) {
+fn check_rows(sim: &Simulation, specs: &[JobSpec]) {
+    for (job, spec) in sim.jobs.jobs().zip(specs) {
         let stats = job.stats(Duration::ZERO, Vec::new());
-        assert_eq!(stats.total, u64::from(plan.inputs));
+        assert_eq!(stats.total, u64::from(spec.inputs));
         assert!(stats.count == stats.total || job.cancelled);
-        let text = String::from_utf8(job.csv()).unwrap();
+        let text = String::from_utf8(job.to_csv()).unwrap();
         assert_eq!(text.lines().count() as u64, stats.count + 1);
-        let with_row = (0..plan.inputs).filter(|index| job.has_row(*index));
+        let with_row = (0..spec.inputs).filter(|index| job.has_row(*index));
         for (index, line) in with_row.zip(text.lines().skip(1)) {
-            let expected = if plan.bad.contains(&index) {
+            let expected = if spec.bad.contains(&index) {
                 format!("digit{index}.png,,,not an image")
             } else {
                 format!("digit{index}.png,{},0.500000,", label_of(job.id, index))
             };
-            let bad_there = line.ends_with("not an image") && plan.bad_on_first.contains(&index);
-            let dispatched = world.dispatched.get(&(job.id, index)).copied().unwrap_or(0);
-            let blamed = line.contains("nodes failed") && dispatched >= LOSSES_MAX.into();
-            if !bad_there && !blamed {
+            let failed_on_first = line.ends_with("not an image") && spec.bad_on_first.contains(&index);
+            let dispatched = sim.dispatched.get(&(job.id, index)).copied().unwrap_or(0);
+            let blamed = line.contains("nodes failed") && dispatched >= CRASHES_MAX.into();
+            if !failed_on_first && !blamed {
                 assert_eq!(line, expected);
             }
         }
@@ -65,7 +65,7 @@ fn check_rows(world: &World, plans: &[Plan]) {
 }
 
 /// Generates a scenario with every kind of fault from `seed`.
-fn faulty_setting(seed: u64) -> Setting {
+fn faulty_scenario(seed: u64) -> Scenario {
     let mut rng = Rng::new(seed ^ 0x5eed);
     let nodes = 1 + rng.below(10) as usize;
     let mut jobs = Vec::new();
@@ -73,14 +73,14 @@ fn faulty_setting(seed: u64) -> Setting {
         let micros = [100, 1_000, 20_000, 300_000, 3_000_000][rng.below(5) as usize];
         let batch = [1, 2, 5, 10, 32, 64][rng.below(6) as usize];
         let count = (40_000_000 / micros).clamp(10, 400) as u32;
-        let mut one = plan("lenet", rng.below(5_000), count, batch, micros);
-        one.weight = 1 + rng.below(4) as u32;
-        one.model = ["lenet", "resnet50"][rng.below(2) as usize];
-        one.bad = (0..rng.below(5)).map(|_| rng.below(count.into()) as u32).collect();
-        one.bad_on_first = (0..rng.below(5)).map(|_| rng.below(count.into()) as u32).collect();
-        jobs.push(one);
+        let mut spec = job_spec("lenet", rng.below(5_000), count, batch, micros);
+        spec.weight = 1 + rng.below(4) as u32;
+        spec.model = ["lenet", "resnet50"][rng.below(2) as usize];
+        spec.bad = (0..rng.below(5)).map(|_| rng.below(count.into()) as u32).collect();
+        spec.bad_on_first = (0..rng.below(5)).map(|_| rng.below(count.into()) as u32).collect();
+        jobs.push(spec);
     }
-    jobs.sort_by_key(|plan| plan.at);
+    jobs.sort_by_key(|spec| spec.at);
     let mut controls = Vec::new();
     for (number, job) in jobs.iter().enumerate() {
         for _ in 0..rng.below(4) {
@@ -103,29 +103,29 @@ fn faulty_setting(seed: u64) -> Setting {
     for number in 0..jobs.len() {
         controls.push((Duration::from_secs(50), number, JobControl::Resume));
     }
-    Setting {
+    Scenario {
         nodes,
-        slowness: (0..nodes).map(|_| [1, 1, 1, 5][rng.below(4) as usize]).collect(),
+        slowdown: (0..nodes).map(|_| [1, 1, 1, 5][rng.below(4) as usize]).collect(),
         delay: (Duration::from_micros(100), Duration::from_millis(1 + rng.below(80))),
         loss_percent: rng.below(25),
         duplicate_percent: rng.below(25),
         jobs,
         controls,
-        trouble_until: Duration::from_secs(40),
-        deaths: rng.below(6),
+        faults_until: Duration::from_secs(40),
+        crashes: rng.below(6),
         leader_changes: rng.below(5),
     }
 }
 
 #[test]
-fn every_input_has_one_row_whatever_fails() {
+fn every_input_has_one_row_under_faults() {
     let seeds: u64 = std::env::var("SCHEDULE_SEEDS").map_or(400, |n| n.parse().unwrap());
     for seed in 0..seeds {
-        let setting = faulty_setting(seed);
-        let plans = setting.jobs.clone();
-        let mut world = World::new(setting, seed);
-        world.run(Duration::from_secs(20_000));
-        check_rows(&world, &plans);
+        let scenario = faulty_scenario(seed);
+        let specs = scenario.jobs.clone();
+        let mut sim = Simulation::new(scenario, seed);
+        sim.run(Duration::from_secs(20_000));
+        check_rows(&sim, &specs);
     }
 }
 
@@ -136,81 +136,81 @@ fn without_failures_no_input_runs_twice_and_no_node_idles() {
         let nodes = 1 + rng.below(8) as usize;
         let micros = [100, 1_000, 20_000][rng.below(3) as usize];
         let batch = 1 + rng.below(16) as u32;
-        let plans = vec![
-            plan("lenet", 300, 600, batch, micros),
-            plan("resnet50", 400, 300, 1 + rng.below(8) as u32, 30_000),
+        let specs = vec![
+            job_spec("lenet", 300, 600, batch, micros),
+            job_spec("resnet50", 400, 300, 1 + rng.below(8) as u32, 30_000),
         ];
-        let mut world = World::new(faultless_setting(nodes, plans.clone()), seed);
-        world.run(Duration::from_secs(1_000));
-        check_rows(&world, &plans);
-        assert!(world.runs.values().all(|runs| runs.len() == 1), "seed {seed}");
+        let mut sim = Simulation::new(fault_free_scenario(nodes, specs.clone()), seed);
+        sim.run(Duration::from_secs(1_000));
+        check_rows(&sim, &specs);
+        assert!(sim.runs.values().all(|runs| runs.len() == 1), "seed {seed}");
         assert!(
-            world.longest_idle <= Duration::from_micros(400),
+            sim.longest_idle <= Duration::from_micros(400),
             "seed {seed}: idle for {:?}, a result and an assignment take 0.4 ms",
-            world.longest_idle
+            sim.longest_idle
         );
     }
 }
 
 #[test]
-fn a_slow_node_holds_up_the_tail_by_two_tasks_of_a_fast_one_at_most() {
-    let took = |slowness: Vec<u32>, inputs| {
-        let plans = vec![plan("lenet", 300, inputs, 4, 20_000)];
-        let mut setting = faultless_setting(slowness.len(), plans.clone());
-        setting.slowness = slowness;
-        let mut world = World::new(setting, 1);
-        world.run(Duration::from_secs(100));
-        check_rows(&world, &plans);
-        world.now
+fn straggler_delays_a_job_by_at_most_two_fast_tasks() {
+    let completion_time = |slowness: Vec<u32>, inputs| {
+        let specs = vec![job_spec("lenet", 300, inputs, 4, 20_000)];
+        let mut scenario = fault_free_scenario(slowness.len(), specs.clone());
+        scenario.slowdown = slowness;
+        let mut sim = Simulation::new(scenario, 1);
+        sim.run(Duration::from_secs(100));
+        check_rows(&sim, &specs);
+        sim.now
     };
     // A task takes 80 ms on a fast node and 400 ms on the slow one.
     for inputs in 100..160 {
-        let (with, without) = (took(vec![1, 1, 1, 5], inputs), took(vec![1, 1, 1], inputs));
+        let (with, without) = (completion_time(vec![1, 1, 1, 5], inputs), completion_time(vec![1, 1, 1], inputs));
         let longer = with.since(without);
         assert!(longer <= Duration::from_millis(170), "{inputs}: {longer:?}");
     }
 }
 
 #[test]
-fn errors_are_tried_by_two_nodes_and_no_more() {
-    let mut one = plan("lenet", 300, 100, 8, 1_000);
-    one.bad = [0, 50, 51, 99].into();
-    one.bad_on_first = (20..40).collect();
-    let plans = vec![one.clone()];
-    let mut world = World::new(faultless_setting(3, plans.clone()), 1);
-    world.run(Duration::from_secs(100));
-    check_rows(&world, &plans);
-    assert_eq!(world.jobs.jobs().next().unwrap().errors, 4);
-    for ((_, input), runs) in &world.runs {
+fn failing_inputs_run_on_exactly_two_nodes() {
+    let mut spec = job_spec("lenet", 300, 100, 8, 1_000);
+    spec.bad = [0, 50, 51, 99].into();
+    spec.bad_on_first = (20..40).collect();
+    let specs = vec![spec.clone()];
+    let mut sim = Simulation::new(fault_free_scenario(3, specs.clone()), 1);
+    sim.run(Duration::from_secs(100));
+    check_rows(&sim, &specs);
+    assert_eq!(sim.jobs.jobs().next().unwrap().errors, 4);
+    for ((_, input), runs) in &sim.runs {
         let distinct: BTreeSet<&NodeId> = runs.iter().collect();
-        let failed_first = one.bad_on_first.contains(input) && runs[0] == node("n0");
-        let expected = 1 + usize::from(one.bad.contains(input) || failed_first);
+        let failed_first = spec.bad_on_first.contains(input) && runs[0] == node("n0");
+        let expected = 1 + usize::from(spec.bad.contains(input) || failed_first);
         assert_eq!((runs.len(), distinct.len()), (expected, expected), "{input}");
     }
 }
 
 /// Samples the completed queries of both jobs since the submission of the second one, whenever both
 /// are running and have inputs left.
-fn counts_side_by_side(world: &World, plans: &[Plan], nodes: usize) -> Vec<(u64, u64)> {
-    let batch = plans.iter().map(|plan| plan.batch).max().unwrap();
-    let least = 20 * (nodes as u64 + 1) * u64::from(batch);
-    let submitted = Time(0) + plans[1].at;
-    let mut now = BTreeMap::from([(JobId(0), 0), (JobId(1), 0)]);
+fn concurrent_counts(sim: &Simulation, specs: &[JobSpec], nodes: usize) -> Vec<(u64, u64)> {
+    let batch = specs.iter().map(|spec| spec.batch).max().unwrap();
+    let warm_up = 20 * (nodes as u64 + 1) * u64::from(batch);
+    let submitted = Time(0) + specs[1].at;
+    let mut totals = BTreeMap::from([(JobId(0), 0), (JobId(1), 0)]);
     let mut base = 0;
     let mut samples = Vec::new();
-    for (when, job, all) in &world.progress {
-        now.insert(*job, *all);
+    for (when, job, total) in &sim.progress {
+        totals.insert(*job, *total);
         if *when <= submitted {
-            base = now[&JobId(0)];
+            base = totals[&JobId(0)];
             continue;
         }
-        let counts = (now[&JobId(0)] - base, now[&JobId(1)]);
-        let left = |job: u64| {
+        let counts = (totals[&JobId(0)] - base, totals[&JobId(1)]);
+        let has_inputs_left = |job: u64| {
             let margin = (nodes as u64 + 1) * u64::from(batch);
-            now[&JobId(job)] + margin < u64::from(plans[job as usize].inputs)
+            totals[&JobId(job)] + margin < u64::from(specs[job as usize].inputs)
         };
-        let shares = [counts.0 / u64::from(plans[0].weight), counts.1 / u64::from(plans[1].weight)];
-        if left(0) && left(1) && shares.iter().all(|share| *share >= least) {
+        let shares = [counts.0 / u64::from(specs[0].weight), counts.1 / u64::from(specs[1].weight)];
+        if has_inputs_left(0) && has_inputs_left(1) && shares.iter().all(|share| *share >= warm_up) {
             samples.push(counts);
         }
     }
@@ -223,51 +223,51 @@ fn rates_follow_the_weights_within_ten_percent() {
         let mut rng = Rng::new(seed);
         let nodes = 1 + rng.below(6) as usize;
         let batch = 1 + rng.below(5) as u32;
-        let mut plans = vec![
-            plan("lenet", 300, 4_000, batch, 2_000 + rng.below(5_000)),
-            plan("resnet50", 500, 4_000, 1 + rng.below(5) as u32, 20_000),
+        let mut specs = vec![
+            job_spec("lenet", 300, 4_000, batch, 2_000 + rng.below(5_000)),
+            job_spec("resnet50", 500, 4_000, 1 + rng.below(5) as u32, 20_000),
         ];
-        plans[0].weight = 1 + rng.below(3) as u32;
-        plans[1].weight = 1 + rng.below(3) as u32;
-        let mut setting = faultless_setting(nodes, plans.clone());
-        setting.slowness[0] = 3;
-        let mut world = World::new(setting, seed);
-        world.run(Duration::from_secs(3_000));
-        let samples = counts_side_by_side(&world, &plans, nodes);
+        specs[0].weight = 1 + rng.below(3) as u32;
+        specs[1].weight = 1 + rng.below(3) as u32;
+        let mut scenario = fault_free_scenario(nodes, specs.clone());
+        scenario.slowdown[0] = 3;
+        let mut sim = Simulation::new(scenario, seed);
+        sim.run(Duration::from_secs(3_000));
+        let samples = concurrent_counts(&sim, &specs, nodes);
         assert!(samples.len() > 20, "seed {seed}: {} samples", samples.len());
         for (first, second) in samples {
-            let first = first as f64 / f64::from(plans[0].weight);
-            let second = second as f64 / f64::from(plans[1].weight);
-            let apart = (first - second).abs() / first.max(second);
-            assert!(apart <= 0.1, "seed {seed}: {first} and {second}, {plans:?}");
+            let first = first as f64 / f64::from(specs[0].weight);
+            let second = second as f64 / f64::from(specs[1].weight);
+            let relative_difference = (first - second).abs() / first.max(second);
+            assert!(relative_difference <= 0.1, "seed {seed}: {first} and {second}, {specs:?}");
         }
     }
 }
 
 #[test]
 fn rates_follow_changed_weights_and_a_paused_job_does_not_catch_up() {
-    let plans = vec![plan("lenet", 300, 6_000, 4, 5_000), plan("resnet50", 300, 6_000, 4, 5_000)];
-    let mut setting = faultless_setting(4, plans);
+    let specs = vec![job_spec("lenet", 300, 6_000, 4, 5_000), job_spec("resnet50", 300, 6_000, 4, 5_000)];
+    let mut scenario = fault_free_scenario(4, specs);
     let seconds = Duration::from_secs;
-    setting.controls = vec![
+    scenario.controls = vec![
         (seconds(2), 1, JobControl::Weight(3)),
         (seconds(4), 0, JobControl::Pause),
         (seconds(6), 0, JobControl::Resume),
     ];
-    let mut world = World::new(setting, 1);
+    let mut sim = Simulation::new(scenario, 1);
     let mut counts = Vec::new();
     for second in [1, 2, 3, 4, 5, 6, 7] {
-        while world.now < Time(0) + seconds(second) {
-            world.step();
+        while sim.now < Time(0) + seconds(second) {
+            sim.step();
         }
-        let count = |job| world.jobs.job(JobId(job)).unwrap().counted as f64;
+        let count = |job| sim.jobs.job(JobId(job)).unwrap().row_count as f64;
         counts.push([count(0), count(1)]);
     }
     let gained = |second: usize, job: usize| counts[second][job] - counts[second - 1][job];
-    let near = |value: f64, wanted: f64| assert!((value - wanted).abs() < 0.1, "{counts:?}");
-    near(gained(1, 1) / gained(1, 0), 1.0);
-    near(gained(2, 1) / gained(2, 0) / 3.0, 1.0);
+    let assert_near = |value: f64, expected: f64| assert!((value - expected).abs() < 0.1, "{counts:?}");
+    assert_near(gained(1, 1) / gained(1, 0), 1.0);
+    assert_near(gained(2, 1) / gained(2, 0) / 3.0, 1.0);
     // Tasks that were running when the job was paused still finish.
     assert!(gained(4, 0) <= 16.0, "{counts:?}");
-    near(gained(6, 1) / gained(6, 0) / 3.0, 1.0);
+    assert_near(gained(6, 1) / gained(6, 0) / 3.0, 1.0);
 }

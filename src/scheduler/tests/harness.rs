@@ -8,17 +8,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::scheduler::{Assignment, FinishedTask, JobControl, Outcome, Report, TaskResult};
+use dlc_protocol::scheduler::{Assignment, FinishedTask, JobControl, Outcome, WorkerReport, TaskResult};
 use dlc_protocol::types::{Blob, Incarnation, JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node};
 
 use crate::jobs::Jobs;
 use crate::worker::Worker;
-use crate::{ScheduleOutput, Scheduler};
+use crate::{SchedulerOutput, Scheduler};
 
 /// A job that the simulation submits.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct JobSpec {
     pub model: &'static str,
     pub at: Duration,
     pub inputs: u32,
@@ -33,19 +33,19 @@ pub struct Plan {
 
 /// The parameters of a simulation.
 #[derive(Clone, Debug)]
-pub struct Setting {
+pub struct Scenario {
     pub nodes: usize,
     /// Slowdown factor of each node.
-    pub slowness: Vec<u32>,
+    pub slowdown: Vec<u32>,
     pub delay: (Duration, Duration),
     pub loss_percent: u64,
     pub duplicate_percent: u64,
-    pub jobs: Vec<Plan>,
+    pub jobs: Vec<JobSpec>,
     /// User commands: the time, the job's index in `jobs`, and the command.
     pub controls: Vec<(Duration, usize, JobControl)>,
     /// Crashes, restarts and leader changes occur only before this time.
-    pub trouble_until: Duration,
-    pub deaths: u64,
+    pub faults_until: Duration,
+    pub crashes: u64,
     pub leader_changes: u64,
 }
 
@@ -53,27 +53,27 @@ enum Event {
     Submit(usize),
     Control(JobId, JobControl),
     ToWorker(NodeId, u64, NodeId, Assignment),
-    ToLeader(NodeId, NodeId, Report),
+    ToLeader(NodeId, NodeId, WorkerReport),
     Computed(NodeId, u64, TaskResult),
     Loaded(NodeId, u64, &'static str),
     Apply(Vec<FinishedTask>),
-    Die(NodeId),
+    Crash(NodeId),
     Start(NodeId),
     View,
     ChangeLeader,
-    Silence(NodeId),
+    StopLeader(NodeId),
     Elected(NodeId, u64, Term, NodeId),
 }
 
 struct Machine {
     worker: Worker,
-    life: u64,
+    incarnation: u64,
     busy: bool,
     /// When the machine became idle, if many inputs were left at that time.
     idle_since: Option<Time>,
 }
 
-pub struct World {
+pub struct Simulation {
     pub now: Time,
     pub jobs: Jobs,
     /// The nodes that ran each input.
@@ -88,21 +88,21 @@ pub struct World {
     inputs: u64,
     /// Steps since virtual time last advanced.
     steps_without_progress: u64,
-    setting: Setting,
+    scenario: Scenario,
     rng: Rng,
     queue: BTreeMap<(Time, u64), Event>,
     sequence: u64,
     term: u64,
     leaders: BTreeMap<NodeId, (Term, Scheduler)>,
     machines: BTreeMap<NodeId, Machine>,
-    lives: BTreeMap<NodeId, u64>,
+    incarnations: BTreeMap<NodeId, u64>,
 }
 
 const MODELS: [&str; 2] = ["lenet", "resnet50"];
 
-impl World {
-    pub fn new(setting: Setting, seed: u64) -> World {
-        let mut world = World {
+impl Simulation {
+    pub fn new(scenario: Scenario, seed: u64) -> Simulation {
+        let mut sim = Simulation {
             now: Time(0),
             jobs: Jobs::default(),
             runs: BTreeMap::new(),
@@ -110,7 +110,7 @@ impl World {
             longest_idle: Duration::ZERO,
             progress: Vec::new(),
             events: 0,
-            inputs: setting.jobs.iter().map(|job| u64::from(job.inputs)).sum(),
+            inputs: scenario.jobs.iter().map(|job| u64::from(job.inputs)).sum(),
             steps_without_progress: 0,
             rng: Rng::new(seed),
             queue: BTreeMap::new(),
@@ -118,63 +118,63 @@ impl World {
             term: 0,
             leaders: BTreeMap::new(),
             machines: BTreeMap::new(),
-            lives: BTreeMap::new(),
-            setting,
+            incarnations: BTreeMap::new(),
+            scenario,
         };
         for name in MODELS {
-            world.jobs.publish(model(name));
+            sim.jobs.publish(model(name));
         }
-        for number in 0..world.setting.nodes {
-            world.at(Duration::ZERO, Event::Start(node(&format!("n{number}"))));
+        for number in 0..sim.scenario.nodes {
+            sim.schedule_at(Duration::ZERO, Event::Start(node(&format!("n{number}"))));
         }
-        world.at(Duration::ZERO, Event::ChangeLeader);
-        for number in 0..world.setting.jobs.len() {
-            world.at(world.setting.jobs[number].at, Event::Submit(number));
+        sim.schedule_at(Duration::ZERO, Event::ChangeLeader);
+        for number in 0..sim.scenario.jobs.len() {
+            sim.schedule_at(sim.scenario.jobs[number].at, Event::Submit(number));
         }
-        let (until, setting) = (world.setting.trouble_until, world.setting.clone());
-        for (when, number, control) in &setting.controls {
-            world.at(*when, Event::Control(JobId(*number as u64), *control));
+        let (until, scenario) = (sim.scenario.faults_until, sim.scenario.clone());
+        for (when, number, control) in &scenario.controls {
+            sim.schedule_at(*when, Event::Control(JobId(*number as u64), *control));
         }
-        for _ in 0..setting.leader_changes {
-            let when = world.rng.span(Duration::ZERO, until);
-            world.at(when, Event::ChangeLeader);
+        for _ in 0..scenario.leader_changes {
+            let when = sim.rng.duration_between(Duration::ZERO, until);
+            sim.schedule_at(when, Event::ChangeLeader);
         }
-        for _ in 0..setting.deaths {
-            let victim = format!("n{}", world.rng.below(setting.nodes as u64));
-            let when = world.rng.span(Duration::ZERO, until);
-            world.at(when, Event::Die(node(&victim)));
-            let back = world.rng.span(Duration::ZERO, Duration::from_secs(8));
-            world.at((when + back).min(until), Event::Start(node(&victim)));
+        for _ in 0..scenario.crashes {
+            let victim = format!("n{}", sim.rng.below(scenario.nodes as u64));
+            let when = sim.rng.duration_between(Duration::ZERO, until);
+            sim.schedule_at(when, Event::Crash(node(&victim)));
+            let downtime = sim.rng.duration_between(Duration::ZERO, Duration::from_secs(8));
+            sim.schedule_at((when + downtime).min(until), Event::Start(node(&victim)));
         }
         // A node that crashed twice in a row may still be down: start all of them.
-        for number in 0..setting.nodes {
-            world.at(until, Event::Start(node(&format!("n{number}"))));
+        for number in 0..scenario.nodes {
+            sim.schedule_at(until, Event::Start(node(&format!("n{number}"))));
         }
-        world
+        sim
     }
 
-    fn at(&mut self, when: Duration, event: Event) {
-        self.after(when.saturating_sub(self.now.since(Time(0))), event);
+    fn schedule_at(&mut self, when: Duration, event: Event) {
+        self.schedule_after(when.saturating_sub(self.now.since(Time(0))), event);
     }
 
-    fn after(&mut self, span: Duration, event: Event) {
+    fn schedule_after(&mut self, span: Duration, event: Event) {
         self.sequence += 1;
         self.queue.insert((self.now + span, self.sequence), event);
     }
 
     /// Delivers a message zero, one or two times, each after a random delay.
     fn transmit(&mut self, event: impl Fn() -> Event) {
-        let (low, high) = self.setting.delay;
-        let mut copies = u64::from(!self.rng.chance(self.setting.loss_percent));
-        copies += u64::from(self.rng.chance(self.setting.duplicate_percent));
-        for _ in 0..copies {
-            let delay = self.rng.span(low, high);
-            self.after(delay, event());
+        let (low, high) = self.scenario.delay;
+        let mut deliveries = u64::from(!self.rng.chance(self.scenario.loss_percent));
+        deliveries += u64::from(self.rng.chance(self.scenario.duplicate_percent));
+        for _ in 0..deliveries {
+            let delay = self.rng.duration_between(low, high);
+            self.schedule_after(delay, event());
         }
     }
 
     pub fn is_finished(&self) -> bool {
-        self.jobs.jobs().count() == self.setting.jobs.len()
+        self.jobs.jobs().count() == self.scenario.jobs.len()
             && self.jobs.jobs().all(|job| job.is_final())
     }
 
@@ -215,8 +215,8 @@ impl World {
 
     fn check(&self) {
         for (_, scheduler) in self.leaders.values() {
-            if let Err(broken) = scheduler.check_invariants(&self.jobs) {
-                panic!("at {}: {broken}", self.now);
+            if let Err(violation) = scheduler.check_invariants(&self.jobs) {
+                panic!("at {}: {violation}", self.now);
             }
         }
     }
@@ -229,8 +229,8 @@ impl World {
                 // Refused if the job has ended.
                 let _ = self.jobs.control(job, control);
             }
-            Event::ToWorker(to, life, from, task) => {
-                let machine = self.machine(&to, life);
+            Event::ToWorker(to, incarnation, from, task) => {
+                let machine = self.machine(&to, incarnation);
                 if machine.is_some_and(|it| it.worker.accept(now, &from, &task)) {
                     self.compute(&to, task);
                 }
@@ -240,26 +240,26 @@ impl World {
                     scheduler.handle_report(now, &self.jobs, &from, report);
                 }
             }
-            Event::Computed(name, life, result) => {
-                let left = self.inputs_left();
-                if let Some(machine) = self.machine(&name, life) {
+            Event::Computed(name, incarnation, result) => {
+                let left = self.has_many_inputs_left();
+                if let Some(machine) = self.machine(&name, incarnation) {
                     machine.busy = false;
                     machine.idle_since = left.then_some(now);
                     machine.worker.handle_result(result);
                 }
             }
-            Event::Loaded(name, life, network) => {
-                if let Some(Machine { worker, .. }) = self.machine(&name, life) {
-                    let (key, route) = (model(network).key(), Ok(()));
-                    worker.networks.handle_loaded(now, key, route);
-                    worker.report_at_once();
+            Event::Loaded(name, incarnation, model_name) => {
+                if let Some(Machine { worker, .. }) = self.machine(&name, incarnation) {
+                    let (key, result) = (model(model_name).key(), Ok(()));
+                    worker.models.handle_loaded(now, key, result);
+                    worker.report_now();
                 }
             }
             Event::Apply(tasks) => self.apply(&tasks),
-            Event::Die(name) => {
+            Event::Crash(name) => {
                 self.machines.remove(&name);
-                let delay = self.rng.span(Duration::ZERO, Duration::from_secs(3));
-                self.after(delay, Event::View);
+                let delay = self.rng.duration_between(Duration::ZERO, Duration::from_secs(3));
+                self.schedule_after(delay, Event::View);
             }
             Event::Start(name) => self.start(name),
             Event::View => {
@@ -269,51 +269,51 @@ impl World {
                 }
             }
             Event::ChangeLeader => self.change_leader(),
-            Event::Elected(name, life, term, leader) => {
-                if let Some(machine) = self.machine(&name, life) {
+            Event::Elected(name, incarnation, term, leader) => {
+                if let Some(machine) = self.machine(&name, incarnation) {
                     machine.worker.handle_leader(term, Some(leader));
                 }
             }
-            Event::Silence(leader) => {
+            Event::StopLeader(leader) => {
                 self.leaders.remove(&leader);
             }
         }
     }
 
     /// Returns the machine, unless it has crashed since this incarnation.
-    fn machine(&mut self, name: &NodeId, life: u64) -> Option<&mut Machine> {
-        self.machines.get_mut(name).filter(|it| it.life == life)
+    fn machine(&mut self, name: &NodeId, incarnation: u64) -> Option<&mut Machine> {
+        self.machines.get_mut(name).filter(|it| it.incarnation == incarnation)
     }
 
     fn submit(&mut self, number: usize) {
-        let plan = self.setting.jobs[number].clone();
+        let spec = self.scenario.jobs[number].clone();
         let at = WallTime(self.now.0 / 1_000_000);
-        let rows = inputs(plan.inputs);
-        self.jobs.submit(&model(plan.model), "digit.png", plan.batch, plan.weight, at, rows.into());
+        let blobs = inputs(spec.inputs);
+        self.jobs.submit(&model(spec.model), "digit.png", spec.batch, spec.weight, at, blobs.into());
     }
 
     /// Jobs are submitted in the order of their specs, so a job's id is its index.
-    fn plan(&self, job: JobId) -> &Plan {
-        &self.setting.jobs[job.0 as usize]
+    fn spec(&self, job: JobId) -> &JobSpec {
+        &self.scenario.jobs[job.0 as usize]
     }
 
     fn start(&mut self, name: NodeId) {
         if self.machines.contains_key(&name) {
             return;
         }
-        let life = self.lives.entry(name.clone()).or_default();
-        *life += 1;
-        let life = *life;
+        let incarnation = self.incarnations.entry(name.clone()).or_default();
+        *incarnation += 1;
+        let incarnation = *incarnation;
         let mut worker = Worker::new(1);
-        worker.handle_incarnation(Incarnation(life));
-        let machine = Machine { worker, life, busy: false, idle_since: None };
+        worker.handle_incarnation(Incarnation(incarnation));
+        let machine = Machine { worker, incarnation, busy: false, idle_since: None };
         self.machines.insert(name.clone(), machine);
         self.announce(&name);
-        for network in MODELS {
-            let late = Duration::from_millis(if life == 1 { 0 } else { self.rng.below(900) });
-            self.after(late, Event::Loaded(name.clone(), life, network));
+        for model_name in MODELS {
+            let delay = Duration::from_millis(if incarnation == 1 { 0 } else { self.rng.below(900) });
+            self.schedule_after(delay, Event::Loaded(name.clone(), incarnation, model_name));
         }
-        self.after(Duration::ZERO, Event::View);
+        self.schedule_after(Duration::ZERO, Event::View);
     }
 
     /// Elects a new leader. The old one keeps running for a while, but cannot commit.
@@ -324,8 +324,8 @@ impl World {
         let live: BTreeSet<NodeId> = self.machines.keys().cloned().collect();
         scheduler.handle_members(self.now, &self.jobs, &live, &|_| true);
         for former in self.leaders.keys().cloned().collect::<Vec<_>>() {
-            let delay = self.rng.span(Duration::ZERO, Duration::from_secs(2));
-            self.after(delay, Event::Silence(former));
+            let delay = self.rng.duration_between(Duration::ZERO, Duration::from_secs(2));
+            self.schedule_after(delay, Event::StopLeader(former));
         }
         self.leaders.insert(name, (Term(self.term), scheduler));
         for machine in live {
@@ -337,20 +337,20 @@ impl World {
     fn announce(&mut self, name: &NodeId) {
         if self.term > 0 {
             let leader = node(&format!("leader{}", self.term));
-            let (term, life) = (Term(self.term), self.machines[name].life);
+            let (term, incarnation) = (Term(self.term), self.machines[name].incarnation);
             // One heartbeat interval, or longer after a failover.
             let longest = Duration::from_millis(if self.term == 1 { 100 } else { 1_000 });
-            let delay = self.rng.span(Duration::ZERO, longest);
-            self.after(delay, Event::Elected(name.clone(), life, term, leader));
+            let delay = self.rng.duration_between(Duration::ZERO, longest);
+            self.schedule_after(delay, Event::Elected(name.clone(), incarnation, term, leader));
         }
     }
 
     fn apply(&mut self, tasks: &[FinishedTask]) {
         for task in tasks {
             self.jobs.uptime = self.now.since(Time(0));
-            self.jobs.finish(task);
-            let all = self.jobs.job(task.job).map_or(0, |job| job.counted);
-            self.progress.push((self.now, task.job, all));
+            self.jobs.record_rows(task);
+            let total = self.jobs.job(task.job).map_or(0, |job| job.row_count);
+            self.progress.push((self.now, task.job, total));
         }
     }
 
@@ -364,8 +364,8 @@ impl World {
         for name in self.leaders.keys().cloned().collect::<Vec<_>>() {
             while let Some(output) = self.poll_leader(&name) {
                 match output {
-                    ScheduleOutput::Assign(to, task) => self.send(&name, to, task),
-                    ScheduleOutput::Propose(tasks) => self.propose(&name, tasks),
+                    SchedulerOutput::Assign(to, task) => self.send(&name, to, task),
+                    SchedulerOutput::Propose(tasks) => self.propose(&name, tasks),
                 }
             }
         }
@@ -375,8 +375,8 @@ impl World {
         for input in &task.inputs {
             *self.dispatched.entry((task.job, input.index)).or_default() += 1;
         }
-        if let Some(life) = self.machines.get(&to).map(|machine| machine.life) {
-            self.transmit(|| Event::ToWorker(to.clone(), life, leader.clone(), task.clone()));
+        if let Some(incarnation) = self.machines.get(&to).map(|machine| machine.incarnation) {
+            self.transmit(|| Event::ToWorker(to.clone(), incarnation, leader.clone(), task.clone()));
         }
     }
 
@@ -384,14 +384,14 @@ impl World {
     /// lost.
     fn propose(&mut self, leader: &NodeId, tasks: Vec<FinishedTask>) {
         if self.leaders[leader].0 == Term(self.term) {
-            let delay = self.setting.delay.1;
-            self.after(delay, Event::Apply(tasks));
+            let delay = self.scenario.delay.1;
+            self.schedule_after(delay, Event::Apply(tasks));
         }
     }
 
-    fn poll_leader(&mut self, name: &NodeId) -> Option<ScheduleOutput> {
+    fn poll_leader(&mut self, name: &NodeId) -> Option<SchedulerOutput> {
         let (_, scheduler) = self.leaders.get_mut(name)?;
-        let nodes = self.setting.nodes as u64;
+        let nodes = self.scenario.nodes as u64;
         // Each input has replicas on four nodes, selected by its index.
         let holds = |node: &NodeId, input: &Blob| {
             let number: u64 = node.as_str()[1..].parse().unwrap_or(0);
@@ -407,16 +407,16 @@ impl World {
         if let Some(since) = machine.idle_since {
             self.longest_idle = self.longest_idle.max(now.since(since));
         }
-        let life = machine.life;
-        let plan = self.plan(task.job).clone();
+        let incarnation = machine.incarnation;
+        let spec = self.spec(task.job).clone();
         let first = name.as_str() == "n0";
         let mut rows = Vec::new();
-        assert!(task.inputs.len() <= plan.batch as usize);
+        assert!(task.inputs.len() <= spec.batch as usize);
         for input in &task.inputs {
             let index = input.index;
             let runs = self.runs.entry((task.job, index)).or_default();
             runs.push(name.clone());
-            let fails = plan.bad.contains(&index) || (first && plan.bad_on_first.contains(&index));
+            let fails = spec.bad.contains(&index) || (first && spec.bad_on_first.contains(&index));
             let outcome = if fails {
                 Outcome::Error("not an image".into())
             } else {
@@ -426,18 +426,18 @@ impl World {
         }
         let number: usize = name.as_str()[1..].parse().expect("a node name like n0");
         let queries = rows.len() as u32;
-        let time = plan.per_query * queries * self.setting.slowness[number];
+        let time = spec.per_query * queries * self.scenario.slowdown[number];
         let (id, waited) = (task.id, Duration::ZERO);
         let result = TaskResult { id, rows, waited };
-        self.after(time, Event::Computed(name.clone(), life, result));
+        self.schedule_after(time, Event::Computed(name.clone(), incarnation, result));
     }
 
     /// Whether a job has more untouched inputs than all nodes take in two rounds.
-    fn inputs_left(&self) -> bool {
+    fn has_many_inputs_left(&self) -> bool {
         self.jobs.jobs().any(|job| {
             let all = (job.id, 0)..=(job.id, u32::MAX);
             let run = self.runs.range(all).count();
-            run + self.setting.nodes * job.batch as usize * 2 < job.inputs.len()
+            run + self.scenario.nodes * job.batch as usize * 2 < job.inputs.len()
         })
     }
 }

@@ -8,7 +8,7 @@ use dlc_protocol::scheduler::{JobControl, Outcome};
 use dlc_protocol::types::{FileName, JobId, WallTime};
 use test_fixtures::{inputs, model, node};
 
-use super::{answer, finish, finished, one_job};
+use super::{prediction, finish, finished, one_job};
 use crate::jobs::{Jobs, MODELS_MAX, UNFINISHED_INPUTS_MAX};
 
 /// Returns the statistics of the first job at an uptime of `now` milliseconds.
@@ -17,23 +17,23 @@ fn stats(jobs: &Jobs, now: u64) -> JobStats {
 }
 
 /// Allows an error of half a histogram bin, which is 0.8 % wide.
-fn is_percentile(found: f64, exact: f64) {
-    assert!((found / exact - 1.0).abs() < 0.004, "{found} is not {exact}");
+fn assert_percentile(actual: f64, exact: f64) {
+    assert!((actual / exact - 1.0).abs() < 0.004, "{actual} is not {exact}");
 }
 
 #[test]
-fn an_input_has_the_first_row_that_is_applied_and_counts_once() {
+fn first_applied_row_of_an_input_wins() {
     let mut jobs = one_job(3, 2);
     let second = Duration::from_secs(1);
-    let first = finished(0, second, vec![(0, answer("a")), (1, answer("b"))]);
+    let first = finished(0, second, vec![(0, prediction("a")), (1, prediction("b"))]);
     assert_eq!(finish(&mut jobs, &first, 1_000), 2);
-    let again = finished(0, second, vec![(1, answer("c")), (2, answer("d")), (9, answer("x"))]);
+    let again = finished(0, second, vec![(1, prediction("c")), (2, prediction("d")), (9, prediction("x"))]);
     assert_eq!(finish(&mut jobs, &again, 2_000), 1);
     assert_eq!(finish(&mut jobs, &again, 3_000), 0);
-    assert_eq!(finish(&mut jobs, &finished(7, second, vec![(0, answer("a"))]), 0), 0);
+    assert_eq!(finish(&mut jobs, &finished(7, second, vec![(0, prediction("a"))]), 0), 0);
     let labels: Vec<Outcome> =
         jobs.rows(JobId(0), 0, 9).unwrap().into_iter().map(|r| r.outcome).collect();
-    assert_eq!(labels, [answer("a"), answer("b"), answer("d")]);
+    assert_eq!(labels, [prediction("a"), prediction("b"), prediction("d")]);
     assert!(jobs.job(JobId(0)).unwrap().rows_complete());
     assert_eq!(stats(&jobs, 9_000).count, 3);
 }
@@ -46,15 +46,15 @@ fn the_result_file_is_quoted_ordered_and_holds_the_rows_so_far() {
     jobs.submit(&model("lenet"), "x", 1, 1, WallTime(0), list.into());
     let rows = vec![
         (3, Outcome::Error("line 1\nline 2".into())),
-        (0, answer("cat, tabby")),
-        (2, answer("7")),
+        (0, prediction("cat, tabby")),
+        (2, prediction("7")),
     ];
     finish(&mut jobs, &finished(0, Duration::ZERO, rows), 0);
     let expected = "file,label,confidence,error\n\
         \"a,\"\"b\"\".png\",\"cat, tabby\",0.250000,\n\
         digit2.png,7,0.250000,\n\
         digit3.png,,,\"line 1\nline 2\"\n";
-    assert_eq!(String::from_utf8(jobs.job(JobId(0)).unwrap().csv()).unwrap(), expected);
+    assert_eq!(String::from_utf8(jobs.job(JobId(0)).unwrap().to_csv()).unwrap(), expected);
     let names = |rows: Vec<dlc_protocol::client::Row>| -> Vec<String> {
         rows.iter().map(|row| row.file.to_string()).collect()
     };
@@ -68,62 +68,62 @@ fn the_result_file_is_quoted_ordered_and_holds_the_rows_so_far() {
 }
 
 #[test]
-fn a_query_takes_as_long_as_its_task_as_in_the_seeds_table() {
+fn query_latency_is_the_latency_of_its_task() {
     let mut jobs = one_job(10, 2);
     for (number, millis) in [13_404u64, 1_182, 1_182, 1_812, 1_180].iter().enumerate() {
         let first = number as u32 * 2;
-        let rows = vec![(first, answer("0")), (first + 1, answer("0"))];
+        let rows = vec![(first, prediction("0")), (first + 1, prediction("0"))];
         let task = finished(0, Duration::from_millis(*millis), rows);
         finish(&mut jobs, &task, 4_000 * (number as u64 + 1));
     }
     let job = jobs.job(JobId(0)).unwrap();
     let second = Duration::from_secs;
     let stats = job.stats(second(999), vec![node("n0")]);
-    let near = |a: f64, b: f64| assert!((a - b).abs() < 1e-6, "{a} is not {b}");
-    near(stats.mean, 3.752);
-    is_percentile(stats.p25, 1.182);
-    is_percentile(stats.p75, 1.812);
-    is_percentile(stats.p99, 13.404);
-    near(
+    let assert_near = |a: f64, b: f64| assert!((a - b).abs() < 1e-6, "{a} is not {b}");
+    assert_near(stats.mean, 3.752);
+    assert_percentile(stats.p25, 1.182);
+    assert_percentile(stats.p75, 1.812);
+    assert_percentile(stats.p99, 13.404);
+    assert_near(
         stats.std,
         ((9.652f64.powi(2) + 2.0 * 2.57f64.powi(2) + 1.94f64.powi(2) + 2.572f64.powi(2)) / 5.0)
             .sqrt(),
     );
-    near(stats.rate_total, 10.0 / 20.0);
-    near(stats.rate_10s, 0.0);
+    assert_near(stats.rate_total, 10.0 / 20.0);
+    assert_near(stats.rate_10s, 0.0);
     assert!(stats.assigned_nodes.is_empty(), "it has all its rows");
-    near(job.stats(second(20), vec![]).rate_10s, 0.6);
+    assert_near(job.stats(second(20), vec![]).rate_10s, 0.6);
     let mut jobs = one_job(10, 2);
-    let rows = vec![(0, answer("0")), (1, answer("0"))];
+    let rows = vec![(0, prediction("0")), (1, prediction("0"))];
     finish(&mut jobs, &finished(0, Duration::ZERO, rows), 1_000);
     let young = jobs.job(JobId(0)).unwrap();
-    near(young.stats(second(4), vec![]).rate_10s, 2.0 / 4.0);
+    assert_near(young.stats(second(4), vec![]).rate_10s, 2.0 / 4.0);
 }
 
 #[test]
-fn a_percentile_lies_between_two_queries_and_one_query_is_every_percentile() {
+fn percentiles_interpolate_between_samples() {
     let mut jobs = one_job(3, 1);
     let ms = Duration::from_millis;
-    finish(&mut jobs, &finished(0, ms(100), vec![(0, answer("0"))]), 5);
+    finish(&mut jobs, &finished(0, ms(100), vec![(0, prediction("0"))]), 5);
     let one = stats(&jobs, 5);
     assert_eq!((one.mean, one.std, one.p25, one.p99), (0.1, 0.0, 0.1, 0.1));
-    finish(&mut jobs, &finished(0, ms(200), vec![(1, answer("0"))]), 6);
+    finish(&mut jobs, &finished(0, ms(200), vec![(1, prediction("0"))]), 6);
     let two = stats(&jobs, 6);
-    is_percentile(two.p75, 0.175);
-    is_percentile(two.p99, 0.199);
+    assert_percentile(two.p75, 0.175);
+    assert_percentile(two.p99, 0.199);
 }
 
 #[test]
-fn times_of_very_many_tasks_stay_bounded_and_right() {
-    let mut timing = crate::timing::Timing::default();
+fn latency_histogram_stays_small_and_accurate() {
+    let mut latency = crate::timing::LatencyHistogram::default();
     for number in 0..250_000u64 {
-        timing.add((number * 7_919 % 250_000) * 1_000_000, 1);
+        latency.add((number * 7_919 % 250_000) * 1_000_000, 1);
     }
-    assert!((timing.mean() - 124.9995).abs() < 1e-6);
+    assert!((latency.mean() - 124.9995).abs() < 1e-6);
     for percent in [25, 75, 99] {
-        is_percentile(timing.percentile(percent), 250.0 * percent as f64 / 100.0);
+        assert_percentile(latency.percentile(percent), 250.0 * percent as f64 / 100.0);
     }
-    let bytes = dlc_protocol::encode(&timing).len();
+    let bytes = dlc_protocol::encode(&latency).len();
     assert!(bytes < 30_000, "{bytes} bytes");
 }
 
@@ -134,16 +134,16 @@ fn a_job_is_queued_then_in_progress_then_completed() {
     assert_eq!(status(&jobs, false), JobStatus::Queued);
     assert_eq!(status(&jobs, true), JobStatus::InProgress);
     assert!(!jobs.complete(JobId(0), WallTime(1), None), "a row is missing");
-    finish(&mut jobs, &finished(0, Duration::ZERO, vec![(0, answer("0"))]), 1);
+    finish(&mut jobs, &finished(0, Duration::ZERO, vec![(0, prediction("0"))]), 1);
     assert_eq!(status(&jobs, false), JobStatus::InProgress);
     assert_eq!(jobs.pinned_blobs(JobId(0)).count(), 1);
     assert_eq!(jobs.tail(JobId(0), 5).unwrap().len(), 1);
     assert!(jobs.complete(JobId(0), WallTime(2), None));
     assert!(!jobs.complete(JobId(0), WallTime(3), None));
     let ended = jobs.job(JobId(0)).unwrap();
-    assert_eq!((ended.counted, ended.total), (1, 1));
+    assert_eq!((ended.row_count, ended.total), (1, 1));
     assert!(ended.inputs.is_empty() && !ended.has_row(0), "bounded history");
-    let late = finished(0, Duration::ZERO, vec![(0, answer("1"))]);
+    let late = finished(0, Duration::ZERO, vec![(0, prediction("1"))]);
     assert_eq!(finish(&mut jobs, &late, 3), 0, "a late result");
     assert_eq!(status(&jobs, false), JobStatus::Completed);
     assert_eq!(jobs.pinned_blobs(JobId(0)).count(), 0);
@@ -167,7 +167,7 @@ fn a_job_is_paused_resumed_and_cancelled() {
     ];
     for (input, (control, reply, rows)) in (0..).zip(steps) {
         assert_eq!(jobs.control(job, control), reply);
-        let task = finished(0, Duration::ZERO, vec![(input, answer("0"))]);
+        let task = finished(0, Duration::ZERO, vec![(input, prediction("0"))]);
         assert_eq!(finish(&mut jobs, &task, 1), rows, "after {control:?}");
     }
     assert!(jobs.complete(job, WallTime(3), None));
@@ -175,7 +175,7 @@ fn a_job_is_paused_resumed_and_cancelled() {
 }
 
 #[test]
-fn jobs_over_the_same_files_share_a_list_and_the_last_one_gives_up_their_bytes() {
+fn jobs_over_the_same_files_share_inputs_and_the_last_unpins_them() {
     let mut jobs = Jobs::default();
     let submit = |jobs: &mut Jobs, count| {
         let inputs = inputs(count);
@@ -203,7 +203,7 @@ fn jobs_over_the_same_files_share_a_list_and_the_last_one_gives_up_their_bytes()
 }
 
 #[test]
-fn all_jobs_together_have_a_bounded_number_of_inputs() {
+fn total_inputs_of_unfinished_jobs_are_bounded() {
     let mut jobs = one_job(1_000, 1);
     assert!(jobs.has_room(false, UNFINISHED_INPUTS_MAX - 1_000));
     assert!(!jobs.has_room(false, UNFINISHED_INPUTS_MAX - 999));
@@ -216,7 +216,7 @@ fn all_jobs_together_have_a_bounded_number_of_inputs() {
 fn a_removed_name_is_remembered_until_it_is_published_again() {
     let mut jobs = Jobs::default();
     jobs.publish(model("pets"));
-    assert!(jobs.remove("pets") && !jobs.remove("unknown"));
+    assert!(jobs.remove_model("pets") && !jobs.remove_model("unknown"));
     let mut jobs: Jobs = dlc_protocol::decode(&dlc_protocol::encode(&jobs)).unwrap();
     assert_eq!(jobs.removed_models(), ["pets"]);
     jobs.publish(model("pets"));
@@ -224,7 +224,7 @@ fn a_removed_name_is_remembered_until_it_is_published_again() {
 }
 
 #[test]
-fn the_newest_publication_holds_and_old_ones_stay_while_jobs_use_them() {
+fn republishing_a_model_does_not_affect_running_jobs() {
     let mut jobs = Jobs::default();
     assert_eq!(jobs.publish(model("resnet50")), Some(0));
     let old = jobs.model("resnet50").unwrap().model.clone();
@@ -234,7 +234,7 @@ fn the_newest_publication_holds_and_old_ones_stay_while_jobs_use_them() {
     assert_eq!(jobs.publish(newer.clone()), Some(1));
     assert_eq!(jobs.model("resnet50").unwrap().model, newer);
     assert_eq!(jobs.unfinished().next().unwrap().model, old);
-    finish(&mut jobs, &finished(0, Duration::ZERO, vec![(0, answer("0"))]), 0);
+    finish(&mut jobs, &finished(0, Duration::ZERO, vec![(0, prediction("0"))]), 0);
     jobs.complete(JobId(0), WallTime(0), None);
     assert_eq!(jobs.unfinished().count(), 0);
     assert!(jobs.model("alexnet").is_none());
@@ -242,7 +242,7 @@ fn the_newest_publication_holds_and_old_ones_stay_while_jobs_use_them() {
         assert!(jobs.publish(model(&format!("m{number}"))).is_some());
     }
     assert_eq!(jobs.publish(model("one-more")), None);
-    assert!(jobs.remove("m1") && !jobs.remove("m1"));
+    assert!(jobs.remove_model("m1") && !jobs.remove_model("m1"));
     assert_eq!(jobs.publish(model("one-more")), Some(0));
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::types::{BlobId, Server, Version};
+use dlc_protocol::types::{BlobId, ServerId, Version};
 use proptest::prelude::*;
 use test_fixtures::{blob, change, name, put, server};
 
@@ -15,13 +15,13 @@ fn the_newest_blob_is_remembered_after_its_file_is_deleted() {
     let mut catalog = Catalog::default();
     catalog.apply(&put("a", blob(1, 7), &[1]));
     catalog.apply(&CatalogCommand::Delete(vec![name("a")]));
-    let copy: Catalog = dlc_protocol::decode(&dlc_protocol::encode(&catalog)).expect("decoded");
-    assert_eq!([catalog, copy].map(|it| it.newest_blob()), [Some(blob(1, 7)); 2]);
+    let decoded: Catalog = dlc_protocol::decode(&dlc_protocol::encode(&catalog)).expect("decoded");
+    assert_eq!([catalog, decoded].map(|it| it.newest_blob()), [Some(blob(1, 7)); 2]);
 }
 
 /// Two catalogs diverge from a common prefix, as after `rebuild` on one side of a partition.
 #[test]
-fn a_catalog_tells_deleted_versions_from_those_that_it_never_had() {
+fn deleted_versions_are_distinguished_from_unknown_ones() {
     let mut ours = Catalog::default();
     ours.apply(&put("deleted", blob(1, 0), &[1]));
     ours.apply(&put("kept", blob(1, 1), &[1]));
@@ -32,34 +32,34 @@ fn a_catalog_tells_deleted_versions_from_those_that_it_never_had() {
     ours.apply(&CatalogCommand::Delete(vec![name("deleted")]));
     ours.apply(&put("both", blob(9, 0), &[1]));
     let unknown = theirs.records();
-    let unknown = unknown.filter(|other| !ours.has_had(other.version, &other.blob));
+    let unknown = unknown.filter(|other| !ours.has_ever_contained(other.version, &other.blob));
     let unknown: Vec<BlobId> = unknown.map(|other| other.blob.id).collect();
     assert_eq!(unknown, [blob(1, 2), blob(1, 3), blob(1, 4)]);
 }
 
 #[test]
-fn keep_limits_the_versions_of_each_file() {
+fn retention_limits_the_versions_of_each_file() {
     let mut catalog = Catalog::default();
     for number in 0..4 {
         catalog.apply(&put("a", blob(1, number), &[1]));
     }
     catalog.pin(&[blob(1, 1)]);
-    catalog.apply(&CatalogCommand::Keep(Some(2)));
-    let kept = |catalog: &Catalog| -> Vec<u64> {
+    catalog.apply(&CatalogCommand::SetRetention(Some(2)));
+    let retained = |catalog: &Catalog| -> Vec<u64> {
         let versions = catalog.versions(&name("a"), 9).into_iter();
         versions.map(|record| record.version.0).collect()
     };
-    assert_eq!((kept(&catalog), catalog.kept()), (vec![3, 2], Some(2)));
+    assert_eq!((retained(&catalog), catalog.retention()), (vec![3, 2], Some(2)));
     assert_eq!(catalog.record(&blob(1, 0)), None);
     assert!(catalog.record(&blob(1, 1)).is_some(), "a job has pinned it");
     assert_eq!(catalog.apply(&put("a", blob(1, 9), &[1])), [Version(4)]);
-    assert_eq!(kept(&catalog), [4, 3]);
+    assert_eq!(retained(&catalog), [4, 3]);
     catalog.check_invariants();
-    let again = dlc_protocol::decode_large::<Catalog>(&dlc_protocol::encode(&catalog));
-    assert_eq!(again.expect("the catalog decodes").kept(), Some(2));
-    catalog.apply(&CatalogCommand::Keep(None));
+    let decoded = dlc_protocol::decode_large::<Catalog>(&dlc_protocol::encode(&catalog));
+    assert_eq!(decoded.expect("the catalog decodes").retention(), Some(2));
+    catalog.apply(&CatalogCommand::SetRetention(None));
     catalog.apply(&put("a", blob(1, 10), &[1]));
-    assert_eq!(kept(&catalog), [5, 4, 3]);
+    assert_eq!(retained(&catalog), [5, 4, 3]);
     catalog.unpin(&[blob(1, 1)]);
     assert_eq!(catalog.record(&blob(1, 1)), None);
 }
@@ -67,12 +67,12 @@ fn keep_limits_the_versions_of_each_file() {
 #[test]
 fn pin_reaches_each_blob_once_in_any_order() {
     let mut catalog = Catalog::default();
-    let wanted = [3, 4, 5, 9, 0, 1, 7, 6, 20, 2];
-    for number in wanted.iter().filter(|number| **number != 7) {
+    let counters = [3, 4, 5, 9, 0, 1, 7, 6, 20, 2];
+    for number in counters.iter().filter(|number| **number != 7) {
         catalog.apply(&put(&format!("x{number}"), blob(1, *number), &[1]));
     }
     catalog.apply(&put("y", blob(1, 8), &[1]));
-    let blobs = wanted.map(|number| blob(1, number));
+    let blobs = counters.map(|number| blob(1, number));
     let pinned = catalog.pin(&blobs).into_iter();
     let pinned: Vec<u64> = pinned.map(|blob| blob.id.counter).collect();
     assert_eq!(pinned, [3, 4, 5, 9, 0, 1, 6, 20, 2], "7 is unknown");
@@ -86,7 +86,7 @@ fn pin_reaches_each_blob_once_in_any_order() {
 }
 
 #[test]
-fn a_data_set_lists_newest_versions_in_natural_order() {
+fn dataset_lists_newest_versions_in_natural_order() {
     let mut catalog = Catalog::default();
     let files = ["lenet10.png", "lenet2.png", "lenet.jpg", "len.png", "3.csv", "30.csv", "3x.csv"];
     for (i, file) in files.iter().enumerate() {
@@ -111,21 +111,21 @@ fn a_data_set_lists_newest_versions_in_natural_order() {
 }
 
 #[test]
-fn changes_are_remembered_up_to_a_bound() {
+fn change_history_is_bounded() {
     let mut catalog = Catalog::default();
     catalog.apply(&put("a", blob(1, 0), &[1]));
-    let then = catalog.revision();
+    let revision = catalog.revision();
     catalog.apply(&put("b", blob(1, 1), &[1]));
     catalog.apply(&change(blob(1, 0), &[2], &[]));
     // These two commands are no-ops.
     catalog.apply(&change(blob(9, 9), &[1], &[]));
     catalog.apply(&change(blob(1, 0), &[1], &[7]));
-    let changed: Vec<BlobId> = catalog.changed_since(then).expect("recent").collect();
+    let changed: Vec<BlobId> = catalog.changed_since(revision).expect("recent").collect();
     assert_eq!(changed, [blob(1, 1), blob(1, 0)]);
     for i in 0..10_000 {
         catalog.apply(&put("c", blob(2, i), &[1]));
     }
-    assert!(catalog.changed_since(then).is_none(), "too long ago");
+    assert!(catalog.changed_since(revision).is_none(), "too long ago");
     assert!(catalog.changed_since(catalog.revision() + 1).is_none());
     assert_eq!(catalog.changed_since(catalog.revision()).map(Iterator::count), Some(0));
     catalog.check_invariants();
@@ -133,10 +133,10 @@ fn changes_are_remembered_up_to_a_bound() {
 
 /// Reference model of the catalog, without indexes or interning.
 #[derive(Default)]
-struct Model {
+struct ReferenceCatalog {
     next: BTreeMap<String, u64>,
     /// Name, version, blob, holders, deleted, pins.
-    rows: Vec<(String, u64, BlobId, BTreeSet<Server>, bool, u32)>,
+    rows: Vec<(String, u64, BlobId, BTreeSet<ServerId>, bool, u32)>,
 }
 
 #[derive(Clone, Debug)]
@@ -150,7 +150,7 @@ enum Step {
 
 const NAMES: [&str; 4] = ["a", "b", "5.csv", "c.png"];
 
-impl Model {
+impl ReferenceCatalog {
     /// Applies `step`. Returns the equivalent command, and the versions that it puts or deletes.
     fn step(&mut self, step: &Step) -> Option<(CatalogCommand, Vec<Version>)> {
         match *step {
@@ -217,7 +217,7 @@ proptest! {
     #[test]
     fn agrees_with_a_naive_model(steps in prop::collection::vec(step(), 0..80)) {
         let mut catalog = Catalog::default();
-        let mut model = Model::default();
+        let mut model = ReferenceCatalog::default();
         for step in &steps {
             match (step, model.step(step)) {
                 (_, Some((command, versions))) => {

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use dlc_protocol::client::{PUT_FILES_MAX, Placement, Refusal};
 use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::types::{BlobId, FileName, Member, Server, Term, Time, View};
+use dlc_protocol::types::{BlobId, FileName, Member, ServerId, Term, Time, View};
 use test_fixtures::{blob, content, name, server, servers, view};
 
 use super::{candidates, first_targets};
 use crate::PendingUploads;
-use crate::pending_uploads::{BeginId, PENDING_MAX, UPLOAD_MAX};
+use crate::pending_uploads::{BeginId, PENDING_MAX, UPLOAD_TIMEOUT};
 
 const NOW: Time = Time(1_000);
 
 /// Returns the id of a new `PutBegin` forwarded by node `number`.
-fn question(number: u64) -> BeginId {
+fn new_begin_id(number: u64) -> BeginId {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     (server(number), NEXT.fetch_add(1, Ordering::Relaxed))
 }
@@ -23,29 +23,29 @@ fn question(number: u64) -> BeginId {
 fn begin_all(
     uploads: &mut PendingUploads,
     names: Vec<FileName>,
-    asked: &BeginId,
+    begin_id: &BeginId,
     view: &View,
 ) -> Result<Vec<Placement>, Refusal> {
-    uploads.begin(NOW, names, Vec::new(), asked, &candidates(view))
+    uploads.begin(NOW, names, Vec::new(), begin_id, &candidates(view))
 }
 
-fn begin(uploads: &mut PendingUploads, text: &str, live: &[u64]) -> Placement {
-    let (asked, view) = (question(live[0]), view(1, live, &[]));
-    let begun = begin_all(uploads, vec![name(text)], &asked, &view);
+fn begin(uploads: &mut PendingUploads, file_name: &str, live: &[u64]) -> Placement {
+    let (begin_id, view) = (new_begin_id(live[0]), view(1, live, &[]));
+    let begun = begin_all(uploads, vec![name(file_name)], &begin_id, &view);
     begun.expect("begins").remove(0)
 }
 
-fn given(placement: &Placement) -> Vec<Server> {
-    let targets = &placement.targets[..placement.copies.into()];
-    targets.iter().map(Member::server).collect()
+fn primary_targets(placement: &Placement) -> Vec<ServerId> {
+    let targets = &placement.targets[..placement.replicas.into()];
+    targets.iter().map(Member::server_id).collect()
 }
 
-fn commit(text: &str, blob: BlobId, replicas: &[Server]) -> Vec<UploadedFile> {
-    vec![UploadedFile { blob: content(text, blob), replicas: replicas.to_vec() }]
+fn commit(file_name: &str, blob: BlobId, replicas: &[ServerId]) -> Vec<UploadedFile> {
+    vec![UploadedFile { blob: content(file_name, blob), replicas: replicas.to_vec() }]
 }
 
 #[test]
-fn ids_are_of_the_term_and_never_repeat() {
+fn blob_ids_carry_the_term_and_are_unique() {
     let mut uploads = PendingUploads::new(Term(7));
     assert_eq!(begin(&mut uploads, "a", &[1, 2]).blob, blob(7, 0));
     assert_eq!(begin(&mut uploads, "a", &[1, 2]).blob, blob(7, 1));
@@ -59,14 +59,14 @@ fn the_chain_begins_at_the_clients_node_and_ends_with_a_spare() {
     let client = chain[0].storage.0 as u64;
     let live = [&[client], &live[..]].concat();
     let placement = begin(&mut PendingUploads::new(Term(1)), "a", &live);
-    assert_eq!((placement.targets, placement.copies), (chain, 4));
+    assert_eq!((placement.targets, placement.replicas), (chain, 4));
 }
 
 #[test]
 fn invalid_and_excess_uploads_are_refused() {
     let mut uploads = PendingUploads::new(Term(1));
     let mut begin = |names, live: &[u64]| {
-        let begun = begin_all(&mut uploads, names, &question(1), &view(1, live, &[]));
+        let begun = begin_all(&mut uploads, names, &new_begin_id(1), &view(1, live, &[]));
         begun.map(|placements| placements.len())
     };
     let files = |count| vec![name("a"); count];
@@ -81,58 +81,58 @@ fn invalid_and_excess_uploads_are_refused() {
 }
 
 #[test]
-fn a_repeated_begin_starts_nothing_new() {
+fn begin_is_idempotent() {
     let mut uploads = PendingUploads::new(Term(1));
     let mut live = view(1, &[1, 2, 3], &[]);
-    let asked = question(1);
+    let begin_id = new_begin_id(1);
     let names = || vec![name("a"), name("b")];
-    let mut begin = |asked: &BeginId, live: &View| {
-        let begun = begin_all(&mut uploads, names(), asked, live);
+    let mut begin = |begin_id: &BeginId, live: &View| {
+        let begun = begin_all(&mut uploads, names(), begin_id, live);
         (begun.expect("begins"), uploads.count())
     };
-    let (first, pending) = begin(&asked, &live);
+    let (first, pending) = begin(&begin_id, &live);
     assert_eq!(pending, 2);
     live.members.remove(&server(2).node);
-    assert_eq!(begin(&asked, &live), (first.clone(), 2), "the cached reply");
-    let (other, pending) = begin(&question(1), &live);
+    assert_eq!(begin(&begin_id, &live), (first.clone(), 2), "the cached reply");
+    let (other, pending) = begin(&new_begin_id(1), &live);
     assert_eq!(pending, 4);
     assert!(other.iter().all(|it| it.blob != first[0].blob));
     // A late retry must not receive the id of a finished upload.
-    uploads.finished(&[first[0].blob]);
-    let begun = begin_all(&mut uploads, names(), &asked, &live);
+    uploads.finish(&[first[0].blob]);
+    let begun = begin_all(&mut uploads, names(), &begin_id, &live);
     assert!(begun.expect("begins")[0].blob > other[1].blob);
 }
 
 #[test]
-fn a_member_that_missed_an_upload_is_chosen_last_for_a_while() {
+fn failed_target_is_temporarily_deprioritized() {
     let mut uploads = PendingUploads::new(Term(1));
     let live = [0, 1, 2, 3, 4];
     let placement = begin(&mut uploads, "a", &live);
-    let targets = given(&placement);
+    let targets = primary_targets(&placement);
     assert_eq!(targets.len(), 4);
     let stored = commit("a", placement.blob, &targets[1..]);
     assert_eq!(uploads.commit(NOW, &stored), Ok(()));
-    assert!(!given(&begin(&mut uploads, "a", &live)).contains(&targets[0]));
-    assert_eq!(given(&begin(&mut uploads, "a", &[0, 1, 2, 3])).len(), 4);
+    assert!(!primary_targets(&begin(&mut uploads, "a", &live)).contains(&targets[0]));
+    assert_eq!(primary_targets(&begin(&mut uploads, "a", &[0, 1, 2, 3])).len(), 4);
 
-    let (asked, all) = (question(0), view(1, &live, &[]));
+    let (begin_id, all) = (new_begin_id(0), view(1, &live, &[]));
     let failed = vec![targets[1].clone(), server(7)];
     let later = NOW + Duration::from_secs(60);
-    let begun = uploads.begin(later, vec![name("a")], failed, &asked, &candidates(&all));
-    let now = given(&begun.expect("begins")[0]);
-    assert!(now.contains(&targets[0]) && !now.contains(&targets[1]));
-    let missed: Vec<_> = uploads.missed().collect();
-    assert_eq!(missed, [&targets[1]], "members only");
+    let begun = uploads.begin(later, vec![name("a")], failed, &begin_id, &candidates(&all));
+    let selected = primary_targets(&begun.expect("begins")[0]);
+    assert!(selected.contains(&targets[0]) && !selected.contains(&targets[1]));
+    let failed_targets: Vec<_> = uploads.failed_targets().collect();
+    assert_eq!(failed_targets, [&targets[1]], "members only");
 }
 
 #[test]
-fn nothing_begins_while_most_members_are_closed() {
-    let (all, closed) = (view(1, &[0, 1, 2], &[]), servers(&[1, 2]).into_iter().collect());
+fn begin_is_refused_without_a_write_quorum() {
+    let (all, unreachable) = (view(1, &[0, 1, 2], &[]), servers(&[1, 2]).into_iter().collect());
     let mut members = candidates(&all);
-    members.unreachable = &closed;
+    members.unreachable = &unreachable;
     let mut uploads = PendingUploads::new(Term(1));
-    let begun = uploads.begin(NOW, vec![name("a")], Vec::new(), &question(0), &members);
-    assert!(matches!(begun, Err(Refusal::Failed(why)) if why.contains("n1, n2")));
+    let begun = uploads.begin(NOW, vec![name("a")], Vec::new(), &new_begin_id(0), &members);
+    assert!(matches!(begun, Err(Refusal::Failed(reason)) if reason.contains("n1, n2")));
 }
 
 #[test]
@@ -148,13 +148,13 @@ fn an_upload_that_did_not_begin_here_is_unknown() {
     let invented = [&everyone[..], &[server(9)]].concat();
     assert_eq!(check(&commit("a", placement.blob, &invented)), unknown);
     assert_eq!(check(&commit("a", placement.blob, &everyone)), Ok(()));
-    uploads.finished(&[placement.blob]);
+    uploads.finish(&[placement.blob]);
     let again = uploads.commit(NOW, &commit("a", placement.blob, &everyone));
     assert_eq!(again, unknown);
 }
 
 #[test]
-fn idle_uploads_expire_but_not_those_in_the_log() {
+fn idle_uploads_expire_but_committing_ones_do_not() {
     let mut uploads = PendingUploads::new(Term(1));
     assert_eq!(uploads.poll_timeout(), None);
     let idle = begin(&mut uploads, "a", &[0]).blob;
@@ -162,15 +162,15 @@ fn idle_uploads_expire_but_not_those_in_the_log() {
     let files = commit("c", proposed, &[server(0)]);
     assert_eq!(uploads.commit(NOW, &files), Ok(()));
     uploads.abort(&[proposed]);
-    assert!(uploads.has(&proposed), "it may already be committed");
-    let due = NOW + UPLOAD_MAX;
+    assert!(uploads.contains(&proposed), "it may already be committed");
+    let due = NOW + UPLOAD_TIMEOUT;
     assert_eq!(uploads.poll_timeout(), Some(due));
     uploads.handle_timeout(Time(due.0 - 1));
-    assert!(uploads.has(&idle));
+    assert!(uploads.contains(&idle));
     uploads.handle_timeout(due);
-    assert!(!uploads.has(&idle));
+    assert!(!uploads.contains(&idle));
     assert_eq!((uploads.count(), uploads.poll_timeout()), (1, None));
-    assert!(uploads.has(&proposed));
+    assert!(uploads.contains(&proposed));
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn an_upload_is_abandoned_when_the_node_of_its_client_is_gone() {
     let member = restarted.members.get_mut(&server(1).node).unwrap();
     member.joined.0 += 1;
     uploads.handle_view(&restarted);
-    assert!(!uploads.has(&gone) && uploads.has(&proposed) && uploads.has(&stays));
+    assert!(!uploads.contains(&gone) && uploads.contains(&proposed) && uploads.contains(&stays));
     uploads.handle_view(&view(4, &[1], &[]));
-    assert!(uploads.has(&proposed) && !uploads.has(&stays));
+    assert!(uploads.contains(&proposed) && !uploads.contains(&stays));
 }

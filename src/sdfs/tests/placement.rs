@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use dlc_protocol::types::{Member, Server, View, ring_position};
+use dlc_protocol::types::{Member, ServerId, View, ring_position};
 use proptest::prelude::*;
 use test_fixtures::{server, servers, view, view_of_machines};
 
-use super::{NOBODY, first_targets};
+use super::{NO_SERVERS, first_targets};
 use crate::Ring;
 
-fn placed(name: &str, live: &[u64], suspect: &[u64], exclude: &[u64], count: usize) -> Vec<Server> {
+fn targets_of(name: &str, live: &[u64], suspect: &[u64], exclude: &[u64], count: usize) -> Vec<ServerId> {
     let (view, exclude) = (view(1, live, suspect), servers(exclude));
-    let ring = Ring::new(&view, &NOBODY);
-    let targets = ring.targets(name, [], |it| (!exclude.contains(it)).then_some(false), count);
-    targets.into_iter().map(Member::server).collect()
+    let ring = Ring::new(&view, &NO_SERVERS);
+    let targets = ring.select_targets(name, [], |it| (!exclude.contains(it)).then_some(false), count);
+    targets.into_iter().map(Member::server_id).collect()
 }
 
 #[test]
@@ -24,43 +24,43 @@ fn ring_positions_are_the_first_bytes_of_blake3() {
 }
 
 #[test]
-fn members_at_and_after_the_name_are_chosen_round_the_ring() {
+fn targets_follow_the_name_in_ring_order() {
     let live = [0, 1, 2, 3, 4, 5, 6];
-    let mut ring: Vec<(u64, Server)> =
+    let mut ring: Vec<(u64, ServerId)> =
         live.iter().map(|n| (ring_position(server(*n).node.as_str()), server(*n))).collect();
     ring.sort();
     for name in ["a", "b", "c", "lenet0.png", "n3"] {
         let position = ring_position(name);
         let start = ring.iter().position(|(p, _)| *p >= position).unwrap_or(0);
-        let expected: Vec<Server> = (0..4).map(|i| ring[(start + i) % 7].1.clone()).collect();
-        assert_eq!(placed(name, &live, &[], &[], 4), expected, "{name}");
+        let expected: Vec<ServerId> = (0..4).map(|i| ring[(start + i) % 7].1.clone()).collect();
+        assert_eq!(targets_of(name, &live, &[], &[], 4), expected, "{name}");
     }
-    assert_eq!(placed("n3", &live, &[], &[], 1), [server(3)], "at its own position");
+    assert_eq!(targets_of("n3", &live, &[], &[], 1), [server(3)], "at its own position");
 }
 
 #[test]
-fn suspects_are_chosen_only_where_nobody_else_is_left() {
+fn suspects_are_selected_last() {
     let live = [0, 1, 2, 3, 4, 5];
-    let chosen = placed("f", &live, &[1, 4], &[], 4);
+    let chosen = targets_of("f", &live, &[1, 4], &[], 4);
     assert!(!chosen.contains(&server(1)) && !chosen.contains(&server(4)));
-    let chosen = placed("f", &live, &[0, 1, 4], &[], 4);
+    let chosen = targets_of("f", &live, &[0, 1, 4], &[], 4);
     assert_eq!(chosen.len(), 4);
     assert!([0, 1, 4].map(server).contains(&chosen[3]), "suspects come last");
-    assert_eq!(placed("f", &live, &[], &live, 4), []);
-    assert_eq!(placed("f", &live, &[], &[0, 1, 2], 4).len(), 3);
-    assert_eq!(placed("f", &[], &[], &[], 4), []);
+    assert_eq!(targets_of("f", &live, &[], &live, 4), []);
+    assert_eq!(targets_of("f", &live, &[], &[0, 1, 2], 4).len(), 3);
+    assert_eq!(targets_of("f", &[], &[], &[], 4), []);
 }
 
 #[test]
-fn copies_go_to_different_machines_while_there_are_enough() {
+fn replicas_are_spread_over_machines() {
     let machines = |view: &View, count| -> Vec<IpAddr> {
         let targets = first_targets("f", view, count);
         let mut machines: Vec<IpAddr> = targets.iter().map(|it| it.addr.ip()).collect();
         machines.sort();
         machines
     };
-    let addrs = |numbers: &[u8]| -> Vec<IpAddr> {
-        numbers.iter().map(|number| [10, 0, 0, *number].into()).collect()
+    let addrs = |octets: &[u8]| -> Vec<IpAddr> {
+        octets.iter().map(|octet| [10, 0, 0, *octet].into()).collect()
     };
     let pairs: Vec<(u64, u8)> = (0..10).map(|member| (member, member as u8 / 2)).collect();
     let all = machines(&view_of_machines(1, &pairs), 5);
@@ -75,10 +75,10 @@ proptest! {
     #[test]
     fn unrelated_changes_leave_placements_alone(name: String, others in 5u64..40, new in 100u64..200) {
         let mut live: Vec<u64> = (0..others).collect();
-        let before = placed(&name, &live, &[], &[], 4);
+        let before = targets_of(&name, &live, &[], &[], 4);
         live.push(new);
-        let after = placed(&name, &live, &[], &[], 4);
-        let kept: Vec<&Server> = before.iter().filter(|s| after.contains(s)).collect();
+        let after = targets_of(&name, &live, &[], &[], 4);
+        let kept: Vec<&ServerId> = before.iter().filter(|s| after.contains(s)).collect();
         if after.contains(&server(new)) {
             prop_assert_eq!(kept, before[..3].iter().collect::<Vec<_>>());
         } else {

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::sdfs::{CatalogCommand, ReplicaChange};
-use dlc_protocol::types::{BlobId, Condition, DiskState, Server, Term, Time, View};
+use dlc_protocol::types::{BlobId, Health, DiskState, ServerId, Term, Time, View};
 use test_fixtures::{blob, name, put, server, servers, upload, view, view_of_machines};
 
 use super::first_targets;
-use crate::planner::{Orders, Planner, TARGET_BLOBS_MAX, TARGET_BYTES_MAX};
+use crate::planner::{PullCommands, Planner, TARGET_BLOBS_MAX, TARGET_BYTES_MAX};
 use crate::{Candidates, Catalog};
 
 const FIRST: BlobId = BlobId { term: Term(1), counter: 0 };
@@ -19,7 +19,7 @@ const FIRST: BlobId = BlobId { term: Term(1), counter: 0 };
 #[derive(Default)]
 struct Leader {
     planner: Planner,
-    unreachable: BTreeSet<Server>,
+    unreachable: BTreeSet<ServerId>,
     catalog: Catalog,
     view: View,
     now: Time,
@@ -28,7 +28,7 @@ struct Leader {
 #[derive(Default)]
 struct Plan {
     /// The blobs that each member must pull.
-    orders: BTreeMap<u64, Vec<BlobId>>,
+    pulls: BTreeMap<u64, Vec<BlobId>>,
     changes: Vec<ReplicaChange>,
 }
 
@@ -46,13 +46,13 @@ impl Leader {
     fn plan(&mut self) -> Plan {
         let mut plan = Plan::default();
         for _ in 0..100 {
-            let (members, mut orders) =
-                (Candidates::new(&self.view, &self.unreachable), Orders::new());
+            let (members, mut pulls) =
+                (Candidates::new(&self.view, &self.unreachable), PullCommands::new());
             self.planner.handle_timeout(self.now);
-            plan.changes = self.planner.plan(self.now, &self.catalog, &members, &mut orders);
-            for (to, blobs) in orders {
-                let orders = plan.orders.entry(to.storage.0 as u64).or_default();
-                orders.extend(blobs.iter().map(|it| it.blob.id));
+            plan.changes = self.planner.plan(self.now, &self.catalog, &members, &mut pulls);
+            for (to, blobs) in pulls {
+                let pulls = plan.pulls.entry(to.storage.0 as u64).or_default();
+                pulls.extend(blobs.iter().map(|it| it.blob.id));
             }
             if self.planner.poll_timeout(plan.changes.is_empty()) != Some(Time(0)) {
                 return plan;
@@ -65,7 +65,7 @@ impl Leader {
     fn targets(&mut self) -> Vec<u64> {
         let plan = self.plan();
         assert_eq!(plan.changes, []);
-        plan.orders.into_keys().collect()
+        plan.pulls.into_keys().collect()
     }
 
     /// Advances the clock to the planner's next deadline, and returns the elapsed seconds.
@@ -77,39 +77,39 @@ impl Leader {
     }
 
     /// Delivers a `Stored` report, and returns the resulting catalog changes.
-    fn stored(&mut self, from: u64, blobs: &[BlobId]) -> Vec<ReplicaChange> {
+    fn report_stored(&mut self, from: u64, blobs: &[BlobId]) -> Vec<ReplicaChange> {
         self.planner.handle_stored(&server(from), blobs, &self.catalog, &self.view);
         self.plan().changes
     }
 
-    fn missing(&mut self, from: u64, blobs: &[BlobId]) -> Plan {
+    fn report_missing(&mut self, from: u64, blobs: &[BlobId]) -> Plan {
         self.planner.handle_missing(self.now, &server(from), blobs, &self.catalog);
         self.plan()
     }
 
     fn apply(&mut self, changes: Vec<ReplicaChange>) {
-        self.catalog.apply(&CatalogCommand::Replicas(changes));
+        self.catalog.apply(&CatalogCommand::ChangeReplicas(changes));
     }
 
     /// Delivers a `Stored` report and applies the changes. Returns the member's next pulls.
-    fn copy(&mut self, from: u64, blobs: &[BlobId]) -> Vec<BlobId> {
+    fn complete_pulls(&mut self, from: u64, blobs: &[BlobId]) -> Vec<BlobId> {
         self.planner.handle_stored(&server(from), blobs, &self.catalog, &self.view);
-        let Plan { mut orders, changes } = self.plan();
+        let Plan { mut pulls, changes } = self.plan();
         assert_eq!(changes.len(), blobs.len());
         self.apply(changes);
-        orders.remove(&from).unwrap_or_default()
+        pulls.remove(&from).unwrap_or_default()
     }
 
     /// Starts a new view, and returns a member's health for modification.
-    fn condition(&mut self, number: u64) -> &mut Condition {
-        self.view.number += 1;
+    fn health_mut(&mut self, number: u64) -> &mut Health {
+        self.view.revision += 1;
         let member = self.view.members.get_mut(&server(number).node);
-        &mut member.expect("live").condition
+        &mut member.expect("live").health
     }
 }
 
 #[test]
-fn the_first_plan_orders_only_missing_copies() {
+fn first_plan_pulls_only_missing_replicas() {
     type Members = &'static [u64];
     let cases: [(Members, Members, Members, &str); 6] = [
         (&[0, 1, 2, 9], &[0, 1, 2, 3], &[3], "one holder is dead"),
@@ -128,14 +128,14 @@ fn the_first_plan_orders_only_missing_copies() {
 }
 
 #[test]
-fn blobs_with_the_fewest_copies_come_first() {
+fn blobs_with_the_fewest_replicas_are_repaired_first() {
     let mut leader = Leader::new(&[&[0, 1, 2], &[0]], &[0, 1, 2, 3]);
-    assert_eq!(leader.plan().orders[&3], [blob(1, 1), FIRST]);
+    assert_eq!(leader.plan().pulls[&3], [blob(1, 1), FIRST]);
 }
 
 /// A holder rejoins while its replacement is in flight to a machine that already has a replica.
 #[test]
-fn a_late_order_moves_no_other_copy() {
+fn late_pull_moves_no_other_replica() {
     let mut leader = Leader::new(&[&[0, 1, 2, 3]], &[]);
     let before = [(1, 1), (2, 2), (3, 3), (5, 3)];
     leader.view = view_of_machines(1, &before);
@@ -145,39 +145,39 @@ fn a_late_order_moves_no_other_copy() {
 }
 
 #[test]
-fn a_leaving_member_is_a_source_but_no_target_and_no_holder() {
+fn leaving_member_is_only_a_source() {
     let mut leader = Leader::new(&[&[0, 1, 2, 3], &[0]], &[0, 1, 2, 3, 4]);
-    leader.condition(0).is_leaving = true;
+    leader.health_mut(0).is_leaving = true;
     let under = leader.catalog.records().filter_map(|it| leader.planner.shortage(it, &leader.view));
     assert_eq!(under.collect::<Vec<_>>(), [(3, 4), (0, 4)]);
     assert_eq!(leader.targets(), [1, 2, 3, 4]);
-    leader.copy(4, &[FIRST]);
+    leader.complete_pulls(4, &[FIRST]);
     assert_eq!(leader.plan().changes, [], "the fifth replica is not surplus");
-    leader.condition(0).is_leaving = false;
+    leader.health_mut(0).is_leaving = false;
     assert_eq!(leader.plan().changes.len(), 1);
 }
 
 #[test]
-fn only_an_ordered_copy_replaces_a_dead_one() {
+fn only_a_requested_replica_replaces_a_dead_one() {
     let mut leader = Leader::new(&[&[0, 1, 2, 9]], &[0, 1, 2, 3]);
-    assert_eq!(leader.stored(3, &[FIRST]), [], "the report predates the pull");
-    let changes = leader.stored(3, &[FIRST]);
+    assert_eq!(leader.report_stored(3, &[FIRST]), [], "the report predates the pull");
+    let changes = leader.report_stored(3, &[FIRST]);
     assert_eq!(changes[0].add, servers(&[3]));
     assert_eq!(changes[0].remove, servers(&[9]));
     leader.apply(changes);
-    assert_eq!(leader.stored(3, &[FIRST]), [], "once");
+    assert_eq!(leader.report_stored(3, &[FIRST]), [], "once");
     assert_eq!(leader.planner.poll_timeout(true), None, "nothing is left to do");
     let mut leader = Leader::new(&[&[0, 1]], &[2]);
-    assert_eq!(leader.stored(2, &[FIRST]).len(), 1, "the last replica counts without a pull");
+    assert_eq!(leader.report_stored(2, &[FIRST]).len(), 1, "the last replica counts without a pull");
 }
 
 #[test]
-fn surplus_copies_go_in_ring_order_after_those_of_suspects_but_never_below_four() {
+fn surplus_replicas_are_removed_from_suspects_first_then_in_ring_order() {
     let all = [0, 1, 2, 3, 4];
     let mut leader = Leader::new(&[&all], &all);
     let ring = first_targets("a", &leader.view, 5);
     let surplus = leader.plan().changes;
-    assert_eq!(surplus[0].remove, [ring[4].server()]);
+    assert_eq!(surplus[0].remove, [ring[4].server_id()]);
     // One of the remaining four is reported missing before the removal is applied.
     let first = ring[0].storage.0 as u64;
     leader.planner.handle_missing(leader.now, &server(first), &[FIRST], &leader.catalog);
@@ -192,7 +192,7 @@ fn surplus_copies_go_in_ring_order_after_those_of_suspects_but_never_below_four(
 }
 
 #[test]
-fn a_copy_is_released_only_where_there_are_enough_and_nothing_names_it() {
+fn replica_is_released_only_if_unlisted_and_surplus() {
     let is_released = |it: &Leader, from| {
         it.planner.may_release(&server(from), it.catalog.record(&FIRST).expect("listed"), &it.view)
     };
@@ -200,22 +200,22 @@ fn a_copy_is_released_only_where_there_are_enough_and_nothing_names_it() {
     let full = Leader::new(&[&[0, 1, 2, 3]], &all);
     assert!(is_released(&full, 4) && !is_released(&full, 3));
     assert!(is_released(&Leader::new(&[&[0, 1]], &[0, 1]), 4));
-    let mut short = Leader::new(&[&[0, 1, 2]], &[0, 1, 2, 4]);
-    assert!(!is_released(&short, 4), "too few others");
-    assert_eq!(short.targets(), [4]);
-    (short.catalog, short.view) = (full.catalog, full.view);
-    assert!(!is_released(&short, 4), "a pull is outstanding");
-    short.planner.handle_stored(&server(4), &[FIRST], &short.catalog, &short.view);
-    assert!(!is_released(&short, 4), "it is about to be listed");
+    let mut under_replicated = Leader::new(&[&[0, 1, 2]], &[0, 1, 2, 4]);
+    assert!(!is_released(&under_replicated, 4), "too few others");
+    assert_eq!(under_replicated.targets(), [4]);
+    (under_replicated.catalog, under_replicated.view) = (full.catalog, full.view);
+    assert!(!is_released(&under_replicated, 4), "a pull is outstanding");
+    under_replicated.planner.handle_stored(&server(4), &[FIRST], &under_replicated.catalog, &under_replicated.view);
+    assert!(!is_released(&under_replicated, 4), "it is about to be listed");
 }
 
 #[test]
-fn orders_are_bounded_by_blobs_and_by_bytes() {
+fn pulls_are_bounded_by_blobs_and_by_bytes() {
     let mut leader = Leader::new(&[&[0][..]; 200], &[0, 1]);
-    let first = &leader.plan().orders[&1];
+    let first = &leader.plan().pulls[&1];
     assert_eq!(first.len(), TARGET_BLOBS_MAX);
-    assert_eq!(leader.copy(1, &first[..10]), [], "no refill above half of the window");
-    assert_eq!(leader.copy(1, &first[10..TARGET_BLOBS_MAX / 2]).len(), TARGET_BLOBS_MAX / 2);
+    assert_eq!(leader.complete_pulls(1, &first[..10]), [], "no refill above half of the window");
+    assert_eq!(leader.complete_pulls(1, &first[10..TARGET_BLOBS_MAX / 2]).len(), TARGET_BLOBS_MAX / 2);
 
     let mut leader = Leader::new(&[], &[0, 1]);
     for (counter, tenths) in [(0, 100), (1, 6), (2, 6)] {
@@ -223,14 +223,14 @@ fn orders_are_bounded_by_blobs_and_by_bytes() {
         file.blob.bytes = TARGET_BYTES_MAX / 10 * tenths;
         leader.catalog.apply(&CatalogCommand::Put(vec![file]));
     }
-    assert_eq!(leader.plan().orders[&1], [FIRST]);
+    assert_eq!(leader.plan().pulls[&1], [FIRST]);
     for counter in [0, 1] {
-        assert_eq!(leader.copy(1, &[blob(1, counter)]), [blob(1, counter + 1)], "one at a time");
+        assert_eq!(leader.complete_pulls(1, &[blob(1, counter)]), [blob(1, counter + 1)], "one at a time");
     }
 }
 
 #[test]
-fn a_silent_or_dead_member_loses_its_orders_to_another() {
+fn pulls_of_a_silent_or_dead_member_are_reassigned() {
     let mut leader = Leader::new(&[&[0, 1, 2]], &[0, 1, 2, 3, 4]);
     let first = leader.targets()[0];
     leader.wait();
@@ -240,67 +240,67 @@ fn a_silent_or_dead_member_loses_its_orders_to_another() {
 }
 
 #[test]
-fn a_failed_copy_goes_to_the_next_member_and_each_member_pauses_longer() {
+fn failed_pull_moves_to_the_next_member_with_exponential_backoff() {
     let mut leader = Leader::new(&[&[0, 1, 2, 9]], &[0, 1, 2, 3, 4, 5]);
     let mut waits = Vec::new();
     for _ in 0..4 {
-        let (mut next, mut asked) = (leader.targets().pop(), BTreeSet::new());
+        let (mut next, mut attempted) = (leader.targets().pop(), BTreeSet::new());
         while let Some(target) = next {
-            assert!(asked.insert(target), "{target} was retried without backoff");
-            next = leader.missing(target, &[FIRST]).orders.into_keys().next();
+            assert!(attempted.insert(target), "{target} was retried without backoff");
+            next = leader.report_missing(target, &[FIRST]).pulls.into_keys().next();
         }
-        assert_eq!(asked, [3, 4, 5].into());
+        assert_eq!(attempted, [3, 4, 5].into());
         waits.push(leader.wait());
     }
     assert_eq!(waits, [1, 2, 4, 8]);
 }
 
 #[test]
-fn one_failed_copy_does_not_order_the_others_twice() {
+fn failed_pull_does_not_repeat_the_others() {
     let mut leader = Leader::new(&[&[0]], &[0, 1, 2, 3]);
     assert_eq!(leader.targets(), [1, 2, 3]);
     for failed in 1..=3 {
-        assert!(leader.missing(failed, &[FIRST]).orders.is_empty());
+        assert!(leader.report_missing(failed, &[FIRST]).pulls.is_empty());
         leader.wait();
         assert_eq!(leader.targets(), [failed]);
     }
 }
 
 #[test]
-fn files_that_no_member_can_take_hold_up_no_others() {
+fn unplaceable_files_do_not_block_the_queue() {
     let mut leader = Leader::new(&[&[0, 1, 2][..]; 3_000], &[0, 1, 2, 3]);
     leader.catalog.apply(&put("newer", blob(2, 0), &[0, 1, 3]));
-    leader.condition(3).disk = DiskState::Full;
-    assert_eq!(leader.plan().orders, [(2, vec![blob(2, 0)])].into());
+    leader.health_mut(3).disk = DiskState::Full;
+    assert_eq!(leader.plan().pulls, [(2, vec![blob(2, 0)])].into());
     leader.unreachable = [server(3)].into();
-    leader.condition(3).disk = DiskState::Ok;
+    leader.health_mut(3).disk = DiskState::Ok;
     assert!(leader.targets().is_empty());
     leader.unreachable.clear();
-    assert_eq!(leader.plan().orders[&3].len(), TARGET_BLOBS_MAX);
+    assert_eq!(leader.plan().pulls[&3].len(), TARGET_BLOBS_MAX);
 }
 
 #[test]
-fn a_lost_copy_is_removed_unless_it_is_the_last() {
+fn lost_replica_is_removed_unless_it_is_the_last() {
     let mut leader = Leader::new(&[&[0, 1, 9]], &[0, 1]);
-    let changes = leader.missing(0, &[FIRST, blob(5, 5)]).changes;
+    let changes = leader.report_missing(0, &[FIRST, blob(5, 5)]).changes;
     assert_eq!((changes.len(), &changes[0].remove), (1, &servers(&[0])));
     leader.apply(changes);
-    let last = leader.missing(1, &[FIRST]);
+    let last = leader.report_missing(1, &[FIRST]);
     assert_eq!(last.changes, [], "the last live replica stays listed");
-    assert!(last.orders.is_empty(), "it is not used as a source");
+    assert!(last.pulls.is_empty(), "it is not used as a source");
     leader.wait();
     assert_eq!(leader.targets(), [0], "the report may have been outdated");
 }
 
 #[test]
-fn pinned_blobs_of_deleted_files_are_repaired_and_forgotten_ones_are_not() {
+fn blobs_of_deleted_files_are_repaired_only_if_pinned() {
     let mut leader = Leader::new(&[&[0], &[0]], &[0, 1]);
     leader.catalog.pin(&[FIRST]);
-    let both = &leader.plan().orders[&1];
+    let both = &leader.plan().pulls[&1];
     assert_eq!(both.len(), 2);
     let delete = CatalogCommand::Delete(vec![name("a")]);
     leader.catalog.apply(&delete);
     leader.plan();
-    let changes = leader.stored(1, both);
+    let changes = leader.report_stored(1, both);
     assert_eq!((changes.len(), changes[0].blob), (1, FIRST));
 }

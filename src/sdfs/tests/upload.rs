@@ -15,11 +15,11 @@ const ID: RequestId = RequestId { client: 5, sequence: 10 };
 fn transcript(files: usize, replies: Vec<Reply>, stores: bool) -> String {
     let mut upload =
         Upload::new(vec![(name("a"), 1); files], CatalogCommand::Put(Vec::new()).into(), ID);
-    let (mut now, mut replies, mut words) = (Time(0), replies.into_iter(), Vec::new());
+    let (mut now, mut replies, mut events) = (Time(0), replies.into_iter(), Vec::new());
     loop {
         match upload.poll_output() {
             Some(UploadOutput::Request(request)) => {
-                words.push(match request {
+                events.push(match request {
                     Request::Change(id, _) => format!("commit{}", id.sequence),
                     _ => "begin".into(),
                 });
@@ -27,23 +27,23 @@ fn transcript(files: usize, replies: Vec<Reply>, stores: bool) -> String {
                 upload.handle_reply(now, reply);
             }
             Some(UploadOutput::Transfer(transfer)) => {
-                words.push(format!("send{}", transfer.files.len()));
+                events.push(format!("send{}", transfer.files.len()));
                 let digests = vec![Digest::of(b"a"); transfer.files.len()];
                 upload.handle_transfer(now, &transfer, &[(0, stores)], &digests);
             }
-            Some(UploadOutput::Abort(_)) => words.push("abort".into()),
-            Some(UploadOutput::Done(end)) => words.push(end.map_or("fail", |_| "done").into()),
+            Some(UploadOutput::Abort(_)) => events.push("abort".into()),
+            Some(UploadOutput::Done(result)) => events.push(result.map_or("fail", |_| "done").into()),
             None => {
                 let Some(due) = upload.poll_timeout() else {
                     break;
                 };
-                words.extend((due > now).then(|| "wait".into()));
+                events.extend((due > now).then(|| "wait".into()));
                 now = due;
                 upload.handle_timeout(now);
             }
         }
     }
-    words.join(" ")
+    events.join(" ")
 }
 
 /// Builds a `PutBegin` reply that places file `i` on `targets[i]`.
@@ -51,18 +51,18 @@ fn placed(targets: &[u64]) -> Reply {
     let place = |(counter, target): (u64, &u64)| Placement {
         blob: blob(1, counter),
         targets: vec![member(*target, MemberState::Alive)],
-        copies: 1,
+        replicas: 1,
     };
     Reply::Placements((0..).zip(targets).map(place).collect())
 }
 
 #[test]
-fn each_reply_leads_to_the_right_step() {
+fn each_reply_triggers_the_expected_step() {
     let run = |replies: &[&Reply]| transcript(1, replies.iter().copied().cloned().collect(), true);
     let placed = &placed(&[0]);
     let [busy, unknown] = &[Refusal::Busy, Refusal::UnknownUpload].map(Reply::Refused);
     let no_quorum = &Reply::Refused(Refusal::NoQuorum(Vec::new()));
-    let too_few = &Reply::Refused(Refusal::TooFewCopies { name: name("a"), stored: 1, wanted: 2 });
+    let too_few = &Reply::Refused(Refusal::TooFewReplicas { name: name("a"), stored: 1, wanted: 2 });
     assert_eq!(run(&[busy]), "begin wait begin");
     assert_eq!(run(&[no_quorum]), "begin fail");
     assert_eq!(run(&[&Reply::Done]), "begin fail", "not a valid reply to `PutBegin`");
@@ -76,20 +76,20 @@ fn each_reply_leads_to_the_right_step() {
 }
 
 #[test]
-fn an_upload_that_nobody_stores_ends() {
+fn upload_fails_if_no_target_stores_it() {
     let attempts = ["begin send1 abort"; ATTEMPTS_MAX as usize].join(" wait ");
-    let said = transcript(1, vec![placed(&[0]); 99], false);
-    assert_eq!(said, attempts + " fail");
+    let actual = transcript(1, vec![placed(&[0]); 99], false);
+    assert_eq!(actual, attempts + " fail");
 }
 
 #[test]
-fn files_with_the_same_targets_travel_together() {
-    let said = transcript(3, vec![placed(&[0, 1, 0])], true);
-    assert_eq!(said, "begin send2 send1 commit10");
+fn files_with_the_same_targets_share_a_transfer() {
+    let actual = transcript(3, vec![placed(&[0, 1, 0])], true);
+    assert_eq!(actual, "begin send2 send1 commit10");
 }
 
 #[test]
-fn empty_and_oversized_uploads_end_at_once() {
+fn empty_and_oversized_uploads_end_immediately() {
     assert_eq!(transcript(0, Vec::new(), true), "done");
     assert_eq!(transcript(1001, Vec::new(), true), "fail");
 }

@@ -47,10 +47,10 @@ pub struct Channel {
     stream: Arc<TcpStream>,
     noise: TransportState,
     key: Key,
-    received: Received,
+    received: ReceiveBuffer,
     /// The plaintext of the last record, of which `consumed..filled` is unread.
     payload: Vec<u8>,
-    taken: usize,
+    consumed: usize,
     filled: usize,
     /// Plaintext for the next record.
     unsealed: Vec<u8>,
@@ -61,13 +61,13 @@ pub struct Channel {
 
 /// Received ciphertext, in `buffer[start..end]`.
 #[derive(Default)]
-struct Received {
+struct ReceiveBuffer {
     buffer: Vec<u8>,
     start: usize,
     end: usize,
 }
 
-impl Received {
+impl ReceiveBuffer {
     fn is_empty(&self) -> bool {
         self.start == self.end
     }
@@ -88,7 +88,7 @@ impl Received {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok(more) => self.end += more,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(in_words(error)),
+                Err(error) => return Err(normalize_timeout(error)),
             }
         }
         Ok(true)
@@ -96,16 +96,16 @@ impl Received {
 }
 
 /// Maps `EAGAIN` from a socket timeout ("Resource temporarily unavailable") to `TimedOut`.
-fn in_words(error: io::Error) -> io::Error {
+fn normalize_timeout(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
         _ => error,
     }
 }
 
-fn broken(error: snow::Error) -> io::Error {
-    let why = format!("a record was modified in transit, or the peer is faulty ({error})");
-    io::Error::new(io::ErrorKind::InvalidData, why)
+fn record_error(error: snow::Error) -> io::Error {
+    let reason = format!("a record was modified in transit, or the peer is faulty ({error})");
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 fn builder(key: &Key) -> Builder<'_> {
@@ -114,14 +114,14 @@ fn builder(key: &Key) -> Builder<'_> {
 }
 
 /// Fills `buffer` completely, or fails once `deadline` has passed.
-fn read_before(stream: &TcpStream, buffer: &mut [u8], deadline: Instant) -> io::Result<()> {
+fn read_exact_before(stream: &TcpStream, buffer: &mut [u8], deadline: Instant) -> io::Result<()> {
     let mut filled = 0;
     while filled < buffer.len() {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        stream.set_read_timeout(Some(left))?;
+        stream.set_read_timeout(Some(remaining))?;
         match (&mut &*stream).read(&mut buffer[filled..]) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(count) => filled += count,
@@ -156,12 +156,12 @@ impl Channel {
         let mut message = [0; HANDSHAKE_BYTES];
         noise.write_message(&[], &mut message).expect("the message fits the buffer");
         (&stream).write_all(&message)?;
-        read_before(&stream, &mut message, deadline).map_err(|error| match error.kind() {
+        read_exact_before(&stream, &mut message, deadline).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => refused(),
             _ => error.into(),
         })?;
-        let answer = noise.read_message(&message, &mut []);
-        answer.map_err(|_| refused())?;
+        let reply = noise.read_message(&message, &mut []);
+        reply.map_err(|_| refused())?;
         Ok(Channel::new(Arc::new(stream), noise, key))
     }
 
@@ -181,30 +181,30 @@ impl Channel {
     ) -> Result<Channel, WireError> {
         let deadline = Instant::now() + timeout;
         let mut message = [0; HANDSHAKE_BYTES];
-        read_before(stream, &mut message, deadline)?;
-        let (mut noise, key) = answer_to(&message, &keyring.keys()).ok_or(WireError::Stranger)?;
+        read_exact_before(stream, &mut message, deadline)?;
+        let (mut noise, key) = authenticate_initiator(&message, &keyring.keys()).ok_or(WireError::Unauthenticated)?;
         noise.write_message(&[], &mut message).expect("the message fits the buffer");
         (&**stream).write_all(&message)?;
         let (mut length, mut record) = ([0; 2], [0; FIRST_RECORD_MAX]);
-        read_before(stream, &mut length, deadline)?;
+        read_exact_before(stream, &mut length, deadline)?;
         let record = record.get_mut(..usize::from(u16::from_le_bytes(length)));
-        let record = record.ok_or(WireError::Stranger)?;
-        read_before(stream, record, deadline)?;
+        let record = record.ok_or(WireError::Unauthenticated)?;
+        read_exact_before(stream, record, deadline)?;
         let mut channel = Channel::new(stream.clone(), noise, key);
         channel.payload = vec![0; record.len()];
         let opened = channel.noise.read_message(record, &mut channel.payload);
-        channel.filled = opened.map_err(|_| WireError::Stranger)?;
+        channel.filled = opened.map_err(|_| WireError::Unauthenticated)?;
         Ok(channel)
     }
 
     fn new(stream: Arc<TcpStream>, noise: HandshakeState, key: Key) -> Channel {
         Channel {
-            received: Received::default(),
+            received: ReceiveBuffer::default(),
             stream,
             noise: noise.into_transport_mode().expect("the handshake is complete"),
             key,
             payload: Vec::new(),
-            taken: 0,
+            consumed: 0,
             filled: 0,
             unsealed: Vec::new(),
             records: Vec::new(),
@@ -230,7 +230,7 @@ impl Channel {
     }
 
     /// Returns the number of bytes in the kernel's send queue that the peer has not acknowledged.
-    pub fn unacknowledged(&self) -> usize {
+    pub fn unacknowledged_bytes(&self) -> usize {
         use std::os::fd::AsRawFd;
         let mut count: libc::c_int = 0;
         // SAFETY: the descriptor is valid during the call, which writes one integer.
@@ -244,15 +244,15 @@ impl Channel {
     /// # Errors
     ///
     /// Returns [`io::ErrorKind::TimedOut`] on a timeout, or any error of the socket.
-    pub fn wait(&mut self, timeout: Option<Duration>) -> io::Result<bool> {
-        if self.taken < self.filled || !self.received.is_empty() {
+    pub fn wait_readable(&mut self, timeout: Option<Duration>) -> io::Result<bool> {
+        if self.consumed < self.filled || !self.received.is_empty() {
             return Ok(true);
         }
         self.flush()?;
-        let usual = self.stream.read_timeout()?;
+        let previous_timeout = self.stream.read_timeout()?;
         self.stream.set_read_timeout(timeout)?;
         let more = self.received.fill(&self.stream, 1);
-        self.stream.set_read_timeout(usual)?;
+        self.stream.set_read_timeout(previous_timeout)?;
         more
     }
 
@@ -262,18 +262,18 @@ impl Channel {
         if !self.received.fill(&self.stream, 2)? {
             return Ok(None);
         }
-        let Received { buffer, start, .. } = &self.received;
+        let ReceiveBuffer { buffer, start, .. } = &self.received;
         let length = usize::from(u16::from_le_bytes([buffer[*start], buffer[start + 1]]));
         self.received.fill(&self.stream, 2 + length)?;
         Ok(Some(length))
     }
 
     /// Decrypts the buffered record of `length` bytes into `payload`, which must be large enough.
-    fn open(&mut self, length: usize, payload: &mut [u8]) -> io::Result<usize> {
+    fn open_record(&mut self, length: usize, payload: &mut [u8]) -> io::Result<usize> {
         let start = self.received.start + 2;
         self.received.start = start + length;
         let record = &self.received.buffer[start..start + length];
-        self.noise.read_message(record, payload).map_err(broken)
+        self.noise.read_message(record, payload).map_err(record_error)
     }
 
     /// Encrypts `payload` as one record, and sends the buffered records once there are enough.
@@ -285,12 +285,12 @@ impl Channel {
         }
         self.records[self.unsent..start].copy_from_slice(&(length as u16).to_le_bytes());
         let record = &mut self.records[start..end];
-        self.noise.write_message(payload, record).map_err(broken)?;
+        self.noise.write_message(payload, record).map_err(record_error)?;
         self.unsent = end;
         if self.unsent + PAYLOAD_MAX > SEND_BYTES { self.send() } else { Ok(()) }
     }
 
-    fn seal_rest(&mut self) -> io::Result<()> {
+    fn seal_buffered(&mut self) -> io::Result<()> {
         let mut payload = std::mem::take(&mut self.unsealed);
         let sealed = self.seal(&payload);
         payload.clear();
@@ -301,13 +301,13 @@ impl Channel {
     fn send(&mut self) -> io::Result<()> {
         let unsent = std::mem::take(&mut self.unsent);
         let sent = (&*self.stream).write_all(&self.records[..unsent]);
-        sent.map_err(in_words)
+        sent.map_err(normalize_timeout)
     }
 }
 
 /// Tries each key on the initiator's first message, and returns the responder's state and the key
 /// that matched. An unauthenticated peer is rejected here, before the costly key exchange.
-fn answer_to(message: &[u8], keys: &[Key]) -> Option<(HandshakeState, Key)> {
+fn authenticate_initiator(message: &[u8], keys: &[Key]) -> Option<(HandshakeState, Key)> {
     keys.iter().find_map(|key| {
         let mut noise = builder(key).build_responder().expect("the builder is complete");
         let is_valid = noise.read_message(message, &mut []).is_ok();
@@ -317,25 +317,25 @@ fn answer_to(message: &[u8], keys: &[Key]) -> Option<(HandshakeState, Key)> {
 
 impl Read for Channel {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.taken == self.filled {
+        while self.consumed == self.filled {
             let Some(length) = self.next_record()? else {
                 return Ok(0);
             };
             if buffer.len() >= length {
-                match self.open(length, buffer)? {
+                match self.open_record(length, buffer)? {
                     0 => continue,
                     count => return Ok(count),
                 }
             }
             let mut payload = std::mem::take(&mut self.payload);
             payload.resize(length.max(payload.len()), 0);
-            let opened = self.open(length, &mut payload);
+            let opened = self.open_record(length, &mut payload);
             self.payload = payload;
-            (self.taken, self.filled) = (0, opened?);
+            (self.consumed, self.filled) = (0, opened?);
         }
-        let count = buffer.len().min(self.filled - self.taken);
-        buffer[..count].copy_from_slice(&self.payload[self.taken..self.taken + count]);
-        self.taken += count;
+        let count = buffer.len().min(self.filled - self.consumed);
+        buffer[..count].copy_from_slice(&self.payload[self.consumed..self.consumed + count]);
+        self.consumed += count;
         Ok(count)
     }
 }
@@ -345,7 +345,7 @@ impl Write for Channel {
         if bytes.len() >= PAYLOAD_MAX {
             // Send a full record, which the peer can decrypt straight into its caller's buffer.
             if !self.unsealed.is_empty() {
-                self.seal_rest()?;
+                self.seal_buffered()?;
             }
             self.seal(&bytes[..PAYLOAD_MAX])?;
             return Ok(PAYLOAD_MAX);
@@ -353,14 +353,14 @@ impl Write for Channel {
         let count = bytes.len().min(PAYLOAD_MAX - self.unsealed.len());
         self.unsealed.extend_from_slice(&bytes[..count]);
         if self.unsealed.len() == PAYLOAD_MAX {
-            self.seal_rest()?;
+            self.seal_buffered()?;
         }
         Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
         if !self.unsealed.is_empty() {
-            self.seal_rest()?;
+            self.seal_buffered()?;
         }
         if self.unsent == 0 { Ok(()) } else { self.send() }
     }
@@ -399,8 +399,8 @@ pub mod tests {
     }
 
     #[test]
-    fn a_silent_stranger_is_not_awaited_forever() {
-        let (_stranger, own) = pair();
+    fn handshake_with_a_silent_peer_times_out() {
+        let (_attacker, own) = pair();
         let ended = Channel::accept(&Arc::new(own), &keyring(&[1]), SECOND / 100);
         assert!(
             matches!(ended, Err(WireError::Io(error)) if error.kind() == io::ErrorKind::TimedOut)
@@ -424,16 +424,16 @@ pub mod tests {
     }
 
     #[test]
-    fn bytes_arrive_in_order_whatever_their_number() {
+    fn bytes_arrive_in_order_across_records() {
         let (client, server) = channels(&[1], &[2, 1]);
         let (mut client, mut server) = (client.expect("a key"), server.expect("a key"));
         assert_eq!(server.key(), &Key::new([1; 32]));
         let sent: Vec<u8> = (0..1_000_000u32).flat_map(u32::to_le_bytes).collect();
         let expected = sent.clone();
         let sending = std::thread::spawn(move || {
-            for (number, part) in sent.chunks(70_001).enumerate() {
+            for (index, part) in sent.chunks(70_001).enumerate() {
                 client.write_all(part)?;
-                if number % 3 == 0 {
+                if index % 3 == 0 {
                     client.flush()?;
                 }
             }
@@ -441,26 +441,26 @@ pub mod tests {
         });
         let mut hello = [0; 5];
         server.read_exact(&mut hello).expect("sent");
-        assert!(server.wait(None).expect("open"));
+        assert!(server.wait_readable(None).expect("open"));
         let mut received = Vec::new();
         server.read_to_end(&mut received).expect("sent");
         assert_eq!((&hello, received), (b"hello", expected));
-        assert!(!server.wait(None).expect("a clean shutdown"));
+        assert!(!server.wait_readable(None).expect("a clean shutdown"));
         sending.join().expect("no panic").expect("sent");
     }
 
     #[test]
-    fn another_key_is_refused_on_both_sides() {
+    fn wrong_key_is_rejected_on_both_sides() {
         for (client, server) in [(&[1][..], &[2][..]), (&[2, 1], &[1])] {
             let (client, server) = channels(client, server);
             assert!(matches!(client, Err(WireError::KeyRefused(_))));
-            assert!(matches!(server, Err(WireError::Stranger)));
+            assert!(matches!(server, Err(WireError::Unauthenticated)));
         }
     }
 
     /// Relays a connection through a man in the middle. `tamper` may modify each of the client's
     /// messages, given its index.
-    fn through_a_stranger(change: impl Fn(usize, &mut Vec<u8>)) -> io::Result<Vec<u8>> {
+    fn through_man_in_the_middle(tamper: impl Fn(usize, &mut Vec<u8>)) -> io::Result<Vec<u8>> {
         let (connected, mut from_client) = pair();
         let (mut to_server, accepted) = pair();
         let server = std::thread::spawn(move || -> io::Result<Vec<u8>> {
@@ -478,15 +478,15 @@ pub mod tests {
             }
             Ok::<(), WireError>(())
         });
-        for (number, length) in [HANDSHAKE_BYTES, 2 + 3 + 16, 2 + 3 + 16].iter().enumerate() {
+        for (index, length) in [HANDSHAKE_BYTES, 2 + 3 + 16, 2 + 3 + 16].iter().enumerate() {
             let mut bytes = vec![0; *length];
             from_client.read_exact(&mut bytes)?;
-            change(number, &mut bytes);
+            tamper(index, &mut bytes);
             to_server.write_all(&bytes)?;
-            if number == 0 {
-                let mut answer = [0; HANDSHAKE_BYTES];
-                to_server.read_exact(&mut answer)?;
-                from_client.write_all(&answer)?;
+            if index == 0 {
+                let mut reply = [0; HANDSHAKE_BYTES];
+                to_server.read_exact(&mut reply)?;
+                from_client.write_all(&reply)?;
             }
         }
         drop(to_server);
@@ -495,18 +495,18 @@ pub mod tests {
     }
 
     #[test]
-    fn a_changed_repeated_or_missing_record_ends_the_connection() {
-        assert_eq!(through_a_stranger(|_, _| ()).expect("unchanged"), b"onetwo");
-        let changed = through_a_stranger(|number, bytes| bytes[4] ^= u8::from(number == 2));
+    fn modified_replayed_or_dropped_record_ends_the_connection() {
+        assert_eq!(through_man_in_the_middle(|_, _| ()).expect("unchanged"), b"onetwo");
+        let changed = through_man_in_the_middle(|index, bytes| bytes[4] ^= u8::from(index == 2));
         assert!(changed.is_err());
-        let repeated = through_a_stranger(|number, bytes| {
-            if number == 1 {
+        let repeated = through_man_in_the_middle(|index, bytes| {
+            if index == 1 {
                 bytes.extend(bytes.clone());
             }
         });
         assert!(repeated.is_err());
-        let missing = through_a_stranger(|number, bytes| {
-            if number == 1 {
+        let missing = through_man_in_the_middle(|index, bytes| {
+            if index == 1 {
                 bytes.clear();
             }
         });
@@ -514,19 +514,19 @@ pub mod tests {
     }
 
     #[test]
-    fn a_recorded_connection_cannot_be_played_again() {
-        let (recorded, mut stranger) = pair();
+    fn recorded_handshake_cannot_be_replayed() {
+        let (recorded, mut attacker) = pair();
         let client = std::thread::spawn(move || {
             Channel::connect(recorded, &keyring(&[1]), SECOND / 10).map(drop)
         });
         let mut first = [0; HANDSHAKE_BYTES];
-        stranger.read_exact(&mut first).expect("sent");
+        attacker.read_exact(&mut first).expect("sent");
         client.join().expect("no panic").expect_err("the handshake times out");
-        let (mut again, accepted) = pair();
-        again.write_all(&first).expect("open");
-        again.write_all(&[0, 4]).expect("open");
-        again.write_all(&[7; 1024]).expect("open");
+        let (mut replayed, accepted) = pair();
+        replayed.write_all(&first).expect("open");
+        replayed.write_all(&[0, 4]).expect("open");
+        replayed.write_all(&[7; 1024]).expect("open");
         let accepted = accept(accepted, &keyring(&[1]));
-        assert!(matches!(accepted, Err(WireError::Stranger)));
+        assert!(matches!(accepted, Err(WireError::Unauthenticated)));
     }
 }

@@ -58,18 +58,18 @@ type Number = [u8; 16];
 
 /// What [`Sessions::open`] found in a datagram.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Opened {
+pub enum OpenOutcome {
     Message(Vec<u8>),
     /// It was a part of the protocol of this module, or arrived a second time.
-    Nothing,
+    Consumed,
     /// The sender does not have the cluster key, or one of the two has restarted.
     Unreadable,
     /// The sender has the key and speaks another version of the protocol.
-    Version(u8),
+    VersionMismatch(u8),
 }
 
 /// The sessions of one process.
-pub struct Sessions {
+pub struct DatagramSessions {
     keyring: Keyring,
     /// A new random number at each start.
     process: [u8; 8],
@@ -106,7 +106,7 @@ struct Question {
 struct Offer {
     to: SocketAddr,
     asked: Number,
-    /// The `Here`, which is sent again when the question is repeated.
+    /// The `Show`, which is sent again when the question is repeated.
     answer: Vec<u8>,
     session: Session,
 }
@@ -199,7 +199,7 @@ impl Session {
     }
 
     /// `None`: the datagram does not belong to this session.
-    fn open(&mut self, bytes: &[u8]) -> Option<Opened> {
+    fn open(&mut self, bytes: &[u8]) -> Option<OpenOutcome> {
         let (header, sealed) = bytes.split_at_checked(HEADER_BYTES)?;
         let counter = self.window.counter(u16::from_le_bytes([header[1], header[2]]))?;
         let nonce = Session::nonce(counter, !self.is_asker);
@@ -208,13 +208,13 @@ impl Session {
         let length = opened.ok()?.len();
         message.truncate(length);
         Some(match self.window.accept(counter) {
-            true if length > 0 => Opened::Message(message),
-            _ => Opened::Nothing,
+            true if length > 0 => OpenOutcome::Message(message),
+            _ => OpenOutcome::Consumed,
         })
     }
 }
 
-/// The tag of a `Who`, or of a `Here` that answers the question `asked`.
+/// The tag of a `Who`, or of a `Show` that answers the question `asked`.
 fn tag(key: &Key, asked: Option<&Number>, own: &Number) -> [u8; TAG_BYTES] {
     let mut hasher = blake3::Hasher::new_derive_key("dlc 2026-12 datagram handshake");
     hasher.update(key.bytes()).update(&[PROTOCOL_VERSION]);
@@ -229,10 +229,10 @@ fn handshake(kind: u8, key: &Key, asked: Option<&Number>, own: &Number) -> Vec<u
     [&[kind, PROTOCOL_VERSION], &own[..], &tag].concat()
 }
 
-impl Sessions {
+impl DatagramSessions {
     /// `process` must be random, and another one at each start.
-    pub fn new(keyring: Keyring, process: [u8; 8]) -> Sessions {
-        Sessions {
+    pub fn new(keyring: Keyring, process: [u8; 8]) -> DatagramSessions {
+        DatagramSessions {
             keyring,
             process,
             numbers: 0,
@@ -252,7 +252,7 @@ impl Sessions {
     pub fn send(&mut self, now: Time, to: SocketAddr, message: Vec<u8>) {
         let keyring = self.keyring.clone();
         let peer = self.peer(now, to);
-        peer.current.take_if(|session| !keyring.has(&session.root));
+        peer.current.take_if(|session| !keyring.contains(&session.root));
         let heard = *peer.heard.get_or_insert(now);
         let is_silent = heard + SILENCE <= now;
         let first_key = &keyring.keys()[0];
@@ -276,21 +276,21 @@ impl Sessions {
     }
 
     /// Decrypts a datagram from `from`.
-    pub fn open(&mut self, now: Time, from: SocketAddr, bytes: &[u8]) -> Opened {
+    pub fn open(&mut self, now: Time, from: SocketAddr, bytes: &[u8]) -> OpenOutcome {
         match bytes {
             [DATA, ..] => self.open_data(now, from, bytes),
             [kind @ (WHO | HERE), version, rest @ ..] if rest.len() == 16 + TAG_BYTES => {
                 let (number, sent) = rest.split_first_chunk().expect("checked");
                 if *version != PROTOCOL_VERSION {
-                    return Opened::Version(*version);
+                    return OpenOutcome::VersionMismatch(*version);
                 }
                 let opened = match *kind {
                     WHO => self.answer(from, number, sent),
                     _ => self.begin_session(now, from, number, sent),
                 };
-                opened.map_or(Opened::Unreadable, |()| Opened::Nothing)
+                opened.map_or(OpenOutcome::Unreadable, |()| OpenOutcome::Consumed)
             }
-            _ => Opened::Unreadable,
+            _ => OpenOutcome::Unreadable,
         }
     }
 
@@ -364,7 +364,7 @@ impl Sessions {
         Some(())
     }
 
-    /// Begins the session that a `Here` offers. `None`: it answers no question of this process.
+    /// Begins the session that a `Show` offers. `None`: it answers no question of this process.
     fn begin_session(
         &mut self,
         now: Time,
@@ -395,11 +395,11 @@ impl Sessions {
         self.outputs.extend(sealed.into_iter().map(|bytes| (addr, bytes)));
     }
 
-    fn open_data(&mut self, now: Time, from: SocketAddr, bytes: &[u8]) -> Opened {
+    fn open_data(&mut self, now: Time, from: SocketAddr, bytes: &[u8]) -> OpenOutcome {
         let keyring = self.keyring.clone();
         if let Some(peer) = self.peers.get_mut(&from) {
             let sessions = [&mut peer.current, &mut peer.former].into_iter().flatten();
-            let mut valid = sessions.filter(|session| keyring.has(&session.root));
+            let mut valid = sessions.filter(|session| keyring.contains(&session.root));
             if let Some(opened) = valid.find_map(|session| session.open(bytes)) {
                 (peer.heard, peer.used) = (Some(now), Some(now));
                 return opened;
@@ -407,7 +407,7 @@ impl Sessions {
         }
         let mut offers = self.offers.iter_mut().enumerate().rev();
         let opened = offers.find_map(|(place, offer)| {
-            let is_valid = offer.to == from && keyring.has(&offer.session.root);
+            let is_valid = offer.to == from && keyring.contains(&offer.session.root);
             let opened = is_valid.then(|| offer.session.open(bytes)).flatten()?;
             Some((place, opened))
         });
@@ -419,7 +419,7 @@ impl Sessions {
         if bytes.len() >= OVERHEAD_BYTES {
             self.ask_unknown(now, from);
         }
-        Opened::Unreadable
+        OpenOutcome::Unreadable
     }
 
     /// Asks the sender of an unreadable datagram for a new session.
@@ -456,7 +456,7 @@ mod tests {
     /// Processes, and all datagrams that they ever sent.
     struct Net {
         now: Time,
-        processes: Vec<Sessions>,
+        processes: Vec<DatagramSessions>,
         starts: u8,
         keys: Keyring,
         /// Sender, receiver, bytes.
@@ -481,9 +481,9 @@ mod tests {
             net
         }
 
-        fn new_process(&mut self) -> Sessions {
+        fn new_process(&mut self) -> DatagramSessions {
             self.starts += 1;
-            Sessions::new(self.keys.clone(), [self.starts; 8])
+            DatagramSessions::new(self.keys.clone(), [self.starts; 8])
         }
 
         fn restart(&mut self, process: usize) {
@@ -495,9 +495,9 @@ mod tests {
         }
 
         /// Gives the receiver a datagram, as if it came from `from`.
-        fn deliver(&mut self, from: usize, to: usize, bytes: &[u8]) -> Opened {
+        fn deliver(&mut self, from: usize, to: usize, bytes: &[u8]) -> OpenOutcome {
             let opened = self.processes[to].open(self.now, addr(from), bytes);
-            if let Opened::Message(message) = &opened {
+            if let OpenOutcome::Message(message) = &opened {
                 self.delivered.push((from, to, message.clone()));
             }
             opened
@@ -555,7 +555,7 @@ mod tests {
     #[test]
     fn a_stranger_gets_no_answer_and_is_not_heard() {
         let mut net = Net::new(2);
-        net.processes[1] = Sessions::new(keyring(&[2]), [9; 8]);
+        net.processes[1] = DatagramSessions::new(keyring(&[2]), [9; 8]);
         net.send(1, 0, "let me in");
         net.run(|| false);
         assert!(net.delivered.is_empty());
@@ -563,7 +563,7 @@ mod tests {
         for length in 0..60 {
             for kind in 0..4 {
                 let opened = net.deliver(1, 0, &vec![kind; length]);
-                assert!(!matches!(opened, Opened::Message(_)));
+                assert!(!matches!(opened, OpenOutcome::Message(_)));
             }
         }
     }
@@ -667,7 +667,7 @@ mod tests {
             processes[0].send(now, addr(1), vec![tick as u8]);
             while on_the_way.front().is_some_and(|(at, ..)| *at <= now) {
                 let (_, to, bytes) = on_the_way.pop_front().expect("checked");
-                if let Opened::Message(text) = processes[to].open(now, addr(1 - to), &bytes) {
+                if let OpenOutcome::Message(text) = processes[to].open(now, addr(1 - to), &bytes) {
                     arrived.push((tick, text));
                 }
             }
@@ -686,14 +686,14 @@ mod tests {
     #[test]
     fn few_offers_are_open_for_one_address() {
         let mut net = Net::new(1);
-        let mut member = Sessions::new(net.keys.clone(), [77; 8]);
+        let mut member = DatagramSessions::new(net.keys.clone(), [77; 8]);
         let receiver = &mut net.processes[0];
         for port in 1..100 {
             let elsewhere = SocketAddr::from(([10, 0, 0, 9], port));
             member.send(Time(0), elsewhere, vec![1]);
             let (_, who) = member.poll_output().expect("a question");
             for _ in 0..2 {
-                assert_eq!(receiver.open(Time(0), addr(1), &who), Opened::Nothing);
+                assert_eq!(receiver.open(Time(0), addr(1), &who), OpenOutcome::Consumed);
             }
         }
         assert_eq!(receiver.offers.len(), OFFERS_TO_ONE);
@@ -707,7 +707,7 @@ mod tests {
         let mut net = Net::new(3);
         let rings: Vec<Keyring> = (0..3).map(|_| keyring(&[1])).collect();
         for (process, ring) in rings.iter().enumerate() {
-            net.processes[process] = Sessions::new(ring.clone(), [process as u8 + 50; 8]);
+            net.processes[process] = DatagramSessions::new(ring.clone(), [process as u8 + 50; 8]);
         }
         let mut sent = 0;
         for step in [&[1, 2][..], &[2, 1], &[2]] {
@@ -727,14 +727,14 @@ mod tests {
     #[test]
     fn memory_is_bounded_under_a_flood() {
         let mut net = Net::new(1);
-        let mut member = Sessions::new(net.keys.clone(), [77; 8]);
+        let mut member = DatagramSessions::new(net.keys.clone(), [77; 8]);
         let receiver = &mut net.processes[0];
         for number in 0..6_000u32 {
             let [_, a, b, c] = number.to_be_bytes();
             let from = SocketAddr::from(([10, a, b, c], 1));
             member.send(Time(0), from, vec![1]);
             let (_, who) = member.poll_output().expect("a question");
-            assert_eq!(receiver.open(Time(0), from, &who), Opened::Nothing);
+            assert_eq!(receiver.open(Time(0), from, &who), OpenOutcome::Consumed);
             receiver.open(Time(0), from, &[DATA; 40]);
         }
         assert!(receiver.peers.len() <= PEERS_MAX && member.peers.len() <= PEERS_MAX);

@@ -18,7 +18,7 @@ use tempfile::NamedTempFile;
 pub const KEY_LENGTH: usize = 32;
 const KEYS_MAX: usize = 4;
 /// Delay before rereading a key file of invalid length, which may be in the middle of a write.
-const WRITING_TIME: Duration = Duration::from_millis(100);
+const REREAD_DELAY: Duration = Duration::from_millis(100);
 
 /// A pre-shared cluster key. Its `Debug` output does not reveal it.
 #[derive(Clone, PartialEq, Eq)]
@@ -68,13 +68,13 @@ pub enum KeyError {
     },
     /// Users besides its owner and group have access to the key file.
     #[error("every user of this machine can read the cluster key {0}: run `chmod 600 {0}`")]
-    Exposed(PathBuf),
+    WorldReadable(PathBuf),
     /// The key file does not consist of one to four whole keys.
     #[error(
         "the cluster key {path} has {found} bytes, but must hold one to four keys of 32 bytes: \
          copy the file again from another machine, or specify another file with --cluster-key"
     )]
-    Length {
+    InvalidLength {
         /// The key file.
         path: PathBuf,
         /// Number of bytes read. Reading stops one byte after the maximum valid length.
@@ -89,7 +89,7 @@ impl KeyError {
         match self {
             KeyError::NoHome | KeyError::Missing(_) => true,
             KeyError::Io { path, .. } => !path.exists(),
-            KeyError::Exposed(_) | KeyError::Length { .. } => false,
+            KeyError::WorldReadable(_) | KeyError::InvalidLength { .. } => false,
         }
     }
 }
@@ -103,7 +103,7 @@ struct Shared {
     path: PathBuf,
     keys: RwLock<Arc<[Key]>>,
     /// The keys found by the most recent read of the file, which may not be active yet.
-    last: Mutex<Vec<Key>>,
+    last_read: Mutex<Vec<Key>>,
 }
 
 impl Keyring {
@@ -115,8 +115,8 @@ impl Keyring {
     pub fn load(path: &Path) -> Result<Keyring, KeyError> {
         let keys = match read(path) {
             // A key rotation may be rewriting the file.
-            Err(KeyError::Length { .. }) => {
-                std::thread::sleep(WRITING_TIME);
+            Err(KeyError::InvalidLength { .. }) => {
+                std::thread::sleep(REREAD_DELAY);
                 read(path)
             }
             read => read,
@@ -153,7 +153,7 @@ impl Keyring {
     pub fn new(path: &Path, keys: Vec<Key>) -> Keyring {
         Keyring(Arc::new(Shared {
             path: path.into(),
-            last: Mutex::new(keys.clone()),
+            last_read: Mutex::new(keys.clone()),
             keys: RwLock::new(keys.into()),
         }))
     }
@@ -189,7 +189,7 @@ impl Keyring {
     }
 
     /// Returns whether `key` is currently accepted.
-    pub fn has(&self, key: &Key) -> bool {
+    pub fn contains(&self, key: &Key) -> bool {
         self.0.keys.read().contains(key)
     }
 
@@ -203,15 +203,15 @@ impl Keyring {
     /// Fails like [`Keyring::load`], in which case the old keys remain active.
     pub fn reload(&self) -> Result<bool, KeyError> {
         let keys = read(&self.0.path)?;
-        let last = std::mem::replace(&mut *self.0.last.lock(), keys.clone());
+        let last = std::mem::replace(&mut *self.0.last_read.lock(), keys.clone());
         Ok(last == keys && self.replace(keys))
     }
 
     /// Replaces the keys and returns whether they changed.
     pub fn replace(&self, keys: Vec<Key>) -> bool {
-        let mut known = self.0.keys.write();
-        let is_new = known[..] != keys[..];
-        *known = keys.into();
+        let mut current = self.0.keys.write();
+        let is_new = current[..] != keys[..];
+        *current = keys.into();
         is_new
     }
 }
@@ -228,7 +228,7 @@ fn read(path: &Path) -> Result<Vec<Key>, KeyError> {
     let file = File::open(path).map_err(io_error(path))?;
     let metadata = file.metadata().map_err(io_error(path))?;
     if metadata.is_file() && metadata.mode() & 0o007 != 0 {
-        return Err(KeyError::Exposed(path.into()));
+        return Err(KeyError::WorldReadable(path.into()));
     }
     let mut bytes = Vec::new();
     let limit = (KEYS_MAX * KEY_LENGTH + 1) as u64;
@@ -236,7 +236,7 @@ fn read(path: &Path) -> Result<Vec<Key>, KeyError> {
     let (keys, rest) = bytes.as_chunks::<KEY_LENGTH>();
     if keys.is_empty() || !rest.is_empty() || keys.len() > KEYS_MAX {
         let (path, found) = (path.into(), bytes.len());
-        return Err(KeyError::Length { path, found });
+        return Err(KeyError::InvalidLength { path, found });
     }
     Ok(keys.iter().map(|bytes| Key(*bytes)).collect())
 }
@@ -266,13 +266,13 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_key_is_created_once_and_only_its_owner_can_read_it() {
-        let folder = tempfile::tempdir().expect("a temporary directory");
-        let path = folder.path().join("keys/cluster.key");
+    fn missing_key_is_created_once_with_mode_0600() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("keys/cluster.key");
         let error = Keyring::load(&path).expect_err("only the introducer creates keys");
         assert!(error.to_string().contains(&path.display().to_string()));
         Keyring::load_or_create(&path).expect_err("the directory does not exist");
-        fs::create_dir(folder.path().join("keys")).expect("made");
+        fs::create_dir(directory.path().join("keys")).expect("made");
         let threads: Vec<_> = (0..8)
             .map(|_| {
                 let path = path.clone();
@@ -291,10 +291,10 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_key_or_that_everybody_can_read_is_refused_by_name() {
-        let folder = tempfile::tempdir().expect("a temporary directory");
-        let path = folder.path().join("key");
-        for (bytes, mode, said) in [
+    fn invalid_or_world_readable_key_file_is_rejected_with_its_path() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("key");
+        for (bytes, mode, expected) in [
             (&[1; 31][..], 0o600, "31 bytes"),
             (&[], 0o600, "0 bytes"),
             (&[1; 5 * 32], 0o600, "one to four keys"),
@@ -302,7 +302,7 @@ mod tests {
         ] {
             write(&path, bytes, mode);
             let error = Keyring::load_or_create(&path).expect_err("refused").to_string();
-            assert!(error.contains(said), "{error}");
+            assert!(error.contains(expected), "{error}");
             assert!(error.contains(&path.display().to_string()), "{error}");
             assert_eq!(fs::read(&path).expect("read"), bytes);
         }
@@ -311,9 +311,9 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_file_replaces_the_keys_and_a_damaged_one_does_not() {
-        let folder = tempfile::tempdir().expect("a temporary directory");
-        let path = folder.path().join("key");
+    fn reload_accepts_new_keys_and_ignores_a_corrupt_file() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("key");
         write(&path, &[1; 32], 0o600);
         let keyring = Keyring::load(&path).expect("valid");
         assert!(!keyring.reload().expect("valid"));
@@ -323,6 +323,6 @@ mod tests {
         assert_eq!(*keyring.keys(), [Key([2; 32]), Key([1; 32])]);
         write(&path, &[3; 40], 0o600);
         assert!(keyring.reload().is_err());
-        assert!(keyring.has(&Key([1; 32])) && !keyring.has(&Key([3; 32])));
+        assert!(keyring.contains(&Key([1; 32])) && !keyring.contains(&Key([3; 32])));
     }
 }

@@ -26,11 +26,11 @@ use dlc_client::Client;
 use dlc_inference::torch;
 use dlc_protocol::client::{JobStats, ReadRequest, Reply};
 use test_support::digits::{Split, write_digits};
-use test_support::measurements::{number, numbers, verdict};
+use test_support::measurements::{env_number, env_numbers, verdict};
 use test_support::{Cluster, wait_until};
 
-use self::baseline::Plain;
-use self::photographs::Script;
+use self::baseline::Baseline;
+use self::photographs::PythonBaseline;
 
 const TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -45,7 +45,7 @@ pub struct Workload {
     jobs: usize,
     batches: &'static [usize],
     /// The required ratio of the cluster's throughput to the baseline's.
-    least_ratio: f64,
+    min_ratio: f64,
 }
 
 const LENET: Workload = Workload {
@@ -55,7 +55,7 @@ const LENET: Workload = Workload {
     count: 60_000,
     jobs: 4,
     batches: &[1, 5, 10, 32],
-    least_ratio: 0.9,
+    min_ratio: 0.9,
 };
 
 const RESNET: Workload = Workload {
@@ -65,42 +65,42 @@ const RESNET: Workload = Workload {
     count: 240,
     jobs: 2,
     batches: &[1, 2, 4, 10],
-    least_ratio: 0.95,
+    min_ratio: 0.95,
 };
 
 fn main() {
     // Use the same libtorch settings as `node`.
-    torch::restart_with_settings().ok();
+    torch::reexec_with_library_env().ok();
     let parts: Vec<String> = std::env::args().skip(1).collect();
-    let wanted = |part: &str| parts.is_empty() || parts.iter().any(|it| it == part);
+    let is_selected = |part: &str| parts.is_empty() || parts.iter().any(|it| it == part);
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let files = dir.path().join("files");
-    if wanted("many") {
+    if is_selected("many") {
         many::measure(dir.path());
     }
-    if wanted("photographs")
-        && let Some(script) = Script::find()
+    if is_selected("photographs")
+        && let Some(script) = PythonBaseline::find()
     {
         photographs::measure(dir.path(), &script);
     }
-    if wanted("zero-shot") {
-        zero_shot::judge(dir.path());
+    if is_selected("zero-shot") {
+        zero_shot::measure_accuracy(dir.path());
     }
-    if wanted("first-question")
-        && let Some(script) = Script::find()
+    if is_selected("first-question")
+        && let Some(script) = PythonBaseline::find()
     {
-        zero_shot::time_first_question(dir.path(), &script);
+        zero_shot::time_cold_cache(dir.path(), &script);
     }
-    if wanted("second-question") {
-        zero_shot::time_second_question(dir.path());
+    if is_selected("second-question") {
+        zero_shot::time_warm_cache(dir.path());
     }
-    if wanted("page") {
+    if is_selected("page") {
         zero_shot::time_page(dir.path());
     }
-    if wanted("lenet") && write_digits(&files, Split::Training, LENET.count).is_some() {
+    if is_selected("lenet") && write_digits(&files, Split::Training, LENET.count).is_some() {
         compare(&LENET, dir.path());
     }
-    if wanted("resnet50") && write_flowers(&files, RESNET.count).is_some() {
+    if is_selected("resnet50") && write_flowers(&files, RESNET.count).is_some() {
         compare(&RESNET, dir.path());
     }
 }
@@ -108,12 +108,12 @@ fn main() {
 /// Writes `count` images as `flower0.jpg`, `flower1.jpg` and so on. Returns `None` if the dataset
 /// is missing.
 fn write_flowers(dir: &Path, count: usize) -> Option<()> {
-    let Some(folder) = test_support::flowers() else {
+    let Some(dataset_dir) = test_support::flowers_dir() else {
         test_support::skipped("data/flowers is missing; `make data-flowers` fetches it");
         return None;
     };
     std::fs::create_dir_all(dir).expect("create the directory");
-    let flowers = test_support::test_photographs(&folder);
+    let flowers = test_support::test_split(&dataset_dir);
     for (number, (_, file)) in (0..count).zip(flowers.iter().cycle()) {
         std::fs::write(dir.join(format!("flower{number}.jpg")), file).expect("write the file");
     }
@@ -125,11 +125,11 @@ fn compare(workload: &Workload, dir: &Path) {
     println!(
         "{}: {} files, {} times, queries/s of the cluster and the baseline \
          (median ratio; target: at least {})",
-        workload.model, workload.count, workload.jobs, workload.least_ratio
+        workload.model, workload.count, workload.jobs, workload.min_ratio
     );
     println!("nodes  batch    cluster   baseline   ratio");
-    let plain = Plain::load(workload.model);
-    for nodes in numbers("NODES", &[1]) {
+    let baseline = Baseline::load(workload.model);
+    for nodes in env_numbers("NODES", &[1]) {
         let home = dir.join(format!("{}-{nodes}", workload.model));
         let cluster = Cluster::with_nodes(&home, nodes);
         cluster.ok("n1", &["train", workload.model]);
@@ -137,18 +137,18 @@ fn compare(workload: &Workload, dir: &Path) {
         let pattern = pattern.display().to_string();
         let count = workload.count.to_string();
         cluster.ok("n1", &["upload_data", &pattern, &count]);
-        for batch in numbers("BATCHES", workload.batches) {
+        for batch in env_numbers("BATCHES", workload.batches) {
             let round = |_| {
-                let ours = run_jobs(&cluster, workload, batch);
-                let theirs = plain.run(workload, &files, batch);
-                eprintln!("  batch {batch}: {ours:.0} {theirs:.0}");
-                [ours / theirs, ours, theirs]
+                let cluster_rate = run_jobs(&cluster, workload, batch);
+                let baseline_rate = baseline.run(workload, &files, batch);
+                eprintln!("  batch {batch}: {cluster_rate:.0} {baseline_rate:.0}");
+                [cluster_rate / baseline_rate, cluster_rate, baseline_rate]
             };
-            let mut found: Vec<[f64; 3]> = (0..number("ROUNDS", 5)).map(round).collect();
-            found.sort_by(|a, b| a[0].total_cmp(&b[0]));
-            let [ratio, ours, theirs] = found[found.len() / 2];
-            let verdict = verdict(ratio >= workload.least_ratio);
-            println!("{nodes:>5} {batch:>6} {ours:>10.0} {theirs:>10.0} {ratio:>7.2} {verdict}");
+            let mut results: Vec<[f64; 3]> = (0..env_number("ROUNDS", 5)).map(round).collect();
+            results.sort_by(|a, b| a[0].total_cmp(&b[0]));
+            let [ratio, cluster_rate, baseline_rate] = results[results.len() / 2];
+            let verdict = verdict(ratio >= workload.min_ratio);
+            println!("{nodes:>5} {batch:>6} {cluster_rate:>10.0} {baseline_rate:>10.0} {ratio:>7.2} {verdict}");
         }
     }
 }
@@ -157,9 +157,9 @@ fn compare(workload: &Workload, dir: &Path) {
 fn run_jobs(cluster: &Cluster, workload: &Workload, batch: usize) -> f64 {
     let mut client = Client::new(cluster.nodes["n1"].addr, test_support::keyring());
     let dataset = format!("{}.{}", workload.stem, workload.extension);
-    let words = ["infer", workload.model, &dataset, &batch.to_string()];
+    let args = ["infer", workload.model, &dataset, &batch.to_string()];
     let start = Instant::now();
-    let submit = || cluster.json("n1", &words)["job"].as_u64().expect("a number");
+    let submit = || cluster.json("n1", &args)["job"].as_u64().expect("a number");
     let submitted: Vec<u64> = (0..workload.jobs).map(|_| submit()).collect();
     let mut elapsed = Duration::ZERO;
     wait_until("every input has its row", TIMEOUT, || {
@@ -168,9 +168,9 @@ fn run_jobs(cluster: &Cluster, workload: &Workload, batch: usize) -> f64 {
         match client.request(ReadRequest::Jobs) {
             Ok(Reply::Jobs(jobs)) => {
                 let jobs = jobs.iter().map(|(_, stats)| stats);
-                let mine = jobs.filter(|job| submitted.contains(&job.job.0));
+                let own_jobs = jobs.filter(|job| submitted.contains(&job.job.0));
                 let is_done = |job: &JobStats| job.errors == 0 && job.count == job.total;
-                mine.filter(|job| is_done(job)).count() == submitted.len()
+                own_jobs.filter(|job| is_done(job)).count() == submitted.len()
             }
             other => panic!("{other:?}"),
         }

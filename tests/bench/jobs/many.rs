@@ -31,8 +31,8 @@ pub fn measure(dir: &Path) {
         let pattern = files.join(format!("{stem}.png")).display().to_string();
         let (before, start) = (memory(&cluster), Instant::now());
         cluster.ok("n1", &["upload_data", &pattern, &count.to_string()]);
-        let what = format!("{count} files stored");
-        report(&cluster, &what, start, before, count);
+        let description = format!("{count} files stored");
+        report(&cluster, &description, start, before, count);
     };
     upload("digit", INPUTS);
     upload("small", SMALL_INPUTS);
@@ -45,12 +45,12 @@ pub fn measure(dir: &Path) {
     let mut times: Vec<Duration> = submissions.collect();
     times.sort();
     let millis = |time: Duration| time.as_secs_f64() * 1e3;
-    let what = format!(
+    let description = format!(
         "{SMALL_JOBS} small jobs submitted (median {:.1} ms, slowest {:.1} ms)",
         millis(times[SMALL_JOBS / 2]),
         millis(times[SMALL_JOBS - 1])
     );
-    report(&cluster, &what, start, before, SMALL_JOBS);
+    report(&cluster, &description, start, before, SMALL_JOBS);
     time_commands(&cluster, "with all jobs running");
     wait_for_jobs(&cluster);
 }
@@ -64,14 +64,14 @@ fn submit(cluster: &Cluster, dataset: &str) -> Duration {
 
 fn time_commands(cluster: &Cluster, when: &str) {
     let mut slowest = Vec::new();
-    for words in COMMANDS {
+    for args in COMMANDS {
         let time = || {
             let start = Instant::now();
-            cluster.ok("n1", words);
+            cluster.ok("n1", args);
             start.elapsed()
         };
         let worst = (0..REPETITIONS).map(|_| time()).max().unwrap_or_default();
-        slowest.push(format!("{} {} ms", words[0], worst.as_millis()));
+        slowest.push(format!("{} {} ms", args[0], worst.as_millis()));
     }
     println!("{when}, slowest of {REPETITIONS}: {}", slowest.join(", "));
 }
@@ -81,23 +81,23 @@ fn wait_for_jobs(cluster: &Cluster) {
     let (start, before) = (Instant::now(), finished_queries());
     assert_eq!(cluster.wait_for_jobs("n1", TIMEOUT), SMALL_JOBS + 1);
     let (after, seconds) = (finished_queries(), start.elapsed().as_secs_f64());
-    let wanted = (INPUTS + SMALL_JOBS * SMALL_INPUTS) as u64;
-    assert_eq!(after, wanted, "each input has its row");
+    let expected = (INPUTS + SMALL_JOBS * SMALL_INPUTS) as u64;
+    assert_eq!(after, expected, "each input has its row");
     let rate = (after - before) as f64 / seconds;
-    println!("all {wanted} inputs have a row; {rate:.0} queries/s over the remaining work");
+    println!("all {expected} inputs have a row; {rate:.0} queries/s over the remaining work");
     println!("{:.0} MB at the end", memory(cluster) / 1e6);
 }
 
 /// Resident memory of the node, in bytes.
 fn memory(cluster: &Cluster) -> f64 {
     let process = cluster.nodes["n1"].child.id().to_string();
-    measurements::memory(&process, "VmRSS") as f64 * 1_024.0
+    measurements::memory_kib(&process, "VmRSS") as f64 * 1_024.0
 }
 
-fn report(cluster: &Cluster, what: &str, start: Instant, before: f64, count: usize) {
+fn report(cluster: &Cluster, description: &str, start: Instant, before: f64, count: usize) {
     let (elapsed, after) = (start.elapsed(), memory(cluster));
     println!(
-        "{what} in {:.2} s; {:.0} MB resident, an increase of {:.0} bytes per item",
+        "{description} in {:.2} s; {:.0} MB resident, an increase of {:.0} bytes per item",
         elapsed.as_secs_f64(),
         after / 1e6,
         (after - before) / count as f64

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use test_support::measurements::{median, number, verdict};
-use test_support::{Cluster, enlarged, models, photographs, root};
+use test_support::measurements::{median, env_number, verdict};
+use test_support::{Cluster, upscale_to_camera_size, models, sample_images, root};
 
-const LARGE: usize = 80;
+const LARGE_COUNT: usize = 80;
 
 /// Measures the end-to-end time of both sides in alternating runs.
-pub fn measure(dir: &Path, script: &Script) {
-    let small = photographs(500);
+pub fn measure(dir: &Path, script: &PythonBaseline) {
+    let small = sample_images(500);
     if small.is_empty() {
         return println!("photographs: SKIPPED, data/flowers is missing; `make data` fetches it");
     }
@@ -28,57 +28,57 @@ pub fn measure(dir: &Path, script: &Script) {
         "photographs: end-to-end seconds of ResNet-18 and of the Python baseline \
          (median ratio; target: at most 1)"
     );
-    for (what, count) in [("500 pixels", small.len()), ("12 megapixels", LARGE)] {
-        let folder = cluster.dir.join(what);
-        std::fs::create_dir(&folder).expect("create the directory");
+    for (size, count) in [("500 pixels", small.len()), ("12 megapixels", LARGE_COUNT)] {
+        let image_dir = cluster.dir.join(size);
+        std::fs::create_dir(&image_dir).expect("create the directory");
         let read = |path: &PathBuf| std::fs::read(path).expect("read the file");
         let files: Vec<Vec<u8>> = match count {
-            LARGE => small.iter().take(8).map(|path| enlarged(path)).collect(),
+            LARGE_COUNT => small.iter().take(8).map(|path| upscale_to_camera_size(path)).collect(),
             _ => small.iter().map(read).collect(),
         };
         for (number, bytes) in files.iter().cycle().take(count).enumerate() {
             // Trailing bytes give each file a distinct digest.
             let bytes = [&bytes[..], number.to_string().as_bytes()].concat();
-            std::fs::write(folder.join(format!("{number}.jpg")), bytes).expect("write the file");
+            std::fs::write(image_dir.join(format!("{number}.jpg")), bytes).expect("write the file");
         }
         let round = |_| {
             // Clear the result cache, or nothing would be recomputed.
             let _ = std::fs::remove_dir_all(cluster.dir.join("cache"));
-            let begun = Instant::now();
-            cluster.ok("n1", &["classify", "--model", "resnet18", what]);
-            let ours = begun.elapsed().as_secs_f64();
-            let begun = Instant::now();
-            script.run(&model, 224, 235, &folder);
-            let theirs = begun.elapsed().as_secs_f64();
-            println!("  {ours:.1} {theirs:.1}");
-            ours / theirs
+            let start = Instant::now();
+            cluster.ok("n1", &["classify", "--model", "resnet18", size]);
+            let ours = start.elapsed().as_secs_f64();
+            let start = Instant::now();
+            script.run(&model, 224, 235, &image_dir);
+            let baseline = start.elapsed().as_secs_f64();
+            println!("  {ours:.1} {baseline:.1}");
+            ours / baseline
         };
-        let ratio = median((0..number("ROUNDS", 5)).map(round).collect());
-        println!("{count} of {what}: {ratio:.2} {}", verdict(ratio <= 1.0));
+        let ratio = median((0..env_number("ROUNDS", 5)).map(round).collect());
+        println!("{count} of {size}: {ratio:.2} {}", verdict(ratio <= 1.0));
     }
 }
 
 /// The Python interpreter that runs `baseline.py`.
-pub struct Script(OsString);
+pub struct PythonBaseline(OsString);
 
-impl Script {
+impl PythonBaseline {
     /// Finds a Python with ONNX Runtime, or prints that the benchmark is skipped.
-    pub fn find() -> Option<Script> {
+    pub fn find() -> Option<PythonBaseline> {
         let python = std::env::var_os("PEERS_PYTHON").filter(|path| !path.is_empty());
         if python.is_none() {
             println!("SKIPPED: set PEERS_PYTHON to a Python interpreter with ONNX Runtime");
         }
-        python.map(Script)
+        python.map(PythonBaseline)
     }
 
     /// Classifies the images in `image_dir`. The shorter side of each is resized to `resize`
     /// pixels, and a square of `crop` pixels is the model's input.
-    pub fn run(&self, model: &Path, side: u32, resize: u32, folder: &Path) {
+    pub fn run(&self, model: &Path, crop: u32, resize: u32, image_dir: &Path) {
         let status = Command::new(&self.0)
             .arg(root().join("tests/bench/jobs/baseline.py"))
             .arg(model)
-            .args([side.to_string(), resize.to_string()])
-            .arg(folder)
+            .args([crop.to_string(), resize.to_string()])
+            .arg(image_dir)
             .stdout(Stdio::null())
             .status();
         assert!(status.expect("start the process").success());

@@ -8,125 +8,125 @@ use std::process::Command;
 use std::time::Instant;
 
 use dlc_protocol::types::{Digest, Rng};
-use test_support::measurements::{median, memory, number, verdict};
-use test_support::{Browser, Cluster, executable, flowers, photographs, root};
+use test_support::measurements::{median, memory_kib, env_number, verdict};
+use test_support::{Browser, Cluster, executable, flowers_dir, sample_images, root};
 
-use crate::photographs::Script;
+use crate::photographs::PythonBaseline;
 
 /// The directory and the label of each class in the flowers dataset.
-const KINDS: [(&str, &str); 5] = [
+const CLASSES: [(&str, &str); 5] = [
     ("daisy", "daisy"),
     ("dandelion", "dandelion"),
     ("roses", "rose"),
     ("sunflowers", "sunflower"),
     ("tulips", "tulip"),
 ];
-const WORDS: &str = "daisy, dandelion, rose, sunflower, tulip";
+const LABELS: &str = "daisy, dandelion, rose, sunflower, tulip";
 
 /// Measures zero-shot and linear probe accuracy on the flowers dataset.
-pub fn judge(dir: &Path) {
-    let Some(flowers) = flowers() else {
+pub fn measure_accuracy(dir: &Path) {
+    let Some(flowers) = flowers_dir() else {
         return println!("zero-shot: SKIPPED, data/flowers is missing; `make data` fetches it");
     };
     let cluster = Cluster::with_nodes(&dir.join("zero-shot"), 1);
     // Embedding the whole dataset takes minutes, so keep the cache for the next run.
-    let kept = root().join("target/bench-zero-shot");
-    std::fs::create_dir_all(&kept).expect("create the directory");
-    std::os::unix::fs::symlink(kept, cluster.dir.join("cache")).expect("create the symlink");
-    let kinds = KINDS.map(|(folder, _)| files_in(&flowers.join(folder)));
-    let answers = |options: &[&str], count| -> Vec<(&str, String)> {
-        let of_kind = |(files, (_, word)): (&Vec<PathBuf>, (_, &'static str))| {
-            let labels = labels(&cluster, options, &files[..files.len().min(count)]);
-            labels.into_iter().map(move |label| (word, label))
+    let cache_dir = root().join("target/bench-zero-shot");
+    std::fs::create_dir_all(&cache_dir).expect("create the directory");
+    std::os::unix::fs::symlink(cache_dir, cluster.dir.join("cache")).expect("create the symlink");
+    let class_files = CLASSES.map(|(image_dir, _)| files_in(&flowers.join(image_dir)));
+    let predict = |options: &[&str], count| -> Vec<(&str, String)> {
+        let of_class = |(files, (_, expected)): (&Vec<PathBuf>, (_, &'static str))| {
+            let predicted = classify(&cluster, options, &files[..files.len().min(count)]);
+            predicted.into_iter().map(move |label| (expected, label))
         };
-        kinds.iter().zip(KINDS).flat_map(of_kind).collect()
+        class_files.iter().zip(CLASSES).flat_map(of_class).collect()
     };
-    let own = answers(&["--labels", WORDS], usize::MAX);
-    let right = percent(&own, |(word, label)| word == label);
-    let wrong = percent(&own, |(word, label)| word != label && label != "not sure");
-    let is_met = verdict(right >= 90.0 && wrong <= 1.0);
-    println!("zero-shot, five labels: {right:.1} % correct, {wrong:.1} % wrong {is_met}");
-    let everyday = answers(&[], 100);
-    let right = percent(&everyday, |(word, label)| word == label);
-    let folders = BTreeSet::from_iter(everyday.iter().map(|(_, label)| label)).len();
-    let is_met = verdict(right >= 85.0 && folders <= 25);
-    println!("default labels: {right:.1} % correct, {folders} distinct labels {is_met}");
+    let zero_shot = predict(&["--labels", LABELS], usize::MAX);
+    let correct = percent(&zero_shot, |(expected, label)| expected == label);
+    let wrong = percent(&zero_shot, |(expected, label)| expected != label && label != "not sure");
+    let is_met = verdict(correct >= 90.0 && wrong <= 1.0);
+    println!("zero-shot, five labels: {correct:.1} % correct, {wrong:.1} % wrong {is_met}");
+    let with_default_labels = predict(&[], 100);
+    let correct = percent(&with_default_labels, |(expected, label)| expected == label);
+    let distinct_labels = BTreeSet::from_iter(with_default_labels.iter().map(|(_, label)| label)).len();
+    let is_met = verdict(correct >= 85.0 && distinct_labels <= 25);
+    println!("default labels: {correct:.1} % correct, {distinct_labels} distinct labels {is_met}");
 
-    let ten = |shift: usize| (0..5).map(move |kind| (KINDS[(kind + shift) % 5].1, kind, 10));
-    let named = teach(&cluster, &kinds, &ten(0).collect::<Vec<_>>(), 5);
-    println!("linear probe, ten examples per class: {named:.1} % {}", verdict(named >= 97.0));
-    let misnamed = teach(&cluster, &kinds, &ten(1).collect::<Vec<_>>(), 5);
-    let is_met = verdict(misnamed >= named - 1.0);
-    println!("the same with permuted class names: {misnamed:.1} % {is_met}");
-    let few = teach(&cluster, &kinds, &[("tulip", 4, 8), ("rose", 2, 40)], 1);
-    println!("imbalanced, 8 tulips and 40 roses: {few:.1} % {}", verdict(few >= 92.0));
+    let ten_shot = |shift: usize| (0..5).map(move |class| (CLASSES[(class + shift) % 5].1, class, 10));
+    let accuracy = evaluate_probe(&cluster, &class_files, &ten_shot(0).collect::<Vec<_>>(), 5);
+    println!("linear probe, ten examples per class: {accuracy:.1} % {}", verdict(accuracy >= 97.0));
+    let permuted = evaluate_probe(&cluster, &class_files, &ten_shot(1).collect::<Vec<_>>(), 5);
+    let is_met = verdict(permuted >= accuracy - 1.0);
+    println!("the same with permuted class names: {permuted:.1} % {is_met}");
+    let imbalanced = evaluate_probe(&cluster, &class_files, &[("tulip", 4, 8), ("rose", 2, 40)], 1);
+    println!("imbalanced, 8 tulips and 40 roses: {imbalanced:.1} % {}", verdict(imbalanced >= 92.0));
 }
 
 /// Trains a linear probe on `classes`, each a name, an index into `class_files` and a number of
 /// examples. Returns the accuracy in percent on the held-out images of the first `evaluated`
 /// classes, averaged over several random splits.
-fn teach(
+fn evaluate_probe(
     cluster: &Cluster,
-    kinds: &[Vec<PathBuf>],
+    class_files: &[Vec<PathBuf>],
     classes: &[(&str, usize, usize)],
-    judged: usize,
+    evaluated: usize,
 ) -> f64 {
-    let mut answers = Vec::new();
-    for seed in 0..number("ROUNDS", 5) {
-        let (mut random, folder) =
+    let mut results = Vec::new();
+    for seed in 0..env_number("ROUNDS", 5) {
+        let (mut rng, image_dir) =
             (Rng::new(seed), tempfile::tempdir().expect("create a temporary directory"));
-        let mut others = Vec::new();
-        for (name, kind, count) in classes {
-            let mut files = kinds[*kind].clone();
-            files.sort_by_cached_key(|_| random.unit().to_bits());
-            copy(&files[..*count], &folder.path().join(name));
-            others.push((*name, files.split_off(*count)));
+        let mut held_out = Vec::new();
+        for (name, class, count) in classes {
+            let mut files = class_files[*class].clone();
+            files.sort_by_cached_key(|_| rng.next_f32().to_bits());
+            copy_files(&files[..*count], &image_dir.path().join(name));
+            held_out.push((*name, files.split_off(*count)));
         }
-        cluster.ok("n1", &["train", "probe", &folder.path().display().to_string()]);
-        for (name, files) in &others[..judged] {
-            let labels = labels(cluster, &["--model", "probe"], files);
-            answers.extend(labels.iter().map(|label| label == name));
+        cluster.ok("n1", &["train", "probe", &image_dir.path().display().to_string()]);
+        for (name, files) in &held_out[..evaluated] {
+            let predicted = classify(cluster, &["--model", "probe"], files);
+            results.extend(predicted.iter().map(|label| label == name));
         }
     }
-    percent(&answers, |is_right| *is_right)
+    percent(&results, |is_correct| *is_correct)
 }
 
 /// Compares the end-to-end time from a cold start with the Python baseline. Then measures the
 /// speedup of two nodes over one, and the peak memory of a node with many threads.
-pub fn time_first_question(dir: &Path, script: &Script) {
-    let folder = dir.join("first");
-    copy(&photographs(number("PHOTOGRAPHS", 500)), &folder);
+pub fn time_cold_cache(dir: &Path, script: &PythonBaseline) {
+    let image_dir = dir.join("first");
+    copy_files(&sample_images(env_number("PHOTOGRAPHS", 500)), &image_dir);
     let round = |_| {
         let cache = tempfile::tempdir().expect("create a temporary directory");
-        let ours = seconds(|| alone(cache.path(), &["classify"], &folder));
-        let theirs = seconds(|| {
-            script.run(&test_support::root().join("models/siglip.onnx"), 224, 224, &folder)
+        let ours = seconds(|| run_standalone(cache.path(), &["classify"], &image_dir));
+        let baseline = seconds(|| {
+            script.run(&test_support::root().join("models/siglip.onnx"), 224, 224, &image_dir)
         });
-        println!("  {ours:.1} s, {theirs:.1} s");
-        ours / theirs
+        println!("  {ours:.1} s, {baseline:.1} s");
+        ours / baseline
     };
-    let ratio = median((0..number("ROUNDS", 5)).map(round).collect());
+    let ratio = median((0..env_number("ROUNDS", 5)).map(round).collect());
     println!(
         "cold start, end to end: {ratio:.2} times as long as the Python baseline {}",
         verdict(ratio <= 1.1)
     );
 
-    let on = |nodes: usize, threads: &str| {
+    let run_on = |nodes: usize, threads: &str| {
         let mut cluster = Cluster::new(&dir.join(format!("first-{nodes}-{threads}")));
         for node in 1..=nodes {
             let options = ["--join", "--threads", threads];
             cluster.start_with(&format!("n{node}"), &options).expect("start the process");
         }
         cluster.wait_for_members(nodes);
-        let time = seconds(|| drop(labels(&cluster, &[], std::slice::from_ref(&folder))));
-        (time, memory(&cluster.nodes["n1"].child.id().to_string(), "VmHWM") >> 10)
+        let time = seconds(|| drop(classify(&cluster, &[], std::slice::from_ref(&image_dir))));
+        (time, memory_kib(&cluster.nodes["n1"].child.id().to_string(), "VmHWM") >> 10)
     };
-    let ratio = on(1, "1").0 / on(2, "1").0;
+    let ratio = run_on(1, "1").0 / run_on(2, "1").0;
     println!(
         "two nodes with one thread each: {ratio:.2} times as fast as one {}",
         verdict(ratio >= 1.8)
     );
-    let (_, megabytes) = on(1, "16");
+    let (_, megabytes) = run_on(1, "16");
     println!(
         "peak memory with --threads 16 (at most one compute thread per core): {megabytes} MiB {}",
         verdict(megabytes < 3800)
@@ -134,35 +134,35 @@ pub fn time_first_question(dir: &Path, script: &Script) {
 }
 
 /// Measures the latency of commands over images whose embeddings are cached.
-pub fn time_second_question(dir: &Path) {
+pub fn time_warm_cache(dir: &Path) {
     let cluster = Cluster::with_nodes(&dir.join("second"), 1);
     let cache = cluster.dir.join("cache");
-    if labels(&cluster, &["--labels", "rose"], &photographs(1)).is_empty() {
+    if classify(&cluster, &["--labels", "rose"], &sample_images(1)).is_empty() {
         return;
     }
     for (count, limits) in [(10_000, [1.0, 4.0]), (100_000, [1.5, 5.0])] {
-        let folder = cluster.dir.join(count.to_string());
-        pretend_to_know(&cache, &folder, count);
-        for question in
+        let image_dir = cluster.dir.join(count.to_string());
+        seed_cache(&cache, &image_dir, count);
+        for command in
             [&["classify"][..], &["classify", "--labels", "ROUND, tulip"], &["find", "ROUND"]]
         {
-            let ask = |round: usize, is_running: bool| {
+            let time_command = |round: usize, is_running: bool| {
                 // Use a new prompt each time, so that its embedding is not cached.
-                let text = format!("rose {count} {round} {is_running} {}", question.len());
-                let words: Vec<String> =
-                    question.iter().map(|it| it.replace("ROUND", &text)).collect();
-                let words: Vec<&str> = words.iter().map(String::as_str).collect();
-                let path = folder.display().to_string();
+                let prompt = format!("rose {count} {round} {is_running} {}", command.len());
+                let args: Vec<String> =
+                    command.iter().map(|it| it.replace("ROUND", &prompt)).collect();
+                let args: Vec<&str> = args.iter().map(String::as_str).collect();
+                let path = image_dir.display().to_string();
                 seconds(|| match is_running {
-                    true => drop(cluster.ok("n1", &[&words[..], &[&path]].concat())),
-                    false => alone(&cache, &words, &folder),
+                    true => drop(cluster.ok("n1", &[&args[..], &[&path]].concat())),
+                    false => run_standalone(&cache, &args, &image_dir),
                 })
             };
             let times = [true, false]
-                .map(|is_running| median((0..5).map(|round| ask(round, is_running)).collect()));
+                .map(|is_running| median((0..5).map(|round| time_command(round, is_running)).collect()));
             let is_met = verdict(times[0] < limits[0] && times[1] < limits[1]);
             println!(
-                "{count} cached, {question:?}: {:.2} s, {:.2} s without a running node {is_met}",
+                "{count} cached, {command:?}: {:.2} s, {:.2} s without a running node {is_met}",
                 times[0], times[1]
             );
         }
@@ -175,17 +175,17 @@ pub fn time_page(dir: &Path) {
     cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0"]).expect("start the process");
     cluster.wait_for_members(1);
     let photograph: Vec<PathBuf> =
-        photographs(1).iter().take(1).flat_map(|it| it.canonicalize()).collect();
-    if labels(&cluster, &[], &photograph).is_empty() {
+        sample_images(1).iter().take(1).flat_map(|it| it.canonicalize()).collect();
+    if classify(&cluster, &[], &photograph).is_empty() {
         return;
     }
-    let images = pretend_to_know(&cluster.dir.join("cache"), &cluster.dir.join("made-up"), 10_000);
-    let here = cluster.json("n1", &["page", "off"])["here"].take();
-    let Some(mut page) = Browser::open(here.as_str().expect("an address"), 1600) else {
+    let images = seed_cache(&cluster.dir.join("cache"), &cluster.dir.join("made-up"), 10_000);
+    let address = cluster.json("n1", &["page", "off"])["here"].take();
+    let Some(mut page) = Browser::open(address.as_str().expect("an address"), 1600) else {
         return test_support::skipped("chromium is not installed");
     };
     page.wait_for("typeof started === 'object' && started.then(() => true)");
-    page.choose("#files", &photograph);
+    page.choose_files("#files", &photograph);
     page.wait_for("photographs.size === 1 && !$('table').disabled");
     page.evaluate(&format!(
         "copyOf(photographs.values().next().value).then(copy => {{ const [first] = photographs.values(), all = {images:?}.map((image, n) => ({{ ...first, copy, tile: null, id: `${{n}}`, key: `${{n}}`, image }}));
@@ -198,7 +198,7 @@ pub fn time_page(dir: &Path) {
         page.wait_for(is_done);
     });
     println!("reload with 10,000 images, until they are sorted: {reload:.1} s");
-    let long = page.evaluate(
+    let long_tasks = page.evaluate(
         "(async () => {
             const frame = () => new Promise(requestAnimationFrame), long = [];
             document.querySelector('.more').click();
@@ -209,8 +209,8 @@ pub fn time_page(dir: &Path) {
         })()",
     );
     println!(
-        "tasks over 50 ms in 600 steps of scrolling: {long} {}",
-        verdict(long == serde_json::json!([]))
+        "tasks over 50 ms in 600 steps of scrolling: {long_tasks} {}",
+        verdict(long_tasks == serde_json::json!([]))
     );
     let search = |number| {
         // Focus the field and type, as a user would.
@@ -226,59 +226,59 @@ pub fn time_page(dir: &Path) {
 
 /// Writes `count` distinct fake images and caches the embedding of one real image for each, because
 /// computing them would take hours. Returns their digests.
-fn pretend_to_know(cache: &Path, folder: &Path, count: usize) -> Vec<String> {
-    let is_features = |path: &PathBuf| path.to_string_lossy().contains("/features-");
-    let kept = files_in(&cache.join("dlc/answers"))
+fn seed_cache(cache: &Path, image_dir: &Path, count: usize) -> Vec<String> {
+    let is_embedding_cache = |path: &PathBuf| path.to_string_lossy().contains("/features-");
+    let cache_file = files_in(&cache.join("dlc/answers"))
         .into_iter()
-        .find(is_features)
+        .find(is_embedding_cache)
         .expect("an embedding cache file");
-    let record = std::fs::read(&kept).expect("read the file")[32..36 + 2 * 768].to_vec();
-    let mut kept =
-        std::fs::File::options().append(true).open(kept).expect("open the file for appending");
+    let record = std::fs::read(&cache_file).expect("read the file")[32..36 + 2 * 768].to_vec();
+    let mut cache_file =
+        std::fs::File::options().append(true).open(cache_file).expect("open the file for appending");
     let write = |number| {
         let bytes = [b"\xff\xd8\xff\xe0", format!("{count} {number:64}").as_bytes()].concat();
-        let album = folder.join(format!("album {}", number / 500));
+        let album = image_dir.join(format!("album {}", number / 500));
         std::fs::create_dir_all(&album).expect("create the directory");
         std::fs::write(album.join(format!("IMG_{number}.jpg")), &bytes).expect("write the file");
-        kept.write_all(&[&Digest::of(&bytes).0[..], &record].concat()).expect("write the file");
+        cache_file.write_all(&[&Digest::of(&bytes).0[..], &record].concat()).expect("write the file");
         Digest::of(&bytes).to_string()
     };
     (0..count).map(write).collect()
 }
 
 /// Runs `dlc` without a running node, so that it starts a temporary one.
-fn alone(cache: &Path, words: &[&str], folder: &Path) {
+fn run_standalone(cache: &Path, args: &[&str], image_dir: &Path) {
     let mut command = Command::new(executable("dlc"));
-    command.args(words).arg(folder).current_dir(cache);
+    command.args(args).arg(image_dir).current_dir(cache);
     let output = command.env("XDG_CACHE_HOME", cache).env("XDG_CONFIG_HOME", cache).output();
     assert!(output.as_ref().is_ok_and(|it| it.status.success()), "{output:?}");
 }
 
-fn labels(cluster: &Cluster, options: &[&str], paths: &[PathBuf]) -> Vec<String> {
+fn classify(cluster: &Cluster, options: &[&str], paths: &[PathBuf]) -> Vec<String> {
     let paths = paths.iter().map(|path| path.to_str().expect("UTF-8"));
-    let words: Vec<&str> = ["classify"].iter().chain(options).copied().chain(paths).collect();
-    let rows = cluster.ok("n1", &words);
+    let args: Vec<&str> = ["classify"].iter().chain(options).copied().chain(paths).collect();
+    let rows = cluster.ok("n1", &args);
     rows.lines().skip(1).map(|row| row.rsplit(',').nth(2).expect("a label").into()).collect()
 }
 
-fn files_in(folder: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder).expect("list the directory").flatten();
+fn files_in(image_dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(image_dir).expect("list the directory").flatten();
     BTreeSet::from_iter(entries.map(|entry| entry.path())).into_iter().collect()
 }
 
-fn copy(files: &[PathBuf], folder: &Path) {
-    std::fs::create_dir_all(folder).expect("create the directory");
+fn copy_files(files: &[PathBuf], image_dir: &Path) {
+    std::fs::create_dir_all(image_dir).expect("create the directory");
     for (number, file) in files.iter().enumerate() {
-        std::fs::copy(file, folder.join(format!("{number}.jpg"))).expect("copy the file");
+        std::fs::copy(file, image_dir.join(format!("{number}.jpg"))).expect("copy the file");
     }
 }
 
-fn percent<T>(all: &[T], counts: impl Fn(&T) -> bool) -> f64 {
-    100.0 * all.iter().filter(|it| counts(it)).count() as f64 / all.len() as f64
+fn percent<T>(all: &[T], predicate: impl Fn(&T) -> bool) -> f64 {
+    100.0 * all.iter().filter(|it| predicate(it)).count() as f64 / all.len() as f64
 }
 
 fn seconds(work: impl FnOnce()) -> f64 {
-    let begun = Instant::now();
+    let start = Instant::now();
     work();
-    begun.elapsed().as_secs_f64()
+    start.elapsed().as_secs_f64()
 }

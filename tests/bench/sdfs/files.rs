@@ -16,41 +16,41 @@ const GET_OVERHEAD: f64 = 0.05;
 ///
 /// A virtual machine returns free memory to its host within this time. Faulting it back in takes
 /// longer than copying the file, so every measurement must start from that same state.
-const SETTLING: Duration = Duration::from_secs(4);
+const SETTLE_TIME: Duration = Duration::from_secs(4);
 
 pub fn measure(dir: &Path) {
     let cluster = start_cluster(dir);
     let before = memory(&cluster);
-    let mut get_25 = 0.0;
-    for (bytes, what) in [(SMALL, "25 MB"), (LARGE, "500 MB")] {
+    let mut small_get_time = 0.0;
+    for (bytes, description) in [(SMALL, "25 MB"), (LARGE, "500 MB")] {
         let source = dir.join("source");
         write_random(&source, bytes);
         let path = source.to_str().expect("a UTF-8 path");
-        let (mut puts, mut put_limits, mut gets, mut get_limits) = (vec![], vec![], vec![], vec![]);
+        let (mut puts, mut put_baselines, mut gets, mut get_baselines) = (vec![], vec![], vec![], vec![]);
         for round in 0..rounds(5) {
             let name = format!("{bytes}-{round}");
-            put_limits.push(limits::four_copies(dir, &source));
+            put_baselines.push(limits::write_four_copies(dir, &source));
             limits::clear(dir);
-            std::thread::sleep(SETTLING);
+            std::thread::sleep(SETTLE_TIME);
             puts.push(time(|| drop(cluster.ok("n1", &["put", path, &name]))));
-            std::thread::sleep(SETTLING);
-            get_limits.push(limits::copy_and_hash(dir, &source));
+            std::thread::sleep(SETTLE_TIME);
+            get_baselines.push(limits::copy_and_hash(dir, &source));
             limits::clear(dir);
-            std::thread::sleep(SETTLING);
+            std::thread::sleep(SETTLE_TIME);
             gets.push(time(|| drop(cluster.ok("n1", &["get", &name, "got"]))));
             assert_eq!(digest(&dir.join("got")), digest(&source), "the same bytes");
             cluster.ok("n1", &["delete", &name]);
             let _ = std::fs::remove_file(dir.join("got"));
-            std::thread::sleep(SETTLING);
+            std::thread::sleep(SETTLE_TIME);
         }
-        eprintln!("{what}: puts {puts:.3?}, baselines {put_limits:.3?}");
-        eprintln!("{what}: gets {gets:.3?}, baselines {get_limits:.3?}");
-        let (put, limit) = (median(puts), median(put_limits));
-        report(&format!("put {what} (four replicas, synced)"), put, limit, 1.5 * limit);
-        let (get, limit) = (median(gets), median(get_limits));
-        report(&format!("get {what} (warm copy and hash)"), get, limit, 1.5 * limit + GET_OVERHEAD);
+        eprintln!("{description}: puts {puts:.3?}, baselines {put_baselines:.3?}");
+        eprintln!("{description}: gets {gets:.3?}, baselines {get_baselines:.3?}");
+        let (put, baseline) = (median(puts), median(put_baselines));
+        report(&format!("put {description} (four replicas, synced)"), put, baseline, 1.5 * baseline);
+        let (get, baseline) = (median(gets), median(get_baselines));
+        report(&format!("get {description} (warm copy and hash)"), get, baseline, 1.5 * baseline + GET_OVERHEAD);
         if bytes == SMALL {
-            get_25 = get;
+            small_get_time = get;
         }
     }
     let growth = memory_growth(&cluster, &before);
@@ -58,10 +58,10 @@ pub fn measure(dir: &Path) {
         "memory of a node grew by {growth} MiB (at most {GROWTH_MAX}): {}",
         verdict(growth <= GROWTH_MAX)
     );
-    measure_versions(&cluster, dir, get_25);
+    measure_versions(&cluster, dir, small_get_time);
 }
 
-fn measure_versions(cluster: &Cluster, dir: &Path, get_25: f64) {
+fn measure_versions(cluster: &Cluster, dir: &Path, small_get_time: f64) {
     let source = dir.join("source");
     let versions = rounds(5).max(5);
     for version in 0..versions {
@@ -69,19 +69,19 @@ fn measure_versions(cluster: &Cluster, dir: &Path, get_25: f64) {
         cluster.ok("n1", &["put", source.to_str().expect("a UTF-8 path"), "versions"]);
     }
     for count in 1..=5 {
-        let figures = (0..rounds(5)).map(|_| {
-            let words = ["get-versions", "versions", &count.to_string(), "got"];
-            let seconds = time(|| drop(cluster.ok("n1", &words)));
+        let times = (0..rounds(5)).map(|_| {
+            let args = ["get-versions", "versions", &count.to_string(), "got"];
+            let seconds = time(|| drop(cluster.ok("n1", &args)));
             // Otherwise the next round would also measure the removal of the old files.
             for version in 0..versions {
                 let _ = std::fs::remove_file(dir.join(format!("got_v{version}")));
             }
             seconds
         });
-        let figure = median(figures.collect());
-        let what = format!("get-versions {count} x 25 MB (gets)");
-        let limit = f64::from(count) * get_25;
-        report(&what, figure, limit, limit.max(5.0 * get_25));
+        let median_time = median(times.collect());
+        let description = format!("get-versions {count} x 25 MB (gets)");
+        let baseline = f64::from(count) * small_get_time;
+        report(&description, median_time, baseline, baseline.max(5.0 * small_get_time));
     }
 }
 

@@ -20,9 +20,9 @@ const LARGE_BYTES: usize = 25_000_000;
 /// Each poll costs the coordinator a few milliseconds.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the rate is measured after the repair.
-const AFTER: Duration = Duration::from_secs(30);
+const BASELINE_DURATION: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(120);
-const LEAST_SHARE: f64 = 0.8;
+const MIN_RATIO: f64 = 0.8;
 
 pub fn measure(dir: &Path) {
     if write_digits(dir, Split::Training, INPUTS).is_none() {
@@ -44,30 +44,30 @@ pub fn measure(dir: &Path) {
     let victim = names.iter().find(|name| **name != leader).expect("others");
     let mut client = Client::new(cluster.nodes[&leader].addr, test_support::keyring());
     cluster.kill(victim);
-    wait_until("the failure is detected", TIMEOUT, || missing_copies(&mut client) > 0);
-    let copies = missing_copies(&mut client);
+    wait_until("the failure is detected", TIMEOUT, || missing_replicas(&mut client) > 0);
+    let replicas = missing_replicas(&mut client);
     let (before, _) = progress(&mut client);
     let start = Instant::now();
     wait_until("the replicas are repaired", TIMEOUT, || {
         std::thread::sleep(POLL_INTERVAL);
-        missing_copies(&mut client) == 0
+        missing_replicas(&mut client) == 0
     });
     let seconds = start.elapsed().as_secs_f64();
     let (repaired, _) = progress(&mut client);
-    std::thread::sleep(AFTER);
+    std::thread::sleep(BASELINE_DURATION);
     let (end, total) = progress(&mut client);
     assert!(end < total, "the jobs ended before the rate after the repair was measured");
     let during = (repaired - before) as f64 / seconds;
-    let after = (end - repaired) as f64 / AFTER.as_secs_f64();
-    let share = during / after;
+    let after = (end - repaired) as f64 / BASELINE_DURATION.as_secs_f64();
+    let ratio = during / after;
     println!(
-        "jobs while {copies} replicas are repaired in {seconds:.1} s: {during:.0} queries/s, then \
-         {after:.0}; ratio {share:.2}, at least {LEAST_SHARE}: {}",
-        verdict(share >= LEAST_SHARE)
+        "jobs while {replicas} replicas are repaired in {seconds:.1} s: {during:.0} queries/s, then \
+         {after:.0}; ratio {ratio:.2}, at least {MIN_RATIO}: {}",
+        verdict(ratio >= MIN_RATIO)
     );
 }
 
-fn missing_copies(client: &mut Client) -> u64 {
+fn missing_replicas(client: &mut Client) -> u64 {
     match client.request(ReadRequest::UnderReplicated) {
         Ok(Reply::UnderReplicated(under)) => under.total,
         other => panic!("{other:?}"),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::time;
 
 /// Returns the seconds to write and fsync four copies of `source` in parallel.
-pub fn four_copies(dir: &Path, source: &Path) -> f64 {
+pub fn write_four_copies(dir: &Path, source: &Path) -> f64 {
     time(|| {
         std::thread::scope(|scope| {
             for number in 0..4 {
@@ -41,11 +41,11 @@ pub fn copy_and_hash(dir: &Path, source: &Path) -> f64 {
 }
 
 /// Like [`copy_and_hash`], for all files in `source_dir` sequentially.
-pub fn copy_folder(dir: &Path, folder: &Path) -> f64 {
+pub fn copy_directory(dir: &Path, source_dir: &Path) -> f64 {
     let to = dir.join("limit-7");
     std::fs::create_dir_all(&to).expect("create the directory");
     time(|| {
-        for entry in std::fs::read_dir(folder).expect("list the directory") {
+        for entry in std::fs::read_dir(source_dir).expect("list the directory") {
             let entry = entry.expect("list the directory");
             let content = std::fs::read(entry.path()).expect("read the file");
             blake3::hash(&content);
@@ -56,17 +56,17 @@ pub fn copy_folder(dir: &Path, folder: &Path) -> f64 {
 
 /// Returns the time to write `count` files in each of `copies` directories in parallel, with one
 /// `syncfs` at the end.
-pub fn small_files(dir: &Path, count: usize, bytes: usize, copies: usize) -> Duration {
+pub fn write_small_files(dir: &Path, count: usize, bytes: usize, copies: usize) -> Duration {
     let seconds = time(|| {
         std::thread::scope(|scope| {
             for number in 0..copies {
                 scope.spawn(move || {
-                    let folder = dir.join(format!("limit-{number}"));
-                    std::fs::create_dir_all(&folder).expect("create the directory");
+                    let target_dir = dir.join(format!("limit-{number}"));
+                    std::fs::create_dir_all(&target_dir).expect("create the directory");
                     let content = vec![7; bytes];
                     for file in 0..count {
                         let mut file =
-                            File::create(folder.join(file.to_string())).expect("create the file");
+                            File::create(target_dir.join(file.to_string())).expect("create the file");
                         file.write_all(&content).expect("write the file");
                     }
                 });

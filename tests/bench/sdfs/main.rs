@@ -24,7 +24,7 @@ const NODES: usize = 6;
 const GROWTH_MAX: u64 = 64;
 
 fn main() {
-    let wanted: Vec<String> = std::env::args().skip(1).collect();
+    let selected: Vec<String> = std::env::args().skip(1).collect();
     type Measure = fn(&Path);
     let parts: [(&str, Measure); 6] = [
         ("files", files::measure),
@@ -36,7 +36,7 @@ fn main() {
     ];
     println!("benchmark                                   ours  baseline     ratio  target");
     for (name, measure) in parts {
-        if wanted.is_empty() || wanted.iter().any(|part| part == name) {
+        if selected.is_empty() || selected.iter().any(|part| part == name) {
             let dir = tempfile::tempdir().expect("create a temporary directory");
             measure(dir.path());
         }
@@ -50,7 +50,7 @@ fn start_cluster(dir: &Path) -> Cluster {
 }
 
 fn rounds(default: usize) -> usize {
-    measurements::number("ROUNDS", default)
+    measurements::env_number("ROUNDS", default)
 }
 
 /// Returns the seconds that `work` takes.
@@ -61,11 +61,11 @@ fn time(work: impl FnOnce()) -> f64 {
 }
 
 /// Prints a row of the table. `target` is the largest acceptable value of `ours`.
-fn report(what: &str, ours: f64, limit: f64, bar: f64) {
+fn report(description: &str, ours: f64, baseline: f64, target: f64) {
     println!(
-        "{what:<40} {ours:>7.3} s {limit:>7.3} s {:>7.2}  at most {bar:.3} s: {}",
-        ours / limit,
-        verdict(ours <= bar)
+        "{description:<40} {ours:>7.3} s {baseline:>7.3} s {:>7.2}  at most {target:.3} s: {}",
+        ours / baseline,
+        verdict(ours <= target)
     );
 }
 
@@ -79,14 +79,14 @@ fn memory_growth(cluster: &Cluster, before: &[u64]) -> u64 {
 /// Returns the anonymous resident memory of each node in MiB, which excludes mapped files.
 fn memory(cluster: &Cluster) -> Vec<u64> {
     let ids = cluster.nodes.values().map(|node| node.child.id());
-    ids.map(|id| measurements::memory(&id.to_string(), "RssAnon") / 1024).collect()
+    ids.map(|id| measurements::memory_kib(&id.to_string(), "RssAnon") / 1024).collect()
 }
 
 /// Polls `probe` until it returns `Some`. Returns `None` after `timeout`.
-fn poll<T>(timeout: Duration, mut figure: impl FnMut() -> Option<T>) -> Option<T> {
+fn poll<T>(timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<T> {
     let deadline = Instant::now() + timeout;
     while Instant::now() < deadline {
-        if let Some(found) = figure() {
+        if let Some(found) = probe() {
             return Some(found);
         }
         std::thread::sleep(Duration::from_millis(5));

@@ -6,17 +6,17 @@ use std::path::Path;
 
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{
-    Blob, BlobId, Condition, Digest, FileName, Incarnation, Member, MemberState, NodeId, StorageId,
+    Blob, BlobId, Health, Digest, FileName, Incarnation, Member, MemberState, NodeId, StorageId,
     Term, Time, View, WallTime,
 };
-use dlc_sdfs::planner::{Orders, Planner};
+use dlc_sdfs::planner::{PullCommands, Planner};
 use dlc_sdfs::{Candidates, Catalog};
 use test_support::measurements::verdict;
 
 use crate::{NODES, time};
 
 const FILES: usize = 200_000;
-const TURN_MAX: f64 = 0.010;
+const ITERATION_SECONDS_MAX: f64 = 0.010;
 
 pub fn measure(_: &Path) {
     let members: Vec<Member> = (0..NODES as u8).map(member).collect();
@@ -25,36 +25,36 @@ pub fn measure(_: &Path) {
         let id = BlobId { term: Term(1), counter: number as u64 };
         let name = FileName::new(&format!("{number}.png")).expect("a name");
         let blob = Blob { id, name, bytes: 300, digest: Digest::of(b"") };
-        let replicas = (0..4).map(|it| members[(number + it) % NODES].server()).collect();
+        let replicas = (0..4).map(|it| members[(number + it) % NODES].server_id()).collect();
         catalog.apply(&CatalogCommand::Put(vec![UploadedFile { blob, replicas }]));
     }
     let live = members.into_iter().skip(1).map(|it| (it.node.clone(), it)).collect();
-    let (view, nobody) = (View { number: 1, members: live, ..View::default() }, BTreeSet::new());
-    let (mut planner, mut turns, mut orders) = (Planner::default(), Vec::new(), Orders::new());
+    let (view, unreachable) = (View { revision: 1, members: live, ..View::default() }, BTreeSet::new());
+    let (mut planner, mut iterations, mut pulls) = (Planner::default(), Vec::new(), PullCommands::new());
     loop {
         let mut changes = Vec::new();
-        turns.push(time(|| {
-            for (from, blobs) in std::mem::take(&mut orders) {
+        iterations.push(time(|| {
+            for (from, blobs) in std::mem::take(&mut pulls) {
                 let blobs: Vec<BlobId> = blobs.iter().map(|it| it.blob.id).collect();
                 planner.handle_stored(&from, &blobs, &catalog, &view);
             }
             changes =
-                planner.plan(Time(1), &catalog, &Candidates::new(&view, &nobody), &mut orders);
+                planner.plan(Time(1), &catalog, &Candidates::new(&view, &unreachable), &mut pulls);
         }));
         if changes.is_empty() && planner.poll_timeout(true).is_none() {
             break;
         }
-        catalog.apply(&CatalogCommand::Replicas(changes));
+        catalog.apply(&CatalogCommand::ChangeReplicas(changes));
     }
     assert!(catalog.records().all(|it| planner.shortage(it, &view).is_none()));
-    let longest = turns.iter().copied().fold(0.0, f64::max);
+    let longest = iterations.iter().copied().fold(0.0, f64::max);
     println!(
         "planner with {FILES} files: {} iterations in {:.2} s, the longest {:.1} ms; \
          at most 10 ms: {}",
-        turns.len(),
-        turns.iter().sum::<f64>(),
+        iterations.len(),
+        iterations.iter().sum::<f64>(),
         longest * 1e3,
-        verdict(longest <= TURN_MAX)
+        verdict(longest <= ITERATION_SECONDS_MAX)
     );
 }
 
@@ -66,6 +66,6 @@ fn member(number: u8) -> Member {
         addr: ([10, 0, 0, number], 7000).into(),
         joined: WallTime(0),
         state: MemberState::Alive,
-        condition: Condition::default(),
+        health: Health::default(),
     }
 }

@@ -8,42 +8,42 @@ use test_support::measurements::verdict;
 
 use crate::{NODES, limits, poll, start_cluster};
 
-const LARGE: usize = 40_000_000;
-const SMALL: usize = 10_000;
+const LARGE_BYTES: usize = 40_000_000;
+const SMALL_FILES: usize = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum repair time of the large file after the failure is detected, in seconds.
-const LARGE_MAX: f64 = 0.5;
+const LARGE_REPAIR_SECONDS_MAX: f64 = 0.5;
 
 pub fn measure(dir: &Path) {
     let mut cluster = start_cluster(dir);
     let source = dir.join("source");
-    std::fs::write(&source, vec![5; LARGE]).expect("write the file");
+    std::fs::write(&source, vec![5; LARGE_BYTES]).expect("write the file");
     cluster.ok("n1", &["put", source.to_str().expect("a UTF-8 path"), "large"]);
     let repair = kill_holder(&mut cluster, "large");
     println!(
         "a 40 MB file after a crash: detected after {:.2} s, repaired {:.2} s later (at most \
-         {LARGE_MAX}): {}",
+         {LARGE_REPAIR_SECONDS_MAX}): {}",
         repair.detected,
         repair.seconds,
-        verdict(repair.seconds <= LARGE_MAX)
+        verdict(repair.seconds <= LARGE_REPAIR_SECONDS_MAX)
     );
     for number in 0..100 {
         let content = vec![number as u8; 300];
         std::fs::write(dir.join(format!("digit{number}.png")), content).expect("write the file");
     }
-    cluster.ok("n1", &["upload_data", "digit.png", &SMALL.to_string()]);
+    cluster.ok("n1", &["upload_data", "digit.png", &SMALL_FILES.to_string()]);
     wait_for_repair(&cluster, "n1");
     let repair = kill_holder(&mut cluster, "digit0.png");
-    let rate = repair.copies / repair.seconds;
-    let limits = dir.join("limits");
-    std::fs::create_dir_all(&limits).expect("create the directory");
-    let plain = limits::small_files(&limits, repair.copies as usize, 300, 1);
-    let limit = repair.copies / plain.as_secs_f64();
+    let rate = repair.replicas / repair.seconds;
+    let baseline_dir = dir.join("limits");
+    std::fs::create_dir_all(&baseline_dir).expect("create the directory");
+    let plain = limits::write_small_files(&baseline_dir, repair.replicas as usize, 300, 1);
+    let baseline = repair.replicas / plain.as_secs_f64();
     println!(
         "{:.0} replicas of small files after a crash: {rate:.0} files/s (plain files and one syncfs: \
-         {limit:.0}), at least half of that: {}",
-        repair.copies,
-        verdict(rate >= limit / 2.0)
+         {baseline:.0}), at least half of that: {}",
+        repair.replicas,
+        verdict(rate >= baseline / 2.0)
     );
 }
 
@@ -53,7 +53,7 @@ struct Repair {
     /// Seconds from then until every file was fully replicated.
     seconds: f64,
     /// Number of replicas that were missing.
-    copies: f64,
+    replicas: f64,
 }
 
 /// Kills a holder of `file` that is not the coordinator, and restarts it after the repair.
@@ -69,20 +69,20 @@ fn kill_holder(cluster: &mut Cluster, file: &str) -> Repair {
         (members < NODES).then(|| start.elapsed().as_secs_f64())
     });
     let detected = detected.expect("the failure is detected");
-    let copies = missing(cluster, &leader);
+    let replicas = missing_replicas(cluster, &leader);
     let repaired = wait_for_repair(cluster, &leader);
     let seconds = repaired.duration_since(start).as_secs_f64() - detected;
     cluster.start(victim);
     cluster.wait_for_members(NODES);
     wait_for_repair(cluster, &leader);
-    Repair { detected, seconds, copies }
+    Repair { detected, seconds, replicas }
 }
 
-fn missing(cluster: &Cluster, node: &str) -> f64 {
+fn missing_replicas(cluster: &Cluster, node: &str) -> f64 {
     cluster.json(node, &["under"])["total"].as_f64().expect("a number")
 }
 
 fn wait_for_repair(cluster: &Cluster, node: &str) -> Instant {
-    let whole = || (missing(cluster, node) == 0.0).then(Instant::now);
-    poll(TIMEOUT, whole).expect("the files are repaired")
+    let repaired_at = || (missing_replicas(cluster, node) == 0.0).then(Instant::now);
+    poll(TIMEOUT, repaired_at).expect("the files are repaired")
 }

@@ -17,9 +17,9 @@ pub fn measure(dir: &Path) {
     source.set_len(BYTES).expect("a sparse file");
     let mut receipt = serde_json::Value::Null;
     let put = time(|| receipt = cluster.json("n1", &["put", "source", "sparse"]));
-    let mut got = serde_json::Value::Null;
-    let get = time(|| got = cluster.json("n1", &["get", "sparse", "got"]));
-    assert_eq!((&receipt["bytes"], &receipt["digest"]), (&BYTES.into(), &got["digest"]));
+    let mut download = serde_json::Value::Null;
+    let get = time(|| download = cluster.json("n1", &["get", "sparse", "got"]));
+    assert_eq!((&receipt["bytes"], &receipt["digest"]), (&BYTES.into(), &download["digest"]));
     let length = std::fs::metadata(dir.join("got")).expect("the downloaded file").len();
     assert_eq!(length, BYTES);
     let growth = memory_growth(&cluster, &before);

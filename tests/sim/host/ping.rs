@@ -8,9 +8,9 @@ use dlc_node::io::NodeEvent;
 use dlc_protocol::membership::{Datagram, MembershipRequest};
 use dlc_protocol::types::View;
 use dlc_protocol::{decode_datagram, encode_datagram};
-use dlc_transport::secure::Opened;
+use dlc_transport::secure::OpenOutcome;
 
-use super::{Action, Channel, HostId, Life, MembershipHandler, PingInput, Running, Sim};
+use super::{Action, Channel, HostId, BootId, MembershipHandler, PingInput, HostProcess, Sim};
 
 impl Sim {
     pub fn wake_ping(&mut self, id: HostId) {
@@ -37,14 +37,14 @@ impl Sim {
         let membership = &mut process.membership;
         match input {
             PingInput::Join { is_new } => membership.handle_join(now, is_new),
-            PingInput::Entered(cluster) => membership.handle_entered(now, cluster),
+            PingInput::Entered(cluster) => membership.handle_cluster_id_saved(now, cluster),
             PingInput::Leave => membership.handle_leave(now),
-            PingInput::Condition(own) => membership.handle_condition(now, own),
+            PingInput::Health(health) => membership.handle_health(now, health),
             PingInput::Request(request, handler) => {
                 let reply = membership.handle_request(now, request);
                 handler(self, reply);
             }
-            PingInput::Exchanged(id, result) => membership.handle_exchanged(now, id, result),
+            PingInput::Exchanged(id, result) => membership.handle_exchange_result(now, id, result),
             PingInput::Closed(node) => membership.handle_connection_closed(now, &node),
         }
         self.drain_ping(id);
@@ -55,29 +55,29 @@ impl Sim {
         let now = self.hosts[id].clock.local(self.now);
         let addr = self.hosts[from].addr;
         let opened = self.hosts[id].sessions.open(now, addr, bytes);
-        self.send_datagrams(id);
-        let Opened::Message(message) = opened else {
+        self.flush_datagrams(id);
+        let OpenOutcome::Message(message) = opened else {
             return;
         };
         let datagram = match decode_datagram(&message) {
             Ok(datagram) => datagram,
             Err(error) => {
-                let what = format!("node-{id} cannot decode a datagram from node-{from}: {error}");
-                return self.violate("wire", what);
+                let violation = format!("node-{id} cannot decode a datagram from node-{from}: {error}");
+                return self.report_violation("wire", violation);
             }
         };
-        self.trace.bytes(&message);
-        self.trace.note(self.now, id, "datagram", || format!("from node-{from} {datagram:?}"));
-        match &mut self.hosts[id].running {
-            Running::Nothing => {}
-            Running::Node(process) => {
+        self.trace.hash_bytes(&message);
+        self.trace.host_event(self.now, id, "datagram", || format!("from node-{from} {datagram:?}"));
+        match &mut self.hosts[id].process {
+            HostProcess::Stopped => {}
+            HostProcess::Node(process) => {
                 process.membership.handle_datagram(now, addr, datagram);
                 self.drain_ping(id);
             }
-            Running::Introducer(core) => {
-                core.handle_datagram(now, addr, datagram);
-                while let Running::Introducer(core) = &mut self.hosts[id].running
-                    && let Some((to, datagram)) = core.poll_output()
+            HostProcess::Introducer(introducer) => {
+                introducer.handle_datagram(now, addr, datagram);
+                while let HostProcess::Introducer(introducer) = &mut self.hosts[id].process
+                    && let Some((to, datagram)) = introducer.poll_output()
                 {
                     self.transmit(id, to, &datagram);
                 }
@@ -100,27 +100,27 @@ impl Sim {
                         self.publish_view(id, view);
                     }
                 }
-                Output::Enter { cluster, begins } => {
-                    let input = NodeEvent::Enter { cluster, begins };
-                    self.hop_to_node(id, Channel::PingToNode, input);
+                Output::SaveClusterId { cluster, is_founder: begins } => {
+                    let input = NodeEvent::PrepareJoin { cluster, bootstrap: begins };
+                    self.send_to_node_thread(id, Channel::PingToNode, input);
                 }
                 Output::Joined { member, cluster } => {
-                    self.watchers.joined(self.now, id);
+                    self.checker.on_join(self.now, id);
                     let input = NodeEvent::Joined { member, cluster };
-                    self.hop_to_node(id, Channel::PingToNode, input);
+                    self.send_to_node_thread(id, Channel::PingToNode, input);
                 }
                 Output::JoinRefused { reason } => {
                     let input = NodeEvent::JoinRefused(reason.to_string());
-                    self.hop_to_node(id, Channel::PingToNode, input);
+                    self.send_to_node_thread(id, Channel::PingToNode, input);
                 }
                 Output::Left => {
-                    self.hop_to_node(id, Channel::PingToNode, NodeEvent::Left);
+                    self.send_to_node_thread(id, Channel::PingToNode, NodeEvent::Left);
                 }
                 Output::Evicted { reason } => {
-                    self.violate("P2", format!("node-{id} was evicted: {reason}"));
+                    self.report_violation("P2", format!("node-{id} was evicted: {reason}"));
                 }
-                Output::Incarnation(incarnation) => {
-                    self.change_identity(id, |it| it.incarnation = it.incarnation.max(incarnation));
+                Output::SaveIncarnation(incarnation) => {
+                    self.update_identity(id, |it| it.incarnation = it.incarnation.max(incarnation));
                 }
             }
         }
@@ -130,31 +130,31 @@ impl Sim {
         let due = process.membership.poll_timeout();
         if let Some(at) = self.next_timer(id, due, process.ping_timer) {
             self.hosts[id].process_mut().expect("node is running").ping_timer = Some(at);
-            let life = self.life(id);
-            self.schedule(at, Some(life), Action::WakePing);
+            let boot = self.boot_id(id);
+            self.schedule(at, Some(boot), Action::WakePing);
         }
     }
 
     fn publish_view(&mut self, id: HostId, view: View) {
-        self.trace.note(self.now, id, "view", || {
+        self.trace.host_event(self.now, id, "view", || {
             let members = view.members.values();
             let names: Vec<String> =
                 members.map(|m| format!("{}#{}{:?}", m.node, m.incarnation.0, m.state)).collect();
             names.join(" ")
         });
-        self.watch_view(id, &view);
+        self.check_view(id, &view);
         if view.members.len() > 1 {
             let members = view.members.values().map(|member| member.addr).collect();
-            self.change_identity(id, |it| it.members = members);
+            self.update_identity(id, |it| it.members = members);
         }
         self.update_peers(id, &view);
         let Some(process) = self.hosts[id].process_mut() else {
             return;
         };
         // If an older view is still in flight, this one replaces it.
-        if process.view_slot.replace(view).is_none() {
-            let (at, life) = (self.arrival(id, Channel::PingToNode), self.life(id));
-            self.schedule(at, Some(life), Action::ViewReady);
+        if process.pending_view.replace(view).is_none() {
+            let (at, boot) = (self.next_arrival(id, Channel::PingToNode), self.boot_id(id));
+            self.schedule(at, Some(boot), Action::ViewReady);
         }
     }
 
@@ -162,16 +162,16 @@ impl Sim {
         let message = match encode_datagram(datagram) {
             Ok(message) => message,
             Err(error) => {
-                let what = format!("node-{from} cannot encode {datagram:?}: {error}");
-                return self.violate("wire", what);
+                let violation = format!("node-{from} cannot encode {datagram:?}: {error}");
+                return self.report_violation("wire", violation);
             }
         };
         let host = &mut self.hosts[from];
         host.sessions.send(host.clock.local(self.now), to, message);
-        self.send_datagrams(from);
+        self.flush_datagrams(from);
     }
 
-    fn send_datagrams(&mut self, from: HostId) {
+    fn flush_datagrams(&mut self, from: HostId) {
         while let Some((to, bytes)) = self.hosts[from].sessions.poll_output() {
             if let Some(to) = self.host_at(to) {
                 self.send_datagram(from, to, bytes.into());
@@ -185,27 +185,27 @@ impl Sim {
             return;
         }
         for delay in delays.into_iter().flatten() {
-            let life = self.life(to);
+            let boot = self.boot_id(to);
             let action = Action::Datagram(from, bytes.clone());
-            self.schedule(self.now + delay, Some(life), action);
+            self.schedule(self.now + delay, Some(boot), action);
         }
     }
 
     /// Delivers a TCP request from host `from` to a node or an introducer.
-    pub fn ask_membership(
+    pub fn deliver_membership_request(
         &mut self,
         from: HostId,
-        life: Life,
+        boot: BootId,
         request: MembershipRequest,
         handler: MembershipHandler,
     ) {
-        let now = self.hosts[life.0].clock.local(self.now);
-        let is_local = self.hosts[from].addr.ip() == self.hosts[life.0].addr.ip();
-        match &mut self.hosts[life.0].running {
-            Running::Nothing => {}
-            Running::Node(_) => self.tell_ping(life, PingInput::Request(request, handler)),
-            Running::Introducer(core) => {
-                let reply = core.handle_request(now, request, is_local);
+        let now = self.hosts[boot.0].clock.local(self.now);
+        let is_local = self.hosts[from].addr.ip() == self.hosts[boot.0].addr.ip();
+        match &mut self.hosts[boot.0].process {
+            HostProcess::Stopped => {}
+            HostProcess::Node(_) => self.notify_ping_thread(boot, PingInput::Request(request, handler)),
+            HostProcess::Introducer(introducer) => {
+                let reply = introducer.handle_request(now, request, is_local);
                 handler(self, reply);
             }
         }

@@ -24,16 +24,16 @@ enum Fault {
 #[test]
 fn loss_pauses_and_broken_links_remove_nobody() {
     let hours: u64 = std::env::var("HOURS").map_or(2, |hours| hours.parse().unwrap());
-    let mut settings = Vec::new();
+    let mut configurations = Vec::new();
     for fault in [Fault::None, Fault::NoTcp, Fault::Pauses, Fault::OneWay] {
         for size in [2, 6, 10, 100] {
             // Two members cannot tell which of them has the broken link.
             if fault != Fault::OneWay || size > 2 {
-                settings.extend([0, 3, 10, 20, 30].map(|loss| (fault, size, loss)));
+                configurations.extend([0, 3, 10, 20, 30].map(|loss| (fault, size, loss)));
             }
         }
     }
-    settings.into_par_iter().for_each(|(fault, size, loss)| {
+    configurations.into_par_iter().for_each(|(fault, size, loss)| {
         let mut cluster = Cluster::new(90_000 + loss);
         cluster.metered = false;
         cluster.form(size);
@@ -42,8 +42,8 @@ fn loss_pauses_and_broken_links_remove_nobody() {
         let mut rng = Rng::new(loss);
         let end = cluster.now + secs(hours * 3600) / size as u32;
         while cluster.now < end {
-            let span = inject(&mut cluster, fault, size, &mut rng);
-            cluster.run(span.min(end.since(cluster.now)));
+            let duration = inject(&mut cluster, fault, size, &mut rng);
+            cluster.run(duration.min(end.since(cluster.now)));
         }
         let removed = cluster.removals();
         assert!(removed.is_empty(), "{fault:?}, {size} members, {loss} % loss: {removed:?}");
@@ -59,13 +59,13 @@ fn inject(cluster: &mut Cluster, fault: Fault, size: usize, rng: &mut Rng) -> Du
         Fault::Pauses => {
             // Two overlapping pauses could exceed 1 s.
             if cluster.nodes[&one].paused_until < cluster.now {
-                cluster.pause(one, rng.span(millis(0), millis(1000)));
+                cluster.pause(one, rng.duration_between(millis(0), millis(1000)));
             }
-            rng.span(millis(0), millis(20_000) / size as u32)
+            rng.duration_between(millis(0), millis(20_000) / size as u32)
         }
         Fault::OneWay => {
-            cluster.cut = [(one, other)].into();
-            rng.span(secs(5), secs(60))
+            cluster.blocked_links = [(one, other)].into();
+            rng.duration_between(secs(5), secs(60))
         }
     }
 }
@@ -75,17 +75,17 @@ fn a_long_paused_member_removes_nobody_and_returns() {
     let mut cluster = Cluster::formed(530, 6);
     let paused = Cluster::addr(2);
     cluster.pause(paused, secs(20));
-    cluster.detection(&[], secs(1)).expect("there are no victims to wait for");
+    cluster.measure_detection(&[], secs(1)).expect("there are no victims to wait for");
     cluster.run(secs(10));
-    let gone: Vec<NodeId> = cluster.removals().iter().map(|s| s.node.clone()).collect();
-    assert_eq!(gone, vec![name("n2"); 5], "all five other members must remove it");
+    let removed: Vec<NodeId> = cluster.removals().iter().map(|s| s.node.clone()).collect();
+    assert_eq!(removed, vec![node_id("n2"); 5], "all five other members must remove it");
     cluster.run(secs(15));
-    assert!(cluster.agreed(6), "the paused member did not rejoin");
-    let blamed: Vec<&ViewChange> =
-        cluster.view_changes.iter().filter(|seen| seen.gone && seen.observer == paused).collect();
-    assert!(blamed.is_empty(), "the paused member removed others: {blamed:?}");
-    assert_eq!(cluster.core(paused).stats().pauses, 1, "the pause must be counted once");
-    assert!(cluster.emitted(paused, |output| matches!(output, Output::Incarnation(_))));
+    assert!(cluster.has_converged(6), "the paused member did not rejoin");
+    let false_removals: Vec<&ViewChange> =
+        cluster.view_changes.iter().filter(|change| change.is_removal && change.observer == paused).collect();
+    assert!(false_removals.is_empty(), "the paused member removed others: {false_removals:?}");
+    assert_eq!(cluster.membership(paused).stats().pauses, 1, "the pause must be counted once");
+    assert!(cluster.has_emitted(paused, |output| matches!(output, Output::SaveIncarnation(_))));
 }
 
 #[test]
@@ -94,23 +94,23 @@ fn one_way_links_and_a_deaf_member_remove_nobody_else() {
     let mut cluster = Cluster::formed(540, 6);
     cluster.probes_connect = false;
     let order = cluster.in_ring_order();
-    cluster.cut.insert((order[0], order[1]));
+    cluster.blocked_links.insert((order[0], order[1]));
     cluster.run(secs(120));
     assert_eq!(cluster.removals(), Vec::<&ViewChange>::new());
-    let accusations = cluster.nodes.values().map(|p| p.core.stats().accusations);
+    let accusations = cluster.nodes.values().map(|p| p.membership.stats().accusations);
     assert_eq!(accusations.sum::<u64>(), 0, "no member may be suspected either");
     // A member that receives nothing accuses all others. Only that member may be removed.
     let mut cluster = Cluster::formed(541, 6);
     let deaf = Cluster::addr(3);
     for addr in cluster.running() {
-        cluster.cut.insert((addr, deaf));
+        cluster.blocked_links.insert((addr, deaf));
     }
     cluster.run(secs(60));
-    for seen in cluster.removals() {
-        let own_doing = seen.observer == deaf;
-        assert!(own_doing || seen.node == name("n3"), "{seen:?}");
+    for change in cluster.removals() {
+        let is_by_deaf_member = change.observer == deaf;
+        assert!(is_by_deaf_member || change.node == node_id("n3"), "{change:?}");
     }
-    cluster.cut.clear();
+    cluster.blocked_links.clear();
     cluster.run(secs(20));
-    assert!(cluster.agreed(6));
+    assert!(cluster.has_converged(6));
 }

@@ -9,13 +9,13 @@ fn a_member_with_a_new_address_stays_the_same_member() {
     for seed in 0..20 {
         let mut cluster = Cluster::formed(30_000 + seed, 5);
         let (old, new) = (Cluster::addr(seed as usize % 5), Cluster::addr(77));
-        let storage = cluster.core(old).me().storage;
+        let storage = cluster.membership(old).me().storage;
         cluster.run(millis(seed * 50));
         cluster.change_address(old, new);
-        assert!(cluster.run_until(secs(5), |cluster| cluster.agreed(5)));
+        assert!(cluster.run_until(secs(5), |cluster| cluster.has_converged(5)));
         cluster.run(secs(10));
-        assert!(cluster.agreed(5), "seed {seed}");
-        assert_eq!(cluster.core(new).me().storage, storage);
+        assert!(cluster.has_converged(5), "seed {seed}");
+        assert_eq!(cluster.membership(new).me().storage, storage);
     }
 }
 
@@ -28,37 +28,37 @@ fn nodes_without_a_network_wait_for_it() {
         for addr in cluster.running() {
             cluster.crash(addr);
         }
-        let nowhere = |index: usize| SocketAddr::from(([0, 0, 0, 0], index as u16 + 1));
+        let unspecified = |index: usize| SocketAddr::from(([0, 0, 0, 0], index as u16 + 1));
         for index in 0..5 {
-            cluster.restart_at(Cluster::addr(index), nowhere(index), false);
+            cluster.restart_at(Cluster::addr(index), unspecified(index), false);
         }
         cluster.start_introducer(0);
         cluster.run(secs(60));
-        let status = cluster.core(nowhere(0)).status().expect("node is waiting to join");
+        let status = cluster.membership(unspecified(0)).join_status().expect("node is waiting to join");
         assert!(status.contains("no address"), "{status}");
         for index in 0..5 {
             cluster.run(millis(seed * 20));
-            cluster.change_address(nowhere(index), Cluster::addr(index));
+            cluster.change_address(unspecified(index), Cluster::addr(index));
         }
         // A node may have no one to contact but itself.
         if seed % 2 == 0 {
             cluster.stop_introducer(0);
         }
-        assert!(cluster.run_until(secs(15), |cluster| cluster.agreed(5)), "seed {seed}");
+        assert!(cluster.run_until(secs(15), |cluster| cluster.has_converged(5)), "seed {seed}");
         assert_eq!(cluster.id(), id);
     }
 }
 
 #[test]
-fn a_node_that_nobody_can_connect_to_is_not_admitted_and_knows_its_port() {
+fn unreachable_node_is_not_admitted_and_reports_the_port_to_open() {
     let mut cluster = Cluster::formed(32_000, 4);
     cluster.probes_connect = false;
     let node = cluster.start_node(9);
     cluster.run(secs(20));
-    assert!(cluster.agreed(4));
-    let status = cluster.core(node).status().expect("node is waiting to join");
+    assert!(cluster.has_converged(4));
+    let status = cluster.membership(node).join_status().expect("node is waiting to join");
     assert!(status.contains("Open port 7000 for TCP and UDP"), "{status}");
     // An operator opens the firewall.
     cluster.probes_connect = true;
-    assert!(cluster.run_until(secs(10), |cluster| cluster.agreed(5)));
+    assert!(cluster.run_until(secs(10), |cluster| cluster.has_converged(5)));
 }

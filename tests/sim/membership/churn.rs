@@ -14,11 +14,11 @@ use crate::harness::{Cluster, ProcessState, Trace, millis, secs};
 const FAULTS_SECONDS: u64 = 60;
 
 /// Runs one seed, printing its trace if `verbose` is set. The error describes each node's view.
-pub fn churn(seed: u64, print: bool) -> Result<(), String> {
+pub fn run_churn(seed: u64, verbose: bool) -> Result<(), String> {
     let mut rng = Rng::new(seed ^ 0x0063_6875_726e);
     let count = 4 + rng.below(6) as usize;
     let mut cluster = Cluster::new(seed);
-    cluster.trace = Trace(print);
+    cluster.trace = Trace(verbose);
     cluster.metered = seed.is_multiple_of(8);
     cluster.delay.1 = millis(1 + rng.below(60));
     cluster.duplicates = rng.below(10);
@@ -34,14 +34,14 @@ pub fn churn(seed: u64, print: bool) -> Result<(), String> {
         cluster.run(millis(rng.below(5000)));
     }
     heal(&mut cluster, &mut rng, &mut addrs);
-    if !cluster.run_until(secs(30), |cluster| cluster.agreed(count)) {
-        return Err(differences(&cluster));
+    if !cluster.run_until(secs(30), |cluster| cluster.has_converged(count)) {
+        return Err(describe_views(&cluster));
     }
     cluster.run(secs(5));
-    if cluster.agreed(count) {
+    if cluster.has_converged(count) {
         Ok(())
     } else {
-        Err(format!("the views diverged again: {}", differences(&cluster)))
+        Err(format!("the views diverged again: {}", describe_views(&cluster)))
     }
 }
 
@@ -54,21 +54,21 @@ fn inject_fault(cluster: &mut Cluster, rng: &mut Rng, addrs: &mut [SocketAddr]) 
     let other = rng.below(addrs.len() as u64) as usize;
     let addr = addrs[index];
     let process = &cluster.nodes[&addr];
-    let on = process.state == ProcessState::Running;
-    let acts = on && process.paused_until <= cluster.now;
+    let is_running = process.state == ProcessState::Running;
+    let is_active = is_running && process.paused_until <= cluster.now;
     match rng.below(12) {
-        0 | 1 if on => cluster.crash(addr),
-        2 if on => cluster.silence(addr),
-        3 if acts => cluster.leave(addr),
-        4 if on => cluster.pause(addr, millis(rng.below(8000))),
+        0 | 1 if is_running => cluster.crash(addr),
+        2 if is_running => cluster.silence(addr),
+        3 if is_active => cluster.leave(addr),
+        4 if is_running => cluster.pause(addr, millis(rng.below(8000))),
         5 => {
             let (left, right) = addrs.split_at(1 + rng.below(addrs.len() as u64 - 1) as usize);
             cluster.partition(left, right);
         }
         6 if other != index => {
-            cluster.cut.insert((addr, addrs[other]));
+            cluster.blocked_links.insert((addr, addrs[other]));
         }
-        7 => cluster.cut.clear(),
+        7 => cluster.blocked_links.clear(),
         8 => {
             if rng.chance(50) {
                 cluster.stop_introducer(0)
@@ -76,7 +76,7 @@ fn inject_fault(cluster: &mut Cluster, rng: &mut Rng, addrs: &mut [SocketAddr]) 
                 cluster.start_introducer(0)
             }
         }
-        9 if on && rng.chance(50) => {
+        9 if is_running && rng.chance(50) => {
             // The process hangs, and a second one starts under its name. One of the two must exit.
             cluster.pause(addr, secs(3));
             cluster.run(millis(rng.below(3000)));
@@ -84,7 +84,7 @@ fn inject_fault(cluster: &mut Cluster, rng: &mut Rng, addrs: &mut [SocketAddr]) 
             cluster.restart_at(addr, twin, rng.chance(50));
             addrs[index] = twin;
         }
-        _ if !on => restart_node(cluster, rng, &mut addrs[index]),
+        _ if !is_running => restart_node(cluster, rng, &mut addrs[index]),
         _ => {}
     }
 }
@@ -99,7 +99,7 @@ fn restart_node(cluster: &mut Cluster, rng: &mut Rng, addr: &mut SocketAddr) {
 
 /// Ends all faults and starts all stopped nodes.
 fn heal(cluster: &mut Cluster, rng: &mut Rng, addrs: &mut [SocketAddr]) {
-    cluster.cut.clear();
+    cluster.blocked_links.clear();
     cluster.loss = 0;
     // Wait until all pauses are over and all leaving nodes have left.
     let paused = cluster.nodes.values().map(|process| process.paused_until);
@@ -116,19 +116,19 @@ fn heal(cluster: &mut Cluster, rng: &mut Rng, addrs: &mut [SocketAddr]) {
 }
 
 /// Formats the view of each node.
-fn differences(cluster: &Cluster) -> String {
-    let of = |(addr, process): (&SocketAddr, &crate::harness::Process)| {
-        let view = process.core.view().members.values();
+fn describe_views(cluster: &Cluster) -> String {
+    let describe = |(addr, process): (&SocketAddr, &crate::harness::Process)| {
+        let view = process.membership.view().members.values();
         let seen: Vec<String> =
             view.map(|m| format!("{}#{}{:?}", m.node, m.incarnation.0, m.state)).collect();
         let refused = cluster.refusal(*addr);
-        let me = &process.core.me().node;
+        let me = &process.membership.me().node;
         format!(
             "\n{me} at {addr} ({:?}, {:?}, {refused:?}) sees {}",
             process.state,
-            process.core.status(),
+            process.membership.join_status(),
             seen.join(" ")
         )
     };
-    cluster.nodes.iter().map(of).collect()
+    cluster.nodes.iter().map(describe).collect()
 }

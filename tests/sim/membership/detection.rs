@@ -4,10 +4,10 @@
 use crate::harness::*;
 
 #[test]
-fn silent_failures_are_known_to_all_in_five_seconds_and_usually_in_three() {
+fn silent_failures_are_detected_within_five_seconds_and_usually_three() {
     // With one failure, all 40 runs take at most 3 s. With three ring neighbours, 37 of 40 do.
-    for (first_seed, count, usual) in [(100, 1, 39), (200, 3, 36)] {
-        let mut spans = Vec::new();
+    for (first_seed, count, quantile_index) in [(100, 1, 39), (200, 3, 36)] {
+        let mut latencies = Vec::new();
         for seed in 0..40 {
             let mut cluster = Cluster::formed(first_seed + seed, 10);
             cluster.run(millis(seed * 37));
@@ -15,17 +15,17 @@ fn silent_failures_are_known_to_all_in_five_seconds_and_usually_in_three() {
             order.rotate_left(seed as usize % 10);
             let victims = &order[..count];
             victims.iter().for_each(|addr| cluster.silence(*addr));
-            let span = cluster.detection(victims, secs(5));
-            spans.push(span.expect("all members detect the failure in time"));
+            let latency = cluster.measure_detection(victims, secs(5));
+            latencies.push(latency.expect("all members detect the failure in time"));
             cluster.run(secs(10));
-            assert!(cluster.agreed(10 - count));
-            let victims: Vec<_> = victims.iter().map(|it| &cluster.core(*it).me().node).collect();
+            assert!(cluster.has_converged(10 - count));
+            let victims: Vec<_> = victims.iter().map(|it| &cluster.membership(*it).me().node).collect();
             let removals = cluster.removals();
             assert!(removals.iter().all(|it| victims.contains(&&it.node)));
         }
-        spans.sort();
-        println!("silent x{count}: median {:?} max {:?}", spans[20], spans[39]);
-        assert!(spans[usual] <= secs(3), "{:?}", spans[usual]);
+        latencies.sort();
+        println!("silent x{count}: median {:?} max {:?}", latencies[20], latencies[39]);
+        assert!(latencies[quantile_index] <= secs(3), "{:?}", latencies[quantile_index]);
     }
 }
 
@@ -36,12 +36,12 @@ fn the_last_of_four_members_notices_that_three_failed() {
         cluster.run(millis(seed * 53));
         let victims = [Cluster::addr(0), Cluster::addr(1), Cluster::addr(2)];
         victims.iter().for_each(|addr| cluster.silence(*addr));
-        cluster.detection(&victims, secs(5)).expect("the survivor detects the failures in time");
+        cluster.measure_detection(&victims, secs(5)).expect("the survivor detects the failures in time");
     }
 }
 
 #[test]
-fn a_killed_process_is_known_to_all_within_a_second() {
+fn a_killed_process_is_detected_by_all_within_a_second() {
     for (seed, count) in (0..20).flat_map(|seed| [(seed, 2), (seed, 3), (seed, 4), (seed, 10)]) {
         let mut cluster = Cluster::formed(400 + seed, count);
         cluster.run(millis(seed * 41));
@@ -51,13 +51,13 @@ fn a_killed_process_is_known_to_all_within_a_second() {
             _ => vec![order[0]],
         };
         victims.iter().for_each(|addr| cluster.crash(*addr));
-        let span = cluster.detection(&victims, secs(1)).expect("all members detect the crash");
-        assert!(span <= secs(1), "{count} nodes: {span:?}");
+        let latency = cluster.measure_detection(&victims, secs(1)).expect("all members detect the crash");
+        assert!(latency <= secs(1), "{count} nodes: {latency:?}");
     }
 }
 
 #[test]
-fn a_killed_process_is_detected_in_a_second_even_if_nobody_can_agree() {
+fn a_killed_process_is_detected_in_a_second_without_confirmation() {
     for seed in 0..20 {
         let mut cluster = Cluster::formed(450 + seed, 4);
         cluster.run(millis(seed * 41));
@@ -65,8 +65,8 @@ fn a_killed_process_is_detected_in_a_second_even_if_nobody_can_agree() {
         cluster.silence(order[1]);
         cluster.silence(order[2]);
         cluster.crash(order[0]);
-        let span = cluster.detection(&order[..1], secs(1));
-        assert!(span.is_some(), "seed {seed}");
+        let latency = cluster.measure_detection(&order[..1], secs(1));
+        assert!(latency.is_some(), "seed {seed}");
     }
 }
 
@@ -76,11 +76,11 @@ fn a_process_killed_right_after_its_join_is_detected_in_a_second() {
         let mut cluster = Cluster::formed(470 + seed, 5);
         cluster.run(millis(seed * 41));
         let newcomer = cluster.start_node(7);
-        assert!(cluster.run_until(secs(5), |cluster| cluster.agreed(6)));
+        assert!(cluster.run_until(secs(5), |cluster| cluster.has_converged(6)));
         cluster.run(millis(seed % 5 * 10));
         cluster.crash(newcomer);
-        let span = cluster.detection(&[newcomer], secs(1));
-        assert!(span.is_some(), "seed {seed}");
+        let latency = cluster.measure_detection(&[newcomer], secs(1));
+        assert!(latency.is_some(), "seed {seed}");
     }
 }
 
@@ -93,11 +93,11 @@ fn the_evidence_log_says_why_a_member_was_removed() {
         .nodes
         .values_mut()
         .filter(|process| process.state == ProcessState::Running)
-        .flat_map(|process| process.core.take_events())
-        .filter(|event| event.member == name("n2"))
+        .flat_map(|process| process.membership.take_events())
+        .filter(|event| event.member == node_id("n2"))
         .map(|event| event.to_string())
         .collect();
-    for part in ["got no answer from n2: ", "suspects n2", "was removed: "] {
-        assert!(texts.iter().any(|text| text.contains(part)), "{part}: {texts:?}");
+    for fragment in ["got no answer from n2: ", "suspects n2", "was removed: "] {
+        assert!(texts.iter().any(|text| text.contains(fragment)), "{fragment}: {texts:?}");
     }
 }

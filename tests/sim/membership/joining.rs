@@ -1,7 +1,7 @@
 //! Joining, leaving and rejoining while introducers start and stop.
 
 use dlc_membership::*;
-use dlc_protocol::membership::{Address, Datagram, MemberDatagram, Message, Tag};
+use dlc_protocol::membership::{RecipientTag, Datagram, MemberDatagram, Message, SenderTag};
 use dlc_protocol::types::*;
 
 use crate::harness::*;
@@ -13,44 +13,44 @@ fn a_join_waits_with_a_message_while_no_introducer_is_up() {
     cluster.stop_introducer(0);
     let node = cluster.start_node(0);
     cluster.run(secs(20));
-    let status = cluster.core(node).status().unwrap();
+    let status = cluster.membership(node).join_status().unwrap();
     let expected = "waiting for an introducer or a member at 10.0.0.0:6000. Start it";
     assert!(status.starts_with(expected), "{status}");
     assert_eq!(cluster.bytes_sent, 0);
     cluster.start_introducer(0);
     cluster.run(millis(1500));
-    let status = cluster.core(node).status().unwrap();
+    let status = cluster.membership(node).join_status().unwrap();
     assert!(status.contains("just started"), "{status}");
-    assert!(cluster.run_until(secs(4), |cluster| cluster.agreed(1)));
+    assert!(cluster.run_until(secs(4), |cluster| cluster.has_converged(1)));
 }
 
 /// A disturbance that a test case applies to the cluster.
 type Event = fn(&mut Cluster);
 
 #[test]
-fn a_restarted_node_returns_whatever_became_of_the_introducer() {
+fn a_restarted_node_rejoins_regardless_of_introducer_state() {
     // Each case: the event, the node's downtime in milliseconds, and the rejoin limit in seconds.
     let cases: [(Event, u64, u64); 3] = [
         (|_| {}, 20, 2),
         (|cluster| cluster.stop_introducer(0), 10_000, 5),
         (restart_introducer_in_another_cluster, 2_000, 5),
     ];
-    for (seed, (event, down, limit)) in (700..).zip(cases) {
+    for (seed, (event, downtime, limit)) in (700..).zip(cases) {
         let mut cluster = Cluster::formed(seed, 5);
         event(&mut cluster);
         cluster.run(secs(3));
         cluster.crash(Cluster::addr(1));
-        cluster.run(millis(down));
+        cluster.run(millis(downtime));
         cluster.restart(Cluster::addr(1), false);
-        let has_returned = cluster.run_until(secs(limit), |cluster| cluster.agreed(5));
+        let has_rejoined = cluster.run_until(secs(limit), |cluster| cluster.has_converged(5));
         // Delayed updates about the old process must have no effect.
         cluster.run(secs(10));
-        assert!(has_returned && cluster.agreed(5), "seed {seed}");
+        assert!(has_rejoined && cluster.has_converged(5), "seed {seed}");
     }
 }
 
 #[test]
-fn a_new_node_finds_the_cluster_whatever_became_of_the_introducer() {
+fn a_new_node_joins_regardless_of_introducer_state() {
     let wiped: Event = |cluster| cluster.start_introducer(0);
     let known_to_one_member: Event = |cluster| {
         let others: Vec<_> = (1..5).map(Cluster::addr).collect();
@@ -70,7 +70,7 @@ fn a_new_node_finds_the_cluster_whatever_became_of_the_introducer() {
         let mut cluster = Cluster::formed(seed, 5);
         event(&mut cluster);
         cluster.start_node(7);
-        let has_joined = cluster.run_until(secs(limit), |cluster| cluster.agreed(6));
+        let has_joined = cluster.run_until(secs(limit), |cluster| cluster.has_converged(6));
         assert!(has_joined && cluster.removals().is_empty(), "seed {seed}");
     }
 }
@@ -79,8 +79,8 @@ fn a_new_node_finds_the_cluster_whatever_became_of_the_introducer() {
 fn restart_introducer_in_another_cluster(cluster: &mut Cluster) {
     cluster.start_introducer(0);
     let announcement = Datagram::Member(MemberDatagram {
-        to: Address::of(ClusterId(5), None),
-        from: Tag::of(&cluster.core(Cluster::addr(0)).me().server()),
+        to: RecipientTag::of(ClusterId(5), None),
+        from: SenderTag::of(&cluster.membership(Cluster::addr(0)).me().server_id()),
         incarnation: Incarnation(1),
         message: Message::Announce { addr: Cluster::addr(200), digest: [0; 8] },
         updates: Vec::new(),
@@ -88,7 +88,7 @@ fn restart_introducer_in_another_cluster(cluster: &mut Cluster) {
     let (now, addr) = (cluster.now, Cluster::introducer_addr(0));
     let introducer = cluster.introducers.get_mut(&addr).unwrap();
     let from = Cluster::addr(200);
-    introducer.core.handle_datagram(now, from, announcement);
+    introducer.state_machine.handle_datagram(now, from, announcement);
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn an_introducer_that_asks_to_wait_outweighs_one_of_another_cluster() {
     restart_introducer_in_another_cluster(&mut cluster);
     cluster.start_introducer(1);
     cluster.restart(addr, false);
-    assert!(cluster.run_until(secs(8), |cluster| cluster.agreed(1)));
+    assert!(cluster.run_until(secs(8), |cluster| cluster.has_converged(1)));
     assert_eq!(cluster.id(), id);
 }
 
@@ -110,16 +110,16 @@ fn leaving_is_not_a_failure() {
     let mut cluster = Cluster::formed(750, 6);
     let leaver = Cluster::addr(4);
     cluster.leave(leaver);
-    assert!(cluster.run_until(secs(1), |cluster| cluster.agreed(5)));
+    assert!(cluster.run_until(secs(1), |cluster| cluster.has_converged(5)));
     cluster.run(secs(10));
-    assert!(cluster.emitted(leaver, |output| *output == Output::Left));
+    assert!(cluster.has_emitted(leaver, |output| *output == Output::Left));
     for process in cluster.nodes.values() {
-        assert_eq!(process.core.stats().accusations, 0, "no member may be accused");
-        assert_eq!(process.core.stats().removals, 0);
+        assert_eq!(process.membership.stats().accusations, 0, "no member may be accused");
+        assert_eq!(process.membership.stats().removals, 0);
     }
     // The node may join again.
     cluster.restart(leaver, false);
-    assert!(cluster.run_until(secs(3), |cluster| cluster.agreed(6)));
+    assert!(cluster.run_until(secs(3), |cluster| cluster.has_converged(6)));
 }
 
 #[test]
@@ -130,24 +130,24 @@ fn several_introducers_serve_one_cluster() {
     (0..3).for_each(|index| {
         cluster.start_node(index);
     });
-    assert!(cluster.run_until(secs(10), |cluster| cluster.agreed(3)));
+    assert!(cluster.run_until(secs(10), |cluster| cluster.has_converged(3)));
     cluster.stop_introducer(0);
     (3..6).for_each(|index| {
         cluster.start_node(index);
     });
-    assert!(cluster.run_until(secs(5), |cluster| cluster.agreed(6)));
+    assert!(cluster.run_until(secs(5), |cluster| cluster.has_converged(6)));
 }
 
 #[test]
-fn a_second_introducer_never_begins_a_cluster() {
+fn a_second_introducer_never_bootstraps_a_cluster() {
     let mut cluster = Cluster::new(780);
     cluster.start_introducer(0);
     cluster.start_introducer(1);
     cluster.stop_introducer(0);
     let node = cluster.start_node(0);
     cluster.run(secs(20));
-    assert!(!cluster.core(node).is_member());
-    let status = cluster.core(node).status().unwrap();
+    assert!(!cluster.membership(node).is_member());
+    let status = cluster.membership(node).join_status().unwrap();
     assert!(status.contains("knows no member"), "{status}");
 }
 
@@ -161,13 +161,13 @@ fn members_find_each_other_although_their_introducer_serves_a_new_cluster() {
     cluster.start_introducer(0);
     cluster.restart(Cluster::addr(0), true);
     cluster.run(secs(9));
-    assert_ne!(cluster.core(Cluster::addr(0)).cluster(), id, "expected a new cluster");
+    assert_ne!(cluster.membership(Cluster::addr(0)).cluster(), id, "expected a new cluster");
     for index in 1..5 {
         cluster.restart(Cluster::addr(index), false);
     }
     cluster.run(secs(15));
     for index in 1..5 {
-        let core = cluster.core(Cluster::addr(index));
+        let core = cluster.membership(Cluster::addr(index));
         assert_eq!((core.cluster(), core.view().members.len()), (id, 4));
     }
 }
@@ -181,9 +181,9 @@ fn a_silent_cluster_is_not_replaced_by_a_new_one() {
     cluster.run(secs(12));
     let newcomer = cluster.start_node(7);
     cluster.run(secs(10));
-    let status = cluster.core(newcomer).status().unwrap();
+    let status = cluster.membership(newcomer).join_status().unwrap();
     assert!(status.contains("is responding"), "{status}");
     // One of the old members returns. The new node joins the same cluster.
     cluster.restart(Cluster::addr(1), false);
-    assert!(cluster.run_until(secs(6), |cluster| cluster.agreed(2)));
+    assert!(cluster.run_until(secs(6), |cluster| cluster.has_converged(2)));
 }

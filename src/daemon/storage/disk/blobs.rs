@@ -26,72 +26,72 @@ use super::{DiskError, io_error, sync_directory};
 /// Uploads always leave this many bytes free, so that the log stays writable.
 pub const FREE_BYTES_MIN: u64 = 64 << 20;
 /// Uploads also leave this many inodes free.
-const FREE_FILES_MIN: u64 = 32;
+const FREE_INODES_MIN: u64 = 32;
 /// Writeback is started after every this many bytes, to keep the final fsync short.
 const WRITE_BACK_BYTES: u64 = 1 << 20;
 /// The last bytes of every blob file.
 const MAGIC: [u8; 8] = *b"DLCBLOB1";
-const FOOTER: u64 = 16;
+const FOOTER_BYTES: u64 = 16;
 /// Maximum trailer size, in bytes. The name in it takes up to 1,024.
-const TRAILER_MAX: u64 = 2048;
-const FOLDERS: u64 = 256;
+const TRAILER_BYTES_MAX: u64 = 2048;
+const SHARDS: u64 = 256;
 /// Maximum number of corrupt files kept for inspection.
 const QUARANTINE_MAX: usize = 100;
 
 /// The blobs of a data directory. Safe to share between threads.
 #[derive(Debug)]
-pub struct Blobs {
-    blobs: PathBuf,
-    incoming: PathBuf,
-    corrupt: PathBuf,
-    unreadable: PathBuf,
+pub struct BlobStore {
+    blobs_dir: PathBuf,
+    incoming_dir: PathBuf,
+    corrupt_dir: PathBuf,
+    unreadable_dir: PathBuf,
     /// Name of the next temporary file.
-    next: AtomicU64,
+    next_temporary_id: AtomicU64,
     /// For each shard, whether this process has created and synced its directory.
-    has_folder: Vec<AtomicBool>,
+    shard_created: Vec<AtomicBool>,
     /// Bytes that uploads must leave free for the log.
     log_reserve: AtomicU64,
     /// Bytes reserved for uploads but not yet written.
     reserved: Mutex<u64>,
-    written: AtomicU64,
+    bytes_written: AtomicU64,
 }
 
-impl Blobs {
+impl BlobStore {
     /// Opens the blob store in the data directory `directory`, and returns it with the sorted ids
     /// of its blobs. Deletes unfinished uploads, which were never acknowledged, and quarantines
     /// corrupt files.
-    pub fn open(directory: &Path) -> Result<(Blobs, Vec<BlobId>), DiskError> {
-        let blobs = Blobs {
-            blobs: directory.join("blobs"),
-            incoming: directory.join("incoming"),
-            corrupt: directory.join("corrupt"),
-            unreadable: directory.join("unreadable"),
-            next: AtomicU64::new(0),
-            has_folder: (0..FOLDERS).map(|_| AtomicBool::new(false)).collect(),
+    pub fn open(directory: &Path) -> Result<(BlobStore, Vec<BlobId>), DiskError> {
+        let blobs = BlobStore {
+            blobs_dir: directory.join("blobs"),
+            incoming_dir: directory.join("incoming"),
+            corrupt_dir: directory.join("corrupt"),
+            unreadable_dir: directory.join("unreadable"),
+            next_temporary_id: AtomicU64::new(0),
+            shard_created: (0..SHARDS).map(|_| AtomicBool::new(false)).collect(),
             log_reserve: AtomicU64::new(FREE_BYTES_MIN),
             reserved: Mutex::new(0),
-            written: AtomicU64::new(0),
+            bytes_written: AtomicU64::new(0),
         };
-        for folder in [&blobs.blobs, &blobs.incoming, &blobs.corrupt, &blobs.unreadable] {
+        for folder in [&blobs.blobs_dir, &blobs.incoming_dir, &blobs.corrupt_dir, &blobs.unreadable_dir] {
             fs::create_dir_all(folder).map_err(io_error("create the directory", folder))?;
         }
         sync_directory(directory)?;
-        for entry in entries(&blobs.incoming)? {
+        for entry in list_directory(&blobs.incoming_dir)? {
             fs::remove_file(&entry).map_err(io_error("remove", &entry))?;
         }
         blobs.restore_unreadable()?;
-        let held = blobs.scan()?;
-        Ok((blobs, held))
+        let ids = blobs.scan()?;
+        Ok((blobs, ids))
     }
 
     /// Moves unreadable replicas back for another try. They are intact if the disk was only
     /// temporarily unavailable.
     fn restore_unreadable(&self) -> Result<(), DiskError> {
-        for file in entries(&self.unreadable)? {
-            let Some(blob) = blob_of(&file) else {
+        for file in list_directory(&self.unreadable_dir)? {
+            let Some(blob) = parse_blob_id(&file) else {
                 continue;
             };
-            self.create_folder(blob)?;
+            self.create_shard(blob)?;
             let path = self.path(blob);
             let has_replacement = path.exists();
             let moved =
@@ -102,65 +102,65 @@ impl Blobs {
     }
 
     fn scan(&self) -> Result<Vec<BlobId>, DiskError> {
-        let mut held = Vec::new();
-        for folder in entries(&self.blobs)? {
-            if !folder.is_dir() {
+        let mut ids = Vec::new();
+        for directory in list_directory(&self.blobs_dir)? {
+            if !directory.is_dir() {
                 log::warn!(
                     "ignoring {}: it is not a blob directory, and can be removed",
-                    folder.display()
+                    directory.display()
                 );
                 continue;
             }
-            for path in entries(&folder)? {
+            for path in list_directory(&directory)? {
                 match self.open_file(&path) {
-                    Ok((_, trailer)) => held.push(trailer.id),
-                    Err(error @ DiskError::Io { .. }) if !error.is_loss() => return Err(error),
+                    Ok((_, trailer)) => ids.push(trailer.id),
+                    Err(error @ DiskError::Io { .. }) if !error.is_data_loss() => return Err(error),
                     Err(error) => log::error!("{error}"),
                 }
             }
         }
-        held.sort();
-        Ok(held)
+        ids.sort();
+        Ok(ids)
     }
 
     /// The trailers of all readable blobs in `shard`, sorted by id.
-    pub fn survey(&self, folder: u8) -> Vec<Blob> {
-        let folder = self.blobs.join(folder_name(folder.into()));
-        let paths = entries(&folder).unwrap_or_default();
+    pub fn survey(&self, shard: u8) -> Vec<Blob> {
+        let shard = self.blobs_dir.join(shard_name(shard.into()));
+        let paths = list_directory(&shard).unwrap_or_default();
         let trailers = paths.iter().filter_map(|path| self.open_file(path).ok());
-        let mut found: Vec<Blob> = trailers.map(|(_, trailer)| trailer).collect();
-        found.sort_by_key(|trailer| trailer.id);
-        found
+        let mut blobs: Vec<Blob> = trailers.map(|(_, trailer)| trailer).collect();
+        blobs.sort_by_key(|trailer| trailer.id);
+        blobs
     }
 
     /// Sets how many bytes uploads must leave free for the log.
-    pub fn set_reserve(&self, bytes: u64) {
+    pub fn set_log_reserve(&self, bytes: u64) {
         self.log_reserve.store(bytes, Ordering::Relaxed);
     }
 
     /// Bytes available to new uploads: the free space minus the reservations for the log and for
     /// uploads in progress.
     pub fn free_bytes(&self) -> Result<u64, DiskError> {
-        self.free_besides(*self.reserved.lock())
+        self.free_bytes_excluding(*self.reserved.lock())
     }
 
-    fn free_besides(&self, reserved: u64) -> Result<u64, DiskError> {
-        let space = rustix::fs::statvfs(&self.blobs)
-            .map_err(|errno| io_error("read the free space of", &self.blobs)(errno.into()))?;
+    fn free_bytes_excluding(&self, reserved: u64) -> Result<u64, DiskError> {
+        let space = rustix::fs::statvfs(&self.blobs_dir)
+            .map_err(|errno| io_error("read the free space of", &self.blobs_dir)(errno.into()))?;
         // File systems without an inode limit report a total of 0.
-        let has_files = space.f_files == 0 || space.f_favail >= FREE_FILES_MIN;
-        let free = if has_files { space.f_bavail.saturating_mul(space.f_frsize) } else { 0 };
+        let has_inodes = space.f_files == 0 || space.f_favail >= FREE_INODES_MIN;
+        let free = if has_inodes { space.f_bavail.saturating_mul(space.f_frsize) } else { 0 };
         Ok(free.saturating_sub(self.log_reserve.load(Ordering::Relaxed) + reserved))
     }
 
     /// Whether any blob is still being received.
-    pub fn awaits_bytes(&self) -> bool {
+    pub fn has_pending_writes(&self) -> bool {
         *self.reserved.lock() > 0
     }
 
     /// Total blob bytes written by this process.
-    pub fn written(&self) -> u64 {
-        self.written.load(Ordering::Relaxed)
+    pub fn bytes_written(&self) -> u64 {
+        self.bytes_written.load(Ordering::Relaxed)
     }
 
     /// Reserves disk space for an upload.
@@ -170,9 +170,9 @@ impl Blobs {
     /// [`DiskError::InsufficientSpace`] if fewer than `bytes` bytes are available.
     pub fn reserve_space(&self, bytes: u64) -> Result<Reservation<'_>, DiskError> {
         let mut reserved = self.reserved.lock();
-        let free = self.free_besides(*reserved)?;
+        let free = self.free_bytes_excluding(*reserved)?;
         if free < bytes {
-            return Err(DiskError::TooFull { path: self.blobs.clone(), required: bytes, free });
+            return Err(DiskError::InsufficientSpace { path: self.blobs_dir.clone(), required: bytes, free });
         }
         *reserved += bytes;
         Ok(Reservation { blobs: self, bytes })
@@ -195,10 +195,10 @@ impl Blobs {
 
     /// Starts a batch of blobs that are committed together.
     pub fn batch(&self) -> Result<BlobBatch<'_>, DiskError> {
-        let opened = File::open(&self.blobs);
+        let opened = File::open(&self.blobs_dir);
         Ok(BlobBatch {
             blobs: self,
-            folder: opened.map_err(io_error("open", &self.blobs))?,
+            blobs_dir: opened.map_err(io_error("open", &self.blobs_dir))?,
             written: Vec::new(),
         })
     }
@@ -213,13 +213,13 @@ impl Blobs {
     /// Opens `blob` without digest verification, for a receiver that does its own.
     pub fn open_unchecked(&self, blob: BlobId) -> Result<BlobReader<'_>, DiskError> {
         let (file, trailer) = self.open_file(&self.path(blob))?;
-        Ok(BlobReader { blobs: self, file, left: trailer.bytes, hasher: None, trailer })
+        Ok(BlobReader { blobs: self, file, remaining: trailer.bytes, hasher: None, trailer })
     }
 
     /// Reads and verifies the whole content of `blob`.
     pub fn read(&self, blob: BlobId) -> Result<Vec<u8>, DiskError> {
         let mut reader = self.open_checked(blob)?;
-        let mut content = vec![0; reader.left() as usize];
+        let mut content = vec![0; reader.remaining() as usize];
         reader.read(&mut content)?;
         Ok(content)
     }
@@ -230,7 +230,7 @@ impl Blobs {
     /// # Errors
     ///
     /// Those of [`BlobStore::read`], and [`DiskError::BlobNotFound`] if the content differs.
-    pub fn read_known(
+    pub fn read_expecting(
         &self,
         blob: BlobId,
         bytes: u64,
@@ -245,7 +245,7 @@ impl Blobs {
             }
         }
         let content = self.read(blob)?;
-        if Digest::of(&content) == digest { Ok(content) } else { Err(DiskError::NoBlob(blob)) }
+        if Digest::of(&content) == digest { Ok(content) } else { Err(DiskError::BlobNotFound(blob)) }
     }
 
     /// Removes these blobs, ignoring missing ones. The removals are not synced: if a crash brings a
@@ -265,10 +265,10 @@ impl Blobs {
 
     /// Whether `blob` is durably stored with this digest. Syncs its directory, because the thread
     /// that renamed the file may not have done so yet.
-    pub fn keeps(&self, blob: BlobId, digest: Digest) -> bool {
+    pub fn contains_durable(&self, blob: BlobId, digest: Digest) -> bool {
         let path = self.path(blob);
-        let folder = path.parent().expect("a blob path has a parent");
-        self.holds_same(blob, digest).unwrap_or(false) && sync_directory(folder).is_ok()
+        let directory = path.parent().expect("a blob path has a parent");
+        self.contains(blob, digest).unwrap_or(false) && sync_directory(directory).is_ok()
     }
 
     /// Whether `blob` is already stored with this digest.
@@ -276,7 +276,7 @@ impl Blobs {
     /// # Errors
     ///
     /// Fails if it is stored with a different digest. Blobs are immutable.
-    fn holds_same(&self, blob: BlobId, digest: Digest) -> Result<bool, DiskError> {
+    fn contains(&self, blob: BlobId, digest: Digest) -> Result<bool, DiskError> {
         let path = self.path(blob);
         match self.open_file(&path) {
             Ok((_, trailer)) if trailer.digest == digest => Ok(true),
@@ -285,7 +285,7 @@ impl Blobs {
                 problem: "this blob already exists with different content: restart the upload"
                     .into(),
             }),
-            Err(DiskError::NoBlob(_) | DiskError::Corrupt { .. }) => Ok(false),
+            Err(DiskError::BlobNotFound(_) | DiskError::Corrupt { .. }) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -294,23 +294,23 @@ impl Blobs {
     /// limit is reached. Returns the error to report.
     fn quarantine(&self, file: &Path) -> DiskError {
         let modified = |path: &PathBuf| fs::metadata(path).and_then(|it| it.modified()).ok();
-        let mut quarantined = entries(&self.corrupt).unwrap_or_default();
+        let mut quarantined = list_directory(&self.corrupt_dir).unwrap_or_default();
         quarantined.sort_by_key(modified);
-        let surplus = quarantined.len().saturating_sub(QUARANTINE_MAX - 1);
-        for old in &quarantined[..surplus] {
+        let excess = quarantined.len().saturating_sub(QUARANTINE_MAX - 1);
+        for old in &quarantined[..excess] {
             let _ = fs::remove_file(old);
         }
-        self.set_aside(file, &self.corrupt)
+        self.move_aside(file, &self.corrupt_dir)
     }
 
     /// Moves a file into `directory`, so that a new replica can replace it. Returns the error to
     /// report.
-    fn set_aside(&self, file: &Path, folder: &Path) -> DiskError {
-        let path = folder.join(file.file_name().unwrap_or_default());
+    fn move_aside(&self, file: &Path, directory: &Path) -> DiskError {
+        let path = directory.join(file.file_name().unwrap_or_default());
         if let Err(error) = fs::rename(file, &path) {
             return io_error("move a damaged file to", &path)(error);
         }
-        match blob_of(file) {
+        match parse_blob_id(file) {
             Some(blob) => DiskError::Corrupt { blob, path },
             None => DiskError::Damaged {
                 path,
@@ -320,21 +320,21 @@ impl Blobs {
     }
 
     pub(crate) fn path(&self, blob: BlobId) -> PathBuf {
-        let folder = folder_name(blob.counter % FOLDERS);
-        self.blobs.join(folder).join(blob.to_string())
+        let directory = shard_name(blob.counter % SHARDS);
+        self.blobs_dir.join(directory).join(blob.to_string())
     }
 
     /// Creates the shard directory of `blob` and makes it durable.
-    fn create_folder(&self, blob: BlobId) -> Result<(), DiskError> {
-        let has_folder = &self.has_folder[(blob.counter % FOLDERS) as usize];
-        if has_folder.load(Ordering::Acquire) {
+    fn create_shard(&self, blob: BlobId) -> Result<(), DiskError> {
+        let shard_created = &self.shard_created[(blob.counter % SHARDS) as usize];
+        if shard_created.load(Ordering::Acquire) {
             return Ok(());
         }
         let path = self.path(blob);
-        let folder = path.parent().expect("a blob path has a parent");
-        fs::create_dir_all(folder).map_err(io_error("create the directory", folder))?;
-        sync_directory(&self.blobs)?;
-        has_folder.store(true, Ordering::Release);
+        let directory = path.parent().expect("a blob path has a parent");
+        fs::create_dir_all(directory).map_err(io_error("create the directory", directory))?;
+        sync_directory(&self.blobs_dir)?;
+        shard_created.store(true, Ordering::Release);
         Ok(())
     }
 
@@ -344,8 +344,8 @@ impl Blobs {
     ///
     /// [`DiskError::BlobNotFound`] if the file does not exist.
     fn open_file(&self, path: &Path) -> Result<(File, Blob), DiskError> {
-        let file = File::open(path).map_err(|cause| match blob_of(path) {
-            Some(blob) if cause.kind() == io::ErrorKind::NotFound => DiskError::NoBlob(blob),
+        let file = File::open(path).map_err(|cause| match parse_blob_id(path) {
+            Some(blob) if cause.kind() == io::ErrorKind::NotFound => DiskError::BlobNotFound(blob),
             _ => io_error("open", path)(cause),
         })?;
         let size = file.metadata().map_err(io_error("read", path))?.len();
@@ -363,7 +363,7 @@ impl Blobs {
         match read_trailer(file, size) {
             Ok(Some(trailer)) if self.path(trailer.id) == path => Ok(trailer),
             Ok(_) => Err(self.quarantine(path)),
-            Err(cause) => Err(self.read_error(path, cause)),
+            Err(cause) => Err(self.handle_read_error(path, cause)),
         }
     }
 
@@ -371,52 +371,52 @@ impl Blobs {
     ///
     /// After a media error the file is moved to `unreadable/` until the next start. Those files are
     /// never deleted, because the disk failure may be transient.
-    fn read_error(&self, path: &Path, cause: io::Error) -> DiskError {
+    fn handle_read_error(&self, path: &Path, cause: io::Error) -> DiskError {
         let error = io_error("read", path)(cause);
-        if !error.is_loss() {
+        if !error.is_data_loss() {
             return error;
         }
         log::error!("{error}");
-        self.set_aside(path, &self.unreadable)
+        self.move_aside(path, &self.unreadable_dir)
     }
 }
 
-fn folder_name(number: u64) -> String {
-    format!("{number:02x}")
+fn shard_name(shard: u64) -> String {
+    format!("{shard:02x}")
 }
 
 /// Parses a file name of the form `TERM-COUNTER`.
-fn blob_of(file: &Path) -> Option<BlobId> {
+fn parse_blob_id(file: &Path) -> Option<BlobId> {
     let (term, counter) = file.file_name()?.to_str()?.split_once('-')?;
     Some(BlobId { term: Term(term.parse().ok()?), counter: counter.parse().ok()? })
 }
 
-fn entries(folder: &Path) -> Result<Vec<PathBuf>, DiskError> {
+fn list_directory(directory: &Path) -> Result<Vec<PathBuf>, DiskError> {
     let list = || -> io::Result<Vec<PathBuf>> {
-        fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect()
+        fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
     };
-    list().map_err(io_error("list", folder))
+    list().map_err(io_error("list", directory))
 }
 
 /// Reads the trailer of a file of `size` bytes. Returns `None` if it is invalid.
 fn read_trailer(file: &File, size: u64) -> io::Result<Option<Blob>> {
-    let mut footer = [0; FOOTER as usize];
-    if size < FOOTER {
+    let mut footer = [0; FOOTER_BYTES as usize];
+    if size < FOOTER_BYTES {
         return Ok(None);
     }
-    file.read_exact_at(&mut footer, size - FOOTER)?;
+    file.read_exact_at(&mut footer, size - FOOTER_BYTES)?;
     let [crc, length] = [0, 1].map(|word| u32::from_le_bytes(footer.as_chunks().0[word]));
     let length = u64::from(length);
-    if footer[8..] != MAGIC || length > TRAILER_MAX || length + FOOTER > size {
+    if footer[8..] != MAGIC || length > TRAILER_BYTES_MAX || length + FOOTER_BYTES > size {
         return Ok(None);
     }
     let mut payload = vec![0; length as usize];
-    file.read_exact_at(&mut payload, size - FOOTER - length)?;
+    file.read_exact_at(&mut payload, size - FOOTER_BYTES - length)?;
     if crc32fast::hash(&payload) != crc {
         return Ok(None);
     }
     let trailer: Option<Blob> = dlc_protocol::decode(&payload).ok();
-    Ok(trailer.filter(|trailer| trailer.bytes == size - FOOTER - length))
+    Ok(trailer.filter(|trailer| trailer.bytes == size - FOOTER_BYTES - length))
 }
 
 fn encode_trailer(trailer: &Blob) -> Vec<u8> {
@@ -442,7 +442,7 @@ impl Drop for TemporaryFile {
 /// Disk space reserved for an upload. Dropping it releases the unused part.
 #[derive(Debug)]
 pub struct Reservation<'a> {
-    blobs: &'a Blobs,
+    blobs: &'a BlobStore,
     bytes: u64,
 }
 
@@ -455,8 +455,8 @@ impl<'a> Reservation<'a> {
         bytes: u64,
     ) -> Result<BlobWriter<'a>, DiskError> {
         let blobs = self.blobs;
-        let number = blobs.next.fetch_add(1, Ordering::Relaxed);
-        let path = blobs.incoming.join(number.to_string());
+        let id = blobs.next_temporary_id.fetch_add(1, Ordering::Relaxed);
+        let path = blobs.incoming_dir.join(id.to_string());
         let file = OpenOptions::new()
             .write(true)
             .create_new(true)
@@ -514,12 +514,12 @@ impl BlobWriter<'_> {
     pub fn write(&mut self, chunk: &[u8]) -> Result<(), DiskError> {
         self.file.write_all(chunk).map_err(io_error("write", &self.temporary.0))?;
         self.reservation.release(chunk.len() as u64);
-        self.reservation.blobs.written.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        self.reservation.blobs.bytes_written.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         self.hasher.update(chunk);
         self.bytes += chunk.len() as u64;
-        let waiting = self.bytes - self.write_back_started;
-        if waiting >= WRITE_BACK_BYTES {
-            start_write_back(&self.file, self.write_back_started, waiting);
+        let unflushed = self.bytes - self.write_back_started;
+        if unflushed >= WRITE_BACK_BYTES {
+            start_write_back(&self.file, self.write_back_started, unflushed);
             self.write_back_started = self.bytes;
         }
         Ok(())
@@ -530,7 +530,7 @@ impl BlobWriter<'_> {
     pub fn finish(self) -> Result<Digest, DiskError> {
         let mut batch = self.reservation.blobs.batch()?;
         let digest = batch.add(self)?;
-        batch.finish()?;
+        batch.commit()?;
         Ok(digest)
     }
 }
@@ -555,9 +555,9 @@ fn start_write_back(file: &File, offset: u64, bytes: u64) {
 /// the writes of other programs.
 #[derive(Debug)]
 pub struct BlobBatch<'a> {
-    blobs: &'a Blobs,
+    blobs: &'a BlobStore,
     /// Opened up front, because `syncfs` reports only errors that occur after the open.
-    folder: File,
+    blobs_dir: File,
     written: Vec<(TemporaryFile, Blob)>,
 }
 
@@ -578,46 +578,46 @@ impl<'a> BlobBatch<'a> {
     /// # Errors
     ///
     /// Fails if a sync or a rename does. None of the blobs may then be reported as stored.
-    pub fn finish(self) -> Result<(), DiskError> {
-        let is_small = |new: &Blob| new.bytes < WRITE_BACK_BYTES;
-        let are_many = self.written.iter().filter(|(_, new)| is_small(new)).count() > 1;
-        for (TemporaryFile(path), new) in &self.written {
-            if !(are_many && is_small(new)) {
+    pub fn commit(self) -> Result<(), DiskError> {
+        let is_small = |blob: &Blob| blob.bytes < WRITE_BACK_BYTES;
+        let use_syncfs = self.written.iter().filter(|(_, blob)| is_small(blob)).count() > 1;
+        for (TemporaryFile(path), blob) in &self.written {
+            if !(use_syncfs && is_small(blob)) {
                 let synced = File::open(path).and_then(|file| file.sync_all());
                 synced.map_err(io_error("sync", path))?;
             }
         }
         let sync_all = || {
-            rustix::fs::syncfs(&self.folder).map_err(|errno| {
-                io_error("sync the file system of", &self.blobs.blobs)(errno.into())
+            rustix::fs::syncfs(&self.blobs_dir).map_err(|errno| {
+                io_error("sync the file system of", &self.blobs.blobs_dir)(errno.into())
             })
         };
-        if are_many {
+        if use_syncfs {
             sync_all()?;
         }
-        let mut folders = BTreeSet::new();
-        for (temporary, new) in self.written {
-            if !self.blobs.holds_same(new.id, new.digest)? {
-                self.blobs.create_folder(new.id)?;
-                let path = self.blobs.path(new.id);
+        let mut shards = BTreeSet::new();
+        for (temporary, blob) in self.written {
+            if !self.blobs.contains(blob.id, blob.digest)? {
+                self.blobs.create_shard(blob.id)?;
+                let path = self.blobs.path(blob.id);
                 fs::rename(&temporary.0, &path).map_err(io_error("rename to", &path))?;
             }
-            folders.insert(new.id.counter % FOLDERS);
+            shards.insert(blob.id.counter % SHARDS);
         }
-        if are_many {
+        if use_syncfs {
             return sync_all();
         }
-        let mut folders = folders.into_iter().map(folder_name);
-        folders.try_for_each(|name| sync_directory(&self.blobs.blobs.join(name)))
+        let mut shards = shards.into_iter().map(shard_name);
+        shards.try_for_each(|name| sync_directory(&self.blobs.blobs_dir.join(name)))
     }
 }
 
 /// Reads the content of a blob.
 #[derive(Debug)]
 pub struct BlobReader<'a> {
-    blobs: &'a Blobs,
+    blobs: &'a BlobStore,
     pub(crate) file: File,
-    left: u64,
+    remaining: u64,
     /// Set if the digest is verified.
     hasher: Option<blake3::Hasher>,
     trailer: Blob,
@@ -625,14 +625,14 @@ pub struct BlobReader<'a> {
 
 impl BlobReader<'_> {
     /// The number of bytes left to read.
-    pub fn left(&self) -> u64 {
-        self.left
+    pub fn remaining(&self) -> u64 {
+        self.remaining
     }
 
     /// Evicts the file from the page cache, so that later reads hit the disk. Best effort.
-    pub fn forget_cached(&self) {
-        let all = std::num::NonZeroU64::new(self.trailer.bytes);
-        let _ = rustix::fs::fadvise(&self.file, 0, all, rustix::fs::Advice::DontNeed);
+    pub fn evict_from_page_cache(&self) {
+        let length = std::num::NonZeroU64::new(self.trailer.bytes);
+        let _ = rustix::fs::fadvise(&self.file, 0, length, rustix::fs::Advice::DontNeed);
     }
 
     /// The blob's metadata.
@@ -647,20 +647,20 @@ impl BlobReader<'_> {
     /// If the digest is verified and does not match, the final read returns
     /// [`DiskError::Corrupt`].
     pub fn read(&mut self, buffer: &mut [u8]) -> Result<usize, DiskError> {
-        if self.left == 0 && self.trailer.bytes > 0 {
+        if self.remaining == 0 && self.trailer.bytes > 0 {
             return Ok(0);
         }
-        let count = self.left.min(buffer.len() as u64) as usize;
+        let count = self.remaining.min(buffer.len() as u64) as usize;
         let path = self.blobs.path(self.trailer.id);
         let read = self.file.read_exact(&mut buffer[..count]);
         read.map_err(|cause| match cause.kind() {
             io::ErrorKind::UnexpectedEof => self.blobs.quarantine(&path),
-            _ => self.blobs.read_error(&path, cause),
+            _ => self.blobs.handle_read_error(&path, cause),
         })?;
-        self.left -= count as u64;
+        self.remaining -= count as u64;
         if let Some(hasher) = &mut self.hasher {
             hasher.update(&buffer[..count]);
-            if self.left == 0 && *hasher.finalize().as_bytes() != self.trailer.digest.0 {
+            if self.remaining == 0 && *hasher.finalize().as_bytes() != self.trailer.digest.0 {
                 return Err(self.blobs.quarantine(&path));
             }
         }

@@ -10,14 +10,14 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use dlc_protocol::types::{ClusterId, Identity, Incarnation, NodeId, StorageId};
-use dlc_util::file_lock::Locked;
+use dlc_util::file_lock::FileLock;
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
 use super::{DiskError, io_error, replace_file};
 
-const ADDRESS: &str = "address";
-const HISTORY: &str = "history";
+const ADDRESS_FILE: &str = "address";
+const HISTORY_FILE: &str = "history";
 /// Content of the `format` file, which versions the layout.
 const FORMAT: &str = "dlc data directory, format 8\n";
 /// Maximum number of member addresses that are saved.
@@ -46,13 +46,13 @@ pub struct DataDirectory {
     /// The serialized event history, until it has been saved.
     history: Option<String>,
     /// The kernel releases the lock when the process exits, even after a crash.
-    _lock: Locked,
+    _lock: FileLock,
 }
 
 /// The address that the node in the data directory `path` last listened on. The node may no longer
 /// be running.
 pub fn last_address(path: &Path) -> Option<SocketAddr> {
-    fs::read_to_string(path.join(ADDRESS)).ok()?.parse().ok()
+    fs::read_to_string(path.join(ADDRESS_FILE)).ok()?.parse().ok()
 }
 
 /// Gives the data directory `path` a new name and storage id, because the live node at `holder`
@@ -66,20 +66,20 @@ pub fn replace_identity(
     path: &Path,
     node: &NodeId,
     holder: SocketAddr,
-    fresh: StorageId,
+    new_storage: StorageId,
 ) -> Result<(), DiskError> {
     let _lock = lock(path)?;
-    let Some(mut identity) = read(path)? else {
+    let Some(mut identity) = read_identity(path)? else {
         return Ok(());
     };
     // `holder` may be the only contact that this node has in the cluster.
     identity.members.insert(0, holder);
-    let new = Identity { node: node.clone(), storage: fresh, ..identity };
-    write(&new, path)
+    let new = Identity { node: node.clone(), storage: new_storage, ..identity };
+    write_identity(&new, path)
 }
 
 /// Whether `name` is `base` with the `-N` suffix that a node gets when its name is taken.
-fn is_numbered(name: &NodeId, base: &NodeId) -> bool {
+fn has_numeric_suffix(name: &NodeId, base: &NodeId) -> bool {
     let number = name.as_str().strip_prefix(base.as_str());
     let number = number.and_then(|rest| rest.strip_prefix('-'));
     number.is_some_and(|number| number.parse::<u32>().is_ok())
@@ -102,20 +102,20 @@ impl DataDirectory {
     pub fn open(
         path: &Path,
         node: &NodeId,
-        is_chosen: bool,
-        fresh: StorageId,
+        has_fixed_name: bool,
+        new_storage: StorageId,
     ) -> Result<Self, DiskError> {
         // Only the node's user may read the SDFS files stored here.
-        let mut private = DirBuilder::new();
-        let created = private.recursive(true).mode(0o700).create(path);
+        let mut builder = DirBuilder::new();
+        let created = builder.recursive(true).mode(0o700).create(path);
         created.map_err(io_error("create the directory", path))?;
         let lock = lock(path)?;
-        let mut identity = match read(path)? {
+        let mut identity = match read_identity(path)? {
             Some(identity)
-                if is_chosen
+                if has_fixed_name
                     && identity.cluster.is_some()
                     && identity.node != *node
-                    && !is_numbered(&identity.node, node) =>
+                    && !has_numeric_suffix(&identity.node, node) =>
             {
                 return Err(DiskError::Damaged {
                     path: path.join("identity.json"),
@@ -130,19 +130,19 @@ impl DataDirectory {
             // The votes and acknowledgements in that log are lost, so Raft must see a new server
             // id. The blobs are kept.
             Some(identity) if !path.join("format").exists() && !path.join("log").exists() => {
-                Identity { storage: fresh, ..identity }
+                Identity { storage: new_storage, ..identity }
             }
             Some(identity) => identity,
             None => Identity {
                 node: node.clone(),
-                storage: fresh,
+                storage: new_storage,
                 incarnation: Incarnation(0),
                 cluster: None,
                 members: Vec::new(),
             },
         };
         // The name can be changed until the node has joined a cluster.
-        if is_chosen && identity.cluster.is_none() {
+        if has_fixed_name && identity.cluster.is_none() {
             identity.node = node.clone();
         }
         identity.incarnation.0 += 1;
@@ -217,7 +217,7 @@ impl DataDirectory {
 
     /// Reads the saved history. Returns an empty string on failure, since nothing depends on it.
     pub fn history(&self) -> String {
-        let saved = fs::read(self.path.join(HISTORY)).unwrap_or_default();
+        let saved = fs::read(self.path.join(HISTORY_FILE)).unwrap_or_default();
         String::from_utf8_lossy(&saved).into()
     }
 
@@ -228,22 +228,22 @@ impl DataDirectory {
     /// Fails if a write does. The remaining changes stay pending, so the call can be retried.
     pub fn save(&mut self) -> Result<(), DiskError> {
         if self.unsaved {
-            write(&self.identity, &self.path)?;
+            write_identity(&self.identity, &self.path)?;
             self.unsaved = false;
         }
         if let Some(addr) = self.address {
-            replace_file(&self.path.join(ADDRESS), &[addr.to_string().as_bytes()])?;
+            replace_file(&self.path.join(ADDRESS_FILE), &[addr.to_string().as_bytes()])?;
             self.address = None;
         }
         if let Some(history) = &self.history {
-            replace_file(&self.path.join(HISTORY), &[history.as_bytes()])?;
+            replace_file(&self.path.join(HISTORY_FILE), &[history.as_bytes()])?;
             self.history = None;
         }
         Ok(())
     }
 }
 
-fn write(identity: &Identity, path: &Path) -> Result<(), DiskError> {
+fn write_identity(identity: &Identity, path: &Path) -> Result<(), DiskError> {
     let record = IdentityFile {
         node: identity.node.to_string(),
         storage: format!("{:032x}", identity.storage.0),
@@ -256,7 +256,7 @@ fn write(identity: &Identity, path: &Path) -> Result<(), DiskError> {
     replace_file(&path.join("identity.json"), &[text.as_bytes()])
 }
 
-fn lock(path: &Path) -> Result<Locked, DiskError> {
+fn lock(path: &Path) -> Result<FileLock, DiskError> {
     let name = path.join("lock");
     let file = OpenOptions::new()
         .create(true)
@@ -265,14 +265,14 @@ fn lock(path: &Path) -> Result<Locked, DiskError> {
         .open(&name)
         .map_err(io_error("open", &name))?;
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(Locked(file)),
+        Ok(()) => Ok(FileLock(file)),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(DiskError::InUse(path.into())),
         Err(errno) => Err(io_error("lock", &name)(errno.into())),
     }
 }
 
 /// Reads the identity. Returns `None` if the directory is new.
-fn read(path: &Path) -> Result<Option<Identity>, DiskError> {
+fn read_identity(path: &Path) -> Result<Option<Identity>, DiskError> {
     let format = read_text(&path.join("format"))?;
     let damaged =
         |file: &str, problem: String| DiskError::Damaged { path: path.join(file), problem };
@@ -290,23 +290,23 @@ fn read(path: &Path) -> Result<Option<Identity>, DiskError> {
         }
         return Ok(None);
     };
-    parse(&text).map(Some).map_err(|problem| {
+    parse_identity(&text).map(Some).map_err(|problem| {
         let advice = "restore the file, or use another --data-dir";
         damaged("identity.json", format!("{problem}: {advice}"))
     })
 }
 
-fn parse(text: &str) -> Result<Identity, String> {
+fn parse_identity(text: &str) -> Result<Identity, String> {
     let record: IdentityFile = serde_json::from_str(text).map_err(|error| error.to_string())?;
-    let hexadecimal = |text: &str| {
+    let parse_hex = |text: &str| {
         u128::from_str_radix(text, 16).map_err(|_| format!("{text:?} is not hexadecimal"))
     };
     Ok(Identity {
         node: NodeId::new(&record.node).map_err(|error| error.to_string())?,
-        storage: StorageId(hexadecimal(&record.storage)?),
+        storage: StorageId(parse_hex(&record.storage)?),
         incarnation: Incarnation(record.incarnation),
         cluster: match &record.cluster {
-            Some(text) => Some(ClusterId(hexadecimal(text)?)),
+            Some(text) => Some(ClusterId(parse_hex(text)?)),
             None => None,
         },
         members: record.members,

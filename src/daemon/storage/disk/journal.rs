@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use dlc_protocol::raft::{Entry, HardState};
 use dlc_protocol::types::Index;
-use dlc_raft::{DAMAGED_LOG_ADVICE, LogWrite, Recovered, Snapshot};
+use dlc_raft::{CORRUPT_LOG_ADVICE, LogWrite, PersistentState, Snapshot};
 use rustix::fs::{FallocateFlags, fallocate};
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +31,7 @@ use super::{
 
 const HEADER: [u8; 8] = *b"DLCLOG01";
 const MAGIC: [u8; 4] = *b"\x01fr\x02";
-const FRAME_HEADER: usize = 12;
+const FRAME_HEADER_BYTES: usize = 12;
 /// Bytes preallocated beyond the end of the log, so that it stays writable when other programs fill
 /// the disk.
 const PREALLOCATED_BYTES: u64 = 16 << 20;
@@ -60,7 +60,7 @@ pub struct Journal {
     /// Size of the state in the latest snapshot.
     state_bytes: u64,
     /// Set after a failed write, when the content of the file is unknown.
-    failed: bool,
+    poisoned: bool,
 }
 
 impl Journal {
@@ -71,7 +71,7 @@ impl Journal {
     ///
     /// [`DiskError::Damaged`] if a frame before the last is invalid, or the log is missing from an
     /// initialized directory. This server may have sent votes that depend on the lost data.
-    pub fn open(directory: &Path) -> Result<(Journal, Recovered), DiskError> {
+    pub fn open(directory: &Path) -> Result<(Journal, PersistentState), DiskError> {
         let path = directory.join("log");
         if !path.exists() && directory.join("format").exists() {
             return Err(damaged(&path, 0, "the file is missing"));
@@ -83,13 +83,13 @@ impl Journal {
         if !bytes.starts_with(&HEADER) {
             return Err(damaged(&path, 0, "unrecognized file header"));
         }
-        let mut recovered = Recovered::default();
+        let mut recovered = PersistentState::default();
         let mut end = HEADER.len();
         while let Some(payload) = frame(&bytes, end) {
             decode_write(payload)
                 .and_then(|write| recovered.apply(write))
                 .map_err(|problem| damaged(&path, end, &problem))?;
-            end += FRAME_HEADER + payload.len();
+            end += FRAME_HEADER_BYTES + payload.len();
         }
         let file = open(&path)?;
         if end < bytes.len() {
@@ -112,7 +112,7 @@ impl Journal {
             file,
             end: end as u64,
             state_bytes: state_bytes(&recovered.snapshot),
-            failed: false,
+            poisoned: false,
         };
         journal.preallocate();
         Ok((journal, recovered))
@@ -125,13 +125,13 @@ impl Journal {
     /// If the disk is full, the same write may be retried. After any other error all later calls
     /// fail too, because the content of the file is unknown.
     pub fn append(&mut self, write: &LogWrite) -> Result<(), DiskError> {
-        if self.failed {
+        if self.poisoned {
             return Err(DiskError::Damaged {
                 path: self.path.clone(),
                 problem: "an earlier write to the log failed: restart this node".into(),
             });
         }
-        self.failed = true;
+        self.poisoned = true;
         let end = match write.snapshot {
             Some(_) => HEADER.len() as u64,
             None => self.end,
@@ -146,19 +146,19 @@ impl Journal {
         };
         let replacement = written.inspect_err(|error| {
             // A partial frame is harmless: the next write overwrites it, or recovery truncates it.
-            self.failed = !error.is_full();
+            self.poisoned = !error.is_full();
         })?;
         self.end = end + frame.len() as u64;
-        let has_passed_step = end / PREALLOCATION_STEP != self.end / PREALLOCATION_STEP;
+        let crossed_step = end / PREALLOCATION_STEP != self.end / PREALLOCATION_STEP;
         if let Some(file) = replacement {
             install_replacement(&self.path)?;
             self.file = file;
             self.state_bytes = state_bytes(&write.snapshot);
         }
-        if has_passed_step || write.snapshot.is_some() {
+        if crossed_step || write.snapshot.is_some() {
             self.preallocate();
         }
-        self.failed = false;
+        self.poisoned = false;
         Ok(())
     }
 
@@ -178,7 +178,7 @@ impl Journal {
     ///
     /// The log grows by twice the state size before the next snapshot. Then the new log, of up to
     /// three times the state size, is written next to the old one.
-    pub fn reserve(&self) -> u64 {
+    pub fn reserved_bytes(&self) -> u64 {
         FREE_BYTES_MIN + 5 * self.state_bytes
     }
 }
@@ -221,7 +221,7 @@ fn checksum(offset: u64, payload: &[u8]) -> u32 {
 fn damaged(path: &Path, offset: usize, problem: &str) -> DiskError {
     DiskError::Damaged {
         path: path.into(),
-        problem: format!("damaged at byte {offset} ({problem}): {DAMAGED_LOG_ADVICE}"),
+        problem: format!("damaged at byte {offset} ({problem}): {CORRUPT_LOG_ADVICE}"),
     }
 }
 
@@ -232,13 +232,13 @@ fn encode_frame(write: &LogWrite, offset: u64) -> Option<Vec<u8>> {
         .chain(write.truncate_from.map(Record::Truncate))
         .chain(write.entries.iter().cloned().map(Record::Entry))
         .chain(write.commit.map(Record::Commit));
-    let mut frame = vec![0; FRAME_HEADER];
+    let mut frame = vec![0; FRAME_HEADER_BYTES];
     for record in records {
         let bytes = dlc_protocol::encode(&record);
         frame.extend((bytes.len() as u32).to_le_bytes());
         frame.extend(bytes);
     }
-    let (header, payload) = frame.split_at_mut(FRAME_HEADER);
+    let (header, payload) = frame.split_at_mut(FRAME_HEADER_BYTES);
     let length = u32::try_from(payload.len()).ok()?.to_le_bytes();
     let crc = checksum(offset, payload).to_le_bytes();
     header.copy_from_slice([MAGIC, length, crc].as_flattened());
@@ -251,8 +251,8 @@ fn frame(bytes: &[u8], offset: usize) -> Option<&[u8]> {
     let (length, rest) = rest.split_first_chunk()?;
     let (crc, rest) = rest.split_first_chunk()?;
     let payload = rest.get(..u32::from_le_bytes(*length) as usize)?;
-    let is_whole = *magic == MAGIC && checksum(offset as u64, payload) == u32::from_le_bytes(*crc);
-    is_whole.then_some(payload)
+    let is_valid = *magic == MAGIC && checksum(offset as u64, payload) == u32::from_le_bytes(*crc);
+    is_valid.then_some(payload)
 }
 
 fn decode_write(mut payload: &[u8]) -> Result<LogWrite, String> {

@@ -31,7 +31,7 @@ use std::path::{Path, PathBuf};
 
 use dlc_protocol::types::BlobId;
 
-pub use self::blobs::{BlobBatch, BlobWriter, Blobs, FREE_BYTES_MIN};
+pub use self::blobs::{BlobBatch, BlobWriter, BlobStore, FREE_BYTES_MIN};
 pub use self::identity::{DataDirectory, last_address, replace_identity};
 pub use self::journal::Journal;
 
@@ -49,7 +49,7 @@ pub enum DiskError {
         "cannot store {required} bytes in {path}: the disk has {free} bytes left for files; free \
          some space, or use another --data-dir"
     )]
-    TooFull {
+    InsufficientSpace {
         /// The blob directory.
         path: PathBuf,
         /// Bytes requested.
@@ -97,7 +97,7 @@ pub enum DiskError {
     },
     /// There is no local replica of this blob.
     #[error("blob {0} is not on this disk")]
-    NoBlob(BlobId),
+    BlobNotFound(BlobId),
     /// A corrupt or unreadable replica was quarantined, and no longer counts as a replica.
     #[error(
         "blob {blob} is damaged: its file was moved to {path}, and the cluster will restore it \
@@ -114,13 +114,13 @@ pub enum DiskError {
 impl DiskError {
     /// Whether the write may succeed once space has been freed.
     pub fn is_full(&self) -> bool {
-        matches!(self, DiskError::Full { .. } | DiskError::TooFull { .. })
+        matches!(self, DiskError::Full { .. } | DiskError::InsufficientSpace { .. })
     }
 
     /// Whether a replica is lost, as opposed to temporarily unreadable.
-    pub fn is_loss(&self) -> bool {
+    pub fn is_data_loss(&self) -> bool {
         match self {
-            DiskError::NoBlob(_) | DiskError::Corrupt { .. } => true,
+            DiskError::BlobNotFound(_) | DiskError::Corrupt { .. } => true,
             // EIO indicates a media error.
             DiskError::Io { cause, .. } => {
                 cause.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())

@@ -11,7 +11,7 @@ use test_support::Disk;
 
 use super::*;
 
-fn folder() -> TempDir {
+fn temp_dir() -> TempDir {
     tempfile::tempdir().expect("a temporary directory")
 }
 
@@ -24,11 +24,11 @@ fn blob(counter: u64) -> BlobId {
     BlobId { term, counter }
 }
 
-fn blobs(at: &Path) -> (Blobs, Vec<BlobId>) {
-    Blobs::open(at).expect("blobs open")
+fn blobs(dir: &Path) -> (BlobStore, Vec<BlobId>) {
+    BlobStore::open(dir).expect("blobs open")
 }
 
-fn store(blobs: &Blobs, id: BlobId, content: &[u8]) -> Digest {
+fn store(blobs: &BlobStore, id: BlobId, content: &[u8]) -> Digest {
     let mut writer = blobs.create(id, &name("a.txt"), content.len() as u64).expect("created");
     for chunk in content.chunks(1000) {
         writer.write(chunk).expect("written");
@@ -37,36 +37,36 @@ fn store(blobs: &Blobs, id: BlobId, content: &[u8]) -> Digest {
 }
 
 /// The only file in the blob store of `dir`.
-fn only_file(at: &Path) -> PathBuf {
-    let folders = fs::read_dir(at.join("blobs")).expect("listed");
-    let files: Vec<PathBuf> = folders
-        .flat_map(|folder| fs::read_dir(folder.expect("entry").path()).expect("listed"))
+fn only_file(dir: &Path) -> PathBuf {
+    let shards = fs::read_dir(dir.join("blobs")).expect("listed");
+    let files: Vec<PathBuf> = shards
+        .flat_map(|shard| fs::read_dir(shard.expect("entry").path()).expect("listed"))
         .map(|file| file.expect("entry").path())
         .collect();
     assert_eq!(files.len(), 1, "{files:?}");
     files[0].clone()
 }
 
-fn count(folder: PathBuf) -> usize {
-    fs::read_dir(folder).expect("listed").count()
+fn count_entries(dir: PathBuf) -> usize {
+    fs::read_dir(dir).expect("listed").count()
 }
 
 #[test]
 fn a_stored_blob_is_read_back_after_a_restart() {
-    let at = folder();
+    let dir = temp_dir();
     let content: Vec<u8> = (0..100_000u32).map(|i| (i % 251) as u8).collect();
     {
-        let (blobs, held) = blobs(at.path());
-        assert_eq!(held, []);
+        let (blobs, ids) = blobs(dir.path());
+        assert_eq!(ids, []);
         assert_eq!(store(&blobs, blob(300), &content), Digest::of(&content));
         assert_eq!(store(&blobs, blob(7), b""), Digest::of(b""));
     }
-    let (blobs, held) = blobs(at.path());
-    assert_eq!(held, [blob(7), blob(300)]);
+    let (blobs, ids) = blobs(dir.path());
+    assert_eq!(ids, [blob(7), blob(300)]);
     assert_eq!(blobs.read(blob(300)).expect("read"), content);
     assert_eq!(blobs.read(blob(7)).expect("read"), b"");
     let mut reader = blobs.open_unchecked(blob(300)).expect("opened");
-    assert_eq!(reader.left(), 100_000);
+    assert_eq!(reader.remaining(), 100_000);
     assert_eq!(reader.trailer().name, name("a.txt"));
     let mut buffer = [0; 60_000];
     assert_eq!(reader.read(&mut buffer).expect("read"), 60_000);
@@ -74,34 +74,34 @@ fn a_stored_blob_is_read_back_after_a_restart() {
     assert_eq!(buffer[..40_000], content[60_000..]);
     assert_eq!(reader.read(&mut buffer).expect("read"), 0);
     blobs.remove(&[blob(7), blob(8)]).expect("removed");
-    assert!(matches!(blobs.read(blob(7)), Err(DiskError::NoBlob(id)) if id == blob(7)));
+    assert!(matches!(blobs.read(blob(7)), Err(DiskError::BlobNotFound(id)) if id == blob(7)));
 }
 
 #[test]
-fn a_batch_appears_as_a_whole_and_leaves_no_temporary_file() {
-    let at = folder();
-    let (blobs, _) = blobs(at.path());
+fn batch_is_visible_only_after_commit_and_leaves_no_temporary_file() {
+    let dir = temp_dir();
+    let (blobs, _) = blobs(dir.path());
     let mut batch = blobs.batch().expect("opened");
-    for number in 0..20 {
-        let mut writer = blobs.create(blob(number), &name("b"), 3).expect("created");
-        writer.write(&[number as u8; 3]).expect("written");
+    for index in 0..20 {
+        let mut writer = blobs.create(blob(index), &name("b"), 3).expect("created");
+        writer.write(&[index as u8; 3]).expect("written");
         let digest = batch.add(writer).expect("added");
-        assert_eq!(digest, Digest::of(&[number as u8; 3]));
+        assert_eq!(digest, Digest::of(&[index as u8; 3]));
     }
-    assert!(matches!(blobs.read(blob(4)), Err(DiskError::NoBlob(_))));
-    batch.finish().expect("finished");
-    for number in 0..20 {
-        assert_eq!(blobs.read(blob(number)).expect("read"), [number as u8; 3]);
+    assert!(matches!(blobs.read(blob(4)), Err(DiskError::BlobNotFound(_))));
+    batch.commit().expect("finished");
+    for index in 0..20 {
+        assert_eq!(blobs.read(blob(index)).expect("read"), [index as u8; 3]);
     }
-    assert_eq!(count(at.path().join("incoming")), 0);
+    assert_eq!(count_entries(dir.path().join("incoming")), 0);
     drop(blobs);
-    assert_eq!(super::Blobs::open(at.path()).expect("opened").1.len(), 20);
+    assert_eq!(super::BlobStore::open(dir.path()).expect("opened").1.len(), 20);
 }
 
 #[test]
-fn the_content_of_a_blob_id_never_changes() {
-    let at = folder();
-    let (blobs, _) = blobs(at.path());
+fn blobs_are_immutable() {
+    let dir = temp_dir();
+    let (blobs, _) = blobs(dir.path());
     store(&blobs, blob(1), b"first");
     store(&blobs, blob(1), b"first");
     let mut writer = blobs.create(blob(1), &name("b"), 5).expect("created");
@@ -109,74 +109,74 @@ fn the_content_of_a_blob_id_never_changes() {
     let error = writer.finish().expect_err("refused").to_string();
     assert!(error.contains("different content"), "{error}");
     assert_eq!(blobs.read(blob(1)).expect("read"), b"first");
-    assert_eq!(count(at.path().join("incoming")), 0);
+    assert_eq!(count_entries(dir.path().join("incoming")), 0);
 }
 
 #[test]
 fn an_abandoned_upload_leaves_no_file() {
-    let at = folder();
-    let (blobs, _) = blobs(at.path());
+    let dir = temp_dir();
+    let (blobs, _) = blobs(dir.path());
     let mut writer = blobs.create(blob(1), &name("b"), 3).expect("created");
     writer.write(b"abc").expect("written");
-    assert_eq!(count(at.path().join("incoming")), 1);
+    assert_eq!(count_entries(dir.path().join("incoming")), 1);
     drop(writer);
-    assert_eq!(count(at.path().join("incoming")), 0);
+    assert_eq!(count_entries(dir.path().join("incoming")), 0);
     let mut batch = blobs.batch().expect("opened");
     let writer = blobs.create(blob(2), &name("b"), 0).expect("created");
     batch.add(writer).expect("added");
     drop(batch);
-    assert_eq!(count(at.path().join("incoming")), 0);
-    assert!(matches!(blobs.read(blob(2)), Err(DiskError::NoBlob(_))));
+    assert_eq!(count_entries(dir.path().join("incoming")), 0);
+    assert!(matches!(blobs.read(blob(2)), Err(DiskError::BlobNotFound(_))));
 }
 
 #[test]
-fn a_start_deletes_unfinished_uploads_and_quarantines_damaged_files() {
-    let at = folder();
-    drop(blobs(at.path()));
-    fs::write(at.path().join("incoming/17"), b"half").expect("written");
-    fs::create_dir(at.path().join("blobs/05")).expect("made");
-    fs::write(at.path().join("blobs/05/3-5"), b"no trailer").expect("written");
-    let (_, held) = blobs(at.path());
-    assert_eq!(held, []);
-    assert_eq!(count(at.path().join("incoming")), 0);
-    assert_eq!(count(at.path().join("blobs/05")), 0);
-    assert_eq!(count(at.path().join("corrupt")), 1);
-    for number in 0..200 {
-        let damaged = at.path().join(format!("blobs/05/3-{number}"));
+fn startup_deletes_unfinished_uploads_and_quarantines_corrupt_files() {
+    let dir = temp_dir();
+    drop(blobs(dir.path()));
+    fs::write(dir.path().join("incoming/17"), b"half").expect("written");
+    fs::create_dir(dir.path().join("blobs/05")).expect("made");
+    fs::write(dir.path().join("blobs/05/3-5"), b"no trailer").expect("written");
+    let (_, ids) = blobs(dir.path());
+    assert_eq!(ids, []);
+    assert_eq!(count_entries(dir.path().join("incoming")), 0);
+    assert_eq!(count_entries(dir.path().join("blobs/05")), 0);
+    assert_eq!(count_entries(dir.path().join("corrupt")), 1);
+    for index in 0..200 {
+        let damaged = dir.path().join(format!("blobs/05/3-{index}"));
         fs::write(damaged, b"no trailer").expect("written");
     }
-    drop(blobs(at.path()));
-    assert_eq!(count(at.path().join("corrupt")), 100, "the quarantine is bounded");
+    drop(blobs(dir.path()));
+    assert_eq!(count_entries(dir.path().join("corrupt")), 100, "the quarantine is bounded");
 }
 
 #[test]
-fn a_file_that_is_cut_anywhere_is_not_held() {
-    let at = folder();
-    let whole = {
-        let (blobs, _) = blobs(at.path());
+fn truncated_blob_is_rejected() {
+    let dir = temp_dir();
+    let original = {
+        let (blobs, _) = blobs(dir.path());
         store(&blobs, blob(5), b"0123456789");
-        fs::read(only_file(at.path())).expect("read")
+        fs::read(only_file(dir.path())).expect("read")
     };
-    let path = at.path().join("blobs/05/3-5");
-    for length in 0..whole.len() {
-        fs::write(&path, &whole[..length]).expect("written");
-        let (blobs, held) = blobs(at.path());
-        assert_eq!(held, [], "truncated at {length} of {}", whole.len());
-        assert!(matches!(blobs.read(blob(5)), Err(DiskError::NoBlob(_))));
+    let path = dir.path().join("blobs/05/3-5");
+    for length in 0..original.len() {
+        fs::write(&path, &original[..length]).expect("written");
+        let (blobs, ids) = blobs(dir.path());
+        assert_eq!(ids, [], "truncated at {length} of {}", original.len());
+        assert!(matches!(blobs.read(blob(5)), Err(DiskError::BlobNotFound(_))));
     }
-    fs::write(&path, &whole).expect("written");
-    assert_eq!(blobs(at.path()).1, [blob(5)]);
+    fs::write(&path, &original).expect("written");
+    assert_eq!(blobs(dir.path()).1, [blob(5)]);
 }
 
 #[test]
-fn a_flipped_bit_anywhere_is_never_read_as_the_content() {
-    let at = folder();
-    let (blobs, _) = blobs(at.path());
+fn every_bit_flip_is_detected() {
+    let dir = temp_dir();
+    let (blobs, _) = blobs(dir.path());
     store(&blobs, blob(5), b"0123456789");
-    let path = only_file(at.path());
-    let whole = fs::read(&path).expect("read");
-    for position in 0..whole.len() {
-        let mut bytes = whole.clone();
+    let path = only_file(dir.path());
+    let original = fs::read(&path).expect("read");
+    for position in 0..original.len() {
+        let mut bytes = original.clone();
         bytes[position] ^= 4;
         fs::write(&path, &bytes).expect("written");
         let error = blobs.read(blob(5)).expect_err("corrupt");
@@ -184,55 +184,55 @@ fn a_flipped_bit_anywhere_is_never_read_as_the_content() {
             matches!(&error, DiskError::Corrupt { blob: id, path } if *id == blob(5) && path.exists()),
             "bit at {position}: {error}"
         );
-        assert!(matches!(blobs.read(blob(5)), Err(DiskError::NoBlob(_))));
+        assert!(matches!(blobs.read(blob(5)), Err(DiskError::BlobNotFound(_))));
     }
 }
 
 #[test]
-fn an_unreadable_copy_can_be_replaced_and_is_tried_again_after_a_restart() {
-    let at = folder();
-    let (blobs, _) = blobs(at.path());
+fn unreadable_replica_can_be_replaced_and_is_retried_after_restart() {
+    let dir = temp_dir();
+    let (blobs, _) = blobs(dir.path());
     // Reading `/proc/self/mem` at offset 0 fails with EIO, like a bad sector.
     let bad_sector = || fs::File::open("/proc/self/mem").expect("opened");
-    let is_gone = |error: DiskError| {
+    let assert_quarantined = |error: DiskError| {
         assert!(matches!(error, DiskError::Corrupt { .. }), "{error}");
-        assert!(matches!(blobs.read(blob(5)), Err(DiskError::NoBlob(_))));
+        assert!(matches!(blobs.read(blob(5)), Err(DiskError::BlobNotFound(_))));
     };
     store(&blobs, blob(5), b"0123456789");
-    let trailer = blobs.check_trailer(&only_file(at.path()), &bad_sector(), 1000);
-    is_gone(trailer.expect_err("unreadable"));
+    let trailer = blobs.check_trailer(&only_file(dir.path()), &bad_sector(), 1000);
+    assert_quarantined(trailer.expect_err("unreadable"));
     store(&blobs, blob(5), b"0123456789");
     let mut reader = blobs.open_checked(blob(5)).expect("opened");
     reader.file = bad_sector();
-    is_gone(reader.read(&mut [0; 10]).expect_err("unreadable"));
+    assert_quarantined(reader.read(&mut [0; 10]).expect_err("unreadable"));
     store(&blobs, blob(5), b"0123456789");
     assert_eq!(blobs.read(blob(5)).expect("read"), b"0123456789");
-    fs::remove_file(only_file(at.path())).expect("removed");
-    let (blobs, held) = self::blobs(at.path());
-    assert_eq!(held, [blob(5)], "the replica is readable again");
+    fs::remove_file(only_file(dir.path())).expect("removed");
+    let (blobs, ids) = self::blobs(dir.path());
+    assert_eq!(ids, [blob(5)], "the replica is readable again");
     assert_eq!(blobs.read(blob(5)).expect("read"), b"0123456789");
-    assert_eq!(count(at.path().join("unreadable")), 0);
+    assert_eq!(count_entries(dir.path().join("unreadable")), 0);
 }
 
 #[test]
-fn a_blob_file_with_the_name_of_another_blob_is_not_held() {
-    let at = folder();
+fn misnamed_blob_file_is_rejected() {
+    let dir = temp_dir();
     {
-        let (blobs, _) = blobs(at.path());
+        let (blobs, _) = blobs(dir.path());
         store(&blobs, blob(5), b"0123456789");
-        fs::create_dir(at.path().join("blobs/06")).expect("made");
-        fs::rename(only_file(at.path()), at.path().join("blobs/06/3-6")).expect("renamed");
+        fs::create_dir(dir.path().join("blobs/06")).expect("made");
+        fs::rename(only_file(dir.path()), dir.path().join("blobs/06/3-6")).expect("renamed");
         assert!(matches!(blobs.read(blob(6)), Err(DiskError::Corrupt { .. })));
         store(&blobs, blob(5), b"0123456789");
-        fs::rename(only_file(at.path()), at.path().join("blobs/06/3-6")).expect("renamed");
+        fs::rename(only_file(dir.path()), dir.path().join("blobs/06/3-6")).expect("renamed");
     }
-    assert_eq!(blobs(at.path()).1, []);
+    assert_eq!(blobs(dir.path()).1, []);
 }
 
 #[test]
 fn an_upload_that_does_not_fit_is_refused_with_the_path() {
-    let at = folder();
-    let (blobs, _) = blobs(at.path());
+    let dir = temp_dir();
+    let (blobs, _) = blobs(dir.path());
     let error = blobs.create(blob(9), &name("huge"), u64::MAX / 2).expect_err("does not fit");
     assert!(error.is_full());
     let text = error.to_string();
@@ -244,45 +244,45 @@ fn an_upload_that_does_not_fit_is_refused_with_the_path() {
 
 #[test]
 fn concurrent_uploads_cannot_use_the_same_free_space() {
-    let at = folder();
-    let (blobs, _) = blobs(at.path());
+    let dir = temp_dir();
+    let (blobs, _) = blobs(dir.path());
     // Other programs may be using this disk, so leave a margin.
-    let most = blobs.free_bytes().expect("known") / 3 * 2;
-    let refused = |bytes| matches!(blobs.reserve_space(bytes), Err(DiskError::TooFull { .. }));
-    let mut first = blobs.create(blob(1), &name("a"), most).expect("fits");
-    assert!(refused(most));
-    drop(blobs.create(blob(2), &name("b"), most / 4).expect("fits"));
+    let two_thirds = blobs.free_bytes().expect("known") / 3 * 2;
+    let refused = |bytes| matches!(blobs.reserve_space(bytes), Err(DiskError::InsufficientSpace { .. }));
+    let mut first = blobs.create(blob(1), &name("a"), two_thirds).expect("fits");
+    assert!(refused(two_thirds));
+    drop(blobs.create(blob(2), &name("b"), two_thirds / 4).expect("fits"));
     first.write(b"abc").expect("written");
     drop(first);
     // The files of one upload share its reservation.
-    let mut reservation = blobs.reserve_space(most).expect("fits again");
-    let part = reservation.create(blob(3), &name("c"), most / 2);
-    assert!(refused(most));
-    assert!(!refused(most / 4));
+    let mut reservation = blobs.reserve_space(two_thirds).expect("fits again");
+    let part = reservation.create(blob(3), &name("c"), two_thirds / 2);
+    assert!(refused(two_thirds));
+    assert!(!refused(two_thirds / 4));
     drop((part.expect("fits"), reservation));
-    blobs.set_reserve(most + FREE_BYTES_MIN);
-    assert!(refused(most));
+    blobs.set_log_reserve(two_thirds + FREE_BYTES_MIN);
+    assert!(refused(two_thirds));
 }
 
 /// A 200 MiB file system and the directory that contains it. `None` unless running as root.
 pub(crate) fn small_disk() -> Option<(TempDir, Disk)> {
-    let folder = folder();
-    let disk = Disk::ext4(&folder.path().join("disk"), 200)?;
-    Some((folder, disk))
+    let temp_dir = temp_dir();
+    let disk = Disk::ext4(&temp_dir.path().join("disk"), 200)?;
+    Some((temp_dir, disk))
 }
 
 fn node(text: &str) -> NodeId {
     NodeId::new(text).expect("a valid name")
 }
 
-fn open(at: &Path, node_name: &str) -> Result<DataDirectory, DiskError> {
-    DataDirectory::open(at, &node(node_name), true, StorageId(u128::MAX - 5))
+fn open(dir: &Path, node_name: &str) -> Result<DataDirectory, DiskError> {
+    DataDirectory::open(dir, &node(node_name), true, StorageId(u128::MAX - 5))
 }
 
 #[test]
-fn each_start_has_a_higher_incarnation_and_the_rest_is_kept() {
-    let at = folder();
-    let path = at.path().join("deep/er");
+fn restart_increments_the_incarnation_and_preserves_the_identity() {
+    let dir = temp_dir();
+    let path = dir.path().join("deep/er");
     let mut first = open(&path, "n1").expect("opened");
     assert_eq!(first.identity().incarnation, Incarnation(1));
     first.set_incarnation(Incarnation(9));
@@ -315,10 +315,10 @@ fn each_start_has_a_higher_incarnation_and_the_rest_is_kept() {
 /// A node that bootstrapped a cluster but stopped before saving its id starts as a new node.
 #[test]
 fn a_log_without_a_cluster_is_discarded() {
-    let at = folder();
-    let log = at.path().join("log");
+    let dir = temp_dir();
+    let log = dir.path().join("log");
     let length = || fs::metadata(&log).expect("the log exists").len();
-    let mut directory = open(at.path(), "n1").expect("opened");
+    let mut directory = open(dir.path(), "n1").expect("opened");
     let empty = length();
     for (has_cluster, is_kept) in [(false, false), (true, true)] {
         fs::OpenOptions::new()
@@ -331,50 +331,50 @@ fn a_log_without_a_cluster_is_discarded() {
             directory.save().expect("saved");
         }
         drop(directory);
-        directory = open(at.path(), "n1").expect("opened again");
+        directory = open(dir.path(), "n1").expect("opened again");
         assert_eq!(length() > empty, is_kept);
     }
 }
 
 #[test]
-fn two_users_of_one_directory_are_refused() {
-    let at = folder();
-    let first = open(at.path(), "n1").expect("opened");
-    let error = open(at.path(), "n1").expect_err("in use");
+fn data_directory_is_locked_exclusively() {
+    let dir = temp_dir();
+    let first = open(dir.path(), "n1").expect("opened");
+    let error = open(dir.path(), "n1").expect_err("in use");
     assert!(matches!(error, DiskError::InUse(_)), "{error}");
     drop(first);
-    open(at.path(), "n1").expect("free again");
+    open(dir.path(), "n1").expect("free again");
 }
 
 #[test]
-fn a_directory_of_another_node_or_a_damaged_one_is_refused() {
-    let at = folder();
-    drop(open(at.path(), "n2").expect("opened"));
-    let mut directory = open(at.path(), "n1").expect("the name may change before the node joins");
+fn foreign_or_corrupt_directory_is_rejected() {
+    let dir = temp_dir();
+    drop(open(dir.path(), "n2").expect("opened"));
+    let mut directory = open(dir.path(), "n1").expect("the name may change before the node joins");
     directory.set_cluster(ClusterId(7));
     directory.save().expect("saved");
     drop(directory);
-    let error = open(at.path(), "n2").expect_err("belongs to n1");
+    let error = open(dir.path(), "n2").expect_err("belongs to n1");
     assert!(error.to_string().contains("belongs to node n1"), "{error}");
-    fs::write(at.path().join("identity.json"), "{\"node\": \"n1\"").expect("written");
-    let error = open(at.path(), "n1").expect_err("damaged");
+    fs::write(dir.path().join("identity.json"), "{\"node\": \"n1\"").expect("written");
+    let error = open(dir.path(), "n1").expect_err("damaged");
     assert!(error.to_string().contains("identity.json"), "{error}");
-    fs::remove_file(at.path().join("identity.json")).expect("removed");
-    let error = open(at.path(), "n1").expect_err("identity is gone");
+    fs::remove_file(dir.path().join("identity.json")).expect("removed");
+    let error = open(dir.path(), "n1").expect_err("identity is gone");
     assert!(error.to_string().contains("the file is missing"), "{error}");
 }
 
 #[test]
 fn a_directory_in_an_older_format_is_refused_with_advice_and_left_unchanged() {
-    let at = folder();
-    drop(open(at.path(), "n1").expect("opened"));
-    fs::write(at.path().join("format"), "dlc data directory, format 7\n").expect("written");
-    fs::write(at.path().join("log"), "old entries").expect("written");
+    let dir = temp_dir();
+    drop(open(dir.path(), "n1").expect("opened"));
+    fs::write(dir.path().join("format"), "dlc data directory, format 7\n").expect("written");
+    fs::write(dir.path().join("log"), "old entries").expect("written");
     let contents =
-        || ["format", "identity.json", "log"].map(|it| fs::read(at.path().join(it)).ok());
+        || ["format", "identity.json", "log"].map(|it| fs::read(dir.path().join(it)).ok());
     let before = contents();
-    let error = open(at.path(), "n1").expect_err("too old").to_string();
-    for part in [&at.path().display().to_string(), "format 7", "delete the directory"] {
+    let error = open(dir.path(), "n1").expect_err("too old").to_string();
+    for part in [&dir.path().display().to_string(), "format 7", "delete the directory"] {
         assert!(error.contains(part), "{error}");
     }
     assert_eq!(contents(), before);

@@ -19,7 +19,7 @@ use dlc_protocol::types::{
     ClusterId, Identity, Incarnation, Member, MemberState, NodeId, Rng, StorageId, Time, WallTime,
     ring_position,
 };
-use dlc_transport::secure::{Key, Keyring, Sessions};
+use dlc_transport::secure::{Key, Keyring, DatagramSessions};
 
 use self::network::NetworkEvent;
 pub use self::observers::ViewChange;
@@ -32,14 +32,14 @@ pub fn secs(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-pub fn name(text: &str) -> NodeId {
+pub fn node_id(text: &str) -> NodeId {
     NodeId::new(text).expect("valid name")
 }
 
 /// The identity of a new data directory.
 pub fn new_identity(node: &str, storage: StorageId) -> Identity {
     Identity {
-        node: name(node),
+        node: node_id(node),
         storage,
         incarnation: Incarnation(1),
         cluster: None,
@@ -61,23 +61,23 @@ pub enum ProcessState {
 }
 
 pub struct Process {
-    pub core: Membership,
+    pub membership: Membership,
     pub state: ProcessState,
     pub paused_until: Time,
     /// All outputs except datagrams, requests and view changes.
-    pub outcome: Vec<Output>,
+    pub outputs: Vec<Output>,
     /// The members in its last view, and when each appeared.
     view: BTreeMap<NodeId, Time>,
-    sessions: Sessions,
+    sessions: DatagramSessions,
     boot: u64,
     persisted: Identity,
-    wake: Option<Time>,
+    timer: Option<Time>,
 }
 
 pub struct IntroducerProcess {
-    pub core: Introducer,
+    pub state_machine: Introducer,
     pub up: bool,
-    sessions: Sessions,
+    sessions: DatagramSessions,
 }
 
 /// Whether to print the outputs of all processes, except view changes and datagrams without
@@ -85,9 +85,9 @@ pub struct IntroducerProcess {
 pub struct Trace(pub bool);
 
 impl Trace {
-    fn note(&self, now: Time, by: SocketAddr, what: &impl std::fmt::Debug) {
+    fn record(&self, now: Time, by: SocketAddr, event: &impl std::fmt::Debug) {
         if self.0 {
-            let text = format!("{what:?}");
+            let text = format!("{event:?}");
             if !text.contains("updates: []") && text != "ViewChanged" {
                 println!("{now} {by} {text}");
             }
@@ -95,9 +95,9 @@ impl Trace {
     }
 }
 
-fn new_sessions(process: u64) -> Sessions {
+fn new_sessions(process: u64) -> DatagramSessions {
     let keyring = Keyring::new(Path::new("test"), vec![Key::new([1; 32])]);
-    Sessions::new(keyring, process.to_le_bytes())
+    DatagramSessions::new(keyring, process.to_le_bytes())
 }
 
 pub struct Cluster {
@@ -113,7 +113,7 @@ pub struct Cluster {
     /// Whether TCP probes between members can succeed. Joins and full state exchanges always can.
     pub probes_connect: bool,
     /// Blocked links, each in one direction.
-    pub cut: BTreeSet<(SocketAddr, SocketAddr)>,
+    pub blocked_links: BTreeSet<(SocketAddr, SocketAddr)>,
     /// View changes since a test last cleared this list.
     pub view_changes: Vec<ViewChange>,
     /// Total UDP payload that the nodes have sent while `metered` was set.
@@ -123,7 +123,7 @@ pub struct Cluster {
     pub trace: Trace,
     /// Ordered by time, then by scheduling order.
     queue: BTreeMap<(Time, u64), Box<NetworkEvent>>,
-    order: u64,
+    sequence: u64,
     rng: Rng,
     seed: u64,
     steps: u64,
@@ -141,13 +141,13 @@ impl Cluster {
             loss: 0,
             duplicates: 0,
             probes_connect: true,
-            cut: BTreeSet::new(),
+            blocked_links: BTreeSet::new(),
             view_changes: Vec::new(),
             bytes_sent: 0,
             metered: true,
             trace: Trace(false),
             queue: BTreeMap::new(),
-            order: 0,
+            sequence: 0,
             rng: Rng::new(seed ^ 0x6e65_7477),
             seed,
             steps: 0,
@@ -169,9 +169,9 @@ impl Cluster {
             self.start_node(index);
         }
         let limit = secs(30) + millis(50) * count as u32;
-        self.run_until(limit, |cluster| cluster.agreed(count));
+        self.run_until(limit, |cluster| cluster.has_converged(count));
         self.run(secs(2));
-        assert!(self.agreed(count), "the cluster did not form");
+        assert!(self.has_converged(count), "the cluster did not form");
         self.view_changes.clear();
     }
 
@@ -186,9 +186,9 @@ impl Cluster {
 
     /// Starts an introducer with empty state, replacing any previous one at that address.
     pub fn start_introducer(&mut self, index: usize) {
-        let core = Introducer::new(self.seed, self.now);
+        let state_machine = Introducer::new(self.seed, self.now);
         let introducer =
-            IntroducerProcess { core, up: true, sessions: new_sessions(self.now.0 + index as u64) };
+            IntroducerProcess { state_machine, up: true, sessions: new_sessions(self.now.0 + index as u64) };
         self.introducers.insert(Self::introducer_addr(index), introducer);
     }
 
@@ -209,27 +209,27 @@ impl Cluster {
 
     /// Starts a node on a data directory with this identity.
     pub fn boot(&mut self, identity: Identity, addr: SocketAddr) -> SocketAddr {
-        self.trace.note(self.now, addr, &identity);
+        self.trace.record(self.now, addr, &identity);
         let boot = self.nodes.get(&addr).map_or(0, |old| old.boot + 1);
         let seed = self.rng.next_u64();
         let introducers = self.introducers.keys().copied().collect();
         let wall = WallTime(1_700_000_000_000 + self.now.0 / 1_000_000);
-        let mut core = Membership::new(identity.clone(), addr, seed, self.now, wall);
-        core.set_introducers(introducers, true);
-        core.handle_join(self.now, false);
+        let mut membership = Membership::new(identity.clone(), addr, seed, self.now, wall);
+        membership.set_introducers(introducers, true);
+        membership.handle_join(self.now, false);
         let process = Process {
-            core,
+            membership,
             state: ProcessState::Running,
             paused_until: Time(0),
             boot,
-            outcome: Vec::new(),
+            outputs: Vec::new(),
             view: BTreeMap::new(),
             sessions: new_sessions(seed),
             persisted: identity,
-            wake: None,
+            timer: None,
         };
         self.nodes.insert(addr, process);
-        self.settle(addr);
+        self.drain_outputs(addr);
         addr
     }
 
@@ -242,7 +242,7 @@ impl Cluster {
     pub fn restart_at(&mut self, old: SocketAddr, new: SocketAddr, wiped: bool) {
         let process = &self.nodes[&old];
         let mut identity = process.persisted.clone();
-        identity.members = process.core.member_addrs();
+        identity.members = process.membership.member_addrs();
         identity.incarnation.0 += 1;
         if wiped {
             identity = new_identity(identity.node.as_str(), StorageId(identity.storage.0 + 1));
@@ -253,28 +253,28 @@ impl Cluster {
     /// Moves the running node at `old` to the address `new`.
     pub fn change_address(&mut self, old: SocketAddr, new: SocketAddr) {
         let mut process = self.nodes.remove(&old).expect("node exists");
-        process.wake = None;
-        process.core.handle_address(self.now, new);
+        process.timer = None;
+        process.membership.handle_address_change(self.now, new);
         self.nodes.insert(new, process);
-        self.settle(new);
+        self.drain_outputs(new);
     }
 
     pub fn silence(&mut self, addr: SocketAddr) {
-        self.trace.note(self.now, addr, &ProcessState::Silent);
+        self.trace.record(self.now, addr, &ProcessState::Silent);
         self.node(addr).state = ProcessState::Silent;
     }
 
     /// Kills the process. Connected members see the connection close. The others notice when their
     /// first connection attempt is refused.
     pub fn crash(&mut self, addr: SocketAddr) {
-        self.trace.note(self.now, addr, &ProcessState::Crashed);
+        self.trace.record(self.now, addr, &ProcessState::Crashed);
         self.node(addr).state = ProcessState::Crashed;
-        let node = self.nodes[&addr].core.me().node.clone();
+        let node = self.nodes[&addr].membership.me().node.clone();
         let others: Vec<SocketAddr> = self.nodes.keys().copied().collect();
         for to in others {
             let since = self.nodes[&to].view.get(&node).copied();
             let age = self.now.since(since.unwrap_or(self.now));
-            if !self.cut.contains(&(addr, to)) {
+            if !self.blocked_links.contains(&(addr, to)) {
                 let node = node.clone();
                 let delay = millis(1).max(CONNECTED_AFTER.saturating_sub(age));
                 self.schedule_after(delay, NetworkEvent::Closed { to, node });
@@ -282,24 +282,24 @@ impl Cluster {
         }
     }
 
-    pub fn pause(&mut self, addr: SocketAddr, span: Duration) {
-        let until = self.now + span;
-        self.trace.note(self.now, addr, &("paused until", until));
+    pub fn pause(&mut self, addr: SocketAddr, duration: Duration) {
+        let until = self.now + duration;
+        self.trace.record(self.now, addr, &("paused until", until));
         self.node(addr).paused_until = until;
     }
 
     pub fn leave(&mut self, addr: SocketAddr) {
         let now = self.now;
-        self.node(addr).core.handle_leave(now);
-        self.settle(addr);
+        self.node(addr).membership.handle_leave(now);
+        self.drain_outputs(addr);
     }
 
     /// Blocks every link between the two groups, in both directions.
     pub fn partition(&mut self, left: &[SocketAddr], right: &[SocketAddr]) {
         for a in left {
             for b in right {
-                self.cut.insert((*a, *b));
-                self.cut.insert((*b, *a));
+                self.blocked_links.insert((*a, *b));
+                self.blocked_links.insert((*b, *a));
             }
         }
     }
@@ -310,64 +310,64 @@ impl Cluster {
         let process = self.node(addr);
         process.state = ProcessState::Running;
         process.paused_until = now;
-        process.wake = None;
-        self.settle(addr);
+        process.timer = None;
+        self.drain_outputs(addr);
     }
 
     pub fn node(&mut self, addr: SocketAddr) -> &mut Process {
         self.nodes.get_mut(&addr).expect("node exists")
     }
 
-    pub fn core(&self, addr: SocketAddr) -> &Membership {
-        &self.nodes[&addr].core
+    pub fn membership(&self, addr: SocketAddr) -> &Membership {
+        &self.nodes[&addr].membership
     }
 
     /// Addresses of the running nodes.
     pub fn running(&self) -> Vec<SocketAddr> {
-        let on = self.nodes.iter().filter(|(_, p)| p.state == ProcessState::Running);
-        on.map(|(addr, _)| *addr).collect()
+        let running = self.nodes.iter().filter(|(_, p)| p.state == ProcessState::Running);
+        running.map(|(addr, _)| *addr).collect()
     }
 
     /// Addresses of all nodes that ever ran, in ring order.
     pub fn in_ring_order(&self) -> Vec<SocketAddr> {
-        let place = |(addr, process): (&SocketAddr, &Process)| {
-            let node = &process.core.me().node;
+        let position = |(addr, process): (&SocketAddr, &Process)| {
+            let node = &process.membership.me().node;
             (ring_position(node.as_str()), *addr)
         };
-        let mut order: Vec<(u64, SocketAddr)> = self.nodes.iter().map(place).collect();
+        let mut order: Vec<(u64, SocketAddr)> = self.nodes.iter().map(position).collect();
         order.sort();
         order.into_iter().map(|(_, addr)| addr).collect()
     }
 
     /// Whether exactly `count` nodes are members, and each of them sees all of them alive.
-    pub fn agreed(&self, count: usize) -> bool {
-        let running = |p: &&Process| p.state == ProcessState::Running && p.core.is_member();
+    pub fn has_converged(&self, count: usize) -> bool {
+        let running = |p: &&Process| p.state == ProcessState::Running && p.membership.is_member();
         let mut members = self.nodes.values().filter(running);
         let Some(first) = members.next() else {
             return count == 0;
         };
-        let view = &first.core.view().members;
+        let view = &first.membership.view().members;
         let alive = |member: &Member| member.state == MemberState::Alive;
         view.len() == count
             && view.values().all(alive)
             && members.clone().count() + 1 == count
-            && members.all(|p| p.core.view().members == *view)
+            && members.all(|p| p.membership.view().members == *view)
             && self
                 .nodes
                 .values()
                 .filter(running)
-                .all(|p| view.get(&p.core.me().node) == Some(p.core.me()))
+                .all(|p| view.get(&p.membership.me().node) == Some(p.membership.me()))
     }
 
     /// Whether node `addr` has emitted an output that matches `predicate`.
-    pub fn emitted(&self, addr: SocketAddr, wanted: impl Fn(&Output) -> bool) -> bool {
-        self.nodes[&addr].outcome.iter().any(wanted)
+    pub fn has_emitted(&self, addr: SocketAddr, predicate: impl Fn(&Output) -> bool) -> bool {
+        self.nodes[&addr].outputs.iter().any(predicate)
     }
 
     /// Why the process at `addr` was refused or evicted, if it was.
     pub fn refusal(&self, addr: SocketAddr) -> Option<&JoinRefusal> {
-        let mut outcome = self.nodes[&addr].outcome.iter().rev();
-        outcome.find_map(|output| match output {
+        let mut outputs = self.nodes[&addr].outputs.iter().rev();
+        outputs.find_map(|output| match output {
             Output::JoinRefused { reason } | Output::Evicted { reason } => Some(reason),
             _ => None,
         })
@@ -375,25 +375,25 @@ impl Cluster {
 
     /// The id of the cluster that the nodes belong to.
     pub fn id(&self) -> Option<ClusterId> {
-        self.nodes.values().find_map(|process| process.core.cluster())
+        self.nodes.values().find_map(|process| process.membership.cluster())
     }
 
-    pub fn run(&mut self, span: Duration) {
-        let end = self.now + span;
+    pub fn run(&mut self, duration: Duration) {
+        let end = self.now + duration;
         while self.step(end) {}
         self.now = end;
     }
 
     /// Runs until `done` is true. Returns false if that takes longer than `span`.
-    pub fn run_until(&mut self, span: Duration, done: impl Fn(&Cluster) -> bool) -> bool {
-        let end = self.now + span;
+    pub fn run_until(&mut self, duration: Duration, done: impl Fn(&Cluster) -> bool) -> bool {
+        let end = self.now + duration;
         while !done(self) {
-            let slice = self.now + millis(10);
-            if slice > end {
+            let slice_end = self.now + millis(10);
+            if slice_end > end {
                 return false;
             }
-            while self.step(slice) {}
-            self.now = slice;
+            while self.step(slice_end) {}
+            self.now = slice_end;
         }
         true
     }

@@ -13,7 +13,7 @@ use dlc_membership::{ExchangeError, ExchangeId, Output};
 use dlc_protocol::encode_datagram;
 use dlc_protocol::membership::{Datagram, MembershipReply, MembershipRequest};
 use dlc_protocol::types::{NodeId, Time};
-use dlc_transport::secure::Sessions;
+use dlc_transport::secure::DatagramSessions;
 
 use super::{Cluster, ProcessState, millis};
 
@@ -25,12 +25,12 @@ const TRANSMISSIONS: [Duration; 3] = [millis(0), millis(200), millis(600)];
 
 /// A TCP request that is awaiting its reply.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Question {
+pub(super) struct PendingRequest {
     from: SocketAddr,
     id: ExchangeId,
     /// The requester's boot count: another process may have the address when the reply arrives.
     boot: u64,
-    until: Time,
+    deadline: Time,
 }
 
 #[derive(Clone, Debug)]
@@ -41,8 +41,8 @@ pub(super) enum NetworkEvent {
         datagram: Datagram,
     },
     /// A request to the process at this address.
-    Request(SocketAddr, Question, MembershipRequest),
-    Result(Question, Result<MembershipReply, ExchangeError>),
+    Request(SocketAddr, PendingRequest, MembershipRequest),
+    Result(PendingRequest, Result<MembershipReply, ExchangeError>),
     Closed {
         to: SocketAddr,
         node: NodeId,
@@ -56,8 +56,8 @@ impl Cluster {
     }
 
     fn schedule(&mut self, at: Time, event: NetworkEvent) {
-        self.order += 1;
-        self.queue.insert((at, self.order), Box::new(event));
+        self.sequence += 1;
+        self.queue.insert((at, self.sequence), Box::new(event));
     }
 
     /// Runs the next event. Returns false if none is due by `end`.
@@ -86,7 +86,7 @@ impl Cluster {
             | NetworkEvent::Request(to, ..)
             | NetworkEvent::Closed { to, .. }
             | NetworkEvent::Wake(to) => *to,
-            NetworkEvent::Result(question, _) => question.from,
+            NetworkEvent::Result(pending, _) => pending.from,
         };
         if self.introducers.contains_key(&to) {
             self.deliver_to_introducer(to, event);
@@ -106,8 +106,8 @@ impl Cluster {
         match (process.state, event) {
             (ProcessState::Running, event) => self.deliver_to_node(to, event),
             (ProcessState::Crashed, event) => self.refuse(event),
-            (ProcessState::Silent, NetworkEvent::Request(_, question, _)) => {
-                self.time_out(question);
+            (ProcessState::Silent, NetworkEvent::Request(_, pending, _)) => {
+                self.time_out(pending);
             }
             (ProcessState::Silent, _) => {}
         }
@@ -118,25 +118,25 @@ impl Cluster {
         let process = self.nodes.get_mut(&to).expect("node exists");
         match event {
             NetworkEvent::Datagram { from, datagram, .. } => {
-                process.core.handle_datagram(now, from, datagram);
+                process.membership.handle_datagram(now, from, datagram);
             }
-            NetworkEvent::Request(_, question, request) => {
-                let reply = process.core.handle_request(now, request);
-                self.send_reply(to, question, reply);
+            NetworkEvent::Request(_, pending, request) => {
+                let reply = process.membership.handle_request(now, request);
+                self.send_reply(to, pending, reply);
             }
-            NetworkEvent::Result(question, result) if question.boot == process.boot => {
-                process.core.handle_exchanged(now, question.id, result);
+            NetworkEvent::Result(pending, result) if pending.boot == process.boot => {
+                process.membership.handle_exchange_result(now, pending.id, result);
             }
             NetworkEvent::Closed { node, .. } => {
-                process.core.handle_connection_closed(now, &node);
+                process.membership.handle_connection_closed(now, &node);
             }
-            NetworkEvent::Wake(_) if process.wake.is_some_and(|wake| wake <= now) => {
-                process.wake = None;
-                process.core.handle_timeout(now);
+            NetworkEvent::Wake(_) if process.timer.is_some_and(|wake| wake <= now) => {
+                process.timer = None;
+                process.membership.handle_timeout(now);
             }
             _ => return,
         }
-        self.settle(to);
+        self.drain_outputs(to);
     }
 
     fn deliver_to_introducer(&mut self, to: SocketAddr, event: NetworkEvent) {
@@ -147,75 +147,75 @@ impl Cluster {
         }
         match event {
             NetworkEvent::Datagram { from, datagram, .. } => {
-                introducer.core.handle_datagram(now, from, datagram);
+                introducer.state_machine.handle_datagram(now, from, datagram);
             }
-            NetworkEvent::Request(_, question, request) => {
-                let is_local = question.from.ip() == to.ip();
-                let reply = introducer.core.handle_request(now, request, is_local);
-                self.send_reply(to, question, reply);
+            NetworkEvent::Request(_, pending, request) => {
+                let is_local = pending.from.ip() == to.ip();
+                let reply = introducer.state_machine.handle_request(now, request, is_local);
+                self.send_reply(to, pending, reply);
             }
             NetworkEvent::Wake(_) | NetworkEvent::Result(..) | NetworkEvent::Closed { .. } => {}
         }
         while let Some((target, datagram)) =
-            self.introducers.get_mut(&to).and_then(|introducer| introducer.core.poll_output())
+            self.introducers.get_mut(&to).and_then(|introducer| introducer.state_machine.poll_output())
         {
-            self.trace.note(now, to, &datagram);
+            self.trace.record(now, to, &datagram);
             self.send(to, target, datagram);
         }
     }
 
     /// Handles an event whose destination has no running process: requests are refused.
     fn refuse(&mut self, event: NetworkEvent) {
-        if let NetworkEvent::Request(_, question, _) = event {
-            let delay = self.rng.span(self.delay.0, self.delay.1);
-            let refused = NetworkEvent::Result(question, Err(ExchangeError::Refused));
+        if let NetworkEvent::Request(_, pending, _) = event {
+            let delay = self.rng.duration_between(self.delay.0, self.delay.1);
+            let refused = NetworkEvent::Result(pending, Err(ExchangeError::Refused));
             self.schedule_after(delay, refused);
         }
     }
 
     /// Whether to check the invariants after this step. Large clusters are only sampled.
-    fn checks_invariants(&mut self) -> bool {
+    fn should_check_invariants(&mut self) -> bool {
         self.steps += 1;
         self.metered && (self.nodes.len() <= 16 || self.steps.is_multiple_of(1024))
     }
 
     /// Drains a node's outputs and rearms its timer, as the contract of `Membership` requires.
-    pub(super) fn settle(&mut self, addr: SocketAddr) {
+    pub(super) fn drain_outputs(&mut self, addr: SocketAddr) {
         loop {
             let process = self.nodes.get_mut(&addr).expect("node exists");
-            let Some(output) = process.core.poll_output() else {
+            let Some(output) = process.membership.poll_output() else {
                 break;
             };
-            self.trace.note(self.now, addr, &output);
+            self.trace.record(self.now, addr, &output);
             match output {
                 Output::Transmit { to, datagram } => self.send(addr, to, datagram),
                 Output::Exchange { id, to, request } => self.send_request(addr, to, id, request),
                 Output::ViewChanged => self.record_view_changes(addr),
-                Output::Enter { cluster, .. } => {
+                Output::SaveClusterId { cluster, .. } => {
                     process.persisted.cluster = Some(cluster);
-                    process.outcome.push(output);
-                    process.core.handle_entered(self.now, cluster);
+                    process.outputs.push(output);
+                    process.membership.handle_cluster_id_saved(self.now, cluster);
                 }
-                Output::Incarnation(incarnation) => {
+                Output::SaveIncarnation(incarnation) => {
                     assert!(incarnation > process.persisted.incarnation);
                     process.persisted.incarnation = incarnation;
-                    process.outcome.push(output);
+                    process.outputs.push(output);
                 }
                 Output::Left | Output::Evicted { .. } => {
                     process.state = ProcessState::Crashed;
-                    process.outcome.push(output);
+                    process.outputs.push(output);
                 }
-                Output::Joined { .. } | Output::JoinRefused { .. } => process.outcome.push(output),
+                Output::Joined { .. } | Output::JoinRefused { .. } => process.outputs.push(output),
             }
         }
-        let check = self.checks_invariants();
+        let check = self.should_check_invariants();
         let process = self.nodes.get_mut(&addr).expect("node exists");
         if check {
-            process.core.check_invariants();
+            process.membership.check_invariants();
         }
-        let due = process.core.poll_timeout();
-        if let Some(due) = due.filter(|due| process.wake.is_none_or(|wake| wake > *due)) {
-            process.wake = Some(due);
+        let due = process.membership.poll_timeout();
+        if let Some(due) = due.filter(|due| process.timer.is_none_or(|wake| wake > *due)) {
+            process.timer = Some(due);
             self.schedule(due.max(self.now), NetworkEvent::Wake(addr));
         }
     }
@@ -224,11 +224,11 @@ impl Cluster {
         if self.metered {
             self.meter(from, to, &datagram);
         }
-        if self.cut.contains(&(from, to)) || self.rng.chance(self.loss) {
+        if self.blocked_links.contains(&(from, to)) || self.rng.chance(self.loss) {
             return;
         }
-        let twice = self.rng.chance(self.duplicates);
-        if twice {
+        let is_duplicated = self.rng.chance(self.duplicates);
+        if is_duplicated {
             let datagram = datagram.clone();
             self.deliver(from, to, datagram);
         }
@@ -262,7 +262,7 @@ impl Cluster {
     }
 
     /// The sessions of the process at `addr`, if one runs there.
-    fn sessions(&mut self, addr: SocketAddr) -> Option<&mut Sessions> {
+    fn sessions(&mut self, addr: SocketAddr) -> Option<&mut DatagramSessions> {
         if let Some(introducer) = self.introducers.get_mut(&addr) {
             return introducer.up.then_some(&mut introducer.sessions);
         }
@@ -271,7 +271,7 @@ impl Cluster {
     }
 
     fn deliver(&mut self, from: SocketAddr, to: SocketAddr, datagram: Datagram) {
-        let delay = self.rng.span(self.delay.0, self.delay.1);
+        let delay = self.rng.duration_between(self.delay.0, self.delay.1);
         self.schedule_after(delay, NetworkEvent::Datagram { from, to, datagram });
     }
 
@@ -282,42 +282,42 @@ impl Cluster {
         id: ExchangeId,
         request: MembershipRequest,
     ) {
-        let mut question =
-            Question { from, id, boot: self.nodes[&from].boot, until: self.now + CONNECT_TIMEOUT };
+        let mut pending =
+            PendingRequest { from, id, boot: self.nodes[&from].boot, deadline: self.now + CONNECT_TIMEOUT };
         let probe = matches!(request, MembershipRequest::Probe { .. });
-        let works = !probe || self.probes_connect;
-        if !works || self.is_blocked(from, to) || self.is_lost() || self.is_lost() {
-            return self.time_out(question);
+        let can_connect = !probe || self.probes_connect;
+        if !can_connect || self.is_blocked(from, to) || self.is_lost() || self.is_lost() {
+            return self.time_out(pending);
         }
-        let connected = self.now + self.rng.span(self.delay.0, self.delay.1) * 2;
-        question.until = connected + REPLY_TIMEOUT;
+        let connected = self.now + self.rng.duration_between(self.delay.0, self.delay.1) * 2;
+        pending.deadline = connected + REPLY_TIMEOUT;
         match self.segment_arrival(connected) {
-            Some(at) if at <= question.until => {
-                self.schedule(at, NetworkEvent::Request(to, question, request));
+            Some(at) if at <= pending.deadline => {
+                self.schedule(at, NetworkEvent::Request(to, pending, request));
             }
-            _ => self.time_out(question),
+            _ => self.time_out(pending),
         }
     }
 
-    fn send_reply(&mut self, from: SocketAddr, question: Question, reply: MembershipReply) {
-        let came = self.segment_arrival(self.now);
-        let came = came.filter(|at| *at <= question.until);
-        match came.filter(|_| !self.is_blocked(from, question.from)) {
+    fn send_reply(&mut self, from: SocketAddr, pending: PendingRequest, reply: MembershipReply) {
+        let arrival = self.segment_arrival(self.now);
+        let arrival = arrival.filter(|at| *at <= pending.deadline);
+        match arrival.filter(|_| !self.is_blocked(from, pending.from)) {
             Some(at) => {
-                self.schedule(at, NetworkEvent::Result(question, Ok(reply)));
+                self.schedule(at, NetworkEvent::Result(pending, Ok(reply)));
             }
-            None => self.time_out(question),
+            None => self.time_out(pending),
         }
     }
 
-    fn time_out(&mut self, question: Question) {
+    fn time_out(&mut self, pending: PendingRequest) {
         let result = Err(ExchangeError::TimedOut);
-        self.schedule(question.until, NetworkEvent::Result(question, result));
+        self.schedule(pending.deadline, NetworkEvent::Result(pending, result));
     }
 
     /// TCP needs both directions of a link.
     fn is_blocked(&self, a: SocketAddr, b: SocketAddr) -> bool {
-        self.cut.contains(&(a, b)) || self.cut.contains(&(b, a))
+        self.blocked_links.contains(&(a, b)) || self.blocked_links.contains(&(b, a))
     }
 
     fn is_lost(&mut self) -> bool {
@@ -328,6 +328,6 @@ impl Cluster {
     /// lost.
     fn segment_arrival(&mut self, start: Time) -> Option<Time> {
         let sent = TRANSMISSIONS.iter().find(|_| !self.rng.chance(self.loss))?;
-        Some(start + *sent + self.rng.span(self.delay.0, self.delay.1))
+        Some(start + *sent + self.rng.duration_between(self.delay.0, self.delay.1))
     }
 }

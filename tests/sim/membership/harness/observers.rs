@@ -14,7 +14,7 @@ pub struct ViewChange {
     pub at: Time,
     pub observer: SocketAddr,
     pub node: NodeId,
-    pub gone: bool,
+    pub is_removal: bool,
 }
 
 impl Cluster {
@@ -22,11 +22,11 @@ impl Cluster {
     pub(super) fn record_view_changes(&mut self, observer: SocketAddr) {
         let at = self.now;
         let process = self.nodes.get_mut(&observer).expect("node exists");
-        let (old, new) = (&mut process.view, &process.core.view().members);
+        let (old, new) = (&mut process.view, &process.membership.view().members);
         if old.keys().eq(new.keys()) {
             return;
         }
-        let change = |node: &NodeId, gone| ViewChange { at, observer, node: node.clone(), gone };
+        let change = |node: &NodeId, is_removal| ViewChange { at, observer, node: node.clone(), is_removal };
         for (node, _) in old.extract_if(.., |node, _| !new.contains_key(node)) {
             self.view_changes.push(change(&node, true));
         }
@@ -40,24 +40,24 @@ impl Cluster {
 
     /// All removals of a member from a view.
     pub fn removals(&self) -> Vec<&ViewChange> {
-        self.view_changes.iter().filter(|seen| seen.gone).collect()
+        self.view_changes.iter().filter(|change| change.is_removal).collect()
     }
 
     /// Runs until every running node has removed all `victims`. Returns the elapsed time, or `None`
     /// if it exceeds `limit`.
-    pub fn detection(&mut self, victims: &[SocketAddr], limit: Duration) -> Option<Duration> {
+    pub fn measure_detection(&mut self, victims: &[SocketAddr], limit: Duration) -> Option<Duration> {
         let (start, mut checked) = (self.now, self.view_changes.len());
         let observers: BTreeSet<SocketAddr> = self.running().into_iter().collect();
-        let names = victims.iter().map(|it| self.core(*it).me().node.clone());
+        let names = victims.iter().map(|it| self.membership(*it).me().node.clone());
         let names: BTreeSet<NodeId> = names.collect();
         let mut missing = names.len() * observers.len();
         while missing > 0 {
             if !self.step(start + limit) {
                 return None;
             }
-            for seen in &self.view_changes[checked..] {
-                let counts = seen.gone && names.contains(&seen.node);
-                missing -= usize::from(counts && observers.contains(&seen.observer));
+            for change in &self.view_changes[checked..] {
+                let is_victim = change.is_removal && names.contains(&change.node);
+                missing -= usize::from(is_victim && observers.contains(&change.observer));
             }
             checked = self.view_changes.len();
         }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use clap::Parser;
 use dlc_cli::command::Command;
 use dlc_cli::temporary_node::TemporaryNode;
-use dlc_cli::{CommandOutput, Caller, members, run, stdin, temporary_node};
+use dlc_cli::{Caller, CommandOutput, members, run, stdin, temporary_node};
 use dlc_client::registry::local_manifests;
 use dlc_client::{Client, ClientError};
 use dlc_daemon::config;
@@ -25,7 +25,7 @@ use dlc_protocol::client::{ReadRequest, Refusal};
 use dlc_protocol::peer::Purpose;
 use dlc_transport::dial;
 use dlc_transport::secure::{KeyError, Keyring};
-use dlc_util::terminal::{notice, sanitize, print};
+use dlc_util::terminal::{notice, print, sanitize};
 use dlc_util::{atomic_file, signals};
 
 /// Timeout for connecting to a node on this machine.
@@ -102,7 +102,7 @@ fn main() -> ExitCode {
     };
     if node.is_some() && result.as_ref().is_err_and(ClientError::is_node_gone) {
         let reason = "the temporary node for this command exited, possibly because it ran out of \
-                   memory: run the same command again to resume";
+                      memory: run the same command again to resume";
         return fail(1, reason);
     }
     finish(result, arguments.json)
@@ -162,7 +162,8 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
         (None, Ok(keyring)) => find_running(keyring),
         (None, Err(_)) => None,
     };
-    let has_no_cluster = arguments.key.cluster_key.is_none() && !Path::new(INSTALLED_CONFIG).exists();
+    let has_no_cluster =
+        arguments.key.cluster_key.is_none() && !Path::new(INSTALLED_CONFIG).exists();
     let start_standalone = || match TemporaryNode::start() {
         Ok((node, client)) => Ok((client, Some(node))),
         Err(error) => Err(error.to_string()),
@@ -172,8 +173,8 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
             let mut client = Client::new(addr, keyring);
             if arguments.command.uses_only_local_images() && lacks_coordinator(&mut client) {
                 notice(
-                    "the cluster has no coordinator, so this machine works alone: `list_mem` shows \
-                     the live members",
+                    "the cluster has no coordinator, so this machine works alone: `list_mem` \
+                     shows the live members",
                 );
                 return start_standalone();
             }
@@ -192,8 +193,8 @@ fn connect(arguments: &Arguments) -> Result<(Client, Option<TemporaryNode>), Str
         )),
         (_, Err(error)) => Err(error.to_string()),
         (None, Ok(_)) => Err("no node answers on this machine: start one (`make run-node`, \
-            `dlc/start`, or `sudo systemctl start dlc-node`), or specify one with \
-            --node HOST:PORT or $DLC_NODE"
+                              `dlc/start`, or `sudo systemctl start dlc-node`), or specify one \
+                              with --node HOST:PORT or $DLC_NODE"
             .into()),
     }
 }

@@ -12,7 +12,7 @@ use dlc_cli::stdin::StartMode;
 use dlc_cli::{api, stdin, temporary_node};
 use dlc_client::Client;
 use dlc_daemon::config::{HttpOption, NodeArguments};
-use dlc_daemon::{ExitReason, Daemon};
+use dlc_daemon::{Daemon, ExitReason};
 use dlc_inference::{ModelLoader, sandboxed, torch};
 use dlc_photos::api::ImageApi;
 use dlc_transport::secure::{KeyError, Keyring};
@@ -51,7 +51,8 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     let loader = ModelLoader::new(&arguments.device)?;
     let listen = arguments.listen_address();
     let sockets = dlc_transport::bind(listen.unwrap_or_else(|error| error.exit()))?;
-    let (listen, addr) = (sockets.listen, dlc_daemon::initial_address(arguments, &sockets));
+    let listen = sockets.listen;
+    let addr = dlc_daemon::initial_address(arguments, &sockets);
     // Ignore errors: stdout may be a file on a full disk.
     let mut stdout = std::io::stdout();
     let _ = writeln!(stdout, "listening {addr}").and_then(|()| stdout.flush());
@@ -67,7 +68,8 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     let start = console_start(arguments);
     // This thread is never joined, because it may be blocked on stdin.
     std::thread::Builder::new().name("console".into()).spawn(move || {
-        if stdin::run_stdin(addr, keyring, start) == stdin::ConsoleExit::Interrupted || is_temporary {
+        if stdin::run_stdin(addr, keyring, start) == stdin::ConsoleExit::Interrupted || is_temporary
+        {
             stopper.stop();
         }
     })?;
@@ -130,15 +132,20 @@ fn start_http(arguments: &NodeArguments, keyring: Keyring, running: &Daemon) {
     let client = Client::in_process(running.addr(), keyring, running.handle.clone());
     let sorter = Arc::new(ImageApi::new(client.clone(), arguments.photos.clone()));
     let external_address = running.external_ip();
-    let server = LazyLock::new(move || dlc_http::start(address, external_address, client, api::handle_request, sorter));
+    let server = LazyLock::new(move || {
+        dlc_http::start(address, external_address, client, api::handle_request, sorter)
+    });
     if !arguments.temporary {
         match &*server {
-            Ok(server) => eprintln!("dashboard {}", server.dashboard_banner(&arguments.token_file())),
+            Ok(server) => {
+                eprintln!("dashboard {}", server.dashboard_banner(&arguments.token_file()))
+            }
             // The node can run without the HTTP server.
             Err(reason) => return log::warn!("{reason}"),
         }
     }
-    let page = move |action, to| server.as_ref().map_err(String::clone)?.set_page_access(action, to);
+    let page =
+        move |action, to| server.as_ref().map_err(String::clone)?.set_page_access(action, to);
     running.set_page_handler(Box::new(page));
 }
 

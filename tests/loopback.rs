@@ -11,7 +11,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use clap::Parser;
 use dlc_daemon::config::NodeArguments;
-use dlc_daemon::{ExitReason, Daemon};
+use dlc_daemon::{Daemon, ExitReason};
 use dlc_model::backend::{Backend, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{ConnectionRequest, NodeRequest, Refusal, Reply, Request};
@@ -143,7 +143,8 @@ fn begin_upload(node: SocketAddr, bytes: u64) -> Channel {
 /// Asserts that the node refuses the upload with a reason that contains `fragment`.
 fn assert_refused(stream: &mut Channel, fragment: &str) {
     let reply: BlobReply = read_message(stream).expect("answered");
-    let is_refused = matches!(&reply, BlobReply::Stored(0, Err(reason)) if reason.contains(fragment));
+    let is_refused =
+        matches!(&reply, BlobReply::Stored(0, Err(reason)) if reason.contains(fragment));
     assert!(is_refused, "{reply:?}");
 }
 
@@ -190,7 +191,8 @@ fn replication_chain_skips_failed_nodes() {
     let _serial = lock_serial();
     let dirs = [temp_dir(), temp_dir(), temp_dir()];
     let nodes = ["n1", "n2", "n3"].iter().zip(&dirs);
-    let nodes: Vec<Daemon> = nodes.map(|(n, dir)| start(localhost(), n, dir.path(), None)).collect();
+    let nodes: Vec<Daemon> =
+        nodes.map(|(n, dir)| start(localhost(), n, dir.path(), None)).collect();
     let [first, second, third] = [0, 1, 2].map(|index| nodes[index].addr());
     // Nothing listens at `absent`, and `broken` disconnects in mid-stream.
     let absent = localhost();
@@ -369,7 +371,9 @@ fn a_peer_of_another_cluster_is_refused() {
             node: NodeId::new(name).expect("a valid name"),
             storage: StorageId(1),
         };
-        let (cluster, from, to) = (ClusterId(5), server("n2"), server("n1"));
+        let cluster = ClusterId(5);
+        let from = server("n2");
+        let to = server("n1");
         assert_closed(dial(addr, Purpose::Peer { cluster, from, to }));
         assert_eq!(stats(addr)["peers_refused"], 1);
     });
@@ -492,7 +496,9 @@ fn check_cluster(listen: [&str; 3], own: &str) {
     let bound = dlc_transport::bind(listen[0]).expect("bound");
     let introducer = dlc_daemon::start_introducer(bound, keyring()).expect("started");
     let contact = Some(advertised(&introducer));
-    let (one, two, three) = (temp_dir(), temp_dir(), temp_dir());
+    let one = temp_dir();
+    let two = temp_dir();
+    let three = temp_dir();
     let first = start(listen[1], "n1", one.path(), contact);
     let second = start(listen[2], "n2", two.path(), contact);
     for (dir, own, other) in [(&one, &first, &second), (&two, &second, &first)] {

@@ -37,9 +37,9 @@ fn reset_peak_memory() {
 fn manifest(name: &str, channels: usize, side: u32) -> Manifest {
     let per_channel = vec!["0.5"; channels].join(", ");
     let text = format!(
-        "name = \"{name}\"\narchitecture = \"onnx\"\nweights = \"{name}.onnx\"\n\
-         input = {{ channels = {channels}, height = {side}, width = {side} }}\n\
-         mean = [{per_channel}]\nstd = [{per_channel}]\nlabels = [\"a\"]\n"
+        "name = \"{name}\"\narchitecture = \"onnx\"\nweights = \"{name}.onnx\"\ninput = {{ \
+         channels = {channels}, height = {side}, width = {side} }}\nmean = [{per_channel}]\nstd = \
+         [{per_channel}]\nlabels = [\"a\"]\n"
     );
     Manifest::parse(text.as_bytes(), name).expect("valid")
 }
@@ -208,9 +208,11 @@ fn valid_files() -> Vec<(String, Vec<u8>)> {
             let values: Vec<i8> = [40, -40, 33, 50][..sampling.len()].to_vec();
             let mut flat = FlatJpeg::new(45, 35, &values);
             for (component, (horizontal, vertical)) in flat.components.iter_mut().zip(sampling) {
-                (component.0, component.1) = (*horizontal, *vertical);
+                component.0 = *horizontal;
+                component.1 = *vertical;
             }
-            (flat.progressive, flat.separate_scans) = (progressive, separate_scans);
+            flat.progressive = progressive;
+            flat.separate_scans = separate_scans;
             let name = format!(
                 "JPEG {sampling:?} progressive {progressive} separate scans {separate_scans}"
             );
@@ -245,7 +247,10 @@ fn webp_header(width: u32, height: u32) -> Vec<u8> {
 /// The body of an fcTL chunk for a frame of 8 x 8 pixels.
 fn frame_control(sequence_number: u8) -> [u8; 26] {
     let mut body = [0; 26];
-    (body[3], body[7], body[11], body[23]) = (sequence_number, 8, 8, 10);
+    body[3] = sequence_number;
+    body[7] = 8;
+    body[11] = 8;
+    body[23] = 10;
     body
 }
 
@@ -292,7 +297,8 @@ fn invalid_jpegs() -> Vec<(String, Vec<u8>, &'static str)> {
         files.push((name.to_string(), bytes.to_vec(), reason));
     };
     let mut progressive = FlatJpeg::new(16, 16, &[0, 0, 0]);
-    (progressive.progressive, progressive.refinements) = (true, 100);
+    progressive.progressive = true;
+    progressive.refinements = 100;
     add("JPEG with 100 refinement scans", &progressive.encode(), "scans");
     let mut segments = vec![0xff, 0xd8];
     for _ in 0..5000 {
@@ -302,7 +308,8 @@ fn invalid_jpegs() -> Vec<(String, Vec<u8>, &'static str)> {
     // The coefficient buffers of these files need 6 bytes per pixel.
     for progressive in [true, false] {
         let mut flat = FlatJpeg::new(8, 8, &[0, 0, 0]);
-        (flat.progressive, flat.separate_scans) = (progressive, !progressive);
+        flat.progressive = progressive;
+        flat.separate_scans = !progressive;
         let name = format!("large JPEG, progressive {progressive}");
         add(&name, &with_size(flat.encode(), 10_000, 9000), "too large");
     }
@@ -364,7 +371,8 @@ fn expensive_files() -> Vec<(String, Vec<u8>)> {
     };
     add("JPEG of 64 megapixels", large(8192, 8192, 1, (1, 1)).encode());
     let mut progressive = large(8192, 8192, 3, (1, 1));
-    (progressive.progressive, progressive.refinements) = (true, 30);
+    progressive.progressive = true;
+    progressive.refinements = 30;
     add("progressive JPEG, 32 scans, of 64 megapixels", progressive.encode());
     let mut cmyk = large(9000, 5000, 4, (1, 1));
     cmyk.separate_scans = true;

@@ -50,8 +50,8 @@ impl ErrorStats {
 
 fn manifest(input: &str, mean: &str, std: &str) -> Manifest {
     let text = format!(
-        "name = \"net\"\narchitecture = \"onnx\"\nweights = \"net.onnx\"\n\
-         input = {{ {input} }}\nmean = [{mean}]\nstd = [{std}]\nlabels = [\"a\"]\n"
+        "name = \"net\"\narchitecture = \"onnx\"\nweights = \"net.onnx\"\ninput = {{ {input} \
+         }}\nmean = [{mean}]\nstd = [{std}]\nlabels = [\"a\"]\n"
     );
     Manifest::parse(text.as_bytes(), "net.toml").expect("valid")
 }
@@ -102,7 +102,8 @@ fn preprocessing_matches_torchvision() {
         ("squeezed", &squeezed, 1.01, 0.2),
         ("grey", &gray, 1.01, 0.2),
     ] {
-        let (mut files, mut pixels) = (ErrorStats::default(), ErrorStats::default());
+        let mut files = ErrorStats::default();
+        let mut pixels = ErrorStats::default();
         for (index, path) in photographs.iter().enumerate() {
             let expected = read_floats(&directory.path().join(format!("{index}.{name}")));
             let png = directory.path().join(format!("{index}.png"));
@@ -113,7 +114,8 @@ fn preprocessing_matches_torchvision() {
             }
         }
         for (source, error) in [("JPEG", &files), ("the same pixels", &pixels)] {
-            let (max, mean) = (error.max, error.mean());
+            let max = error.max;
+            let mean = error.mean();
             println!("{name:<8}{source:<18}max {max:.2}, mean {mean:.4}");
         }
         assert!(pixels.max <= max && pixels.mean() <= mean, "{name}");

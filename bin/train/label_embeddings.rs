@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use anyhow::Result;
-use dlc_client::images::classifier::{normalized_mean, parse_labels, format_prompt};
+use dlc_client::images::classifier::{format_prompt, normalized_mean, parse_labels};
 use dlc_inference::TextEncoder;
 use dlc_model::manifest::NOT_SURE;
 use half::f16;

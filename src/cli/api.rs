@@ -19,7 +19,10 @@ pub fn handle_request(client: &mut Client, path: &[String], has_token: bool) -> 
     let error_response = |status, reason: String| (status, json!({ "error": reason }));
     let command = match Command::try_parse_from(path) {
         Ok(Command::Tail { rows, .. }) if rows > ROWS_MAX => {
-            return error_response(400, format!("at most {ROWS_MAX} rows: `get JOB.csv` fetches all"));
+            return error_response(
+                400,
+                format!("at most {ROWS_MAX} rows: `get JOB.csv` fetches all"),
+            );
         }
         Ok(Command::Ls { sdfs: Some(_), .. }) if !has_token => {
             return error_response(

@@ -36,7 +36,9 @@ pub fn download_data(
         bar.abandon();
         match downloaded {
             0 => error,
-            count => ClientError::Other(format!("{error} ({count} files are in {directory} already)")),
+            count => {
+                ClientError::Other(format!("{error} ({count} files are in {directory} already)"))
+            }
         }
     })?;
     bar.finish_and_clear();
@@ -56,8 +58,8 @@ fn download_page(
     let local = |located: &LocatedBlob| local_path(dataset, directory, &located.blob.name);
     let paths: Vec<PathBuf> = files.iter().map(local).collect::<Result<_, _>>()?;
     if let Some(link) = paths.iter().find(|path| path.is_symlink()) {
-        let reason = "is a link that could point outside the directory: remove it, or name another \
-                   directory";
+        let reason = "is a link that could point outside the directory: remove it, or name \
+                      another directory";
         return Err(ClientError::local(link, reason));
     }
     if !directory.is_dir() {
@@ -94,8 +96,8 @@ fn download_page(
 fn local_path(dataset: &str, directory: &Path, name: &FileName) -> Result<PathBuf, ClientError> {
     if !Pattern::new(dataset).matches(name.as_str()) {
         return Err(ClientError::Other(format!(
-            "the node offered {name:?}, which is not a file of the dataset {dataset:?}: try another \
-             node"
+            "the node offered {name:?}, which is not a file of the dataset {dataset:?}: try \
+             another node"
         )));
     }
     let prefix = &dataset[..dataset.rfind('/').map_or(0, |slash| slash + 1)];

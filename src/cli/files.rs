@@ -14,11 +14,17 @@ use crate::members::tcp_blocked_message;
 use crate::{CommandOutput, command_output, jobs, tables};
 
 /// `put`: uploads a local file as the next version of `name`.
-pub fn put(client: &mut Client, local: &str, name: &FileName) -> Result<CommandOutput, ClientError> {
+pub fn put(
+    client: &mut Client,
+    local: &str,
+    name: &FileName,
+) -> Result<CommandOutput, ClientError> {
     let content = transfer::Content::file(local.as_ref())?;
     let (version, file) = transfer::put_one(client, content, name)?;
     let replicas: Vec<String> = file.sources.iter().map(Member::process_id).collect();
-    let (bytes, digest, holders) = (file.blob.bytes, file.blob.digest, replicas.join(", "));
+    let bytes = file.blob.bytes;
+    let digest = file.blob.digest;
+    let holders = replicas.join(", ");
     let receipt = format!("version {}, {bytes} bytes, blake3 {digest}, on {holders}", version.0);
     let mut json = describe_transfer(version, &file.blob);
     json["replicas"] = json!(replicas);
@@ -123,7 +129,9 @@ pub fn keep_versions(
 ) -> Result<CommandOutput, ClientError> {
     let newest = match retention {
         None => ask!(client.request(ReadRequest::Retention), Reply::Retention)?,
-        Some(Retention(newest)) => client.change(CatalogCommand::SetRetention(newest)).map(|_| newest)?,
+        Some(Retention(newest)) => {
+            client.change(CatalogCommand::SetRetention(newest)).map(|_| newest)?
+        }
     };
     let text = match newest {
         Some(count) => format!("Versions kept per file: the newest {count}"),
@@ -181,8 +189,11 @@ fn describe_repair(under: &UnderReplicated, eta: Option<u64>) -> String {
 /// Describes each member with a disk or network problem. Every line starts with a line break.
 pub fn describe_degraded_nodes(under: &UnderReplicated) -> String {
     let disks = under.disks.iter().map(|(node, disk)| format!("the disk of {node} {disk}"));
-    let slow = under.slow.iter().map(|node| format!("{node} {}", dlc_protocol::types::SLOW_LINK_WARNING));
-    let unreachable =
-        under.unreachable.iter().map(|(node, addr)| tcp_blocked_message("the coordinator", node, *addr));
+    let slow =
+        under.slow.iter().map(|node| format!("{node} {}", dlc_protocol::types::SLOW_LINK_WARNING));
+    let unreachable = under
+        .unreachable
+        .iter()
+        .map(|(node, addr)| tcp_blocked_message("the coordinator", node, *addr));
     disks.chain(slow).chain(unreachable).map(|line| format!("\n{line}")).collect()
 }

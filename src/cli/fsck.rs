@@ -4,7 +4,7 @@
 
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
-    ConnectionRequest, NodeRequest, ReadRequest, Reply, BLOB_SHARDS, Verified,
+    BLOB_SHARDS, ConnectionRequest, NodeRequest, ReadRequest, Reply, Verified,
 };
 use dlc_util::progress;
 use indicatif::{DecimalBytes, ProgressBar};
@@ -37,12 +37,15 @@ pub fn fsck(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let request = ReadRequest::UnderReplicated;
     let under = ask!(client.request(request), Reply::UnderReplicated)?;
     let sum = |field: fn(&Verified) -> u64| results.iter().flatten().map(field).sum::<u64>();
-    let (checked, bytes) = (sum(|it| it.replicas), sum(|it| it.bytes));
-    let (corrupt, orphaned) = (sum(|it| it.lost), sum(|it| it.orphaned));
-    let (under, size) = (under.total, DecimalBytes(bytes));
+    let checked = sum(|it| it.replicas);
+    let bytes = sum(|it| it.bytes);
+    let corrupt = sum(|it| it.lost);
+    let orphaned = sum(|it| it.orphaned);
+    let under = under.total;
+    let size = DecimalBytes(bytes);
     let mut text = format!(
-        "{checked} replicas checked, {size}\nunder-replicated versions: {under}\n\
-         corrupt replicas: {corrupt}\norphaned replicas: {orphaned}"
+        "{checked} replicas checked, {size}\nunder-replicated versions: {under}\ncorrupt \
+         replicas: {corrupt}\norphaned replicas: {orphaned}"
     );
     let mut unchecked = Vec::new();
     for (member, result) in members.iter().zip(&results) {
@@ -73,7 +76,8 @@ fn verify(client: &mut Client, bar: &ProgressBar) -> Result<Verified, ClientErro
     let mut reply = client.request(ConnectionRequest::Verify)?;
     while let Reply::Verifying(shards) = reply {
         bar.inc(shards.saturating_sub(done));
-        (done, reply) = (shards, client.next_reply()?);
+        done = shards;
+        reply = client.next_reply()?;
     }
     bar.inc(u64::from(BLOB_SHARDS).saturating_sub(done));
     match reply {

@@ -172,7 +172,8 @@ fn read_last_rows(client: &mut Client, job: JobId, count: usize) -> Result<Vec<R
     let mut rows = VecDeque::new();
     for record in reader.records() {
         let record = record.map_err(|error| read_error(error.to_string()))?;
-        let row = parse_row(&record).ok_or_else(|| read_error(format!("invalid row {record:?}")))?;
+        let row =
+            parse_row(&record).ok_or_else(|| read_error(format!("invalid row {record:?}")))?;
         rows.push_back(row);
         if rows.len() > count {
             rows.pop_front();
@@ -183,7 +184,9 @@ fn read_last_rows(client: &mut Client, job: JobId, count: usize) -> Result<Vec<R
 
 fn parse_row(record: &csv::StringRecord) -> Option<Row> {
     let file = FileName::new(record.get(0)?).ok()?;
-    let (label, confidence, error) = (record.get(1)?, record.get(2)?, record.get(3)?);
+    let label = record.get(1)?;
+    let confidence = record.get(2)?;
+    let error = record.get(3)?;
     let outcome = if confidence.is_empty() {
         Outcome::Error(error.into())
     } else {

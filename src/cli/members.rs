@@ -13,7 +13,7 @@ use dlc_util::progress;
 use dlc_util::signals::Interruptible;
 use serde_json::{Value, json};
 
-use crate::{CommandOutput, Caller, command_output, tables};
+use crate::{Caller, CommandOutput, command_output, tables};
 
 /// Interval between checks for Ctrl-C in `page`, and between retries of `join`.
 const POLL_PERIOD: Duration = Duration::from_millis(200);
@@ -27,7 +27,8 @@ pub fn join(client: &mut Client, is_new: bool) -> Result<CommandOutput, ClientEr
     };
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let udp_blocked = members.iter().find(|member| !member.gets_datagrams);
-    let notice = udp_blocked.map_or_else(String::new, |member| format!("\n{}", udp_blocked_message(member)));
+    let notice =
+        udp_blocked.map_or_else(String::new, |member| format!("\n{}", udp_blocked_message(member)));
     command_output(format!("Joined as {id}{notice}"), json!({ "id": id }))
 }
 
@@ -90,10 +91,10 @@ pub fn page(client: &mut Client, action: PageAction) -> Result<CommandOutput, Cl
     let here = &addresses.local_url;
     let text = match addresses.remote_url.as_ref().zip(addresses.fingerprint.as_ref()) {
         Some((elsewhere, fingerprint)) => format!(
-            "On other machines: {elsewhere}\nOn this machine:   {here}\nBrowsers on other machines \
-             warn once, because this node's certificate is self-signed. Its fingerprint (SHA-256) \
-             is\n{fingerprint}\nAnyone with one of these addresses can use the cluster. `page off` \
-             revokes both"
+            "On other machines: {elsewhere}\nOn this machine:   {here}\nBrowsers on other \
+             machines warn once, because this node's certificate is self-signed. Its fingerprint \
+             (SHA-256) is\n{fingerprint}\nAnyone with one of these addresses can use the cluster. \
+             `page off` revokes both"
         ),
         None if action == PageAction::Open => format!(
             "Other machines cannot open the page, because this machine has no network route to \
@@ -138,8 +139,11 @@ pub fn list_members(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let members = ask!(client.request(NodeRequest::Members), Reply::Members)?;
     let mut text = tables::process_ids(members.iter().map(|member| &member.id));
     for member in &members {
-        let (name, addr, incarnation) = (&member.name, member.addr, member.incarnation.0);
-        let (state, role) = (tables::cell(&member.state), tables::cell(&member.role));
+        let name = &member.name;
+        let addr = member.addr;
+        let incarnation = member.incarnation.0;
+        let state = tables::cell(&member.state);
+        let role = tables::cell(&member.role);
         text += &format!("\n{name} at {addr}: {state}, incarnation {incarnation}, {role}");
         if member.disk != DiskState::Ok {
             text += &format!("; its disk {}", member.disk);
@@ -162,7 +166,8 @@ pub fn list_members(client: &mut Client) -> Result<CommandOutput, ClientError> {
 
 /// Explains that a member is reachable over TCP but not UDP, and how to fix that.
 fn udp_blocked_message(member: &MemberInfo) -> String {
-    let (addr, port) = (member.addr, member.addr.port());
+    let addr = member.addr;
+    let port = member.addr.port();
     format!(
         "no datagrams reach {addr}, so failure detection is slower: open UDP port {port} in the \
          firewall of this machine"

@@ -46,8 +46,8 @@ fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, Clie
     registry::publish_named(client, name)?.ok_or_else(|| ClientError::IncompleteModel {
         name: name.clone(),
         problem: format!(
-            "this node's model directory has no {name}.toml: run `make models`, or use \
-             `train {name} FOLDER` to train a model of your own"
+            "this node's model directory has no {name}.toml: run `make models`, or use `train \
+             {name} FOLDER` to train a model of your own"
         ),
     })
 }

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
-    ConnectionRequest, LogState, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply, Role,
-    BLOB_SHARDS,
+    BLOB_SHARDS, ConnectionRequest, LogState, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal,
+    Reply, Role,
 };
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{Blob, BlobId};
@@ -44,7 +44,9 @@ pub fn rebuild(
     let confirmation = prompt(&describe_plan(&survivors, chosen, lost.len(), &missing_voters));
     // Typing a name makes the operator consider that machine. No voter is missing if only the logs
     // were lost.
-    if !(missing_voters.contains(&confirmation.trim()) || missing_voters.is_empty() && confirmation.trim() == "yes") {
+    if !(missing_voters.contains(&confirmation.trim())
+        || missing_voters.is_empty() && confirmation.trim() == "yes")
+    {
         return Err(ClientError::Other("nothing was changed".into()));
     }
     // A coordinator may have come back and changed the logs while the prompt was open.
@@ -129,25 +131,31 @@ fn find_lost_uploads(
     Ok(lost.into_values().collect())
 }
 
-fn describe_plan(survivors: &[Survivor], chosen: usize, lost: usize, missing_voters: &[&str]) -> String {
+fn describe_plan(
+    survivors: &[Survivor],
+    chosen: usize,
+    lost: usize,
+    missing_voters: &[&str],
+) -> String {
     let Survivor { member, log, .. } = &survivors[chosen];
-    let (name, count, files) = (&member.name, survivors.len(), log.files);
+    let name = &member.name;
+    let count = survivors.len();
+    let files = log.files;
     let question = match missing_voters.join(", ").as_str() {
         "" => "To continue, type yes:".into(),
         missing_voters => format!(
-            "Voters that are gone: {missing_voters}. They may still be alive, with this machine partitioned \
-             from them: run `status` on one of them. If they return after a `rebuild`, their newer \
-             deletions, jobs and results are rolled back; files that only they have are added.\n\
-             To continue, type the name of one that is permanently lost. Anything else changes \
-             nothing:"
+            "Voters that are gone: {missing_voters}. They may still be alive, with this machine \
+             partitioned from them: run `status` on one of them. If they return after a \
+             `rebuild`, their newer deletions, jobs and results are rolled back; files that only \
+             they have are added.\nTo continue, type the name of one that is permanently lost. \
+             Anything else changes nothing:"
         ),
     };
     format!(
         "`classify`, `find` and `page` work without `rebuild`. Use it only if machines or disks \
-         are permanently lost.\n\
-         Live nodes: {count}. {name} has the most complete log; files in its catalog: {files}. It \
-         would become the coordinator. Uploads on the nodes' disks that are missing from its \
-         catalog ({lost} at most) become the newest versions of their files. Files without a \
-         replica on a live node stay lost.\n{question}"
+         are permanently lost.\nLive nodes: {count}. {name} has the most complete log; files in \
+         its catalog: {files}. It would become the coordinator. Uploads on the nodes' disks that \
+         are missing from its catalog ({lost} at most) become the newest versions of their files. \
+         Files without a replica on a live node stay lost.\n{question}"
     )
 }

@@ -13,8 +13,8 @@ use crate::images::train::train_probe;
 use crate::status::status;
 use crate::wait::wait;
 use crate::{
-    CommandOutput, Caller, command_output, datasets, download_data, files, fsck, jobs, members, models, rebuild,
-    upload_data,
+    Caller, CommandOutput, command_output, datasets, download_data, files, fsck, jobs, members,
+    models, rebuild, upload_data,
 };
 
 /// Runs `command` on the node of `client`. Local paths are on the machine of this process.

@@ -7,8 +7,8 @@ use dlc_client::images::batches::PAGE_TITLE_PREFIX;
 use dlc_client::nodes::Failover;
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
-    ConnectionRequest, JobInfo, JobStats, JobStatus, Straggler, MemberInfo, NodeRequest,
-    ReadRequest, Reply, Role, UnderReplicated,
+    ConnectionRequest, JobInfo, JobStats, JobStatus, MemberInfo, NodeRequest, ReadRequest, Reply,
+    Role, Straggler, UnderReplicated,
 };
 use dlc_util::signals::Interruptible;
 use dlc_util::terminal::AlternateScreen;
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::files::describe_degraded_nodes;
 use crate::members::tcp_blocked_message;
-use crate::{CommandOutput, Caller, command_output, tables};
+use crate::{Caller, CommandOutput, command_output, tables};
 
 const REFRESH_PERIOD: Duration = Duration::from_secs(1);
 /// Number of recent events in the JSON output.
@@ -153,7 +153,8 @@ impl CoordinatorView {
 
     fn describe_files(&self) -> String {
         let files = &self.files;
-        let (count, bytes) = (HumanCount(files.versions), DecimalBytes(files.stored_bytes));
+        let count = HumanCount(files.versions);
+        let bytes = DecimalBytes(files.stored_bytes);
         let replication = match (files.total, files.seconds_left()) {
             (0, _) => "all fully replicated".into(),
             (total, Some(seconds)) => format!("{total} under-replicated, {seconds} s left"),
@@ -194,8 +195,11 @@ impl CoordinatorView {
 /// Parses `[page id, images in earlier jobs, total images]` from the title of a sorter page's job.
 /// See [`PAGE_TITLE_PREFIX`].
 fn parse_page_title(info: &JobInfo) -> Option<[u64; 3]> {
-    let fields =
-        info.dataset.strip_prefix(PAGE_TITLE_PREFIX)?.split(',').map(|it| it.parse::<u32>().ok().map(u64::from));
+    let fields = info
+        .dataset
+        .strip_prefix(PAGE_TITLE_PREFIX)?
+        .split(',')
+        .map(|it| it.parse::<u32>().ok().map(u64::from));
     fields.collect::<Option<Vec<_>>>()?.try_into().ok()
 }
 
@@ -206,11 +210,13 @@ fn merge_page_jobs(jobs: Vec<(JobInfo, JobStats)>) -> Vec<(JobInfo, JobStats)> {
         if let Some([page, before, total]) = parse_page_title(&info) {
             let is_same = |other: &JobInfo| parse_page_title(other).is_some_and(|it| it[0] == page);
             if let Some((_, first)) = merged.iter_mut().find(|(other, _)| is_same(other)) {
-                (first.count, first.total) = (first.count + stats.count, total);
+                first.count = first.count + stats.count;
+                first.total = total;
                 first.rate_10s += stats.rate_10s;
                 continue;
             }
-            (stats.count, stats.total) = (stats.count + before, total);
+            stats.count = stats.count + before;
+            stats.total = total;
         }
         merged.push((info, stats));
     }

@@ -13,7 +13,7 @@ use crossbeam_channel::{Sender, bounded};
 use dlc_client::{Client, ClientError};
 use dlc_transport::secure::Keyring;
 use dlc_util::terminal;
-use dlc_util::terminal::{sanitize, print};
+use dlc_util::terminal::{print, sanitize};
 use parking_lot::Mutex;
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::error::ReadlineError;
@@ -185,7 +185,11 @@ impl Prompt {
 }
 
 /// Runs one line and prints its output or error. Returns `Some` after a successful `leave`.
-fn run_line(client: &mut Client, line: &str, ask: &mut dyn FnMut(&str) -> String) -> Option<ConsoleExit> {
+fn run_line(
+    client: &mut Client,
+    line: &str,
+    ask: &mut dyn FnMut(&str) -> String,
+) -> Option<ConsoleExit> {
     let command = match command::parse_line(line.trim_end_matches(['\n', '\r'])) {
         Ok(command) => command?,
         Err(text) => {

@@ -181,7 +181,8 @@ pub fn remove_directory(path: &Path) {
 }
 
 fn has_prefix(path: &Path) -> bool {
-    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(DIRECTORY_PREFIX.as_bytes()))
+    path.file_name()
+        .is_some_and(|name| name.as_encoded_bytes().starts_with(DIRECTORY_PREFIX.as_bytes()))
 }
 
 /// Removes the directories of this user's commands that were killed together with their nodes.
@@ -201,7 +202,9 @@ fn is_abandoned(path: &Path) -> io::Result<bool> {
     }
     let owner = File::options().read(true).write(true).open(path.join(OWNER_FILE))?;
     let boot_id = io::read_to_string(&owner)?;
-    Ok(!boot_id.is_empty() && boot_id == fs::read_to_string(BOOT_ID_FILE)? && owner.try_lock().is_ok())
+    Ok(!boot_id.is_empty()
+        && boot_id == fs::read_to_string(BOOT_ID_FILE)?
+        && owner.try_lock().is_ok())
 }
 
 /// Returns the directory that contains `models`: the root of the unpacked archive, or of the clone

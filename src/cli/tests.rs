@@ -118,7 +118,8 @@ fn tail_reports_truncation() {
         let mut client = client(move |_| vec![Reply::Rows(rows.clone())]);
         jobs::tail(&mut client, JobId(0), count).unwrap()
     };
-    let (complete, truncated) = (tail(ROWS_MAX), tail(ROWS_MAX + 1));
+    let complete = tail(ROWS_MAX);
+    let truncated = tail(ROWS_MAX + 1);
     assert_eq!(complete.text.lines().count(), ROWS_MAX as usize);
     let last = truncated.text.lines().last().unwrap();
     assert!(last.contains("`get 0.csv LOCAL`"), "{last}");

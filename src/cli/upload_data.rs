@@ -35,7 +35,11 @@ const BATCH_BYTES: [u64; 2] = [1 << 20, 64 << 20];
 const SAMPLES: &str = "data/samples";
 
 /// Uploads `count` files of `dataset`, which is `[DIR/]DATASET`.
-pub fn upload_data(client: &mut Client, dataset: &str, count: u64) -> Result<CommandOutput, ClientError> {
+pub fn upload_data(
+    client: &mut Client,
+    dataset: &str,
+    count: u64,
+) -> Result<CommandOutput, ClientError> {
     let (directory, dataset) = choose_directory(dataset);
     let files = find_files(Path::new(directory), dataset)?;
     let bar = progress::files(count, "upload");
@@ -119,7 +123,8 @@ fn find_files(directory: &Path, dataset: &str) -> Result<Vec<PathBuf>, ClientErr
     let mut names: Vec<String> = names.filter(is_match).collect();
     names.sort_by(|a, b| compare_natural(a, b));
     if names.is_empty() {
-        let (stem, extension) = (pattern.stem(), pattern.extension());
+        let stem = pattern.stem();
+        let extension = pattern.extension();
         return Err(directory_error(format!(
             "has no file {stem}*{extension}: check the directory and the dataset's name"
         )));
@@ -167,11 +172,15 @@ fn upload_files(
 ) -> Result<(usize, usize), ClientError> {
     let count = bar.length().unwrap_or_default();
     let mut batch: Vec<(FileName, Content)> = Vec::new();
-    let (mut bytes, mut replaced, mut skipped) = (0, 0, 0);
-    let (stored, mut batch_limit) = (find_stored(client, dataset)?, BATCH_BYTES[0]);
+    let mut bytes = 0;
+    let mut replaced = 0;
+    let mut skipped = 0;
+    let stored = find_stored(client, dataset)?;
+    let mut batch_limit = BATCH_BYTES[0];
     let mut named = name_files(dataset, files, count).peekable();
     while let Some((name, path)) = named.next() {
-        let (name, content) = (FileName::new(&name)?, Content::file(path)?);
+        let name = FileName::new(&name)?;
+        let content = Content::file(path)?;
         let existing = stored.get(&name).filter(|it| it.0 == content.bytes());
         if existing.is_some_and(|it| Some(it.1) == content.digest()) {
             skipped += 1;
@@ -181,15 +190,16 @@ fn upload_files(
             batch.push((name, content));
         }
         if batch.len() == PUT_FILES_MAX || bytes >= batch_limit || named.peek().is_none() {
-            let (uploaded, started) = (batch.len() as u64, std::time::Instant::now());
+            let uploaded = batch.len() as u64;
+            let started = std::time::Instant::now();
             let versions =
                 transfer::put(client, std::mem::take(&mut batch), &ProgressBar::hidden())?;
             let newer = versions.iter().filter(|(it, _)| *it > Version(0));
             replaced += newer.count();
             bar.inc(uploaded);
             let rate = bytes as f64 / started.elapsed().as_secs_f64();
-            (bytes, batch_limit) =
-                (0, ((rate * BATCH_SECONDS) as u64).clamp(BATCH_BYTES[0], BATCH_BYTES[1]));
+            bytes = 0;
+            batch_limit = ((rate * BATCH_SECONDS) as u64).clamp(BATCH_BYTES[0], BATCH_BYTES[1]);
         }
     }
     Ok((replaced, skipped))
@@ -215,7 +225,8 @@ fn read_labels(
         }
         labels.insert(file, label);
     }
-    let (mut writer, mut labelled) = (csv::Writer::from_writer(Vec::new()), 0);
+    let mut writer = csv::Writer::from_writer(Vec::new());
+    let mut labelled = 0;
     for (file, path) in name_files(dataset, files, count) {
         let label = path.file_name().and_then(|name| labels.get(name.to_str()?));
         if let Some(label) = label.cloned() {

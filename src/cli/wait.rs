@@ -54,7 +54,9 @@ pub fn wait(client: &mut Client, job: JobId) -> Result<CommandOutput, ClientErro
 }
 
 fn summarize(status: JobStatus, stats: &JobStats) -> Result<CommandOutput, ClientError> {
-    let (job, count, total) = (stats.job, HumanCount(stats.count), HumanCount(stats.total));
+    let job = stats.job;
+    let count = HumanCount(stats.count);
+    let total = HumanCount(stats.total);
     let file = FileName::for_job_results(job);
     if status == JobStatus::Cancelled {
         let reason = format!("job {job} was cancelled: {file} has {count} of {total} rows");

@@ -22,7 +22,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use dlc_protocol::client::{RequestHandler, NodeRequest, Refusal, Reply, Request, Role};
+use dlc_protocol::client::{NodeRequest, Refusal, Reply, Request, RequestHandler, Role};
 use dlc_protocol::peer::{Change, Purpose};
 use dlc_protocol::types::{ModelName, NameError, RequestId};
 use dlc_protocol::{WireError, read_message, write_message};
@@ -229,7 +229,9 @@ impl Client {
 
     fn connect(&mut self) -> Result<&mut Channel, ClientError> {
         if self.channel.is_none() {
-            let (addr, keyring, purpose) = (self.addr, &self.dialer.keyring, Purpose::Client);
+            let addr = self.addr;
+            let keyring = &self.dialer.keyring;
+            let purpose = Purpose::Client;
             let channel = dial(addr, purpose, keyring, CONNECT_TIMEOUT, REPLY_TIMEOUT);
             let channel = channel.map_err(|error| match error {
                 WireError::KeyRefused(key) => ClientError::KeyRefused { addr, key },
@@ -273,13 +275,15 @@ impl Client {
 
     /// Returns a client of a reachable member that knows a coordinator.
     fn find_fallback(&mut self) -> Option<Box<Client>> {
-        let list_members = |client: &mut Client| match client.request_direct(&NodeRequest::Members.into()) {
-            Ok(Reply::Members(members)) => members,
-            _ => Vec::new(),
-        };
+        let list_members =
+            |client: &mut Client| match client.request_direct(&NodeRequest::Members.into()) {
+                Ok(Reply::Members(members)) => members,
+                _ => Vec::new(),
+            };
         let others = list_members(self).into_iter().filter(|member| member.reachable);
         let mut others = others.map(|member| Client::new(member.addr, self.keyring().clone()));
-        let knows_coordinator = |other: &mut Client| list_members(other).iter().any(|it| it.role == Role::Coordinator);
+        let knows_coordinator =
+            |other: &mut Client| list_members(other).iter().any(|it| it.role == Role::Coordinator);
         others.find_map(|mut other| knows_coordinator(&mut other).then(|| Box::new(other)))
     }
 

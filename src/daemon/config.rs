@@ -73,8 +73,8 @@ pub struct NodeArguments {
     /// Duty cycle, in percent, of each repair thread while this node runs inference
     #[arg(long, value_name = "PERCENT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub repair_share: u32,
-    /// Exit at the end of standard input and remove the data directory. `dlc` starts such a node to
-    /// run a single command
+    /// Exit at the end of standard input and remove the data directory. `dlc` starts such a node
+    /// to run a single command
     #[arg(long, hide = true)]
     pub temporary: bool,
     /// Location of the cluster key file.

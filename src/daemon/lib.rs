@@ -98,7 +98,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dlc_model::backend::TextEncoderFn;
 use dlc_protocol::WireError;
-use dlc_protocol::client::{RequestHandler, NodeRequest, PageUrls, PageAction};
+use dlc_protocol::client::{NodeRequest, PageAction, PageUrls, RequestHandler};
 use dlc_protocol::types::{ClusterId, ServerId};
 use dlc_transport::secure::Keyring;
 use dlc_util::process::exit;
@@ -112,7 +112,7 @@ pub use self::membership::introducer::start_introducer;
 pub use self::net::address::external_ip;
 use self::net::connections::Connections;
 use self::net::wake::Waker;
-pub use self::start::{open_directory, initial_address, replace_identity, start};
+pub use self::start::{initial_address, open_directory, replace_identity, start};
 pub use self::storage::disk::{Journal, last_address};
 use self::storage::throttle::InferenceActivity;
 pub use self::supervisor::ExitReason;
@@ -341,7 +341,8 @@ fn start_key_reloader(
             }
         };
         write_token();
-        let (file, mut changes) = (thread_shared.keyring.path().display(), 0);
+        let file = thread_shared.keyring.path().display();
+        let mut changes = 0;
         while stop.recv_timeout(KEY_RELOAD_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             match thread_shared.keyring.reload() {
                 Ok(true) => {

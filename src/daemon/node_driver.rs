@@ -327,7 +327,9 @@ impl NodeDriver {
                 let command = LoadCommand::ComputeAccuracy(job, labels);
                 self.accuracy_commands.push_back(command);
             }
-            Output::Load { files, needed } => self.send_load_command(LoadCommand::Load(files, needed))?,
+            Output::Load { files, needed } => {
+                self.send_load_command(LoadCommand::Load(files, needed))?
+            }
             Output::Join { is_new } => self.ping_commands.push_back(PingCommand::Join { is_new }),
             Output::Leave => self.ping_commands.push_back(PingCommand::Leave),
             Output::Health(health) => self.ping_commands.push_back(PingCommand::Health(health)),

@@ -15,8 +15,8 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::client::{
-    ConnectionRequest, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request,
-    BLOB_SHARDS, TEXTS_MAX, UploadRequest, Verified,
+    BLOB_SHARDS, ConnectionRequest, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply,
+    Request, TEXTS_MAX, UploadRequest, Verified,
 };
 use dlc_protocol::membership::{MembershipReply, MembershipRequest};
 use dlc_protocol::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMessage, Purpose};
@@ -35,7 +35,7 @@ use crate::net::bandwidth;
 use crate::net::connections::{CONNECTIONS_MAX, Connection, Service};
 use crate::node_request::{DriverRequest, call_driver};
 use crate::storage::disk::{BlobBatch, BlobStore, DiskError};
-use crate::storage::incoming::{IncomingUpload, StoreError, ActiveUploads};
+use crate::storage::incoming::{ActiveUploads, IncomingUpload, StoreError};
 use crate::storage::scrub::Scrubber;
 use crate::worker::local_models::LocalModels;
 use crate::{Shared, audit, external_ip};
@@ -186,7 +186,9 @@ impl NodeService {
                 return Ok(());
             };
             match &reply {
-                Reply::Placements(placements) => open_uploads.extend(placements.iter().map(|it| it.blob)),
+                Reply::Placements(placements) => {
+                    open_uploads.extend(placements.iter().map(|it| it.blob))
+                }
                 Reply::Located(_) | Reply::Submitted(_) | Reply::Done => {
                     open_uploads.retain(|blob| !finished_uploads.contains(blob));
                 }
@@ -207,7 +209,8 @@ impl NodeService {
     /// If `request` is audited, records it in the history and broadcasts it to the other members.
     fn audit_request(&self, client: SocketAddr, request: &Request) {
         if let Some(request) = audit::describe(request) {
-            let (at, node) = (self.shared.clock.wall(), self.shared.me.node.clone());
+            let at = self.shared.clock.wall();
+            let node = self.shared.me.node.clone();
             let entry = AuditEntry { at, client, node, request };
             self.shared.history.record(at, &entry.node, &entry);
             // Best effort: the entry is in the local history either way.
@@ -301,7 +304,11 @@ impl NodeService {
     }
 
     /// Blocks for the state machine's reply. Returns `None` if the client disconnects first.
-    fn call_state_machine(&self, connection: Option<&Connection>, request: Request) -> Option<Reply> {
+    fn call_state_machine(
+        &self,
+        connection: Option<&Connection>,
+        request: Request,
+    ) -> Option<Reply> {
         let (reply, replies) = bounded(1);
         let request = DriverRequest::Request { request, reply };
         if let Err(error) = self.driver_requests.send_timeout(request, SEND_TIMEOUT) {
@@ -365,7 +372,9 @@ impl NodeService {
                     }
                     connection.channel.flush()?;
                 }
-                BlobRequest::Check(blobs) if blobs.len() <= PUT_FILES_MAX => self.verify_replicas(&blobs)?,
+                BlobRequest::Check(blobs) if blobs.len() <= PUT_FILES_MAX => {
+                    self.verify_replicas(&blobs)?
+                }
                 // A reader on a slow link disconnects early, which is not an error.
                 BlobRequest::BandwidthProbe => {
                     return bandwidth::send_sample(&mut connection.channel).or(Ok(()));
@@ -406,7 +415,8 @@ impl NodeService {
             let close_guard = incoming.close_on_drop();
             let named_thread = |name: &str| Builder::new().name(name.into());
             if replicas > 0 {
-                let (acks, incoming) = (acks.clone(), &incoming);
+                let acks = acks.clone();
+                let incoming = &incoming;
                 let forward = move || self.forward(incoming, headers, (next, replicas), &acks);
                 named_thread("forward").spawn_scoped(scope, forward)?;
             }
@@ -462,7 +472,8 @@ impl NodeService {
         let blobs = headers.iter().map(|header| header.blob).collect();
         let bytes = headers.iter().map(|header| header.bytes).sum();
         add(&self.shared.counters.blob_bytes_stored, bytes);
-        let recorded = call_driver(&self.driver_requests, |reply| DriverRequest::Stored { blobs, reply });
+        let recorded =
+            call_driver(&self.driver_requests, |reply| DriverRequest::Stored { blobs, reply });
         recorded.map(drop).ok_or_else(|| Refusal::Busy.to_string())
     }
 

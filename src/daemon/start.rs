@@ -15,14 +15,14 @@ use dlc_protocol::scheduler::Assignment;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{BlobId, NodeId, ServerId, StorageId, Time};
 use dlc_raft::{LogWrite, PersistentState};
-use dlc_transport::secure::{Keyring, DatagramSessions};
+use dlc_transport::secure::{DatagramSessions, Keyring};
 use dlc_transport::{BoundSockets, Dialer};
 
-use crate::config::{HostPort, ResolvedHosts, NodeArguments};
+use crate::config::{HostPort, NodeArguments, ResolvedHosts};
 use crate::membership::driver::MembershipDriver;
 use crate::membership::ping::{PingCommand, PingHandle, PingThread};
 use crate::net::{address, bandwidth, connections, dial, dns};
-use crate::node_driver::{OutputChannels, InputChannels, NodeDriver};
+use crate::node_driver::{InputChannels, NodeDriver, OutputChannels};
 use crate::node_service::NodeService;
 use crate::storage::disk::{BlobStore, DataDirectory, DiskError, Journal};
 use crate::storage::incoming::ActiveUploads;
@@ -74,8 +74,15 @@ pub fn start(
     // Must precede any use of Rayon, which would create a default pool with one thread per core.
     start_compute_pool(arguments.compute_threads());
     let parallel_images = loader.parallelism();
-    let node = new_node(&shared, recovered, local_blobs, (seed, parallel_images), arguments.joins_at_start());
-    let (now, wall) = (shared.clock.now(), shared.clock.wall());
+    let node = new_node(
+        &shared,
+        recovered,
+        local_blobs,
+        (seed, parallel_images),
+        arguments.joins_at_start(),
+    );
+    let now = shared.clock.now();
+    let wall = shared.clock.wall();
     let mut membership = Membership::new(identity, addr, !seed, now, wall);
     membership.set_introducers(resolved.introducers.clone(), resolved.has_first_introducer);
 
@@ -93,9 +100,12 @@ pub fn start(
         driver_requests: driver_requests.clone(),
     };
     let models = ModelCache::default();
-    let ((result_uploads, result_upload_queue), upload_results) = (bounded(1), results.clone());
+    let (result_uploads, result_upload_queue) = bounded(1);
+    let upload_results = results.clone();
     let dialer = Dialer::new(shared.keyring.clone(), Some(bound.addr));
-    shared.supervisor.spawn("results", move || result_files::run(result_upload_queue, &dialer, upload_results))?;
+    shared.supervisor.spawn("results", move || {
+        result_files::run(result_upload_queue, &dialer, upload_results)
+    })?;
     let outputs = OutputChannels {
         result_files: result_uploads,
         log: start_log(journal, &blobs, &shared, &results)?,
@@ -107,14 +117,17 @@ pub fn start(
         ping: ping.clone(),
         results,
     };
-    let (views, disk) = ((views, latest_view.clone()), outputs.disk.clone());
+    let views = (views, latest_view.clone());
+    let disk = outputs.disk.clone();
     let own = (bound.listen, resolved);
     let has_fixed_name = arguments.name.is_some();
     let driver =
         MembershipDriver::new(membership, shared.clone(), events, views, disk, own, has_fixed_name);
     start_ping(driver, bound.socket, (&ping, ping_commands), &stopped, &shared)?;
     start_key_reloader(&shared, Some(arguments.token_file()), stopped.clone())?;
-    let (hosts, dns_stop, dns_ping) = (arguments.clone(), stopped.clone(), ping.clone());
+    let hosts = arguments.clone();
+    let dns_stop = stopped.clone();
+    let dns_ping = ping.clone();
     shared.supervisor.spawn("dns", move || dns::run(&hosts, &dns_stop, &dns_ping))?;
     start_scrub(arguments.scrub_period(), &scrubber)?;
     let inputs = InputChannels {
@@ -205,7 +218,9 @@ fn new_node(
     (seed, parallel_images): (u64, u16),
     join: bool,
 ) -> Node {
-    let (name, entries, blobs) = (&shared.me.node, recovered.entries.len(), local_blobs.len());
+    let name = &shared.me.node;
+    let entries = recovered.entries.len();
+    let blobs = local_blobs.len();
     log::info!("node {name}: {entries} log entries, {blobs} blobs, seed {seed:#x}");
     let now = shared.clock.now();
     let start = StartupState {
@@ -220,7 +235,8 @@ fn new_node(
     let mut node = Node::new(start, now);
     if join {
         // Nobody waits for the reply: a refusal is logged, and `list_self` shows progress.
-        let (token, request) = (RequestToken(0), NodeRequest::Join { is_new: false }.into());
+        let token = RequestToken(0);
+        let request = NodeRequest::Join { is_new: false }.into();
         node.handle(now, NodeEvent::Request { token, request });
         // Clients see this status until membership reports what the join is waiting for.
         node.handle(now, NodeEvent::JoinDelayed("it is joining".into()));
@@ -231,7 +247,8 @@ fn new_node(
 /// Starts the `scrub` thread, unless scrubbing is disabled.
 fn start_scrub(period: Option<Duration>, scrubber: &Scrubber) -> Result<(), StartError> {
     if let Some(period) = period {
-        let ([first_shard], thread_scrubber) = (random_bytes()?, scrubber.clone());
+        let [first_shard] = random_bytes()?;
+        let thread_scrubber = scrubber.clone();
         let supervisor = &scrubber.shared.supervisor;
         supervisor.spawn("scrub", move || thread_scrubber.run(period, first_shard))?;
     }
@@ -245,7 +262,9 @@ fn start_log(
     results: &Sender<NodeEvent>,
 ) -> Result<Sender<LogWrite>, String> {
     let (log, writes) = bounded(writers::WRITES_MAX);
-    let (blobs, thread_shared, results) = (blobs.clone(), shared.clone(), results.clone());
+    let blobs = blobs.clone();
+    let thread_shared = shared.clone();
+    let results = results.clone();
     shared
         .supervisor
         .spawn("log", move || writers::run_log(journal, writes, &blobs, &thread_shared, results))?;
@@ -260,7 +279,9 @@ fn start_disk(
     ping: &PingHandle,
 ) -> Result<Sender<DiskCommand>, String> {
     let (disk, commands) = bounded(writers::COMMANDS_MAX);
-    let (blobs, results, ping) = (blobs.clone(), results.clone(), ping.clone());
+    let blobs = blobs.clone();
+    let results = results.clone();
+    let ping = ping.clone();
     let thread_shared = shared.clone();
     shared.supervisor.spawn("disk", move || {
         writers::run_disk(directory, blobs, commands, &thread_shared, results, ping)
@@ -279,8 +300,10 @@ fn start_fetchers(
 ) -> Result<Sender<Vec<LocatedBlob>>, String> {
     let (fetch, requests) = bounded(fetch::REQUESTS_MAX);
     for index in first_index..first_index + fetch::POOL_THREADS {
-        let (requests, blobs) = (requests.clone(), blobs.clone());
-        let (thread_shared, results) = (shared.clone(), results.clone());
+        let requests = requests.clone();
+        let blobs = blobs.clone();
+        let thread_shared = shared.clone();
+        let results = results.clone();
         shared.supervisor.spawn(&format!("fetch-{index}"), move || {
             fetch::run(requests, blobs, thread_shared, duty_cycle, results)
         })?;
@@ -334,7 +357,8 @@ fn start_inference(
     };
     let supervisor = &shared.supervisor;
     supervisor.spawn("preprocess", move || thread.run(assignments))?;
-    let (thread_shared, results) = (shared.clone(), results.clone());
+    let thread_shared = shared.clone();
+    let results = results.clone();
     supervisor.spawn("infer", move || infer::run(tasks, results, &models, &thread_shared))?;
     Ok(preprocess)
 }
@@ -349,7 +373,8 @@ fn start_ping(
 ) -> Result<(), StartError> {
     let (exchanges, exchange_queue) = bounded(dial::EXCHANGES_MAX);
     for index in 0..dial::DIAL_THREADS {
-        let (exchanges, ping) = (exchange_queue.clone(), ping.clone());
+        let exchanges = exchange_queue.clone();
+        let ping = ping.clone();
         let keyring = shared.keyring.clone();
         shared
             .supervisor

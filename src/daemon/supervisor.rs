@@ -66,8 +66,12 @@ impl ThreadSupervisor {
     /// Creates a supervisor, and the channel that receives the first exit reason.
     pub fn new(clock: Clock) -> (ThreadSupervisor, Receiver<ExitReason>) {
         let (exit_sender, exit_reasons) = bounded(1);
-        let supervisor =
-            ThreadSupervisor { clock, handles: Arc::default(), exit_sender, stopping: Arc::default() };
+        let supervisor = ThreadSupervisor {
+            clock,
+            handles: Arc::default(),
+            exit_sender,
+            stopping: Arc::default(),
+        };
         (supervisor, exit_reasons)
     }
 

@@ -16,12 +16,13 @@ use dlc_protocol::peer::{Hello, PeerMessage, Purpose};
 use dlc_protocol::raft::{Entry, Payload};
 use dlc_protocol::read_message;
 use dlc_protocol::scheduler::{
-    AssignedInput, Assignment, AssignmentId, PrefetchHint, ModelFiles, Outcome, TaskResult, OutputKind,
+    AssignedInput, Assignment, AssignmentId, ModelFiles, Outcome, OutputKind, PrefetchHint,
+    TaskResult,
 };
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{
-    Blob, BlobId, Health, Digest, FileName, Incarnation, Index, JobId, Member, MemberState,
-    NodeId, StorageId, Term, Time, WallTime,
+    Blob, BlobId, Digest, FileName, Health, Incarnation, Index, JobId, Member, MemberState, NodeId,
+    StorageId, Term, Time, WallTime,
 };
 use dlc_raft::{LogWrite, PersistentState, Snapshot};
 use dlc_scheduler::jobs::Jobs;
@@ -31,7 +32,7 @@ use test_fixtures::model;
 use test_support::accept;
 
 use super::membership::ping::{PingCommand, PingHandle};
-use super::node_driver::{OutputChannels, InputChannels, NodeDriver};
+use super::node_driver::{InputChannels, NodeDriver, OutputChannels};
 use super::node_request::DriverRequest;
 use super::storage::reader::ReplicaReader;
 use super::storage::scrub::Scrubber;
@@ -277,7 +278,8 @@ fn workers(blobs: Arc<BlobStore>) -> Workers {
     let (tasks, assignments) = bounded(1);
     let (infer, decoded) = bounded(1);
     let (preprocessor, done, reports) = preprocess_thread(blobs, infer);
-    let (shared, results) = (preprocessor.shared.clone(), preprocessor.results.clone());
+    let shared = preprocessor.shared.clone();
+    let results = preprocessor.results.clone();
     let loader = BrightnessLoader::default();
     let loads = loader.0.clone();
     let load_thread = LoadThread {
@@ -286,7 +288,8 @@ fn workers(blobs: Arc<BlobStore>) -> Workers {
         models: preprocessor.models.clone(),
         results: results.clone(),
     };
-    let (supervisor, infer_shared) = (&shared.supervisor, shared.clone());
+    let supervisor = &shared.supervisor;
+    let infer_shared = shared.clone();
     let models = preprocessor.models.clone();
     let started = [
         supervisor.spawn("load", move || load_thread.run(commands)),
@@ -472,7 +475,8 @@ fn accuracy_commands_leave_capacity_for_model_loads() {
     };
     let output = Output::Load { files, needed };
     driver.handle_output(output).expect("capacity for a model load");
-    let (mut computed, mut loaded) = (0, 0);
+    let mut computed = 0;
+    let mut loaded = 0;
     while let Ok(command) = commands.try_recv() {
         match command {
             LoadCommand::ComputeAccuracy(..) => computed += 1,
@@ -557,7 +561,8 @@ fn peer_messages_are_ordered_and_disconnects_are_reported() {
     let (stream, _) = listener.accept().expect("accepted");
     let mut channel = accept(stream, &keyring()).expect("a key");
     let hello: Hello = read_message(&mut channel).expect("a hello");
-    let expected = Purpose::Peer { cluster: ClusterId(1), from: server_id("me"), to: server_id("other") };
+    let expected =
+        Purpose::Peer { cluster: ClusterId(1), from: server_id("me"), to: server_id("other") };
     assert_eq!(hello.purpose, expected);
     for token in 0..100 {
         peer.send(PeerMessage::Retry { token }, &shared);
@@ -568,7 +573,9 @@ fn peer_messages_are_ordered_and_disconnects_are_reported() {
     }
     drop((channel, listener));
     let command = events.recv_timeout(TIMEOUT).expect("a notification");
-    assert!(matches!(command, PingCommand::ConnectionClosed(node) if node == server_id("other").node));
+    assert!(
+        matches!(command, PingCommand::ConnectionClosed(node) if node == server_id("other").node)
+    );
     // While the connection is down, messages are dropped.
     for token in 0..2 * peers::MESSAGES_MAX as u64 {
         peer.send(PeerMessage::Retry { token }, &shared);
@@ -582,7 +589,8 @@ fn only_an_existing_node_starts_on_a_full_disk() {
     let Some((_temp_dir, disk)) = small_disk() else {
         return;
     };
-    let (old, new) = (disk.path().join("old"), disk.path().join("new"));
+    let old = disk.path().join("old");
+    let new = disk.path().join("new");
     drop(start_node("n1", &old).expect("started"));
     disk.fill();
     match start_node("n1", &new) {

@@ -94,7 +94,11 @@ impl Authenticator {
     ///
     /// Returns the response to send without calling the handler: a 401, a 403, or the answer to a
     /// challenge at `/api/proof`.
-    pub fn authorize(&self, request: &Request, connection: ConnectionInfo) -> Result<bool, Response> {
+    pub fn authorize(
+        &self,
+        request: &Request,
+        connection: ConnectionInfo,
+    ) -> Result<bool, Response> {
         if !connection.is_confidential {
             return Err(Response::text(
                 403,

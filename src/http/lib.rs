@@ -1,8 +1,8 @@
 //! A node's HTTP server: the dashboard, `/metrics`, `/healthz`, `/api` and the photo sorter page.
 //!
 //! The server is an ordinary client of its own node, which it reaches through an in-process
-//! [`RequestHandler`](dlc_protocol::client::Handle). Responses are cached for about a second, so many open
-//! dashboards cost the cluster no more than one.
+//! [`RequestHandler`](dlc_protocol::client::Handle). Responses are cached for about a second, so
+//! many open dashboards cost the cluster no more than one.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -27,7 +27,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dlc_client::Client;
-use dlc_protocol::client::{PageUrls, PageAction};
+use dlc_protocol::client::{PageAction, PageUrls};
 use dlc_transport::secure::tls_provider;
 use dlc_transport::{host_name, listen_on_wildcard};
 use parking_lot::Mutex;
@@ -39,7 +39,7 @@ use rustls::pki_types::PrivateKeyDer;
 pub use self::application::{Application, PAGE_HEAD};
 use self::auth::{Authenticator, hex};
 use self::routes::{CommandRunner, Routes};
-use self::server::{Listener, Handler};
+use self::server::{Handler, Listener};
 
 /// The address that local browsers use.
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -114,10 +114,15 @@ impl Endpoint {
         handler: &Arc<Handler>,
     ) -> anyhow::Result<Endpoint> {
         let bound_addr = listener.local_addr()?;
-        let addr =
-            if bound_addr.ip().is_unspecified() { SocketAddr::new(external_ip, bound_addr.port()) } else { bound_addr };
-        let (tls, fingerprint) =
-            (!bound_addr.ip().is_loopback()).then(|| self_signed_tls(addr.ip())).transpose()?.unzip();
+        let addr = if bound_addr.ip().is_unspecified() {
+            SocketAddr::new(external_ip, bound_addr.port())
+        } else {
+            bound_addr
+        };
+        let (tls, fingerprint) = (!bound_addr.ip().is_loopback())
+            .then(|| self_signed_tls(addr.ip()))
+            .transpose()?
+            .unzip();
         let _listener = server::start(listener, tls, auth.clone(), handler.clone())?;
         Ok(Endpoint { addr, fingerprint, _listener })
     }
@@ -128,7 +133,10 @@ impl Endpoint {
 }
 
 /// Binds the first free port from `first`. If none is free, returns the error for `first`.
-fn bind_first_free(first: u16, bind: impl Fn(u16) -> io::Result<TcpListener>) -> io::Result<TcpListener> {
+fn bind_first_free(
+    first: u16,
+    bind: impl Fn(u16) -> io::Result<TcpListener>,
+) -> io::Result<TcpListener> {
     let mut listeners = (first..=first + FALLBACK_PORTS).map(&bind);
     listeners.find(Result::is_ok).unwrap_or_else(|| bind(first))
 }
@@ -137,7 +145,8 @@ impl WebServer {
     /// Returns the dashboard's URL, followed by instructions for remote access if it is not on
     /// loopback. `token_file` is the file that holds the API token.
     pub fn dashboard_banner(&self, token_file: &Path) -> String {
-        let (url, token_file) = (self.primary.base_url(), token_file.display());
+        let url = self.primary.base_url();
+        let token_file = token_file.display();
         match &self.primary.fingerprint {
             None => url,
             Some(_) if self.primary.addr.ip().is_loopback() => {
@@ -147,7 +156,8 @@ impl WebServer {
                 )
             }
             Some(fingerprint) => format!(
-                "{url}\nAppend ?token= and the contents of {token_file}. Certificate fingerprint: {fingerprint}"
+                "{url}\nAppend ?token= and the contents of {token_file}. Certificate fingerprint: \
+                 {fingerprint}"
             ),
         }
     }
@@ -158,7 +168,11 @@ impl WebServer {
     /// # Errors
     ///
     /// Fails if the HTTPS endpoint cannot be opened.
-    pub fn set_page_access(&self, action: PageAction, external_ip: Option<IpAddr>) -> Result<PageUrls, String> {
+    pub fn set_page_access(
+        &self,
+        action: PageAction,
+        external_ip: Option<IpAddr>,
+    ) -> Result<PageUrls, String> {
         let mut remote = self.remote.lock();
         if action == PageAction::Close {
             // Dropping the listener closes it.
@@ -166,20 +180,32 @@ impl WebServer {
             self.auth.rotate_page_token();
         }
         // The certificate is issued for the IP address, which may have changed.
-        if action == PageAction::Open && remote.as_ref().map(|endpoint| endpoint.addr.ip()) != external_ip {
+        if action == PageAction::Open
+            && remote.as_ref().map(|endpoint| endpoint.addr.ip()) != external_ip
+        {
             *remote = None;
             let start = |ip| {
-                Endpoint::open(bind_first_free(HTTPS_PORT, listen_on_wildcard)?, ip, &self.auth, &self.handler)
+                Endpoint::open(
+                    bind_first_free(HTTPS_PORT, listen_on_wildcard)?,
+                    ip,
+                    &self.auth,
+                    &self.handler,
+                )
             };
             let endpoint = external_ip.map(start).transpose();
             *remote = endpoint
                 .map_err(|error| format!("cannot open port {HTTPS_PORT} for the page: {error}"))?;
         }
         let path = self.handler.application.page_path();
-        let page_url =
-            |endpoint: &Endpoint| format!("{}{path}?token={}", endpoint.base_url(), self.auth.page_token());
+        let page_url = |endpoint: &Endpoint| {
+            format!("{}{path}?token={}", endpoint.base_url(), self.auth.page_token())
+        };
         let fingerprint = remote.as_ref().and_then(|endpoint| endpoint.fingerprint.clone());
-        Ok(PageUrls { local_url: page_url(&self.primary), remote_url: remote.as_ref().map(page_url), fingerprint })
+        Ok(PageUrls {
+            local_url: page_url(&self.primary),
+            remote_url: remote.as_ref().map(page_url),
+            fingerprint,
+        })
     }
 }
 

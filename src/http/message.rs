@@ -121,10 +121,11 @@ impl Response {
         // Pages inline their CSS and JavaScript, so the policy forbids loading anything else.
         // `no-referrer` is needed because a page's URL may contain the token.
         format!(
-            "HTTP/1.1 {status} {reason}\r\nContent-Type: {content_type}\r\nContent-Length: {}\r\nConnection: close\r\n\
-         Cache-Control: no-store\r\nReferrer-Policy: no-referrer\r\nX-Content-Type-Options: nosniff\r\n\
-         Content-Security-Policy: default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; \
-         connect-src 'self'; img-src data: blob:; frame-ancestors 'none'\r\n\r\n",
+            "HTTP/1.1 {status} {reason}\r\nContent-Type: {content_type}\r\nContent-Length: \
+             {}\r\nConnection: close\r\nCache-Control: no-store\r\nReferrer-Policy: \
+             no-referrer\r\nX-Content-Type-Options: nosniff\r\nContent-Security-Policy: \
+             default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; \
+             connect-src 'self'; img-src data: blob:; frame-ancestors 'none'\r\n\r\n",
             body.len()
         )
     }

@@ -69,8 +69,9 @@ impl Routes {
             let mut cache = self.cache.lock();
             // Evict expired entries eagerly, because they may be large.
             let is_fresh = |entry: &CachedResponse| {
-                entry.try_lock()
-                    .is_none_or(|it| matches!(&*it, Some((created, _)) if created.elapsed() < CACHE_TTL))
+                entry.try_lock().is_none_or(
+                    |it| matches!(&*it, Some((created, _)) if created.elapsed() < CACHE_TTL),
+                )
             };
             cache.retain(|_, entry| Arc::strong_count(entry) > 1 || is_fresh(entry));
             if cache.len() >= CACHE_ENTRIES_MAX {
@@ -127,7 +128,9 @@ impl Routes {
     /// Returns the total size of the replicas on this node's disk, in bytes.
     fn stored_bytes(&self, client: &mut Client) -> Result<u64, ClientError> {
         let mut stored_bytes = self.stored_bytes.lock();
-        if let Some((_, bytes)) = stored_bytes.filter(|(created, _)| created.elapsed() < STORED_BYTES_TTL) {
+        if let Some((_, bytes)) =
+            stored_bytes.filter(|(created, _)| created.elapsed() < STORED_BYTES_TTL)
+        {
             return Ok(bytes);
         }
         let files = ask!(client.request(NodeRequest::StoredVersions), Reply::StoredVersions)?;

@@ -57,7 +57,8 @@ pub fn start(
     auth: Arc<Authenticator>,
     handler: Arc<Handler>,
 ) -> io::Result<Listener> {
-    let (accepting, slots) = (listener.try_clone()?, Slots::default());
+    let accepting = listener.try_clone()?;
+    let slots = Slots::default();
     let server = Arc::new(Server { tls, auth, handler, slots });
     Builder::new().name("http".into()).spawn(move || server.accept(&accepting))?;
     Ok(Listener(listener))
@@ -85,15 +86,24 @@ impl Server {
 
     /// Serves one connection. Fails if the client disconnects or is too slow.
     fn serve(&self, slot: &Slot) -> io::Result<()> {
-        let (local, peer) = (slot.stream.local_addr()?, slot.stream.peer_addr()?.ip());
+        let local = slot.stream.local_addr()?;
+        let peer = slot.stream.peer_addr()?.ip();
         let is_local_peer = peer.to_canonical().is_loopback() || peer == local.ip();
-        let info = ConnectionInfo { is_loopback_only: self.tls.is_none(), is_confidential: is_local_peer, port: local.port() };
+        let info = ConnectionInfo {
+            is_loopback_only: self.tls.is_none(),
+            is_confidential: is_local_peer,
+            port: local.port(),
+        };
         if let Some(tls) = self.tls.clone()
             && slot.peek()? == TLS_HANDSHAKE
         {
             let connection = ServerConnection::new(tls).map_err(io::Error::other)?;
             let mut stream = StreamOwned::new(connection, slot);
-            self.handle_request(&mut stream, slot, ConnectionInfo { is_confidential: true, ..info })?;
+            self.handle_request(
+                &mut stream,
+                slot,
+                ConnectionInfo { is_confidential: true, ..info },
+            )?;
             stream.conn.send_close_notify();
             stream.flush()?;
         } else {
@@ -105,7 +115,12 @@ impl Server {
         io::copy(&mut { slot }, &mut io::sink()).map(drop)
     }
 
-    fn handle_request(&self, stream: &mut (impl Read + Write), slot: &Slot, info: ConnectionInfo) -> io::Result<()> {
+    fn handle_request(
+        &self,
+        stream: &mut (impl Read + Write),
+        slot: &Slot,
+        info: ConnectionInfo,
+    ) -> io::Result<()> {
         let (request, mut body) = read_head(stream)?;
         let is_head = request.as_ref().is_ok_and(|it| it.method == Method::Head);
         let response = request.and_then(|request| {
@@ -158,7 +173,8 @@ impl Server {
             let written = stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n");
             written.and_then(|()| stream.flush()).map_err(timed_out)?;
         }
-        let (mut chunk, mut count) = (vec![0; READ_CHUNK_BYTES], body.len());
+        let mut chunk = vec![0; READ_CHUNK_BYTES];
+        let mut count = body.len();
         // The buffer grows as bytes arrive, so a false Content-Length costs no memory.
         while self.slots.admit_body_bytes(slot, count) {
             if body.len() as u64 >= length {

@@ -75,7 +75,8 @@ impl Slots {
         let slots = self.0.lock();
         let states = slots.iter().filter_map(|slot| Some(*slot.upgrade()?.state.lock()));
         let waiting = states.clone().filter(|state| state.deadline.is_none());
-        waiting.count() < CONNECTIONS_MAX - RESERVED_SLOTS && states.map(|state| state.body_bytes).sum::<u64>() <= BUFFERED_BYTES_MAX
+        waiting.count() < CONNECTIONS_MAX - RESERVED_SLOTS
+            && states.map(|state| state.body_bytes).sum::<u64>() <= BUFFERED_BYTES_MAX
     }
 }
 
@@ -144,7 +145,10 @@ mod tests {
         let [upload, waiting, silent] = [(); 3].map(|()| take().unwrap());
         assert!(slots.admit_body_bytes(&upload, 100_000));
         assert!(
-            upload.time_left().unwrap().is_some_and(|left| left > INITIAL_TIMEOUT && left <= STALL_MAX)
+            upload
+                .time_left()
+                .unwrap()
+                .is_some_and(|left| left > INITIAL_TIMEOUT && left <= STALL_MAX)
         );
         waiting.set_timeout(None);
         let idle: Vec<_> = (0..CONNECTIONS_MAX).map(|_| take().unwrap()).collect();

@@ -57,7 +57,8 @@ impl Layer {
         if (self.weight.size()[2], stride, padding) == (1, 1, 0) {
             // Run a 1 x 1 convolution as one matrix product over the whole batch. `conv2d` computes
             // one per image, which is slower.
-            let (pixels, weight) = (input.f_permute([0, 2, 3, 1])?, self.weight.f_flatten(1, -1)?);
+            let pixels = input.f_permute([0, 2, 3, 1])?;
+            let weight = self.weight.f_flatten(1, -1)?;
             return pixels.f_linear(&weight, bias)?.f_permute([0, 3, 1, 2]);
         }
         input.f_conv2d(&self.weight, bias, [stride; 2], [padding; 2], [1, 1], 1)

@@ -39,7 +39,8 @@ impl ModelLoader {
     ///
     /// Fails if the device name is invalid or the GPU is not available.
     pub fn new(device: &str) -> Result<ModelLoader> {
-        let (device, onnx) = (torch::device(device)?, OrtLoader::default());
+        let device = torch::device(device)?;
+        let onnx = OrtLoader::default();
         Ok(ModelLoader { device, onnx })
     }
 
@@ -87,8 +88,8 @@ fn warm_up(backend: Box<dyn Backend>, manifest: &Manifest) -> Result<Box<dyn Bac
     let actual = values.len();
     ensure!(
         [0, actual].contains(&expected),
-        "the manifest expects {expected} outputs, but the model has {actual}: correct the labels, or \
-         retrain the linear head"
+        "the manifest expects {expected} outputs, but the model has {actual}: correct the labels, \
+         or retrain the linear head"
     );
     Ok(backend)
 }
@@ -98,7 +99,8 @@ impl BackendLoader for ModelLoader {
         let is_builtin = manifest.is_builtin();
         let has_room = has_room_for_model(weights.len() as u64) && !is_limit_hidden();
         let needs_dry_run = is_builtin && !has_room && !self.onnx.is_loaded(&Digest::of(weights));
-        let dry_run = if needs_dry_run { sandboxed::dry_run_builtin(manifest, weights) } else { Ok(()) };
+        let dry_run =
+            if needs_dry_run { sandboxed::dry_run_builtin(manifest, weights) } else { Ok(()) };
         let loaded = dry_run.and_then(|()| self.load_backend(manifest, weights, is_builtin));
         loaded.map_err(|error| format!("model {}: {error}", manifest.name))
     }

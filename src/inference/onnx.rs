@@ -121,7 +121,8 @@ impl Backend for OrtBackend {
 
 impl OrtBackend {
     fn compute(&self, batch: &[f32], count: usize, output: Output) -> Result<Vec<Vec<f32>>> {
-        let (image_length, per_thread) = (self.input.len(), &self.sessions.per_thread);
+        let image_length = self.input.len();
+        let per_thread = &self.sessions.per_thread;
         if per_thread.is_empty() || count < per_thread.len() {
             let mut session = self.sessions.shared.lock();
             let chunks = batch.chunks(self.sessions.batch_size * image_length);
@@ -132,7 +133,8 @@ impl OrtBackend {
         let next = Mutex::new(0..count);
         let take = || {
             let mut rest = next.lock();
-            let chunk_size = (rest.len() / (2 * per_thread.len())).clamp(1, self.sessions.batch_size);
+            let chunk_size =
+                (rest.len() / (2 * per_thread.len())).clamp(1, self.sessions.batch_size);
             let chunk = rest.start..count.min(rest.start + chunk_size);
             rest.start = chunk.end;
             (!chunk.is_empty()).then_some(chunk)
@@ -154,7 +156,8 @@ impl OrtBackend {
     fn run(&self, session: &mut Session, images: &[f32], output: Output) -> Result<Vec<Vec<f32>>> {
         let count = (images.len() / self.input.len()) as u32;
         let time = TIME_SLACK + TIME_FACTOR * count * self.sessions.image_time;
-        let _limit = self.sessions.has_time_limit.then(|| CpuTimeLimit::for_thread(time)).transpose()?;
+        let _limit =
+            self.sessions.has_time_limit.then(|| CpuTimeLimit::for_thread(time)).transpose()?;
         run(session, images, &self.input, output)
     }
 }
@@ -175,8 +178,8 @@ impl SessionPool {
     pub(super) fn start(file: &[u8], input: &InputSpec) -> Result<SessionPool> {
         let reject = |external: onnx::ExternalData| {
             Err(format!(
-                "the weights are in an external file, {:?}: publish the model with \
-                 `classify --model FILE.onnx`, which inlines them",
+                "the weights are in an external file, {:?}: publish the model with `classify \
+                 --model FILE.onnx`, which inlines them",
                 external.file
             ))
         };
@@ -185,13 +188,15 @@ impl SessionPool {
         let before = process_memory("VmRSS:");
         let mut shared = start_session(file, compute_threads())?;
         // A session holds two copies of the weights while it is being created.
-        let session_bytes = process_memory("VmRSS:").saturating_sub(before).max(2 * file.len() as u64);
+        let session_bytes =
+            process_memory("VmRSS:").saturating_sub(before).max(2 * file.len() as u64);
         release_freed_memory();
         let is_batch_size_one = check_input(shared.inputs(), input)?;
         let mut rng = Rng::new(2);
         let images: Vec<f32> = (0..2 * input.len()).map(|_| 4.0 * rng.next_f32() - 2.0).collect();
         let mut run = |images: &[f32]| run(&mut shared, images, input, Output::Scores);
-        let (bytes, time) = (process_memory("VmData:"), process_cpu_time());
+        let bytes = process_memory("VmData:");
+        let time = process_cpu_time();
         let (first, second) = images.split_at(input.len());
         let batched_scores = if is_batch_size_one { None } else { run(&images).ok() };
         let batch_size = if batched_scores.is_some() { BATCH_SIZE_MAX } else { 1 };
@@ -226,11 +231,16 @@ impl SessionPool {
     /// Creates one session per compute thread, or as many as fit in memory.
     pub(super) fn add_sessions(&mut self, file: &[u8]) -> Result<()> {
         let bytes_per_session = self.session_bytes + self.image_bytes;
-        let capacity = available_memory().map_or(u64::MAX, |free| free / MEMORY_DIVISOR / bytes_per_session);
-        let (session_count, per_thread) = (compute_threads().min(capacity as usize), &mut self.per_thread);
+        let capacity =
+            available_memory().map_or(u64::MAX, |free| free / MEMORY_DIVISOR / bytes_per_session);
+        let session_count = compute_threads().min(capacity as usize);
+        let per_thread = &mut self.per_thread;
         while session_count > 1 && per_thread.len() < session_count {
-            let next = (per_thread.len()..session_count.min(per_thread.len() + CONCURRENT_STARTS_MAX)).into_par_iter();
-            let next = next.map(|_| start_session(file, compute_threads() / session_count).map(Mutex::new));
+            let next = (per_thread.len()
+                ..session_count.min(per_thread.len() + CONCURRENT_STARTS_MAX))
+                .into_par_iter();
+            let next = next
+                .map(|_| start_session(file, compute_threads() / session_count).map(Mutex::new));
             per_thread.extend(next.collect::<Result<Vec<_>>>()?);
             release_freed_memory();
         }
@@ -241,8 +251,9 @@ impl SessionPool {
     /// memory budget in bytes for the activations of all sessions.
     pub(super) fn enable_limits(&mut self) -> u64 {
         let within_time = BATCH_TIME_TARGET.div_duration_f32(self.image_time) as usize;
-        self.batch_size =
-            within_time.min((BATCH_BYTES_TARGET / self.image_bytes) as usize).clamp(1, self.batch_size);
+        self.batch_size = within_time
+            .min((BATCH_BYTES_TARGET / self.image_bytes) as usize)
+            .clamp(1, self.batch_size);
         self.has_time_limit = true;
         MEMORY_FACTOR * self.image_bytes * (self.batch_size * (self.per_thread.len() + 1)) as u64
     }
@@ -289,8 +300,8 @@ pub(super) fn start_session(file: &[u8], threads: usize) -> Result<Session> {
 fn check_input(inputs: &[Outlet], input: &InputSpec) -> Result<bool> {
     let [outlet] = inputs else {
         bail!(
-            "the model has {} inputs: export it with images as its only input. For Keras, export a \
-             SavedModel and convert that with tf2onnx",
+            "the model has {} inputs: export it with images as its only input. For Keras, export \
+             a SavedModel and convert that with tf2onnx",
             inputs.len()
         );
     };
@@ -323,8 +334,8 @@ fn run(
     };
     let [channels, height, width] =
         [input.channels, input.height, input.width].map(|it| it as usize);
-    let tensor =
-        TensorRef::from_array_view(([count, channels, height, width], images)).map_err(convert_error)?;
+    let tensor = TensorRef::from_array_view(([count, channels, height, width], images))
+        .map_err(convert_error)?;
     let outputs = session.run(ort::inputs![tensor]).map_err(convert_error)?;
     let result = match output {
         Output::Scores => &outputs[0],

@@ -73,7 +73,8 @@ impl ResNet50 {
     /// Loads the model. The number of classes is taken from the weights.
     pub(super) fn load(weights: &mut Weights) -> Result<ResNet50> {
         let stem = Layer::load_folded(weights, "conv1", "bn1", [WIDTH, 3, 7, 7])?;
-        let (mut blocks, mut inputs) = (Vec::new(), WIDTH);
+        let mut blocks = Vec::new();
+        let mut inputs = WIDTH;
         for (stage, count) in STAGES.into_iter().enumerate() {
             let width = WIDTH << stage;
             for block in 0..count {

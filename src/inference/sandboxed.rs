@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Error, Result, bail};
 use bytemuck::{cast_slice, pod_collect_to_vec};
-use dlc_model::backend::{TextEncoderFn, Backend};
+use dlc_model::backend::{Backend, TextEncoderFn};
 use dlc_model::heif;
 use dlc_model::manifest::{InputSpec, Manifest};
 use dlc_util::memory::available_memory;
-use dlc_util::sandbox::{SANDBOX_FLAG, Sandbox, CpuTimeLimit, limit_memory, serve};
+use dlc_util::sandbox::{CpuTimeLimit, SANDBOX_FLAG, Sandbox, limit_memory, serve};
 
 use crate::ModelLoader;
 use crate::onnx::{OrtBackend, SessionPool};
@@ -51,7 +51,8 @@ pub fn run_if_sandboxed() {
         [SANDBOX_FLAG, "builtin", threads, length] => serve_builtin(threads, length),
         [SANDBOX_FLAG, "text", threads, models] => serve_text(threads, models),
         [SANDBOX_FLAG, "heif"] => {
-            serve_with_fixed_limits(|file| heif::to_jpeg(&file).map_err(Error::msg)).map_err(Error::from)
+            serve_with_fixed_limits(|file| heif::to_jpeg(&file).map_err(Error::msg))
+                .map_err(Error::from)
         }
         _ => return,
     };
@@ -75,7 +76,8 @@ fn serve_with_fixed_limits(handle: impl Fn(Vec<u8>) -> Result<Vec<u8>>) -> std::
 /// Returns a function that embeds texts in a sandbox, using the text encoder in the directory
 /// `models`.
 pub fn text_encoder(models: &Path) -> TextEncoderFn {
-    let sandbox = Sandbox::new(&["text", &compute_threads().to_string(), &models.to_string_lossy()]);
+    let sandbox =
+        Sandbox::new(&["text", &compute_threads().to_string(), &models.to_string_lossy()]);
     let encode = move |text: &String| Ok(pod_collect_to_vec(&sandbox.request(&[text.as_bytes()])?));
     Box::new(move |texts| texts.iter().map(&encode).collect())
 }
@@ -83,7 +85,9 @@ pub fn text_encoder(models: &Path) -> TextEncoderFn {
 fn serve_text(threads: &str, models: &str) -> Result<()> {
     start_compute_threads(threads)?;
     let encoder = TextEncoder::new(models.into());
-    Ok(serve_with_fixed_limits(|text| Ok(cast_slice(&encoder.encode(str::from_utf8(&text)?)?).into()))?)
+    Ok(serve_with_fixed_limits(|text| {
+        Ok(cast_slice(&encoder.encode(str::from_utf8(&text)?)?).into())
+    })?)
 }
 
 /// Checks that a built-in model fits in memory by running it in a sandbox, where running out of
@@ -94,13 +98,14 @@ fn serve_text(threads: &str, models: &str) -> Result<()> {
 /// Fails if the model does not fit or cannot be loaded.
 pub fn dry_run_builtin(manifest: &Manifest, weights: &[u8]) -> Result<()> {
     let text = manifest.to_bytes();
-    let sandbox = Sandbox::new(&["builtin", &compute_threads().to_string(), &text.len().to_string()]);
+    let sandbox =
+        Sandbox::new(&["builtin", &compute_threads().to_string(), &text.len().to_string()]);
     match sandbox.request(&[&text, weights]) {
         Ok(_) => Ok(()),
         Err(reason) if sandbox.is_running() => bail!(reason),
         Err(_) => bail!(
-            "not enough free memory on this machine: close other programs, or use a larger machine \
-             or a smaller model"
+            "not enough free memory on this machine: close other programs, or use a larger \
+             machine or a smaller model"
         ),
     }
 }
@@ -143,7 +148,8 @@ impl SandboxedBackend {
     ///
     /// Fails if the model is invalid, or exceeds the time or memory limit during warm-up.
     pub fn start(file: &[u8], input: InputSpec) -> Result<SandboxedBackend> {
-        let sandbox = Sandbox::new(&["onnx", &compute_threads().to_string(), &toml::to_string(&input)?]);
+        let sandbox =
+            Sandbox::new(&["onnx", &compute_threads().to_string(), &toml::to_string(&input)?]);
         match sandbox.request(&[file]) {
             Ok(_) => Ok(SandboxedBackend { sandbox, input }),
             Err(reason) if sandbox.is_running() => bail!(reason),
@@ -152,12 +158,15 @@ impl SandboxedBackend {
     }
 
     fn compute(&self, pixels: &[f32], wants_embeddings: bool) -> Result<Vec<Vec<f32>>, String> {
-        let (image_length, mut rows) = (self.input.len(), Vec::new());
+        let image_length = self.input.len();
+        let mut rows = Vec::new();
         let images_per_request = (REQUEST_BYTES_MAX / size_of::<f32>() / image_length).max(1);
         for chunk in pixels.chunks(images_per_request * image_length) {
             let response = self.sandbox.request(&[cast_slice(chunk), &[wants_embeddings.into()]]);
             let values: Vec<f32> = pod_collect_to_vec(&response.map_err(|reason| {
-                format!("{reason}. The model passed its warm-up, so report this image to its authors")
+                format!(
+                    "{reason}. The model passed its warm-up, so report this image to its authors"
+                )
             })?);
             let length = values.len() / (chunk.len() / image_length);
             rows.extend(values.chunks(length.max(1)).map(<[f32]>::to_vec));
@@ -182,7 +191,8 @@ impl Backend for SandboxedBackend {
 
 fn serve_onnx(threads: &str, input: &str) -> Result<()> {
     start_compute_threads(threads)?;
-    let (input, mut loaded): (InputSpec, _) = (toml::from_str(input)?, None);
+    let input: InputSpec = toml::from_str(input)?;
+    let mut loaded = None;
     Ok(serve(|mut request| {
         let Some(backend): &Option<OrtBackend> = &loaded else {
             loaded = Some(load_with_limits(&request, input)?);
@@ -208,6 +218,8 @@ fn load_with_limits(file: &[u8], input: InputSpec) -> Result<OrtBackend> {
     limit_memory(None);
     sessions.add_sessions(file)?;
     let required = sessions.enable_limits() + 4 * REQUEST_BYTES_MAX as u64;
-    limit_memory(Some(memory_budget().map_or(required, |memory_budget| memory_budget.min(required))));
+    limit_memory(Some(
+        memory_budget().map_or(required, |memory_budget| memory_budget.min(required)),
+    ));
     Ok(OrtBackend { input, sessions: sessions.into() })
 }

@@ -91,7 +91,8 @@ impl TorchBackend {
         count: usize,
         output: Output,
     ) -> Result<Vec<Vec<f32>>, TchError> {
-        let (threads, (_, device)) = (compute_threads(), self.target);
+        let threads = compute_threads();
+        let (_, device) = self.target;
         if count < threads || device.is_cuda() {
             return self.compute(pixels, threads, output);
         }

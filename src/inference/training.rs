@@ -64,7 +64,8 @@ pub struct TrainOptions {
 pub fn train(options: &TrainOptions) -> Result<f64> {
     let path = options.models.join("lenet.toml");
     let manifest = Manifest::read(&path)?;
-    let (mean, std) = (f64::from(manifest.mean[0]), f64::from(manifest.std[0]));
+    let mean = f64::from(manifest.mean[0]);
+    let std = f64::from(manifest.std[0]);
     set_intra_op_threads(options.threads.into());
     let digits = read_mnist(&options.data)?;
     tch::manual_seed(options.seed);
@@ -77,7 +78,8 @@ pub fn train(options: &TrainOptions) -> Result<f64> {
     })?;
     let logits = |images: &Tensor| model.forward(&((images - mean) / std));
     let mut optimizer = AdamW::default().beta2(0.99).build(&store, LEARNING_RATE)?;
-    let (epochs, steps) = (options.epochs, (digits.train_labels.size()[0] / BATCH_SIZE) as f64);
+    let epochs = options.epochs;
+    let steps = (digits.train_labels.size()[0] / BATCH_SIZE) as f64;
     for epoch in 0..epochs {
         let mut mean_loss = 0.0;
         for (step, (images, labels)) in digits.train_iter(BATCH_SIZE).shuffle().enumerate() {
@@ -135,10 +137,13 @@ fn augment(images: &Tensor) -> Tensor {
     const PADDING_ZEROS: i64 = 0;
     let count = images.size()[0];
     let uniform = |limit: f64| Tensor::zeros(count, tch::kind::FLOAT_CPU).uniform_(-limit, limit);
-    let (angle, scale) = (uniform(ROTATION_MAX.to_radians()), uniform(SCALE_CHANGE_MAX) + 1.0);
-    let (sine, cosine) = (angle.sin() * &scale, angle.cos() * &scale);
+    let angle = uniform(ROTATION_MAX.to_radians());
+    let scale = uniform(SCALE_CHANGE_MAX) + 1.0;
+    let sine = angle.sin() * &scale;
+    let cosine = angle.cos() * &scale;
     let slant = uniform(SHEAR_MAX) * scale - &sine;
-    let matrix = [&cosine, &slant, &uniform(TRANSLATION_MAX), &sine, &cosine, &uniform(TRANSLATION_MAX)];
+    let matrix =
+        [&cosine, &slant, &uniform(TRANSLATION_MAX), &sine, &cosine, &uniform(TRANSLATION_MAX)];
     let transforms = Tensor::stack(&matrix, 1).view([count, 2, 3]);
     let grid = Tensor::affine_grid_generator(&transforms, images.size(), false);
     images.grid_sampler(&grid, BILINEAR, PADDING_ZEROS, false)

@@ -14,7 +14,8 @@ use crate::error::torch_error;
 
 /// torchvision saves these batch norm counters, which inference does not need.
 const IGNORED_SUFFIX: &str = ".num_batches_tracked";
-const ARCHITECTURE_MISMATCH: &str = "the weights belong to another architecture; correct `weights` or `architecture` in the manifest";
+const ARCHITECTURE_MISMATCH: &str = "the weights belong to another architecture; correct \
+                                     `weights` or `architecture` in the manifest";
 
 /// The tensors of a weights file that have not been taken yet.
 pub(super) struct Weights<'a> {
@@ -36,7 +37,10 @@ impl<'a> Weights<'a> {
              safetensors.torch.save_file(model.state_dict(), FILE)"
         );
         let file = SafeTensors::deserialize(bytes).map_err(|error| {
-            anyhow!("the weights are not an intact safetensors file ({error}): fetch or train them again")
+            anyhow!(
+                "the weights are not an intact safetensors file ({error}): fetch or train them \
+                 again"
+            )
         })?;
         let mut tensors = BTreeMap::from_iter(file.tensors());
         tensors.retain(|name, _| !name.ends_with(IGNORED_SUFFIX));

@@ -128,7 +128,8 @@ impl Membership {
     fn free_name(&self, taken: &NodeId) -> NodeId {
         let numbered = taken.as_str().rsplit_once('-');
         let base = numbered.filter(|(base, number)| {
-            number.parse::<u32>().is_ok() && NodeId::new(base).is_ok_and(|it| self.is_name_taken(&it))
+            number.parse::<u32>().is_ok()
+                && NodeId::new(base).is_ok_and(|it| self.is_name_taken(&it))
         });
         let base = base.map_or(taken.as_str(), |(base, _)| base);
         let names = (2..=u32::MAX).map(|number| {
@@ -170,7 +171,11 @@ impl Membership {
 
     /// Checks that this member can connect to `member`, and returns whether `member` receives
     /// datagrams. Fails with the reason to wait while the check is pending or if it cannot connect.
-    pub(super) fn check_reachability(&mut self, now: Time, member: &Member) -> Result<bool, WaitReason> {
+    pub(super) fn check_reachability(
+        &mut self,
+        now: Time,
+        member: &Member,
+    ) -> Result<bool, WaitReason> {
         let addr = member.addr;
         self.checks.retain(|_, check| now.since(check.at) < config::CHECK_LIFETIME);
         match self.checks.get(&addr) {
@@ -203,7 +208,9 @@ impl Membership {
         if let Some(check) = self.checks.get_mut(&addr) {
             check.at = now;
             check.result = match result {
-                Ok(MembershipReply::Present { gets_datagrams: receives_datagrams, .. }) => Ok(receives_datagrams),
+                Ok(MembershipReply::Present { gets_datagrams: receives_datagrams, .. }) => {
+                    Ok(receives_datagrams)
+                }
                 _ => Err(WaitReason::Unreachable(addr)),
             };
         }

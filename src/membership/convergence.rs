@@ -46,7 +46,8 @@ impl Membership {
         let since = if unknown { now - config::SYNC_AFTER } else { now };
         let known = self.divergent_views.get(&sender.node).map(|it| it.since);
         if has_room || known.is_some() {
-            let (since, addr) = (known.unwrap_or(since), from);
+            let since = known.unwrap_or(since);
+            let addr = from;
             let divergent = DivergentView { since, digest, addr };
             self.divergent_views.insert(sender.node.clone(), divergent);
         }
@@ -128,7 +129,8 @@ impl Membership {
     /// Announces this member's address and view digest to the introducers.
     pub(super) fn announce(&mut self, now: Time) {
         self.next_announce = now + config::ANNOUNCE_PERIOD;
-        let (addr, digest) = (self.me.addr, self.members.digest());
+        let addr = self.me.addr;
+        let digest = self.members.digest();
         self.send_to_introducers(&Message::Announce { addr, digest });
     }
 

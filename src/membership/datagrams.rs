@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 
 use dlc_protocol::membership::{
-    RecipientTag, Datagram, MemberDatagram, Message, SenderTag, Update, ViewDigest,
+    Datagram, MemberDatagram, Message, RecipientTag, SenderTag, Update, ViewDigest,
 };
 use dlc_protocol::types::{Member, MemberState, NodeId, Time};
 

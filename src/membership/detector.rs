@@ -73,8 +73,8 @@ pub enum Action {
         target: NodeId,
         /// How the probe failed.
         failure: ProbeFailure,
-        /// Whether this node may be the first to accuse the target. True if it monitors the target,
-        /// or if the target's host refused two connections.
+        /// Whether this node may be the first to accuse the target. True if it monitors the
+        /// target, or if the target's host refused two connections.
         accuse: bool,
     },
     /// The target of an indirect probe responded. Relay that to the requester.
@@ -199,7 +199,8 @@ impl Detector {
             let mut target = ProbeTarget::new(server.clone(), true, now);
             // The second probe starts at a random offset within the period, so that a member's
             // monitors do not all ping it at the same moment.
-            target.second_probe = Some(now + rng.duration_between(Duration::ZERO, config::PROBE_PERIOD));
+            target.second_probe =
+                Some(now + rng.duration_between(Duration::ZERO, config::PROBE_PERIOD));
             self.targets.insert(server.node.clone(), target);
         }
         let chosen: BTreeSet<&NodeId> = successors.iter().map(|server| &server.node).collect();
@@ -395,7 +396,8 @@ impl Detector {
                 self.local_health = (self.local_health + 1).min(config::LOCAL_HEALTH_MAX);
             } else {
                 self.counts.missed += 1;
-                let (span, pings) = (now.since(probe.started), probe.rounds);
+                let span = now.since(probe.started);
+                let pings = probe.rounds;
                 self.actions.push(target.fail(now, ProbeFailure::Silent { duration: span, pings }));
                 return;
             }
@@ -430,7 +432,10 @@ impl Detector {
 }
 
 /// Looks up the state of a server. A different server of the same name does not match.
-fn target_mut<'a>(targets: &'a mut BTreeMap<NodeId, ProbeTarget>, server: &ServerId) -> Option<&'a mut ProbeTarget> {
+fn target_mut<'a>(
+    targets: &'a mut BTreeMap<NodeId, ProbeTarget>,
+    server: &ServerId,
+) -> Option<&'a mut ProbeTarget> {
     targets.get_mut(&server.node).filter(|it| it.server == *server)
 }
 

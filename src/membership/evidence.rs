@@ -107,7 +107,9 @@ impl fmt::Display for Event {
             EventKind::Removed(reason) => format!("{member} was removed: {}", reason.describe(by)),
             EventKind::Left => format!("{member} left"),
             EventKind::Moved(addr) => format!("{member} has the new address {addr}"),
-            EventKind::Paused(duration) => format!("{member} was paused for {} ms", duration.as_millis()),
+            EventKind::Paused(duration) => {
+                format!("{member} was paused for {} ms", duration.as_millis())
+            }
             EventKind::Evicted => format!("{member} ended: a newer process took over its name"),
         };
         write!(f, "{description} (incarnation {})", self.incarnation.0)

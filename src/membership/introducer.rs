@@ -15,8 +15,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use dlc_protocol::membership::{
-    RecipientTag, Datagram, JoinRequest, MemberDatagram, MembershipReply, MembershipRequest, Message,
-    ViewDigest, WaitReason,
+    Datagram, JoinRequest, MemberDatagram, MembershipReply, MembershipRequest, Message,
+    RecipientTag, ViewDigest, WaitReason,
 };
 use dlc_protocol::types::{Rng, ServerId, Time};
 
@@ -35,7 +35,8 @@ const REFERRALS_MAX: usize = 5;
 /// A member's latest announcement.
 #[derive(Clone, Copy, Debug)]
 struct Announcement {
-    /// The announcement's destination hash, which is derived from the cluster id and identifies it.
+    /// The announcement's destination hash, which is derived from the cluster id and identifies
+    /// it.
     cluster: RecipientTag,
     /// Digest of the member's view.
     digest: ViewDigest,
@@ -81,15 +82,17 @@ impl Introducer {
                 let other = self.choose(now, 1, |_, entry| is_new && entry.cluster != to);
                 if let Some(other) = other.first() {
                     log::warn!(
-                        "two clusters use this introducer: {addr} and {other} belong to different ones, and new nodes join \
-                         the larger one. Stop one cluster, or give its nodes another --introducer"
+                        "two clusters use this introducer: {addr} and {other} belong to different \
+                         ones, and new nodes join the larger one. Stop one cluster, or give its \
+                         nodes another --introducer"
                     );
                 }
                 self.bootstrapping = None;
                 self.add(addr, to, digest, now);
                 // Heal a partition whose sides do not know each other, such as after a full
                 // restart.
-                let differs = |_, entry: &Announcement| entry.cluster == to && entry.digest != digest;
+                let differs =
+                    |_, entry: &Announcement| entry.cluster == to && entry.digest != digest;
                 if let Some(other) = self.choose(now, 1, differs).pop() {
                     self.outputs.push_back((from, Datagram::SyncWith(other)));
                 }
@@ -141,20 +144,24 @@ impl Introducer {
         own: Option<RecipientTag>,
         requester: SocketAddr,
     ) -> Vec<SocketAddr> {
-        let is_own = |addr: SocketAddr, entry: &Announcement| addr != requester && own == Some(entry.cluster);
+        let is_own = |addr: SocketAddr, entry: &Announcement| {
+            addr != requester && own == Some(entry.cluster)
+        };
         let members = self.choose(now, REFERRALS_MAX, is_own);
         if !members.is_empty() {
             return members;
         }
         let mut sizes: BTreeMap<RecipientTag, usize> = BTreeMap::new();
-        let is_other =
-            |(addr, entry): &(&SocketAddr, &Announcement)| **addr != requester && is_live(entry, now);
+        let is_other = |(addr, entry): &(&SocketAddr, &Announcement)| {
+            **addr != requester && is_live(entry, now)
+        };
         for (_, entry) in self.members.iter().filter(is_other) {
             *sizes.entry(entry.cluster).or_default() += 1;
         }
         let largest = sizes.into_iter().max_by_key(|(_, size)| *size);
         largest.map_or_else(Vec::new, |(cluster, _)| {
-            let is_in_largest = |addr, entry: &Announcement| addr != requester && entry.cluster == cluster;
+            let is_in_largest =
+                |addr, entry: &Announcement| addr != requester && entry.cluster == cluster;
             self.choose(now, REFERRALS_MAX, is_in_largest)
         })
     }
@@ -169,8 +176,9 @@ impl Introducer {
         let others = others.filter(|(addr, _)| **addr != request.member.addr);
         let last = others.max_by_key(|(_, entry)| entry.heard);
         let bootstrapping = self.bootstrapping.as_ref();
-        let is_other =
-            |(server, until): &&(ServerId, Time)| *until > now && *server != request.member.server_id();
+        let is_other = |(server, until): &&(ServerId, Time)| {
+            *until > now && *server != request.member.server_id()
+        };
         if let Some((last, _)) = last {
             Some(WaitReason::MembersSilent { last: *last })
         } else if !request.is_first_introducer || !is_local {
@@ -187,8 +195,9 @@ impl Introducer {
         count: usize,
         predicate: impl Fn(SocketAddr, &Announcement) -> bool,
     ) -> Vec<SocketAddr> {
-        let matches =
-            |(addr, entry): &(&SocketAddr, &Announcement)| is_live(entry, now) && predicate(**addr, entry);
+        let matches = |(addr, entry): &(&SocketAddr, &Announcement)| {
+            is_live(entry, now) && predicate(**addr, entry)
+        };
         let found = self.members.iter().filter(matches);
         let mut found: Vec<SocketAddr> = found.map(|(addr, _)| *addr).collect();
         let mut chosen = Vec::new();

@@ -72,7 +72,9 @@ impl Membership {
                 if !self.contacts.former_members.is_empty() {
                     // Randomized, so that after a power outage one node starts first and admits the
                     // rest.
-                    let wait = self.rng.duration_between(config::START_ALONE_AFTER, 2 * config::START_ALONE_AFTER);
+                    let wait = self
+                        .rng
+                        .duration_between(config::START_ALONE_AFTER, 2 * config::START_ALONE_AFTER);
                     self.joining.alone_at = now + wait;
                 }
                 self.start_round();
@@ -131,8 +133,8 @@ impl Membership {
             "waiting for the address of an introducer: specify one with --introducer".into()
         } else {
             format!(
-                "waiting for an introducer or a member at {}. Start it, or open its port for TCP and UDP in the firewall \
-                 of its machine",
+                "waiting for an introducer or a member at {}. Start it, or open its port for TCP \
+                 and UDP in the firewall of its machine",
                 contacts.join(", ")
             )
         })
@@ -172,7 +174,8 @@ impl Membership {
         let request = JoinRequest {
             member: self.me.clone(),
             cluster: self.cluster,
-            is_first_introducer: contacts.first_may_bootstrap && contacts.introducers.first() == Some(&to),
+            is_first_introducer: contacts.first_may_bootstrap
+                && contacts.introducers.first() == Some(&to),
         };
         // No timer is needed until this attempt completes.
         self.joining.next_at = now + config::EXCHANGE_TIMEOUT;
@@ -196,8 +199,9 @@ impl Membership {
                 Some(cluster) if joining.alone_at <= now => {
                     if knows_others {
                         log::warn!(
-                            "no other member responds at {:?}: this node starts alone and keeps trying. If their addresses \
-                             have changed, restart it with the new address of one of them in --introducer",
+                            "no other member responds at {:?}: this node starts alone and keeps \
+                             trying. If their addresses have changed, restart it with the new \
+                             address of one of them in --introducer",
                             self.contacts.former_members
                         );
                     }
@@ -273,7 +277,8 @@ impl Membership {
 
     /// Moves `members` to the front of the queue, except those already tried in this round.
     fn try_next(&mut self, members: Vec<SocketAddr>) {
-        let (own, joining) = (self.me.addr, &mut self.joining);
+        let own = self.me.addr;
+        let joining = &mut self.joining;
         let is_untried = |addr: &SocketAddr| *addr != own && !joining.tried.contains(addr);
         for addr in members.into_iter().filter(is_untried) {
             joining.queue.retain(|other| *other != addr);

@@ -378,12 +378,15 @@ impl Membership {
                     MembershipReply::Absent
                 }
             }
-            MembershipRequest::CheckDatagrams(member) => match self.check_reachability(now, &member) {
-                Ok(receives_datagrams) => {
-                    MembershipReply::Present { digest: self.members.digest(), gets_datagrams: receives_datagrams }
+            MembershipRequest::CheckDatagrams(member) => {
+                match self.check_reachability(now, &member) {
+                    Ok(receives_datagrams) => MembershipReply::Present {
+                        digest: self.members.digest(),
+                        gets_datagrams: receives_datagrams,
+                    },
+                    Err(reason) => MembershipReply::Wait(reason),
                 }
-                Err(reason) => MembershipReply::Wait(reason),
-            },
+            }
             MembershipRequest::Sync { .. } if !self.is_member() => MembershipReply::Absent,
             MembershipRequest::Sync { cluster, .. } if Some(cluster) != self.cluster => {
                 self.stats.wrong_destination += 1;
@@ -415,7 +418,10 @@ impl Membership {
                 ExchangePurpose::Join => self.handle_join_reply(now, pending.to, result),
                 ExchangePurpose::Check => self.handle_check_result(now, pending.to, result),
                 ExchangePurpose::CheckSelf => {
-                    if let Ok(MembershipReply::Present { gets_datagrams: receives_datagrams, .. }) = result {
+                    if let Ok(MembershipReply::Present {
+                        gets_datagrams: receives_datagrams, ..
+                    }) = result
+                    {
                         self.receives_datagrams = receives_datagrams;
                     }
                 }

@@ -60,7 +60,8 @@ impl Membership {
         }
         let count = config::HELPERS.min(candidates.len());
         for offset in 0..count {
-            let (helper, addr) = candidates[(round as usize * count + offset) % candidates.len()].clone();
+            let (helper, addr) =
+                candidates[(round as usize * count + offset) % candidates.len()].clone();
             let message = Message::PingReq { sequence, target: target.clone(), connect };
             self.transmit(addr, Some(&helper), message, Vec::new());
         }

@@ -56,10 +56,13 @@ impl Membership {
             return;
         }
         // A removed member cannot accuse others, because it may be the isolated one.
-        if update.member.state == MemberState::Suspect && self.members.live(&update.source).is_none() {
+        if update.member.state == MemberState::Suspect
+            && self.members.live(&update.source).is_none()
+        {
             return;
         }
-        let (node, state) = (update.member.node.clone(), update.member.state);
+        let node = update.member.node.clone();
+        let state = update.member.state;
         if self.merge(now, update, RemovalReason::Reported) && state == MemberState::Suspect {
             self.handle_accusation(now, &node);
         }
@@ -68,7 +71,8 @@ impl Membership {
     /// Merges an update about another member, queues it for gossip, records the event and
     /// recomputes the successors. Returns whether anything changed.
     fn merge(&mut self, now: Time, update: Update, reason: RemovalReason) -> bool {
-        let (member, by) = (update.member.clone(), update.source.clone());
+        let member = update.member.clone();
+        let by = update.source.clone();
         let old = self.members.record(&member.node);
         let old = old.map(|record| record.member.clone());
         if !self.members.merge(now, update.clone()) {
@@ -127,7 +131,13 @@ impl Membership {
 
     /// Handles a failed probe of `node`. An indirect probe only confirms another member's
     /// accusation, either an existing one or one that arrives soon.
-    pub(super) fn handle_probe_failure(&mut self, now: Time, node: &NodeId, failure: ProbeFailure, accuse: bool) {
+    pub(super) fn handle_probe_failure(
+        &mut self,
+        now: Time,
+        node: &NodeId,
+        failure: ProbeFailure,
+        accuse: bool,
+    ) {
         let Some(record) = self.members.record(node) else {
             return;
         };
@@ -148,7 +158,8 @@ impl Membership {
         };
         let mut member = member.clone();
         member.state = MemberState::Suspect;
-        let (addr, by) = (member.addr, self.me.node.clone());
+        let addr = member.addr;
+        let by = self.me.node.clone();
         let update = Update { member, source: by };
         if !self.merge(now, update.clone(), RemovalReason::Reported) {
             // Already accused by this node. Resend in case the target missed it.
@@ -158,8 +169,9 @@ impl Membership {
         self.stats.accusations += 1;
         self.broadcast(&update);
         let accusers = self.members.record(node).map(|r| r.accusers.len());
-        if accusers.is_some_and(|count| count >= 2 || failpoints::is_active(Failpoint::RemovalWithoutAgreement))
-        {
+        if accusers.is_some_and(|count| {
+            count >= 2 || failpoints::is_active(Failpoint::RemovalWithoutAgreement)
+        }) {
             self.remove(now, node);
         }
     }
@@ -276,7 +288,11 @@ impl Membership {
 
 /// Returns the event to record when `new` replaces `old`, or `None` if the change is not
 /// noteworthy, such as the removal of a member that was not live here.
-fn event_for_change(old: Option<&Member>, new: &Member, reason: RemovalReason) -> Option<EventKind> {
+fn event_for_change(
+    old: Option<&Member>,
+    new: &Member,
+    reason: RemovalReason,
+) -> Option<EventKind> {
     let process = |member: &Member| (member.storage, member.joined);
     let same_process = old.filter(|old| process(old) == process(new));
     let live = old.filter(|old| is_live(old.state));

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use dlc_protocol::membership::{
-    RecipientTag, DATAGRAM_PAYLOAD_MAX, JoinRequest, MemberDatagram, Message, SenderTag, Update, WaitReason,
+    DATAGRAM_PAYLOAD_MAX, JoinRequest, MemberDatagram, Message, RecipientTag, SenderTag, Update,
+    WaitReason,
 };
 use dlc_protocol::types::{DiskState, StorageId, ring_position};
 use dlc_protocol::{datagram_size, encode_datagram};
@@ -87,7 +88,12 @@ fn single_member(now: Time) -> Membership {
 }
 
 /// Builds a datagram from the member `from` to `membership`.
-fn datagram(membership: &Membership, from: &Member, message: Message, updates: Vec<Update>) -> Datagram {
+fn datagram(
+    membership: &Membership,
+    from: &Member,
+    message: Message,
+    updates: Vec<Update>,
+) -> Datagram {
     let cluster = membership.cluster().expect("a member");
     Datagram::Member(MemberDatagram {
         to: RecipientTag::of(cluster, Some(&membership.me().node)),
@@ -294,7 +300,8 @@ fn introducer_refers_nodes_to_known_members() {
     let mut introducer = Introducer::new(1, Time(0));
     for (cluster, index, digest) in [(5, 2, 0), (5, 3, 0), (6, 4, 0), (5, 5, 1)] {
         assert_eq!(introducer.poll_output(), None, "equal views need no sync");
-        let (addr, digest) = (addr(index), [digest; 8]);
+        let addr = addr(index);
+        let digest = [digest; 8];
         send_to_introducer(&mut introducer, cluster, Message::Announce { addr, digest });
     }
     let meetings = [2, 3].map(|other| Some((addr(50), Datagram::SyncWith(addr(other)))));
@@ -350,7 +357,8 @@ fn indirect_probe_uses_no_further_helpers() {
 #[test]
 fn new_successors_are_probed_at_once() {
     let now = Time(0) + secs(7);
-    let (mut detector, mut rng) = (Detector::default(), Rng::new(1));
+    let mut detector = Detector::default();
+    let mut rng = Rng::new(1);
     let successors = [server("a"), server("b")];
     for (sequence, new) in (1..).zip(&successors) {
         detector.monitor(now, &successors[..sequence as usize], &mut rng);
@@ -390,7 +398,8 @@ fn only_a_second_refused_connection_counts_as_a_failure() {
     detector.handle_refusal(now, &target, 99);
     assert_eq!(run_due(&mut detector, now + millis(50)), [connect]);
     detector.handle_refusal(now + millis(51), &target, 1);
-    let expected = Action::ProbeFailed { target: name("a"), failure: ProbeFailure::Refused, accuse: true };
+    let expected =
+        Action::ProbeFailed { target: name("a"), failure: ProbeFailure::Refused, accuse: true };
     assert_eq!(detector.take_actions(), [expected]);
 }
 
@@ -399,7 +408,8 @@ fn only_a_second_refused_connection_counts_as_a_failure() {
 fn a_probe_ends_when_another_server_takes_the_name() {
     let now = Time(0) + secs(7);
     let mut detector = Detector::default();
-    let (old, new) = (server("a"), member("a", 2, 1, MemberState::Alive).server_id());
+    let old = server("a");
+    let new = member("a", 2, 1, MemberState::Alive).server_id();
     detector.probe_now(now, &old, false, None);
     detector.handle_ack(now, &new, 1);
     assert_eq!(detector.acked_at(&old.node), None);
@@ -567,10 +577,15 @@ fn second_hand_tombstones_are_not_propagated() {
     send_updates(&mut membership, now, vec![Update::about_self(&failed)]);
     assert!(membership.view().failed.contains(&failed.node));
     let mut is_included = |updates| {
-        let request =
-            MembershipRequest::Sync { cluster: membership.cluster().unwrap(), from: name("a"), updates };
+        let request = MembershipRequest::Sync {
+            cluster: membership.cluster().unwrap(),
+            from: name("a"),
+            updates,
+        };
         match membership.handle_request(now, request) {
-            MembershipReply::Synced { updates, .. } => updates.contains(&Update::about_self(&failed)),
+            MembershipReply::Synced { updates, .. } => {
+                updates.contains(&Update::about_self(&failed))
+            }
             other => panic!("expected updates, got {other:?}"),
         }
     };

@@ -14,8 +14,8 @@ static LIBRARY: LazyLock<Option<Library>> = LazyLock::new(|| {
     unsafe { Library::new("libheif.so.1") }.ok()
 });
 
-const LIBRARY_MISSING: &str = "this machine cannot decode HEIC and AVIF images: install libheif (package \
-                       libheif1 on Debian and Ubuntu), then try again";
+const LIBRARY_MISSING: &str = "this machine cannot decode HEIC and AVIF images: install libheif \
+                               (package libheif1 on Debian and Ubuntu), then try again";
 
 /// Images are stored as tiles, which may extend this many pixels past the edge.
 const TILE_SIDE: u32 = 1024;
@@ -80,8 +80,13 @@ pub fn to_jpeg(bytes: &[u8]) -> Result<Vec<u8>, String> {
 fn decode<T>(bytes: &[u8], consume: impl FnOnce(RgbaImage) -> T) -> Result<T, String> {
     type Read = unsafe extern "C" fn(*mut c_void, *const u8, usize, *const c_void) -> HeifError;
     type Get = unsafe extern "C" fn(*mut c_void, *mut *mut c_void) -> HeifError;
-    type Decode =
-        unsafe extern "C" fn(*mut c_void, *mut *mut c_void, c_int, c_int, *const c_void) -> HeifError;
+    type Decode = unsafe extern "C" fn(
+        *mut c_void,
+        *mut *mut c_void,
+        c_int,
+        c_int,
+        *const c_void,
+    ) -> HeifError;
     type Dimension = unsafe extern "C" fn(*mut c_void, c_int) -> c_int;
     type Plane = unsafe extern "C" fn(*mut c_void, c_int, *mut c_int) -> *const u8;
     let create: unsafe extern "C" fn() -> *mut c_void = symbol(b"heif_context_alloc")?;
@@ -109,7 +114,8 @@ fn decode<T>(bytes: &[u8], consume: impl FnOnce(RgbaImage) -> T) -> Result<T, St
         limit(context.0, (size[0].max(size[1]) + TILE_SIDE) as c_int);
         let mut image = HeifObject(null_mut(), b"heif_image_release");
         decode(handle.0, &mut image.0, COLORSPACE_RGB, CHROMA_INTERLEAVED_RGBA, null()).check()?;
-        let size = [width, height].map(|dimension| dimension(image.0, CHANNEL_INTERLEAVED) as usize);
+        let size =
+            [width, height].map(|dimension| dimension(image.0, CHANNEL_INTERLEAVED) as usize);
         let mut stride = 0;
         let pixels = plane(image.0, CHANNEL_INTERLEAVED, &mut stride);
         let row = |row| std::slice::from_raw_parts(pixels.add(row * stride as usize), 4 * size[0]);

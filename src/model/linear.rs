@@ -119,7 +119,8 @@ impl Matrix {
     /// components along the rows of `directions`.
     fn stretched(&self, directions: &Matrix) -> Matrix {
         let projections = self.mul_transposed(directions);
-        let mut stretched = projections.multiply(false, directions, (directions.columns, 1), directions.columns);
+        let mut stretched =
+            projections.multiply(false, directions, (directions.columns, 1), directions.columns);
         let values = stretched.data.iter_mut().zip(&self.data);
         values.for_each(|(sum, value)| *sum = value + STRETCH * *sum);
         stretched
@@ -210,7 +211,11 @@ impl LinearHead {
     /// bounds.
     pub fn train(embeddings: &Matrix, labels: &[usize], label_embeddings: &Matrix) -> LinearHead {
         let label_embeddings = label_embeddings.centered();
-        let mut head = LinearHead::fit(&embeddings.stretched(&label_embeddings), labels, label_embeddings.rows);
+        let mut head = LinearHead::fit(
+            &embeddings.stretched(&label_embeddings),
+            labels,
+            label_embeddings.rows,
+        );
         // Fold the stretch into the weights, so that the head accepts unmodified embeddings.
         head.weights = head.weights.stretched(&label_embeddings);
         head
@@ -238,7 +243,8 @@ impl LinearHead {
             let momentum = iteration as f32 / (iteration + 3) as f32;
             let advance = |parameter: &mut f32, lookahead: &mut f32, derivative: f32, step: f32| {
                 let next = *lookahead - step * derivative;
-                (*lookahead, *parameter) = (next + momentum * (next - *parameter), next);
+                *lookahead = next + momentum * (next - *parameter);
+                *parameter = next;
             };
             let parameters = head.weights.data.iter_mut();
             let parameters = parameters.zip(&mut lookahead.weights.data);

@@ -88,8 +88,8 @@ pub struct InputSpec {
     /// The resampling filter.
     #[serde(default, skip_serializing_if = "is_default")]
     pub filter: Filter,
-    /// Whether a half-pixel crop margin is rounded down, as Hugging Face does, rather than to even,
-    /// as torchvision does.
+    /// Whether a half-pixel crop margin is rounded down, as Hugging Face does, rather than to
+    /// even, as torchvision does.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rounds_down: bool,
 }
@@ -215,7 +215,8 @@ impl Manifest {
         let length = std::fs::metadata(path).map_err(read_error(path))?.len();
         ensure!(
             length <= MANIFEST_BYTES_MAX,
-            "{display_path}: the file has {length} bytes, but the limit is {MANIFEST_BYTES_MAX}: correct the manifest"
+            "{display_path}: the file has {length} bytes, but the limit is {MANIFEST_BYTES_MAX}: \
+             correct the manifest"
         );
         let bytes = std::fs::read(path).map_err(read_error(path))?;
         let manifest = Manifest::parse(&bytes, &display_path)?;
@@ -223,7 +224,8 @@ impl Manifest {
         let name = &manifest.name;
         ensure!(
             stem == name.as_str(),
-            "{display_path}: field `name`: {name} does not match the file name: rename the file to {name}.toml or change the field"
+            "{display_path}: field `name`: {name} does not match the file name: rename the file \
+             to {name}.toml or change the field"
         );
         Ok(manifest)
     }
@@ -256,7 +258,8 @@ impl Manifest {
     fn check_digest(&self) -> Result<(), String> {
         match &self.digest {
             Some(hex) if self.weights_digest().is_none() => Err(format!(
-                "{hex:?}: a BLAKE3 digest has 64 hexadecimal digits: correct it or remove the field"
+                "{hex:?}: a BLAKE3 digest has 64 hexadecimal digits: correct it or remove the \
+                 field"
             )),
             _ => Ok(()),
         }
@@ -282,16 +285,19 @@ impl Manifest {
         for (resize, minimum) in sides.into_iter().zip([height, width]) {
             if !(minimum..=INPUT_SIDE_MAX).contains(&resize) {
                 return Err(format!(
-                    "resize = {resize}: use {minimum} to {INPUT_SIDE_MAX}, so that the crop fits within the resized image"
+                    "resize = {resize}: use {minimum} to {INPUT_SIDE_MAX}, so that the crop fits \
+                     within the resized image"
                 ));
             }
         }
         match self.architecture {
             Architecture::Lenet if (channels, height, width) != (1, 28, 28) => Err(format!(
-                "{channels} x {height} x {width}: lenet needs channels = 1, height = 28, width = 28"
+                "{channels} x {height} x {width}: lenet needs channels = 1, height = 28, width = \
+                 28"
             )),
             Architecture::Resnet50 if channels != 3 || height < 32 || width < 32 => Err(format!(
-                "{channels} x {height} x {width}: resnet50 needs channels = 3 and at least 32 pixels on each side"
+                "{channels} x {height} x {width}: resnet50 needs channels = 3 and at least 32 \
+                 pixels on each side"
             )),
             _ => Ok(()),
         }
@@ -337,10 +343,9 @@ impl Manifest {
         if [weights.rows, biases.len()] != [self.labels.len(); 2]
             || !values.all(|value| value.is_finite())
         {
-            return Err(
-                "the linear head does not match the labels or is not finite: create it with `train NAME FOLDER`"
-                    .into(),
-            );
+            return Err("the linear head does not match the labels or is not finite: create it \
+                        with `train NAME FOLDER`"
+                .into());
         }
         Ok(())
     }
@@ -365,7 +370,8 @@ impl Manifest {
                 Some(label) => label.clone(),
                 None => {
                     return Err(format!(
-                        "model {name} predicted class {class}, which has no label: correct the labels"
+                        "model {name} predicted class {class}, which has no label: correct the \
+                         labels"
                     ));
                 }
             };
@@ -385,14 +391,19 @@ impl Manifest {
 
     /// Removes the labels that do not match. `not_sure` is the probability of [`NOT_SURE`].
     fn retain_matches(&self, ranked: &mut Vec<(String, f32)>, not_sure: f32) {
-        let (best, runner_up) = (ranked[0].1, ranked.get(1).filter(|it| it.0 != NOT_SURE));
+        let best = ranked[0].1;
+        let runner_up = ranked.get(1).filter(|it| it.0 != NOT_SURE);
         let is_close = runner_up.is_some_and(|(_, probability)| best < MARGIN_RATIO * probability);
-        if is_close && self.labels.len() <= EXCLUSIVE_LABELS_MAX && best < CONFIDENT_RATIO * not_sure {
+        if is_close
+            && self.labels.len() <= EXCLUSIVE_LABELS_MAX
+            && best < CONFIDENT_RATIO * not_sure
+        {
             *ranked = vec![(NOT_SURE.into(), not_sure)];
         }
         // Drop labels that are merely similar: a daisy also scores a little as a dahlia.
-        let is_match =
-            |(label, probability): &&(String, f32)| label != NOT_SURE && *probability >= best / MATCH_RATIO;
+        let is_match = |(label, probability): &&(String, f32)| {
+            label != NOT_SURE && *probability >= best / MATCH_RATIO
+        };
         ranked.truncate(ranked.iter().take_while(is_match).count().max(1));
     }
 

@@ -14,7 +14,7 @@ use std::borrow::Cow;
 
 pub use self::adapt::{AdaptOptions, adapt};
 pub use self::describe::{GraphInfo, PixelRange, describe};
-use self::protobuf::{MALFORMED, Value, fields, encode_header, get_bytes};
+use self::protobuf::{MALFORMED, Value, encode_header, fields, get_bytes};
 
 /// Maximum size of an ONNX file in bytes, which is the limit for a protobuf message.
 pub const FILE_BYTES_MAX: u64 = i32::MAX as u64;
@@ -38,15 +38,19 @@ impl MessageType {
     /// Returns the message type of the field with this number, if it can contain tensors.
     fn field_type(self, number: u64) -> Option<MessageType> {
         Some(match (self, number) {
-            (MessageType::Model, 7) | (MessageType::Training, 1 | 2) | (MessageType::Attribute, 6 | 11) => MessageType::Graph,
+            (MessageType::Model, 7)
+            | (MessageType::Training, 1 | 2)
+            | (MessageType::Attribute, 6 | 11) => MessageType::Graph,
             (MessageType::Model, 20) => MessageType::Training,
             (MessageType::Model, 25) => MessageType::Function,
             (MessageType::Graph, 1) | (MessageType::Function, 7) => MessageType::Node,
             (MessageType::Node, 5) | (MessageType::Function, 11) => MessageType::Attribute,
-            (MessageType::Graph, 15) | (MessageType::Attribute, 22 | 23) => MessageType::SparseTensor,
-            (MessageType::Graph, 5) | (MessageType::Attribute, 5 | 10) | (MessageType::SparseTensor, 1 | 2) => {
-                MessageType::Tensor
+            (MessageType::Graph, 15) | (MessageType::Attribute, 22 | 23) => {
+                MessageType::SparseTensor
             }
+            (MessageType::Graph, 5)
+            | (MessageType::Attribute, 5 | 10)
+            | (MessageType::SparseTensor, 1 | 2) => MessageType::Tensor,
             _ => return None,
         })
     }
@@ -55,7 +59,8 @@ impl MessageType {
 /// A reference to tensor data in another file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ExternalData {
-    /// Path relative to the directory of the ONNX file. It is untrusted and has not been validated.
+    /// Path relative to the directory of the ONNX file. It is untrusted and has not been
+    /// validated.
     pub file: String,
     /// Start of the data in the file, in bytes.
     pub offset: u64,
@@ -73,7 +78,10 @@ type ReadExternal<'r> = &'r mut dyn FnMut(ExternalData) -> Result<Vec<u8>, Strin
 /// # Errors
 ///
 /// Fails if the file is malformed or nested too deeply, or if `read` fails.
-pub fn inline_external_data<'a>(file: &'a [u8], read: ReadExternal) -> Result<Option<Chunks<'a>>, String> {
+pub fn inline_external_data<'a>(
+    file: &'a [u8],
+    read: ReadExternal,
+) -> Result<Option<Chunks<'a>>, String> {
     inline_in_message(file, MessageType::Model, DEPTH_MAX, read)
 }
 
@@ -86,10 +94,13 @@ fn inline_in_message<'a>(
     if let MessageType::Tensor = message_type {
         return inline_in_tensor(message, read);
     }
-    let (mut chunks, mut copied) = (Chunks::new(), 0);
+    let mut chunks = Chunks::new();
+    let mut copied = 0;
     for field in fields(message) {
         let field = field?;
-        let (Some(inner), Value::Bytes(bytes)) = (message_type.field_type(field.number), field.value) else {
+        let (Some(inner), Value::Bytes(bytes)) =
+            (message_type.field_type(field.number), field.value)
+        else {
             continue;
         };
         let depth = depth.checked_sub(1).ok_or(MALFORMED)?;
@@ -108,14 +119,20 @@ fn inline_in_message<'a>(
     Ok(Some(chunks))
 }
 
-fn inline_in_tensor<'a>(tensor: &'a [u8], read: ReadExternal) -> Result<Option<Chunks<'a>>, String> {
+fn inline_in_tensor<'a>(
+    tensor: &'a [u8],
+    read: ReadExternal,
+) -> Result<Option<Chunks<'a>>, String> {
     const RAW_DATA: u64 = 9;
-    let (mut chunks, mut external, mut is_external) = (Chunks::new(), ExternalData::default(), false);
+    let mut chunks = Chunks::new();
+    let mut external = ExternalData::default();
+    let mut is_external = false;
     for field in fields(tensor) {
         let field = field?;
         match (field.number, field.value) {
             (13, Value::Bytes(entry)) => {
-                let [key, value] = [get_bytes(entry, 1)?, get_bytes(entry, 2)?].map(String::from_utf8_lossy);
+                let [key, value] =
+                    [get_bytes(entry, 1)?, get_bytes(entry, 2)?].map(String::from_utf8_lossy);
                 let parse_integer = || value.parse().map_err(|_| String::from(MALFORMED));
                 match &key[..] {
                     "location" => external.file = value.into(),
@@ -163,7 +180,10 @@ mod tests {
         let file = model("Relu");
         let description = describe(&file).expect("valid");
         assert_eq!(description.input_shape, [None, Some(3), Some(96), Some(128)]);
-        assert_eq!((description.output_count, description.outputs_probabilities), (Some(37), false));
+        assert_eq!(
+            (description.output_count, description.outputs_probabilities),
+            (Some(37), false)
+        );
         for last in ["Softmax", "Sigmoid"] {
             assert!(describe(&model(last)).expect("valid").outputs_probabilities);
         }
@@ -185,7 +205,10 @@ mod tests {
             &[value("y", 1, &[1, 1])],
         ));
         let description = describe(&file).expect("valid");
-        assert_eq!((description.pixel_range, description.outputs_probabilities), (Some(PixelRange::Bytes), true));
+        assert_eq!(
+            (description.pixel_range, description.outputs_probabilities),
+            (Some(PixelRange::Bytes), true)
+        );
     }
 
     #[test]
@@ -202,7 +225,9 @@ mod tests {
             Ok(vec![7; 8])
         });
         let inlined = inlined.expect("valid").expect("changed").concat();
-        let (file, offset, length) = ("data.bin".into(), 8, None);
+        let file = "data.bin".into();
+        let offset = 8;
+        let length = None;
         let expected = ExternalData { file, offset, length };
         assert_eq!(requested, [expected]);
         // Identical except for the order of the fields.
@@ -216,7 +241,8 @@ mod tests {
         let valid = columns(3, 4);
         assert_eq!(inline_external_data(&valid, &mut reject), Ok(None));
         for length in 0..valid.len() {
-            let _ = (inline_external_data(&valid[..length], &mut reject), describe(&valid[..length]));
+            let _ =
+                (inline_external_data(&valid[..length], &mut reject), describe(&valid[..length]));
         }
         for index in 0..valid.len() {
             for flip in [1, 0x80, 0xff] {

@@ -28,7 +28,8 @@ pub fn quantize_embedding(embedding: &[f32]) -> Vec<u8> {
 /// Dequantizes an embedding produced by [`quantize_embedding`].
 pub fn dequantize_embedding(bytes: &[u8]) -> impl Iterator<Item = f32> {
     let (values, _) = bytes.as_chunks();
-    let dequantize = |value: &[u8; 2]| f32::from(i16::from_le_bytes(*value)) * QUANTIZATION_SCALE.recip();
+    let dequantize =
+        |value: &[u8; 2]| f32::from(i16::from_le_bytes(*value)) * QUANTIZATION_SCALE.recip();
     values.iter().map(dequantize)
 }
 
@@ -43,7 +44,10 @@ pub fn softmax(logits: &mut [f32]) {
 /// Returns the top classes as `(index, probability)` in descending order, at most as many as a
 /// result row can hold. Ties go to the lower index. Returns `None` if a probability is not finite.
 pub fn rank(probabilities: &[f32]) -> Option<Vec<(usize, f32)>> {
-    if probabilities.iter().fold(false, |any_invalid, probability| any_invalid | !probability.is_finite()) {
+    if probabilities
+        .iter()
+        .fold(false, |any_invalid, probability| any_invalid | !probability.is_finite())
+    {
         return None;
     }
     let mut top: Vec<(usize, f32)> = Vec::with_capacity(RANKING_MAX + 1);

@@ -26,9 +26,9 @@ mod raw;
 
 pub use self::decode::{Format, decode};
 pub use self::orientation::tiff_value;
-use self::pixels::from_pixels;
 pub use self::pixels::composite_on_white;
-pub use self::raw::{jpeg_end, extract_preview, jpeg_segments};
+use self::pixels::from_pixels;
+pub use self::raw::{extract_preview, jpeg_end, jpeg_segments};
 
 /// Version of the decoding pipeline. Increment it whenever some file decodes to different pixels,
 /// to invalidate cached results.
@@ -415,7 +415,8 @@ fn scale(
     if !matches!(filter, Filter::Bicubic | Filter::Lanczos) {
         return scale(image, columns, rows, size);
     }
-    let (width, height) = (image.width(), image.height());
+    let width = image.width();
+    let height = image.height();
     if is_transposed {
         let intermediate = scale(image, Span::full(width), rows, (width, size.1))?;
         return scale(&intermediate, columns, Span::full(size.1), size);

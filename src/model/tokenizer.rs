@@ -48,8 +48,9 @@ impl Tokenizer {
         let text = text.to_lowercase();
         let text = text.chars().filter(|it| !it.is_ascii_punctuation());
         let text: String = text.nfkc().collect();
-        let words =
-            text.split_whitespace().flat_map(|word| std::iter::once(WORD_BOUNDARY).chain(word.chars()));
+        let words = text
+            .split_whitespace()
+            .flat_map(|word| std::iter::once(WORD_BOUNDARY).chain(word.chars()));
         let chars: Vec<char> = words.collect();
         // For each prefix: its best total score, and the start of its last piece.
         let mut best = vec![(0.0, 0)];
@@ -62,7 +63,8 @@ impl Tokenizer {
             let unknown = (best[end - 1].0 + self.score_min - UNKNOWN_PENALTY, end - 1);
             best.push(known.fold(unknown, |a, b| if b.0 > a.0 { b } else { a }));
         }
-        let (mut end, mut segments) = (chars.len(), Vec::new());
+        let mut end = chars.len();
+        let mut segments = Vec::new();
         while end > 0 {
             let start = best[end].1;
             segments.push(&chars[start..end]);

@@ -27,8 +27,7 @@ impl Node {
     /// Reports the salvaged files that the coordinator's catalog has never contained.
     pub(super) fn report_discarded(&mut self) {
         // The local catalog is incomplete until an entry of the leader's term has been applied.
-        if self.ctx.raft.leader().is_none() || self.ctx.state.term != self.ctx.raft.term()
-        {
+        if self.ctx.raft.leader().is_none() || self.ctx.state.term != self.ctx.raft.term() {
             return;
         }
         let catalog = &self.ctx.state.catalog;

@@ -37,8 +37,9 @@ impl PendingRequest {
     /// Returns when the request times out, which is sooner while no leader is known.
     fn deadline(&self, leaderless_since: Option<Time>) -> Time {
         let deadline = self.enqueued_at + REQUEST_TIMEOUT;
-        leaderless_since
-            .map_or(deadline, |since| deadline.min(self.enqueued_at.max(since) + LEADERLESS_TIMEOUT))
+        leaderless_since.map_or(deadline, |since| {
+            deadline.min(self.enqueued_at.max(since) + LEADERLESS_TIMEOUT)
+        })
     }
 }
 
@@ -113,7 +114,8 @@ impl Gateway {
     /// Removes the requests that have timed out, and returns their clients.
     pub fn take_expired(&mut self, now: Time) -> Vec<RequestToken> {
         let leaderless_since = self.leaderless_since;
-        let is_expired = |_: &u64, pending: &mut PendingRequest| pending.deadline(leaderless_since) <= now;
+        let is_expired =
+            |_: &u64, pending: &mut PendingRequest| pending.deadline(leaderless_since) <= now;
         let expired = self.pending.extract_if(.., is_expired);
         expired.map(|(_, pending)| pending.client).collect()
     }
@@ -151,7 +153,8 @@ impl Node {
     /// Returns the voters that may be missing from a quorum: those that have failed, did not reply
     /// to a candidate, or have a hanging disk.
     fn missing_voters(&self) -> Vec<NodeId> {
-        let (raft, view) = (&self.ctx.raft, &self.ctx.view);
+        let raft = &self.ctx.raft;
+        let view = &self.ctx.view;
         let is_missing = |voter: &&ServerId| {
             view.live_member(voter).is_none_or(|it| it.health.disk == DiskState::Hanging)
         };
@@ -159,7 +162,8 @@ impl Node {
         let mut missing: BTreeSet<NodeId> = missing.map(|voter| voter.node.clone()).collect();
         // Only a voter hears from the other voters.
         if raft.leader().is_none() && raft.voters().contains(&self.ctx.me) {
-            missing.extend(raft.unreachable_voters(self.ctx.now).into_iter().map(|voter| voter.node));
+            missing
+                .extend(raft.unreachable_voters(self.ctx.now).into_iter().map(|voter| voter.node));
         }
         if raft.voters().is_empty() {
             // Without the log this node knows no voters, but they are among the failed members.

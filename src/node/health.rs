@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::types::{Health, DiskState, ServerId};
+use dlc_protocol::types::{DiskState, Health, ServerId};
 
 use crate::Node;
 use crate::io::Output;

@@ -13,7 +13,7 @@ use dlc_protocol::scheduler::{
 };
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{
-    BlobId, ClusterId, Health, DiskState, JobId, Member, ServerId, View, WallTime,
+    BlobId, ClusterId, DiskState, Health, JobId, Member, ServerId, View, WallTime,
 };
 use dlc_raft::{LogWrite, PersistentState};
 use dlc_scheduler::jobs::Job;

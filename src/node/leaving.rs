@@ -48,7 +48,8 @@ impl Leaving {
     /// Records that some member has pulled `bytes` more bytes, which extends the deadline.
     pub(super) fn handle_pull_progress(&mut self, now: Time, bytes: u64) {
         if self.needed.under_replicated > 0 {
-            (self.copied_bytes, self.deadline) = (self.copied_bytes.saturating_add(bytes), now + STALL_TIMEOUT);
+            self.copied_bytes = self.copied_bytes.saturating_add(bytes);
+            self.deadline = now + STALL_TIMEOUT;
         }
     }
 
@@ -97,8 +98,13 @@ impl Node {
         }
         let is_due = |(_, at): &mut (RequestToken, Time)| *at <= now;
         for (client, _) in leaving.clients.extract_if(.., is_due) {
-            self.ctx
-                .reply(client, Reply::Leaving { remaining_bytes: leaving.needed.bytes, copied_bytes: leaving.copied_bytes });
+            self.ctx.reply(
+                client,
+                Reply::Leaving {
+                    remaining_bytes: leaving.needed.bytes,
+                    copied_bytes: leaving.copied_bytes,
+                },
+            );
         }
         // The coordinator transfers this node's vote to another member.
         let is_voter = self.ctx.raft.voters().contains(&self.ctx.me);
@@ -127,13 +133,15 @@ impl Node {
     }
 
     fn needed_replicas(&self) -> NeededReplicas {
-        let (me, view) = (&self.ctx.me, &self.ctx.view);
+        let me = &self.ctx.me;
+        let view = &self.ctx.view;
         let staying =
             view.members.values().filter(|it| it.node != me.node && it.retains_replicas()).count();
         let mut needed = NeededReplicas::default();
         for record in self.ctx.state.catalog.held_by(me) {
-            let others =
-                || record.replicas.iter().filter(|it| *it != me).filter_map(|it| view.live_member(it));
+            let others = || {
+                record.replicas.iter().filter(|it| *it != me).filter_map(|it| view.live_member(it))
+            };
             let is_sole_replica = others().all(|it| it.health.disk == DiskState::Hanging);
             needed.sole_replicas += usize::from(is_sole_replica);
             if others().filter(|it| it.retains_replicas()).count()

@@ -49,7 +49,7 @@ use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{
     BlobId, DiskState, Member, SLOW_LINK_WARNING, ServerId, Term, Time, Version, View,
 };
-use dlc_raft::{Raft, CORRUPT_LOG_ADVICE};
+use dlc_raft::{CORRUPT_LOG_ADVICE, Raft};
 use dlc_scheduler::worker::Worker;
 use dlc_sdfs::local_replicas::LocalReplicas;
 
@@ -75,8 +75,8 @@ pub struct Node {
     replicas: LocalReplicas,
     /// When to next report missing and unlisted replicas to the leader.
     report_at: Time,
-    /// The id of the last report of unlisted replicas. It starts at a random value, so that replies
-    /// meant for an earlier process are ignored.
+    /// The id of the last report of unlisted replicas. It starts at a random value, so that
+    /// replies meant for an earlier process are ignored.
     report_id: u64,
     /// The number of replicas found corrupt or missing since the start.
     lost_replicas: u64,
@@ -126,7 +126,8 @@ impl Node {
             ..dlc_raft::Config::default()
         };
         let snapshot = start.recovered.snapshot.as_ref();
-        let state = snapshot.map_or_else(ReplicatedState::default, |snapshot| decode_snapshot(snapshot));
+        let state =
+            snapshot.map_or_else(ReplicatedState::default, |snapshot| decode_snapshot(snapshot));
         let replicas = LocalReplicas::new(start.me.clone(), start.local_blobs);
         let recovered = start.recovered;
         let raft = Raft::new(config, start.me.clone(), recovered, seeds.next_u64(), now);
@@ -169,15 +170,21 @@ impl Node {
         self.ctx.now = self.ctx.now.max(now);
         let now = self.ctx.now;
         match event {
-            NodeEvent::PrepareJoin { cluster, bootstrap: begins } => self.handle_prepare_join(cluster, begins),
+            NodeEvent::PrepareJoin { cluster, bootstrap: begins } => {
+                self.handle_prepare_join(cluster, begins)
+            }
             NodeEvent::Joined { member, .. } => self.handle_joined(member),
-            NodeEvent::ReceivesDatagrams(are_received) => self.joining.lacks_datagrams = !are_received,
+            NodeEvent::ReceivesDatagrams(are_received) => {
+                self.joining.lacks_datagrams = !are_received
+            }
             NodeEvent::JoinDelayed(status) => self.joining.status = Some(status),
             NodeEvent::JoinRefused(reason) => self.handle_join_refused(reason),
             NodeEvent::View(view) => self.handle_view(view),
             NodeEvent::Left => self.handle_left(),
             NodeEvent::Message { from, message } => self.handle_message(from, message),
-            NodeEvent::Reachability { to, is_reachable } => self.handle_reachability(to, is_reachable),
+            NodeEvent::Reachability { to, is_reachable } => {
+                self.handle_reachability(to, is_reachable)
+            }
             NodeEvent::Request { token, request } => self.handle_request(token, request),
             NodeEvent::Stored { token, blobs } => {
                 for blob in blobs {
@@ -365,7 +372,8 @@ impl Node {
         let live = members().map(Member::server_id).collect();
         self.ctx.raft.handle_members(self.ctx.now, live);
         let hangs = |member: &&Member| {
-            member.health.disk == DiskState::Hanging && !failpoints::is_active(Failpoint::WaitForBadDisks)
+            member.health.disk == DiskState::Hanging
+                && !failpoints::is_active(Failpoint::WaitForBadDisks)
         };
         let hanging = members().filter(hangs).map(Member::server_id).collect();
         self.ctx.raft.handle_stalled_disks(hanging);
@@ -377,7 +385,10 @@ impl Node {
                 log::warn!("the disk of {node} {}", new.disk);
             }
             if new.is_slow != old.is_slow {
-                log::warn!("{node} {}", if new.is_slow { SLOW_LINK_WARNING } else { "is no longer slow" });
+                log::warn!(
+                    "{node} {}",
+                    if new.is_slow { SLOW_LINK_WARNING } else { "is no longer slow" }
+                );
             }
         }
         let unreachable = &mut self.ctx.unreachable;
@@ -438,12 +449,12 @@ impl Node {
             dlc_raft::Output::Durable(index) => {
                 self.with_coordinator(|coordinator, ctx| coordinator.handle_durable(ctx, index))
             }
-            dlc_raft::Output::ReadReady { id } => {
-                self.with_coordinator(|coordinator, ctx| coordinator.handle_confirmation(ctx, id, true))
-            }
-            dlc_raft::Output::ReadFailed { id } => {
-                self.with_coordinator(|coordinator, ctx| coordinator.handle_confirmation(ctx, id, false))
-            }
+            dlc_raft::Output::ReadReady { id } => self.with_coordinator(|coordinator, ctx| {
+                coordinator.handle_confirmation(ctx, id, true)
+            }),
+            dlc_raft::Output::ReadFailed { id } => self.with_coordinator(|coordinator, ctx| {
+                coordinator.handle_confirmation(ctx, id, false)
+            }),
             dlc_raft::Output::Leader { term, leader } => self.handle_leader(term, leader),
         }
     }

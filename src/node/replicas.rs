@@ -38,7 +38,8 @@ impl Node {
                 self.remove_blobs(removed);
             }
             report => {
-                if let (SdfsMessage::PullProgress(bytes), Some(leaving)) = (&report, &mut self.leaving)
+                if let (SdfsMessage::PullProgress(bytes), Some(leaving)) =
+                    (&report, &mut self.leaving)
                 {
                     leaving.handle_pull_progress(self.ctx.now, *bytes);
                 }

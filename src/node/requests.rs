@@ -2,7 +2,7 @@
 //! to the gateway.
 
 use dlc_protocol::client::{
-    ShardReplicas, LogState, MemberInfo, NodeRequest, Refusal, Reply, Request, Role, BLOB_SHARDS,
+    BLOB_SHARDS, LogState, MemberInfo, NodeRequest, Refusal, Reply, Request, Role, ShardReplicas,
 };
 use dlc_protocol::peer::Change;
 use dlc_protocol::sdfs::CatalogCommand;
@@ -28,7 +28,9 @@ impl Node {
                 Reply::Identity(member.map(Member::process_id).unwrap_or_default())
             }
             Request::Node(NodeRequest::Members) => Reply::Members(self.members()),
-            Request::Node(NodeRequest::StoredVersions) => Reply::StoredVersions(self.stored_versions()),
+            Request::Node(NodeRequest::StoredVersions) => {
+                Reply::StoredVersions(self.stored_versions())
+            }
             Request::Node(NodeRequest::LocateStale { name, max_versions: newest }) => {
                 self.ctx.locate(&name, newest)
             }
@@ -54,7 +56,8 @@ impl Node {
     }
 
     fn members(&self) -> Vec<MemberInfo> {
-        let (voters, leader) = (self.ctx.raft.voters(), self.ctx.raft.leader());
+        let voters = self.ctx.raft.voters();
+        let leader = self.ctx.raft.leader();
         let info = |member: &Member| {
             let server = member.server_id();
             let role = if leader == Some(&server) {
@@ -81,7 +84,8 @@ impl Node {
     }
 
     fn log_state(&self) -> LogState {
-        let (raft, catalog) = (&self.ctx.raft, &self.ctx.state.catalog);
+        let raft = &self.ctx.raft;
+        let catalog = &self.ctx.state.catalog;
         let voters = raft.voters().iter();
         let missing = voters.filter(|voter| self.ctx.view.live_member(voter).is_none());
         LogState {

@@ -201,7 +201,14 @@ impl ReplicatedState {
                 let job = self.jobs.submit(&model, &dataset, batch, weight, at, inputs);
                 return Ok(ApplyOutcome::Submitted(job));
             }
-            JobCommand::SubmitEphemeral { model, output_kind: wanted, title, inputs, batch, at } => {
+            JobCommand::SubmitEphemeral {
+                model,
+                output_kind: wanted,
+                title,
+                inputs,
+                batch,
+                at,
+            } => {
                 let published = self.model_for_job(&model.0)?;
                 if published.digest != model.1 {
                     return Err(Refusal::ModelReplaced(published.name));
@@ -255,8 +262,8 @@ impl ReplicatedState {
         let before = self.jobs.model_blobs();
         let Some(version) = self.jobs.publish(model) else {
             return Err(Refusal::BadArgument(format!(
-                "the limit of {MODELS_MAX} published models is reached: remove one with \
-                 `models remove NAME`"
+                "the limit of {MODELS_MAX} published models is reached: remove one with `models \
+                 remove NAME`"
             )));
         };
         self.pin_models(&before);
@@ -275,7 +282,8 @@ impl ReplicatedState {
 
     fn unknown_model(&self, model: &str) -> Refusal {
         let known = self.jobs.models().map(|it| it.model.name.clone());
-        let (model, known) = (model.into(), known.collect());
+        let model = model.into();
+        let known = known.collect();
         Refusal::UnknownModel { model, known }
     }
 
@@ -297,7 +305,8 @@ impl ReplicatedState {
     /// Resolves `dataset` to the newest versions of its files, in natural order, and pins them.
     fn resolve_inputs(&mut self, dataset: &str) -> Result<Arc<[Blob]>, Refusal> {
         let blobs = self.catalog.matching(dataset);
-        let (count, limit) = (blobs.len() as u64, INPUTS_MAX as u64);
+        let count = blobs.len() as u64;
+        let limit = INPUTS_MAX as u64;
         if count == 0 {
             return Err(Refusal::EmptyDataset(dataset.into()));
         } else if count > limit {
@@ -314,8 +323,8 @@ impl ReplicatedState {
 
 /// Returns the refusal that client writes get while a `rebuild` is in progress.
 pub fn rebuild_refusal() -> Refusal {
-    let reason = "`rebuild` has not added all files to the catalog yet: wait until it ends, or run \
-               it again if it was interrupted";
+    let reason = "`rebuild` has not added all files to the catalog yet: wait until it ends, or \
+                  run it again if it was interrupted";
     Refusal::Failed(reason.into())
 }
 
@@ -371,7 +380,8 @@ mod tests {
     fn end(state: &mut ReplicatedState, job: JobId) {
         let control = JobControl::Cancel;
         state.apply_job(JobCommand::Control { job, control }).unwrap();
-        let (at, accuracy) = (WallTime(0), None);
+        let at = WallTime(0);
+        let accuracy = None;
         state.apply_job(JobCommand::Completed { job, at, accuracy }).unwrap();
     }
 
@@ -439,7 +449,8 @@ mod tests {
             state.apply_catalog(&put("m.pt", blob(1, first + 1), &[])).unwrap();
             let manifest = (name("m.toml"), blob(1, first));
             let weights = (name("m.pt"), blob(1, first + 1));
-            let (model, is_new) = (model(manifest, weights), false);
+            let model = model(manifest, weights);
+            let is_new = false;
             state.apply_job(JobCommand::Publish { model, is_new })
         };
         let is_known = |state: &ReplicatedState, first: u64| {
@@ -465,7 +476,10 @@ mod tests {
         let taken = state.apply_job(publish(other, true));
         assert!(matches!(taken, Err(Refusal::ModelReplaced(_))));
         assert!(is_known(&state, 30));
-        assert!(matches!(state.apply_job(JobCommand::RemoveModel("m".into())), Ok(ApplyOutcome::Done)));
+        assert!(matches!(
+            state.apply_job(JobCommand::RemoveModel("m".into())),
+            Ok(ApplyOutcome::Done)
+        ));
         assert!(!is_known(&state, 30));
         let gone = model((name("m.toml"), blob(1, 20)), (name("m.pt"), blob(1, 21)));
         let refused = state.apply_job(publish(gone, false));

@@ -28,8 +28,7 @@ impl Node {
     pub(super) fn advance_stop(&mut self) {
         let ctx = &mut self.ctx;
         // A leader that has removed itself from the voters leads until that change is committed.
-        let is_needed =
-            ctx.raft.role() == Role::Leader || ctx.raft.voters().contains(&ctx.me);
+        let is_needed = ctx.raft.role() == Role::Leader || ctx.raft.voters().contains(&ctx.me);
         let can_stop = !is_needed || ctx.view.members.len() < 2;
         if let Some((client, _)) = ctx.stopping.take_if(|it| can_stop || it.1 <= ctx.now) {
             ctx.reply(client, Reply::Done);

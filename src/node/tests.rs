@@ -9,7 +9,7 @@ use dlc_protocol::client::{NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request, 
 use dlc_protocol::peer::{Change, LogCommand, PeerMessage};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{BlobId, ClusterId, Index, MemberState, RequestId, Term, Time, WallTime};
-use dlc_raft::{MessageBody, Entry, Message, Payload, PersistentState};
+use dlc_raft::{Entry, Message, MessageBody, Payload, PersistentState};
 use test_fixtures::{blob, member, name, server, upload, view};
 
 use super::Node;
@@ -51,7 +51,8 @@ impl Cluster {
     }
 
     fn join(&mut self) {
-        let (member, cluster) = (member(0, MemberState::Alive), ClusterId(1));
+        let member = member(0, MemberState::Alive);
+        let cluster = ClusterId(1);
         self.handle(NodeEvent::Joined { member, cluster });
         self.handle(NodeEvent::View(view(1, &[0], &[])));
     }
@@ -85,7 +86,8 @@ impl Cluster {
     fn request(&mut self, request: impl Into<Request>) -> Reply {
         self.requests += 1;
         self.reply = None;
-        let (token, request) = (RequestToken(self.requests), request.into());
+        let token = RequestToken(self.requests);
+        let request = request.into();
         self.handle(NodeEvent::Request { token, request });
         if self.reply.is_none() {
             self.run(SETTLE_TIME);
@@ -186,8 +188,10 @@ fn a_new_node_does_not_advise_rebuild_while_no_member_has_failed() {
 
 #[test]
 fn an_interrupted_rebuild_loses_nothing_and_can_continue() {
-    let (listed, unlisted) = (blob(7, 0), blob(7, 1));
-    let (found, unknown) = (blob(8, 0), blob(6, 0));
+    let listed = blob(7, 0);
+    let unlisted = blob(7, 1);
+    let found = blob(8, 0);
+    let unknown = blob(6, 0);
     let all = [listed, unlisted, found, unknown];
     let file = |text: &str, blob| upload(text, blob, &[0]);
     let mut cluster = Cluster::new(&all);

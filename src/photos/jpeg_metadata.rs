@@ -77,7 +77,9 @@ pub fn replace_xmp(jpeg: &[u8], xmp: Option<&str>) -> Result<Vec<u8>, String> {
     if new.len() > SEGMENT_BYTES_MAX {
         return Err("has no space for more keywords".into());
     }
-    if headers.iter().any(|it| it.0 == APP11 && jpeg[it.1.clone()].windows(4).any(|it| it == b"c2pa"))
+    if headers
+        .iter()
+        .any(|it| it.0 == APP11 && jpeg[it.1.clone()].windows(4).any(|it| it == b"c2pa"))
     {
         return Err("has a C2PA signature, which any change would invalidate".into());
     }
@@ -157,7 +159,8 @@ fn find(bytes: &[u8], part: &[u8]) -> Option<usize> {
 /// smaller ones.
 fn largest_packet(file: &[u8]) -> Option<&[u8]> {
     const END: &[u8] = b"</x:xmpmeta>";
-    let (mut remainder, mut largest) = (file, None::<&[u8]>);
+    let mut remainder = file;
+    let mut largest = None::<&[u8]>;
     while let Some(start) = find(remainder, b"<x:xmpmeta") {
         let Some(length) = find(&remainder[start..], END) else {
             break;
@@ -202,7 +205,8 @@ pub fn legacy_fields_to_xmp(photo: &[u8], fields: &[LegacyField]) -> String {
         match *kind {
             "" => format!("<{name}>{first}</{name}>"),
             "Alt" => format!(
-                "<{name}><rdf:Alt><rdf:li xml:lang=\"x-default\">{first}</rdf:li></rdf:Alt></{name}>"
+                "<{name}><rdf:Alt><rdf:li \
+                 xml:lang=\"x-default\">{first}</rdf:li></rdf:Alt></{name}>"
             ),
             _ => {
                 let items: String = values.map(|it| format!("<rdf:li>{it}</rdf:li>")).collect();
@@ -224,7 +228,8 @@ fn exif_fields(exif: &[u8]) -> Vec<(u32, String)> {
     let keywords = value(EXIF_XP_KEYWORDS).as_chunks::<2>().0.iter();
     let keywords: Vec<u16> = keywords.map(|it| u16::from_le_bytes(*it)).collect();
     let keywords = String::from_utf16_lossy(&keywords);
-    let mut fields: Vec<_> = keywords.split(';').map(|it| (IPTC_KEYWORDS, it.to_string())).collect();
+    let mut fields: Vec<_> =
+        keywords.split(';').map(|it| (IPTC_KEYWORDS, it.to_string())).collect();
     for (tag, number) in EXIF_TEXT_TAGS {
         // `UserComment` starts with an 8-byte character code.
         let text = value(tag);

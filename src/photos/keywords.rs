@@ -41,7 +41,8 @@ pub enum KeywordTarget {
 /// Writes keywords for the photos below the paths on the command line.
 pub struct KeywordWriter {
     target: KeywordTarget,
-    /// The canonical paths that the user named. Nothing outside them is touched, even via symlinks.
+    /// The canonical paths that the user named. Nothing outside them is touched, even via
+    /// symlinks.
     allowed_paths: Vec<PathBuf>,
 }
 
@@ -110,7 +111,8 @@ impl KeywordWriter {
         {
             *text = xmp::merge(text, &legacy_keywords)?;
         }
-        let new = update_packet(old.as_deref(), || xmp::merge(EMPTY_PACKET, &legacy_keywords), keywords)?;
+        let new =
+            update_packet(old.as_deref(), || xmp::merge(EMPTY_PACKET, &legacy_keywords), keywords)?;
         if new == old {
             return Ok(None);
         }
@@ -182,8 +184,10 @@ impl KeywordWriter {
 pub fn remove(paths: &[PathBuf]) -> Result<usize, ClientError> {
     let mut files = files::find(paths)?;
     files.retain(|file| files::has_image_extension(&file.path));
-    let (bar, mut failed) = (progress::files(files.len() as u64, "remove keywords"), 0);
-    let (writer, interruptible) = (KeywordWriter::new(KeywordTarget::Remove, paths), Interruptible::begin());
+    let bar = progress::files(files.len() as u64, "remove keywords");
+    let mut failed = 0;
+    let writer = KeywordWriter::new(KeywordTarget::Remove, paths);
+    let interruptible = Interruptible::begin();
     for file in &files {
         interruptible.check()?;
         if let Err(reason) = writer.write(&file.path, &[]) {
@@ -194,9 +198,8 @@ pub fn remove(paths: &[PathBuf]) -> Result<usize, ClientError> {
     }
     let photos = files.len();
     if failed > 0 {
-        let reason = format!(
-            "{failed} of {photos} photos may still have keywords: see the errors above"
-        );
+        let reason =
+            format!("{failed} of {photos} photos may still have keywords: see the errors above");
         return Err(ClientError::Other(reason));
     }
     Ok(photos)

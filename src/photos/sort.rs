@@ -32,17 +32,17 @@ use dlc_util::{progress, terminal};
 use walkdir::WalkDir;
 
 use self::companions::{Photo, is_sidecar, stem, with_extensions_of};
-use self::copies::{is_linked, has_same_content, has_same_image_data, create_folder, stamp};
+use self::copies::{create_folder, has_same_content, has_same_image_data, is_linked, stamp};
 use self::index::{Index, IndexEntry};
-use self::labels::{LabelFolders, numbered, fold_case};
+use self::labels::{LabelFolders, fold_case, numbered};
 use crate::report::ClassifiedImage;
 
 /// How often the index is saved, which bounds the work that a crash can lose.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// How many failures are reported individually. The rest are only counted.
 const REPORTED_FAILURES_MAX: usize = 10;
-const NO_SPACE_HINT: &str = "free some space, choose a folder on another disk, or use --link to create \
-                       links instead of copies";
+const NO_SPACE_HINT: &str = "free some space, choose a folder on another disk, or use --link to \
+                             create links instead of copies";
 
 /// An open and locked output folder.
 pub struct OutputFolder {
@@ -69,12 +69,17 @@ impl OutputFolder {
     ///
     /// Fails if the folder contains one of `paths`, is locked by another command, or is not
     /// writable.
-    pub fn open(folder: &Path, paths: &[PathBuf], use_links: bool) -> Result<OutputFolder, ClientError> {
+    pub fn open(
+        folder: &Path,
+        paths: &[PathBuf],
+        use_links: bool,
+    ) -> Result<OutputFolder, ClientError> {
         let error_for = |reason: &str| ClientError::local(folder, reason);
         let io_error = |error: io::Error| error_for(&error.to_string());
         create_folder(folder).map_err(io_error)?;
         let canonical = folder.canonicalize().map_err(io_error)?;
-        let is_inside = |path: &PathBuf| path.canonicalize().is_ok_and(|it| it.starts_with(&canonical));
+        let is_inside =
+            |path: &PathBuf| path.canonicalize().is_ok_and(|it| it.starts_with(&canonical));
         if paths.iter().any(is_inside) {
             let reason = "contains the images to be sorted: choose another folder for --sort-into";
             return Err(error_for(reason));
@@ -82,7 +87,8 @@ impl OutputFolder {
         let lock = File::open(&canonical).map_err(io_error)?;
         // Other errors are ignored, because some network file systems do not support locks.
         if matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
-            let reason = "another command is sorting photos into this folder: wait for it to finish";
+            let reason =
+                "another command is sorting photos into this folder: wait for it to finish";
             return Err(error_for(reason));
         }
         let sorted = OutputFolder {
@@ -127,7 +133,11 @@ impl OutputFolder {
     ///
     /// Fails if the disk is too small, the index cannot be written, or the user interrupts the
     /// command.
-    pub fn sort(mut self, images: &[ClassifiedImage], interruptible: &Interruptible) -> Result<usize, ClientError> {
+    pub fn sort(
+        mut self,
+        images: &[ClassifiedImage],
+        interruptible: &Interruptible,
+    ) -> Result<usize, ClientError> {
         let mut photos = companions::group(images);
         // An input may have been reached through a symlink into the output folder.
         photos.retain(|it| !it.files[0].starts_with(&self.folder));
@@ -147,7 +157,8 @@ impl OutputFolder {
         let saved = self.save_index();
         let failed = result?;
         saved?;
-        let (count, folder) = (photos.len() - failed, &self.display_name);
+        let count = photos.len() - failed;
+        let folder = &self.display_name;
         let mut text = format!("Photos sorted into {folder}: {count}");
         if self.left_alone > 0 {
             let count = self.left_alone;
@@ -165,7 +176,8 @@ impl OutputFolder {
         interruptible: &Interruptible,
     ) -> Result<usize, ClientError> {
         let bar = progress::files(photos.len() as u64, "sort");
-        let (mut failed, mut saved) = (0, Instant::now());
+        let mut failed = 0;
+        let mut saved = Instant::now();
         for photo in photos {
             interruptible.check()?;
             if let Err(error) = self.add(photo) {
@@ -198,7 +210,8 @@ impl OutputFolder {
             self.left_alone += 1;
             return Ok(());
         }
-        let (folder, owner) = (self.folders.folder_for(photo.label()), stem(&files[0]));
+        let folder = self.folders.folder_for(photo.label());
+        let owner = stem(&files[0]);
         let known = files.iter().filter_map(|file| self.copies.get(file));
         let mut names = known.map(|copy| stem(&copy.path));
         let name = names.find(|name| name.starts_with(&folder));
@@ -220,7 +233,8 @@ impl OutputFolder {
         let Some(copy) = self.copies.get(file).filter(|_| !is_sidecar(file)) else {
             return false;
         };
-        let (original, path) = (self.original_path(file), self.folder.join(&copy.path));
+        let original = self.original_path(file);
+        let path = self.folder.join(&copy.path);
         let is_current = stamp(&original).is_ok_and(|stamp| stamp == copy.original_stamp);
         !is_current && has_same_image_data(&original, &path).is_ok_and(|is_same| !is_same)
     }
@@ -240,9 +254,11 @@ impl OutputFolder {
         let path = self.folder.join(&copy.path);
         let has_stamp = stamp(&path).is_ok_and(|stamp| stamp == copy.copy_stamp);
         // An unknown file with the same stem may be a sidecar that someone created for the copy.
-        let is_alone = self.stem_owners.get(&fold_case(&stem(&copy.path))) == Some(&Some(stem(file)));
+        let is_alone =
+            self.stem_owners.get(&fold_case(&stem(&copy.path))) == Some(&Some(stem(file)));
         // Fall back to comparing contents, because some file systems round modification times.
-        is_alone && (has_stamp || has_same_content(&self.original_path(file), &path).unwrap_or(false))
+        is_alone
+            && (has_stamp || has_same_content(&self.original_path(file), &path).unwrap_or(false))
     }
 
     /// Picks an unused stem in `folder` for a photo. Collisions are common, because many cameras
@@ -274,7 +290,8 @@ impl OutputFolder {
 
     /// Moves the existing copy of `file` to `path`, or creates one. Replaces a stale copy.
     fn place(&mut self, file: &Path, path: PathBuf) -> io::Result<()> {
-        let (original, target) = (self.original_path(file), self.folder.join(&path));
+        let original = self.original_path(file);
+        let target = self.folder.join(&path);
         let mut old = self.copies.get_mut(file);
         if let Some(old) = old.as_mut().filter(|old| old.path != path) {
             let before = self.folder.join(&old.path);
@@ -287,14 +304,16 @@ impl OutputFolder {
             true => copies::link,
             false => copies::copy,
         };
-        let (current_stamp, folder) = (stamp(&original)?, target.parent().expect("a label's folder"));
+        let current_stamp = stamp(&original)?;
+        let folder = target.parent().expect("a label's folder");
         if !target.exists() {
             make(&original, folder)?.persist_noclobber(&target)?;
         } else if old.is_none() && !has_same_content(&original, &target)? {
             // The target is a sidecar that we did not create.
             return Ok(());
         } else {
-            let is_current = old.is_some_and(|old| old.original_stamp == current_stamp) || stamp(&target)? == current_stamp;
+            let is_current = old.is_some_and(|old| old.original_stamp == current_stamp)
+                || stamp(&target)? == current_stamp;
             if !is_current || is_linked(&original, &target)? != self.use_links {
                 make(&original, folder)?.persist(&target)?;
             }
@@ -306,7 +325,8 @@ impl OutputFolder {
 
     /// Fails if the copies would not fit on the disk. Reflinks count as free.
     fn check_free_space(&mut self, photos: &[Photo]) -> Result<(), ClientError> {
-        let (mut needed, mut reflinks) = (0, HashMap::new());
+        let mut needed = 0;
+        let mut reflinks = HashMap::new();
         for photo in photos {
             let folder = PathBuf::from(self.folders.folder_for(photo.label()));
             for file in &photo.files {
@@ -334,8 +354,10 @@ impl OutputFolder {
         let free = space.f_bavail.saturating_mul(space.f_frsize);
         // Some network file systems report a size of zero.
         if needed > free && space.f_blocks > 0 {
-            let (needed, free) = (needed.div_ceil(1_000_000), free / 1_000_000);
-            let reason = format!("the copies need {needed} MB, but only {free} MB is free: {NO_SPACE_HINT}");
+            let needed = needed.div_ceil(1_000_000);
+            let free = free / 1_000_000;
+            let reason =
+                format!("the copies need {needed} MB, but only {free} MB is free: {NO_SPACE_HINT}");
             return Err(self.error(reason));
         }
         Ok(())

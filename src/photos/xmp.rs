@@ -63,7 +63,11 @@ pub fn set_keywords(text: &str, keywords: &[&str]) -> Result<String, String> {
     };
     let new = change_keywords(text, keywords)?;
     let is_idempotent = change_keywords(&new, keywords)? == new;
-    if is_idempotent && other_properties(&new)? == other_properties(text)? { Ok(new) } else { Err(UNSUPPORTED.into()) }
+    if is_idempotent && other_properties(&new)? == other_properties(text)? {
+        Ok(new)
+    } else {
+        Err(UNSUPPORTED.into())
+    }
 }
 
 fn change_keywords(text: &str, keywords: &[&str]) -> Result<String, String> {
@@ -129,8 +133,10 @@ pub fn sync_keyword_lists(text: &str) -> Result<String, String> {
 ///
 /// Fails if a packet is malformed or unsupported, or if their namespace prefixes conflict.
 pub fn merge(text: &str, other: &str) -> Result<String, String> {
-    let (document, other) = (parse(text)?, parse(other)?);
-    let (mut editor, other) = (PacketEditor::new(&document)?, PacketEditor::new(&other)?);
+    let document = parse(text)?;
+    let other = parse(other)?;
+    let mut editor = PacketEditor::new(&document)?;
+    let other = PacketEditor::new(&other)?;
     for name in KEYWORD_LISTS.into_iter().chain([ADDED_KEYWORDS]) {
         let list = editor.list(name)?;
         let keywords = [list.values(), other.list(name)?.values()].concat();
@@ -237,7 +243,8 @@ struct Property<'a> {
 
 impl Property<'_> {
     fn is_keyword_property(&self) -> bool {
-        self.name.0 == DLC_NAMESPACE || KEYWORD_LISTS.iter().any(|list| (list.0, list.2) == self.name)
+        self.name.0 == DLC_NAMESPACE
+            || KEYWORD_LISTS.iter().any(|list| (list.0, list.2) == self.name)
     }
 }
 
@@ -350,7 +357,8 @@ impl<'a> PacketEditor<'a> {
                 return Err(UNSUPPORTED.into());
             }
             if list.items.is_empty() {
-                (list.primary, list.items) = (list.ranges.len() - 1, items);
+                list.primary = list.ranges.len() - 1;
+                list.items = items;
             } else {
                 list.other_values.extend(items.into_iter().map(|it| it.1));
             }
@@ -361,8 +369,8 @@ impl<'a> PacketEditor<'a> {
     /// Queues the edits that make `list` contain exactly `keywords`. Items that stay are untouched.
     fn set(&mut self, name: PropertyName, list: &PropertyValues, keywords: &[String]) {
         let existing = list.values();
-        let is_same =
-            keywords.iter().all(|it| existing.contains(it)) && existing.iter().all(|it| keywords.contains(it));
+        let is_same = keywords.iter().all(|it| existing.contains(it))
+            && existing.iter().all(|it| keywords.contains(it));
         if is_same && list.ranges.len() < 2 {
             return;
         }
@@ -387,9 +395,11 @@ impl<'a> PacketEditor<'a> {
             self.edits.extend(surplus);
             self.edits.push((last.end..last.end, items(tag(&self.text[last.clone()]))));
         } else if !keywords.is_empty() {
-            let (rdf, prefix) = (self.prefix(RDF, "rdf"), self.prefix(name.0, name.1));
+            let rdf = self.prefix(RDF, "rdf");
+            let prefix = self.prefix(name.0, name.1);
             let items = items(&format!("{rdf}:li"));
-            let list = format!("<{prefix}:{0}><{rdf}:Bag>{items}</{rdf}:Bag></{prefix}:{0}>", name.2);
+            let list =
+                format!("<{prefix}:{0}><{rdf}:Bag>{items}</{rdf}:Bag></{prefix}:{0}>", name.2);
             self.add(&rdf, &[(&rdf, RDF), (&prefix, name.0)], "", &list);
         }
     }
@@ -412,11 +422,12 @@ impl<'a> PacketEditor<'a> {
         let mut about = self.descriptions().filter_map(|it| it.attribute((RDF, "about")));
         let about = escape(about.next().unwrap_or_default());
         let prefixes = prefixes.iter();
-        let prefixes =
-            prefixes.map(|(prefix, namespace)| format!(" xmlns:{prefix}=\"{}\"", escape(namespace)));
+        let prefixes = prefixes
+            .map(|(prefix, namespace)| format!(" xmlns:{prefix}=\"{}\"", escape(namespace)));
         let prefixes: String = prefixes.collect();
         self.new += &format!(
-            "<{rdf}:Description {rdf}:about=\"{about}\"{prefixes} {attributes}>{elements}</{rdf}:Description>\n"
+            "<{rdf}:Description {rdf}:about=\"{about}\"{prefixes} \
+             {attributes}>{elements}</{rdf}:Description>\n"
         );
     }
 

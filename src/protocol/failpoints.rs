@@ -82,7 +82,7 @@ pub fn is_active(_failpoint: Failpoint) -> bool {
 }
 
 #[cfg(feature = "failpoints")]
-pub use active::{is_active, activate};
+pub use active::{activate, is_active};
 
 #[cfg(feature = "failpoints")]
 mod active {

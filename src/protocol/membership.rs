@@ -178,7 +178,8 @@ pub enum MembershipRequest {
         target: ServerId,
         /// The join time of the expected process.
         joined: WallTime,
-        /// The target is asking for admission, so the prober also tests whether datagrams reach it.
+        /// The target is asking for admission, so the prober also tests whether datagrams reach
+        /// it.
         is_new: bool,
     },
 }

@@ -7,17 +7,20 @@ use std::cmp::Ordering;
 /// Runs of ASCII digits compare as numbers of any length, and everything else compares bytewise.
 /// The order is total: names that differ only in leading zeros fall back to byte order.
 pub fn compare_natural(left: &str, right: &str) -> Ordering {
-    let (mut a, mut b) = (left.as_bytes(), right.as_bytes());
+    let mut a = left.as_bytes();
+    let mut b = right.as_bytes();
     while let (Some(&x), Some(&y)) = (a.first(), b.first()) {
         let order = if x.is_ascii_digit() && y.is_ascii_digit() {
             let (first, rest_a) = split_number(a);
             let (second, rest_b) = split_number(b);
-            (a, b) = (rest_a, rest_b);
+            a = rest_a;
+            b = rest_b;
             // Without leading zeros, the longer number is the larger one. Nothing is parsed, so
             // nothing can overflow.
             (first.len().cmp(&second.len())).then_with(|| first.cmp(second))
         } else {
-            (a, b) = (&a[1..], &b[1..]);
+            a = &a[1..];
+            b = &b[1..];
             x.cmp(&y)
         };
         if order.is_ne() {

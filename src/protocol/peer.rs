@@ -19,8 +19,8 @@ use crate::types::{BlobId, ClusterId, FileName, NodeId, RequestId, ServerId, Wal
 pub struct Hello {
     /// The sender's [`crate::PROTOCOL_VERSION`].
     pub version: u8,
-    /// The address that the sender dialed. Without it, an attacker could redirect the connection to
-    /// another member, which would execute commands that were meant for this one.
+    /// The address that the sender dialed. Without it, an attacker could redirect the connection
+    /// to another member, which would execute commands that were meant for this one.
     pub to: SocketAddr,
     /// The protocol that follows.
     pub purpose: Purpose,
@@ -104,7 +104,8 @@ pub enum PeerMessage {
 /// A command in the replicated log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LogCommand {
-    /// Makes client retries idempotent: a command whose id was applied before is not applied again.
+    /// Makes client retries idempotent: a command whose id was applied before is not applied
+    /// again.
     pub request: Option<RequestId>,
     /// The cluster's uptime when the command was proposed: a clock that survives leader changes.
     pub uptime: Duration,

@@ -12,7 +12,8 @@ pub use self::ids::{
     ClusterId, Incarnation, Index, JobId, NodeId, RequestId, ServerId, StorageId, Term,
 };
 pub use self::member::{
-    Health, DiskState, Identity, Member, MemberState, SLOW_LINK_WARNING, SUCCESSORS, View, ring_position,
+    DiskState, Health, Identity, Member, MemberState, SLOW_LINK_WARNING, SUCCESSORS, View,
+    ring_position,
 };
 pub use self::model_names::{ModelFile, ModelName};
 pub use self::rng::Rng;
@@ -26,14 +27,14 @@ pub enum NameError {
     Node(String),
     /// Not a valid [`FileName`].
     #[error(
-        "{0:?} is not a valid SDFS file name: use 1 to 1024 bytes of text \
-         without control characters"
+        "{0:?} is not a valid SDFS file name: use 1 to 1024 bytes of text without control \
+         characters"
     )]
     File(String),
     /// Not a valid [`ModelName`].
     #[error(
-        "{0:?} is not a valid model name: use 1 to 63 of the characters A-Z a-z 0-9 . _ -, \
-         not starting with a dot or a dash"
+        "{0:?} is not a valid model name: use 1 to 63 of the characters A-Z a-z 0-9 . _ -, not \
+         starting with a dot or a dash"
     )]
     Model(String),
     /// The name is reserved as an alias of another model.

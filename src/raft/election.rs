@@ -11,10 +11,12 @@ use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::types::{Index, Rng, ServerId, Term, Time};
 
-use crate::config::{DISK_STALL_TIMEOUT, ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN, ELECTION_STAGGER};
+use crate::config::{
+    DISK_STALL_TIMEOUT, ELECTION_STAGGER, ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN,
+};
 use crate::quorum::{majority, quorum_value};
 use crate::recovery::PendingRebuild;
-use crate::{VoteRequest, Raft, MessageBody, Role};
+use crate::{MessageBody, Raft, Role, VoteRequest};
 
 #[derive(Debug)]
 pub(super) struct Election {
@@ -293,7 +295,13 @@ impl Raft {
         self.send(from, MessageBody::VoteReply { granted });
     }
 
-    pub(super) fn handle_vote_reply(&mut self, now: Time, from: ServerId, term: Term, granted: bool) {
+    pub(super) fn handle_vote_reply(
+        &mut self,
+        now: Time,
+        from: ServerId,
+        term: Term,
+        granted: bool,
+    ) {
         if term > self.term {
             self.enter_term(now, term);
         } else if term == self.term && granted {

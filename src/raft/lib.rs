@@ -50,7 +50,9 @@ use std::sync::Arc;
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-pub use dlc_protocol::raft::{VoteRequest, MessageBody, Entry, HardState, Message, Payload, Snapshot};
+pub use dlc_protocol::raft::{
+    Entry, HardState, Message, MessageBody, Payload, Snapshot, VoteRequest,
+};
 use dlc_protocol::types::{Index, ServerId, Term, Time};
 
 pub use self::config::Config;
@@ -69,8 +71,9 @@ const TERM_MAX: Term = Term(u64::MAX / 2);
 const OUTBOX_MAX: usize = 1024;
 
 /// Recovery instructions for the operator, appended to errors about a corrupt log.
-pub const CORRUPT_LOG_ADVICE: &str = "move `log` and `format` out of this node's data directory and \
-     start it again: it joins as a new node and keeps its files";
+pub const CORRUPT_LOG_ADVICE: &str = "move `log` and `format` out of this node's data directory \
+                                      and start it again: it joins as a new node and keeps its \
+                                      files";
 
 /// The persistent state of a server, as read from disk at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -114,7 +117,8 @@ impl PersistentState {
             self.entries.retain(|entry| entry.index < from);
         }
         for entry in write.entries {
-            let (found, expected) = (entry.index.0, self.last_index().0 + 1);
+            let found = entry.index.0;
+            let expected = self.last_index().0 + 1;
             if found != expected {
                 return Err(format!("expected log entry {expected}, found entry {found}"));
             }
@@ -332,7 +336,8 @@ impl Raft {
         };
         assert!(
             term >= raft.log.last_term(),
-            "the log on disk is corrupt: its hard state has {term:?}, but it has entries of {:?}; {CORRUPT_LOG_ADVICE}",
+            "the log on disk is corrupt: its hard state has {term:?}, but it has entries of {:?}; \
+             {CORRUPT_LOG_ADVICE}",
             raft.log.last_term(),
         );
         // A sole voter cannot disrupt another leader, so it campaigns immediately.
@@ -407,7 +412,9 @@ impl Raft {
             MessageBody::Vote(candidacy) => self.handle_vote(now, from, term, candidacy),
             MessageBody::VoteReply { granted } => self.handle_vote_reply(now, from, term, granted),
             content @ MessageBody::Append { .. } => self.handle_append(now, from, term, content),
-            content @ MessageBody::Snapshot { .. } => self.handle_snapshot(now, from, term, content),
+            content @ MessageBody::Snapshot { .. } => {
+                self.handle_snapshot(now, from, term, content)
+            }
             MessageBody::SnapshotReceived { index, offset, round } => {
                 self.handle_snapshot_received(now, &from, term, index, offset, round)
             }

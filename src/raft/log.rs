@@ -50,7 +50,8 @@ impl Log {
         for entry in entries {
             assert!(
                 entry.index.0 == log.last_index().0 + 1 && entry.term >= log.last_term(),
-                "the log on disk is corrupt: {:?} of {:?} follows {:?} of {:?}; {CORRUPT_LOG_ADVICE}",
+                "the log on disk is corrupt: {:?} of {:?} follows {:?} of {:?}; \
+                 {CORRUPT_LOG_ADVICE}",
                 entry.index,
                 entry.term,
                 log.last_index(),
@@ -101,7 +102,8 @@ impl Log {
             return;
         };
         let last = &self.entries[dropped];
-        (self.offset, self.offset_term) = (last.index, last.term);
+        self.offset = last.index;
+        self.offset_term = last.term;
         self.entries.drain(..=dropped);
         let offset = self.offset;
         let before = self.voters.partition_point(|(index, _)| *index <= offset);

@@ -7,7 +7,7 @@ use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::types::Index;
 
 use crate::quorum::{majority, quorum_value};
-use crate::{Raft, Output, ReadId, Role};
+use crate::{Output, Raft, ReadId, Role};
 
 #[derive(Debug, Default)]
 pub(super) struct Reads {
@@ -78,7 +78,8 @@ impl Raft {
         if self.reads.pending.is_empty() {
             return None;
         }
-        let (round, applied) = (self.confirmed_round(), self.applied);
+        let round = self.confirmed_round();
+        let applied = self.applied;
         let skips_round = failpoints::is_active(Failpoint::ReadWithoutConfirmation);
         let read = self
             .reads

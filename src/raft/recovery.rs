@@ -16,7 +16,7 @@ use std::time::Duration;
 use dlc_protocol::types::{Index, ServerId, Term, Time};
 
 use crate::snapshots::PendingInstall;
-use crate::{Raft, Entry, Role, Snapshot};
+use crate::{Entry, Raft, Role, Snapshot};
 
 /// A rebuild is abandoned unless all live members vote for it within this time.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -95,7 +95,11 @@ impl Raft {
             }
     }
 
-    pub(super) fn append_conflicts_with_committed(&self, previous: (Index, Term), entries: &[Entry]) -> bool {
+    pub(super) fn append_conflicts_with_committed(
+        &self,
+        previous: (Index, Term),
+        entries: &[Entry],
+    ) -> bool {
         let mut entries = entries.iter().map(|entry| (entry.index, entry.term));
         self.conflicts_with_committed(previous.0, previous.1)
             || entries.any(|(index, term)| self.conflicts_with_committed(index, term))

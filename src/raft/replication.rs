@@ -15,8 +15,8 @@ use dlc_protocol::types::{Index, ServerId, Term, Time};
 
 use crate::config::{DISK_STALL_TIMEOUT, HEARTBEAT_INTERVAL};
 use crate::progress::Progress;
-use crate::quorum::{replicas_needed, majority, quorum_value};
-use crate::{Raft, MessageBody, Entry, Message, Output, Payload, Role};
+use crate::quorum::{majority, quorum_value, replicas_needed};
+use crate::{Entry, Message, MessageBody, Output, Payload, Raft, Role};
 
 /// Replication on the leader.
 impl Raft {
@@ -51,7 +51,8 @@ impl Raft {
             return;
         }
         let voters = self.log.voters();
-        let (live, me) = (&self.members.live, &self.me);
+        let live = &self.members.live;
+        let me = &self.me;
         self.leader_state
             .peers
             .retain(|server, _| live.contains(server) || voters.contains(server));
@@ -75,7 +76,8 @@ impl Raft {
         if self.role != Role::Leader {
             return None;
         }
-        let (offset, last) = (self.log.offset(), self.log.last_index());
+        let offset = self.log.offset();
+        let last = self.log.last_index();
         let in_flight_max = self.config.in_flight_max;
         let can_stream = |progress: &Progress| {
             let has_entries = offset < progress.next && progress.next <= last;
@@ -86,7 +88,9 @@ impl Raft {
             .peers
             .iter_mut()
             .find(|(_, progress)| progress.append_due || can_stream(progress))?;
-        let (to, term, round) = (to.clone(), self.term, self.round);
+        let to = to.clone();
+        let term = self.term;
+        let round = self.round;
         self.leader_state.round_unsent = false;
         if progress.next <= offset
             && let Some(newest) = self.log.snapshot()
@@ -220,7 +224,9 @@ impl Raft {
         let on_disk = voters.iter().map(|voter| self.matched(voter));
         let reached = quorum_value(majority(voters.len()), on_disk).unwrap_or_default();
         let is_of_this_term = self.log.term(reached) == Some(self.term);
-        if reached <= self.commit || !(is_of_this_term || failpoints::is_active(Failpoint::OldEntryByCounting)) {
+        if reached <= self.commit
+            || !(is_of_this_term || failpoints::is_active(Failpoint::OldEntryByCounting))
+        {
             return;
         }
         self.commit = reached;
@@ -283,7 +289,13 @@ impl Raft {
 
 /// Replication on a follower.
 impl Raft {
-    pub(super) fn handle_append(&mut self, now: Time, from: ServerId, term: Term, content: MessageBody) {
+    pub(super) fn handle_append(
+        &mut self,
+        now: Time,
+        from: ServerId,
+        term: Term,
+        content: MessageBody,
+    ) {
         let MessageBody::Append { previous_index, previous_term, entries, commit, round } = content
         else {
             return;

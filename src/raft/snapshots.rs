@@ -15,7 +15,7 @@ use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::types::{Index, ServerId, Term, Time};
 
 use crate::progress::{Progress, SnapshotTransfer};
-use crate::{Raft, MessageBody, Output, Role, Snapshot};
+use crate::{MessageBody, Output, Raft, Role, Snapshot};
 
 /// Maximum size of the state in a received snapshot, in bytes.
 const STATE_BYTES_MAX: u64 = 4 << 30;
@@ -122,7 +122,8 @@ impl Raft {
         term: Term,
         content: MessageBody,
     ) {
-        let MessageBody::Snapshot { index, last_term, voters, bytes, offset, chunk: part, round } = content
+        let MessageBody::Snapshot { index, last_term, voters, bytes, offset, chunk: part, round } =
+            content
         else {
             return;
         };
@@ -134,7 +135,9 @@ impl Raft {
         if !self.accept_leader(now, &from, term, index, round) {
             return;
         }
-        if self.follower_state.installing.is_none() && self.conflicts_with_committed(index, last_term) {
+        if self.follower_state.installing.is_none()
+            && self.conflicts_with_committed(index, last_term)
+        {
             return self.discard_log();
         }
         let is_known = self.commit >= index || self.log.term(index) == Some(last_term);

@@ -16,7 +16,8 @@ pub(crate) fn outputs(raft: &mut Raft) -> Vec<Output> {
 }
 
 pub(crate) fn sent_and_written(raft: &mut Raft) -> (Vec<MessageBody>, Vec<LogWrite>) {
-    let (mut sent, mut written) = (Vec::new(), Vec::new());
+    let mut sent = Vec::new();
+    let mut written = Vec::new();
     for output in outputs(raft) {
         match output {
             Output::Send { message, .. } => sent.push(message.body),

@@ -10,7 +10,7 @@ use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::types::{Index, ServerId, Term, Time};
 
 use crate::config::DISK_STALL_TIMEOUT;
-use crate::{Raft, HardState, LogWrite, Output, Role};
+use crate::{HardState, LogWrite, Output, Raft, Role};
 
 /// A disk that writes a snapshot slower than this, in bytes per second, is considered stalled.
 const SNAPSHOT_RATE_MIN: u64 = 16 << 20;

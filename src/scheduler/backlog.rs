@@ -82,7 +82,8 @@ pub(super) struct Backlog {
 
 impl Backlog {
     pub(super) fn new(job: &Job) -> Backlog {
-        let mut backlog = Backlog { reorder_max: REORDER_MAX.max(16 * job.batch), ..Backlog::default() };
+        let mut backlog =
+            Backlog { reorder_max: REORDER_MAX.max(16 * job.batch), ..Backlog::default() };
         backlog.fill_window(job);
         backlog
     }
@@ -106,7 +107,10 @@ impl Backlog {
         self.by_state.get(state).into_iter().flatten().copied()
     }
 
-    fn sets(&self, predicate: impl Fn(&InputState) -> bool) -> impl Iterator<Item = &BTreeSet<u32>> {
+    fn sets(
+        &self,
+        predicate: impl Fn(&InputState) -> bool,
+    ) -> impl Iterator<Item = &BTreeSet<u32>> {
         let states = self.by_state.iter();
         states.filter_map(move |(state, inputs)| predicate(state).then_some(inputs))
     }
@@ -139,7 +143,9 @@ impl Backlog {
     /// empty only at the end of the job.
     fn fill_window(&mut self, job: &Job) {
         let capacity = WINDOW.max(2 * job.batch as usize);
-        while u64::from(self.window_end) < job.total && self.count(|state| *state == Fresh) < capacity {
+        while u64::from(self.window_end) < job.total
+            && self.count(|state| *state == Fresh) < capacity
+        {
             if !self.states.contains_key(&self.window_end) && !job.has_row(self.window_end) {
                 self.set(self.window_end, Some(Fresh));
             }
@@ -149,14 +155,16 @@ impl Backlog {
 
     /// Returns whether an input is waiting that any node may take.
     pub(super) fn has_work(&self) -> bool {
-        let is_waiting = |state: &InputState| matches!(state, Fresh | Hinted(_) | Requeued | Quarantined);
+        let is_waiting =
+            |state: &InputState| matches!(state, Fresh | Hinted(_) | Requeued | Quarantined);
         self.by_state.keys().any(is_waiting)
     }
 
     /// Iterates over the failed inputs that `node` may retry. It retries its own failures only if
     /// it is the only node with the job's model.
     pub(super) fn retries(&self, node: &NodeId, is_only_node: bool) -> impl Iterator<Item = u32> {
-        let may_retry = move |state: &InputState| matches!(state, Failed(on) if on != node || is_only_node);
+        let may_retry =
+            move |state: &InputState| matches!(state, Failed(on) if on != node || is_only_node);
         self.sets(may_retry).flatten().copied()
     }
 
@@ -339,9 +347,14 @@ impl Backlog {
 
     /// Checks that every input without a row is accounted for, and that the running ones match
     /// `on_time`, which counts the on-time tasks of each input.
-    pub(super) fn check_invariants(&self, job: &Job, on_time: &BTreeMap<u32, u32>) -> Result<(), String> {
+    pub(super) fn check_invariants(
+        &self,
+        job: &Job,
+        on_time: &BTreeMap<u32, u32>,
+    ) -> Result<(), String> {
         for input in (0..job.total as u32).filter(|it| self.needs_row(job, *it)) {
-            let (state, tasks) = (self.states.get(&input), on_time.get(&input));
+            let state = self.states.get(&input);
+            let tasks = on_time.get(&input);
             let is_consistent = match state {
                 Some(Running(count)) => tasks == Some(count),
                 Some(_) => tasks.is_none(),

@@ -20,7 +20,9 @@ use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::fairness::Share;
 use crate::jobs::{Job, Jobs};
-use crate::{ASSIGN_RESEND_INTERVAL, ActiveJob, HoldsReplica, SchedulerOutput, Scheduler, Task, WorkerRecord};
+use crate::{
+    ASSIGN_RESEND_INTERVAL, ActiveJob, HoldsReplica, Scheduler, SchedulerOutput, Task, WorkerRecord,
+};
 
 /// Maximum number of jobs for which a node gets prefetch hints in one assignment.
 const PREFETCH_JOBS_MAX: usize = 4;
@@ -47,10 +49,12 @@ impl Scheduler {
         let Some((node, id)) = found else {
             return self.speculate(now, jobs, holds);
         };
-        let (active, job) = (&self.jobs[&id], jobs.job(id)?);
+        let active = &self.jobs[&id];
+        let job = jobs.job(id)?;
         let held = |input: u32| holds(&node, &job.inputs[input as usize]);
         let count = active.task_size(&node, &self.nodes[&node]);
-        let inputs = active.backlog.select(&node, self.is_only_node_with_model(&node, active), count, &held);
+        let inputs =
+            active.backlog.select(&node, self.is_only_node_with_model(&node, active), count, &held);
         self.jobs.get_mut(&id)?.share.record_dispatch(inputs.len() as u64);
         self.assign(now, jobs, node, id, inputs, holds)
     }
@@ -66,11 +70,16 @@ impl Scheduler {
     }
 
     /// Starts the speculative task that is due first, or sets the timer if it is not due yet.
-    fn speculate(&mut self, now: Time, jobs: &Jobs, holds: HoldsReplica) -> Option<SchedulerOutput> {
+    fn speculate(
+        &mut self,
+        now: Time,
+        jobs: &Jobs,
+        holds: HoldsReplica,
+    ) -> Option<SchedulerOutput> {
         let pairs =
             self.free_nodes().flat_map(|free| self.tasks().map(move |(_, task)| (free, task)));
-        let due =
-            pairs.filter_map(|(free, task)| Some((self.speculation_due(free, task)?, free.0, task)));
+        let due = pairs
+            .filter_map(|(free, task)| Some((self.speculation_due(free, task)?, free.0, task)));
         let (due, node, task) = due.min_by_key(|(due, ..)| *due)?;
         if now < due {
             self.speculate_at = Some(due);
@@ -84,7 +93,8 @@ impl Scheduler {
     /// Returns when this free node may duplicate `task`, or `None` if it may not.
     fn speculation_due(&self, (name, node): (&NodeId, &WorkerRecord), task: &Task) -> Option<Time> {
         let active = self.jobs.get(&task.job)?;
-        let is_eligible = !task.late && task.inputs.iter().any(|it| active.backlog.may_speculate(*it));
+        let is_eligible =
+            !task.late && task.inputs.iter().any(|it| active.backlog.may_speculate(*it));
         if !is_eligible || active.paused || !node.has_loaded(&active.model) {
             return None;
         }
@@ -109,9 +119,11 @@ impl Scheduler {
             let competing = runnable && loaded.all(|loaded| loaded);
             if (runnable && !active.runnable) || (competing && !active.competing) {
                 entering.push((*id, runnable, competing));
-                (active.runnable, active.competing) = (false, false);
+                active.runnable = false;
+                active.competing = false;
             } else {
-                (active.runnable, active.competing) = (runnable, competing);
+                active.runnable = runnable;
+                active.competing = competing;
             }
         }
         for (id, runnable, competing) in entering {
@@ -121,7 +133,8 @@ impl Scheduler {
             let smallest = self.smallest_share();
             if let Some(active) = self.jobs.get_mut(&id) {
                 active.share.enter(smallest.as_ref());
-                (active.runnable, active.competing) = (runnable, competing);
+                active.runnable = runnable;
+                active.competing = competing;
             }
         }
     }
@@ -142,7 +155,8 @@ impl Scheduler {
         let mut best: Option<(JobId, &ActiveJob)> = None;
         for (id, active) in &self.jobs {
             let better = best.is_none_or(|(_, best)| active.share.pass <= best.share.pass);
-            let retry = || active.backlog.retries(name, self.is_only_node_with_model(name, active)).next();
+            let retry =
+                || active.backlog.retries(name, self.is_only_node_with_model(name, active)).next();
             if better
                 && !active.paused
                 && node.has_loaded(&active.model)
@@ -163,9 +177,11 @@ impl Scheduler {
         inputs: Vec<u32>,
         holds: HoldsReplica,
     ) -> Option<SchedulerOutput> {
-        let (token, job_record) = (self.nodes[&node].status.as_ref()?.token, jobs.job(job)?);
+        let token = self.nodes[&node].status.as_ref()?.token;
+        let job_record = jobs.job(job)?;
         self.counter += 1;
-        let (term, counter) = (self.term, self.counter);
+        let term = self.term;
+        let counter = self.counter;
         let id = AssignmentId { term, counter };
         // Start the task first, so that the hints exclude its inputs.
         self.begin_task(jobs, &node, Task::new(id, token, job, inputs.clone(), now));
@@ -195,7 +211,12 @@ impl Scheduler {
 
     /// Selects new inputs for `node` to prefetch from the jobs with the smallest passes, one of
     /// which is served next. They are in the order of [`Scheduler::choose_job`].
-    fn prefetch_hints(&mut self, jobs: &Jobs, node: &NodeId, holds: HoldsReplica) -> Vec<PrefetchHint> {
+    fn prefetch_hints(
+        &mut self,
+        jobs: &Jobs,
+        node: &NodeId,
+        holds: HoldsReplica,
+    ) -> Vec<PrefetchHint> {
         let record = &self.nodes[node];
         let mut next: Vec<(i128, JobId)> = Vec::with_capacity(PREFETCH_JOBS_MAX + 1);
         for (id, active) in self.jobs.iter().filter(|(_, active)| active.runnable) {
@@ -207,11 +228,13 @@ impl Scheduler {
             }
         }
         let hint = |(_, id): (i128, JobId)| {
-            let (active, job) = (self.jobs.get_mut(&id)?, jobs.job(id)?);
+            let active = self.jobs.get_mut(&id)?;
+            let job = jobs.job(id)?;
             let held = |input: u32| holds(node, &job.inputs[input as usize]);
             let size = active.task_size(node, record);
             let inputs = active.backlog.select_hints(job, (node, self.nodes.len()), size, &held);
-            let (model, inputs) = (active.model.clone(), assigned_inputs(&inputs, job));
+            let model = active.model.clone();
+            let inputs = assigned_inputs(&inputs, job);
             (!inputs.is_empty()).then_some(PrefetchHint { model, inputs })
         };
         next.into_iter().filter_map(hint).collect()
@@ -225,7 +248,8 @@ impl ActiveJob {
     fn task_size(&self, node: &NodeId, record: &WorkerRecord) -> usize {
         let parallelism = u128::from(record.status.as_ref().map_or(1, |it| it.parallelism.max(1)));
         let query = self.query_time(node);
-        let queries_in_time = query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1));
+        let queries_in_time =
+            query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1));
         // Use whole rounds, so that no compute thread is idle during the last one.
         let rounds = (queries_in_time / parallelism).max(1);
         (rounds * parallelism).min(self.share.batch.into()) as usize

@@ -83,7 +83,8 @@ impl Share {
 
     /// Admits the job at the pass of `smallest`. It keeps its own pass if there is no other job.
     pub fn enter(&mut self, smallest: Option<&Share>) {
-        (self.credit, self.surplus) = (0, 0);
+        self.credit = 0;
+        self.surplus = 0;
         if let Some(other) = smallest {
             self.pass = other.pass;
             self.credit = (other.credit * u64::from(self.weight)).div_ceil(other.weight.into());

@@ -75,8 +75,8 @@ pub struct Job {
     pub paused: bool,
     /// Whether the job was cancelled. It then accepts no further rows.
     pub cancelled: bool,
-    /// The inputs in natural order of their names; empty once the job has ended. Jobs over the same
-    /// files share one list, so snapshots store the lists separately.
+    /// The inputs in natural order of their names; empty once the job has ended. Jobs over the
+    /// same files share one list, so snapshots store the lists separately.
     #[serde(skip)]
     pub inputs: Arc<[Blob]>,
     /// Number of inputs.
@@ -189,7 +189,8 @@ impl Job {
     /// Returns the queries per second in the 10 s before `uptime`, excluding those before `since`.
     pub(super) fn rate_since(&self, since: Duration, uptime: Duration) -> f64 {
         // The bucket that contains `since` may also contain earlier queries.
-        let bucket = since.max(self.submitted_uptime).as_millis() as u64 / SlidingWindowRate::BUCKET_MS;
+        let bucket =
+            since.max(self.submitted_uptime).as_millis() as u64 / SlidingWindowRate::BUCKET_MS;
         self.throughput.rate((bucket + 1) * SlidingWindowRate::BUCKET_MS, uptime.as_millis() as u64)
     }
 
@@ -330,7 +331,8 @@ impl Jobs {
     /// Marks `job` as ephemeral, and sets the kind of its output.
     pub fn mark_ephemeral(&mut self, job: JobId, output_kind: OutputKind) {
         if let Some(job) = self.jobs.get_mut(&job) {
-            (job.is_ephemeral, job.output_kind) = (true, output_kind);
+            job.is_ephemeral = true;
+            job.output_kind = output_kind;
         }
     }
 
@@ -402,7 +404,8 @@ impl Jobs {
             return true;
         }
         // The inputs and rows are in the result file, so the history need not keep them.
-        (record.inputs, record.rows) = (Arc::default(), Rows::default());
+        record.inputs = Arc::default();
+        record.rows = Rows::default();
         self.history.push_back(job);
         if self.history.len() > HISTORY_MAX
             && let Some(oldest) = self.history.pop_front()

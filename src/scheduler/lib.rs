@@ -187,12 +187,14 @@ impl ActiveJob {
     /// Describes what slows a node down on this job, as a phrase that follows the node's name.
     fn diagnose(&self, name: &NodeId, node: &WorkerRecord) -> Option<String> {
         if let Some(failure) = node.status.as_ref()?.failed_models.get(&self.model) {
-            let (model, reason) = (&self.model.0, failure.reason());
+            let model = &self.model.0;
+            let reason = failure.reason();
             return Some(format!("cannot load model `{model}`: {reason}"));
         }
         let stats = self.node_stats.get(name)?;
         let is_fetch_bound = stats.waited > FETCH_WAIT_WARNING.max(stats.elapsed / 2);
-        is_fetch_bound.then(|| "waits for files from other nodes most of the time: check its link".into())
+        is_fetch_bound
+            .then(|| "waits for files from other nodes most of the time: check its link".into())
     }
 
     /// Estimates the time per query on `node` from its own tasks, or from those of all nodes if it
@@ -272,8 +274,8 @@ impl Scheduler {
             let seconds = task.map_or(0, |task| now.since(task.dispatched).as_secs());
             let reason = if task.is_some_and(|task| task.late) {
                 format!(
-                    "has made no progress for {seconds} s, so its task was reassigned. \
-                     Restart it if this persists"
+                    "has made no progress for {seconds} s, so its task was reassigned. Restart it \
+                     if this persists"
                 )
             } else {
                 let mut jobs = self.jobs.values().filter(|active| !active.paused);
@@ -297,7 +299,8 @@ impl Scheduler {
 
     /// Returns the nodes that failed to load `model`, each with the reason.
     pub fn load_failures(&self, model: &Model) -> Vec<(&NodeId, &LoadFailure)> {
-        let (model, statuses) = (model.key(), self.statuses());
+        let model = model.key();
+        let statuses = self.statuses();
         let failures =
             statuses.filter_map(|(name, status)| Some((name, status.failed_models.get(&model)?)));
         failures.collect()
@@ -343,7 +346,8 @@ impl Scheduler {
             let record = self.nodes.get_mut(&node);
             let task = record.and_then(|it| it.task.as_mut()).expect("the node has a late task");
             task.late = true;
-            let (job, inputs) = (task.job, task.inputs.clone());
+            let job = task.job;
+            let inputs = task.inputs.clone();
             self.release(now, job, &inputs);
             self.wake(false);
         }
@@ -368,7 +372,12 @@ impl Scheduler {
     }
 
     /// Returns the next proposal or assignment. After each event, call it until it returns `None`.
-    pub fn poll_output(&mut self, now: Time, jobs: &Jobs, holds: HoldsReplica) -> Option<SchedulerOutput> {
+    pub fn poll_output(
+        &mut self,
+        now: Time,
+        jobs: &Jobs,
+        holds: HoldsReplica,
+    ) -> Option<SchedulerOutput> {
         self.handle_applied(jobs);
         if let Some(tasks) = self.next_proposal(now) {
             return Some(SchedulerOutput::Propose(tasks));
@@ -434,7 +443,8 @@ impl Scheduler {
         for (ahead, high) in competing() {
             for (behind, low) in competing() {
                 if !self.competition_stale && !high.share.is_within_bound(&low.share) {
-                    let (high, low) = (&high.share, &low.share);
+                    let high = &high.share;
+                    let low = &low.share;
                     return Err(format!(
                         "job {ahead} is too far ahead of job {behind}: {high:?}, {low:?}"
                     ));
@@ -476,7 +486,8 @@ impl Scheduler {
             if active.share.weight != job.weight {
                 // Re-admit the job, so that it does not carry over its old lead or lag.
                 active.share.weight = job.weight;
-                (active.runnable, active.competing) = (false, false);
+                active.runnable = false;
+                active.competing = false;
             }
             if active.row_count != job.row_count {
                 active.row_count = job.row_count;

@@ -61,7 +61,8 @@ impl LoadedModels {
         // Runs for every unfinished job in every iteration of the node's event loop, so avoid
         // allocating a `ModelKey`.
         let is_same_model = |key: &ModelKey| key.1 == digest && key.0 == name;
-        !self.loaded.iter().any(is_same_model) && !self.failed(now).any(|(key, _)| is_same_model(key))
+        !self.loaded.iter().any(is_same_model)
+            && !self.failed(now).any(|(key, _)| is_same_model(key))
     }
 
     /// Polls the trial load of an unpublished model, and queues it if necessary.
@@ -126,7 +127,8 @@ impl LoadedModels {
     /// Records the result of a load. A failure starts or extends the backoff.
     pub fn handle_loaded(&mut self, now: Time, key: ModelKey, result: Result<(), LoadFailure>) {
         self.loading.take_if(|loading| *loading == key);
-        let is_recent = |_: &ModelKey, failure: &mut Failure| now < failure.retry_at + failure.backoff;
+        let is_recent =
+            |_: &ModelKey, failure: &mut Failure| now < failure.retry_at + failure.backoff;
         self.failed.retain(is_recent);
         let previous = self.failed.remove(&key);
         let cause = match result {
@@ -186,7 +188,8 @@ mod tests {
 
     #[test]
     fn models_of_unfinished_jobs_are_loaded_one_at_a_time() {
-        let (mut models, now) = (LoadedModels::default(), Time(0));
+        let mut models = LoadedModels::default();
+        let now = Time(0);
         let mut jobs = jobs(&["b", "a", "b"]);
         let needed = vec!["a".to_string(), "b".to_string()];
         let first = next(&mut models, now, &jobs);
@@ -208,7 +211,9 @@ mod tests {
 
     #[test]
     fn client_can_try_a_model_that_no_job_needs() {
-        let (mut models, now, jobs) = (LoadedModels::default(), Time(0), Jobs::default());
+        let mut models = LoadedModels::default();
+        let now = Time(0);
+        let jobs = Jobs::default();
         let mut attempt = |now, result| {
             let reply = models.try_model(now, files(&model("new")).unwrap());
             let started = next(&mut models, now, &jobs);
@@ -228,7 +233,8 @@ mod tests {
 
     #[test]
     fn rejected_model_is_retried_with_exponential_backoff() {
-        let (mut models, jobs) = (LoadedModels::default(), jobs(&["bad"]));
+        let mut models = LoadedModels::default();
+        let jobs = jobs(&["bad"]);
         let fail = |models: &mut LoadedModels, now: Time, failure: &LoadFailure| {
             assert!(next(models, now, &jobs).is_some(), "due");
             models.handle_loaded(now, model("bad").key(), Err(failure.clone()));
@@ -239,7 +245,8 @@ mod tests {
             at.since(now)
         };
         let refused = LoadFailure::Refused("it never answers".into());
-        let (mut now, mut backoffs) = (Time(0), Vec::new());
+        let mut now = Time(0);
+        let mut backoffs = Vec::new();
         for _ in 0..12 {
             let backoff = fail(&mut models, now, &refused);
             backoffs.push(backoff.as_secs());

@@ -4,7 +4,8 @@
 //! finished tasks into log entries.
 
 use dlc_protocol::scheduler::{
-    EMBEDDING_BYTES_MAX, FinishedTask, Outcome, RANKING_MAX, WorkerReport, TEXT_MAX, TaskResult, WorkerStatus,
+    EMBEDDING_BYTES_MAX, FinishedTask, Outcome, RANKING_MAX, TEXT_MAX, TaskResult, WorkerReport,
+    WorkerStatus,
 };
 use dlc_protocol::types::{JobId, NodeId, Time};
 
@@ -12,7 +13,8 @@ use crate::backlog::CRASHES_MAX;
 use crate::jobs::{Job, Jobs};
 use crate::worker::INCARNATION_SHIFT;
 use crate::{
-    DEFER_INTERVAL, PROPOSAL_DELAY, PROPOSAL_ROWS_MAX, STATUS_INTERVAL, Scheduler, Task, WorkerRecord,
+    DEFER_INTERVAL, PROPOSAL_DELAY, PROPOSAL_ROWS_MAX, STATUS_INTERVAL, Scheduler, Task,
+    WorkerRecord,
 };
 
 impl Scheduler {
@@ -29,7 +31,8 @@ impl Scheduler {
         if status.term != self.term || is_stale(record, &status) {
             return;
         }
-        let (running, token) = (status.running.take(), status.token);
+        let running = status.running.take();
+        let token = status.token;
         let competition_stale = record.status.as_ref().is_none_or(|it| it.models != status.models);
         record.status = Some(status);
         match (running, &mut record.task) {
@@ -75,7 +78,8 @@ impl Scheduler {
         let rows =
             rows.filter(|row| active.backlog.accept(now, job, (node, task.inputs.len() == 1), row));
         let rows: Vec<_> = rows.map(|(input, it)| (input, truncate_outcome(it))).collect();
-        let (elapsed, queries) = (now.since(task.dispatched), task.inputs.len().max(1) as u32);
+        let elapsed = now.since(task.dispatched);
+        let queries = task.inputs.len().max(1) as u32;
         active.slowest_query = active.slowest_query.max(Some(elapsed / queries));
         // A task without any accepted row says nothing about the node's speed.
         if !rows.is_empty() {
@@ -99,8 +103,8 @@ impl Scheduler {
             return;
         };
         let reason = format!(
-            "{CRASHES_MAX} nodes failed while classifying this file, most recently {node}. \
-             Check the file: it may crash the model"
+            "{CRASHES_MAX} nodes failed while classifying this file, most recently {node}. Check \
+             the file: it may crash the model"
         );
         let blamed = task.inputs.iter().filter(|it| died && active.backlog.record_crash(job, **it));
         let rows = blamed.map(|input| (*input, Outcome::Error(reason.clone()))).collect();
@@ -179,7 +183,9 @@ fn truncate_outcome(outcome: Outcome) -> Outcome {
         text
     };
     match outcome {
-        Outcome::Label { label, confidence } => Outcome::Label { label: truncate(label), confidence },
+        Outcome::Label { label, confidence } => {
+            Outcome::Label { label: truncate(label), confidence }
+        }
         Outcome::Ranking(labels) => {
             let truncate = |(label, confidence)| (truncate(label), confidence);
             Outcome::Ranking(labels.into_iter().take(RANKING_MAX).map(truncate).collect())

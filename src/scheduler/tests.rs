@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use dlc_protocol::client::JobStats;
 use dlc_protocol::scheduler::{
-    AssignedInput, Assignment, AssignmentId, FinishedTask, LoadFailure, Outcome, WorkerReport,
-    TaskResult, OutputKind, WorkerStatus,
+    AssignedInput, Assignment, AssignmentId, FinishedTask, LoadFailure, Outcome, OutputKind,
+    TaskResult, WorkerReport, WorkerStatus,
 };
 use dlc_protocol::types::{JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node};
@@ -19,7 +19,7 @@ use super::backlog::CRASHES_MAX;
 use super::fairness::Share;
 use super::jobs::Jobs;
 use super::worker::Worker;
-use super::{SchedulerOutput, Scheduler};
+use super::{Scheduler, SchedulerOutput};
 
 pub fn prediction(label: &str) -> Outcome {
     Outcome::Label { label: label.into(), confidence: 0.25 }
@@ -132,18 +132,23 @@ fn assignment(term: u64, token: u64) -> Assignment {
 
 #[test]
 fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() {
-    let (mut worker, now, leader) = (Worker::new(1), Time(1), node("leader"));
+    let mut worker = Worker::new(1);
+    let now = Time(1);
+    let leader = node("leader");
     worker.handle_leader(Term(5), Some(leader.clone()));
     let accepts =
         |worker: &mut Worker, term, token| worker.accept(now, &leader, &assignment(term, token));
     assert!(!accepts(&mut worker, 5, 0), "the model is not loaded");
-    let (key, result) = (model("lenet").key(), Ok(()));
+    let key = model("lenet").key();
+    let result = Ok(());
     worker.models.handle_loaded(now, key, result);
     assert!(!accepts(&mut worker, 5, 3), "wrong token");
     assert!(!accepts(&mut worker, 4, 0), "deposed");
     assert!(accepts(&mut worker, 5, 0));
     assert!(!accepts(&mut worker, 5, 0), "busy");
-    let (id, rows, waited) = (assignment(5, 0).id, vec![(4, prediction("4"))], Duration::ZERO);
+    let id = assignment(5, 0).id;
+    let rows = vec![(4, prediction("4"))];
+    let waited = Duration::ZERO;
     worker.handle_result(TaskResult { id, rows, waited });
     assert!(!accepts(&mut worker, 5, 0), "finished");
     let report = |worker: &mut Worker, now| {
@@ -215,7 +220,8 @@ impl Leader {
     }
 
     fn report(&mut self, name: char, status: WorkerStatus, result: Option<TaskResult>) {
-        let (scheduler, report) = (&mut self.scheduler, WorkerReport { status, result });
+        let scheduler = &mut self.scheduler;
+        let report = WorkerReport { status, result };
         scheduler.handle_report(self.now, &self.jobs, &node_id(name), report);
         self.drain();
     }
@@ -233,7 +239,8 @@ impl Leader {
     fn finish_task(&mut self, name: char, outcome: Outcome) -> Vec<u32> {
         let task = self.tasks.remove(&node_id(name)).expect("a task");
         let rows = task.inputs.iter().map(|it| (it.index, outcome.clone())).collect();
-        let (id, waited) = (task.id, self.waited);
+        let id = task.id;
+        let waited = self.waited;
         self.report(name, self.status(task.token + 1), Some(TaskResult { id, rows, waited }));
         self.inputs(name)
     }
@@ -543,7 +550,8 @@ fn status_reports_nodes_that_wait_for_files_or_lack_the_model() {
     }
     let mut status = leader.status(9);
     let failure = LoadFailure::Refused("no memory".into());
-    (status.models, status.failed_models) = ([].into(), [(model("lenet").key(), failure)].into());
+    status.models = [].into();
+    status.failed_models = [(model("lenet").key(), failure)].into();
     leader.report('a', status, None);
     assert_eq!(leader.warnings(), "a cannot load model `lenet`: no memory");
 }

@@ -30,7 +30,8 @@ impl LatencyHistogram {
     /// Adds a task of `queries` queries that took `elapsed` nanoseconds.
     pub(super) fn add(&mut self, elapsed: u64, queries: u64) {
         let micros = (elapsed / 1_000).min(MICROS_MAX);
-        let (wide_micros, count) = (u128::from(micros), u128::from(queries));
+        let wide_micros = u128::from(micros);
+        let count = u128::from(queries);
         let first = self.queries == 0;
         self.min = if first { micros } else { self.min.min(micros) };
         self.max = self.max.max(micros);
@@ -59,7 +60,8 @@ impl LatencyHistogram {
             return 0.0;
         }
         let hundredths = percent.min(100) * (self.queries - 1);
-        let (rank, fraction) = (hundredths / 100, hundredths % 100);
+        let rank = hundredths / 100;
+        let fraction = hundredths % 100;
         let low = self.at_rank(rank);
         let high = self.at_rank((rank + 1).min(self.queries - 1));
         (low + (high - low) * fraction as f64 / 100.0) / 1e6

@@ -18,7 +18,7 @@
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::scheduler::{Assignment, AssignmentId, WorkerReport, TaskResult, WorkerStatus};
+use dlc_protocol::scheduler::{Assignment, AssignmentId, TaskResult, WorkerReport, WorkerStatus};
 use dlc_protocol::types::{Incarnation, JobId, NodeId, Term, Time};
 
 use crate::STATUS_INTERVAL;
@@ -64,7 +64,8 @@ impl Worker {
     /// Handles Raft's current term, and its leader if one is known.
     pub fn handle_leader(&mut self, term: Term, leader: Option<NodeId>) {
         if term > self.term || (term == self.term && leader.is_some() && leader != self.leader) {
-            (self.term, self.leader) = (term, leader);
+            self.term = term;
+            self.leader = leader;
             self.report_now();
         }
     }
@@ -110,7 +111,8 @@ impl Worker {
     pub fn poll_output(&mut self, now: Time) -> Option<(NodeId, WorkerReport)> {
         let leader = self.leader.clone().filter(|_| self.report_at <= now)?;
         self.report_at = now + STATUS_INTERVAL;
-        let (status, result) = (self.status(now), self.result.take());
+        let status = self.status(now);
+        let result = self.result.take();
         Some((leader, WorkerReport { status, result }))
     }
 
@@ -127,7 +129,9 @@ impl Worker {
             token: self.token,
             running: self.running.clone(),
             models: loaded.cloned().collect(),
-            failed_models: failed.map(|(model, failure)| (model.clone(), failure.clone())).collect(),
+            failed_models: failed
+                .map(|(model, failure)| (model.clone(), failure.clone()))
+                .collect(),
             parallelism: self.parallelism,
         }
     }

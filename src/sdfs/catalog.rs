@@ -351,7 +351,8 @@ impl Catalog {
     pub fn put_inputs(&mut self, uploads: &[UploadedFile]) -> Vec<Blob> {
         let add = |upload| {
             let record = self.add_record(upload, Version(0));
-            (record.deleted, record.pins) = (true, 1);
+            record.deleted = true;
+            record.pins = 1;
             record.blob.clone()
         };
         uploads.iter().map(add).collect()

@@ -107,15 +107,15 @@ impl LocalReplicas {
     #[must_use]
     pub fn reconcile(&mut self, catalog: &Catalog) -> Vec<BlobId> {
         let changed = catalog.changed_since(self.revision);
-        let changed: BTreeSet<BlobId> = match changed.filter(|_| !failpoints::is_active(Failpoint::PrematureSweep))
-        {
-            Some(changed) => changed.collect(),
-            None => {
-                let listed = catalog.held_by(&self.me).map(|record| record.blob.id);
-                let known = self.held.iter().chain(&self.lost).copied();
-                known.chain(listed).collect()
-            }
-        };
+        let changed: BTreeSet<BlobId> =
+            match changed.filter(|_| !failpoints::is_active(Failpoint::PrematureSweep)) {
+                Some(changed) => changed.collect(),
+                None => {
+                    let listed = catalog.held_by(&self.me).map(|record| record.blob.id);
+                    let known = self.held.iter().chain(&self.lost).copied();
+                    known.chain(listed).collect()
+                }
+            };
         self.revision = catalog.revision();
         let deleted = changed.into_iter().filter(|blob| self.reconcile_blob(*blob, catalog));
         deleted.collect()
@@ -191,7 +191,8 @@ impl LocalReplicas {
     /// Successive calls cycle through all of them.
     #[must_use]
     pub fn next_missing(&mut self) -> Vec<BlobId> {
-        let absent = cycle_after(&self.lost, self.cursor).filter(|it| !self.in_flight.contains_key(it));
+        let absent =
+            cycle_after(&self.lost, self.cursor).filter(|it| !self.in_flight.contains_key(it));
         let missing: Vec<BlobId> = absent.take(MISSING_MAX).collect();
         self.cursor = missing.last().copied();
         missing
@@ -204,7 +205,8 @@ impl LocalReplicas {
 
     /// Starts a release request, and returns up to [`MISSING_MAX`] orphaned replicas to include.
     ///
-    /// `next_request_id` must not have been used before. Successive calls cycle through all orphans.
+    /// `next_request_id` must not have been used before. Successive calls cycle through all
+    /// orphans.
     #[must_use]
     pub fn begin_release_request(&mut self, request_id: u64) -> Vec<BlobId> {
         let last = self.release_request.1.last().copied();
@@ -262,7 +264,8 @@ impl LocalReplicas {
     /// the replica no longer counts as held.
     fn reconcile_blob(&mut self, blob: BlobId, catalog: &Catalog) -> bool {
         let is_listed = catalog.lists_replica(&blob, &self.me);
-        let was_listed = !self.orphaned.contains(&blob) || failpoints::is_active(Failpoint::PrematureSweep);
+        let was_listed =
+            !self.orphaned.contains(&blob) || failpoints::is_active(Failpoint::PrematureSweep);
         if self.holds(&blob) && was_listed && catalog.record(&blob).is_none() {
             self.mark_removing(&blob);
             return true;

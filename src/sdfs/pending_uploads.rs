@@ -137,14 +137,20 @@ impl PendingUploads {
         let ring = Ring::new(members.view, &deprioritized);
         // A client reaches its own node without crossing that node's slow link.
         let is_local = |server: &ServerId| *server == begin_id.0 && member.health.is_slow;
-        let is_target =
-            |it: &ServerId| members.accepts_replicas(it) && (!members.is_avoided(it) || is_local(it));
+        let is_target = |it: &ServerId| {
+            members.accepts_replicas(it) && (!members.is_avoided(it) || is_local(it))
+        };
         let mut placements = Vec::with_capacity(names.len());
         for name in names {
             let blob = BlobId { term: self.term, counter: self.counter };
             self.counter += 1;
             let preference = |server: &ServerId| is_target(server).then_some(false);
-            let targets = ring.select_targets(name.as_str(), [], preference, name.replication_factor() + SPARES);
+            let targets = ring.select_targets(
+                name.as_str(),
+                [],
+                preference,
+                name.replication_factor() + SPARES,
+            );
             let mut targets: Vec<Member> = targets.into_iter().cloned().collect();
             let replica_count = name.replication_factor().min(targets.len());
             // The client sends to the first target of the chain, so put its own node first.
@@ -207,7 +213,9 @@ impl PendingUploads {
 
     /// Abandons the uploads whose forwarding node is no longer in `view` or has restarted.
     pub fn handle_view(&mut self, view: &View) {
-        self.abandon(|it| view.live_member(&it.begun_by.0).is_none_or(|node| node.joined != it.joined));
+        self.abandon(|it| {
+            view.live_member(&it.begun_by.0).is_none_or(|node| node.joined != it.joined)
+        });
     }
 
     /// Removes uploads that were committed or refused.

@@ -98,9 +98,13 @@ impl<'a> Ring<'a> {
         let allowed = self.walk_from(name).filter_map(|it| Some((is_last(&it.server_id())?, it)));
         let mut remaining: Vec<(bool, &Member)> = allowed.collect();
         let next = || {
-            let replicas_on_machine = |member: &Member| used.iter().filter(|it| **it == member.machine()).count();
-            let rank = |(is_last, it): (bool, &Member)| (is_last, self.is_deprioritized(it), replicas_on_machine(it));
-            let (_, best) = remaining.remove((0..remaining.len()).min_by_key(|it| rank(remaining[*it]))?);
+            let replicas_on_machine =
+                |member: &Member| used.iter().filter(|it| **it == member.machine()).count();
+            let rank = |(is_last, it): (bool, &Member)| {
+                (is_last, self.is_deprioritized(it), replicas_on_machine(it))
+            };
+            let (_, best) =
+                remaining.remove((0..remaining.len()).min_by_key(|it| rank(remaining[*it]))?);
             used.push(best.machine());
             Some(best)
         };

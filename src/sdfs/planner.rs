@@ -20,12 +20,12 @@ use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::sdfs::{LocatedBlob, ReplicaChange, UploadedFile};
 use dlc_protocol::types::{
-    Blob, BlobId, Health, DiskState, Member, SlidingWindowRate, ServerId, Time, View,
+    Blob, BlobId, DiskState, Health, Member, ServerId, SlidingWindowRate, Time, View,
 };
 
 use crate::catalog::{Catalog, VersionRecord};
 use crate::placement::{Candidates, Ring};
-use crate::transfers::{TransferTable, TransferState};
+use crate::transfers::{TransferState, TransferTable};
 
 /// Maximum number of blobs in flight to one member for repair.
 pub const TARGET_BLOBS_MAX: usize = 64;
@@ -112,7 +112,9 @@ impl Planner {
     /// `is_settled` means that all proposed changes have been applied, which planning requires.
     pub fn poll_timeout(&self, is_settled: bool) -> Option<Time> {
         let has_work = self.may_pull || self.scan_cursor.is_some() || !self.unchecked.is_empty();
-        (is_settled && has_work).then_some(Time(0)).or(self.transfers.next_deadline().map(|it| it.0))
+        (is_settled && has_work)
+            .then_some(Time(0))
+            .or(self.transfers.next_deadline().map(|it| it.0))
     }
 
     /// Handles a progress report: `from` is still receiving replica data.
@@ -123,7 +125,9 @@ impl Planner {
     /// Expires pulls, backoffs and reports of lost replicas whose deadlines have passed.
     pub fn handle_timeout(&mut self, now: Time) {
         self.progress_until.retain(|_, until| *until > now);
-        while let Some((_, blob, server)) = self.transfers.next_deadline().filter(|it| it.0 <= now).cloned() {
+        while let Some((_, blob, server)) =
+            self.transfers.next_deadline().filter(|it| it.0 <= now).cloned()
+        {
             let state = self.transfers.state(blob, &server);
             if let Some(TransferState::Pulling(_)) = state {
                 if let Some(until) = self.progress_until.get(&server) {
@@ -143,7 +147,13 @@ impl Planner {
     }
 
     /// Updates the transfer table, and schedules the blob for a check.
-    fn set_transfer(&mut self, blob: BlobId, server: &ServerId, state: Option<TransferState>, deadline: Time) {
+    fn set_transfer(
+        &mut self,
+        blob: BlobId,
+        server: &ServerId,
+        state: Option<TransferState>,
+        deadline: Time,
+    ) {
         self.transfers.set(blob, server, state, deadline);
         if self.new_blobs.contains(&blob) {
             self.new_blob_revision += 1;
@@ -165,7 +175,8 @@ impl Planner {
         view: &View,
     ) {
         for &blob in blobs {
-            let is_pulling = matches!(self.transfers.state(blob, from), Some(TransferState::Pulling(_)));
+            let is_pulling =
+                matches!(self.transfers.state(blob, from), Some(TransferState::Pulling(_)));
             let is_last = |record| self.readable_holders(record, view).next().is_none();
             if self.new_blobs.contains(&blob) {
                 // Members that could not reach any other holder may reach this one.
@@ -192,7 +203,12 @@ impl Planner {
                 self.set_transfer(blob, from, Some(TransferState::Lost), now + DISTRUST_PERIOD);
             } else if self.transfers.incoming(blob).any(|it| it == from) {
                 let backoff = 1 << self.transfers.failures(blob, from).min(BACKOFF_EXPONENT_MAX);
-                self.set_transfer(blob, from, Some(TransferState::Failed), now + Duration::from_secs(backoff));
+                self.set_transfer(
+                    blob,
+                    from,
+                    Some(TransferState::Failed),
+                    now + Duration::from_secs(backoff),
+                );
             }
         }
     }
@@ -212,15 +228,23 @@ impl Planner {
             None => Some(self.timed_out.contains_key(server)),
             Some(state) => (state == TransferState::Deprioritized).then_some(true),
         };
-        let chosen = ring.select_targets(blob.name.as_str(), holders.iter().copied(), is_last, count);
+        let chosen =
+            ring.select_targets(blob.name.as_str(), holders.iter().copied(), is_last, count);
         chosen.into_iter().map(Member::server_id).collect()
     }
 
     /// Issues a pull command. Its deadline allows for all bytes in flight to `server`.
-    fn issue_pull(&mut self, now: Time, server: ServerId, located: &LocatedBlob, pulls: &mut PullCommands) {
+    fn issue_pull(
+        &mut self,
+        now: Time,
+        server: ServerId,
+        located: &LocatedBlob,
+        pulls: &mut PullCommands,
+    ) {
         let Blob { id, bytes, .. } = located.blob;
         let bytes_in_flight = self.transfers.load(&server).1 + bytes;
-        let deadline = now + PULL_TIMEOUT + Duration::from_secs(bytes_in_flight / BYTES_PER_SECOND_MIN);
+        let deadline =
+            now + PULL_TIMEOUT + Duration::from_secs(bytes_in_flight / BYTES_PER_SECOND_MIN);
         self.transfers.set(id, &server, Some(TransferState::Pulling(bytes)), deadline);
         pulls.entry(server).or_default().push(located.clone());
     }
@@ -232,9 +256,9 @@ impl Planner {
     pub fn add_new_files(&mut self, files: &[UploadedFile]) -> NewFiles {
         for UploadedFile { blob, replicas } in files {
             self.new_blobs.insert(blob.id);
-            replicas
-                .iter()
-                .for_each(|it| self.transfers.set(blob.id, it, Some(TransferState::Stored), Time::MAX));
+            replicas.iter().for_each(|it| {
+                self.transfers.set(blob.id, it, Some(TransferState::Stored), Time::MAX)
+            });
         }
         let blobs = files.iter().map(|file| file.blob.clone()).collect();
         NewFiles { blobs, resend_at: Time(0), last_check: None }
@@ -286,13 +310,24 @@ impl Planner {
         let replicas: Vec<ServerId> = stored.map(|it| it.0.clone()).collect();
         let located = LocatedBlob::from_holders(blob, &replicas, members.view);
         let state = |server: &ServerId| self.transfers.state(blob.id, server);
-        let eligible = members.accepting().filter(|it| matches!(state(it), None | Some(TransferState::Pulling(_))));
-        let (unused, pulling): (Vec<ServerId>, Vec<ServerId>) = eligible.partition(|it| state(it).is_none());
-        let (replica_count, eligible) = (located.sources.len(), unused.len() + pulling.len());
-        let replication_factor = if failpoints::is_active(Failpoint::CommitUnderReplicated) { 1 } else { blob.name.replication_factor() };
-        let count_preferred = |servers: &[ServerId]| servers.iter().filter(|it| !members.is_avoided(it)).count();
+        let eligible = members
+            .accepting()
+            .filter(|it| matches!(state(it), None | Some(TransferState::Pulling(_))));
+        let (unused, pulling): (Vec<ServerId>, Vec<ServerId>) =
+            eligible.partition(|it| state(it).is_none());
+        let replica_count = located.sources.len();
+        let eligible = unused.len() + pulling.len();
+        let replication_factor = if failpoints::is_active(Failpoint::CommitUnderReplicated) {
+            1
+        } else {
+            blob.name.replication_factor()
+        };
+        let count_preferred =
+            |servers: &[ServerId]| servers.iter().filter(|it| !members.is_avoided(it)).count();
         let minimum = members.write_quorum().max((replica_count + eligible).min(2));
-        let required = (replica_count + count_preferred(&unused) + count_preferred(&pulling)).max(minimum).min(replication_factor);
+        let required = (replica_count + count_preferred(&unused) + count_preferred(&pulling))
+            .max(minimum)
+            .min(replication_factor);
         if replica_count >= required {
             return Ok(Some(UploadedFile { blob: blob.clone(), replicas }));
         } else if replica_count == 0 {
@@ -305,10 +340,8 @@ impl Planner {
                 wanted: required as u64,
             });
         }
-        let (holders, count) = (
-            Vec::from_iter(replicas.iter().chain(&pulling)),
-            required.saturating_sub(replica_count + count_preferred(&pulling)),
-        );
+        let holders = Vec::from_iter(replicas.iter().chain(&pulling));
+        let count = required.saturating_sub(replica_count + count_preferred(&pulling));
         for server in self.select_targets(blob, &holders, ring, |it| unused.contains(it), count) {
             self.issue_pull(now, server, &located, pulls);
         }
@@ -365,10 +398,12 @@ impl Planner {
             || self.members.iter().any(|(server, it)| it.1 != is_reachable(server))
         {
             // A suspicion changes the view but no replica count, so it triggers no scan.
-            let describe = |it: &Member| (it.server_id(), (it.health, is_reachable(&it.server_id())));
+            let describe =
+                |it: &Member| (it.server_id(), (it.health, is_reachable(&it.server_id())));
             let current = members.view.members.values().map(describe).collect();
             self.catalog_revision.take_if(|_| current != self.members);
-            (self.view_number, self.members) = (members.view.revision, current);
+            self.view_number = members.view.revision;
+            self.members = current;
             let failing = self.members.iter().filter(|(server, it)| {
                 it.0.disk == DiskState::Failing && members.is_avoided(server)
             });
@@ -377,7 +412,11 @@ impl Planner {
             };
             self.failing = failing.map(|(server, _)| (server.clone(), since(server))).collect();
         }
-        match self.catalog_revision.replace(catalog.revision()).and_then(|it| catalog.changed_since(it)) {
+        match self
+            .catalog_revision
+            .replace(catalog.revision())
+            .and_then(|it| catalog.changed_since(it))
+        {
             Some(changed) => self.unchecked.extend(changed),
             None => {
                 self.unchecked.extend(self.transfers.blobs());
@@ -406,19 +445,26 @@ impl Planner {
                 || record.replicas.contains(server) != (state == TransferState::Lost)
         });
         let servers_in = |expected| {
-            Vec::from_iter(self.transfers.entries(blob).filter(|it| it.1 == expected).map(|it| it.0.clone()))
+            Vec::from_iter(
+                self.transfers.entries(blob).filter(|it| it.1 == expected).map(|it| it.0.clone()),
+            )
         };
-        let (add, lost, replication_factor) =
-            (servers_in(TransferState::Stored), servers_in(TransferState::Lost), record.blob.name.replication_factor());
+        let add = servers_in(TransferState::Stored);
+        let lost = servers_in(TransferState::Lost);
+        let replication_factor = record.blob.name.replication_factor();
         let counted: Vec<&ServerId> = self.counted_holders(record, view).collect();
         let remove: Vec<ServerId> = if !add.is_empty() {
             self.repair_throughput.add(now.millis(), record.blob.bytes * add.len() as u64);
             self.transfers.remove_if(blob, |_, state| state == TransferState::Stored);
             // New replicas replace those of dead members.
             let dead = record.replicas.iter().filter(|it| view.live_member(it).is_none());
-            dead.take((record.replicas.len() + add.len()).saturating_sub(replication_factor).min(add.len()))
-                .cloned()
-                .collect()
+            dead.take(
+                (record.replicas.len() + add.len())
+                    .saturating_sub(replication_factor)
+                    .min(add.len()),
+            )
+            .cloned()
+            .collect()
         } else if !lost.is_empty() && self.readable_holders(record, view).next().is_some() {
             lost
         } else if counted.len() > replication_factor {
@@ -461,11 +507,12 @@ impl Planner {
             |(blobs, bytes)| blobs <= TARGET_BLOBS_MAX / 2 && bytes <= TARGET_BYTES_MAX / 2;
         let idle: BTreeSet<ServerId> =
             members.accepting().filter(|it| is_idle(self.transfers.load(it))).collect();
-        let queued = self.queue.iter().take(if idle.is_empty() { 0 } else { DEQUEUES_PER_PLAN_MAX });
+        let queued =
+            self.queue.iter().take(if idle.is_empty() { 0 } else { DEQUEUES_PER_PLAN_MAX });
         for entry @ (_, blob) in queued.copied().collect::<Vec<_>>() {
             let record = catalog.record(&blob).filter(|_| !changed.contains(&blob));
-            let (targets, mut must_wait) =
-                (record.map(|it| self.repair_targets(it, members, ring)), false);
+            let targets = record.map(|it| self.repair_targets(it, members, ring));
+            let mut must_wait = false;
             for (server, record) in targets.into_iter().flatten().zip(record.iter().cycle()) {
                 let (blobs, bytes) = self.transfers.load(&server);
                 let fits = blobs == 0
@@ -491,30 +538,48 @@ impl Planner {
     }
 
     /// Selects the members for the replicas that `record` lacks.
-    fn repair_targets(&self, record: &VersionRecord, members: &Candidates, ring: &Ring) -> Vec<ServerId> {
-        let holders: Vec<&ServerId> =
-            self.counted_holders(record, members.view).chain(self.transfers.incoming(record.blob.id)).collect();
+    fn repair_targets(
+        &self,
+        record: &VersionRecord,
+        members: &Candidates,
+        ring: &Ring,
+    ) -> Vec<ServerId> {
+        let holders: Vec<&ServerId> = self
+            .counted_holders(record, members.view)
+            .chain(self.transfers.incoming(record.blob.id))
+            .collect();
         // With enough replicas this is a move, which only helps if the target machine has none.
         let used = ring.machines_of(holders.iter().copied());
         let is_move = used.len() >= desired_replicas(record, members.view);
         let is_on_unused_machine =
             |server: &ServerId| ring.machines_of([server]).iter().all(|it| !used.contains(it));
         let allowed = |it: &ServerId| {
-            let predates_failure = self.failing.get(it).is_none_or(|newest| Some(record.blob.id) <= *newest);
+            let predates_failure =
+                self.failing.get(it).is_none_or(|newest| Some(record.blob.id) <= *newest);
             members.accepts_replicas(it)
                 && predates_failure
                 && !record.replicas.contains(it)
                 && (!is_move || is_on_unused_machine(it))
         };
-        self.select_targets(&record.blob, &holders, ring, allowed, self.pulls_needed(record, members.view, ring))
+        self.select_targets(
+            &record.blob,
+            &holders,
+            ring,
+            allowed,
+            self.pulls_needed(record, members.view, ring),
+        )
     }
 
     /// Returns how many more pulls to issue, or 0 if no replica is readable. With enough replicas,
     /// this is the number to move to machines that have none.
     fn pulls_needed(&self, record: &VersionRecord, view: &View, ring: &Ring) -> usize {
-        let mut used =
-            ring.machines_of(self.counted_holders(record, view).chain(self.transfers.incoming(record.blob.id)));
-        let desired = self.readable_holders(record, view).next().map_or(0, |_| desired_replicas(record, view));
+        let mut used = ring.machines_of(
+            self.counted_holders(record, view).chain(self.transfers.incoming(record.blob.id)),
+        );
+        let desired = self
+            .readable_holders(record, view)
+            .next()
+            .map_or(0, |_| desired_replicas(record, view));
         if used.len() < desired {
             return desired - used.len();
         }
@@ -528,14 +593,18 @@ impl Planner {
     /// Returns whether `from` may delete its replica: it is neither listed nor about to be, and the
     /// version is fully replicated without it.
     pub fn may_release(&self, from: &ServerId, record: &VersionRecord, view: &View) -> bool {
-        let is_holder =
-            record.replicas.iter().chain(self.transfers.incoming(record.blob.id)).any(|it| it == from);
+        let is_holder = record
+            .replicas
+            .iter()
+            .chain(self.transfers.incoming(record.blob.id))
+            .any(|it| it == from);
         !is_holder && self.shortage(record, view).is_none()
     }
 
     /// Returns the actual and the desired replica count if the version is under-replicated.
     pub fn shortage(&self, record: &VersionRecord, view: &View) -> Option<(usize, usize)> {
-        Some((self.counted_holders(record, view).count(), desired_replicas(record, view))).filter(|it| it.0 < it.1)
+        Some((self.counted_holders(record, view).count(), desired_replicas(record, view)))
+            .filter(|it| it.0 < it.1)
     }
 
     /// Iterates over the listed holders that are live and have not reported their replica lost.
@@ -545,7 +614,9 @@ impl Planner {
         view: &View,
     ) -> impl Iterator<Item = &'a ServerId> {
         let live = record.replicas.iter().filter(|server| view.live_member(server).is_some());
-        live.filter(|server| self.transfers.state(record.blob.id, server) != Some(TransferState::Lost))
+        live.filter(|server| {
+            self.transfers.state(record.blob.id, server) != Some(TransferState::Lost)
+        })
     }
 
     /// Iterates over the readable holders that count toward the replication factor.
@@ -554,11 +625,16 @@ impl Planner {
         record: &'a VersionRecord,
         view: &View,
     ) -> impl Iterator<Item = &'a ServerId> {
-        self.readable_holders(record, view).filter(|it| view.live_member(it).is_some_and(Member::retains_replicas))
+        self.readable_holders(record, view)
+            .filter(|it| view.live_member(it).is_some_and(Member::retains_replicas))
     }
 }
 
 /// Returns the replication factor of the file, capped at the number of members that keep replicas.
 fn desired_replicas(record: &VersionRecord, view: &View) -> usize {
-    view.members.values().filter(|it| it.retains_replicas()).take(record.blob.name.replication_factor()).count()
+    view.members
+        .values()
+        .filter(|it| it.retains_replicas())
+        .take(record.blob.name.replication_factor())
+        .count()
 }

@@ -38,9 +38,16 @@ pub struct TransferTable {
 
 impl TransferTable {
     /// Sets an entry, or removes it if `state` is `None`. A deadline of `Time::MAX` never expires.
-    pub fn set(&mut self, blob: BlobId, server: &ServerId, state: Option<TransferState>, deadline: Time) {
+    pub fn set(
+        &mut self,
+        blob: BlobId,
+        server: &ServerId,
+        state: Option<TransferState>,
+        deadline: Time,
+    ) {
         let row = self.table.entry(blob).or_default();
-        let (old, load) = (row.remove(server), self.loads.entry(server.clone()).or_default());
+        let old = row.remove(server);
+        let load = self.loads.entry(server.clone()).or_default();
         if let Some(old) = old {
             self.deadlines.remove(&(old.deadline, blob, server.clone()));
             if let TransferState::Pulling(bytes) = old.state {
@@ -48,7 +55,8 @@ impl TransferTable {
             }
         }
         if let Some(state) = state {
-            let failures = old.map_or(0, |it| it.failures) + u32::from(state == TransferState::Failed);
+            let failures =
+                old.map_or(0, |it| it.failures) + u32::from(state == TransferState::Failed);
             row.insert(server.clone(), TransferEntry { state, deadline, failures });
             self.deadlines.extend((deadline < Time::MAX).then(|| (deadline, blob, server.clone())));
             if let TransferState::Pulling(bytes) = state {
@@ -60,7 +68,11 @@ impl TransferTable {
     }
 
     /// Removes the entries of `blob` that match `predicate`.
-    pub fn remove_if(&mut self, blob: BlobId, predicate: impl Fn(&ServerId, TransferState) -> bool) {
+    pub fn remove_if(
+        &mut self,
+        blob: BlobId,
+        predicate: impl Fn(&ServerId, TransferState) -> bool,
+    ) {
         let matching = self.entries(blob).filter(|(server, state)| predicate(server, *state));
         for server in matching.map(|(server, _)| server.clone()).collect::<Vec<_>>() {
             self.set(blob, &server, None, Time::MAX);
@@ -74,7 +86,9 @@ impl TransferTable {
 
     /// Returns the servers that are pulling `blob`, or have stored it but are not listed yet.
     pub fn incoming(&self, blob: BlobId) -> impl Iterator<Item = &ServerId> {
-        let incoming = self.entries(blob).filter(|it| matches!(it.1, TransferState::Pulling(_) | TransferState::Stored));
+        let incoming = self
+            .entries(blob)
+            .filter(|it| matches!(it.1, TransferState::Pulling(_) | TransferState::Stored));
         incoming.map(|(server, _)| server)
     }
 

@@ -143,7 +143,8 @@ impl Upload {
             }
             (step, Reply::Refused(refusal)) => self.handle_refusal(now, step, refusal),
             _ => {
-                let reason = "unexpected reply from the node: run the same version on the client and the node";
+                let reason = "unexpected reply from the node: run the same version on the client \
+                              and the node";
                 self.fail(Refusal::Failed(reason.into()));
             }
         }
@@ -174,7 +175,8 @@ impl Upload {
         for ((id, index), digest) in transfer.files.iter().zip(digests) {
             if !replicas.is_empty() {
                 let (name, bytes) = self.files[*index].clone();
-                let (id, digest) = (*id, *digest);
+                let id = *id;
+                let digest = *digest;
                 let blob = Blob { id, name, bytes, digest };
                 let replicas = replicas.clone();
                 self.stored.insert(*index, UploadedFile { blob, replicas });
@@ -270,7 +272,8 @@ impl Upload {
     }
 
     fn handle_refusal(&mut self, now: Time, step: Step, refusal: Refusal) {
-        let is_uncommitted = matches!(refusal, Refusal::UnknownUpload | Refusal::TooFewReplicas { .. });
+        let is_uncommitted =
+            matches!(refusal, Refusal::UnknownUpload | Refusal::TooFewReplicas { .. });
         if refusal == Refusal::UnknownUpload || (is_uncommitted && self.attempt > 0) {
             self.restart(now, refusal);
         } else if step == Step::Commit && !is_uncommitted {
@@ -314,7 +317,8 @@ impl Upload {
 
     fn finish(&mut self, result: Result<Reply, Refusal>) {
         self.done = true;
-        (self.current_step, self.send_at) = (None, None);
+        self.current_step = None;
+        self.send_at = None;
         self.outputs.push_back(UploadOutput::Done(result));
     }
 }

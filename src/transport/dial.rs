@@ -137,15 +137,13 @@ impl Dialer {
         relayed.or(direct)
     }
 
-    fn connect_via_relay(
-        &self,
-        addr: SocketAddr,
-        timeout: Duration,
-    ) -> Result<Channel, WireError> {
+    fn connect_via_relay(&self, addr: SocketAddr, timeout: Duration) -> Result<Channel, WireError> {
         let relay_addr = self.relay_addr.ok_or(WireError::Unauthenticated)?;
         // Allow time for the relay's own connection to the target.
-        let (keyring, connect_timeout) = (&self.keyring, 2 * CONNECT_TIMEOUT);
-        let mut relay = dial(relay_addr, Purpose::Relay(addr), keyring, connect_timeout, connect_timeout)?;
+        let keyring = &self.keyring;
+        let connect_timeout = 2 * CONNECT_TIMEOUT;
+        let mut relay =
+            dial(relay_addr, Purpose::Relay(addr), keyring, connect_timeout, connect_timeout)?;
         let () = read_message(&mut relay)?;
         let stream = relay.stream().try_clone()?;
         handshake(stream, addr, Purpose::Blobs, keyring, CONNECT_TIMEOUT, timeout)

@@ -205,7 +205,8 @@ fn receive(
     if let Err(error) = sink.begin(index, located.blob.bytes) {
         return Ok(Err(PullError::Sink(error)));
     }
-    let (mut remaining, mut hasher) = (located.blob.bytes, blake3::Hasher::new());
+    let mut remaining = located.blob.bytes;
+    let mut hasher = blake3::Hasher::new();
     while remaining > 0 {
         match read_frame(channel)? {
             Frame::Chunk(chunk) if !chunk.is_empty() && chunk.len() as u64 <= remaining => {
@@ -235,16 +236,20 @@ mod tests {
     fn sources_rotate_by_blob_and_suspects_come_last() {
         let view = view(1, &[0, 1, 2, 3], &[1]);
         let holders: Vec<Member> = view.members.values().cloned().collect();
-        let located =
-            |counter| LocatedBlob { blob: content("a", blob(1, counter)), sources: holders.clone() };
-        let (blobs, me) = ([located(0), located(1)], holders[0].server_id());
+        let located = |counter| LocatedBlob {
+            blob: content("a", blob(1, counter)),
+            sources: holders.clone(),
+        };
+        let blobs = [located(0), located(1)];
+        let me = holders[0].server_id();
         let chosen = |attempt| -> Vec<SocketAddr> {
             let groups = group_by_source(&blobs, 0..2, attempt, Some(&me));
             let of = |index| groups.iter().find(|(_, group)| group.contains(&index));
             let found = (0..2).filter_map(of);
             found.map(|(addr, _)| *addr).collect()
         };
-        let [_, suspect, second, third] = [0, 1, 2, 3].map(|position: usize| holders[position].addr);
+        let [_, suspect, second, third] =
+            [0, 1, 2, 3].map(|position: usize| holders[position].addr);
         assert_eq!(chosen(0), [second, third]);
         assert_eq!(chosen(1), [third, second]);
         assert_eq!(chosen(2), [suspect, suspect]);

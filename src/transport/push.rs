@@ -150,7 +150,11 @@ pub fn push<S: BlobSource>(
     while let Some((first, next, replicas)) = push.start_chain()
         && listener(PushEvent::Sent(0))
     {
-        let request = BlobRequest::Store { blobs: blobs.to_vec(), downstream: next, replicas: replicas as u8 };
+        let request = BlobRequest::Store {
+            blobs: blobs.to_vec(),
+            downstream: next,
+            replicas: replicas as u8,
+        };
         let outcome = match open_chain(dialer, first, &request) {
             Ok(mut channel) => {
                 let sent = send(&mut channel, source, listener)?;
@@ -170,7 +174,11 @@ pub fn push<S: BlobSource>(
     Ok(push.results)
 }
 
-fn open_chain(dialer: &Dialer, target: SocketAddr, request: &BlobRequest) -> Result<Channel, WireError> {
+fn open_chain(
+    dialer: &Dialer,
+    target: SocketAddr,
+    request: &BlobRequest,
+) -> Result<Channel, WireError> {
     let mut channel = dialer.connect(target, 2 * STALL_TIMEOUT)?;
     let socket = SockRef::from(&**channel.stream());
     socket.set_tcp_user_timeout(Some(STALL_TIMEOUT))?;
@@ -194,7 +202,8 @@ fn send<S: BlobSource>(
     listener: &mut PushListener,
 ) -> Result<Result<(), WireError>, S::Error> {
     // Small files share chunks, because a frame per file would cost more than its data.
-    let (mut chunk, mut taken): (Vec<u8>, u64) = (Vec::with_capacity(CHUNK_MAX), 0);
+    let mut chunk: Vec<u8> = Vec::with_capacity(CHUNK_MAX);
+    let mut taken: u64 = 0;
     let mut flush = |channel: &mut Channel, chunk: &mut Vec<u8>| -> Result<(), WireError> {
         // A target that rejects the blobs sends its error before it closes the connection.
         if channel.is_closed() || !listener(PushEvent::Sent(taken)) {

@@ -65,7 +65,8 @@ pub struct AtomicFile {
     /// The destination, with a symbolic link resolved.
     path: PathBuf,
     temporary: PathBuf,
-    /// The file whose owner to inherit: the one being replaced, or the one given to `inherit_from`.
+    /// The file whose owner to inherit: the one being replaced, or the one given to
+    /// `inherit_from`.
     template: Option<Metadata>,
     /// The permissions, if they are not the default.
     mode: Option<u32>,
@@ -191,7 +192,8 @@ fn copy_owner(file: &File, template: &Metadata) -> io::Result<()> {
 /// Copies the extended attributes, in which file managers store tags and ratings. Errors are
 /// ignored, because the destination file system may not support them.
 pub fn copy_xattrs(from: &Path, to: &File) {
-    let (mut names, mut value) = (vec![0; XATTR_BYTES_MAX], vec![0; XATTR_BYTES_MAX]);
+    let mut names = vec![0; XATTR_BYTES_MAX];
+    let mut value = vec![0; XATTR_BYTES_MAX];
     let length = listxattr(from, &mut names[..]).unwrap_or_default();
     for name in names[..length].split(|byte| *byte == 0) {
         if let Ok(length) = getxattr(from, name, &mut value[..]) {

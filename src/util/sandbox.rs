@@ -114,7 +114,8 @@ fn send(mut socket: &UnixStream, parts: &[&[u8]]) -> io::Result<()> {
 fn receive(mut socket: &UnixStream) -> io::Result<Vec<u8>> {
     let mut length = [0; size_of::<usize>()];
     socket.read_exact(&mut length)?;
-    let (length, mut bytes) = (usize::from_le_bytes(length), Vec::new());
+    let length = usize::from_le_bytes(length);
+    let mut bytes = Vec::new();
     bytes.try_reserve_exact(length)?;
     socket.take(length as u64).read_to_end(&mut bytes)?;
     if bytes.len() == length { Ok(bytes) } else { Err(ErrorKind::UnexpectedEof.into()) }
@@ -176,7 +177,8 @@ impl CpuTimeLimit {
         // SAFETY: all-zero bytes are valid for both structs, and the calls retain no pointers.
         unsafe {
             let (mut event, mut due): (libc::sigevent, libc::itimerspec) = std::mem::zeroed();
-            (event.sigev_notify, event.sigev_signo) = (libc::SIGEV_SIGNAL, libc::SIGXCPU);
+            event.sigev_notify = libc::SIGEV_SIGNAL;
+            event.sigev_signo = libc::SIGXCPU;
             due.it_value.tv_sec = time.as_secs() as _;
             due.it_value.tv_nsec = time.subsec_nanos().into();
             let mut timer = null_mut();

@@ -226,7 +226,8 @@ impl LogDeduplicator {
 pub fn init_logging(level: &str) {
     let settings = env_logger::Env::default().default_filter_or(level);
     let mut builder = env_logger::Builder::from_env(settings);
-    let (has_journal, is_terminal) = (is_journal(), std::io::stderr().is_terminal());
+    let has_journal = is_journal();
+    let is_terminal = std::io::stderr().is_terminal();
     let recent = Mutex::new(LogDeduplicator::default());
     builder.format(move |out, record| {
         // Indent continuation lines, so that text from another machine cannot forge a log entry.
@@ -234,7 +235,8 @@ pub fn init_logging(level: &str) {
         if !recent.lock().is_new(Instant::now(), record.level(), &text) {
             return Ok(());
         }
-        let (level, style) = (record.level(), out.default_level_style(record.level()));
+        let level = record.level();
+        let style = out.default_level_style(record.level());
         // On a terminal, the local time of day is enough.
         let time = if is_terminal {
             jiff::Zoned::now().strftime("%T").to_string()
@@ -287,7 +289,8 @@ mod tests {
 
     #[test]
     fn duplicate_log_messages_are_suppressed_for_a_minute() {
-        let (mut recent, start) = (LogDeduplicator::default(), Instant::now());
+        let mut recent = LogDeduplicator::default();
+        let start = Instant::now();
         let mut is_new =
             |seconds, level, text| recent.is_new(start + Duration::from_secs(seconds), level, text);
         assert!(is_new(0, log::Level::Error, "n1 at 10.0.0.1:512 cannot create blobs/0a/3-10"));

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use dlc_client::Client;
 use dlc_protocol::client::{NodeRequest, Reply};
 use dlc_protocol::types::{Rng, ring_position};
-use test_support::measurements::{median, env_number, verdict};
+use test_support::measurements::{env_number, median, verdict};
 use test_support::namespaces::run_in_hub;
 use test_support::{Cluster, Failure, namespaces};
 
@@ -91,7 +91,8 @@ fn time_detection(
         ready.wait();
         let failed = Instant::now();
         victims.iter().for_each(|it| cluster.fail(it, failure));
-        let detected_at = watchers.into_iter().map(|it| it.join().expect("the watcher did not panic"));
+        let detected_at =
+            watchers.into_iter().map(|it| it.join().expect("the watcher did not panic"));
         let last = detected_at.max().expect("another node");
         last.duration_since(failed).as_secs_f64()
     })

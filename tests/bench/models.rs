@@ -13,7 +13,7 @@ use dlc_inference::{ModelLoader, torch};
 use dlc_model::backend::Backend;
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_model::onnx;
-use test_support::measurements::{median, env_number, env_numbers};
+use test_support::measurements::{env_number, env_numbers, median};
 use test_support::{Process, models, root};
 
 /// Pause before each run, because the other runners' thread pools spin for a while after their last
@@ -143,9 +143,8 @@ fn manifest_for(file: &Path) -> Result<Manifest> {
     let description = onnx::describe(&bytes).map_err(anyhow::Error::msg)?;
     let size = description.input_shape.last().copied().flatten().unwrap_or(224);
     let text = format!(
-        "name = \"user\"\narchitecture = \"onnx\"\nweights = \"user.onnx\"\n\
-         input = {{ channels = 3, height = {size}, width = {size} }}\n\
-         mean = [0.0, 0.0, 0.0]\nstd = [1.0, 1.0, 1.0]\n"
+        "name = \"user\"\narchitecture = \"onnx\"\nweights = \"user.onnx\"\ninput = {{ channels = \
+         3, height = {size}, width = {size} }}\nmean = [0.0, 0.0, 0.0]\nstd = [1.0, 1.0, 1.0]\n"
     );
     Manifest::parse(text.as_bytes(), "user.toml")
 }
@@ -158,7 +157,8 @@ fn measure(manifest: &Manifest, weights: &Path, counts: &[usize], seconds: f64) 
         let pool = rayon::ThreadPoolBuilder::new().num_threads(threads);
         pool.build()?.install(|| {
             let mut runners = runners(manifest, weights, python.as_deref(), threads)?;
-            let (model, size) = (&manifest.name, manifest.input.height);
+            let model = &manifest.name;
+            let size = manifest.input.height;
             println!("\n{model}, {size} x {size}, threads: {threads}");
             println!("milliseconds per image (and the ratio to ours)");
             let names = runners.iter().map(|(name, _)| format!("{name:>18}"));

@@ -11,9 +11,9 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use test_support::measurements::{median, env_number, verdict};
+use test_support::measurements::{env_number, median, verdict};
 use test_support::namespaces::{addr, cluster, command_in, limit_to_gigabit, run_in_hub};
-use test_support::{Cluster, Disk, Process, dlc_command, upscale_to_camera_size, sample_images};
+use test_support::{Cluster, Disk, Process, dlc_command, sample_images, upscale_to_camera_size};
 
 /// The arguments that select this program's role when it re-executes itself.
 const INSIDE: &str = "network-inside-the-hub";
@@ -72,7 +72,8 @@ fn receive() {
 fn send(bytes: usize) {
     let start = Instant::now();
     let mut stream = TcpStream::connect((addr(1).ip(), PORT)).expect("a connection");
-    let (chunk, mut remaining) = (vec![7; 1 << 20], bytes);
+    let chunk = vec![7; 1 << 20];
+    let mut remaining = bytes;
     while remaining > 0 {
         let count = remaining.min(chunk.len());
         stream.write_all(&chunk[..count]).expect("write to the socket");

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use dlc_client::Client;
 use dlc_protocol::client::{ReadRequest, Reply};
 use test_support::digits::{Split, write_digits};
-use test_support::measurements::{median, env_number, verdict};
+use test_support::measurements::{env_number, median, verdict};
 use test_support::namespaces::run_in_hub;
 use test_support::{Cluster, Failure, namespaces, wait_until};
 
@@ -70,7 +70,8 @@ fn main() {
         return run(namespaces::cluster(dir, NODES), &[&CUT]);
     }
     let selected = std::env::var("KINDS").unwrap_or_default();
-    let is_selected = |kind: &&Scenario| selected.is_empty() || selected.split(',').any(|it| it == kind.name);
+    let is_selected =
+        |kind: &&Scenario| selected.is_empty() || selected.split(',').any(|it| it == kind.name);
     println!(
         "One of {NODES} real nodes fails while ten jobs run: the coordinator or a worker (seconds)"
     );
@@ -119,7 +120,8 @@ fn round(cluster: &mut Cluster, kind: &Scenario, jobs: &mut u64) -> [f64; 2] {
     let observer = others[0].clone();
     let victim = if kind.targets_worker { others[others.len() - 1].clone() } else { leader };
     let addr = cluster.nodes[&observer].addr;
-    let (samples, stop) = (Mutex::new(Vec::new()), AtomicBool::new(false));
+    let samples = Mutex::new(Vec::new());
+    let stop = AtomicBool::new(false);
     let failed = std::thread::scope(|scope| {
         scope.spawn(|| sample(Client::new(addr, test_support::keyring()), &samples, &stop));
         std::thread::sleep(Duration::from_secs(2));
@@ -166,7 +168,8 @@ fn finish_jobs(cluster: &Cluster, node: &str) {
         let counts = counts(&mut client).expect("a reply");
         counts.iter().map(|count| INPUTS as u64 - count).sum::<u64>()
     };
-    let (start, initial) = (Instant::now(), remaining());
+    let start = Instant::now();
+    let initial = remaining();
     while let before @ 1.. = remaining() {
         wait_until("the jobs make progress", TIMEOUT, || {
             std::thread::sleep(Duration::from_millis(200));
@@ -205,7 +208,8 @@ fn recovery(samples: &[Sample], failed: Instant) -> [f64; 2] {
     let risen = samples.iter().find(|(when, count)| *when > grace && *count > count_at_failure);
     let risen = risen.map_or(f64::INFINITY, |(when, _)| since(*when));
     let second = Duration::from_secs(1);
-    let (from, until) = (failed + 4 * second, failed + 8 * second);
+    let from = failed + 4 * second;
+    let until = failed + 8 * second;
     let rate = (at(until) - at(from)) as f64 / 4.0;
     let later = samples.iter().map(|(when, _)| *when);
     let recovered = later

@@ -78,7 +78,8 @@ fn install_and_uninstall_work_in_any_order() {
         unshare.args(["bash", "-c", script]).arg(dir.path());
         unshare.arg(root().join("tests/cluster")).output()
     };
-    let probe = "useradd --help && setpriv --version && ip link add eth0 type veth && mount --make-rprivate /";
+    let probe = "useradd --help && setpriv --version && ip link add eth0 type veth && mount \
+                 --make-rprivate /";
     if !rustix::process::geteuid().is_root()
         || !run_isolated(probe).is_ok_and(|output| output.status.success())
     {

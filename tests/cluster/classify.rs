@@ -1,5 +1,5 @@
-//! `classify` and `train NAME DIRECTORY` on real processes: unusual directory trees, the result cache,
-//! and crashes of the client and of a node.
+//! `classify` and `train NAME DIRECTORY` on real processes: unusual directory trees, the result
+//! cache, and crashes of the client and of a node.
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::symlink;

@@ -1,6 +1,6 @@
 //! Partial connectivity and degraded links between nodes, in network namespaces.
 
-use test_support::namespaces::{addr, set_filter, command_in, run_in_hub};
+use test_support::namespaces::{addr, command_in, run_in_hub, set_filter};
 use test_support::{TIMEOUT, executable, namespaces, wait_until};
 
 const NODES: usize = 4;
@@ -29,7 +29,8 @@ fn a_put_passes_around_a_cut_link() {
     let put = |node: usize, name: &str| put_at(node, name, NODES);
     let leader = cluster.wait_for_coordinator("n1");
     let mut others = (1..=NODES).filter(|node| leader != format!("n{node}"));
-    let (first, second) = (others.next().unwrap(), others.next().unwrap());
+    let first = others.next().unwrap();
+    let second = others.next().unwrap();
     for (node, other) in [(first, second), (second, first)] {
         set_filter(node, &format!("ip saddr {} drop", addr(other).ip())).unwrap();
     }
@@ -69,7 +70,8 @@ fn a_bad_link_holds_up_no_put() {
     }
     for node in 1..=3 {
         // Disable segmentation offload, which would merge many segments into one packet.
-        let single = command_in(node, "ip").args(["link", "set", "eth0", "gso_max_segs", "1"]).status();
+        let single =
+            command_in(node, "ip").args(["link", "set", "eth0", "gso_max_segs", "1"]).status();
         assert!(single.unwrap().success());
     }
     let dir = tempfile::tempdir().unwrap();

@@ -28,7 +28,10 @@ fn the_console_prints_the_specified_tables() {
     }
     cluster.wait_for_voters();
     let self_id = type_command(&mut cluster, "n1", "list_self", 1);
-    assert!(self_id[0].starts_with("n1:") && self_id[0].len() == "n1:23:04:40".len(), "{self_id:?}");
+    assert!(
+        self_id[0].starts_with("n1:") && self_id[0].len() == "n1:23:04:40".len(),
+        "{self_id:?}"
+    );
     let members = type_command(&mut cluster, "n1", "list_mem", 8 + 4);
     assert_eq!(members[1], "| Process IDs |");
     assert_eq!(members[3], format!("| {} |", self_id[0]));

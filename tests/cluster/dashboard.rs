@@ -17,7 +17,8 @@ fn start(cluster: &mut Cluster, dir: &Path, name: &str, http: &str) -> (SocketAd
     let read = |file| std::fs::read_to_string(dir.join(file)).unwrap_or_default();
     let mut found = None;
     wait_until("the node prints the address", TIMEOUT, || {
-        let (log, token) = (read(format!("{name}.log")), read(format!("{name}/token")));
+        let log = read(format!("{name}.log"));
+        let token = read(format!("{name}/token"));
         let url = log.lines().find_map(|line| line.strip_prefix("dashboard ")?.split('/').nth(2));
         found = url
             .filter(|_| token.ends_with('\n'))
@@ -44,7 +45,8 @@ fn get(addr: SocketAddr, path: &str) -> (u16, String) {
 
 /// Parses the Prometheus text format into values by series. Each metric must be declared first.
 fn parse_metrics(page: &str) -> BTreeMap<String, f64> {
-    let (mut types, mut values) = (BTreeMap::new(), BTreeMap::new());
+    let mut types = BTreeMap::new();
+    let mut values = BTreeMap::new();
     for line in page.lines() {
         if let Some(declared) = line.strip_prefix("# TYPE ") {
             let (name, kind) = declared.split_once(' ').unwrap();

@@ -62,13 +62,8 @@ fn custom_vision() -> Vec<u8> {
         [node("ZipMap", &["p"], &["loss"], &[keys]), message([(7, "ai.onnx.ml".into())])].concat();
     let tail =
         [node("Mul", &["m", "small"], &["l"], &[]), node("Softmax", &["l"], &["p"], &[]), map];
-    let file = model(
-        value("x", 1, &NCHW),
-        &[2, 3],
-        ("Mul", 1.0),
-        &tail,
-        &[message([(1, "loss".into())])],
-    );
+    let file =
+        model(value("x", 1, &NCHW), &[2, 3], ("Mul", 1.0), &tail, &[message([(1, "loss".into())])]);
     [file, message([(8, message([(1, "ai.onnx.ml".into()), (2, 1.into())]).into())])].concat()
 }
 
@@ -93,9 +88,11 @@ fn sigmoid(logit: f32) -> f32 {
 type Case = (Vec<u8>, Vec<(&'static str, &'static str)>, &'static str, Vec<f32>);
 
 fn cases() -> Vec<Case> {
-    let (unit, identity) = (COLOUR.map(|it| it / 255.0), ("Mul", 1.0));
+    let unit = COLOUR.map(|it| it / 255.0);
+    let identity = ("Mul", 1.0);
     // Resizing without a crop keeps the black half of the image.
-    let (squeezed, rgb) = (unit.map(|it| it / 2.0), vec![("labels.txt", "r\ng\nb\n")]);
+    let squeezed = unit.map(|it| it / 2.0);
+    let rgb = vec![("labels.txt", "r\ng\nb\n")];
     let imagenet =
         [(unit[0] - 0.485) / 0.229, (unit[1] - 0.456) / 0.224, (unit[2] - 0.406) / 0.225];
     let ultralytics =
@@ -116,9 +113,20 @@ fn cases() -> Vec<Case> {
             imagenet.map(sigmoid).into(),
         ),
         (channel_means(NCHW, 1, ("Sub", 0.5)), rgb.clone(), "r,g,b", softmax(unit)),
-        (with_metadata(channel_means(NCHW, 1, identity), &ultralytics), vec![], "r,g,b", softmax(unit)),
-        // Keras: channels first, its default channels last, uint8 and float16 input, and Keras Hub.
-        (exported_by_keras(channel_means(NCHW, 1, ("Mul", 1.0 / 255.0))), vec![], "0,1,2", softmax(squeezed)),
+        (
+            with_metadata(channel_means(NCHW, 1, identity), &ultralytics),
+            vec![],
+            "r,g,b",
+            softmax(unit),
+        ),
+        // Keras: channels first, its default channels last, uint8 and float16 input, and Keras
+        // Hub.
+        (
+            exported_by_keras(channel_means(NCHW, 1, ("Mul", 1.0 / 255.0))),
+            vec![],
+            "0,1,2",
+            softmax(squeezed),
+        ),
         (
             exported_by_keras(channel_means(NHWC, 1, ("Div", 255.0))),
             vec![("labels.txt", "0 r\n1 g\n2 b")],
@@ -157,7 +165,8 @@ fn each_model_gets_the_preprocessing_and_labels_of_its_exporter() {
     let cluster = Cluster::with_nodes(dir.path(), 1);
     for (number, (file, side_files, labels, probabilities)) in cases().into_iter().enumerate() {
         let model_path = write_case(&dir.path().join(format!("case{number}")), &file, &side_files);
-        let row = cluster.json("n1", &["classify", "--top", "3", "--model", &model_path, "image.png"]);
+        let row =
+            cluster.json("n1", &["classify", "--top", "3", "--model", &model_path, "image.png"]);
         for (label, probability) in labels.split(',').zip(probabilities) {
             let mut found = row["top"].as_array().unwrap().iter().filter(|it| it["label"] == label);
             let found = found.next().and_then(|it| it["confidence"].as_f64()).unwrap_or(-1.0);

@@ -58,7 +58,8 @@ fn a_job_classifies_digits_and_reports_invalid_inputs() {
     let job_info = || cluster.json("n1", &["job_info"])["jobs"][0].take();
     wait_until("the accuracy is computed", TIMEOUT, || !job_info()["accuracy"].is_null());
     let info = job_info();
-    let (accuracy, labelled) = (info["accuracy"].as_f64().unwrap(), &info["labelled"]);
+    let accuracy = info["accuracy"].as_f64().unwrap();
+    let labelled = &info["labelled"];
     assert_eq!(labelled, 200, "{info}");
     assert!((accuracy * 200.0 - correct as f64).abs() < 1e-6, "{info}");
     assert!(cluster.ok("n2", &["job_info"]).contains(&format!("{:.2} %", accuracy * 100.0)));

@@ -16,7 +16,8 @@ fn model(nodes: &[Vec<u8>], tensors: &[Vec<u8>]) -> Vec<u8> {
     let sums = [integers("axes", &[1, 2]), integer("keepdims", 0)];
     let last = node("ReduceMean", &["y"], &["z"], &sums);
     let nodes: Vec<_> = nodes.iter().cloned().chain([last]).collect();
-    let (input, output) = (value("x", 1, &[-1, 3, 4, 4]), value("z", 1, &[-1, 4]));
+    let input = value("x", 1, &[-1, 3, 4, 4]);
+    let output = value("z", 1, &[-1, 4]);
     file(graph(&nodes, tensors, &[input], &[output]))
 }
 
@@ -72,10 +73,7 @@ fn triggered_memory_bomb() -> Vec<u8> {
         node("ReduceMax", &["big"], &["n"], &[]),
         node("Add", &["x", "n"], &["y"], &[]),
     ];
-    model(
-        &[&nodes[..], &more].concat(),
-        &[limit, integers("much", 1 << 29), integers("little", 1)],
-    )
+    model(&[&nodes[..], &more].concat(), &[limit, integers("much", 1 << 29), integers("little", 1)])
 }
 
 #[test]
@@ -138,7 +136,11 @@ fn invalid_models_are_rejected_with_one_line_and_harm_no_node() {
         assert_rejected("cut.onnx", &valid[..valid.len() / 2], "not an ONNX file");
         assert_rejected("odd.onnx", &unary("Frobnicate"), "Frobnicate");
         assert_rejected("greedy.onnx", &memory_bomb(), "memory");
-        assert_rejected("foreign.onnx", &with_external_data("/etc/passwd"), "outside its directory");
+        assert_rejected(
+            "foreign.onnx",
+            &with_external_data("/etc/passwd"),
+            "outside its directory",
+        );
         let four_channels = file(graph(
             &[node("Neg", &["x"], &["y"], &[])],
             &[],
@@ -153,7 +155,11 @@ fn invalid_models_are_rejected_with_one_line_and_harm_no_node() {
         assert_rejected("many.onnx", &model(&[], &parts), "the limit for a model is 2 GB");
         let private = tempfile::NamedTempFile::new().unwrap();
         symlink(private.path(), dir.join("link.data")).unwrap();
-        assert_rejected("link.onnx", &with_external_data("link.data"), "is a link that points outside");
+        assert_rejected(
+            "link.onnx",
+            &with_external_data("link.data"),
+            "is a link that points outside",
+        );
         std::fs::create_dir(dir.join("spy")).unwrap();
         symlink(private.path(), dir.join("spy/labels.txt")).unwrap();
         assert_rejected("spy/spy.onnx", &valid, "is a link that points outside");

@@ -17,7 +17,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use test_support::digits::{Split, write_digits};
 use test_support::namespaces::in_network_namespace;
 use test_support::{
-    Cluster, KEY, Output, Process, Attackers, TIMEOUT, dlc, executable, measurements, wait_until,
+    Attackers, Cluster, KEY, Output, Process, TIMEOUT, dlc, executable, measurements, wait_until,
 };
 
 const OTHER_KEY: [u8; 32] = [7; 32];
@@ -123,7 +123,8 @@ fn the_key_can_be_rotated_under_load() {
     }
     cluster.kill("n4");
     cluster.wait_for_voters();
-    let (key, old) = (dir.path().join("cluster.key"), dir.path().join("old.key"));
+    let key = dir.path().join("cluster.key");
+    let old = dir.path().join("old.key");
     write_keys(&old, &[KEY]);
     fs::write(dir.path().join("file"), "content").unwrap();
     let addr = cluster.nodes["n1"].addr;
@@ -337,7 +338,8 @@ fn all_traffic_is_encrypted() {
     // The file crosses the network three times: to both nodes, and back to the client.
     let bytes: usize = packets.iter().map(|packet| packet.payload.len()).sum();
     assert!(bytes > 3 * 320_000, "only {bytes} bytes were captured");
-    let (mut sent, mut parts) = (BTreeMap::new(), HashSet::new());
+    let mut sent = BTreeMap::new();
+    let mut parts = HashSet::new();
     for packet in &packets {
         for secret in ["secret", "cluster", "letter", "digit"] {
             let mut windows = packet.payload.windows(secret.len());

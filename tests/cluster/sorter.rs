@@ -11,7 +11,8 @@ use serde_json::json;
 use test_support::{Browser, Cluster, TIMEOUT, skipped, wait_until, write_examples};
 
 const ALL: &str = "[...photographs.values()]";
-const IS_DONE: &str = "typeof photographs === 'object' && photographs.size > 0 && !$('table').disabled && !kept.saving";
+const IS_DONE: &str = "typeof photographs === 'object' && photographs.size > 0 && \
+                       !$('table').disabled && !kept.saving";
 
 /// Starts a node and opens its sorter page. Returns `None` if the test is skipped.
 fn open(dir: &Path) -> Option<(Cluster, Browser)> {
@@ -41,7 +42,8 @@ fn check_invariants(page: &mut Browser, state: &str) {
         true,
         "{state}"
     );
-    let clipped = "[...document.querySelectorAll('button:not(.tile)')].filter(it => it.scrollWidth > it.clientWidth).map(it => it.textContent)";
+    let clipped = "[...document.querySelectorAll('button:not(.tile)')].filter(it => \
+                   it.scrollWidth > it.clientWidth).map(it => it.textContent)";
     assert_eq!(page.evaluate(clipped), json!([]), "{state}");
     let jargon =
         "document.body.innerText.match(/network|cluster|sidecar|arriving|token|node|libheif/i)";
@@ -50,7 +52,8 @@ fn check_invariants(page: &mut Browser, state: &str) {
 
 /// Lists the paths and sizes in a ZIP file. Python's `zipfile` verifies the checksums.
 fn unzip(path: &Path) -> Vec<String> {
-    let script = "import sys, zipfile; file = zipfile.ZipFile(sys.argv[1]); [print(it, len(file.read(it))) for it in sorted(file.namelist())]";
+    let script = "import sys, zipfile; file = zipfile.ZipFile(sys.argv[1]); [print(it, \
+                  len(file.read(it))) for it in sorted(file.namelist())]";
     let output =
         Command::new("python3").args(["-X", "utf8", "-c", script]).arg(path).output().unwrap();
     assert!(output.status.success(), "{output:?}");
@@ -104,8 +107,10 @@ fn a_user_sorts_searches_corrects_and_saves_photos() {
     check_invariants(&mut page, "a long name");
 
     // After a reload, the CSV button must not be enabled before the labels are restored.
-    let watch = "new MutationObserver(() => { if (window.early === undefined && document.querySelector('.tile') && !$('table').disabled)
-                     window.early = [...photographs.values()].map(labelled).sort().join('|'); }).observe(document, { subtree: true, attributes: true })";
+    let watch = "new MutationObserver(() => { if (window.early === undefined && \
+                 document.querySelector('.tile') && !$('table').disabled)
+                     window.early = [...photographs.values()].map(labelled).sort().join('|'); \
+                 }).observe(document, { subtree: true, attributes: true })";
     page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": watch }));
     page.reload();
     page.wait_for("window.early !== undefined");
@@ -128,8 +133,8 @@ fn a_user_sorts_searches_corrects_and_saves_photos() {
     let zip = dir.join("saved/sorted.zip");
     page.download(&zip, |page| page.choose_files("#files", &files));
     let entry = |folder: &str, file: usize| {
-        let (name, length) =
-            (files[file].file_name().unwrap().display(), files[file].metadata().unwrap().len());
+        let name = files[file].file_name().unwrap().display();
+        let length = files[file].metadata().unwrap().len();
         format!("{folder}/{name} {length}")
     };
     let folders = [
@@ -152,7 +157,8 @@ fn a_user_sorts_searches_corrects_and_saves_photos() {
 fn check_enlarged_view(page: &mut Browser) {
     let shows = |position| {
         format!(
-            "$('large').open && $('about').textContent.includes('{position} of 4') && $('picture').naturalWidth > 0"
+            "$('large').open && $('about').textContent.includes('{position} of 4') && \
+             $('picture').naturalWidth > 0"
         )
     };
     page.click(".tile", 2);
@@ -222,7 +228,9 @@ fn impersonate_node(listener: TcpListener) -> Arc<Mutex<String>> {
     let shared = received.clone();
     let serve = move |mut stream: std::net::TcpStream, received: Arc<Mutex<String>>| {
         let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-        lines.take_while(|line| !line.is_empty()).for_each(|line| *received.lock() += &(line + "\n"));
+        lines
+            .take_while(|line| !line.is_empty())
+            .for_each(|line| *received.lock() += &(line + "\n"));
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{}");
         let _ = stream.read(&mut [0]);
     };
@@ -246,9 +254,12 @@ fn another_account_that_takes_over_the_port_learns_nothing() {
     let [host, token] =
         ["location.host", "token"].map(|it| page.evaluate(it).as_str().unwrap().to_string());
     // Relaying the challenge to a node on another port must not work either.
-    let relayed = "(async () => { const real = crypto.subtle.sign; crypto.subtle.sign = (how, key, text) =>
-        real.call(crypto.subtle, how, key, utf8(new TextDecoder().decode(text).replace(/^\\d+/, '1')));
-        return prove().then(() => 'accepted', () => 'refused').finally(() => delete crypto.subtle.sign); })()";
+    let relayed = "(async () => { const real = crypto.subtle.sign; crypto.subtle.sign = (how, \
+                   key, text) =>
+        real.call(crypto.subtle, how, key, utf8(new TextDecoder().decode(text).replace(/^\\d+/, \
+                   '1')));
+        return prove().then(() => 'accepted', () => 'refused').finally(() => delete \
+                   crypto.subtle.sign); })()";
     assert_eq!(page.evaluate(relayed), "refused");
     cluster.kill("n1");
     let received = impersonate_node(TcpListener::bind(host).unwrap());
@@ -259,22 +270,29 @@ fn another_account_that_takes_over_the_port_learns_nothing() {
     page.reload();
     let all = page.evaluate(
         "(async () => {
-            const done = request => new Promise(resolve => { request.onsuccess = () => resolve(request.result); }), texts = [];
+            const done = request => new Promise(resolve => { request.onsuccess = () => \
+         resolve(request.result); }), texts = [];
             for (const { name } of await indexedDB.databases()) {
                 const database = await done(indexedDB.open(name));
                 for (const store of database.objectStoreNames) {
-                    for (const how of ['getAll', 'getAllKeys']) texts.push(...await done(database.transaction(store).objectStore(store)[how]()));
+                    for (const how of ['getAll', 'getAllKeys']) texts.push(...await \
+         done(database.transaction(store).objectStore(store)[how]()));
                 }
             }
-            return JSON.stringify([texts, localStorage, sessionStorage], (_, it) => it instanceof Blob ? 'JFIF' : it instanceof ArrayBuffer ? new TextDecoder('latin1').decode(it) : it);
+            return JSON.stringify([texts, localStorage, sessionStorage], (_, it) => it instanceof \
+         Blob ? 'JFIF' : it instanceof ArrayBuffer ? new TextDecoder('latin1').decode(it) : it);
         })()",
     );
-    let (all, received) = (all.as_str().unwrap(), received.lock());
+    let all = all.as_str().unwrap();
+    let received = received.lock();
     assert!(
         all.len() > 2_000 && !["secret", "daisy", "JFIF"].iter().any(|it| all.contains(it)),
         "{all}"
     );
-    assert!(received.contains("GET /teach") && !received.contains("POST") && !received.contains(&token), "{received}");
+    assert!(
+        received.contains("GET /teach") && !received.contains("POST") && !received.contains(&token),
+        "{received}"
+    );
 }
 
 /// Tests `sort.sh`, which sorts photos on the node's disk. Two days use the same file names, and
@@ -298,7 +316,8 @@ fn the_sorting_script_puts_each_photo_into_one_folder() {
     let mut sort = |names: &[(&str, &str)]| {
         for (file, name) in names {
             page.evaluate(&format!(
-                "photographs.set({file:?}, {{ key: {file:?}, file: 'trip/' + {file:?}, name: {name:?} }})"
+                "photographs.set({file:?}, {{ key: {file:?}, file: 'trip/' + {file:?}, name: \
+                 {name:?} }})"
             ));
         }
         let script = "download = (name, text) => { saved = text; }; $('script').onclick(); saved";

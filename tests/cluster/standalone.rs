@@ -83,7 +83,8 @@ fn one_command_is_enough_and_nothing_is_left_running() {
     }
     std::fs::create_dir(home.join("few")).unwrap();
     std::fs::copy(home.join("digits/digit0.png"), home.join("few/seven.png")).unwrap();
-    let classify = |directory| dlc(home, &["classify", "--model", "lenet", directory]).spawn().unwrap();
+    let classify =
+        |directory| dlc(home, &["classify", "--model", "lenet", directory]).spawn().unwrap();
     let commands = ["digits", "few"].map(classify);
     let outputs = commands.map(|command| command.wait_with_output().unwrap());
     assert_eq!((nodes(home).len(), directories(home)), (0, 0));
@@ -192,7 +193,8 @@ fn the_report_shows_every_image_on_phones_and_on_large_screens() {
         page.evaluate("[...document.querySelectorAll('button')].forEach(it => it.click())");
         let shown = |text: &str| {
             format!(
-                "[...document.querySelectorAll('a')].filter(it => it.checkVisibility(){text}).length"
+                "[...document.querySelectorAll('a')].filter(it => \
+                 it.checkVisibility(){text}).length"
             )
         };
         assert_eq!(page.evaluate(&shown("")), 301);

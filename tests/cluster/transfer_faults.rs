@@ -148,7 +148,8 @@ fn the_upload_of_a_client_that_vanishes_before_its_commit_is_deleted() {
     };
     let blobs = vec![BlobHeader { blob: placements[0].blob, name, bytes: 4 }];
     let mut node = dial(client.addr(), Purpose::Blobs, client.keyring(), TIMEOUT, TIMEOUT).unwrap();
-    write_message(&mut node, &BlobRequest::Store { blobs, downstream: Vec::new(), replicas: 0 }).unwrap();
+    write_message(&mut node, &BlobRequest::Store { blobs, downstream: Vec::new(), replicas: 0 })
+        .unwrap();
     write_chunk(&mut node, b"text").unwrap();
     write_message(&mut node, &vec![Digest::of(b"text")]).unwrap();
     let reply: BlobReply = read_message(&mut node).unwrap();

@@ -25,7 +25,8 @@ impl Dataset {
     /// Asserts that a job has exactly one successful row per input and reaches the minimum
     /// accuracy, and prints the accuracy.
     pub fn check(&self, rows: &BTreeMap<String, Result<String, String>>) {
-        let (name, expected) = (self.name, self.labels.len());
+        let name = self.name;
+        let expected = self.labels.len();
         let actual = rows.len();
         assert!(actual == expected, "{name}: {actual} rows for {expected} inputs");
         let mut correct = 0;
@@ -75,8 +76,8 @@ pub fn flowers(root: &Path, dir: &Path) -> Result<Dataset> {
         }
     } else {
         println!(
-            "data/flowers is missing (run `make data-flowers`, or set FLOWERS=DIR):\n\
-             using synthetic drawings, without an accuracy check\n"
+            "data/flowers is missing (run `make data-flowers`, or set FLOWERS=DIR):\nusing \
+             synthetic drawings, without an accuracy check\n"
         );
         for index in 0..SYNTHETIC_IMAGES {
             let (label, bytes) = test_support::synthetic_flowers::draw_flower(index);

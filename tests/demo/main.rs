@@ -50,7 +50,8 @@ fn demo() -> Result<()> {
         show(&cluster, "n1", line);
     }
     for (dataset, directory) in datasets.iter().zip(["flowers", "digits"]) {
-        let (before, count) = (Instant::now(), dataset.labels.len());
+        let before = Instant::now();
+        let count = dataset.labels.len();
         let upload = format!("upload_data {directory}/{} {count}", dataset.name);
         show(&cluster, "n1", &upload);
         println!(
@@ -126,7 +127,9 @@ fn kill_nodes(cluster: &mut Cluster, datasets: &[Dataset]) {
         println!("killed the {role} {victim} (SIGKILL) at {}", progress.join(" and "));
         let after = cluster.finished_queries(survivor);
         for (job, dataset) in datasets.iter().enumerate() {
-            let (name, before, after) = (dataset.name, before[job], after[job]);
+            let name = dataset.name;
+            let before = before[job];
+            let after = after[job];
             assert!(
                 after < totals[job],
                 "{name} finished before {victim} was killed, so the demo does not show recovery"

@@ -21,7 +21,7 @@ use dlc_protocol::types::{Rng, Time};
 use dlc_protocol::{
     Frame, PROTOCOL_VERSION, decode, decode_datagram, encode, read_frame, write_message,
 };
-use dlc_transport::secure::{Channel, Key, Keyring, DatagramSessions};
+use dlc_transport::secure::{Channel, DatagramSessions, Key, Keyring};
 use image::{DynamicImage, ImageFormat};
 
 const MIB: usize = 1 << 20;
@@ -163,7 +163,8 @@ fn log(bytes: &[u8]) {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&(HEADER.len() as u64).to_le_bytes());
     hasher.update(bytes);
-    let (length, checksum) = (bytes.len() as u32, hasher.finalize());
+    let length = bytes.len() as u32;
+    let checksum = hasher.finalize();
     let header = [length.to_le_bytes(), checksum.to_le_bytes()].concat();
     let file = [HEADER, b"\x01fr\x02", &header, bytes].concat();
     std::fs::write(DIRECTORY.path().join("log"), file).expect("written");

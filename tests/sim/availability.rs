@@ -27,7 +27,8 @@ struct Sample {
     healthy: BTreeSet<HostId>,
     /// The nodes that have left and not rejoined.
     departed: BTreeSet<HostId>,
-    /// The voter configurations known to healthy nodes. There are several during a reconfiguration.
+    /// The voter configurations known to healthy nodes. There are several during a
+    /// reconfiguration.
     voters: BTreeSet<BTreeSet<HostId>>,
 }
 
@@ -40,13 +41,15 @@ impl HealthSamples {
     fn healthy_since(&self, from: Time) -> Option<BTreeSet<HostId>> {
         let first = self.0.partition_point(|sample| sample.at < from);
         let samples = || self.0.range(first..);
-        let is_healthy_or_departed =
-            |sample: &Sample, id: &HostId| sample.healthy.contains(id) || sample.departed.contains(id);
+        let is_healthy_or_departed = |sample: &Sample, id: &HostId| {
+            sample.healthy.contains(id) || sample.departed.contains(id)
+        };
         let newest = samples().last()?;
         let mut healthy_or_departed = &newest.healthy | &newest.departed;
         healthy_or_departed.retain(|id| samples().all(|sample| is_healthy_or_departed(sample, id)));
         let has_majority = |sample: &Sample| {
-            let (departed, present) = (&healthy_or_departed & &sample.departed, &healthy_or_departed - &sample.departed);
+            let departed = &healthy_or_departed & &sample.departed;
+            let present = &healthy_or_departed - &sample.departed;
             let is_majority = |voters: &BTreeSet<HostId>| {
                 let votes = present.intersection(voters).count();
                 let removed = departed.intersection(voters).count();
@@ -74,7 +77,8 @@ impl Sim {
             let host = |storage| self.hosts.iter().position(|it| it.disk.storage == storage);
             // A voter whose disk was wiped still counts. It gets an id that no host has.
             let hosts = voters.enumerate();
-            let hosts = hosts.map(|(index, it)| host(it.storage).unwrap_or(self.hosts.len() + index));
+            let hosts =
+                hosts.map(|(index, it)| host(it.storage).unwrap_or(self.hosts.len() + index));
             Some(hosts.collect::<BTreeSet<HostId>>())
         };
         let voters = healthy.iter().filter_map(known_voters).filter(|voters| !voters.is_empty());
@@ -152,8 +156,8 @@ impl Sim {
         };
         let outcome = if is_answered { "answered late" } else { "not answered" };
         let message = format!(
-            "a {command} sent to node-{host} at {started} was {outcome}, although nodes {healthy:?} \
-             were healthy"
+            "a {command} sent to node-{host} at {started} was {outcome}, although nodes \
+             {healthy:?} were healthy"
         );
         self.report_violation("P13", message);
     }

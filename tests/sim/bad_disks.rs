@@ -25,7 +25,8 @@ const OTHER_REPLICAS_MIN: usize = 2;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The failpoints that the scenario with two hung disks catches.
-pub const DISK_FAILPOINTS: [Failpoint; 2] = [Failpoint::WaitForBadDisks, Failpoint::LeavingVoterNotReplaced];
+pub const DISK_FAILPOINTS: [Failpoint; 2] =
+    [Failpoint::WaitForBadDisks, Failpoint::LeavingVoterNotReplaced];
 
 /// The faults of one disk, each with its end time.
 #[derive(Clone, Copy, Debug, Default)]
@@ -58,10 +59,12 @@ fn a_job_ends_while_three_disks_are_full() {
         }
     });
     sim.after(Duration::from_secs(18), |sim| {
-        let (ended, refused) = (has_ended(sim), sim.counter("writes refused"));
+        let ended = has_ended(sim);
+        let refused = sim.counter("writes refused");
         if !ended || refused > 20 {
             let message = format!(
-                "with three full disks: job finished: {ended}, refused writes: {refused} (limit 20)"
+                "with three full disks: job finished: {ended}, refused writes: {refused} (limit \
+                 20)"
             );
             sim.report_violation("P13", message);
         }
@@ -77,7 +80,9 @@ fn a_job_ends_while_three_disks_are_full() {
 /// node's for a while. Then a third voter leaves, and the sixth node must take over its vote to
 /// preserve the quorum. Returns how many of six puts succeeded (three before the departure, three
 /// after), and any violation.
-fn put_while_disks_hang_and_a_voter_leaves(failpoint: Option<Failpoint>) -> (u64, Option<Violation>) {
+fn put_while_disks_hang_and_a_voter_leaves(
+    failpoint: Option<Failpoint>,
+) -> (u64, Option<Violation>) {
     failpoints::activate(failpoint);
     let mut sim = Sim::new(0, Some(0), std::env::var_os("SHOW").is_some());
     sim.plan.faults.clear();
@@ -228,11 +233,18 @@ impl Sim {
             1..=10 => Duration::from_millis(30),
             _ => Duration::from_millis(2),
         };
-        delay + rng.duration_between(Duration::from_micros(150), max_latency) * self.plan.disk_latency_factor
+        delay
+            + rng.duration_between(Duration::from_micros(150), max_latency)
+                * self.plan.disk_latency_factor
     }
 
     /// Calls `done` at `at`, or later once the disk no longer hangs.
-    pub fn complete_write_at(&mut self, at: Time, boot: BootId, done: impl FnOnce(&mut Sim) + 'static) {
+    pub fn complete_write_at(
+        &mut self,
+        at: Time,
+        boot: BootId,
+        done: impl FnOnce(&mut Sim) + 'static,
+    ) {
         self.after_in_process(at.since(self.now), boot, move |sim| match sim.hangs_until(boot.0) {
             until if sim.now < until => sim.complete_write_at(until, boot, done),
             _ => done(sim),
@@ -273,7 +285,8 @@ impl Sim {
             let host = &mut sim.hosts[boot.0];
             host.process_mut().expect("node is running").is_saving_identity = false;
             if is_full {
-                return sim.after_in_process(RETRY_INTERVAL, boot, move |sim| sim.save_identity(boot));
+                return sim
+                    .after_in_process(RETRY_INTERVAL, boot, move |sim| sim.save_identity(boot));
             }
             host.disk.identity = identity.clone();
             if let Some(cluster) = identity.cluster.filter(|_| stored.cluster != identity.cluster) {
@@ -298,7 +311,8 @@ impl Sim {
         self.trace.host_event(self.now, id, "corrupt", || blob.to_string());
         self.hosts[id].disk.remove_blob(blob);
         if self.hosts[id].process().is_some() {
-            let (delay, boot) = (self.channel_delay(), self.boot_id(id));
+            let delay = self.channel_delay();
+            let boot = self.boot_id(id);
             self.after_in_process(delay, boot, move |sim| {
                 sim.handle_node(id, NodeEvent::Corrupt(blob));
             });

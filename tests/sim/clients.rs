@@ -117,7 +117,8 @@ impl Sim {
     pub fn delete(&mut self, host: HostId, name: FileName) {
         self.count_started("delete");
         let id = self.clients.histories.begin_delete(self.now, &name);
-        let request = Request::Change(self.next_request_id(), CatalogCommand::Delete(vec![name]).into());
+        let request =
+            Request::Change(self.next_request_id(), CatalogCommand::Delete(vec![name]).into());
         self.send_request(host, request, move |sim, reply| match reply {
             Some(Reply::Deleted(count)) => {
                 sim.clients.histories.end_delete(id, sim.now, count);
@@ -135,7 +136,10 @@ impl Sim {
     pub fn keep_versions(&mut self, host: HostId, newest: u64) {
         self.count_started("keep-versions");
         self.clients.histories.limit_retention(newest);
-        let request = Request::Change(self.next_request_id(), CatalogCommand::SetRetention(Some(newest)).into());
+        let request = Request::Change(
+            self.next_request_id(),
+            CatalogCommand::SetRetention(Some(newest)).into(),
+        );
         self.send_request(host, request, |sim, reply| {
             if reply == Some(Reply::Done) {
                 sim.count_succeeded("keep-versions");
@@ -203,7 +207,8 @@ impl Sim {
 
     pub fn infer(&mut self, host: HostId, model: &str, dataset: String, batch: u32, weight: u32) {
         self.count_started("infer");
-        let (id, started) = (self.next_request_id(), self.now);
+        let id = self.next_request_id();
+        let started = self.now;
         let name = Digest::of(format!("{id:?}").as_bytes());
         let submissions = &mut self.clients.submissions;
         let submission = submissions.begin(started, Some(Response::Put(name, None)));
@@ -251,7 +256,9 @@ impl Sim {
             sim.clients.submissions.end(read, started, sim.now, response);
             sim.count_succeeded("job_info");
             let controls = &sim.clients.controls;
-            if let Some(message) = jobs.iter().find_map(|job| controls.find_info_error(&before, job)) {
+            if let Some(message) =
+                jobs.iter().find_map(|job| controls.find_info_error(&before, job))
+            {
                 sim.report_violation("P7", message);
             }
             if let Some(lost) = known.iter().find(|id| jobs.iter().all(|job| job.job != **id)) {
@@ -279,7 +286,8 @@ impl Sim {
                 }
                 let previous = counts.get(&stats.job).copied().unwrap_or(0);
                 if stats.count > stats.total || stats.count < previous {
-                    let (count, total) = (stats.count, stats.total);
+                    let count = stats.count;
+                    let total = stats.total;
                     return sim.report_violation(
                         "P7",
                         format!(

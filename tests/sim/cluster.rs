@@ -22,7 +22,7 @@ use crate::clients::Clients;
 use crate::connections::Connections;
 use crate::devices::Devices;
 use crate::host::{Host, PingInput};
-use crate::invariants::{Violation, InvariantChecker};
+use crate::invariants::{InvariantChecker, Violation};
 use crate::network::{HostId, Network};
 use crate::trace::Trace;
 use crate::workload::{EVENTS_MAX, Plan};
@@ -199,7 +199,12 @@ impl Sim {
     }
 
     /// Schedules a callback that is bound to one boot of a process.
-    pub fn after_in_process(&mut self, delay: Duration, boot: BootId, call: impl FnOnce(&mut Sim) + 'static) {
+    pub fn after_in_process(
+        &mut self,
+        delay: Duration,
+        boot: BootId,
+        call: impl FnOnce(&mut Sim) + 'static,
+    ) {
         self.schedule(self.now + delay, Some(boot), Action::Call(Box::new(call)));
     }
 

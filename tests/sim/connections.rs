@@ -16,7 +16,7 @@ use dlc_protocol::types::{ServerId, Time, View};
 use dlc_protocol::{decode, encode};
 
 use crate::cluster::{Action, BootId, Sim};
-use crate::host::{PingInput, HostProcess};
+use crate::host::{HostProcess, PingInput};
 use crate::network::HostId;
 
 /// Maximum number of messages queued while connecting.
@@ -109,7 +109,9 @@ impl Sim {
         } else {
             CONNECT_TIMEOUT
         };
-        self.after_in_process(delay, from, move |sim| sim.finish_connect(from, server, addr, to, is_open));
+        self.after_in_process(delay, from, move |sim| {
+            sim.finish_connect(from, server, addr, to, is_open)
+        });
     }
 
     /// Completes a connection attempt. `is_open` is whether the network let it through.
@@ -121,7 +123,8 @@ impl Sim {
         to: HostId,
         is_open: bool,
     ) {
-        let is_accepted = self.hosts[to].process().is_some_and(|process| process.server_id == server);
+        let is_accepted =
+            self.hosts[to].process().is_some_and(|process| process.server_id == server);
         let to_boot = self.boot_id(to);
         let connection = self.connections.next_id;
         let now = self.now;
@@ -135,7 +138,8 @@ impl Sim {
         let PeerState::Connecting(queued) = peer else {
             return;
         };
-        let connection_event = |is_reachable| NodeEvent::Reachability { to: server.clone(), is_reachable };
+        let connection_event =
+            |is_reachable| NodeEvent::Reachability { to: server.clone(), is_reachable };
         let failing = &mut self.connections.failing_since;
         if !is_open || !is_accepted {
             *peer = PeerState::Down;
@@ -143,15 +147,20 @@ impl Sim {
             if *since + UNREACHABLE_AFTER <= now {
                 self.checker.on_reachability_change(now, from.0, to, false);
                 let event = connection_event(false);
-                self.after_in_process(Duration::ZERO, from, move |sim| sim.handle_node(from.0, event));
+                self.after_in_process(Duration::ZERO, from, move |sim| {
+                    sim.handle_node(from.0, event)
+                });
             }
-            let backoff =
-                self.streams.channels.duration_between(Duration::from_millis(50), Duration::from_millis(400));
+            let backoff = self
+                .streams
+                .channels
+                .duration_between(Duration::from_millis(50), Duration::from_millis(400));
             if is_open {
                 // The peer may have crashed, or another process may have taken its address.
                 self.notify_ping_thread(from, PingInput::Closed(server.node.clone()));
             }
-            return self.after_in_process(backoff, from, move |sim| sim.connect(from, server, addr));
+            return self
+                .after_in_process(backoff, from, move |sim| sim.connect(from, server, addr));
         }
         let queued = std::mem::take(queued);
         *peer = PeerState::Up(connection);
@@ -205,9 +214,12 @@ impl Sim {
             match decode::<PeerMessage>(&bytes) {
                 Ok(same) if same == message => same,
                 Ok(other) => {
-                    return self.report_violation("wire", format!("{message:?} was decoded as {other:?}"));
+                    return self
+                        .report_violation("wire", format!("{message:?} was decoded as {other:?}"));
                 }
-                Err(error) => return self.report_violation("wire", format!("{message:?}: {error}")),
+                Err(error) => {
+                    return self.report_violation("wire", format!("{message:?}: {error}"));
+                }
             }
         } else {
             message
@@ -244,7 +256,8 @@ impl Sim {
             return self.close_connection(id);
         }
         let is_blocked = !is_open || self.hosts[to.0].is_paused();
-        let connection = self.connections.established.get_mut(&id).expect("connection is established");
+        let connection =
+            self.connections.established.get_mut(&id).expect("connection is established");
         if is_blocked {
             let since = *connection.stalled_since.get_or_insert(now);
             if !is_open && now.since(since) > STALL_MAX {
@@ -274,7 +287,8 @@ impl Sim {
         let Some(connection) = self.connections.established.remove(&id) else {
             return;
         };
-        let (from, server) = (connection.from, connection.to_server);
+        let from = connection.from;
+        let server = connection.to_server;
         let delay = self.network.segment_delay();
         self.after_in_process(delay, from, move |sim| sim.handle_peer_close(from, server, id));
     }
@@ -283,7 +297,8 @@ impl Sim {
         let Some(process) = self.hosts[from.0].process_mut() else {
             return;
         };
-        let member = process.view.live_member(&server).or(process.membership.view().live_member(&server));
+        let member =
+            process.view.live_member(&server).or(process.membership.view().live_member(&server));
         let addr = member.map(|member| member.addr);
         match process.peers.get_mut(&server) {
             Some(peer @ PeerState::Up(_)) => {
@@ -297,8 +312,10 @@ impl Sim {
         self.trace.host_event(self.now, from.0, "closed", || format!("{server:?}"));
         self.notify_ping_thread(from, PingInput::Closed(server.node.clone()));
         if let Some(addr) = addr {
-            let backoff =
-                self.streams.channels.duration_between(Duration::from_millis(1), Duration::from_millis(200));
+            let backoff = self
+                .streams
+                .channels
+                .duration_between(Duration::from_millis(1), Duration::from_millis(200));
             self.after_in_process(backoff, from, move |sim| sim.connect(from, server, addr));
         }
     }
@@ -315,7 +332,8 @@ impl Sim {
             .map(|(id, _)| *id)
             .collect();
         for id in connections {
-            let connection = self.connections.established.get_mut(&id).expect("connection is established");
+            let connection =
+                self.connections.established.get_mut(&id).expect("connection is established");
             if connection.from == boot {
                 // The kernel may still send some of the buffered messages.
                 let sent = self.streams.channels.below(connection.buffer.len() as u64 + 1);
@@ -362,7 +380,9 @@ impl Sim {
             return done(self, Err(ExchangeError::Unreachable));
         };
         // Both the timeout and the reply may be delivered. `Membership` ignores the second one.
-        self.after_in_process(EXCHANGE_TIMEOUT, from, move |sim| done(sim, Err(ExchangeError::TimedOut)));
+        self.after_in_process(EXCHANGE_TIMEOUT, from, move |sim| {
+            done(sim, Err(ExchangeError::TimedOut))
+        });
         if !self.network.can_connect(id, to) {
             return;
         }

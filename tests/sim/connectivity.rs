@@ -32,7 +32,10 @@ fn check_puts_during(fault: fn(HostId, HostId) -> Fault) {
                 let replicas = receipts.map_or(0, |receipts| receipts[0].sources.len());
                 if replicas != REPLICAS || sim.now.since(started) > PUT_LATENCY_MAX {
                     let elapsed = sim.now.since(started);
-                    sim.report_violation("P3", format!("a put stored {replicas} replicas in {elapsed:?}"));
+                    sim.report_violation(
+                        "P3",
+                        format!("a put stored {replicas} replicas in {elapsed:?}"),
+                    );
                 }
                 sim.count("puts");
             };

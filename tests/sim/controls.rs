@@ -61,8 +61,10 @@ impl ControlHistory {
 
     /// The command that a response must reflect. `before` is the state when the request was sent.
     fn settled(&self, before: &ControlHistory, job: JobId) -> Option<JobControl> {
-        let (before, now) = (before.0.get(&job)?, self.0.get(&job)?);
-        let is_unchanged = before.started == now.started || before.settled == Some(JobControl::Cancel);
+        let before = before.0.get(&job)?;
+        let now = self.0.get(&job)?;
+        let is_unchanged =
+            before.started == now.started || before.settled == Some(JobControl::Cancel);
         before.settled.filter(|_| is_unchanged)
     }
 
@@ -78,18 +80,24 @@ impl ControlHistory {
             JobControl::Resume => !matches!(info.status, JobStatus::Paused | JobStatus::Cancelled),
             JobControl::Weight(_) => info.status != JobStatus::Cancelled,
         };
-        let (job, status) = (info.job, info.status);
+        let job = info.job;
+        let status = info.status;
         (!is_consistent).then(|| format!("job {job} is {status:?} after {settled:?}"))
     }
 
     /// Returns an error message if `job_stats` shows that a cancelled job's row count has changed.
-    pub fn find_stats_error(&mut self, before: &ControlHistory, stats: &JobStats) -> Option<String> {
+    pub fn find_stats_error(
+        &mut self,
+        before: &ControlHistory,
+        stats: &JobStats,
+    ) -> Option<String> {
         if self.settled(before, stats.job)? != JobControl::Cancel {
             return None;
         }
         let rows = &mut self.0.get_mut(&stats.job)?.rows;
         let first = *rows.get_or_insert(stats.count);
-        let (job, count) = (stats.job, stats.count);
+        let job = stats.job;
+        let count = stats.count;
         (first != count).then(|| format!("the cancelled job {job} has {count} rows, not {first}"))
     }
 }
@@ -152,7 +160,10 @@ impl Sim {
                 sim.clients.controls.end(job, sequence, control);
                 let is_cancelled = status == JobStatus::Cancelled;
                 if is_cancelled != (control == JobControl::Cancel) {
-                    sim.report_violation("P7", format!("job {job} is {status:?} after {control:?}"));
+                    sim.report_violation(
+                        "P7",
+                        format!("job {job} is {status:?} after {control:?}"),
+                    );
                 }
             }
             Some(Reply::Refused(Refusal::JobEnded(_))) => {

@@ -32,9 +32,12 @@ impl Sim {
         let replaced = self.replace_failing_disk();
         match replaced.or_else(|| self.find_divergence()) {
             None => self.audit(),
-            Some((invariant, message)) if self.now > Time(0) + CONVERGENCE_DEADLINE => self.report_violation(invariant, message),
+            Some((invariant, message)) if self.now > Time(0) + CONVERGENCE_DEADLINE => {
+                self.report_violation(invariant, message)
+            }
             Some((invariant, message)) => {
-                self.trace.cluster_event(self.now, "converging", || format!("{invariant}: {message}"));
+                self.trace
+                    .cluster_event(self.now, "converging", || format!("{invariant}: {message}"));
                 self.after(POLL_INTERVAL, Sim::wait_for_convergence);
             }
         }
@@ -69,7 +72,9 @@ impl Sim {
                 };
                 let process = self.hosts[host].process()?;
                 let actual = process.membership.me();
-                if actual.server_id() != member.server_id() || actual.incarnation != member.incarnation {
+                if actual.server_id() != member.server_id()
+                    || actual.incarnation != member.incarnation
+                {
                     let message = format!("node-{id} has a stale incarnation of node-{host}");
                     return Some(("P1", message));
                 }
@@ -81,7 +86,8 @@ impl Sim {
         let Some(leader) = self.leader() else {
             return Some(("P10", "there is no leader".into()));
         };
-        let has_pending = |id: &HostId| self.hosts[*id].process().map_or(0, |it| it.node.pending_requests()) > 0;
+        let has_pending =
+            |id: &HostId| self.hosts[*id].process().map_or(0, |it| it.node.pending_requests()) > 0;
         if let Some(id) = (0..self.node_count).find(has_pending) {
             return Some(("bounds", format!("requests are still pending on node-{id}")));
         }
@@ -98,7 +104,8 @@ impl Sim {
 
     fn find_log_mismatch(&self, leader: HostId) -> Option<Failure> {
         let leader_node = &self.hosts[leader].process()?.node;
-        let (last, state) = (leader_node.raft().last_index(), leader_node.state());
+        let last = leader_node.raft().last_index();
+        let state = leader_node.state();
         for id in 0..self.node_count {
             let node = &self.hosts[id].process()?.node;
             if node.state().applied != last {
@@ -123,7 +130,8 @@ impl Sim {
             let catalog = &process.node.state().catalog;
             let is_surplus = |blob: &BlobId| {
                 let is_known = catalog.record(blob).is_some();
-                !catalog.lists_replica(blob, &process.server_id) && (is_known || !leader_node.may_list(blob))
+                !catalog.lists_replica(blob, &process.server_id)
+                    && (is_known || !leader_node.may_list(blob))
             };
             if let Some(blob) = self.hosts[id].disk.blob_ids().into_iter().find(is_surplus) {
                 let message = format!("node-{id} stores {blob}, but the catalog does not list it");
@@ -151,7 +159,8 @@ impl Sim {
             };
             let listed = record.replicas.iter().filter(exists).count();
             if intact != expected || listed != expected {
-                let (name, version) = (&record.blob.name, record.version.0);
+                let name = &record.blob.name;
+                let version = record.version.0;
                 let message = format!(
                     "{name} version {version} has {intact} intact replicas and the catalog lists \
                      {listed}, expected {expected} for both"
@@ -175,7 +184,8 @@ impl Sim {
             let holders: Vec<IpAddr> = nodes.iter().filter(holds).map(|it| it.addr.ip()).collect();
             let used: BTreeSet<IpAddr> = holders.iter().copied().collect();
             if used.len() < holders.len() && used.len() < all.len() {
-                let message = format!("{} has replicas only on {used:?} of {all:?}", record.blob.name);
+                let message =
+                    format!("{} has replicas only on {used:?} of {all:?}", record.blob.name);
                 return Some(("P5", message));
             }
         }
@@ -320,7 +330,8 @@ impl Sim {
             return Some(format!("{job}.csv has the unexpected header {header:?}"));
         };
         let lines: Vec<&str> = body.lines().collect();
-        let (rows, total) = (record.row_count, record.total);
+        let rows = record.row_count;
+        let total = record.total;
         let found = lines.len() as u64;
         if found != rows || (found != total && !record.cancelled) {
             return Some(format!(
@@ -337,7 +348,8 @@ impl Sim {
                     "row {line:?} of {job}.csv is out of order or matches no input"
                 ));
             };
-            let expected = Row { file: input.name.clone(), outcome: expected_outcome(input.digest) };
+            let expected =
+                Row { file: input.name.clone(), outcome: expected_outcome(input.digest) };
             if expected.to_csv().trim_end() == line {
                 continue;
             }
@@ -346,7 +358,10 @@ impl Sim {
             if runs >= 5 && line.contains("nodes failed while classifying") {
                 continue;
             }
-            return Some(format!("{job}.csv has the row {line:?}, expected {:?}", expected.to_csv()));
+            return Some(format!(
+                "{job}.csv has the row {line:?}, expected {:?}",
+                expected.to_csv()
+            ));
         }
         None
     }

@@ -52,7 +52,8 @@ impl Sim {
     /// log counts, including entries that it has not applied yet.
     fn permit_deletion(&mut self, id: HostId, to: &ServerId, blobs: &[BlobId]) {
         let process = self.hosts[id].process().expect("node is running");
-        let (raft, mut state) = (process.node.raft(), process.node.state());
+        let raft = process.node.raft();
+        let mut state = process.node.state();
         if self.checker.is_split_brain
             || raft.role() != Role::Leader
             || blobs.iter().all(|it| state.catalog.record(it).is_none())
@@ -66,7 +67,8 @@ impl Sim {
         state = &full_state;
         let live = process.view.members.values().filter(|it| it.retains_replicas()).count();
         for record in blobs.iter().filter_map(|blob| state.catalog.record(blob)) {
-            let (blob, deletions) = (&record.blob, &mut self.checker.deletions);
+            let blob = &record.blob;
+            let deletions = &mut self.checker.deletions;
             if record.replicas.contains(to) {
                 return self.report_violation(
                     "P3",
@@ -76,8 +78,9 @@ impl Sim {
             let is_gone = |holder: &&ServerId| {
                 let mut disks = self.hosts.iter().map(|host| &host.disk);
                 deletions.lost.contains(&(blob.id, holder.storage))
-                    && !disks
-                        .any(|it| it.storage == holder.storage && it.has_intact_replica(blob.id, blob.digest))
+                    && !disks.any(|it| {
+                        it.storage == holder.storage && it.has_intact_replica(blob.id, blob.digest)
+                    })
             };
             let needed = live
                 .min(blob.name.replication_factor())
@@ -100,9 +103,11 @@ impl Sim {
         let newest = states.max_by_key(|state| state.applied).expect("a node is running");
         let existing: Vec<_> =
             blobs.iter().filter_map(|it| Some(newest.catalog.record(it)?.blob.clone())).collect();
-        for blob in existing.into_iter().filter(|_| !self.checker.is_split_brain).collect::<Vec<_>>()
+        for blob in
+            existing.into_iter().filter(|_| !self.checker.is_split_brain).collect::<Vec<_>>()
         {
-            let has_replica = |host: HostId| self.hosts[host].disk.has_intact_replica(blob.id, blob.digest);
+            let has_replica =
+                |host: HostId| self.hosts[host].disk.has_intact_replica(blob.id, blob.digest);
             let Deletions { permits, in_progress, .. } = &self.checker.deletions;
             let Some(needed) = permits
                 .get(&blob.id)
@@ -113,7 +118,9 @@ impl Sim {
                 continue;
             };
             let remaining = (0..self.node_count)
-                .filter(|it| has_replica(*it) && !in_progress.contains(&(blob.id, self.boot_id(*it))))
+                .filter(|it| {
+                    has_replica(*it) && !in_progress.contains(&(blob.id, self.boot_id(*it)))
+                })
                 .count();
             self.count("surplus replicas deleted");
             if remaining < needed {

@@ -1,8 +1,8 @@
 //! A node's slow operations: log writes, blob transfers, model loading and inference.
 //!
-//! This module models their latency and failures. `count_exempt_disks` does the same for disks, and `disk`
-//! decides what survives a crash. The simulated models derive a label from the input's digest, so
-//! that `convergence` can verify every result row.
+//! This module models their latency and failures. `count_exempt_disks` does the same for disks, and
+//! `disk` decides what survives a crash. The simulated models derive a label from the input's
+//! digest, so that `convergence` can verify every result row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -65,7 +65,9 @@ impl Sim {
         let ticket = write.ticket;
         self.hosts[id].disk.write_log(write);
         self.checker.on_log_write_start(id, self.now);
-        let (delay, boot, now) = (self.write_latency(id), self.boot_id(id), self.now);
+        let delay = self.write_latency(id);
+        let boot = self.boot_id(id);
+        let now = self.now;
         let process = self.hosts[id].process_mut().expect("node is running");
         process.log_idle_at = process.log_idle_at.max(now) + delay;
         let until = process.log_idle_at;
@@ -87,7 +89,8 @@ impl Sim {
     ) -> (Duration, Vec<Option<Arc<[u8]>>>) {
         let me = self.hosts[id].process().map(|it| it.server_id.clone());
         let mut elapsed = Duration::from_micros(50) * requested.len() as u32;
-        let mut found: Vec<_> = requested.iter().map(|located| self.read_replica(id, located)).collect();
+        let mut found: Vec<_> =
+            requested.iter().map(|located| self.read_replica(id, located)).collect();
         for attempt in 0..ATTEMPTS_MAX {
             let missing = (0..requested.len()).filter(|index| found[*index].is_none());
             for (addr, group) in group_by_source(requested, missing, attempt, me.as_ref()) {
@@ -142,7 +145,8 @@ impl Sim {
         let mut payloads: Vec<BlobPayload> = Vec::new();
         let mut results = Vec::new();
         for (located, bytes) in blobs.iter().zip(found) {
-            let is_present = self.hosts[id].disk.has_intact_replica(located.blob.id, located.blob.digest);
+            let is_present =
+                self.hosts[id].disk.has_intact_replica(located.blob.id, located.blob.digest);
             let is_refused = bytes.is_some() && !is_present && self.write_fails(id);
             let holders = located.sources.iter().filter_map(|it| self.host_at(it.addr));
             let can_connect = holders.map(|holder| self.network.can_connect(id, holder)).max();
@@ -160,7 +164,9 @@ impl Sim {
         let steps = if bytes > 0 { elapsed.div_duration_f64(PROGRESS_PERIOD) as u32 } else { 0 };
         for step in 1..=steps {
             let event = NodeEvent::FetchProgress(bytes / u64::from(steps));
-            self.after_in_process(PROGRESS_PERIOD * step, boot, move |sim| sim.handle_node(id, event));
+            self.after_in_process(PROGRESS_PERIOD * step, boot, move |sim| {
+                sim.handle_node(id, event)
+            });
         }
         self.after_in_process(elapsed, boot, move |sim| {
             for (blob, bytes, digest) in payloads {
@@ -179,9 +185,12 @@ impl Sim {
 
     /// Models the `results` thread: pushes a job's result file to its replicas.
     pub fn push_result(&mut self, id: HostId, job: &Job, placement: Placement) {
-        let (content, name, boot) = (job.to_csv(), FileName::for_job_results(job.id), self.boot_id(id));
+        let content = job.to_csv();
+        let name = FileName::for_job_results(job.id);
+        let boot = self.boot_id(id);
         self.trace.host_event(self.now, id, "push", || format!("{name} {placement:?}"));
-        let (bytes, digest) = (content.len() as u64, Digest::of(&content));
+        let bytes = content.len() as u64;
+        let digest = Digest::of(&content);
         let blob = Blob { id: placement.blob, name, bytes, digest };
         let payloads = vec![(blob.id, content.into(), digest)];
         let Placement { targets, replicas: replica_count, .. } = placement;
@@ -191,10 +200,18 @@ impl Sim {
                 let replicas = acks.iter().filter(|it| it.1).map(|it| targets[it.0].server_id());
                 let file = UploadedFile { blob: blob.clone(), replicas: replicas.collect() };
                 let delay = sim.channel_delay();
-                sim.after_in_process(delay, boot, move |sim| sim.handle_node(id, NodeEvent::Pushed(file)));
+                sim.after_in_process(delay, boot, move |sim| {
+                    sim.handle_node(id, NodeEvent::Pushed(file))
+                });
             }
         };
-        self.send_blobs(id, Some(boot), (&addresses, replica_count.into()), payloads, Rc::new(listener));
+        self.send_blobs(
+            id,
+            Some(boot),
+            (&addresses, replica_count.into()),
+            payloads,
+            Rc::new(listener),
+        );
     }
 
     /// Models the infer thread: reads a task's inputs and classifies them.
@@ -232,7 +249,8 @@ impl Sim {
             let service_time = self.plan.service_time * self.hosts[id].latency_percent as u32 / 100;
             elapsed += self.streams.devices.duration_between(service_time, service_time * 2);
         }
-        let (boot, task) = (self.boot_id(id), assignment.id);
+        let boot = self.boot_id(id);
+        let task = assignment.id;
         // Occasionally the model's sandbox process exits.
         let exited_model = (self.streams.devices.below(50) == 0).then(|| assignment.model.clone());
         self.after_in_process(elapsed, boot, move |sim| {
@@ -250,8 +268,10 @@ impl Sim {
     /// `needed` are evicted.
     pub fn load_model(&mut self, id: HostId, files: ModelFiles, needed: BTreeSet<ModelKey>) {
         self.trace.host_event(self.now, id, "load", || format!("{files:?}"));
-        let load_time =
-            self.streams.devices.duration_between(Duration::from_millis(5), Duration::from_millis(300));
+        let load_time = self
+            .streams
+            .devices
+            .duration_between(Duration::from_millis(5), Duration::from_millis(300));
         let requested = [files.manifest.clone(), files.weights.clone()];
         let (read_time, found) = self.read_blobs(id, &requested);
         let is_read = found.iter().all(Option::is_some);
@@ -262,7 +282,8 @@ impl Sim {
         };
         let is_low_on_memory = self.streams.devices.below(2) == 0;
         let boot = self.boot_id(id);
-        let loaded_models = &mut self.hosts[id].process_mut().expect("node is running").loaded_models;
+        let loaded_models =
+            &mut self.hosts[id].process_mut().expect("node is running").loaded_models;
         let should_evict = |model: &ModelKey| is_low_on_memory && !needed.contains(model);
         let unloaded = loaded_models.extract_if(.., should_evict).collect();
         self.handle_node(id, NodeEvent::ModelsEvicted(unloaded));

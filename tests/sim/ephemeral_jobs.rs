@@ -30,7 +30,8 @@ impl Sim {
         self.count_started("classify");
         self.clients.ephemeral_jobs += 1;
         let name = |index| FileName::for_job_input(&format!("{index}.png")).expect("valid name");
-        let files: Vec<FileContent> = (0..count).map(|n| self.generate_content(name(n), 100)).collect();
+        let files: Vec<FileContent> =
+            (0..count).map(|n| self.generate_content(name(n), 100)).collect();
         let submit = JobCommand::SubmitEphemeral {
             inputs: Vec::new(),
             batch: 0,
@@ -57,7 +58,8 @@ impl Sim {
         let Some(host) = self.random_member() else {
             return self.after(POLL_INTERVAL, |sim| sim.poll_rows(client));
         };
-        let (job, from) = (client.job, 0);
+        let job = client.job;
+        let from = 0;
         let count = client.files.len() as u32;
         let request = ReadRequest::Rows { job, from, count };
         self.send_request(host, request, move |sim, reply| match reply {
@@ -66,7 +68,10 @@ impl Sim {
                     let expected = expected_outcome(file.digest);
                     let is_error = row.outcome.label().is_err();
                     if row.file != file.name || (row.outcome != expected && !is_error) {
-                        return sim.report_violation("P7", format!("job {job} has {row:?}, not {expected:?}"));
+                        return sim.report_violation(
+                            "P7",
+                            format!("job {job} has {row:?}, not {expected:?}"),
+                        );
                     }
                 }
                 sim.release_job(job);

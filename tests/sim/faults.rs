@@ -117,7 +117,10 @@ impl Fault {
                 Fault::CrashMany(choose_hosts(rng, nodes, count), random_seconds(rng, 6, 12))
             }
             2 => Fault::CrashLeader(random_seconds(rng, 0, 10)),
-            3 => Fault::Pause(host, rng.duration_between(Duration::from_millis(50), Duration::from_secs(1))),
+            3 => Fault::Pause(
+                host,
+                rng.duration_between(Duration::from_millis(50), Duration::from_secs(1)),
+            ),
             4 => Fault::Pause(host, random_seconds(rng, 1, 10)),
             5 => Fault::PauseLeader(random_seconds(rng, 0, 8)),
             6 => {
@@ -129,7 +132,8 @@ impl Fault {
             9 => Fault::PacketLoss(3 + rng.below(28), random_seconds(rng, 2, 10)),
             10 => {
                 let duration = random_seconds(rng, 2, 10);
-                let extra_delay = rng.duration_between(Duration::from_millis(20), Duration::from_millis(250));
+                let extra_delay =
+                    rng.duration_between(Duration::from_millis(20), Duration::from_millis(250));
                 Fault::PacketDelay(extra_delay, duration)
             }
             11 => Fault::WipeDisk(host, random_seconds(rng, 0, 6)),
@@ -148,7 +152,8 @@ impl Fault {
             19 => Fault::DiskHang(host, random_seconds(rng, 1, 20)),
             20 => Fault::LeaderDiskHang(random_seconds(rng, 1, 20)),
             21 => {
-                let delay = rng.duration_between(Duration::from_millis(20), Duration::from_millis(1500));
+                let delay =
+                    rng.duration_between(Duration::from_millis(20), Duration::from_millis(1500));
                 Fault::SlowDisk(host, delay, random_seconds(rng, 2, 20))
             }
             22 => Fault::Firewall(host, random_seconds(rng, 5, 20)),
@@ -172,13 +177,17 @@ impl Sim {
         match fault {
             Fault::Crash(id, duration) => self.crash_for(id, duration),
             Fault::CrashIntroducer(id, duration) => self.crash_introducer_for(id, duration),
-            Fault::CrashMany(ids, duration) => ids.into_iter().for_each(|id| self.crash_for(id, duration)),
+            Fault::CrashMany(ids, duration) => {
+                ids.into_iter().for_each(|id| self.crash_for(id, duration))
+            }
             Fault::CrashLeader(duration) => self.with_leader(|sim, id| sim.crash_for(id, duration)),
             Fault::Pause(id, duration) => self.pause_for(id, duration),
             Fault::PauseLeader(duration) => self.with_leader(|sim, id| sim.pause_for(id, duration)),
             Fault::Freeze(id, duration) => self.freeze_for(id, duration),
             Fault::Partition(ids, duration) => self.isolate_for(&ids, duration),
-            Fault::IsolateLeader(duration) => self.with_leader(|sim, id| sim.isolate_for(&[id], duration)),
+            Fault::IsolateLeader(duration) => {
+                self.with_leader(|sim, id| sim.isolate_for(&[id], duration))
+            }
             Fault::OneWayPartition(from, to, duration) => {
                 self.block_for(vec![(from, to)], duration);
             }
@@ -220,10 +229,14 @@ impl Sim {
             }
             Fault::DiskFull(id, percent, duration) => self.fill_disk(id, percent, duration),
             Fault::DiskHang(id, duration) => self.hang_disk(id, duration),
-            Fault::LeaderDiskHang(duration) => self.with_leader(|sim, id| sim.hang_disk(id, duration)),
+            Fault::LeaderDiskHang(duration) => {
+                self.with_leader(|sim, id| sim.hang_disk(id, duration))
+            }
             Fault::SlowDisk(id, delay, duration) => self.slow_disk(id, delay, duration),
             Fault::LoseMajority => self.lose_majority(),
-            Fault::CrashAll(duration) => (0..self.node_count).for_each(|id| self.crash_for(id, duration)),
+            Fault::CrashAll(duration) => {
+                (0..self.node_count).for_each(|id| self.crash_for(id, duration))
+            }
         }
     }
 
@@ -392,7 +405,9 @@ impl Sim {
         };
         let processes = (0..self.node_count).filter_map(|id| self.hosts[id].process());
         let mut voters = processes.flat_map(|process| process.node.raft().voters());
-        !active.is_empty() && voters.all(is_running) && self.checker.is_stable_since(self.now - SETTLE_TIME)
+        !active.is_empty()
+            && voters.all(is_running)
+            && self.checker.is_stable_since(self.now - SETTLE_TIME)
     }
 
     /// Whether every file that must exist has an intact replica on a node outside `lost`.

@@ -70,8 +70,8 @@ pub struct History {
     listed: BTreeMap<Version, Time>,
     /// The smallest `keep-versions` limit that any client has requested. `None` keeps all.
     retention: Option<u64>,
-    /// All operations in invocation order. `None` for those without an effect: unanswered reads and
-    /// failed puts.
+    /// All operations in invocation order. `None` for those without an effect: unanswered reads
+    /// and failed puts.
     operations: Vec<Option<Operation>>,
 }
 
@@ -136,7 +136,8 @@ impl History {
     fn check_newest(&self, started: Time, version: Version) -> Result<(), String> {
         match self.newest_known(started) {
             Some(known) if version < known => {
-                let (version, known) = (version.0, known.0);
+                let version = version.0;
+                let known = known.0;
                 Err(format!("version {version}, but version {known} was known before"))
             }
             _ => self.check_not_deleted(started, version),
@@ -276,10 +277,12 @@ impl Histories {
     ) -> Result<(), String> {
         let (name, history) = &mut self.files[id.file];
         let put = &mut history.puts[id.put];
-        let (started, digest) = (put.started, put.digest);
+        let started = put.started;
+        let digest = put.digest;
         put.outcome = PutOutcome::Acknowledged(now, version, blob);
         history.end(id.operation, started, now, Response::Put(digest, Some(version)));
-        let has_version = |put: &&Put| matches!(put.outcome, PutOutcome::Acknowledged(_, v, _) if v == version);
+        let has_version =
+            |put: &&Put| matches!(put.outcome, PutOutcome::Acknowledged(_, v, _) if v == version);
         let number = version.0;
         let result = if history.puts.iter().filter(has_version).count() > 1 {
             Err(format!("version {number}, which another put also returned"))

@@ -19,9 +19,9 @@ use dlc_protocol::client::{NodeRequest, Reply, Request};
 use dlc_protocol::membership::{MembershipReply, MembershipRequest};
 use dlc_protocol::scheduler::AssignmentId;
 use dlc_protocol::types::{
-    ClusterId, Health, Digest, Identity, NodeId, Rng, ServerId, Time, View, WallTime,
+    ClusterId, Digest, Health, Identity, NodeId, Rng, ServerId, Time, View, WallTime,
 };
-use dlc_transport::secure::{Key, Keyring, DatagramSessions};
+use dlc_transport::secure::{DatagramSessions, Key, Keyring};
 
 use crate::bad_disks::DiskFaults;
 use crate::clock::Clock;
@@ -219,7 +219,8 @@ impl Sim {
     /// Starts a node or introducer unless it is already running. A node then joins the cluster.
     pub fn start(&mut self, id: HostId) {
         let introducers = self.introducer_addrs();
-        let (now, wall) = (self.now, Clock::wall(self.now));
+        let now = self.now;
+        let wall = Clock::wall(self.now);
         let host = &self.hosts[id];
         if host.is_running() {
             return;
@@ -261,7 +262,8 @@ impl Sim {
     }
 
     fn start_node(&mut self, id: HostId, seed: u64, introducers: Vec<SocketAddr>, wall: WallTime) {
-        let (now, is_full) = (self.now, self.is_disk_full(id));
+        let now = self.now;
+        let is_full = self.is_disk_full(id);
         let host = &mut self.hosts[id];
         let mut stored = host.disk.identity.clone();
         stored.incarnation.0 += 1;
@@ -371,7 +373,8 @@ impl Sim {
 
     /// Sends `input` to the node thread over `channel`.
     pub fn send_to_node_thread(&mut self, id: HostId, channel: Channel, input: NodeEvent) {
-        let (at, boot) = (self.next_arrival(id, channel), self.boot_id(id));
+        let at = self.next_arrival(id, channel);
+        let boot = self.boot_id(id);
         self.schedule(at, Some(boot), Action::Node(Box::new(input)));
     }
 
@@ -383,7 +386,8 @@ impl Sim {
 
     /// Sends a client's request to the node on `id`.
     pub fn submit(&mut self, id: HostId, request: Request, handler: ReplyHandler) {
-        let (delay, boot) = (self.channel_delay(), self.boot_id(id));
+        let delay = self.channel_delay();
+        let boot = self.boot_id(id);
         self.after_in_process(delay, boot, move |sim| {
             let Some(process) = sim.hosts[id].process_mut() else {
                 return;
@@ -411,7 +415,8 @@ impl Sim {
     }
 
     pub fn wake_node(&mut self, id: HostId) {
-        let (global, now) = (self.now, self.hosts[id].clock.local(self.now));
+        let global = self.now;
+        let now = self.hosts[id].clock.local(self.now);
         let Some(process) = self.hosts[id].process_mut() else {
             return;
         };
@@ -487,7 +492,8 @@ impl Sim {
             Output::Remove(blobs) => {
                 self.trace.host_event(self.now, id, "remove", || format!("{blobs:?}"));
                 self.check_deletion(id, &blobs);
-                let (delay, boot) = (self.write_latency(id), self.boot_id(id));
+                let delay = self.write_latency(id);
+                let boot = self.boot_id(id);
                 self.complete_write_at(self.now + delay, boot, move |sim| {
                     let disk = &mut sim.hosts[id].disk;
                     blobs.iter().for_each(|blob| disk.remove_blob(*blob));
@@ -498,7 +504,8 @@ impl Sim {
             Output::Run(assignment) => self.run_task(id, assignment),
             // The simulated clients upload no labels.
             Output::ComputeAccuracy { job, .. } => {
-                let (job, accuracy) = (job.id, None);
+                let job = job.id;
+                let accuracy = None;
                 self.send_to_node_thread(
                     id,
                     Channel::LogToNode,
@@ -520,7 +527,8 @@ impl Sim {
     }
 
     fn send_to_ping_thread(&mut self, id: HostId, input: PingInput) {
-        let (at, boot) = (self.next_arrival(id, Channel::NodeToPing), self.boot_id(id));
+        let at = self.next_arrival(id, Channel::NodeToPing);
+        let boot = self.boot_id(id);
         self.schedule(at, Some(boot), Action::Ping(Box::new(input)));
     }
 

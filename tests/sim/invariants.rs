@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use dlc_protocol::decode;
 use dlc_protocol::peer::{Change, LogCommand, PeerMessage};
-use dlc_protocol::raft::{MessageBody, Entry};
+use dlc_protocol::raft::{Entry, MessageBody};
 use dlc_protocol::scheduler::{Assignment, AssignmentId};
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{
@@ -101,7 +101,8 @@ struct NodeRecord {
     slow: Vec<(Time, Time)>,
     /// Intervals in which the disk was full.
     full: Vec<(Time, Time)>,
-    /// Intervals in which placement avoided the node, which advertised a slow link or failing disk.
+    /// Intervals in which placement avoided the node, which advertised a slow link or failing
+    /// disk.
     avoided: Vec<(Time, Time)>,
     /// Blobs that the disk rejected, or that the node could not fetch from any source.
     rejected_blobs: BTreeSet<BlobId>,
@@ -220,7 +221,8 @@ impl InvariantChecker {
     pub fn on_log_write_end(&mut self, id: HostId, now: Time, has_more: bool) {
         let node = &mut self.nodes[id];
         let since = std::mem::replace(&mut node.write_pending_since, has_more.then_some(now));
-        if let Some(hung_at) = since.map(|since| since + DISK_HANG_THRESHOLD).filter(|at| *at < now) {
+        if let Some(hung_at) = since.map(|since| since + DISK_HANG_THRESHOLD).filter(|at| *at < now)
+        {
             node.hung.push((hung_at, now + DISK_RECOVERY_MAX));
         }
     }
@@ -281,7 +283,11 @@ impl InvariantChecker {
         node.disrupted_at = Some(now);
         if duration > TOLERATED_PAUSE_MAX {
             let links = (0..self.nodes.len()).map(|other| (id, other));
-            self.partitions.push(Partition { begin: now, end: Some(now + duration), links: links.collect() });
+            self.partitions.push(Partition {
+                begin: now,
+                end: Some(now + duration),
+                links: links.collect(),
+            });
         }
     }
 
@@ -297,7 +303,11 @@ impl InvariantChecker {
 
     /// Records that `links` are blocked. Pass the result to [`InvariantChecker::on_partition_end`].
     pub fn on_partition_start(&mut self, now: Time, links: &[(HostId, HostId)]) -> usize {
-        self.partitions.push(Partition { begin: now, end: None, links: links.iter().copied().collect() });
+        self.partitions.push(Partition {
+            begin: now,
+            end: None,
+            links: links.iter().copied().collect(),
+        });
         self.partitions.len() - 1
     }
 
@@ -336,13 +346,21 @@ impl InvariantChecker {
     /// - several partitions separate two members from `removed`, since two accusations suffice;
     /// - `by` is new and one member cannot reach `removed`: `by` adopts decisions made before it
     ///   joined, and one accusation suffices in a cluster of two.
-    fn partition_explains_removal(&self, from: Time, now: Time, by: HostId, removed: HostId) -> bool {
+    fn partition_explains_removal(
+        &self,
+        from: Time,
+        now: Time,
+        by: HostId,
+        removed: HostId,
+    ) -> bool {
         let recent = self.partitions.iter().filter(|partition| partition.overlaps(from, now));
         let recent: Vec<&Partition> = recent.collect();
         let has_ended = |partition: &&Partition| partition.end.is_some_and(|end| end <= now);
-        let has_stale_suspicion = recent.iter().any(has_ended) && recent.iter().any(|partition| partition.involves(removed));
+        let has_stale_suspicion = recent.iter().any(has_ended)
+            && recent.iter().any(|partition| partition.involves(removed));
         let is_baseline = self.baseline_since.is_some_and(|at| at <= from || at == Time(0));
-        let is_separated = |other: &HostId| recent.iter().any(|partition| partition.separates(*other, removed));
+        let is_separated =
+            |other: &HostId| recent.iter().any(|partition| partition.separates(*other, removed));
         let accusers = (0..self.nodes.len()).filter(is_separated).count();
         let is_new = self.nodes[by].joined_at.is_none_or(|at| at >= from);
         let several = (recent.len() > 1 && accusers > 1) || (is_new && accusers > 0);
@@ -370,7 +388,9 @@ impl InvariantChecker {
     /// was no leader.
     fn smallest_leader_view(&self, from: Time, to: Time) -> Option<usize> {
         let was_leader = |node: &&NodeRecord| {
-            node.leaderships.iter().any(|(begin, end)| *begin <= to && end.is_none_or(|end| end >= from))
+            node.leaderships
+                .iter()
+                .any(|(begin, end)| *begin <= to && end.is_none_or(|end| end >= from))
         };
         let sizes = self.nodes.iter().filter(was_leader).flat_map(|node| {
             let before = node.view_sizes.iter().rev().find(|(at, _)| *at <= from);
@@ -400,7 +420,8 @@ impl Sim {
         let Some(process) = self.hosts[id].process() else {
             return;
         };
-        let (server, incarnation) = (process.server_id.clone(), process.membership.me().incarnation);
+        let server = process.server_id.clone();
+        let incarnation = process.membership.me().incarnation;
         if self.checker.nodes[id].joined_at.is_none() || !self.hosts[id].is_active() {
             return;
         }
@@ -447,10 +468,12 @@ impl Sim {
             if !is_same || node.disrupted_at.is_some_and(|at| at >= stable_from) {
                 continue;
             }
-            let stale_member = node.view.live_member(server).filter(|member| member.incarnation <= incarnation);
+            let stale_member =
+                node.view.live_member(server).filter(|member| member.incarnation <= incarnation);
             if let Some(member) = stale_member {
                 let message = format!(
-                    "node-{id} failed at {started}, but node-{} still sees it as {:?}, incarnation {}",
+                    "node-{id} failed at {started}, but node-{} still sees it as {:?}, \
+                     incarnation {}",
                     boot.0, member.state, member.incarnation.0
                 );
                 return self.report_violation("P1", message);
@@ -461,9 +484,11 @@ impl Sim {
     /// P2: checks that every removal from the view of `id` is justified.
     pub fn check_view(&mut self, id: HostId, view: &View) {
         let old = std::mem::replace(&mut self.checker.nodes[id].view, view.clone());
-        let removed_members = old.members.values().filter(|member| view.live_member(&member.server_id()).is_none());
-        let removed_members: Vec<(HostId, Member)> =
-            removed_members.filter_map(|member| Some((self.host_at(member.addr)?, member.clone()))).collect();
+        let removed_members =
+            old.members.values().filter(|member| view.live_member(&member.server_id()).is_none());
+        let removed_members: Vec<(HostId, Member)> = removed_members
+            .filter_map(|member| Some((self.host_at(member.addr)?, member.clone())))
+            .collect();
         for (removed, member) in removed_members {
             if removed == id {
                 continue;
@@ -488,7 +513,8 @@ impl Sim {
     ) -> Option<&'static str> {
         let host = &self.hosts[removed];
         let is_same = |process: &Process| {
-            process.server_id == member.server_id() && process.membership.me().joined == member.joined
+            process.server_id == member.server_id()
+                && process.membership.me().joined == member.joined
         };
         let is_alive = host.is_active() && host.process().is_some_and(is_same);
         let from = self.now - PARTITION_GRACE;
@@ -499,7 +525,10 @@ impl Sim {
             (!is_alive, "removed: dead"),
             (!is_settled, "removed: just joined"),
             (self.checker.nodes[removed].is_leaving, "removed: leaving"),
-            (self.checker.partition_explains_removal(from, self.now, by, removed), REMOVED_AFTER_PARTITION),
+            (
+                self.checker.partition_explains_removal(from, self.now, by, removed),
+                REMOVED_AFTER_PARTITION,
+            ),
         ];
         let reason = reasons.into_iter().find(|(is_valid, _)| *is_valid);
         reason.map(|(_, reason)| reason)
@@ -507,7 +536,8 @@ impl Sim {
 
     /// P3: when a put is acknowledged, its replicas and log entry must be durable on enough disks.
     pub fn check_put_durability(&mut self, content: &FileContent, blob: BlobId, put: PutId) {
-        let (started, now) = (self.clients.histories.started_at(put), self.now);
+        let started = self.clients.histories.started_at(put);
+        let now = self.now;
         if self.checker.replicas_lost_at.iter().any(|at| *at >= started) {
             return;
         }
@@ -518,19 +548,23 @@ impl Sim {
             return self.report_violation("P10", "a put was acknowledged without a leader".into());
         };
         let disks = self.eligible_disks(started);
-        let disks = disks.filter(|id| self.hosts[*id].disk.has_intact_replica(blob, content.digest));
+        let disks =
+            disks.filter(|id| self.hosts[*id].disk.has_intact_replica(blob, content.digest));
         let (without_entry, without_replica) = self.checker.count_exempt_disks(started, now, blob);
         let needed = |bad| members.saturating_sub(bad).clamp(1, REPLICAS);
         let half = members.div_ceil(2).min(REPLICAS);
         // Packet loss can stall a connection for as long as a partition.
-        let is_baseline =
-            self.checker.baseline_since.is_some_and(|at| at + PARTITION_GRACE <= started || at == Time(0));
+        let is_baseline = self
+            .checker
+            .baseline_since
+            .is_some_and(|at| at + PARTITION_GRACE <= started || at == Time(0));
         let needed_replicas = if is_baseline { needed(without_replica) } else { 1 };
-        let (replicas, required) = (disks.count(), needed_replicas.max(half));
+        let replicas = disks.count();
+        let required = needed_replicas.max(half);
         if replicas < required {
             let message = format!(
-                "the put of {} ({blob}) was acknowledged with {replicas} synced replicas, expected \
-                 {required}",
+                "the put of {} ({blob}) was acknowledged with {replicas} synced replicas, \
+                 expected {required}",
                 content.name
             );
             return self.report_violation("P3", message);
@@ -546,13 +580,19 @@ impl Sim {
     fn eligible_disks(&self, started: Time) -> impl Iterator<Item = HostId> {
         let counts = move |id: &HostId| {
             let disrupted = self.checker.nodes[*id].disrupted_at;
-            self.hosts[*id].is_running() || disrupted.is_some_and(|at| at + DETECTION_MAX >= started)
+            self.hosts[*id].is_running()
+                || disrupted.is_some_and(|at| at + DETECTION_MAX >= started)
         };
         (0..self.node_count).filter(counts)
     }
 
     /// Returns an error message if the log entry for `blob` is on fewer than `required` disks.
-    fn check_entry_durability(&self, blob: BlobId, started: Time, required: usize) -> Option<String> {
+    fn check_entry_durability(
+        &self,
+        blob: BlobId,
+        started: Time,
+        required: usize,
+    ) -> Option<String> {
         let references_blob = |bytes: &[u8]| {
             matches!(
                 decode::<LogCommand>(bytes),
@@ -587,7 +627,8 @@ impl Sim {
             return;
         };
         let raft = process.node.raft();
-        let (term, is_leader) = (raft.term(), raft.role() == Role::Leader);
+        let term = raft.term();
+        let is_leader = raft.role() == Role::Leader;
         let applied = process.node.state().applied.0;
         let new = newly_applied(process);
         let has_regressed = applied < process.last_checked_index;
@@ -606,7 +647,8 @@ impl Sim {
             let known = self.checker.inputs.entry((job.id, job.submitted));
             known.or_insert_with(|| job.inputs.clone());
         }
-        let (server, size) = (process.server_id.clone(), process.view.members.len());
+        let server = process.server_id.clone();
+        let size = process.view.members.len();
         if self.checker.is_split_brain {
             return;
         }
@@ -634,7 +676,13 @@ impl Sim {
 
     /// P10: each term has at most one leader (Raft's Election Safety). `leader_term` is the node's
     /// term if it is currently the leader.
-    fn check_leader(&mut self, id: HostId, server: ServerId, size: usize, leader_term: Option<Term>) {
+    fn check_leader(
+        &mut self,
+        id: HostId,
+        server: ServerId,
+        size: usize,
+        leader_term: Option<Term>,
+    ) {
         let now = self.now;
         let node = &mut self.checker.nodes[id];
         if node.view_sizes.last().is_none_or(|(_, last)| *last != size) {
@@ -681,7 +729,9 @@ impl Sim {
             return;
         };
         match &message.body {
-            MessageBody::Snapshot { chunk: part, .. } if !part.is_empty() => self.count("snapshot chunks"),
+            MessageBody::Snapshot { chunk: part, .. } if !part.is_empty() => {
+                self.count("snapshot chunks")
+            }
             MessageBody::Vote(_) => self.count("votes requested"),
             _ => {}
         }

@@ -87,8 +87,12 @@ impl State {
 }
 
 pub fn check(operations: &[Operation]) -> Verdict {
-    let mut search =
-        Search { operations, linearized: vec![false; operations.len()], visited: HashSet::new(), steps: 0 };
+    let mut search = Search {
+        operations,
+        linearized: vec![false; operations.len()],
+        visited: HashSet::new(),
+        steps: 0,
+    };
     let is_linearizable = search.can_linearize(&State::default());
     if search.steps > STEPS_MAX {
         Verdict::Undecided
@@ -115,11 +119,13 @@ impl Search<'_> {
         let pending: Vec<(usize, &Operation)> =
             self.operations.iter().enumerate().filter(pending).collect();
         // The next operation must start before any of the pending ones ends.
-        let Some(first_end) = pending.iter().filter_map(|(_, operation)| operation.ended).min() else {
+        let Some(first_end) = pending.iter().filter_map(|(_, operation)| operation.ended).min()
+        else {
             return true;
         };
         self.steps += 1;
-        if self.steps > STEPS_MAX || !self.visited.insert((self.linearized.clone(), state.clone())) {
+        if self.steps > STEPS_MAX || !self.visited.insert((self.linearized.clone(), state.clone()))
+        {
             return false;
         }
         // Unanswered operations are tried last, because most of them never took effect.

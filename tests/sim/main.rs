@@ -6,10 +6,10 @@
 //!
 //! [`random_seeds`] runs at least 200 seeds, each twice, and requires identical traces. `make sim`
 //! configures it through the environment:
-//! - `SEED=7` replays one seed and prints its trace; `QUIET=1` suppresses the trace.
-//!   `SEED=0 STEP=n` replays one step of [`three_nodes_die_at_any_step`].
-//! - `SEEDS=n` runs n seeds, starting at `WINDOW_START` (default 0). `ONCE=1` runs each only once, for long
-//!   sweeps. `ALL=1` continues after a violation.
+//! - `SEED=7` replays one seed and prints its trace; `QUIET=1` suppresses the trace. `SEED=0
+//!   STEP=n` replays one step of [`three_nodes_die_at_any_step`].
+//! - `SEEDS=n` runs n seeds, starting at `WINDOW_START` (default 0). `ONCE=1` runs each only once,
+//!   for long sweeps. `ALL=1` continues after a violation.
 //! - `FAILPOINT=name` activates a failpoint, which an invariant check must catch.
 //!
 //! `SHOW=1` prints the traces of the scripted scenarios, such as those in `count_exempt_disks`.
@@ -168,7 +168,11 @@ fn sweep(from: u64, seeds: Option<u64>, failpoint: Option<Failpoint>) -> SweepRe
                 return;
             }
             let seed = from + index;
-            let report = if run_once { run(seed, None, false, failpoint) } else { run_twice(seed, failpoint) };
+            let report = if run_once {
+                run(seed, None, false, failpoint)
+            } else {
+                run_twice(seed, failpoint)
+            };
             let mut summary = summary.lock().expect("mutex is not poisoned");
             summary.seeds += 1;
             for (key, count) in report.counts {
@@ -238,8 +242,12 @@ fn three_nodes_die_at_any_step() {
 /// by the randomized tests of `dlc-raft`. `count_exempt_disks` covers those that need disk faults.
 #[test]
 fn failpoints_are_caught() {
-    const SKIPPED: [Failpoint; 4] =
-        [Failpoint::TermNotPersisted, Failpoint::OldEntryByCounting, Failpoint::WipedVoterVotes, Failpoint::PrematureVoterChange];
+    const SKIPPED: [Failpoint; 4] = [
+        Failpoint::TermNotPersisted,
+        Failpoint::OldEntryByCounting,
+        Failpoint::WipedVoterVotes,
+        Failpoint::PrematureVoterChange,
+    ];
     for failpoint in Failpoint::value_variants() {
         if SKIPPED.contains(failpoint) || bad_disks::DISK_FAILPOINTS.contains(failpoint) {
             continue;

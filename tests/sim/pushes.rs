@@ -81,7 +81,8 @@ impl Sim {
         };
         let Some((first, next, replica_count)) = chain else {
             let sender = sender.borrow();
-            let (listener, acks) = (sender.listener.clone(), sender.push.results().to_vec());
+            let listener = sender.listener.clone();
+            let acks = sender.push.results().to_vec();
             drop(sender);
             return listener(self, PushEvent::Finished(&acks));
         };
@@ -91,11 +92,13 @@ impl Sim {
         };
         if !self.network.can_connect(from, boot.0) {
             let sender = sender.clone();
-            return self.after(CONNECT_TIMEOUT, move |sim| sim.fail_push_connection(&sender, connection));
+            return self
+                .after(CONNECT_TIMEOUT, move |sim| sim.fail_push_connection(&sender, connection));
         }
         let bytes = sender.borrow().payloads.iter().map(|it| it.1.len() as u64).sum();
         // The idle timeout does not run while data is flowing.
-        let (slow, polled) = (self.network.slow_link_delay(from, boot.0, bytes), sender.clone());
+        let slow = self.network.slow_link_delay(from, boot.0, bytes);
+        let polled = sender.clone();
         self.after(slow, move |sim| sim.poll_push(polled, connection, boot, Duration::ZERO));
         let delay = self.network.segment_delay() + self.network.transfer_time(bytes) + slow;
         let sender = sender.clone();
@@ -130,7 +133,9 @@ impl Sim {
         if idle >= IDLE_TIMEOUT || (is_reachable && !self.is_alive(to)) {
             return self.fail_push_connection(&sender, connection);
         }
-        self.after(POLL_INTERVAL, move |sim| sim.poll_push(sender, connection, to, idle + POLL_INTERVAL));
+        self.after(POLL_INTERVAL, move |sim| {
+            sim.poll_push(sender, connection, to, idle + POLL_INTERVAL)
+        });
     }
 
     /// Handles a failed connection by moving on to the next target.
@@ -148,7 +153,13 @@ impl Sim {
     }
 
     /// Sends an ack upstream, retransmitting until it arrives or the connection closes.
-    fn send_ack(&mut self, sender: SharedSender, connection: u64, boot: BootId, ack: (usize, bool)) {
+    fn send_ack(
+        &mut self,
+        sender: SharedSender,
+        connection: u64,
+        boot: BootId,
+        ack: (usize, bool),
+    ) {
         if !self.is_push_open(&sender, connection) || !self.is_alive(boot) {
             return;
         }
@@ -161,7 +172,13 @@ impl Sim {
     }
 
     /// Delivers the ack of the target at `position` in this connection's chain to the sender.
-    fn deliver_ack(&mut self, sender: &SharedSender, connection: u64, position: usize, has_stored: bool) {
+    fn deliver_ack(
+        &mut self,
+        sender: &SharedSender,
+        connection: u64,
+        position: usize,
+        has_stored: bool,
+    ) {
         if !self.is_push_open(sender, connection) {
             return;
         }
@@ -208,7 +225,13 @@ impl Sim {
                     reply(sim, index + 1, has_stored);
                 }
             };
-            self.send_blobs(to, Some(boot), (&next, replica_count), payloads.clone(), Rc::new(listener));
+            self.send_blobs(
+                to,
+                Some(boot),
+                (&next, replica_count),
+                payloads.clone(),
+                Rc::new(listener),
+            );
         }
         for (blob, bytes, digest) in payloads {
             self.hosts[to].disk.write_blob(blob, bytes, digest);

@@ -113,7 +113,8 @@ impl Sim {
     /// Waits until no member has a quorum, then makes the one with the most up-to-date log the sole
     /// voter. Once that is done (`is_forced`), continues until the catalog is complete.
     fn rebuild(&mut self, is_forced: bool) {
-        let retry = move |sim: &mut Sim| sim.after(RETRY_INTERVAL, move |sim| sim.rebuild(is_forced));
+        let retry =
+            move |sim: &mut Sim| sim.after(RETRY_INTERVAL, move |sim| sim.rebuild(is_forced));
         if let Some(leader) = self.leader() {
             let node = &self.hosts[leader].process().expect("the leader is running").node;
             if node.state().is_rebuilding {
@@ -152,7 +153,8 @@ impl Sim {
         let newest = process.node.state().catalog.newest_blob();
         let mut orphans: BTreeMap<BlobId, UploadedFile> = BTreeMap::new();
         for id in self.current_members() {
-            let (host, process) = (&self.hosts[id], self.hosts[id].process().expect("a member"));
+            let host = &self.hosts[id];
+            let process = self.hosts[id].process().expect("a member");
             for blob in host.disk.blob_ids().into_iter().filter(|blob| Some(*blob) > newest) {
                 let replica = host.disk.blob(blob).expect("blob is on the disk");
                 // Result files come from no client's put. The coordinator regenerates them.
@@ -175,8 +177,13 @@ impl Sim {
         files.iter().for_each(|file| self.clients.histories.adopt(file.blob.digest));
         self.trace.cluster_event(self.now, "adopt", || format!("{files:?}"));
         let request = self.next_request_id();
-        let change =
-            if files.is_empty() { CatalogCommand::EndRebuild } else { CatalogCommand::Adopt(files) };
-        self.send_request(chosen, Request::Change(request, change.into()), |sim, _| sim.rebuild(true));
+        let change = if files.is_empty() {
+            CatalogCommand::EndRebuild
+        } else {
+            CatalogCommand::Adopt(files)
+        };
+        self.send_request(chosen, Request::Change(request, change.into()), |sim, _| {
+            sim.rebuild(true)
+        });
     }
 }

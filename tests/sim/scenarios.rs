@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dlc_node::io::NodeEvent;
 use dlc_protocol::client::{NodeRequest, ReadRequest, Reply, Request};
-use dlc_protocol::types::{Health, DiskState, FileName, Time};
+use dlc_protocol::types::{DiskState, FileName, Health, Time};
 
 use crate::cluster::{BootId, Sim};
 use crate::faults::Fault;
@@ -22,7 +22,8 @@ impl Sim {
     /// Creates `nodes` nodes that start immediately, with fast disks and no faults or workload.
     pub fn idle(nodes: usize) -> Sim {
         let mut seeds = (0..).map(|seed| Sim::new(seed, None, std::env::var_os("SHOW").is_some()));
-        let mut sim = seeds.find(|sim| sim.node_count == nodes).expect("a seed has this cluster size");
+        let mut sim =
+            seeds.find(|sim| sim.node_count == nodes).expect("a seed has this cluster size");
         sim.plan.start_times.fill(Duration::ZERO);
         sim.plan.faults.clear();
         sim.plan.operations.clear();
@@ -30,7 +31,8 @@ impl Sim {
         sim
     }
 
-    /// Models the `bandwidth` thread, which tells the node thread when the link slows down or recovers.
+    /// Models the `bandwidth` thread, which tells the node thread when the link slows down or
+    /// recovers.
     pub fn check_link(&mut self, boot: BootId, was_slow: bool) {
         let is_slow = self.network.slow[boot.0];
         if is_slow != was_slow {
@@ -108,8 +110,8 @@ impl Scenario {
 
     /// Puts a file of the given size. Returns the latency and the hosts that store it.
     fn put(&mut self, id: HostId, name: &str, bytes: u64) -> (Duration, Vec<HostId>) {
-        let (started, content) =
-            (self.0.now, self.0.generate_content(FileName::new(name).expect("valid name"), bytes));
+        let started = self.0.now;
+        let content = self.0.generate_content(FileName::new(name).expect("valid name"), bytes);
         let files = self.block_on(|sim, done| sim.put(id, vec![content], done));
         let holders = files[0].sources.iter().filter_map(|it| self.0.host_at(it.addr));
         (self.0.now.since(started), holders.collect())
@@ -182,7 +184,8 @@ fn one_slow_machine_of_five_does_not_slow_the_others() {
     for is_leader in [false, true] {
         let mut scenario = Scenario::with_nodes(5);
         let (leader, next) = scenario.leader_and_next();
-        let (slow, local) = (if is_leader { leader } else { next }, (next + 1) % 5);
+        let slow = if is_leader { leader } else { next };
+        let local = (next + 1) % 5;
         let before = scenario.median_put_latency(local);
         scenario.0.inject(Fault::SlowLink(slow, LONG));
         scenario.wait(8);
@@ -236,7 +239,10 @@ fn leave_waits_for_replica_handoff() {
     (0..5).for_each(|id| scenario.0.inject(Fault::SlowLink(id, LONG)));
     let (reply, progress) = scenario.leave(holder);
     assert_eq!(reply, Reply::Left { under_replicated: 0, sole_replicas: 0 });
-    assert!(scenario.0.now > Time(0) + Duration::from_secs(28), "the handoff was too fast to test this");
+    assert!(
+        scenario.0.now > Time(0) + Duration::from_secs(28),
+        "the handoff was too fast to test this"
+    );
     assert!((BYTES / 2..=BYTES).contains(&progress), "{progress}");
 }
 
@@ -258,11 +264,22 @@ fn repeatedly_corrupting_disk_is_reported_and_gets_no_new_files() {
     let old = scenario.0.hosts[bad].disk.blob_ids();
     scenario.0.inject(Fault::CorruptReplicas(bad, 1));
     scenario.wait(9);
-    assert_eq!(scenario.under_replicated(local).disks, [], "one corrupt replica must not mark the disk as failing");
+    assert_eq!(
+        scenario.under_replicated(local).disks,
+        [],
+        "one corrupt replica must not mark the disk as failing"
+    );
     scenario.0.inject(Fault::CorruptReplicas(bad, 20));
     scenario.wait(11);
-    assert_eq!(scenario.under_replicated(local).disks, [(scenario.0.hosts[bad].name.clone(), DiskState::Failing)]);
+    assert_eq!(
+        scenario.under_replicated(local).disks,
+        [(scenario.0.hosts[bad].name.clone(), DiskState::Failing)]
+    );
     assert!(!scenario.put(bad, "new", 100).1.contains(&bad));
     scenario.wait(5);
-    assert_eq!(scenario.0.hosts[bad].disk.blob_ids(), old, "a replica on a failing disk beats none");
+    assert_eq!(
+        scenario.0.hosts[bad].disk.blob_ids(),
+        old,
+        "a replica on a failing disk beats none"
+    );
 }

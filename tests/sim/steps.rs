@@ -54,7 +54,8 @@ impl Sim {
             while nodes.len() > CRASHES {
                 nodes.remove(rng.below(nodes.len() as u64) as usize);
             }
-            let downtime = rng.duration_between(Duration::from_millis(500), Duration::from_secs(10));
+            let downtime =
+                rng.duration_between(Duration::from_millis(500), Duration::from_secs(10));
             self.inject(Fault::CrashMany(nodes, downtime));
         }
     }

@@ -130,7 +130,9 @@ impl Sim {
                     sim.drain_upload(&put);
                 });
             }
-            UploadOutput::Abort(blobs) => self.send_request(host, UploadRequest::PutAbort(blobs), |_, _| ()),
+            UploadOutput::Abort(blobs) => {
+                self.send_request(host, UploadRequest::PutAbort(blobs), |_, _| ())
+            }
             UploadOutput::Transfer(transfer) => {
                 let payload = |(blob, index): &(BlobId, usize)| {
                     let file = &put.borrow().files[*index];
@@ -139,8 +141,8 @@ impl Sim {
                 let payloads: Vec<BlobPayload> = transfer.files.iter().map(payload).collect();
                 let digests: Vec<Digest> = payloads.iter().map(|it| it.2).collect();
                 let targets = transfer.targets.iter().map(|target| target.addr);
-                let (targets, replica_count): (Vec<SocketAddr>, usize) =
-                    (targets.collect(), transfer.replica_count);
+                let targets: Vec<SocketAddr> = targets.collect();
+                let replica_count: usize = transfer.replica_count;
                 let put = put.clone();
                 let listener = move |sim: &mut Sim, event: PushEvent| {
                     if let PushEvent::Finished(acks) = event {
@@ -180,12 +182,14 @@ impl Sim {
         let bytes: u64 = files.iter().map(|file| file.bytes.len() as u64).sum();
         let is_slow = result.is_ok() && started < self.network.slow_until;
         let slow_link_delay =
-            Duration::from_micros(REPLICAS as u64 * SLOW_LINK_MICROS_PER_BYTE * bytes) * is_slow.into();
+            Duration::from_micros(REPLICAS as u64 * SLOW_LINK_MICROS_PER_BYTE * bytes)
+                * is_slow.into();
         self.check_availability("put", host, started + slow_link_delay, result.is_ok());
         let versions = match result {
             Ok(Reply::Located(versions)) => versions,
             Ok(other) => {
-                return self.report_violation("P7", format!("unexpected reply to a put: {other:?}"));
+                return self
+                    .report_violation("P7", format!("unexpected reply to a put: {other:?}"));
             }
             Err(refusal) => {
                 let is_definite =
@@ -200,7 +204,8 @@ impl Sim {
         };
         self.trace.cluster_event(now, "put", || format!("{blobs:?} {versions:?}"));
         for (index, (version, _)) in versions.iter().enumerate() {
-            let (id, blob) = (history[index], blobs[index]);
+            let id = history[index];
+            let blob = blobs[index];
             let histories = &mut self.clients.histories;
             let verdict = histories.end_put(id, now, *version, blob);
             self.check_ok("P4", verdict);
@@ -226,7 +231,9 @@ impl Sim {
     /// Locates the versions and reads them. Retries if one of them cannot be read from any replica.
     fn locate(&mut self, mut get: PendingGet) {
         get.attempts += 1;
-        let (host, name, newest) = (get.host, get.name.clone(), get.newest);
+        let host = get.host;
+        let name = get.name.clone();
+        let newest = get.newest;
         let request = ReadRequest::Locate { name, max_versions: newest };
         self.send_request(host, request, move |sim, reply| match reply {
             Some(Reply::Located(versions)) => {
@@ -254,7 +261,8 @@ impl Sim {
     }
 
     fn end_get(&mut self, get: PendingGet, versions: &[(Version, LocatedBlob)]) {
-        let (now, newest) = (self.now, get.newest);
+        let now = self.now;
+        let newest = get.newest;
         let numbers: Vec<Version> = versions.iter().map(|(version, _)| *version).collect();
         let is_gapless = numbers.windows(2).all(|pair| pair[0].0 == pair[1].0 + 1);
         if versions.is_empty() || versions.len() as u64 > newest || !is_gapless {
@@ -262,7 +270,8 @@ impl Sim {
             return self.report_violation("P4", message);
         }
         for (index, (version, located)) in versions.iter().enumerate() {
-            let (version, digest) = (*version, located.blob.digest);
+            let version = *version;
+            let digest = located.blob.digest;
             let histories = &mut self.clients.histories;
             let verdict = histories.add_read(get.read, now, version, digest, index == 0);
             self.check_ok("P4", verdict);

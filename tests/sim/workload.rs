@@ -96,11 +96,13 @@ impl Plan {
     pub fn generate(rng: &mut Rng, faults: &mut Rng) -> Plan {
         let nodes = 1 + rng.below(9) as usize;
         let introducers = 1 + rng.below(2) as usize;
-        let mut starts: Vec<Duration> =
-            (0..nodes).map(|_| rng.duration_between(Duration::ZERO, Duration::from_secs(4))).collect();
+        let mut starts: Vec<Duration> = (0..nodes)
+            .map(|_| rng.duration_between(Duration::ZERO, Duration::from_secs(4)))
+            .collect();
         // Sometimes the last node joins late.
         if nodes > 1 && rng.chance(40) {
-            starts[nodes - 1] = rng.duration_between(Duration::from_secs(12), Duration::from_secs(35));
+            starts[nodes - 1] =
+                rng.duration_between(Duration::from_secs(12), Duration::from_secs(35));
         }
         let mut operations = Vec::new();
         for _ in 0..100 + rng.below(40) {
@@ -162,7 +164,10 @@ impl Plan {
     fn leader_bursts(rng: &mut Rng, faults: &[(Duration, Fault)]) -> Vec<(Duration, Operation)> {
         let mut operations = Vec::new();
         for (at, fault) in faults {
-            if !matches!(fault, Fault::IsolateLeader(_) | Fault::PauseLeader(_) | Fault::DropInbound(..)) {
+            if !matches!(
+                fault,
+                Fault::IsolateLeader(_) | Fault::PauseLeader(_) | Fault::DropInbound(..)
+            ) {
                 continue;
             }
             let file = rng.below(FILE_COUNT);
@@ -203,7 +208,10 @@ impl Sim {
         for seconds in [1, 5, 15, 40] {
             self.after(HEAL_AT + Duration::from_secs(seconds), Sim::resume_all);
         }
-        self.after(RUN_DURATION_MIN.saturating_sub(Duration::from_secs(8)), Sim::wait_for_convergence);
+        self.after(
+            RUN_DURATION_MIN.saturating_sub(Duration::from_secs(8)),
+            Sim::wait_for_convergence,
+        );
     }
 
     /// Sends a client command to a random member.

@@ -24,10 +24,13 @@ impl Attackers {
     /// Attacks `targets` with `connections` slow connections and datagrams at full speed.
     pub fn attack(targets: &[SocketAddr], connections: usize) -> Attackers {
         raise_descriptor_limit();
-        let (is_stopped, sent) = (Arc::new(AtomicBool::new(false)), Arc::default());
-        let (targets, stop_flag) = (targets.to_vec(), is_stopped.clone());
+        let is_stopped = Arc::new(AtomicBool::new(false));
+        let sent = Arc::default();
+        let targets = targets.to_vec();
+        let stop_flag = is_stopped.clone();
         let slow = std::thread::spawn({
-            let (targets, stop_flag) = (targets.clone(), stop_flag.clone());
+            let targets = targets.clone();
+            let stop_flag = stop_flag.clone();
             move || hold_slow_connections(&targets, connections, &stop_flag)
         });
         let counted = Arc::clone(&sent);

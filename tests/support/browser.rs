@@ -26,8 +26,8 @@ impl Browser {
         Command::new("chromium").arg("--version").output().ok()?;
         // Chromium reads requests from fd 3 and writes replies to fd 4. The shell maps our pipes to
         // them.
-        let script = "exec chromium --headless=new --no-sandbox --disable-gpu --remote-debugging-pipe \
-                      about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
+        let script = "exec chromium --headless=new --no-sandbox --disable-gpu \
+                      --remote-debugging-pipe about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
         let mut shell = Command::new("sh");
         let shell = in_new_session(&mut shell).args(["-c", script]);
         let mut child =
@@ -113,8 +113,10 @@ impl Browser {
     /// Scrolls the first element that matches `selector` into view and returns its centre.
     fn centre_of(&mut self, selector: &str) -> (f64, f64) {
         let found = self.evaluate(&format!(
-            "{{ const it = document.querySelector({selector:?}); it.scrollIntoView({{ block: 'center' }});
-               const box = it.getBoundingClientRect(); [box.x + box.width / 2, box.y + box.height / 2] }}"
+            "{{ const it = document.querySelector({selector:?}); it.scrollIntoView({{ block: \
+             'center' }});
+               const box = it.getBoundingClientRect(); [box.x + box.width / 2, box.y + box.height \
+             / 2] }}"
         ));
         (found[0].as_f64().expect(selector), found[1].as_f64().expect(selector))
     }
@@ -193,7 +195,8 @@ impl Browser {
             self.call("Emulation.setEmulatedMedia", json!({ "features": features }));
             let findings = self.evaluate(
                 "axe.run({ runOnly: ['wcag2a', 'wcag2aa', 'wcag21a', 'wcag21aa', 'wcag22aa'] })
-                    .then(found => found.violations.map(it => `${it.id}: ${it.nodes[0].html} ${it.nodes[0].failureSummary}`))",
+                    .then(found => found.violations.map(it => `${it.id}: ${it.nodes[0].html} \
+                 ${it.nodes[0].failureSummary}`))",
             );
             assert_eq!(findings, json!([]), "{state}, {scheme}");
         }

@@ -39,11 +39,16 @@ pub fn read_digits(split: Split, count: usize) -> Option<Vec<(u8, Vec<u8>)>> {
         Split::Test => "t10k",
     };
     let read = |name| std::fs::read(directory.join(format!("{stem}-{name}-ubyte"))).expect(name);
-    let (images, labels) = (read("images-idx3"), read("labels-idx1"));
+    let images = read("images-idx3");
+    let labels = read("labels-idx1");
     let files = images[IMAGES_HEADER..].chunks((IMAGE_SIZE * IMAGE_SIZE) as usize).map(|pixels| {
         let mut file = Vec::new();
-        let written =
-            PngEncoder::new(&mut file).write_image(pixels, IMAGE_SIZE, IMAGE_SIZE, ExtendedColorType::L8);
+        let written = PngEncoder::new(&mut file).write_image(
+            pixels,
+            IMAGE_SIZE,
+            IMAGE_SIZE,
+            ExtendedColorType::L8,
+        );
         written.expect("failed to encode the digit");
         file
     });

@@ -57,8 +57,8 @@ pub struct FlatJpeg {
     pub width: u16,
     /// Height in pixels.
     pub height: u16,
-    /// For each component: the horizontal and vertical sampling factors, and its sample value minus
-    /// 128. That value must be 0 or have a magnitude of 32 to 63.
+    /// For each component: the horizontal and vertical sampling factors, and its sample value
+    /// minus 128. That value must be 0 or have a magnitude of 32 to 63.
     pub components: Vec<(u8, u8, i8)>,
     /// Whether the image is progressive rather than baseline.
     pub progressive: bool,
@@ -135,15 +135,18 @@ impl FlatJpeg {
         let largest = |factor: fn(&(u8, u8, i8)) -> u8| {
             u64::from(self.components.iter().map(factor).max().unwrap_or(1))
         };
-        let (horizontal, vertical) = (largest(|c| c.0), largest(|c| c.1));
-        let (width, height) = (u64::from(self.width), u64::from(self.height));
+        let horizontal = largest(|c| c.0);
+        let vertical = largest(|c| c.1);
+        let width = u64::from(self.width);
+        let height = u64::from(self.height);
         let is_single_component = scan.len() == 1;
         let mcus = width.div_ceil(8 * horizontal) * height.div_ceil(8 * vertical);
         let mut has_value = vec![false; scan.len()];
         for _ in 0..if is_single_component { 1 } else { mcus } {
             for (index, position) in scan.iter().enumerate() {
                 let (h, v, value) = self.components[*position];
-                let (h, v) = (u64::from(h), u64::from(v));
+                let h = u64::from(h);
+                let v = u64::from(v);
                 let blocks = if is_single_component {
                     (width * h).div_ceil(8 * horizontal) * (height * v).div_ceil(8 * vertical)
                 } else {

@@ -46,13 +46,16 @@ pub use self::cluster::{
     Cluster, Failure, Output, dlc, dlc_command, introducer_command, node_names,
 };
 pub use self::disk::{Disk, FreezeGuard};
-pub use self::photographs::{upscale_to_camera_size, flowers_dir, sample_images, test_split, write_examples};
+pub use self::photographs::{
+    flowers_dir, sample_images, test_split, upscale_to_camera_size, write_examples,
+};
 pub use self::process::{Process, TIMEOUT, executable, in_new_session, root, wait_until};
 pub use self::terminal::Terminal;
 
 /// Skip reasons that are allowed even with `ALL_TESTS=1`. IPv6, a network and another file system
 /// cannot simply be installed, and the Python comparisons need gigabytes of packages.
-const OPTIONAL_SKIP_REASONS: [&str; 4] = ["IPv6", "REFERENCE_PYTHON", "no network", "copies take no room"];
+const OPTIONAL_SKIP_REASONS: [&str; 4] =
+    ["IPv6", "REFERENCE_PYTHON", "no network", "copies take no room"];
 
 /// Reports that a test is skipped, bypassing the test harness's output capture.
 ///

@@ -45,7 +45,9 @@ pub fn run_in_hub(test_name: &str, argument: &str, nodes: usize) {
     });
     match status {
         Ok(status) => assert!(status.success(), "the process inside the hub failed"),
-        Err(reason) => crate::skipped(&format!("{test_name}: network namespaces cannot be created: {reason}")),
+        Err(reason) => {
+            crate::skipped(&format!("{test_name}: network namespaces cannot be created: {reason}"))
+        }
     }
 }
 
@@ -92,7 +94,9 @@ fn create_namespaces(nodes: usize) -> Result<(), String> {
     for index in 0..=nodes {
         let node_namespace = namespace(index);
         ip(&format!("netns add {node_namespace}"))?;
-        ip(&format!("link add p{index} netns {HUB} type veth peer name eth0 netns {node_namespace}"))?;
+        ip(&format!(
+            "link add p{index} netns {HUB} type veth peer name eth0 netns {node_namespace}"
+        ))?;
         ip(&format!("-n {HUB} link set p{index} master br0 up"))?;
         ip(&format!("-n {node_namespace} addr add {}/24 dev eth0", addr(index).ip()))?;
         ip(&format!("-n {node_namespace} link set eth0 up"))?;
@@ -129,8 +133,10 @@ fn run(program: &str, arguments: &str) -> Result<(), String> {
 /// Adds the IP address of node `owner` to the machine of node `index`, or removes it.
 pub fn set_address(index: usize, owner: usize, is_assigned: bool) {
     let change = if is_assigned { "add" } else { "del" };
-    let (node_namespace, address) = (namespace(index), addr(owner).ip());
-    ip(&format!("-n {node_namespace} addr {change} {address}/24 dev eth0")).expect("the device is there");
+    let node_namespace = namespace(index);
+    let address = addr(owner).ip();
+    ip(&format!("-n {node_namespace} addr {change} {address}/24 dev eth0"))
+        .expect("the device is there");
 }
 
 /// Replaces the nftables rule for packets arriving at node `index`. The hub's packets always pass.
@@ -140,8 +146,8 @@ pub fn set_address(index: usize, owner: usize, is_assigned: bool) {
 /// Fails if `nft` cannot be run or rejects the rule.
 pub fn set_filter(index: usize, rule: &str) -> Result<(), String> {
     let rules = format!(
-        "flush ruleset\ntable inet bench {{\n chain arriving {{\n type filter hook input priority 0\n \
-         iif lo accept\n ip saddr {HUB_ADDR} accept\n {rule}\n }}\n}}\n"
+        "flush ruleset\ntable inet bench {{\n chain arriving {{\n type filter hook input priority \
+         0\n iif lo accept\n ip saddr {HUB_ADDR} accept\n {rule}\n }}\n}}\n"
     );
     let mut child = Command::new("ip")
         .args(["netns", "exec", &namespace(index), "nft", "-f", "-"])

@@ -165,7 +165,10 @@ pub fn wait_until(description: &str, timeout: Duration, mut is_done: impl FnMut(
     const PAUSE_MAX: Duration = Duration::from_millis(200);
     let started = Instant::now();
     while !is_done() {
-        assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting for: {description}");
+        assert!(
+            started.elapsed() < timeout,
+            "timed out after {timeout:?} waiting for: {description}"
+        );
         std::thread::sleep((started.elapsed() / 50).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }

@@ -31,13 +31,16 @@ pub fn draw_flower(index: usize) -> (&'static str, Vec<u8>) {
         seed += 0.7;
         (seed.sin() * 43_758.547).abs().fract()
     };
-    let (width, height) = (SIZE.0 as f32, SIZE.1 as f32);
+    let width = SIZE.0 as f32;
+    let height = SIZE.1 as f32;
     let radius = height * (0.25 + 0.2 * random());
-    let (left, top) = (width * (0.35 + 0.3 * random()), height * (0.4 + 0.2 * random()));
+    let left = width * (0.35 + 0.3 * random());
+    let top = height * (0.4 + 0.2 * random());
     let rotation = TAU * random();
     let background = [40.0 + 60.0 * random(), 90.0 + 60.0 * random(), 40.0 + 40.0 * random()];
     let image = RgbImage::from_fn(SIZE.0, SIZE.1, |x, y| {
-        let (right, down) = (x as f32 - left, y as f32 - top);
+        let right = x as f32 - left;
+        let down = y as f32 - top;
         let wave = (petals * (down.atan2(right) + rotation)).cos();
         let distance = right.hypot(down) / radius / (1.0 + depth * wave);
         let colour = match distance {

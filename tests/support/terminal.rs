@@ -27,7 +27,8 @@ impl Terminal {
     /// Starts `command` on a terminal that is `columns` wide.
     pub fn start(mut command: Command, columns: u16) -> Terminal {
         let size = libc::winsize { ws_row: 50, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-        let (mut master, mut slave) = (0, 0);
+        let mut master = 0;
+        let mut slave = 0;
         // SAFETY: the pointers are valid or null, and nothing else owns the new descriptors.
         let (master, slave) = unsafe {
             let opened = libc::openpty(&mut master, &mut slave, null_mut(), null(), &size);
@@ -39,7 +40,8 @@ impl Terminal {
         let child = in_new_session(&mut command).env("TERM", "xterm").spawn().expect("started");
         let columns = NonZero::new(columns).expect("above 0");
         let parser = Arc::new(Mutex::new(vt100::Parser::new(ROWS, columns, 0)));
-        let (shared_parser, mut output) = (parser.clone(), master.try_clone().expect("a descriptor"));
+        let shared_parser = parser.clone();
+        let mut output = master.try_clone().expect("a descriptor");
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
             while let Ok(count) = output.read(&mut bytes) {

@@ -56,8 +56,8 @@ fn flowers() -> Vec<Sample> {
         return interleave_classes(images);
     }
     eprintln!(
-        "samples: data/flowers has no test images, so resnet*.jpg are synthetic. Accuracy on \
-         them is meaningless"
+        "samples: data/flowers has no test images, so resnet*.jpg are synthetic. Accuracy on them \
+         is meaningless"
     );
     (0..SYNTHETIC_FLOWERS).map(draw_flower).map(|(label, bytes)| (label.into(), bytes)).collect()
 }

@@ -4,18 +4,18 @@ use clap::value_parser;
 use dlc_client::images::classifier::{Classifier, Prediction};
 use dlc_client::images::run::CachedRun;
 use dlc_client::images::{classifier, files};
-use dlc_client::registry::{IMAGENET, DEFAULT_MODEL};
+use dlc_client::registry::{DEFAULT_MODEL, IMAGENET};
 use dlc_client::{Client, ClientError, registry};
 use dlc_model::manifest::NOT_SURE;
 use dlc_photos::keywords;
-use dlc_photos::keywords::{KeywordWriter, KeywordTarget};
+use dlc_photos::keywords::{KeywordTarget, KeywordWriter};
 use dlc_photos::report::ClassifiedImage;
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::scheduler::RANKING_MAX;
 use dlc_util::terminal;
 
-use super::rows::{OutputOptions, Artifacts, RowWriter};
-use crate::{CommandOutput, Caller};
+use super::rows::{Artifacts, OutputOptions, RowWriter};
+use crate::{Caller, CommandOutput};
 
 /// Maximum number of notices about skipped files. The rest are only counted.
 const SKIPPED_MAX: usize = 10;
@@ -72,14 +72,16 @@ pub fn classify(
         return remove_keywords(paths);
     }
     let prompts = arguments.labels.as_deref().map(classifier::parse_labels);
-    let (prompts, artifacts) = (prompts.transpose()?, Artifacts::open(&arguments.output)?);
+    let prompts = prompts.transpose()?;
+    let artifacts = Artifacts::open(&arguments.output)?;
     let files = files::find(paths)?;
     let model = find_model(client, arguments)?;
     let mut classifier = Classifier::load(client, &model)?;
     if let Some(prompts) = prompts {
         classifier = classifier.zero_shot(client, &model, prompts, 0.0)?;
     }
-    let inference = CachedRun::start(client, &model, classifier.output_kind(), files, files::title(paths))?;
+    let inference =
+        CachedRun::start(client, &model, classifier.output_kind(), files, files::title(paths))?;
     // The header is written only now, when the run can already fail over to other nodes.
     let options = (arguments.top, arguments.provenance, arguments.keywords.is_some());
     let rows = RowWriter::new(&arguments.output, options, &model.model, caller)?;
@@ -110,8 +112,8 @@ fn find_model(
             if arguments.model.is_none() && arguments.labels.is_none() =>
         {
             terminal::notice(&format!(
-                "this node does not have {DEFAULT_MODEL}, which `make models` fetches: trying {IMAGENET}, \
-                 which knows only the 1,000 labels of ImageNet"
+                "this node does not have {DEFAULT_MODEL}, which `make models` fetches: trying \
+                 {IMAGENET}, which knows only the 1,000 labels of ImageNet"
             ));
             registry::find(client, IMAGENET)
         }
@@ -123,7 +125,9 @@ fn find_model(
 /// pixel range differs from the one it was trained on.
 fn predictions_collapsed(shown: &[ClassifiedImage]) -> bool {
     let best: Vec<&(String, f32)> = shown.iter().filter_map(|it| it.prediction.ok()).collect();
-    let log_odds = best.iter().map(|(_, probability)| (probability / (1.0 - probability).max(f32::EPSILON)).ln());
+    let log_odds = best
+        .iter()
+        .map(|(_, probability)| (probability / (1.0 - probability).max(f32::EPSILON)).ln());
     let mean = log_odds.clone().sum::<f32>() / best.len() as f32;
     let variance = log_odds.map(|it| (it - mean).powi(2)).sum::<f32>() / best.len() as f32;
     best.len() >= COLLAPSE_IMAGES_MIN
@@ -151,7 +155,9 @@ impl ClassifyRun<'_, '_, '_> {
         let begin = self.predictions.len();
         let next = (begin..self.inference.files.len()).take(PRINT_BATCH_MAX);
         let finished = next.take_while(|index| self.inference.is_finished(*index));
-        let (mut digests, mut outcomes, mut notices) = (Vec::new(), Vec::new(), Vec::new());
+        let mut digests = Vec::new();
+        let mut outcomes = Vec::new();
+        let mut notices = Vec::new();
         for index in finished {
             match self.inference.outcome(index) {
                 Ok((image, outcome)) => {
@@ -168,7 +174,8 @@ impl ClassifyRun<'_, '_, '_> {
         let shown = SKIPPED_MAX.saturating_sub(self.skipped);
         self.skipped += notices.len();
         notices.truncate(shown);
-        let (mut lines, mut predictions) = (Vec::new(), self.classifier.rank(outcomes).into_iter());
+        let mut lines = Vec::new();
+        let mut predictions = self.classifier.rank(outcomes).into_iter();
         // Embedding keywords changes an image's digest. Cache its result under the new digest too.
         let mut changed = Vec::new();
         for (index, image) in (begin..).zip(digests) {

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::value_parser;
-use dlc_client::images::classifier::{SEARCH_MARGIN, Classifier, LabelPrompts};
+use dlc_client::images::classifier::{Classifier, LabelPrompts, SEARCH_MARGIN};
 use dlc_client::images::files;
 use dlc_client::images::run::CachedRun;
 use dlc_client::registry::DEFAULT_MODEL;
@@ -15,14 +15,13 @@ use dlc_protocol::scheduler::{Outcome, OutputKind};
 use dlc_protocol::types::Digest;
 use dlc_util::terminal;
 
-use super::rows::{OutputOptions, Artifacts, RowWriter};
-use crate::{CommandOutput, Caller};
+use super::rows::{Artifacts, OutputOptions, RowWriter};
+use crate::{Caller, CommandOutput};
 
 /// The arguments of `find`. Without `like`, the first path is the text.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-#[command(
-    override_usage = "find [OPTIONS] <TEXT> <PATH>...\n       find [OPTIONS] --like <IMAGE> <PATH>..."
-)]
+#[command(override_usage = "find [OPTIONS] <TEXT> <PATH>...\n       find [OPTIONS] --like \
+                            <IMAGE> <PATH>...")]
 pub struct FindArguments {
     /// Search for images similar to this one, instead of by text
     #[arg(long, value_name = "IMAGE")]
@@ -93,8 +92,9 @@ pub fn find(
         let line = rows.format_row(&run.files[*index].path, &Ok(vec![best.clone()]));
         rows.write(&line)?;
     }
-    let shown =
-        matches.iter().map(|(best, index)| ClassifiedImage { file: &run.files[*index], prediction: Ok(best) });
+    let shown = matches
+        .iter()
+        .map(|(best, index)| ClassifiedImage { file: &run.files[*index], prediction: Ok(best) });
     let shown: Vec<ClassifiedImage> = shown.collect();
     if shown.is_empty() {
         terminal::notice(&match arguments.like {

@@ -12,7 +12,7 @@ use dlc_client::images::files;
 use dlc_photos::report;
 use dlc_photos::report::ClassifiedImage;
 use dlc_photos::sort::OutputFolder;
-use dlc_protocol::client::{escape_csv_label, csv_line};
+use dlc_protocol::client::{csv_line, escape_csv_label};
 use dlc_protocol::scheduler::Model;
 use dlc_protocol::types::Digest;
 use dlc_util::atomic_file::AtomicFile;
@@ -20,7 +20,7 @@ use dlc_util::signals::Interruptible;
 use dlc_util::{atomic_file, terminal};
 use serde_json::json;
 
-use crate::{CommandOutput, Caller, command_output};
+use crate::{Caller, CommandOutput, command_output};
 
 /// Bytes read from an existing file to recognize it as earlier output.
 const SIGNATURE_BYTES_MAX: u64 = 100;
@@ -58,7 +58,8 @@ impl Artifacts {
     /// Validates the destinations, so that the command fails before any inference.
     pub fn open(output: &OutputOptions) -> Result<Artifacts, ClientError> {
         let sorted = output.sort_into.as_ref();
-        let sorted = sorted.map(|directory| OutputFolder::open(directory, &output.paths, output.link));
+        let sorted =
+            sorted.map(|directory| OutputFolder::open(directory, &output.paths, output.link));
         let report = output.report.as_deref();
         if let Some(path) = report
             && output.out.as_deref() == report
@@ -118,7 +119,9 @@ impl<'a, 'b> RowWriter<'a, 'b> {
             top: top.into(),
             model: model.clone(),
             has_provenance,
-            has_other_outputs: has_other_outputs || output.sort_into.is_some() || output.report.is_some(),
+            has_other_outputs: has_other_outputs
+                || output.sort_into.is_some()
+                || output.report.is_some(),
             is_pipe_closed: false,
             file: file.transpose()?,
             caller,
@@ -143,7 +146,9 @@ impl<'a, 'b> RowWriter<'a, 'b> {
             let mut fields = vec![path.as_os_str().as_bytes().to_vec()];
             for rank in 0..self.top {
                 let (label, probability) = match labels.get(rank) {
-                    Some((label, probability)) => (escape_csv_label(label), format!("{probability:.6}")),
+                    Some((label, probability)) => {
+                        (escape_csv_label(label), format!("{probability:.6}"))
+                    }
                     None => Default::default(),
                 };
                 fields.extend([label.into_bytes(), probability.into_bytes()]);
@@ -220,9 +225,12 @@ fn record_digest(result: &str) {
 fn open_output(path: &str, signatures: &[&str]) -> Result<AtomicFile, ClientError> {
     let mut start = Vec::new();
     // `AtomicFile` reports what cannot be replaced at all.
-    let _ = File::open(path).and_then(|file| file.take(SIGNATURE_BYTES_MAX).read_to_end(&mut start));
-    let is_earlier_output = signatures.iter().any(|signature| start.starts_with(signature.as_bytes()));
-    let recorded = record_path(path).and_then(|record_file| std::fs::read_to_string(record_file).ok());
+    let _ =
+        File::open(path).and_then(|file| file.take(SIGNATURE_BYTES_MAX).read_to_end(&mut start));
+    let is_earlier_output =
+        signatures.iter().any(|signature| start.starts_with(signature.as_bytes()));
+    let recorded =
+        record_path(path).and_then(|record_file| std::fs::read_to_string(record_file).ok());
     let is_changed = recorded.is_some() && recorded != digest(path);
     if start.is_empty() || is_earlier_output && !is_changed {
         // Create it now, to detect a missing directory early.

@@ -8,9 +8,9 @@ use std::path::Path;
 use std::time::Instant;
 
 use dlc_client::images::run::CachedRun;
-use dlc_client::probe::evaluation::{LabeledImage, Evaluation};
+use dlc_client::probe::evaluation::{Evaluation, LabeledImage};
 use dlc_client::probe::examples;
-use dlc_client::probe::examples::{Examples, Assignment};
+use dlc_client::probe::examples::{Assignment, Examples};
 use dlc_client::registry::PROBE_SOURCE_PREFIX;
 use dlc_client::registry::probes::{embed_class_names, find_backbone, publish};
 use dlc_client::{Client, ClientError};
@@ -64,7 +64,11 @@ pub fn train_probe(
 }
 
 /// Fits the linear head to the training split.
-fn fit_head(assignments: &[Assignment], embeddings: &Matrix, text_embeddings: &Matrix) -> LinearHead {
+fn fit_head(
+    assignments: &[Assignment],
+    embeddings: &Matrix,
+    text_embeddings: &Matrix,
+) -> LinearHead {
     let training = (0..assignments.len()).filter(|image| !assignments[*image].is_test);
     let training: Vec<usize> = training.collect();
     let labels: Vec<usize> = training.iter().map(|image| assignments[*image].class).collect();
@@ -73,9 +77,14 @@ fn fit_head(assignments: &[Assignment], embeddings: &Matrix, text_embeddings: &M
 
 /// Returns the usable images and their embeddings. `assignments` has one entry per file. An image
 /// that occurs in several classes counts only for the first.
-fn collect_embeddings(run: &CachedRun, assignments: &[Assignment], classes: &[String]) -> (Vec<LabeledImage>, Matrix) {
+fn collect_embeddings(
+    run: &CachedRun,
+    assignments: &[Assignment],
+    classes: &[String],
+) -> (Vec<LabeledImage>, Matrix) {
     let mut class_of = HashMap::new();
-    let (mut images, mut data) = (Vec::new(), Vec::new());
+    let mut images = Vec::new();
+    let mut data = Vec::new();
     for (index, assignment) in assignments.iter().copied().enumerate() {
         let path = &run.files[index].path;
         let reason = match run.outcome(index) {
@@ -96,7 +105,6 @@ fn collect_embeddings(run: &CachedRun, assignments: &[Assignment], classes: &[St
         };
         terminal::notice(&format!("skipped {}: {reason}", path.display()));
     }
-    let embeddings =
-        Matrix { rows: images.len(), columns: data.len() / images.len().max(1), data };
+    let embeddings = Matrix { rows: images.len(), columns: data.len() / images.len().max(1), data };
     (images, embeddings)
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, never, select};
-use dlc_protocol::client::{PUT_FILES_MAX, ReadRequest, Refusal, Reply, LEASE_TTL};
+use dlc_protocol::client::{LEASE_TTL, PUT_FILES_MAX, ReadRequest, Refusal, Reply};
 use dlc_protocol::peer::Change;
 use dlc_protocol::scheduler::{JobCommand, Outcome, OutputKind};
 use dlc_protocol::types::{Digest, FileName, JobId, WallTime};
@@ -80,8 +80,18 @@ impl Batch {
         let files: Vec<_> = images.iter().map(describe).collect();
         let names = files.iter().map(|(name, _)| name.clone()).collect();
         let JobSpec { model, title, output_kind } = spec.clone();
-        let (inputs, batch, at, bar) = (Vec::new(), 0, WallTime(0), ProgressBar::hidden());
-        let command = Change::Job(JobCommand::SubmitEphemeral { model, output_kind, title, inputs, batch, at });
+        let inputs = Vec::new();
+        let batch = 0;
+        let at = WallTime(0);
+        let bar = ProgressBar::hidden();
+        let command = Change::Job(JobCommand::SubmitEphemeral {
+            model,
+            output_kind,
+            title,
+            inputs,
+            batch,
+            at,
+        });
         let submit = |it: &mut Client| transfer::upload(it, files.clone(), command.clone(), &bar);
         let Reply::Submitted(job) = failover.run(client, submit)? else {
             return Err(client.unexpected());
@@ -106,7 +116,9 @@ impl Batch {
         };
         let read = |client: &mut Client| ask!(client.request(request.clone()), Reply::Rows);
         let rows = match failover.run(client, read) {
-            Err(ClientError::Refused(Refusal::UnknownJob(job))) if since_last_poll < LEASE_TTL / 2 => {
+            Err(ClientError::Refused(Refusal::UnknownJob(job)))
+                if since_last_poll < LEASE_TTL / 2 =>
+            {
                 return Err(ClientError::Other(format!(
                     "job {job} was cancelled: run the same command again to continue"
                 )));
@@ -147,7 +159,9 @@ pub fn infer(
     spec: &JobSpec,
     images: Vec<Image>,
 ) -> Result<HashMap<Digest, Outcome>, ClientError> {
-    let (mut failover, mut outcomes, started) = (Failover::default(), HashMap::new(), Instant::now());
+    let mut failover = Failover::default();
+    let mut outcomes = HashMap::new();
+    let started = Instant::now();
     for images in images.chunks(PUT_FILES_MAX) {
         let images = images.iter().map(|image| (image.name.clone(), image.clone()));
         let mut batch = Batch::submit(client, &mut failover, spec, images.collect())?;
@@ -246,7 +260,8 @@ impl<'a> InferencePipeline<'a> {
                 }
             }
         }
-        let (client, failover) = (&mut *self.client, &mut self.failover);
+        let client = &mut *self.client;
+        let failover = &mut self.failover;
         let since_last_poll = self.last_poll.elapsed();
         for batch in &mut self.batches {
             let rows = batch.poll(client, failover, &self.spec, since_last_poll)?;
@@ -294,14 +309,20 @@ struct Uploader {
 impl Uploader {
     /// Submits jobs until `contents` is exhausted. `completions` gets one message per finished job.
     /// Returns `None` if the pipeline was dropped first.
-    fn run(mut self, contents: Receiver<(usize, FileContent)>, completions: Receiver<()>) -> Option<()> {
-        let (mut running, mut input_exhausted) = (0, false);
+    fn run(
+        mut self,
+        contents: Receiver<(usize, FileContent)>,
+        completions: Receiver<()>,
+    ) -> Option<()> {
+        let mut running = 0;
+        let mut input_exhausted = false;
         while !(input_exhausted && self.images.is_empty()) {
             let is_full = self.images.len() >= PUT_FILES_MAX || self.bytes >= JOB_BYTES_MAX;
             let is_closed = is_full || input_exhausted;
             let is_enough = |minimum: &usize| is_closed || self.images.len() >= *minimum;
             if JOB_IMAGES_MIN.get(running).is_some_and(is_enough) {
-                (self.bytes, running) = (0, running + 1);
+                self.bytes = 0;
+                running = running + 1;
                 let images = std::mem::take(&mut self.images);
                 let batch = Batch::submit(&mut self.client, &mut self.failover, &self.spec, images);
                 let event = batch.map_or_else(Event::Failed, Event::Submitted);

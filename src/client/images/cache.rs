@@ -205,7 +205,8 @@ pub fn fingerprint(path: &Path, now: SystemTime) -> Option<Digest> {
     let changed = Duration::new(metadata.ctime().try_into().ok()?, metadata.ctime_nsec() as u32);
     let now = now.duration_since(SystemTime::UNIX_EPOCH).ok()?;
     now.checked_sub(changed + TIMESTAMP_RESOLUTION)?;
-    let timestamps = [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()];
+    let timestamps =
+        [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()];
     let fields = [metadata.len(), metadata.ino()].into_iter().chain(timestamps.map(|it| it as u64));
     let bytes = fields.flat_map(u64::to_le_bytes);
     let name = path.as_os_str().as_encoded_bytes().iter().copied();
@@ -219,9 +220,11 @@ mod tests {
     #[test]
     fn a_later_result_replaces_an_error() {
         let records = AppendLog::default();
-        let mut cache = ResultCache { output_kind: OutputKind::Embedding, records, errors: HashMap::new() };
+        let mut cache =
+            ResultCache { output_kind: OutputKind::Embedding, records, errors: HashMap::new() };
         let image = Digest::of(b"image");
-        for outcome in [Outcome::Error("not enough memory".into()), Outcome::Embedding(vec![1, 2])] {
+        for outcome in [Outcome::Error("not enough memory".into()), Outcome::Embedding(vec![1, 2])]
+        {
             cache.insert(vec![(image, outcome.clone())]);
             assert_eq!(cache.get(&image), Some(outcome));
         }

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use dlc_model::linear::{LinearHead, Matrix};
 use dlc_model::manifest::{Manifest, NOT_SURE};
-use dlc_model::outputs::{quantize_embedding, dequantize_embedding};
+use dlc_model::outputs::{dequantize_embedding, quantize_embedding};
 use dlc_protocol::client::{ConnectionRequest, PublishedModel, Reply, TEXTS_MAX};
 use dlc_protocol::scheduler::{Model, Outcome, OutputKind};
 use dlc_protocol::types::Digest;
@@ -65,7 +65,8 @@ impl LabelPrompts {
 /// The file is unreadable, is not UTF-8 or has another extension, or the number of labels is not
 /// between 1 and [`LABELS_MAX`].
 pub fn parse_labels(argument: &str) -> Result<Vec<LabelPrompts>, ClientError> {
-    let (path, invalid) = (Path::new(argument), |reason: &str| ClientError::local(argument, reason));
+    let path = Path::new(argument);
+    let invalid = |reason: &str| ClientError::local(argument, reason);
     let is_file = path.extension().is_some_and(|it| it.eq_ignore_ascii_case("txt"));
     if !is_file && path.is_file() {
         return Err(invalid("is a file, but its name does not end in .txt: rename it"));
@@ -131,7 +132,8 @@ impl Classifier {
             ))
         })?;
         let squares = head.weights.row(0).iter().map(|it| it * it);
-        let (scale, threshold) = (squares.sum::<f32>().sqrt(), head.biases.last());
+        let scale = squares.sum::<f32>().sqrt();
+        let threshold = head.biases.last();
         let threshold = threshold.copied().unwrap_or_default();
         prompts.push(LabelPrompts { label: NOT_SURE.into(), ..LabelPrompts::new("") });
         let texts: Vec<String> = prompts.iter().flat_map(|entry| entry.prompts.clone()).collect();
@@ -147,7 +149,10 @@ impl Classifier {
     /// `embedding`.
     pub fn similar_to(&self, label: String, embedding: &[u8]) -> Classifier {
         let row = dequantize_embedding(embedding).map(|it| it * SIMILARITY_SCALE);
-        self.with_label_vectors(vec![(label, row.collect())], SIMILARITY_SCALE * SIMILARITY_THRESHOLD)
+        self.with_label_vectors(
+            vec![(label, row.collect())],
+            SIMILARITY_SCALE * SIMILARITY_THRESHOLD,
+        )
     }
 
     /// Builds a classifier from label vectors, plus a [`NOT_SURE`] class with the constant logit
@@ -293,7 +298,9 @@ pub fn embed_texts(
         let prompts = chunk.iter().map(|text| format_prompt(text)).collect();
         let request = ConnectionRequest::EmbedTexts(prompts);
         let encoded = ask!(client.request(request), Reply::Embeddings)?;
-        cache.append(chunk.iter().zip(encoded).map(|(text, it)| (key(text), quantize_embedding(&it))));
+        cache.append(
+            chunk.iter().zip(encoded).map(|(text, it)| (key(text), quantize_embedding(&it))),
+        );
         bar.inc(chunk.len() as u64);
     }
     let embeddings = texts.iter().map(|text| cache.get(&key(text)).unwrap_or_default());
@@ -334,7 +341,8 @@ mod tests {
         "#;
         let labels = Classifier(Manifest::parse(text.as_bytes(), "net.toml").expect("valid"));
         let rows = [("a", vec![9.0, 0.0]), ("b", vec![0.0, 9.0])];
-        let labels = labels.with_label_vectors(rows.map(|(label, row)| (label.into(), row)).into(), 3.0);
+        let labels =
+            labels.with_label_vectors(rows.map(|(label, row)| (label.into(), row)).into(), 3.0);
         let outcome = |embedding: [f32; 2]| Outcome::Embedding(quantize_embedding(&embedding));
         let error = Outcome::Error("bad".into());
         let ranked = labels.rank(vec![

@@ -76,13 +76,15 @@ pub struct InputFile {
 /// # Errors
 /// One of the paths does not exist, or is a directory without files.
 pub fn find(paths: &[PathBuf]) -> Result<Vec<InputFile>, ClientError> {
-    let (mut seen, mut found, mut ignored) = (HashSet::new(), Vec::new(), 0);
+    let mut seen = HashSet::new();
+    let mut found = Vec::new();
+    let mut ignored = 0;
     for start in paths {
         let path_error = |reason: &str| ClientError::local(start, reason);
         std::fs::metadata(start).map_err(|error| match error.kind() {
-            ErrorKind::NotFound if paths.len() > 1 => {
-                path_error("no such file or directory. Put quotes around an argument that has spaces")
-            }
+            ErrorKind::NotFound if paths.len() > 1 => path_error(
+                "no such file or directory. Put quotes around an argument that has spaces",
+            ),
             ErrorKind::NotFound => path_error("no such file or directory"),
             _ => path_error(&error.to_string()),
         })?;
@@ -99,7 +101,8 @@ pub fn find(paths: &[PathBuf]) -> Result<Vec<InputFile>, ClientError> {
             ignored += usize::from(!is_included);
             is_included
         });
-        let (mut is_empty, root) = (true, std::path::absolute(start).unwrap_or(start.into()));
+        let mut is_empty = true;
+        let root = std::path::absolute(start).unwrap_or(start.into());
         for entry in walk {
             let (path, problem) = match entry {
                 Ok(entry) if entry.file_type().is_dir() => continue,
@@ -171,7 +174,9 @@ pub fn read_all(files: &Arc<[InputFile]>, indexes: Vec<usize>) -> Receiver<(usiz
     let next = Arc::new((AtomicUsize::new(0), indexes));
     let threads = std::thread::available_parallelism().map_or(1, NonZero::get);
     for _ in 0..threads.min(READERS_MAX) {
-        let (files, contents, next) = (files.clone(), contents.clone(), next.clone());
+        let files = files.clone();
+        let contents = contents.clone();
+        let next = next.clone();
         std::thread::spawn(move || {
             let (next, indexes) = &*next;
             // Sending fails if the command has ended early.
@@ -185,7 +190,10 @@ pub fn read_all(files: &Arc<[InputFile]>, indexes: Vec<usize>) -> Receiver<(usiz
 
 /// Reads one file. An I/O error becomes [`FileContent::Invalid`].
 pub fn read(file: &InputFile) -> FileContent {
-    let read = || read_file(&file.path).unwrap_or_else(|error| FileContent::Invalid(unreadable_message(&error)));
+    let read = || {
+        read_file(&file.path)
+            .unwrap_or_else(|error| FileContent::Invalid(unreadable_message(&error)))
+    };
     file.problem.clone().unwrap_or_else(read)
 }
 
@@ -298,8 +306,8 @@ pub fn has_image_extension(path: &Path) -> bool {
 
 /// Returns whether `path` has the extension of a camera raw format.
 pub fn has_raw_extension(path: &Path) -> bool {
-    const EXTENSIONS: &str = " 3fr arw cr2 cr3 crw dcr dng erf fff iiq kdc mef mos mrw nef nrw orf \
-        pef raf raw rw2 rwl sr2 srf srw x3f ";
+    const EXTENSIONS: &str = " 3fr arw cr2 cr3 crw dcr dng erf fff iiq kdc mef mos mrw nef nrw \
+                              orf pef raf raw rw2 rwl sr2 srf srw x3f ";
     has_extension(path, EXTENSIONS)
 }
 

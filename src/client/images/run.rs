@@ -13,7 +13,7 @@ use indicatif::ProgressBar;
 use rayon::prelude::*;
 
 use super::batches::InferencePipeline;
-use super::cache::{ResultCache, AppendLog, fingerprint};
+use super::cache::{AppendLog, ResultCache, fingerprint};
 use super::files::{FileContent, InputFile};
 use super::{batches, files};
 use crate::{Client, ClientError};
@@ -60,7 +60,8 @@ impl<'a> CachedRun<'a> {
             let image = Digest(digests.get(identity.as_ref()?)?.try_into().ok()?);
             cache.contains(&image).then_some(FileContent::Image(image))
         };
-        let file_contents: Vec<Option<FileContent<Digest>>> = fingerprints.par_iter().map(image).collect();
+        let file_contents: Vec<Option<FileContent<Digest>>> =
+            fingerprints.par_iter().map(image).collect();
         let bar = progress::files(files.len() as u64, "inference");
         let uncached = (0..files.len()).filter(|index| file_contents[*index].is_none());
         let uncached: Vec<usize> = uncached.collect();
@@ -102,9 +103,12 @@ impl<'a> CachedRun<'a> {
         self.cache.insert(update.rows);
         let mut digests = Vec::new();
         for (index, content) in update.read {
-            let is_waiting = matches!(&content, FileContent::Image(image) if !self.cache.contains(image));
+            let is_waiting =
+                matches!(&content, FileContent::Image(image) if !self.cache.contains(image));
             self.bar.inc(u64::from(!is_waiting));
-            if let (Some(fingerprint), FileContent::Image(image)) = (self.fingerprints[index], &content) {
+            if let (Some(fingerprint), FileContent::Image(image)) =
+                (self.fingerprints[index], &content)
+            {
                 digests.push((fingerprint, image.0.to_vec()));
             }
             self.contents[index] = Some(content);

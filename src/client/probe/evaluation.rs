@@ -54,7 +54,12 @@ impl Evaluation {
     ///
     /// `embeddings` has the shape `[images, dimensions]`. `text_embeddings`, the prior for
     /// training, has the shape `[names, dimensions]`.
-    pub fn new(images: &[LabeledImage], embeddings: &Matrix, names: &[String], text_embeddings: &Matrix) -> Evaluation {
+    pub fn new(
+        images: &[LabeledImage],
+        embeddings: &Matrix,
+        names: &[String],
+        text_embeddings: &Matrix,
+    ) -> Evaluation {
         let predictions = predict_held_out(images, embeddings, text_embeddings);
         let mut confusion = vec![vec![0; names.len()]; names.len()];
         for (image, probabilities) in &predictions {
@@ -66,13 +71,17 @@ impl Evaluation {
                 name: names[class].clone(),
                 images: confusion.iter().sum(),
                 correct: confusion[class],
-                confused_with: others.max_by_key(|other| confusion[*other]).map(|other| names[other].clone()),
+                confused_with: others
+                    .max_by_key(|other| confusion[*other])
+                    .map(|other| names[other].clone()),
             }
         });
         let mut classes: Vec<ClassStats> = classes.collect();
         let mislabeled = predictions.iter().filter_map(|(image, probabilities)| {
-            let (image, best) = (&images[*image], best(probabilities));
-            let is_mislabeled = best != image.assignment.class && probabilities[best] > MISLABELED_THRESHOLD;
+            let image = &images[*image];
+            let best = best(probabilities);
+            let is_mislabeled =
+                best != image.assignment.class && probabilities[best] > MISLABELED_THRESHOLD;
             // Predictions for a class with low recall are no evidence of mislabeling.
             let is_reliable = classes[image.assignment.class].recall() > 0.5;
             let path = image.path.display().to_string();
@@ -87,7 +96,8 @@ impl Evaluation {
     /// Returns the accuracy and the number of evaluated images.
     fn accuracy(&self) -> (f64, usize) {
         let sum = |count: fn(&ClassStats) -> usize| self.classes.iter().map(count).sum::<usize>();
-        let (correct, images) = (sum(|class| class.correct), sum(|class| class.images));
+        let correct = sum(|class| class.correct);
+        let images = sum(|class| class.images);
         (correct as f64 / images.max(1) as f64, images)
     }
 
@@ -100,7 +110,8 @@ impl Evaluation {
         };
         let held_out = self.classes.iter().filter(|class| class.images > 0);
         for class in held_out.take(SHOWN_MAX) {
-            let (recall, images) = (100.0 * class.recall(), class.images);
+            let recall = 100.0 * class.recall();
+            let images = class.images;
             text += &format!("\n  {}: {recall:.0} % of {images}", class.name);
             if let Some(confused_with) = &class.confused_with {
                 text += &format!(", most often confused with {confused_with}");
@@ -134,7 +145,8 @@ impl Evaluation {
 }
 
 fn best(probabilities: &[f32]) -> usize {
-    let best = (0..probabilities.len()).max_by(|a, b| probabilities[*a].total_cmp(&probabilities[*b]));
+    let best =
+        (0..probabilities.len()).max_by(|a, b| probabilities[*a].total_cmp(&probabilities[*b]));
     best.unwrap_or_default()
 }
 
@@ -160,7 +172,11 @@ fn splits(images: &[LabeledImage], classes: usize) -> Vec<Split> {
 }
 
 /// Returns the index and the predicted class probabilities of each held-out image.
-fn predict_held_out(images: &[LabeledImage], embeddings: &Matrix, text_embeddings: &Matrix) -> Vec<(usize, Vec<f32>)> {
+fn predict_held_out(
+    images: &[LabeledImage],
+    embeddings: &Matrix,
+    text_embeddings: &Matrix,
+) -> Vec<(usize, Vec<f32>)> {
     let mut predictions = Vec::new();
     for (held_out, training) in splits(images, text_embeddings.rows) {
         let labels: Vec<usize> = training.iter().map(|n| images[*n].assignment.class).collect();
@@ -182,7 +198,8 @@ mod tests {
 
     /// Evaluates synthetic classes that differ by `distance` in one dimension, with noise in all.
     fn report(counts: &[usize], distance: f32, is_test: fn(usize) -> bool) -> Evaluation {
-        let (mut random, mut images) = (Rng::new(5), Vec::new());
+        let mut random = Rng::new(5);
+        let mut images = Vec::new();
         let mut data: Vec<f32> = Vec::new();
         for (class, count) in counts.iter().enumerate() {
             for number in 0..*count {

@@ -94,12 +94,13 @@ pub fn check_counts(
     assignments: &[Assignment],
 ) -> Result<(), ClientError> {
     for (class, name) in classes.iter().enumerate() {
-        let is_training = |assignment: &&Assignment| assignment.class == class && !assignment.is_test;
+        let is_training =
+            |assignment: &&Assignment| assignment.class == class && !assignment.is_test;
         let count = assignments.iter().filter(is_training).count();
         if count < IMAGES_MIN {
             let reason = format!(
-                "the class {name:?} has {count} images for training, but at least {IMAGES_MIN} are \
-                 needed: add some, or remove its directory"
+                "the class {name:?} has {count} images for training, but at least {IMAGES_MIN} \
+                 are needed: add some, or remove its directory"
             );
             return Err(ClientError::local(directory, reason));
         }
@@ -113,7 +114,9 @@ fn class_directories(directory: &Path) -> Result<Vec<(PathBuf, bool)>, ClientErr
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     if let stray @ 1.. = entries.filter(|entry| entry.path().is_file()).count() {
         let directory = directory.display();
-        notice(&format!("{directory}: {stray} files outside the class subdirectories are not used"));
+        notice(&format!(
+            "{directory}: {stray} files outside the class subdirectories are not used"
+        ));
     }
     // An unpacked archive often has a single top-level directory.
     while let [only] = &children[..]
@@ -133,7 +136,9 @@ fn class_directories(directory: &Path) -> Result<Vec<(PathBuf, bool)>, ClientErr
     let mut directories = Vec::new();
     for (path, split) in children.iter().zip(splits) {
         match split {
-            Some(is_test) => directories.extend(subdirectories(path)?.into_iter().map(|it| (it, is_test))),
+            Some(is_test) => {
+                directories.extend(subdirectories(path)?.into_iter().map(|it| (it, is_test)))
+            }
             None => notice(&format!("skipped {}: it has no classes", path.display())),
         }
     }
@@ -169,7 +174,8 @@ fn is_test_split(path: &Path) -> Option<bool> {
 
 /// Returns the sorted subdirectories, without hidden and system directories.
 fn subdirectories(directory: &Path) -> Result<Vec<PathBuf>, ClientError> {
-    let entries = std::fs::read_dir(directory).map_err(|error| ClientError::local(directory, error))?;
+    let entries =
+        std::fs::read_dir(directory).map_err(|error| ClientError::local(directory, error))?;
     let paths = entries.flatten().map(|entry| entry.path());
     let is_included = |path: &PathBuf| path.is_dir() && !is_ignored(path, true);
     let mut paths: Vec<PathBuf> = paths.filter(is_included).collect();

@@ -26,11 +26,17 @@ pub struct ModelDirectory {
 impl ModelDirectory {
     /// Resolves the path of an ONNX file.
     pub fn locate(model_path: &Path) -> Result<ModelDirectory, String> {
-        let directory =
-            Path::new(".").join(model_path).with_file_name("").canonicalize().map_err(read_error)?;
+        let directory = Path::new(".")
+            .join(model_path)
+            .with_file_name("")
+            .canonicalize()
+            .map_err(read_error)?;
         let parent = directory.parent().filter(|_| directory.ends_with("onnx")).map(PathBuf::from);
         let model_path = model_path.canonicalize().map_err(read_error)?;
-        Ok(ModelDirectory { model_path, directories: [directory].into_iter().chain(parent).collect() })
+        Ok(ModelDirectory {
+            model_path,
+            directories: [directory].into_iter().chain(parent).collect(),
+        })
     }
 
     /// Reads the model, and inlines its external data.
@@ -50,7 +56,9 @@ impl ModelDirectory {
         add_to_total(length)?;
         let file = read(file, length)?;
         // Sum the sizes before reading anything: a model can reference the same data many times.
-        onnx::inline_external_data(&file, &mut |external| add_to_total(self.open_external_data(&external)?.1))?;
+        onnx::inline_external_data(&file, &mut |external| {
+            add_to_total(self.open_external_data(&external)?.1)
+        })?;
         let packed = onnx::inline_external_data(&file, &mut |external| {
             let (file, length) = self.open_external_data(&external)?;
             read(file, length)
@@ -84,11 +92,9 @@ impl ModelDirectory {
         if !self.directories.iter().any(|it| canonical.starts_with(it))
             && canonical.parent() != self.model_path.parent()
         {
-            return Err(
-                "is a link that points outside the model's directory: if you trust it, replace it \
-                 with a copy"
-                    .into(),
-            );
+            return Err("is a link that points outside the model's directory: if you trust it, \
+                        replace it with a copy"
+                .into());
         }
         open(&canonical)
     }
@@ -111,7 +117,8 @@ impl ModelDirectory {
 
     /// Parses the companion file `name` as JSON. Returns `Null` if it does not exist.
     pub fn read_json(&self, name: &str) -> Result<Value, String> {
-        let parsed = self.read_text(name)?.map_or(Ok(Value::Null), |text| serde_json::from_str(&text));
+        let parsed =
+            self.read_text(name)?.map_or(Ok(Value::Null), |text| serde_json::from_str(&text));
         parsed.map_err(|reason| {
             format!("has an invalid {name} beside it ({reason}): correct or remove that file")
         })

@@ -45,12 +45,18 @@ pub struct ExportMetadata {
 
 impl ExportMetadata {
     /// Reads all sources. Fails on an invalid companion file, or a model that is not a classifier.
-    pub fn collect(model: &GraphInfo, directory: &ModelDirectory) -> Result<ExportMetadata, String> {
+    pub fn collect(
+        model: &GraphInfo,
+        directory: &ModelDirectory,
+    ) -> Result<ExportMetadata, String> {
         let config = directory.read_json("config.json")?;
         let preprocessing = [
             (Some(directory.read_json(HUGGING_FACE_CONFIG)?), HUGGING_FACE_CONFIG),
             (Some(config["pretrained_cfg"].clone()), "config.json"),
-            (keras_hub_settings(&directory.read_json("image_converter.json")?["config"]), "image_converter.json"),
+            (
+                keras_hub_settings(&directory.read_json("image_converter.json")?["config"]),
+                "image_converter.json",
+            ),
             (ultralytics_settings(model)?, "as in Ultralytics"),
             (custom_vision_settings(model), "as in Custom Vision"),
             (model.pixel_range.map(scaling_settings), "the model rescales them itself"),
@@ -72,7 +78,10 @@ impl ExportMetadata {
         // The directory may also hold another model's labels, so prefer a list of matching length.
         let expected_count = model.output_count.map(|count| count.max(2) as usize);
         Ok(ExportMetadata {
-            preprocessing: preprocessing.into_iter().filter_map(|(settings, source)| Some((settings?, source))).collect(),
+            preprocessing: preprocessing
+                .into_iter()
+                .filter_map(|(settings, source)| Some((settings?, source)))
+                .collect(),
             labels: labels.min_by_key(|(labels, _)| Some(labels.len()) != expected_count),
             is_multi_label: config["problem_type"] == "multi_label_classification",
         })
@@ -95,8 +104,7 @@ fn keras_hub_settings(config: &Value) -> Option<Value> {
 }
 
 fn ultralytics_settings(model: &GraphInfo) -> Result<Option<Value>, String> {
-    let (Some(task), Some(size)) = (model.metadata.get("task"), model.metadata.get("imgsz"))
-    else {
+    let (Some(task), Some(size)) = (model.metadata.get("task"), model.metadata.get("imgsz")) else {
         return Ok(None);
     };
     if task != "classify" {
@@ -109,11 +117,12 @@ fn ultralytics_settings(model: &GraphInfo) -> Result<Option<Value>, String> {
 
 fn custom_vision_settings(model: &GraphInfo) -> Option<Value> {
     let property = |key| model.metadata.get(key).map(String::as_str);
-    let (order, range) = match (property("Image.BitmapPixelFormat"), property("Image.NominalPixelRange")) {
-        (None, None) if model.class_names.is_empty() => return None,
-        (None, None) => ("Bgr8", "NominalRange_0_255"),
-        (order, range) => (order.unwrap_or_default(), range.unwrap_or_default()),
-    };
+    let (order, range) =
+        match (property("Image.BitmapPixelFormat"), property("Image.NominalPixelRange")) {
+            (None, None) if model.class_names.is_empty() => return None,
+            (None, None) => ("Bgr8", "NominalRange_0_255"),
+            (order, range) => (order.unwrap_or_default(), range.unwrap_or_default()),
+        };
     Some(json!({
         "size": 224, "interpolation": "bicubic", "do_flip_channel_order": order == "Bgr8",
         "do_rescale": range != "NominalRange_0_255", "do_normalize": range == "Normalized_1_1", "mean": 0.5, "std": 0.5,
@@ -145,7 +154,8 @@ fn keras_settings(model: &GraphInfo) -> Option<Value> {
     } else {
         json!({ "do_normalize": is_family(&["densenet"]) })
     };
-    (settings["size"], settings["interpolation"]) = (json!(224), json!("linear"));
+    settings["size"] = json!(224);
+    settings["interpolation"] = json!("linear");
     Some(settings)
 }
 
@@ -174,7 +184,8 @@ fn lines(text: &str) -> Vec<String> {
 
 /// Extracts the strings from the `repr` of a Python dictionary: `{0: 'rose', 1: "cat's ear"}`.
 fn parse_quoted_strings(text: &str) -> Vec<String> {
-    let (mut characters, mut texts) = (text.chars(), Vec::new());
+    let mut characters = text.chars();
+    let mut texts = Vec::new();
     while let Some(quote) = characters.find(|it| ['\'', '"'].contains(it)) {
         let mut text = String::new();
         while let Some(character) = characters.next().filter(|it| *it != quote) {

@@ -105,15 +105,20 @@ impl<'a> Repository<'a> {
         let url = format!("{endpoint}/{}/{}/resolve/{revision}/{name}", self.owner, self.name);
         let bar = progress::bytes(0, "download");
         let (sender, receiver) = bounded(1);
-        let (path, thread_bar) = (path.to_path_buf(), bar.clone());
+        let path = path.to_path_buf();
+        let thread_bar = bar.clone();
         // A read can block forever and cannot be interrupted, so it gets its own thread.
-        std::thread::spawn(move || sender.send(save(&endpoint, &url, &path, bytes_max, &thread_bar)));
-        let (mut bytes, mut last_progress) = (0, Instant::now());
+        std::thread::spawn(move || {
+            sender.send(save(&endpoint, &url, &path, bytes_max, &thread_bar))
+        });
+        let mut bytes = 0;
+        let mut last_progress = Instant::now();
         let result = loop {
             if let Ok(result) = receiver.recv_timeout(POLL_PERIOD) {
                 break result;
             } else if bar.position() > bytes {
-                (bytes, last_progress) = (bar.position(), Instant::now());
+                bytes = bar.position();
+                last_progress = Instant::now();
             }
             if last_progress.elapsed() > STALL_TIMEOUT || interruptible.check().is_err() {
                 let seconds = STALL_TIMEOUT.as_secs();
@@ -166,15 +171,17 @@ fn save(
     let mut body = response.into_body();
     bar.set_length(body.content_length().unwrap_or(0));
     let mut file = File::create(path).map_err(write_error)?;
-    let (mut reader, mut chunk) = (body.as_reader(), vec![0; CHUNK_BYTES]);
-    let read_error = |error| format!("the download was interrupted: {error}. Run the same command again");
+    let mut reader = body.as_reader();
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let read_error =
+        |error| format!("the download was interrupted: {error}. Run the same command again");
     while !bar.is_finished()
         && let count @ 1.. = reader.read(&mut chunk).map_err(read_error)?
     {
         if bar.length().unwrap_or(0).max(bar.position() + count as u64) > bytes_max {
             return Err(format!(
-                "is too large ({url}): the limit is 2 GB for a model and 32 MB for a configuration \
-                 file. Choose a smaller model"
+                "is too large ({url}): the limit is 2 GB for a model and 32 MB for a \
+                 configuration file. Choose a smaller model"
             ));
         }
         file.write_all(&chunk[..count]).map_err(write_error)?;

@@ -55,8 +55,10 @@ pub fn import(
         manifest.weights = name.file("onnx");
         manifest.name = name;
         let bytes = manifest.to_bytes();
-        Manifest::parse(&bytes, display_name).map_err(|error| ClientError::Other(error.to_string()))?;
-        let Some(existing) = models.iter().find(|it| it.model.name == manifest.name.as_str()) else {
+        Manifest::parse(&bytes, display_name)
+            .map_err(|error| ClientError::Other(error.to_string()))?;
+        let Some(existing) = models.iter().find(|it| it.model.name == manifest.name.as_str())
+        else {
             break;
         };
         if existing.model.digest == Model::digest_of(Digest::of(&bytes), weights) {
@@ -93,7 +95,10 @@ pub fn refresh_labels(
     let has_new_labels = |it: PreparedModel| {
         !it.manifest.labels.is_empty() && Digest::of(&it.file) == existing.weights.blob.digest
     };
-    if *labels == 0 && is_onnx_path(source) && prepare(client, Path::new(source)).is_ok_and(has_new_labels) {
+    if *labels == 0
+        && is_onnx_path(source)
+        && prepare(client, Path::new(source)).is_ok_and(has_new_labels)
+    {
         return import(client, Path::new(source), source, source);
     }
     Ok(existing)
@@ -136,7 +141,8 @@ fn prepare(client: &mut Client, path: &Path) -> Result<PreparedModel, String> {
         (false, true) => "after a sigmoid",
         (false, false) => "after a softmax",
     };
-    let note = format!("{}, its first output {output}, {label_source}", preprocessor.describe(&input));
+    let note =
+        format!("{}, its first output {output}, {label_source}", preprocessor.describe(&input));
     let name = ModelName::new("model").expect("a valid name");
     let manifest = Manifest {
         weights: name.file("onnx"),

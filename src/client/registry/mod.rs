@@ -73,7 +73,8 @@ pub fn is_onnx_path(name: &str) -> bool {
 pub fn find(client: &mut Client, name: &str) -> Result<PublishedModel, ClientError> {
     let path = Path::new(name);
     if is_onnx_path(name) {
-        let absolute = std::path::absolute(path).map_err(|error| ClientError::local(path, error))?;
+        let absolute =
+            std::path::absolute(path).map_err(|error| ClientError::local(path, error))?;
         return import::import(client, path, name, &absolute.to_string_lossy());
     }
     if let Some(repository) = Repository::parse(name).filter(|_| !path.exists()) {
@@ -162,10 +163,7 @@ pub fn removed(client: &mut Client) -> Result<BTreeSet<ModelName>, ClientError> 
 }
 
 /// Downloads and parses the manifest of a published model.
-pub fn read_manifest(
-    client: &mut Client,
-    model: &PublishedModel,
-) -> Result<Manifest, ClientError> {
+pub fn read_manifest(client: &mut Client, model: &PublishedModel) -> Result<Manifest, ClientError> {
     let name = model.manifest.blob.name.as_str();
     let manifest = Manifest::parse(&transfer::read(client, &model.manifest)?, name);
     manifest.map_err(|error| ClientError::Other(error.to_string()))

@@ -36,8 +36,11 @@ pub struct Preprocessor<'a>(pub &'a [(Value, &'static str)]);
 
 impl Preprocessor<'_> {
     fn find_settings(&self, keys: &[&str]) -> (&Value, &str) {
-        let found = self.0.iter().find(|(settings, _)| keys.iter().any(|key| !settings[key].is_null()));
-        found.map_or((&Value::Null, "a guess, as for ImageNet"), |(settings, source)| (settings, source))
+        let found =
+            self.0.iter().find(|(settings, _)| keys.iter().any(|key| !settings[key].is_null()));
+        found.map_or((&Value::Null, "a guess, as for ImageNet"), |(settings, source)| {
+            (settings, source)
+        })
     }
 
     /// Derives the input size, resize and crop.
@@ -53,13 +56,14 @@ impl Preprocessor<'_> {
             ));
         };
         if !matches!(channels, None | Some(1 | 3)) {
-            return Err("does not take 1 or 3 channels: export it with an input of shape \
-                        [batch, 3, height, width]"
+            return Err("does not take 1 or 3 channels: export it with an input of shape [batch, \
+                        3, height, width]"
                 .into());
         }
         let (settings, source) = self.find_settings(&SIZE_KEYS);
         let size = parse_size(&settings["size"]).or(parse_size(&settings["input_size"]));
-        let crop = parse_size(&settings["crop_size"]).filter(|_| settings["do_center_crop"] != false);
+        let crop =
+            parse_size(&settings["crop_size"]).filter(|_| settings["do_center_crop"] != false);
         let shorter = number(&settings["size"]["shortest_edge"]);
         let shorter = shorter.or(number(&settings["size"]).filter(|_| crop.is_some()));
         let configured = crop.or(size).or(shorter.map(|side| [side; 2]));
@@ -72,7 +76,8 @@ impl Preprocessor<'_> {
         let scaled = |side: u32| (f64::from(side) * scale).round() as u32;
         // timm omits `crop_pct` if it has the default value.
         let uses_default_crop = settings.is_null() || settings.get("input_size").is_some();
-        let crop_fraction = settings["crop_pct"].as_f64().or(uses_default_crop.then_some(DEFAULT_CROP_FRACTION));
+        let crop_fraction =
+            settings["crop_pct"].as_f64().or(uses_default_crop.then_some(DEFAULT_CROP_FRACTION));
         let is_convnext =
             settings["image_processor_type"].as_str().is_some_and(|it| it.starts_with("ConvNext"));
         let resize = match crop_fraction {
@@ -82,10 +87,14 @@ impl Preprocessor<'_> {
             _ if is_convnext && larger >= 384.0 => Resize::Exact(actual),
             // Models with a rectangular input are usually trained on stretched, uncropped images.
             _ if settings.is_null() && actual[0] != actual[1] => Resize::Exact(actual),
-            Some(crop_fraction) if crop.is_none() => Resize::Shorter((larger / crop_fraction) as u32),
+            Some(crop_fraction) if crop.is_none() => {
+                Resize::Shorter((larger / crop_fraction) as u32)
+            }
             _ => match (shorter, crop.and(size)) {
                 (Some(side), _) => Resize::Shorter(scaled(side)),
-                (None, size) => Resize::Exact(size.map_or(actual, |dimensions| dimensions.map(scaled))),
+                (None, size) => {
+                    Resize::Exact(size.map_or(actual, |dimensions| dimensions.map(scaled)))
+                }
             },
         };
         Ok(InputSpec {
@@ -161,10 +170,11 @@ impl Preprocessor<'_> {
                 / 10.0
         });
         let order = if self.is_bgr() { ", BGR" } else { "" };
-        let [(_, size_source), (_, color_source)] = [self.find_settings(&SIZE_KEYS), self.find_settings(&COLOR_KEYS)];
+        let [(_, size_source), (_, color_source)] =
+            [self.find_settings(&SIZE_KEYS), self.find_settings(&COLOR_KEYS)];
         format!(
-            "images resized to {size} ({filter}), center crop of {width}x{height} ({size_source}), pixel \
-             values from {black} to {white}{order} ({color_source})"
+            "images resized to {size} ({filter}), center crop of {width}x{height} \
+             ({size_source}), pixel values from {black} to {white}{order} ({color_source})"
         )
     }
 }
@@ -253,8 +263,10 @@ mod tests {
         };
         assert_eq!(normalization(json!({"do_normalize": false}), 3), [vec![0.0; 3], vec![1.0; 3]]);
         assert_eq!(normalization(json!({}), 3), [vec![7.0; 3], vec![7.0; 3]]);
-        let [mean, std] =
-            normalization(json!({"image_mean": [0.5], "image_std": [0.25], "do_rescale": false}), 1);
+        let [mean, std] = normalization(
+            json!({"image_mean": [0.5], "image_std": [0.25], "do_rescale": false}),
+            1,
+        );
         assert!((mean[0] - 0.5 / 255.0).abs() < 1e-9 && (std[0] - 0.25 / 255.0).abs() < 1e-9);
     }
 }

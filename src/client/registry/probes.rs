@@ -8,7 +8,7 @@ use dlc_util::terminal;
 
 use super::hub::Repository;
 use super::stored::StoredFiles;
-use super::{IfTaken, PROBE_SOURCE_PREFIX, DEFAULT_MODEL, is_onnx_path, local_manifests};
+use super::{DEFAULT_MODEL, IfTaken, PROBE_SOURCE_PREFIX, is_onnx_path, local_manifests};
 use crate::images::classifier;
 use crate::{Client, ClientError};
 
@@ -25,8 +25,8 @@ pub fn find_backbone(
     let found = match super::find(client, backbone.unwrap_or(DEFAULT_MODEL)) {
         Err(ClientError::Refused(Refusal::UnknownModel { .. })) if backbone.is_none() => {
             return Err(cannot_train(&format!(
-                "this node does not have the model {DEFAULT_MODEL}: run `make models`, or choose another \
-                 backbone with --model"
+                "this node does not have the model {DEFAULT_MODEL}: run `make models`, or choose \
+                 another backbone with --model"
             )));
         }
         found => found?,
@@ -37,8 +37,8 @@ pub fn find_backbone(
     };
     if super::published(client)?.iter().any(is_conflict) {
         return Err(cannot_train(
-            "the name belongs to a model that `train` did not create: choose another name, or \
-             run `models remove` first",
+            "the name belongs to a model that `train` did not create: choose another name, or run \
+             `models remove` first",
         ));
     }
     Ok(found)
@@ -64,7 +64,8 @@ pub fn embed_class_names(
         return zeros;
     }
     let texts: Vec<String> = names.iter().map(|name| name.replace('/', " ")).collect();
-    let encoded = classifier::embed_texts(client, backbone, &texts).map_err(|reason| reason.to_string());
+    let encoded =
+        classifier::embed_texts(client, backbone, &texts).map_err(|reason| reason.to_string());
     let rows = encoded.and_then(|rows| Ok(Matrix::try_from(rows)?));
     rows.unwrap_or_else(|reason| {
         terminal::notice(&format!("training without text embeddings of the class names: {reason}"));

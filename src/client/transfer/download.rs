@@ -69,7 +69,8 @@ pub fn get(
             Err(ClientError::Refused(Refusal::Busy)) if attempts < LOCATE_ATTEMPTS_MAX => continue,
             Err(error) => return Err(error),
         };
-        let (version_numbers, files): (Vec<Version>, Vec<LocatedBlob>) = versions.iter().cloned().unzip();
+        let (version_numbers, files): (Vec<Version>, Vec<LocatedBlob>) =
+            versions.iter().cloned().unzip();
         let mut sink = FileSink::new(version_numbers.into_iter().map(&path), None)?;
         let results = puller.read(&files, &mut sink).into_iter().zip(&versions);
         let mut failed = results.filter_map(|(it, file)| Some((it.err()?, file)));
@@ -103,7 +104,8 @@ pub fn read(client: &mut Client, file: &LocatedBlob) -> Result<Vec<u8>, ClientEr
 }
 
 fn unreadable_error(version: Version, file: &LocatedBlob) -> ClientError {
-    let (name, version) = (&file.blob.name, version.0);
+    let name = &file.blob.name;
+    let version = version.0;
     ClientError::Other(format!(
         "every replica of {name:?} version {version} is corrupt or unreachable. Corrupt replicas \
          are repaired as long as an intact one exists: try again later, start the stopped nodes, \

@@ -20,7 +20,7 @@ use dlc_protocol::types::{BlobId, Digest, FileName, Time, Version};
 use dlc_protocol::{CHUNK_MAX, WireError};
 use dlc_sdfs::upload::{Transfer, Upload, UploadOutput};
 use dlc_transport::Dialer;
-use dlc_transport::push::{PushEvent, PushSink, BlobSource, push};
+use dlc_transport::push::{BlobSource, PushEvent, PushSink, push};
 use dlc_util::progress;
 use indicatif::ProgressBar;
 
@@ -154,7 +154,8 @@ pub fn upload(
     let now = || Time(started.elapsed().as_nanos() as u64);
     let sizes = files.iter().map(|(name, content)| (name.clone(), content.bytes()));
     let mut upload = Upload::new(sizes.collect(), commit, client.next_request_id());
-    let (mut local_error, mut target_error) = (None, None);
+    let mut local_error = None;
+    let mut target_error = None;
     let files: Arc<[(FileName, Content)]> = files.into();
     let (sender, events) = bounded(EVENTS_MAX);
     loop {
@@ -176,7 +177,8 @@ pub fn upload(
                         digests: RefCell::default(),
                         events: sender.clone(),
                     };
-                    let (dialer, bar) = (client.dialer().clone(), bar.clone());
+                    let dialer = client.dialer().clone();
+                    let bar = bar.clone();
                     std::thread::spawn(move || task.run(&dialer, &bar));
                 }
                 UploadOutput::Done(result) => {
@@ -235,7 +237,8 @@ struct TransferTask {
 impl TransferTask {
     /// Pushes the files down the chain, and waits until the targets have stored them durably.
     fn run(self, dialer: &Dialer, bar: &ProgressBar) {
-        let (targets, files) = (&self.transfer.targets, &self.transfer.files);
+        let targets = &self.transfer.targets;
+        let files = &self.transfer.files;
         let header = |(blob, index): &(BlobId, usize)| BlobHeader {
             blob: *blob,
             name: self.files[*index].0.clone(),
@@ -299,7 +302,8 @@ impl BlobSource for TransferTask {
                 Content::File(path, _) => path.as_path(),
                 Content::Bytes(..) => name.as_str().as_ref(),
             };
-            let reason = "was modified during the upload: put it again when nothing is writing to it";
+            let reason =
+                "was modified during the upload: put it again when nothing is writing to it";
             return Err(ClientError::local(path, reason));
         }
         Ok(Ok(digests))

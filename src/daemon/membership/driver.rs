@@ -148,7 +148,9 @@ impl MembershipDriver {
     /// `--name`.
     fn restart_with_new_name(&self, reason: &JoinRefusal) -> bool {
         let (free, holder) = match reason {
-            JoinRefusal::NameInUse { suggested_name: free, holder } if !self.has_fixed_name => (free, holder),
+            JoinRefusal::NameInUse { suggested_name: free, holder } if !self.has_fixed_name => {
+                (free, holder)
+            }
             JoinRefusal::ClonedDataDirectory { suggested_name: free, holder } => (free, holder),
             _ => return false,
         };
@@ -162,7 +164,8 @@ impl MembershipDriver {
     fn report_udp_reachability(&mut self) {
         let reachable = self.membership.receives_datagrams();
         if reachable != std::mem::replace(&mut self.udp_reachable, reachable) {
-            let (addr, state) = (self.listen, if reachable { "open" } else { "closed: open it" });
+            let addr = self.listen;
+            let state = if reachable { "open" } else { "closed: open it" };
             log::warn!("firewall on this machine: UDP port {} is {state}", addr.port());
             self.queued_events.push_back(NodeEvent::ReceivesDatagrams(reachable));
         }
@@ -232,7 +235,9 @@ impl MembershipHandler for MembershipDriver {
                 self.resolved = resolved;
                 self.address_check_due = now;
             }
-            PingCommand::ClusterSaved(cluster) => self.membership.handle_cluster_id_saved(now, cluster),
+            PingCommand::ClusterSaved(cluster) => {
+                self.membership.handle_cluster_id_saved(now, cluster)
+            }
             PingCommand::Leave => self.membership.handle_leave(now),
             PingCommand::Health(health) => self.membership.handle_health(now, health),
             // Sending a reply fails if the client has disconnected.

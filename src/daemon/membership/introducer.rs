@@ -13,13 +13,13 @@ use dlc_protocol::membership::{Datagram, MembershipReply, WaitReason};
 use dlc_protocol::peer::Purpose;
 use dlc_protocol::types::{NodeId, ServerId, StorageId, Time};
 use dlc_transport::BoundSockets;
-use dlc_transport::secure::{Keyring, DatagramSessions};
+use dlc_transport::secure::{DatagramSessions, Keyring};
 
 use super::ping::{Exchange, MembershipHandler, PingCommand, PingHandle, PingThread, Step};
 use crate::counters::increment;
 use crate::net::connections;
 use crate::net::connections::{Connection, Service};
-use crate::node_service::{send_reply, call_membership};
+use crate::node_service::{call_membership, send_reply};
 use crate::{Daemon, Shared, StartError, random_bytes, start_key_reloader};
 
 impl MembershipHandler for Introducer {

@@ -17,7 +17,7 @@ use dlc_protocol::membership::{Datagram, MembershipReply, MembershipRequest};
 use dlc_protocol::types::{ClusterId, Health, NodeId, Time};
 use dlc_protocol::{DATAGRAM_MAX, WireError, decode_datagram, encode_datagram};
 use dlc_transport::canonical;
-use dlc_transport::secure::{OpenOutcome, DatagramSessions};
+use dlc_transport::secure::{DatagramSessions, OpenOutcome};
 
 use crate::Shared;
 use crate::config::ResolvedHosts;
@@ -226,7 +226,10 @@ impl<C: MembershipHandler> PingThread<C> {
                 }
                 OpenOutcome::VersionMismatch(version) => {
                     increment(&counters.datagrams_bad);
-                    log::debug!("datagram from {from} dropped: {}", WireError::VersionMismatch(version));
+                    log::debug!(
+                        "datagram from {from} dropped: {}",
+                        WireError::VersionMismatch(version)
+                    );
                 }
             }
         }

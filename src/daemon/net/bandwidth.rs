@@ -34,20 +34,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) fn run(service: &NodeService, stop: &Receiver<()>) -> Result<(), String> {
-    let (mut is_slow, mut is_busy, mut next_measurement) = (false, false, Time(0));
-    let (blobs, clock) = (&service.blobs, service.shared.clock);
+    let mut is_slow = false;
+    let mut is_busy = false;
+    let mut next_measurement = Time(0);
+    let blobs = &service.blobs;
+    let clock = service.shared.clock;
     while stop.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let was_busy = std::mem::replace(&mut is_busy, blobs.has_pending_writes());
         if clock.now() < next_measurement || !(is_slow || was_busy && is_busy) {
             continue;
         }
-        let (started, written) = (clock.now(), blobs.bytes_written());
-        next_measurement = started + if is_slow { 3 * MEASUREMENT_INTERVAL } else { MEASUREMENT_INTERVAL };
+        let started = clock.now();
+        let written = blobs.bytes_written();
+        next_measurement =
+            started + if is_slow { 3 * MEASUREMENT_INTERVAL } else { MEASUREMENT_INTERVAL };
         let Some(sampled) = measure(service) else { continue };
         // File transfers compete with the samples, so their bytes count too. A slow node ignores
         // them, because they may come from its own machine.
-        let window_fraction = SAMPLE_TIME.div_duration_f64(clock.now().since(started).max(SAMPLE_TIME));
-        let file_bytes = if is_slow { 0.0 } else { (blobs.bytes_written() - written) as f64 * window_fraction };
+        let window_fraction =
+            SAMPLE_TIME.div_duration_f64(clock.now().since(started).max(SAMPLE_TIME));
+        let file_bytes =
+            if is_slow { 0.0 } else { (blobs.bytes_written() - written) as f64 * window_fraction };
         if is_slow != (sampled + (file_bytes as usize) < SAMPLE_BYTES) {
             is_slow = !is_slow;
             // Fails only during shutdown.
@@ -73,7 +80,8 @@ fn measure(service: &NodeService) -> Option<usize> {
     members.sort_by_key(|it| it.slow);
     std::thread::scope(|scope| {
         let start = |addr| {
-            std::thread::Builder::new().spawn_scoped(scope, move || receive_sample(addr, &service.shared))
+            std::thread::Builder::new()
+                .spawn_scoped(scope, move || receive_sample(addr, &service.shared))
         };
         let threads =
             Vec::from_iter(members.iter().take(SENDERS_MAX).flat_map(|it| start(it.addr)));
@@ -84,7 +92,8 @@ fn measure(service: &NodeService) -> Option<usize> {
 fn receive_sample(from: SocketAddr, shared: &Shared) -> Result<usize, WireError> {
     let mut channel = dial(from, Purpose::Blobs, &shared.keyring, CONNECT_TIMEOUT, SAMPLE_TIME)?;
     send_message(&mut channel, &BlobRequest::BandwidthProbe)?;
-    let (deadline, mut bytes) = (shared.clock.now() + SAMPLE_TIME, 0);
+    let deadline = shared.clock.now() + SAMPLE_TIME;
+    let mut bytes = 0;
     while bytes < SAMPLE_BYTES && shared.clock.now() < deadline {
         match read_frame(&mut channel) {
             Ok(Frame::Chunk(chunk)) => bytes += chunk.len(),

@@ -138,8 +138,9 @@ fn run<S: Service>(
             shared.connections.handshakes.close_all();
             return Ok(());
         }
-        let started = accepted
-            .and_then(|(stream, from)| spawn_connection(stream, canonical(from), &shared, &service));
+        let started = accepted.and_then(|(stream, from)| {
+            spawn_connection(stream, canonical(from), &shared, &service)
+        });
         // The client has disconnected, or a resource such as threads is temporarily exhausted.
         if let Err(error) = started {
             log::warn!("cannot serve a connection: {error}");
@@ -154,16 +155,21 @@ fn spawn_connection<S: Service>(
     shared: &Arc<Shared>,
     service: &Arc<S>,
 ) -> Result<(), String> {
-    let (stream, handshakes) = (Arc::new(stream), &shared.connections.handshakes);
+    let stream = Arc::new(stream);
+    let handshakes = &shared.connections.handshakes;
     handshakes.add(from.ip(), &stream);
-    let (thread_stream, shared, service) = (stream.clone(), shared.clone(), service.clone());
+    let thread_stream = stream.clone();
+    let shared = shared.clone();
+    let service = service.clone();
     let supervisor = shared.supervisor.clone();
     // Linux limits thread names to 15 bytes.
     let name = format!("connection-{}", from.port() % 10_000);
     let started = supervisor.spawn_temporary(&name, move || {
         let authenticated = Channel::accept(&thread_stream, &shared.keyring, HANDSHAKE_TIMEOUT);
         shared.connections.handshakes.remove(&thread_stream);
-        if let Err(error) = authenticated.and_then(|channel| serve(channel, from, &shared, &*service)) {
+        if let Err(error) =
+            authenticated.and_then(|channel| serve(channel, from, &shared, &*service))
+        {
             report_error(&error, from, &shared);
         }
         Ok(())

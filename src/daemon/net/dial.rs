@@ -10,7 +10,7 @@ use dlc_protocol::membership::{MembershipReply, MembershipRequest, WaitReason};
 use dlc_protocol::peer::Purpose;
 use dlc_protocol::types::Time;
 use dlc_protocol::{DATAGRAM_MAX, WireError, read_message, send_message};
-use dlc_transport::secure::{Keyring, OpenOutcome, DatagramSessions};
+use dlc_transport::secure::{DatagramSessions, Keyring, OpenOutcome};
 use dlc_transport::{connect_udp, dial};
 
 use crate::membership::ping::{Exchange, PingCommand, PingHandle};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 
-use crate::config::{HostPort, ResolvedHosts, NodeArguments};
+use crate::config::{HostPort, NodeArguments, ResolvedHosts};
 use crate::membership::ping::{PingCommand, PingHandle};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
@@ -25,7 +25,8 @@ pub(crate) fn run(
             address.inspect_err(|error| log::debug!("{error}")).ok()
         };
         let resolved = ResolvedHosts::resolve_with(arguments, resolve);
-        if resolved != reported && ping.send(PingCommand::Resolved(resolved.clone()), SEND_TIMEOUT) {
+        if resolved != reported && ping.send(PingCommand::Resolved(resolved.clone()), SEND_TIMEOUT)
+        {
             reported = resolved;
         }
         if stop.recv_timeout(LOOKUP_INTERVAL) != Err(RecvTimeoutError::Timeout) {

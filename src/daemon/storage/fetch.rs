@@ -16,7 +16,7 @@ use dlc_transport::pull::{PullError, PullSink, Puller};
 
 use super::throttle::Throttle;
 use crate::Shared;
-use crate::storage::disk::{BlobBatch, BlobWriter, BlobStore, DiskError};
+use crate::storage::disk::{BlobBatch, BlobStore, BlobWriter, DiskError};
 
 /// Number of threads in each pool.
 pub(crate) const POOL_THREADS: usize = 2;
@@ -34,12 +34,14 @@ pub(crate) fn run(
 ) -> Result<(), String> {
     for request in requests {
         let is_present = |it: &LocatedBlob| blobs.contains_durable(it.blob.id, it.blob.digest);
-        let (present, missing): (Vec<LocatedBlob>, Vec<LocatedBlob>) = request.into_iter().partition(is_present);
+        let (present, missing): (Vec<LocatedBlob>, Vec<LocatedBlob>) =
+            request.into_iter().partition(is_present);
         let throttle = Throttle::new(&shared, duty_cycle);
-        let stored = fetch_blobs(&missing, &blobs, &shared, throttle, &results).unwrap_or_else(|error| {
-            log::warn!("cannot store fetched replicas: {error}");
-            vec![false; missing.len()]
-        });
+        let stored =
+            fetch_blobs(&missing, &blobs, &shared, throttle, &results).unwrap_or_else(|error| {
+                log::warn!("cannot store fetched replicas: {error}");
+                vec![false; missing.len()]
+            });
         let present = present.into_iter().map(|located| (located.blob.id, true));
         let missing = missing.iter().map(|located| located.blob.id).zip(stored);
         let fetched = NodeEvent::Fetched(present.chain(missing).collect());
@@ -58,7 +60,8 @@ fn fetch_blobs(
     throttle: Throttle<'_>,
     results: &Sender<NodeEvent>,
 ) -> Result<Vec<bool>, DiskError> {
-    let (batch, unreported) = (blobs.batch()?, (0, shared.clock.now()));
+    let batch = blobs.batch()?;
+    let unreported = (0, shared.clock.now());
     let mut sink =
         ReplicaSink { missing, blobs, shared, throttle, results, unreported, writer: None, batch };
     let mut stored = Vec::with_capacity(missing.len());

@@ -13,11 +13,11 @@ use std::time::Duration;
 use dlc_protocol::peer::BlobHeader;
 use dlc_protocol::types::{BlobId, Digest};
 use dlc_protocol::{CHUNK_MAX, Frame, WireError, read_frame_into, read_message};
-use dlc_transport::push::{PushSink, BlobSource};
+use dlc_transport::push::{BlobSource, PushSink};
 use dlc_transport::secure::Channel;
 use parking_lot::{Condvar, Mutex};
 
-use crate::storage::disk::{BlobBatch, BlobWriter, BlobStore, DiskError};
+use crate::storage::disk::{BlobBatch, BlobStore, BlobWriter, DiskError};
 
 /// How long to wait for a superseded upload to end. Bounded, because its disk write may hang.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -129,7 +129,8 @@ impl<'a> IncomingUpload<'a> {
     pub(crate) fn store(&self, from: &mut Channel) -> Result<BlobBatch<'a>, StoreError> {
         let total = self.headers.iter().map(|header| header.bytes).sum();
         let mut reservation = self.blobs.reserve_space(total)?;
-        let (mut batch, mut chunk) = (self.blobs.batch()?, Chunk::default());
+        let mut batch = self.blobs.batch()?;
+        let mut chunk = Chunk::default();
         let mut digests = Vec::with_capacity(self.headers.len());
         for header in self.headers {
             let mut writer = reservation.create(header.blob, &header.name, header.bytes)?;
@@ -217,9 +218,11 @@ impl BlobSource for IncomingUpload<'_> {
     type Error = UploadClosed;
 
     fn read(&self, sink: &mut PushSink) -> Result<Result<Vec<Digest>, WireError>, UploadClosed> {
-        let (mut start, mut buffer) = (0, Vec::new());
+        let mut start = 0;
+        let mut buffer = Vec::new();
         for (index, header) in self.headers.iter().enumerate() {
-            let (mut position, mut file) = (0, None);
+            let mut position = 0;
+            let mut file = None;
             while position < header.bytes {
                 let next = start + position;
                 let ready = self.wait(|it| it.bytes.checked_sub(next).filter(|it| *it > 0))?;

@@ -19,7 +19,8 @@ pub(crate) struct ReplicaReader {
 
 impl ReplicaReader {
     pub(crate) fn new(scrubber: &Scrubber) -> ReplicaReader {
-        let (keyring, me) = (scrubber.shared.keyring.clone(), scrubber.shared.me.clone());
+        let keyring = scrubber.shared.keyring.clone();
+        let me = scrubber.shared.me.clone();
         ReplicaReader {
             scrubber: scrubber.clone(),
             puller: Puller::new(Dialer::new(keyring, None), Some(me)),

@@ -11,7 +11,7 @@ use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{Blob, Digest, FileName};
 use dlc_scheduler::jobs::Job;
 use dlc_transport::Dialer;
-use dlc_transport::push::{PushSink, BlobSource, push};
+use dlc_transport::push::{BlobSource, PushSink, push};
 
 pub(crate) type ResultUpload = (Box<Job>, Placement);
 
@@ -34,8 +34,10 @@ pub(crate) fn run(
     results: Sender<NodeEvent>,
 ) -> Result<(), String> {
     for (job, Placement { blob: id, targets, replicas: replica_count }) in uploads {
-        let (content, name) = (job.to_csv(), FileName::for_job_results(job.id));
-        let (bytes, digest) = (content.len() as u64, Digest::of(&content));
+        let content = job.to_csv();
+        let name = FileName::for_job_results(job.id);
+        let bytes = content.len() as u64;
+        let digest = Digest::of(&content);
         let header = BlobHeader { blob: id, name: name.clone(), bytes };
         let addresses: Vec<SocketAddr> = targets.iter().map(|target| target.addr).collect();
         let Ok(acks) = push(

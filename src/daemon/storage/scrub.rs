@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crossbeam_channel::Sender;
 use dlc_protocol::CHUNK_MAX;
-use dlc_protocol::client::{ShardReplicas, NodeRequest, Reply, BLOB_SHARDS};
+use dlc_protocol::client::{BLOB_SHARDS, NodeRequest, Reply, ShardReplicas};
 use dlc_protocol::types::{BlobId, Time};
 
 use crate::Shared;

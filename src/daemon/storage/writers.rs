@@ -117,7 +117,8 @@ pub(crate) fn run_disk(
             ping.send(PingCommand::ClusterSaved(cluster), CLUSTER_SAVED_TIMEOUT);
         }
         let new_state = disk_state(&blobs, state == DiskState::Full);
-        if new_state != std::mem::replace(&mut state, new_state) && results.send(NodeEvent::Disk(new_state)).is_err()
+        if new_state != std::mem::replace(&mut state, new_state)
+            && results.send(NodeEvent::Disk(new_state)).is_err()
         {
             break;
         }

@@ -34,7 +34,8 @@ fn read_labels(text: &[u8]) -> Result<HashMap<String, String>, String> {
         let index = header.iter().position(|heading| heading.trim() == name);
         index.ok_or_else(|| format!("its header has no column {name:?}"))
     };
-    let (file, label) = (column("file")?, column("label")?);
+    let file = column("file")?;
+    let label = column("label")?;
     let row = |record: csv::Result<csv::StringRecord>| {
         let record = record.map_err(|error| error.to_string())?;
         let cell = |index: usize| record.get(index).unwrap_or_default().to_string();

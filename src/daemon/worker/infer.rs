@@ -10,7 +10,7 @@ use dlc_model::backend::Backend;
 use dlc_model::linear::Matrix;
 use dlc_model::outputs::{EMBEDDING_DIMENSIONS_MAX, normalize, quantize_embedding};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::scheduler::{ModelKey, Outcome, TaskResult, OutputKind};
+use dlc_protocol::scheduler::{ModelKey, Outcome, OutputKind, TaskResult};
 use dlc_protocol::types::Time;
 
 use super::load::{LoadedModel, ModelCache};
@@ -51,8 +51,10 @@ pub(crate) fn run(
         let latency_us = finished.since(task.assigned_at).as_micros() as u64;
         add(&counters.task_us, latency_us);
         let name = &task.loaded.manifest.name;
-        let failed = |reason| vec![Outcome::Error(format!("model {name}: {reason}")); task.indices.len()];
-        let (outcomes, mut result) = (outcomes.unwrap_or_else(failed), task.result);
+        let failed =
+            |reason| vec![Outcome::Error(format!("model {name}: {reason}")); task.indices.len()];
+        let outcomes = outcomes.unwrap_or_else(failed);
+        let mut result = task.result;
         result.rows.extend(task.indices.into_iter().zip(outcomes));
         result.rows.sort_by_key(|(index, _)| *index);
         if task.loaded.backend.has_exited() {

@@ -156,7 +156,8 @@ impl LoadThread {
         let read = self.reader.read(labels, LABELS_BYTES_MAX);
         let computed = read.and_then(|labels| accuracy(job.rows(), &labels));
         let computed = computed.inspect_err(|reason| {
-            let (job, labels) = (job.id, &labels.blob.name);
+            let job = job.id;
+            let labels = &labels.blob.name;
             log::warn!(
                 "cannot compute the accuracy of job {job} from the labels in {labels}: {reason}"
             );
@@ -177,7 +178,8 @@ mod tests {
         let models = ModelCache::default();
         let key = |name: &str| (name.to_string(), Digest::of(name.as_bytes()));
         for (time, name) in ["a", "b", "c", "d"].into_iter().enumerate() {
-            let loaded = LoadedModel { backend: Box::new(BrightnessBackend(4)), manifest: manifest() };
+            let loaded =
+                LoadedModel { backend: Box::new(BrightnessBackend(4)), manifest: manifest() };
             models.insert(key(name), Time(time as u64), loaded);
         }
         assert!(models.get(&key("a"), Time(9)).is_some());

@@ -87,7 +87,8 @@ impl Prefetcher {
         compute_threads: usize,
     ) -> Option<(ModelKey, Vec<LocatedBlob>)> {
         if self.decoded_bytes >= DECODED_BYTES_MAX {
-            let is_stale = |_: &_, (started, _): &mut (Time, InputTensor)| *started + STALE_AFTER <= now;
+            let is_stale =
+                |_: &_, (started, _): &mut (Time, InputTensor)| *started + STALE_AFTER <= now;
             let stale = self.decoded.extract_if(.., is_stale);
             let bytes = stale.map(|(_, (_, decoded))| size_of_val(&decoded[..]));
             self.decoded_bytes -= bytes.sum::<usize>();
@@ -99,7 +100,8 @@ impl Prefetcher {
         let mut bytes = 0;
         let fits_batch = |(index, (key, file)): &(usize, &(ModelKey, LocatedBlob))| {
             bytes += file.blob.bytes;
-            let fits = *index < compute_threads || (*index < BATCH_INPUTS_MAX && bytes <= BATCH_BYTES_MAX);
+            let fits =
+                *index < compute_threads || (*index < BATCH_INPUTS_MAX && bytes <= BATCH_BYTES_MAX);
             fits && *key == model
         };
         let pending = self.pending.iter().enumerate();
@@ -130,12 +132,15 @@ impl Prefetcher {
 /// Pairs an input's blob with its holders. `input.sources` contains indices into `holders`.
 pub(crate) fn locate(input: &AssignedInput, holders: &[Member]) -> LocatedBlob {
     let source = |index: &u16| holders.get(usize::from(*index)).cloned();
-    LocatedBlob { blob: input.blob.clone(), sources: input.sources.iter().filter_map(source).collect() }
+    LocatedBlob {
+        blob: input.blob.clone(),
+        sources: input.sources.iter().filter_map(source).collect(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::scheduler::{AssignmentId, PrefetchHint, OutputKind};
+    use dlc_protocol::scheduler::{AssignmentId, OutputKind, PrefetchHint};
     use dlc_protocol::types::{JobId, Term};
     use test_fixtures::inputs;
 

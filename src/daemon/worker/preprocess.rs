@@ -56,7 +56,8 @@ impl PreprocessThread {
 
     /// Decodes the inputs of a task and sends them to `infer`. Returns `false` on shutdown.
     pub(crate) fn preprocess(&mut self, mut assignment: Assignment, assigned_at: Time) -> bool {
-        let (id, model) = (assignment.id, assignment.model.clone());
+        let id = assignment.id;
+        let model = assignment.model.clone();
         let inputs = std::mem::take(&mut assignment.inputs);
         let (rows, waited) = Default::default();
         let mut result = TaskResult { id, rows, waited };
@@ -90,8 +91,15 @@ impl PreprocessThread {
         if indices.is_empty() {
             return self.results.send(NodeEvent::TaskDone(result)).is_ok();
         }
-        let task =
-            DecodedTask { result, model, loaded, output_kind: assignment.output_kind, indices, pixels, assigned_at };
+        let task = DecodedTask {
+            result,
+            model,
+            loaded,
+            output_kind: assignment.output_kind,
+            indices,
+            pixels,
+            assigned_at,
+        };
         self.infer.send(task).is_ok()
     }
 
@@ -142,7 +150,8 @@ impl PreprocessThread {
         });
         let (unread, reasons): (Vec<usize>, Vec<String>) = unread.unzip();
         if !unread.is_empty() {
-            let files: Vec<LocatedBlob> = unread.iter().map(|index| files[*index].clone()).collect();
+            let files: Vec<LocatedBlob> =
+                unread.iter().map(|index| files[*index].clone()).collect();
             let contents = self.reader.read_remote(&files, reasons);
             let remote = files.par_iter().zip(contents);
             let remote = remote.map(|(file, content)| decode(file, content, manifest));
@@ -161,7 +170,11 @@ fn decode(
 ) -> Result<InputTensor, Outcome> {
     // An oversized file fails permanently. Other reads may succeed once a holder is back.
     let content = content.map_err(|reason| {
-        if file.blob.bytes > FILE_BYTES_MAX { Outcome::Error(reason) } else { Outcome::Unavailable(reason) }
+        if file.blob.bytes > FILE_BYTES_MAX {
+            Outcome::Error(reason)
+        } else {
+            Outcome::Unavailable(reason)
+        }
     })?;
     preprocess_image(&content, manifest).map_err(|error| Outcome::Error(error.to_string()))
 }

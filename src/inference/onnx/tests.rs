@@ -8,7 +8,8 @@ use test_support::onnx::{columns, external, file, graph, integer, integers, node
 use super::*;
 
 fn input(channels: u32, side: u32) -> InputSpec {
-    let (height, width) = (side, side);
+    let height = side;
+    let width = side;
     InputSpec { channels, height, width, ..InputSpec::default() }
 }
 
@@ -18,7 +19,8 @@ fn load(input: InputSpec, file: &[u8]) -> Result<OrtBackend> {
 
 #[test]
 fn outputs_keep_input_order_with_any_thread_count() {
-    let (side, count) = (4, 7);
+    let side = 4;
+    let count = 7;
     let mut images = vec![0.0; count * 3 * side * side];
     for image in 0..count {
         images[image * 3 * side * side + image % side] = 100.0;
@@ -77,7 +79,8 @@ fn unusable_files_are_rejected_with_a_reason() {
     let simple = |node: Vec<u8>, output: Vec<u8>, extra: &[Vec<u8>]| {
         file(graph(&[node], extra, &[value("x", 1, &[-1, 3, 2, 2])], &[output]))
     };
-    let same = |operator| simple(node(operator, &["x"], &["y"], &[]), value("y", 1, &[-1, 3, 2, 2]), &[]);
+    let same =
+        |operator| simple(node(operator, &["x"], &["y"], &[]), value("y", 1, &[-1, 3, 2, 2]), &[]);
     let valid = columns(3, 2);
     let external_weights = external("w", &[1], "/etc/shadow", 0);
     let two = [value("x", 1, &[-1, 3, 2, 2]), value("z", 1, &[1])];
@@ -87,7 +90,10 @@ fn unusable_files_are_rejected_with_a_reason() {
         (valid[..valid.len() / 2].to_vec(), "not an ONNX file"),
         (same("Frobnicate"), "Frobnicate"),
         (same("Relu"), "instead of one float32 per label"),
-        (simple(node("Relu", &["x"], &["y"], &[]), value("y", 1, &[1]), &[external_weights]), "/etc/shadow"),
+        (
+            simple(node("Relu", &["x"], &["y"], &[]), value("y", 1, &[1]), &[external_weights]),
+            "/etc/shadow",
+        ),
         (file(graph(&[sum], &[], &two, &[value("y", 1, &[1])])), "2 inputs"),
         (columns(3, 5), "[-1, 3, 5, 5]"),
         (columns(1, 2), "[-1, 1, 2, 2]"),
@@ -99,7 +105,8 @@ fn unusable_files_are_rejected_with_a_reason() {
 
 #[test]
 fn models_with_the_same_file_share_sessions() {
-    let (mut loader, file) = (OrtLoader::default(), columns(3, 2));
+    let mut loader = OrtLoader::default();
+    let file = columns(3, 2);
     let digest = Digest::of(&file);
     let first = loader.load(input(3, 2), &file, digest).expect("valid");
     let second = loader.load(input(3, 2), &file, digest).expect("valid");

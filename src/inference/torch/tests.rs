@@ -39,7 +39,8 @@ pub(crate) fn labeled_digits() -> Option<Vec<LabeledImage>> {
 pub(crate) fn count_correct(models: &Path, name: &str, images: &[LabeledImage]) -> usize {
     let (manifest, weights) = read_model(models, name);
     let backend = load(&manifest, &weights).expect("valid");
-    let pixels = images.iter().flat_map(|(_, file)| preprocess_image(file, &manifest).expect("an image"));
+    let pixels =
+        images.iter().flat_map(|(_, file)| preprocess_image(file, &manifest).expect("an image"));
     let pixels = Vec::from_iter(pixels);
     let outputs: Vec<Vec<f32>> = match &manifest.head {
         Some(head) => {
@@ -49,7 +50,8 @@ pub(crate) fn count_correct(models: &Path, name: &str, images: &[LabeledImage]) 
         }
         None => backend.classify(&pixels, images.len()).expect("probabilities"),
     };
-    let top_label = |probabilities: &Vec<f32>| &manifest.labels[rank(probabilities).expect("finite")[0].0];
+    let top_label =
+        |probabilities: &Vec<f32>| &manifest.labels[rank(probabilities).expect("finite")[0].0];
     let pairs = outputs.iter().map(top_label).zip(images);
     pairs.filter(|(actual, (label, _))| *actual == label).count()
 }
@@ -124,13 +126,15 @@ fn outputs_match_the_reference_model_with_any_thread_count() {
         let check = |backend: &TorchBackend, threads: usize, count: u32, tolerance: f64| {
             let pixels = &pixels[..count as usize * manifest.input.len()];
             let threads = rayon::ThreadPoolBuilder::new().num_threads(threads).build();
-            let actual = threads.expect("started").install(|| backend.classify(pixels, count as usize));
+            let actual =
+                threads.expect("started").install(|| backend.classify(pixels, count as usize));
             let actual = Tensor::from_slice2(&actual.expect("probabilities")).log();
             let difference = (actual - expected.narrow(0, 0, count.into())).abs().max();
             let difference = difference.double_value(&[]);
             assert!(difference < tolerance, "{name}, {count}: {difference:.1e}");
         };
-        let load = |kind| TorchBackend::load(&manifest, &weights, (kind, Device::Cpu)).expect("valid");
+        let load =
+            |kind| TorchBackend::load(&manifest, &weights, (kind, Device::Cpu)).expect("valid");
         check(&load(Kind::Half), 1, 1, 0.1);
         let backend = load(Kind::Float);
         for count in counts {

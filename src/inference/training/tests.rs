@@ -27,7 +27,8 @@ fn one_epoch_yields_a_loadable_and_accurate_model() {
     assert!(accuracy > 0.96, "{accuracy}");
     let text = fs::read_to_string(dir.path().join("lenet.toml")).expect("readable");
     assert!(text.contains("My comment") && text.contains("digest"), "{text}");
-    let correct = count_correct(dir.path(), "lenet", &labeled_digits().expect("MNIST is installed"));
+    let correct =
+        count_correct(dir.path(), "lenet", &labeled_digits().expect("MNIST is installed"));
     assert!((correct as f64 - accuracy * 1e4).abs() < 3.0, "{correct}");
 }
 
@@ -56,7 +57,8 @@ fn augmentation_moves_each_digit_slightly() {
     let _ = dots.narrow(2, 13, 2).narrow(3, 13, 2).fill_(1.0);
     let augmented = augment(&dots);
     let ink = |images: &Tensor| images.abs().sum(None).double_value(&[]);
-    let (near, all) = (ink(&augmented.narrow(2, 9, 10).narrow(3, 9, 10)), ink(&augmented));
+    let near = ink(&augmented.narrow(2, 9, 10).narrow(3, 9, 10));
+    let all = ink(&augmented);
     assert!(all - near < 1e-3 && all > 64.0 * 2.0, "{near} of {all}");
     assert!(ink(&(&augmented - augmented.get(0))) > 1.0, "every image got the same transform");
 }

@@ -3,8 +3,10 @@
 //!
 //! The added operators have the same semantics in every ONNX version since 1.2.
 
-use super::describe::{GraphInfo, FLOAT};
-use super::protobuf::{Value, get_repeated, field, fields, encode_header, encode_integer, get_bytes};
+use super::describe::{FLOAT, GraphInfo};
+use super::protobuf::{
+    Value, encode_header, encode_integer, field, fields, get_bytes, get_repeated,
+};
 
 /// Properties of a model that cannot be inferred from its graph.
 #[derive(Clone, Copy, Debug, Default)]
@@ -38,14 +40,16 @@ impl ChainBuilder {
 
     /// Appends a one-dimensional constant and returns its name.
     fn add_constant(&mut self, element_type: u64, count: u64, bytes: &[u8]) -> Vec<u8> {
-        let tensor = [encode_integer(1, count), encode_integer(2, element_type), field(9, bytes)].concat();
+        let tensor =
+            [encode_integer(1, count), encode_integer(2, element_type), field(9, bytes)].concat();
         self.add_node("Constant", &[], &attribute("value", 4, field(5, &tensor)))
     }
 
     fn adapt_input(&mut self, info: &GraphInfo, options: AdaptOptions) {
         if options.is_bgr {
             let order = self.add_constant(7, 3, &[2, 1, 0].map(i64::to_le_bytes).concat());
-            self.output = self.add_node("Gather", &[INPUT_NAME, &order], &integer_attribute("axis", 1));
+            self.output =
+                self.add_node("Gather", &[INPUT_NAME, &order], &integer_attribute("axis", 1));
         }
         if info.is_channels_last {
             let order = [0, 2, 3, 1].map(|dimension| encode_integer(8, dimension)).concat();
@@ -69,9 +73,11 @@ impl ChainBuilder {
         }
         if is_binary {
             // A single output is the probability p of the positive class. Expand it to [1 - p, p].
-            let (one, positive) = (self.add_constant(FLOAT, 1, &1f32.to_le_bytes()), self.output.clone());
+            let one = self.add_constant(FLOAT, 1, &1f32.to_le_bytes());
+            let positive = self.output.clone();
             let negative = self.add_node("Sub", &[&one, &positive], &[]);
-            self.output = self.add_node("Concat", &[&negative, &positive], &integer_attribute("axis", 1));
+            self.output =
+                self.add_node("Concat", &[&negative, &positive], &integer_attribute("axis", 1));
         }
     }
 }
@@ -88,11 +94,13 @@ pub fn adapt(
 ) -> Result<Option<Vec<u8>>, String> {
     let mut chain = ChainBuilder { nodes: Vec::new(), output: INPUT_NAME.into() };
     chain.adapt_input(info, options);
-    let (adapted_input, prefix_length) =
-        (std::mem::replace(&mut chain.output, info.score_output.name.into()), chain.nodes.len());
+    let adapted_input = std::mem::replace(&mut chain.output, info.score_output.name.into());
+    let prefix_length = chain.nodes.len();
     chain.adapt_output(info, options);
     let graph = get_bytes(file, 7)?;
-    let is_first = get_repeated(graph, 12)?.first().is_some_and(|it| get_bytes(it, 1) == Ok(info.score_output.name));
+    let is_first = get_repeated(graph, 12)?
+        .first()
+        .is_some_and(|it| get_bytes(it, 1) == Ok(info.score_output.name));
     if chain.nodes.is_empty() && is_first {
         return Ok(None);
     }
@@ -133,8 +141,11 @@ fn integer_attribute(name: &str, value: u64) -> Vec<u8> {
 
 /// Encodes the `ValueInfoProto` of a float32 tensor, with its shape if known.
 fn float_value_info(name: &[u8], dimensions: Option<&[Option<u64>]>) -> Vec<u8> {
-    let dimension = |dimension: &Option<u64>| field(1, &dimension.map_or(Vec::new(), |it| encode_integer(1, it)));
-    let shape = dimensions.map(|dimensions| field(2, &dimensions.iter().flat_map(dimension).collect::<Vec<u8>>()));
+    let dimension = |dimension: &Option<u64>| {
+        field(1, &dimension.map_or(Vec::new(), |it| encode_integer(1, it)))
+    };
+    let shape = dimensions
+        .map(|dimensions| field(2, &dimensions.iter().flat_map(dimension).collect::<Vec<u8>>()));
     let tensor = [encode_integer(1, FLOAT), shape.unwrap_or_default()].concat();
     [field(1, name), field(2, &field(1, &tensor))].concat()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::protobuf::{MALFORMED, get_repeated, get_bytes, get_integer, get_string};
+use super::protobuf::{MALFORMED, get_bytes, get_integer, get_repeated, get_string};
 
 // Values of `TensorProto.DataType`.
 pub(super) const FLOAT: u64 = 1;
@@ -32,7 +32,8 @@ pub struct GraphInfo<'a> {
     pub input_shape: Vec<Option<u64>>,
     /// Whether the graph takes its input as NHWC.
     pub is_channels_last: bool,
-    /// The expected range of pixel values, if the input type or built-in normalization implies one.
+    /// The expected range of pixel values, if the input type or built-in normalization implies
+    /// one.
     pub pixel_range: Option<PixelRange>,
     /// Number of outputs per image, if the graph declares it.
     pub output_count: Option<u64>,
@@ -73,7 +74,11 @@ impl<'a> ValueInfo<'a> {
         let tensor = get_bytes(get_bytes(value, 2)?, 1)?;
         let length = |dimension| get_integer(dimension, 1).filter(|it| (1..1 << 31).contains(it));
         let shape = get_repeated(get_bytes(tensor, 2)?, 1)?.into_iter().map(length).collect();
-        Ok(ValueInfo { name: get_bytes(value, 1)?, element_type: get_integer(tensor, 1).unwrap_or(0), shape })
+        Ok(ValueInfo {
+            name: get_bytes(value, 1)?,
+            element_type: get_integer(tensor, 1).unwrap_or(0),
+            shape,
+        })
     }
 }
 
@@ -87,7 +92,12 @@ struct Node<'a> {
 impl<'a> Node<'a> {
     fn parse(message: &'a [u8]) -> Result<Node<'a>, String> {
         let operator = str::from_utf8(get_bytes(message, 4)?).unwrap_or_default();
-        Ok(Node { message, operator, inputs: get_repeated(message, 1)?, output: get_bytes(message, 2)? })
+        Ok(Node {
+            message,
+            operator,
+            inputs: get_repeated(message, 1)?,
+            output: get_bytes(message, 2)?,
+        })
     }
 }
 
@@ -98,7 +108,8 @@ impl<'a> Node<'a> {
 /// Fails if the file is malformed, or if the graph has no input or no output.
 pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, String> {
     let graph = get_bytes(file, 7)?;
-    let nodes: Vec<Node> = get_repeated(graph, 1)?.into_iter().map(Node::parse).collect::<Result<_, _>>()?;
+    let nodes: Vec<Node> =
+        get_repeated(graph, 1)?.into_iter().map(Node::parse).collect::<Result<_, _>>()?;
     let mut constants = HashMap::new();
     for tensor in get_repeated(graph, 5)? {
         constants.insert(get_bytes(tensor, 8)?, tensor);
@@ -106,15 +117,16 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, String> {
     for node in nodes.iter().filter(|it| it.operator == "Constant") {
         constants.insert(node.output, get_bytes(get_bytes(node.message, 5)?, 5)?);
     }
-    let value_infos =
-        |field| get_repeated(graph, field)?.into_iter().map(ValueInfo::parse).collect::<Result<Vec<_>, _>>();
+    let value_infos = |field| {
+        get_repeated(graph, field)?.into_iter().map(ValueInfo::parse).collect::<Result<Vec<_>, _>>()
+    };
     // Older exporters also list the weights as inputs.
     let image_input = value_infos(11)?.into_iter().find(|it| !constants.contains_key(it.name));
     let image_input = image_input.ok_or(MALFORMED)?;
     let (score_output, class_names) = find_scores(value_infos(12)?, &nodes)?;
-    let (mut input_shape, is_channel_count) = (image_input.shape.clone(), |dimension| matches!(dimension, Some(1 | 3)));
-    let is_channels_last =
-        matches!(input_shape[..], [_, second, _, last] if !is_channel_count(second) && is_channel_count(last));
+    let mut input_shape = image_input.shape.clone();
+    let is_channel_count = |dimension| matches!(dimension, Some(1 | 3));
+    let is_channels_last = matches!(input_shape[..], [_, second, _, last] if !is_channel_count(second) && is_channel_count(last));
     if is_channels_last {
         input_shape[1..].rotate_right(1);
     }
@@ -151,11 +163,16 @@ fn find_scores<'a>(
 ) -> Result<(ValueInfo<'a>, Vec<String>), String> {
     if let Some(map) = nodes.iter().find(|it| it.operator == "ZipMap") {
         let class_names = get_repeated(get_bytes(map.message, 5)?, 9)?.into_iter();
-        let class_names: Vec<String> = class_names.map(|key| String::from_utf8_lossy(key).into()).collect();
+        let class_names: Vec<String> =
+            class_names.map(|key| String::from_utf8_lossy(key).into()).collect();
         let shape = vec![None, Some(class_names.len() as u64).filter(|count| *count > 0)];
-        return Ok((ValueInfo { name: map.inputs.first().ok_or(MALFORMED)?, element_type: 0, shape }, class_names));
+        return Ok((
+            ValueInfo { name: map.inputs.first().ok_or(MALFORMED)?, element_type: 0, shape },
+            class_names,
+        ));
     }
-    let scores = outputs.iter().find(|it| FLOAT_TYPES.contains(&it.element_type)).or(outputs.first());
+    let scores =
+        outputs.iter().find(|it| FLOAT_TYPES.contains(&it.element_type)).or(outputs.first());
     Ok((scores.ok_or(MALFORMED)?.clone(), Vec::new()))
 }
 

@@ -82,7 +82,8 @@ impl<'a> Iterator for Fields<'a> {
     type Item = Result<Field<'a>, String>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        (self.position < self.message.len()).then(|| self.read_field().ok_or_else(|| MALFORMED.into()))
+        (self.position < self.message.len())
+            .then(|| self.read_field().ok_or_else(|| MALFORMED.into()))
     }
 }
 

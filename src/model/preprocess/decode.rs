@@ -18,7 +18,7 @@ use image_webp::WebPDecoder;
 use png::{DecodingError, Transformations};
 
 use super::orientation::{orientation_from_png_text, orientation_from_tiff};
-use super::pixels::{DecodedImage, from_pixels, composite_on_white};
+use super::pixels::{DecodedImage, composite_on_white, from_pixels};
 use super::{DECODED_BYTES_MAX, ImageError, check_size, corrupt, jpeg, raw};
 use crate::manifest::InputSpec;
 
@@ -127,7 +127,10 @@ fn is_heif(bytes: &[u8]) -> bool {
 
 /// Decodes an image in its stored orientation. Given an `input`, a JPEG may be decoded at a reduced
 /// scale, and its rows below the crop may be left black.
-pub(super) fn decode_as_stored(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedImage, ImageError> {
+pub(super) fn decode_as_stored(
+    bytes: &[u8],
+    input: Option<&InputSpec>,
+) -> Result<DecodedImage, ImageError> {
     let format = Format::detect(bytes)?;
     // A decoder can panic on a corrupt file, which must not crash the node.
     let decoded = catch_unwind(|| match format {
@@ -221,7 +224,8 @@ fn decode_generic(
     };
     let open = || ImageReader::with_format(Cursor::new(bytes), format);
     let decoder = open().into_decoder().map_err(convert_error)?;
-    let ((width, height), length) = (decoder.dimensions(), decoder.total_bytes());
+    let (width, height) = decoder.dimensions();
+    let length = decoder.total_bytes();
     // The decoder keeps its own copy of the pixels.
     let permit = check_size((width, height), length.saturating_mul(2))?;
     let mut reader = open();

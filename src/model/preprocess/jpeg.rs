@@ -14,7 +14,7 @@ use image::metadata::Orientation;
 
 use super::orientation::orientation_from_tiff;
 use super::pixels::{DecodedImage, from_pixels};
-use super::{ImageError, PIXELS_MAX, check_size, corrupt, rows_needed, decoded_side_min};
+use super::{ImageError, PIXELS_MAX, check_size, corrupt, decoded_side_min, rows_needed};
 use crate::manifest::{Filter, InputSpec};
 
 /// `make libtorch` and `make dist` install this library on the executable's rpath.
@@ -187,21 +187,26 @@ pub(super) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedI
         state.dct_method = JDCT_IFAST;
     }
     let shorter = state.width.min(state.height);
-    let is_large_enough = |divisor: &u32| input.is_some_and(|input| shorter / divisor >= decoded_side_min(input));
+    let is_large_enough =
+        |divisor: &u32| input.is_some_and(|input| shorter / divisor >= decoded_side_min(input));
     state.scale_denom = [8, 4, 2].into_iter().find(is_large_enough).unwrap_or(1);
     // SAFETY: the header has been read.
     unsafe { (functions.calc_output_dimensions)(state) };
     let size = (state.output_width, state.output_height);
     let row_length = size.0 as usize * state.output_components as usize;
     let length = row_length * size.1 as usize;
-    let (width, height) = (state.width, state.height);
+    let width = state.width;
+    let height = state.height;
     let source_pixels = u64::from(width) * u64::from(height);
     // For a multi-scan file, libjpeg buffers all DCT coefficients, at up to two bytes per sample.
     // SAFETY: the header has been read.
     let has_multiple_scans = unsafe { (functions.has_multiple_scans)(state) } != 0;
-    let coefficient_bytes = if has_multiple_scans { 2 * source_pixels * state.num_components as u64 } else { 0 };
+    let coefficient_bytes =
+        if has_multiple_scans { 2 * source_pixels * state.num_components as u64 } else { 0 };
     let permit = match check_size(size, length as u64 + coefficient_bytes) {
-        Ok(permit) if source_pixels <= SOURCE_PIXELS_MAX && coefficient_bytes <= 8 * PIXELS_MAX => permit,
+        Ok(permit) if source_pixels <= SOURCE_PIXELS_MAX && coefficient_bytes <= 8 * PIXELS_MAX => {
+            permit
+        }
         Err(error @ ImageError::OutOfMemory(_)) => return Err(error),
         _ => return Err(ImageError::TooLarge { width, height }),
     };

@@ -49,11 +49,7 @@ pub(super) fn tiff_integer(bytes: &[u8], tag_id: u32) -> Option<u32> {
 /// Decodes an integer in the byte order of a TIFF file: `II` is little-endian, `MM` big-endian.
 fn read_integer(file: &[u8], bytes: &[u8]) -> u32 {
     let add = |sum: u32, byte: &u8| sum << 8 | u32::from(*byte);
-    if file.starts_with(b"I") {
-        bytes.iter().rev().fold(0, add)
-    } else {
-        bytes.iter().fold(0, add)
-    }
+    if file.starts_with(b"I") { bytes.iter().rev().fold(0, add) } else { bytes.iter().fold(0, add) }
 }
 
 /// Returns the raw value of a TIFF tag, searching the first image file directory (IFD) and then the
@@ -62,7 +58,9 @@ pub fn tiff_value(bytes: &[u8], tag_id: u32) -> Option<&[u8]> {
     const EXIF_IFD: u32 = 0x8769;
     let first = read_integer(bytes, bytes.get(4..8)?);
     let value = find_in_ifd(bytes, first, tag_id);
-    value.or_else(|| find_in_ifd(bytes, read_integer(bytes, find_in_ifd(bytes, first, EXIF_IFD)?), tag_id))
+    value.or_else(|| {
+        find_in_ifd(bytes, read_integer(bytes, find_in_ifd(bytes, first, EXIF_IFD)?), tag_id)
+    })
 }
 
 /// Looks up a tag in the IFD at the offset `directory`. Each 12-byte entry holds a tag, a type, a

@@ -18,7 +18,11 @@ pub(super) struct DecodedImage {
 
 impl DecodedImage {
     /// Wraps an image that was decoded at full resolution.
-    pub fn full_size(image: DynamicImage, orientation: Orientation, permit: DecodePermit) -> DecodedImage {
+    pub fn full_size(
+        image: DynamicImage,
+        orientation: Orientation,
+        permit: DecodePermit,
+    ) -> DecodedImage {
         DecodedImage { original_size: (image.width(), image.height()), image, orientation, permit }
     }
 }

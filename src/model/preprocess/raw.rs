@@ -20,7 +20,8 @@ pub fn extract_preview(bytes: &[u8]) -> Option<Vec<u8>> {
     const HEIGHT: u32 = 0x101;
     let starts = bytes.windows(3).enumerate();
     let starts = starts.filter(|(_, start)| *start == b"\xff\xd8\xff");
-    let candidates = starts.filter_map(|(offset, _)| Some((pixel_count(&bytes[offset..])?, &bytes[offset..])));
+    let candidates =
+        starts.filter_map(|(offset, _)| Some((pixel_count(&bytes[offset..])?, &bytes[offset..])));
     let (size, jpeg) = candidates.max_by_key(|(size, _)| *size)?;
     let headers = &bytes[..bytes.len().min(HEADER_SEARCH_BYTES)];
     let is_tiff =

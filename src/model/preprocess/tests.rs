@@ -11,9 +11,9 @@ use super::*;
 fn manifest(channels: u32, height: u32, width: u32, resize: u32) -> Manifest {
     let per_channel = |value: &str| vec![value; channels as usize].join(", ");
     let text = format!(
-        "name = \"net\"\narchitecture = \"onnx\"\nweights = \"net.onnx\"\n\
-         input = {{ channels = {channels}, height = {height}, width = {width}, resize = {resize} }}\n\
-         mean = [{}]\nstd = [{}]\nlabels = [\"a\"]\n",
+        "name = \"net\"\narchitecture = \"onnx\"\nweights = \"net.onnx\"\ninput = {{ channels = \
+         {channels}, height = {height}, width = {width}, resize = {resize} }}\nmean = [{}]\nstd = \
+         [{}]\nlabels = [\"a\"]\n",
         per_channel("0.5"),
         per_channel("0.25")
     );
@@ -231,9 +231,11 @@ fn resizing_only_the_crop_matches_resizing_the_full_image() {
         let image = DynamicImage::from(textured(width, height));
         let manifest = manifest(3, 20, 23, 28);
         let (scaled_width, scaled_height) = resized_size(width, height, 28);
-        let (all, size) = ([width, height].map(Span::full), (scaled_width, scaled_height));
+        let all = [width, height].map(Span::full);
+        let size = (scaled_width, scaled_height);
         let whole = scale(&image, all, size, false, Filter::Bilinear).expect("scaled");
-        let (left, top) = (crop_offset(scaled_width, 23), crop_offset(scaled_height, 20));
+        let left = crop_offset(scaled_width, 23);
+        let top = crop_offset(scaled_height, 20);
         let expected = whole.crop_imm(left, top, 23, 20).into_rgb8();
         let tensor = preprocess_image(&png(image), &manifest).expect("accepted");
         let expected = normalize(&expected, &manifest.mean, &manifest.std);
@@ -276,7 +278,8 @@ fn palettes_are_expanded_and_animations_use_the_first_frame() {
     ];
     assert_flat(&forge::png(&palette), &[70, 80, 90]);
     let mut control = [0; 26];
-    (control[7], control[11]) = (4, 4);
+    control[7] = 4;
+    control[11] = 4;
     let later = forge::deflate(&[0, 200, 200, 200, 200].repeat(4));
     let animation = [
         forge::png_header(4, 4, 8, 0, false),
@@ -321,7 +324,8 @@ fn progressive_and_subsampled_jpegs_work_with_one_and_three_channels() {
         (flat.components[0].0, flat.components[0].1) = sampling;
         let file = flat.encode();
         for channels in [1, 3] {
-            let tensor = preprocess_image(&file, &manifest(channels, 28, 28, 28)).expect("accepted");
+            let tensor =
+                preprocess_image(&file, &manifest(channels, 28, 28, 28)).expect("accepted");
             let is_uniform = tensor.iter().all(|element| *element == value(168));
             assert!(is_uniform, "{progressive} {sampling:?} {channels}");
         }
@@ -405,7 +409,8 @@ fn nonconforming_jpegs_decode_like_conforming_ones() {
         let mut flat = forge::FlatJpeg::new(45, 37, &[40, 0, -40]);
         flat.separate_scans = true;
         for (component, (horizontal, vertical)) in flat.components.iter_mut().zip(sampling) {
-            (component.0, component.1) = (horizontal, vertical);
+            component.0 = horizontal;
+            component.1 = vertical;
         }
         let image = decode(&flat.encode()).expect("accepted").into_rgb8();
         let ordinary = forge::FlatJpeg::new(45, 37, &[40, 0, -40]).encode();
@@ -421,13 +426,15 @@ fn dct_scaling_respects_the_reducing_gap() {
     let small = decode::decode_as_stored(&file, Some(&manifest.input)).expect("small");
     assert_eq!((small.image.width(), small.image.height()), (300, 200));
     let tensor = preprocess_image(&file, &manifest).expect("accepted");
-    let whole = preprocess_image(&png(decode(&file).expect("accepted")), &manifest).expect("accepted");
+    let whole =
+        preprocess_image(&png(decode(&file).expect("accepted")), &manifest).expect("accepted");
     assert!(max_difference(&tensor, &whole) < 2.01);
     // The crop is based on the original size: 333 is not divisible by 4.
     let file = jpeg(&gradient(500, 333).into());
     let manifest = self::manifest(3, 28, 28, 28);
     let tensor = preprocess_image(&file, &manifest).expect("accepted");
-    let whole = preprocess_image(&png(decode(&file).expect("accepted")), &manifest).expect("accepted");
+    let whole =
+        preprocess_image(&png(decode(&file).expect("accepted")), &manifest).expect("accepted");
     assert!(max_difference(&tensor, &whole) < 3.01);
     // A 108-megapixel phone photo.
     let mut flat = forge::FlatJpeg::new(12_000, 9_000, &[40, 0, 0]);
@@ -491,7 +498,8 @@ fn png_without_iend_or_with_bad_checksums_is_accepted() {
 
 #[test]
 fn raw_files_use_their_largest_preview() {
-    let (small, large) = (textured(16, 8), DynamicImage::from(textured(64, 40)));
+    let small = textured(16, 8);
+    let large = DynamicImage::from(textured(64, 40));
     let expected = decode(&jpeg(&large)).expect("accepted").rotate90();
     let pixels = vec![0xff; 1000];
     let contents = [&jpeg(&small.into())[..], &jpeg(&large), &pixels].concat();

@@ -141,7 +141,9 @@ impl Coordinator {
         }
         let accepted = self.validate_change(ctx, &request).map(|()| match request.uploads() {
             [] => self.propose_change(ctx, id, request.clone()),
-            files => drop(self.new_files.insert(CommitOwner::Upload(id), self.planner.add_new_files(files))),
+            files => drop(
+                self.new_files.insert(CommitOwner::Upload(id), self.planner.add_new_files(files)),
+            ),
         });
         match accepted {
             Ok(()) => drop(self.pending.changes.insert(id, (request, vec![to]))),
@@ -166,8 +168,8 @@ impl Coordinator {
         match &mut change {
             Change::Job(JobCommand::Submit { at, .. }) => *at = ctx.wall_now(),
             Change::Job(JobCommand::SubmitEphemeral { inputs, batch, at, .. }) => {
-                (*batch, *at) =
-                    (choose_batch_size(inputs.len(), self.scheduler.capacity()), ctx.wall_now());
+                *batch = choose_batch_size(inputs.len(), self.scheduler.capacity());
+                *at = ctx.wall_now();
             }
             _ => {}
         }
@@ -187,8 +189,9 @@ impl Coordinator {
             Change::Catalog(Put(files)) | Change::Job(SubmitEphemeral { inputs: files, .. }) => {
                 let are_inputs = matches!(change, Change::Job(_));
                 let mut names = files.iter().map(|file| &file.blob.name);
-                match names.find(|name| name.is_reserved() || name.job_input_name().is_some() != are_inputs)
-                {
+                match names.find(|name| {
+                    name.is_reserved() || name.job_input_name().is_some() != are_inputs
+                }) {
                     Some(name) => Err(Refusal::Reserved(name.clone())),
                     None => self.uploads.commit(ctx.now, files),
                 }
@@ -216,9 +219,9 @@ impl Coordinator {
                 bad_argument("only the coordinator may propose this change")
             }
             Change::Catalog(Delete(_) | Adopt(_) | EndRebuild | SetRetention(_))
-            | Change::Job(Publish { .. } | RemoveModel(_) | Control { .. } | Release(_) | CancelAll) => {
-                Ok(())
-            }
+            | Change::Job(
+                Publish { .. } | RemoveModel(_) | Control { .. } | Release(_) | CancelAll,
+            ) => Ok(()),
         }
     }
 

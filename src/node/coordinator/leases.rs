@@ -35,7 +35,8 @@ impl Coordinator {
     /// Grants leases to new ephemeral jobs, and cancels those whose leases have expired.
     pub(super) fn expire_leases(&mut self, ctx: &mut Context) {
         let now = ctx.now;
-        let ephemeral = ctx.state.jobs.unfinished().filter(|job| job.is_ephemeral && !job.cancelled);
+        let ephemeral =
+            ctx.state.jobs.unfinished().filter(|job| job.is_ephemeral && !job.cancelled);
         let expiry = |job| (job, self.leases.0.get(&job).copied().unwrap_or(now + LEASE_TTL));
         self.leases.0 = ephemeral.map(|job| expiry(job.id)).collect();
         for (job, expiry) in self.leases.0.iter_mut().filter(|it| *it.1 <= now) {

@@ -28,15 +28,15 @@ use std::time::Duration;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::{Assignment, JobCommand, WorkerReport, SchedulerMessage};
+use dlc_protocol::scheduler::{Assignment, JobCommand, SchedulerMessage, WorkerReport};
 use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob, SdfsMessage, UploadedFile};
 use dlc_protocol::types::{
     Blob, BlobId, Index, JobId, Member, NodeId, RequestId, ServerId, Term, Time, Version, View,
 };
 use dlc_raft::{Entry, Payload, Role};
-use dlc_scheduler::{SchedulerOutput, Scheduler};
+use dlc_scheduler::{Scheduler, SchedulerOutput};
 use dlc_sdfs::pending_uploads::PendingUploads;
-use dlc_sdfs::planner::{NewFiles, PullCommands, Planner};
+use dlc_sdfs::planner::{NewFiles, Planner, PullCommands};
 use dlc_sdfs::{Candidates, Ring};
 
 use self::commands::PendingRequests;
@@ -193,8 +193,12 @@ impl Coordinator {
                 (CommitOwner::Upload(id), Err(refusal)) => {
                     self.handle_outcome(ctx, id, Index(0), ApplyOutcome::Refused(refusal))
                 }
-                (CommitOwner::Result(_), Ok(files)) => ctx.propose(None, CatalogCommand::Put(files)),
-                (CommitOwner::Result(job), Err(_)) => self.set_stage(job, ResultStage::retry(ctx.now)),
+                (CommitOwner::Result(_), Ok(files)) => {
+                    ctx.propose(None, CatalogCommand::Put(files))
+                }
+                (CommitOwner::Result(job), Err(_)) => {
+                    self.set_stage(job, ResultStage::retry(ctx.now))
+                }
             }
         }
         if !self.new_files.is_empty() {
@@ -235,13 +239,19 @@ impl Coordinator {
     }
 
     /// Adopts the files of a log that `rebuild` has replaced, as the newest versions.
-    fn adopt(&mut self, ctx: &mut Context, from: &ServerId, mut files: Vec<(Version, LocatedBlob)>) {
+    fn adopt(
+        &mut self,
+        ctx: &mut Context,
+        from: &ServerId,
+        mut files: Vec<(Version, LocatedBlob)>,
+    ) {
         files.retain(|(version, file)| !ctx.state.catalog.has_ever_contained(*version, &file.blob));
         // A `rebuild` in progress must adopt files in upload order, so do not interleave with it.
         if files.is_empty() || !self.is_active(ctx) || ctx.state.is_rebuilding {
             return;
         }
-        let (node, count) = (&from.node, files.len());
+        let node = &from.node;
+        let count = files.len();
         log::warn!("adopting {count} files from {node} that `rebuild` did not find");
         let adopted = files.into_iter().map(|(_, file)| UploadedFile {
             blob: file.blob,
@@ -262,7 +272,8 @@ impl Coordinator {
         if !self.is_active(ctx) {
             return;
         }
-        let (catalog, view) = (&ctx.state.catalog, &ctx.view);
+        let catalog = &ctx.state.catalog;
+        let view = &ctx.view;
         let (listed, mut released): (Vec<_>, Vec<_>) =
             blobs.into_iter().partition(|it| catalog.record(it).is_some());
         released.retain(|blob| !self.may_list(&ctx.state, blob));
@@ -323,7 +334,8 @@ impl Coordinator {
             let holds = |node: &NodeId, input: &Blob| {
                 let record = ctx.state.catalog.record(&input.id);
                 let mut replicas = record.into_iter().flat_map(|record| &record.replicas);
-                replicas.any(|server| server.node == *node && ctx.view.live_member(server).is_some())
+                replicas
+                    .any(|server| server.node == *node && ctx.view.live_member(server).is_some())
             };
             let output = self.scheduler.poll_output(now, &ctx.state.jobs, &holds);
             match output {
@@ -346,7 +358,8 @@ impl Coordinator {
         if !self.replica_changes_applied(ctx) {
             return;
         }
-        let (members, mut pulls) = (Candidates::new(&ctx.view, &self.unreachable), PullCommands::new());
+        let members = Candidates::new(&ctx.view, &self.unreachable);
+        let mut pulls = PullCommands::new();
         let changes = self.planner.plan(ctx.now, &ctx.state.catalog, &members, &mut pulls);
         if !failpoints::is_active(Failpoint::NoRepair) {
             self.send_pulls(ctx, pulls);
@@ -363,8 +376,9 @@ impl Coordinator {
         let live = members().map(|it| (it.server_id(), it.machine())).collect();
         let caught_up =
             |server: &ServerId| ctx.raft.is_caught_up(server) && ctx.raft.is_responsive(server);
-        let leaving =
-            members().filter(|it| it.health.is_leaving && !failpoints::is_active(Failpoint::LeavingVoterNotReplaced));
+        let leaving = members().filter(|it| {
+            it.health.is_leaving && !failpoints::is_active(Failpoint::LeavingVoterNotReplaced)
+        });
         let mut leaving: BTreeSet<ServerId> = leaving.map(Member::server_id).collect();
         // A coordinator behind a slow link delays every request, so it steps down. Its successor
         // may make it a standby again.

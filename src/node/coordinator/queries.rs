@@ -18,7 +18,8 @@ use crate::state::ApplyOutcome;
 impl Coordinator {
     /// Serves a read. Call it only after the leadership has been confirmed.
     pub(super) fn read(&self, ctx: &Context, request: &ReadRequest) -> Result<Reply, Refusal> {
-        let (catalog, jobs) = (&ctx.state.catalog, &ctx.state.jobs);
+        let catalog = &ctx.state.catalog;
+        let jobs = &ctx.state.jobs;
         let job = |id: &JobId| jobs.job(*id).ok_or(Refusal::UnknownJob(*id));
         let rows = |job: &Job, rows: Option<Vec<Row>>| match job.completed {
             Some(_) => Reply::RowsInResultFile,
@@ -73,8 +74,8 @@ impl Coordinator {
     /// Fails if a job is stuck because every live node has rejected its model.
     fn check_model_loadable(&self, ctx: &Context, job: &Job) -> Result<(), Refusal> {
         let status = job.status(self.scheduler.has_started(job.id));
-        let is_waiting =
-            matches!(status, JobStatus::Queued | JobStatus::InProgress) && job.row_count < job.total;
+        let is_waiting = matches!(status, JobStatus::Queued | JobStatus::InProgress)
+            && job.row_count < job.total;
         let mut failures = self.scheduler.load_failures(&job.model);
         failures.retain(|(_, failure)| matches!(failure, LoadFailure::Refused(_)));
         match failures.first() {
@@ -133,7 +134,12 @@ impl Coordinator {
     }
 
     /// Converts the outcome of an applied change into its reply.
-    pub(super) fn outcome_reply(&self, ctx: &Context, request: &Change, outcome: ApplyOutcome) -> Reply {
+    pub(super) fn outcome_reply(
+        &self,
+        ctx: &Context,
+        request: &Change,
+        outcome: ApplyOutcome,
+    ) -> Reply {
         match (outcome, request) {
             (ApplyOutcome::Refused(refusal), _) => Reply::Refused(refusal),
             (ApplyOutcome::Deleted(versions), _) => Reply::Deleted(versions),

@@ -61,8 +61,9 @@ impl Coordinator {
                     self.compute_accuracy(ctx, job);
                 }
                 ResultStage::Due(at) if at <= ctx.now => {
-                    let stage =
-                        self.push_result(ctx, job).map_or(ResultStage::retry(ctx.now), ResultStage::Storing);
+                    let stage = self
+                        .push_result(ctx, job)
+                        .map_or(ResultStage::retry(ctx.now), ResultStage::Storing);
                     self.set_stage(job, stage);
                 }
                 ResultStage::Due(_) | ResultStage::Storing(_) => {}
@@ -80,24 +81,28 @@ impl Coordinator {
     fn push_result(&mut self, ctx: &mut Context, job: JobId) -> Option<BlobId> {
         // The job id serves as the token. The gateway's tokens start at a random value, so they do
         // not collide with it.
-        let (names, from) = (vec![FileName::for_job_results(job)], (ctx.me.clone(), job.0));
+        let names = vec![FileName::for_job_results(job)];
+        let from = (ctx.me.clone(), job.0);
         let members = Candidates::new(&ctx.view, &self.unreachable);
         let placement =
             self.uploads.begin(ctx.now, names, Vec::new(), &from, &members).ok()?.pop()?;
-        let (blob, job) = (placement.blob, Box::new(ctx.state.jobs.job(job)?.clone()));
+        let blob = placement.blob;
+        let job = Box::new(ctx.state.jobs.job(job)?.clone());
         ctx.outputs.push_back(Output::PushResult(job, placement));
         Some(blob)
     }
 
     /// Handles a finished upload of a result file, and queues the file for its commit.
     pub fn handle_pushed(&mut self, ctx: &Context, file: UploadedFile) {
-        let is_awaited = |job: &JobId| self.results.get(job) == Some(&ResultStage::Storing(file.blob.id));
+        let is_awaited =
+            |job: &JobId| self.results.get(job) == Some(&ResultStage::Storing(file.blob.id));
         if let Some(job) = file.blob.name.job().filter(is_awaited) {
             let files = [file];
             match self.uploads.commit(ctx.now, &files) {
-                Ok(()) => {
-                    drop(self.new_files.insert(CommitOwner::Result(job), self.planner.add_new_files(&files)))
-                }
+                Ok(()) => drop(
+                    self.new_files
+                        .insert(CommitOwner::Result(job), self.planner.add_new_files(&files)),
+                ),
                 Err(_) => self.set_stage(job, ResultStage::retry(ctx.now)),
             }
         }

@@ -50,13 +50,16 @@ pub fn next(
     };
     let mut changed = voters.clone();
     // Add before removing, so that the log stays on as many disks as before.
-    if healthy < target || (healthy == target && departed.is_none() && !leaving.contains(me) && improves_spread()) {
+    if healthy < target
+        || (healthy == target && departed.is_none() && !leaving.contains(me) && improves_spread())
+    {
         changed.insert(candidate?.clone());
         return Some(changed);
     }
     let leaving_leader = (leaving.contains(me) && voters.contains(me)).then_some(me);
-    let surplus =
-        (healthy > target).then(|| others().max_by_key(|server| colocated_voters(server))).flatten();
+    let surplus = (healthy > target)
+        .then(|| others().max_by_key(|server| colocated_voters(server)))
+        .flatten();
     let removed = departed.or(leaving_leader).or(surplus)?;
     changed.remove(removed);
     // Without a working majority the change could never commit, and this log would still win
@@ -116,7 +119,10 @@ mod tests {
         {
             let live = on_separate_machines(0..live);
             assert_eq!(converge(servers([0]), &live, 0, &[]).len(), target);
-            assert_eq!(converge(live.keys().take(7).cloned().collect(), &live, 0, &[]).len(), target);
+            assert_eq!(
+                converge(live.keys().take(7).cloned().collect(), &live, 0, &[]).len(),
+                target
+            );
         }
     }
 
@@ -141,7 +147,8 @@ mod tests {
     /// Voter 0 is down temporarily and voter 2 permanently: without 0 there is never a majority.
     #[test]
     fn no_voter_is_removed_without_a_majority() {
-        let next = next(&servers(0..3), &on_separate_machines([1]), &|_| true, &server(1), &servers([]));
+        let next =
+            next(&servers(0..3), &on_separate_machines([1]), &|_| true, &server(1), &servers([]));
         assert_eq!(next, None);
     }
 
@@ -161,25 +168,35 @@ mod tests {
     /// If only voter 1 and the leader remained, it could not leave once its disk began to hang.
     #[test]
     fn a_leaving_leader_is_removed_before_surplus_voters() {
-        let next = next(&servers(0..3), &on_separate_machines(0..3), &|_| true, &server(0), &servers([0]));
+        let next =
+            next(&servers(0..3), &on_separate_machines(0..3), &|_| true, &server(0), &servers([0]));
         assert_eq!(next, Some(servers([1, 2])));
     }
 
     #[test]
     fn a_leaving_leader_hands_over_and_goes_last() {
         assert_eq!(converge(servers([0]), &on_separate_machines([0, 1]), 0, &[0]), servers([1]));
-        assert_eq!(converge(servers(0..3), &on_separate_machines(0..4), 0, &[0]), servers([1, 2, 3]));
+        assert_eq!(
+            converge(servers(0..3), &on_separate_machines(0..4), 0, &[0]),
+            servers([1, 2, 3])
+        );
         assert_eq!(converge(servers([0]), &on_separate_machines([0]), 0, &[0]), servers([0]));
     }
 
     /// Otherwise one hanging disk would block all writes once voter 2 has left.
     #[test]
     fn a_leaving_voter_is_replaced_while_it_can_still_vote() {
-        assert_eq!(converge(servers(0..3), &on_separate_machines(0..4), 0, &[2]), servers([0, 1, 3]));
+        assert_eq!(
+            converge(servers(0..3), &on_separate_machines(0..4), 0, &[2]),
+            servers([0, 1, 3])
+        );
     }
 
     #[test]
     fn a_server_votes_only_once_its_log_has_caught_up() {
-        assert_eq!(next(&servers([0]), &on_separate_machines(0..3), &|_| false, &server(0), &servers([])), None);
+        assert_eq!(
+            next(&servers([0]), &on_separate_machines(0..3), &|_| false, &server(0), &servers([])),
+            None
+        );
     }
 }

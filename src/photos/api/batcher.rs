@@ -34,7 +34,8 @@ impl Batcher {
     /// Blocks until there is an outcome for each of `images`. The first request to acquire the lock
     /// runs the job on behalf of all queued requests, so the result may include other images.
     pub fn infer(&self, client: &Client, spec: JobSpec, images: Vec<Image>) -> BatchResult {
-        let (queue, (sender, receiver)) = (self.queue_for(&spec), bounded(1));
+        let queue = self.queue_for(&spec);
+        let (sender, receiver) = bounded(1);
         queue.pending.lock().push((images, sender));
         let _running = queue.running.lock();
         if receiver.is_empty() {

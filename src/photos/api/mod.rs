@@ -15,7 +15,7 @@ use std::sync::{Arc, LazyLock};
 
 use dlc_client::images::batches::{JobSpec, PAGE_TITLE_PREFIX};
 use dlc_client::images::cache::ResultCache;
-use dlc_client::images::classifier::{SEARCH_MARGIN, Classifier, LabelPrompts};
+use dlc_client::images::classifier::{Classifier, LabelPrompts, SEARCH_MARGIN};
 use dlc_client::images::files::Image;
 use dlc_client::images::{classifier, files};
 use dlc_client::registry::DEFAULT_MODEL;
@@ -25,7 +25,7 @@ use dlc_http::message::{HttpError, Request, Response, http_error};
 use dlc_model::manifest::NOT_SURE;
 use dlc_model::preprocess::{FILE_BYTES_MAX, Format};
 use dlc_protocol::client::PublishedModel;
-use dlc_protocol::scheduler::{Outcome, RANKING_MAX, OutputKind};
+use dlc_protocol::scheduler::{Outcome, OutputKind, RANKING_MAX};
 use dlc_protocol::types::{Digest, ModelName};
 use dlc_util::sandbox::Sandbox;
 use parking_lot::Mutex;
@@ -74,7 +74,9 @@ impl EmbeddingIndex {
         &self,
         images: impl IntoIterator<Item = &'a String>,
     ) -> Result<Vec<Outcome>, HttpError> {
-        let (cache, mut outcomes, mut missing) = (self.cache.lock(), Vec::new(), Vec::new());
+        let cache = self.cache.lock();
+        let mut outcomes = Vec::new();
+        let mut missing = Vec::new();
         for image in images {
             match Digest::parse(image).and_then(|it| cache.get(&it)) {
                 Some(outcome) => outcomes.push(outcome),
@@ -145,8 +147,10 @@ impl ImageApi {
     /// Creates the handler for the node that `client` is connected to.
     pub fn new(client: Client, directories: Vec<PathBuf>) -> ImageApi {
         let folders = PhotoDirectories(directories);
-        let (registry_client, batcher, index, training) =
-            (Mutex::new(client.clone()), Batcher::default(), Mutex::default(), Mutex::default());
+        let registry_client = Mutex::new(client.clone());
+        let batcher = Batcher::default();
+        let index = Mutex::default();
+        let training = Mutex::default();
         ImageApi { client, registry_client, batcher, index, folders, training }
     }
 
@@ -167,7 +171,8 @@ impl ImageApi {
         }
         let image = image(body).map_err(|reason| http_error(400, reason))?;
         let infer = |published: &PublishedModel, output_kind| {
-            let spec = JobSpec { model: published.model.key(), title: JOB_TITLE.into(), output_kind };
+            let spec =
+                JobSpec { model: published.model.key(), title: JOB_TITLE.into(), output_kind };
             let outcomes = self.batcher.infer(&self.client, spec, vec![image.clone()]);
             outcomes.map(|outcomes| outcomes[&image.digest].clone())
         };
@@ -193,8 +198,9 @@ impl ImageApi {
     fn embed_images(&self, request: &Request, body: Vec<u8>) -> Result<Value, HttpError> {
         let sizes = request.query.get("sizes");
         let files = match sizes {
-            Some(sizes) => split_body(&body, sizes)
-                .ok_or_else(|| http_error(400, "sizes does not add up to the length of the body"))?,
+            Some(sizes) => split_body(&body, sizes).ok_or_else(|| {
+                http_error(400, "sizes does not add up to the length of the body")
+            })?,
             None => vec![body],
         };
         let images: Vec<Result<Image, String>> = files.into_iter().map(image).collect();
@@ -208,19 +214,28 @@ impl ImageApi {
             .get("page")
             .filter(|it| it.len() < 40)
             .map_or(JOB_TITLE.into(), |it| format!("{PAGE_TITLE_PREFIX}{it}"));
-        let spec = JobSpec { model: index.backbone.model.key(), title, output_kind: OutputKind::Embedding };
+        let spec = JobSpec {
+            model: index.backbone.model.key(),
+            title,
+            output_kind: OutputKind::Embedding,
+        };
         let outcomes = self.batcher.infer(&self.client, spec, uncached)?;
-        index.cache.lock().insert(outcomes.iter().map(|(image, it)| (*image, it.clone())).collect());
+        index
+            .cache
+            .lock()
+            .insert(outcomes.iter().map(|(image, it)| (*image, it.clone())).collect());
         let describe = |image: Result<Image, String>| {
             let digest = image?.digest;
             let outcome = index.cache.lock().get(&digest).expect("it was just cached");
-            let (label, probability) = index.classifier.rank(vec![outcome]).swap_remove(0)?.swap_remove(0);
+            let (label, probability) =
+                index.classifier.rank(vec![outcome]).swap_remove(0)?.swap_remove(0);
             Ok::<_, String>(
                 json!({ "image": digest.to_string(), "label": label, "confidence": probability }),
             )
         };
-        let mut rows =
-            images.into_iter().map(|image| describe(image).map_err(|reason| http_error(400, reason)));
+        let mut rows = images
+            .into_iter()
+            .map(|image| describe(image).map_err(|reason| http_error(400, reason)));
         match sizes {
             Some(_) => Ok(
                 json!({ "images": rows.map(|row| row.unwrap_or_else(|it| it.1)).collect::<Vec<_>>() }),
@@ -236,9 +251,14 @@ impl ImageApi {
             return Err(http_error(413, "there are too many images for one search"));
         }
         let index = self.index()?;
-        let (outcomes, prompts) = (index.embeddings(&images)?, vec![LabelPrompts::new(&text)]);
-        let classifier =
-            index.classifier.zero_shot(&mut self.client.clone(), &index.backbone, prompts, SEARCH_MARGIN)?;
+        let outcomes = index.embeddings(&images)?;
+        let prompts = vec![LabelPrompts::new(&text)];
+        let classifier = index.classifier.zero_shot(
+            &mut self.client.clone(),
+            &index.backbone,
+            prompts,
+            SEARCH_MARGIN,
+        )?;
         let ranked = classifier.rank(outcomes).into_iter().zip(images);
         let hits = ranked.filter_map(|(ranked, image)| {
             let (label, probability) = ranked.ok()?.swap_remove(0);
@@ -247,13 +267,15 @@ impl ImageApi {
         let mut hits: Vec<(f32, String)> = hits.collect();
         hits.sort_by(|a, b| b.0.total_cmp(&a.0));
         let found = hits.into_iter();
-        let found = found.map(|(probability, image)| json!({ "image": image, "confidence": probability }));
+        let found =
+            found.map(|(probability, image)| json!({ "image": image, "confidence": probability }));
         Ok(json!({ "found": found.collect::<Vec<Value>>() }))
     }
 
     fn train(&self, body: &[u8]) -> Result<Value, HttpError> {
         let _guard = self.training.lock();
-        let (request, mut client): (TrainRequest, _) = (parse_json(body)?, self.client.clone());
+        let request: TrainRequest = parse_json(body)?;
+        let mut client = self.client.clone();
         request.validate(&mut client)?;
         request.run(&mut client, &*self.index()?)
     }
@@ -262,13 +284,20 @@ impl ImageApi {
     /// changed.
     fn index(&self) -> Result<Arc<EmbeddingIndex>, HttpError> {
         let mut client = self.registry_client.lock();
-        let (published, mut current) = (registry::find(&mut client, DEFAULT_MODEL)?, self.index.lock());
+        let published = registry::find(&mut client, DEFAULT_MODEL)?;
+        let mut current = self.index.lock();
         if let Some(current) = current.as_ref().filter(|it| it.backbone.model == published.model) {
             return Ok(current.clone());
         }
-        let (labels, cache) =
-            (Classifier::load(&mut client, &published)?, ResultCache::open(&published, OutputKind::Embedding));
-        Ok(current.insert(Arc::new(EmbeddingIndex { backbone: published, classifier: labels, cache: cache.into() })).clone())
+        let labels = Classifier::load(&mut client, &published)?;
+        let cache = ResultCache::open(&published, OutputKind::Embedding);
+        Ok(current
+            .insert(Arc::new(EmbeddingIndex {
+                backbone: published,
+                classifier: labels,
+                cache: cache.into(),
+            }))
+            .clone())
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_client::images::files;
-use dlc_client::images::files::{Image, is_ignored, has_image_extension};
+use dlc_client::images::files::{Image, has_image_extension, is_ignored};
 use dlc_http::message::{HttpError, Request, Response, http_error};
 use dlc_model::preprocess::FILE_BYTES_MAX;
 use serde_json::{Value, json};
@@ -54,11 +54,13 @@ impl PhotoDirectories {
         if canonical.is_dir() {
             return list_photos(&canonical).map(|listing| Response::json(200, &listing));
         }
-        thumbnail_response(request, || match canonical.metadata().map(|it| (it.is_file(), it.len())) {
-            Ok((true, ..=ORIGINAL_BYTES_MAX)) => {
-                std::fs::read(&canonical).map_err(|error| error.to_string())
+        thumbnail_response(request, || {
+            match canonical.metadata().map(|it| (it.is_file(), it.len())) {
+                Ok((true, ..=ORIGINAL_BYTES_MAX)) => {
+                    std::fs::read(&canonical).map_err(|error| error.to_string())
+                }
+                _ => Err("it is too large or not a regular file: convert it to JPEG".into()),
             }
-            _ => Err("it is too large or not a regular file: convert it to JPEG".into()),
         })
     }
 }
@@ -77,10 +79,12 @@ pub fn thumbnail_response(
     static PERMITS: LazyLock<(Sender<()>, Receiver<()>)> =
         LazyLock::new(|| bounded(rayon::current_num_threads()));
     let side = if request.query.contains_key("large") { LARGE_SIDE } else { THUMBNAIL_SIDE };
-    let shrink = |image: Image| rayon::scope(|_| files::thumbnail(&image.bytes, side, JPEG_QUALITY));
+    let shrink =
+        |image: Image| rayon::scope(|_| files::thumbnail(&image.bytes, side, JPEG_QUALITY));
     let _ = PERMITS.0.send(());
-    let jpeg =
-        read().and_then(super::image).and_then(|it| shrink(it).map_err(|reason| reason.to_string()));
+    let jpeg = read()
+        .and_then(super::image)
+        .and_then(|it| shrink(it).map_err(|reason| reason.to_string()));
     let _ = PERMITS.1.recv();
     Ok(Response::new(200, "image/jpeg", jpeg.map_err(|reason| http_error(400, reason))?))
 }

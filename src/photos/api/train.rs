@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use dlc_client::images::classifier;
-use dlc_client::images::classifier::{Classifier, Prediction, LABELS_MAX, LabelPrompts};
+use dlc_client::images::classifier::{Classifier, LABELS_MAX, LabelPrompts, Prediction};
 use dlc_client::registry::{EMBEDDING_DIM, probes};
 use dlc_client::{Client, registry};
 use dlc_http::message::{HttpError, http_error};
@@ -20,7 +20,7 @@ use dlc_protocol::types::ModelName;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{IMAGES_MAX, EmbeddingIndex};
+use super::{EmbeddingIndex, IMAGES_MAX};
 
 /// The limit on labels times images, which bounds a request to a few seconds.
 const PROBLEM_SIZE_MAX: usize = 1_000_000;
@@ -62,7 +62,10 @@ impl TrainRequest {
     pub fn validate(&self, client: &mut Client) -> Result<(), HttpError> {
         if self.words.is_empty() && self.labels.len() < 2 || self.labels.values().any(Vec::is_empty)
         {
-            return Err(http_error(400, "give some words, or at least two labels with an image each"));
+            return Err(http_error(
+                400,
+                "give some words, or at least two labels with an image each",
+            ));
         }
         let images = self.images.len() + self.labels.values().flatten().count();
         let labels = self.words.len() + self.labels.len();
@@ -79,7 +82,8 @@ impl TrainRequest {
         match &self.model_name()? {
             Some(name) if !self.replace && probes::is_taken(client, name)? => {
                 let reason = format!(
-                    "a model named {name} already exists: use another name, or send \"replace\": true"
+                    "a model named {name} already exists: use another name, or send \"replace\": \
+                     true"
                 );
                 Err(HttpError(409, json!({ "error": reason, "taken": name })))
             }
@@ -104,29 +108,39 @@ impl TrainRequest {
     ///
     /// May panic if the request has not passed [`Self::validate`].
     pub fn run(&self, client: &mut Client, index: &EmbeddingIndex) -> Result<Value, HttpError> {
-        let embeddings = index.embeddings(self.images.iter().chain(self.labels.values().flatten()))?;
-        let (unlabelled, mut next) = (&embeddings[..self.images.len()], self.images.len()..);
+        let embeddings =
+            index.embeddings(self.images.iter().chain(self.labels.values().flatten()))?;
+        let unlabelled = &embeddings[..self.images.len()];
+        let mut next = self.images.len()..;
         let assign_indices = |(label, images): (&String, &Vec<_>)| {
             (label.clone(), next.by_ref().take(images.len()).collect())
         };
         let mut classes: Classes = self.labels.iter().map(assign_indices).collect();
-        let (mut classifier, mut ranked) = (None, Vec::new());
+        let mut classifier = None;
+        let mut ranked = Vec::new();
         if !self.words.is_empty() {
             let zero_shot = self.words.iter().map(|label| LabelPrompts::new(label)).collect();
             let zero_shot = index.classifier.zero_shot(client, &index.backbone, zero_shot, 0.0)?;
-            (ranked, classifier) = (zero_shot.rank(unlabelled.to_vec()), Some(zero_shot));
+            ranked = zero_shot.rank(unlabelled.to_vec());
+            classifier = Some(zero_shot);
             self.add_pseudo_labels(&mut classes, &ranked);
         }
         if !self.labels.is_empty() && classes.len() >= 2 {
             let probe = classifier.insert(train_probe(client, index, &classes, &embeddings));
             let mut zero_shot_results = ranked.into_iter();
             let choose = |new: Prediction| match zero_shot_results.next() {
-                Some(old) if top_prediction(&old).0 == NOT_SURE && top_prediction(&new).1 < OVERRIDE_PROBABILITY => old,
+                Some(old)
+                    if top_prediction(&old).0 == NOT_SURE
+                        && top_prediction(&new).1 < OVERRIDE_PROBABILITY =>
+                {
+                    old
+                }
                 _ => new,
             };
             ranked = probe.rank(unlabelled.to_vec()).into_iter().map(choose).collect();
         }
-        let (labels, head) = classifier.expect("validated: it has words or two labels").into_parts();
+        let (labels, head) =
+            classifier.expect("validated: it has words or two labels").into_parts();
         let proposals = self.images.iter().zip(&ranked);
         let proposals = proposals.map(
             |(image, it)| json!({ "image": image, "label": top_prediction(it).0, "confidence": top_prediction(it).1 }),
@@ -145,7 +159,9 @@ impl TrainRequest {
         for label in &self.words {
             let mut matching: Vec<usize> =
                 (0..ranked.len()).filter(|it| top_prediction(&ranked[*it]).0 == label).collect();
-            matching.sort_by(|a, b| top_prediction(&ranked[*b]).1.total_cmp(&top_prediction(&ranked[*a]).1));
+            matching.sort_by(|a, b| {
+                top_prediction(&ranked[*b]).1.total_cmp(&top_prediction(&ranked[*a]).1)
+            });
             let examples = classes.entry(label.clone()).or_default();
             let better = &matching[..matching.len().div_ceil(2)];
             // Sample evenly from the better half, because the very best matches look alike.
@@ -161,15 +177,26 @@ fn top_prediction(ranked: &Prediction) -> (&str, f32) {
 }
 
 /// Trains a linear probe on the examples in `classes`.
-fn train_probe(client: &mut Client, index: &EmbeddingIndex, classes: &Classes, embeddings: &[Outcome]) -> Classifier {
+fn train_probe(
+    client: &mut Client,
+    index: &EmbeddingIndex,
+    classes: &Classes,
+    embeddings: &[Outcome],
+) -> Classifier {
     let examples = classes.values().enumerate();
-    let examples =
-        examples.flat_map(|(class, indices)| indices.iter().map(move |it| (class, embeddings[*it].clone())));
+    let examples = examples.flat_map(|(class, indices)| {
+        indices.iter().map(move |it| (class, embeddings[*it].clone()))
+    });
     let (targets, examples): (Vec<usize>, Vec<Outcome>) = examples.unzip();
     let labels: Vec<String> = classes.keys().cloned().collect();
-    let label_embeddings = probes::embed_class_names(client, &index.backbone, &labels, EMBEDDING_DIM);
+    let label_embeddings =
+        probes::embed_class_names(client, &index.backbone, &labels, EMBEDDING_DIM);
     index.classifier.with_head(
         labels,
-        LinearHead::train(&classifier::embedding_matrix(&examples, EMBEDDING_DIM), &targets, &label_embeddings),
+        LinearHead::train(
+            &classifier::embedding_matrix(&examples, EMBEDDING_DIM),
+            &targets,
+            &label_embeddings,
+        ),
     )
 }

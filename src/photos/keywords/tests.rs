@@ -30,7 +30,8 @@ fn sidecars() -> Vec<Vec<u8>> {
         )
     };
     let stars = "<xmp:Rating>5</xmp:Rating>";
-    let title = "<dc:title><rdf:Alt><rdf:li xml:lang=\"x-default\">Trip &amp; tour</rdf:li></rdf:Alt></dc:title>";
+    let title = "<dc:title><rdf:Alt><rdf:li xml:lang=\"x-default\">Trip &amp; \
+                 tour</rdf:li></rdf:Alt></dc:title>";
     let bag = description("xmp:Rating='5'", &list("Bag"));
     let mut texts = vec![
         whole(&bag),
@@ -82,8 +83,10 @@ fn exif() -> Vec<u8> {
 
 /// A Photoshop segment with an IPTC title and two keywords, one of them in Latin-1.
 fn iptc() -> Vec<u8> {
-    let dataset = |number: u8, text: &[u8]| [&[0x1c, 2, number, 0, text.len() as u8], text].concat();
-    let datasets = [dataset(5, b"Summer"), dataset(25, b"Grandma"), dataset(25, b"K\xf6ln")].concat();
+    let dataset =
+        |number: u8, text: &[u8]| [&[0x1c, 2, number, 0, text.len() as u8], text].concat();
+    let datasets =
+        [dataset(5, b"Summer"), dataset(25, b"Grandma"), dataset(25, b"K\xf6ln")].concat();
     let name = b"Photoshop 3.0\08BIM\x04\x04\0\0\0\0\0";
     let length = (2 + name.len() + 1 + datasets.len()) as u8;
     [&[0xff, 0xed, 0, length], &name[..], &[datasets.len() as u8], &datasets].concat()
@@ -135,9 +138,15 @@ fn keywords_are_updated_in_every_serialization_without_losing_metadata() {
         std::fs::write(&photo.sidecar, &sidecar).expect("written");
         let form = String::from_utf8_lossy(&sidecar);
         for keywords in [&["rose", "a <b> & \"c\""][..], &["rose"], &["Grandma"], &["tulip"], &[]] {
-            photo.write(KeywordTarget::Beside, keywords).unwrap_or_else(|reason| panic!("{reason}: {form}"));
+            photo
+                .write(KeywordTarget::Beside, keywords)
+                .unwrap_or_else(|reason| panic!("{reason}: {form}"));
             let expected = ["Grandma"].iter().chain(keywords.iter().filter(|it| **it != "Grandma"));
-            assert_eq!(photo.sidecar_values(SUBJECT), expected.copied().collect::<Vec<_>>(), "{form}");
+            assert_eq!(
+                photo.sidecar_values(SUBJECT),
+                expected.copied().collect::<Vec<_>>(),
+                "{form}"
+            );
             assert_eq!(photo.sidecar_values(RATING), ["5"], "{form}");
         }
     }
@@ -265,7 +274,8 @@ fn read_only_photos_are_not_modified() {
 fn links_pipes_and_devices_are_left_alone() {
     let photo = TestPhoto::new(&jpeg(b""));
     let folder = photo.folder.path().join("named");
-    let (path, sidecar) = (folder.join("b.jpg"), folder.join("b.jpg.xmp"));
+    let path = folder.join("b.jpg");
+    let sidecar = folder.join("b.jpg.xmp");
     std::fs::create_dir(&folder).expect("made");
     std::fs::copy(&photo.path, &path).expect("copied");
     std::fs::write(&photo.sidecar, EMPTY_PACKET).expect("written");
@@ -333,7 +343,10 @@ fn fuzzed_files_lose_no_metadata() {
     };
     for (path, (old_metadata, content)) in &before {
         let (new_metadata, new) = &after[path];
-        assert!(new == content || is_preserved(old_metadata, new_metadata), "{old_metadata} became {new_metadata}");
+        assert!(
+            new == content || is_preserved(old_metadata, new_metadata),
+            "{old_metadata} became {new_metadata}"
+        );
     }
 }
 

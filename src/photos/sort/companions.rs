@@ -31,7 +31,9 @@ impl Photo<'_> {
 
 /// Groups `images` and their sidecars into photos. Photos without any prediction are dropped.
 pub fn group<'a>(images: &[ClassifiedImage<'a>]) -> Vec<Photo<'a>> {
-    let entry = |image: &ClassifiedImage<'a>| Some((canonicalize_parent(&image.file.path).ok()?, image.prediction.ok()));
+    let entry = |image: &ClassifiedImage<'a>| {
+        Some((canonicalize_parent(&image.file.path).ok()?, image.prediction.ok()))
+    };
     let images: BTreeMap<PathBuf, _> = images.iter().filter_map(entry).collect();
     let folders: BTreeSet<&Path> = images.keys().filter_map(|path| path.parent()).collect();
     let siblings = folders.into_iter().flat_map(std::fs::read_dir).flatten();
@@ -39,8 +41,9 @@ pub fn group<'a>(images: &[ClassifiedImage<'a>]) -> Vec<Photo<'a>> {
     let files = images.keys().cloned().chain(siblings.filter(|it| is_sidecar(it)));
     let files: Vec<PathBuf> = files.collect();
     // `cat.jpg` and `cat.png` are separate photos, unless there is also a `cat.nef` or `cat.xmp`.
-    let joins =
-        |file: &&PathBuf| has_raw_extension(file) || is_sidecar(file) && file.with_extension("") == stem(file);
+    let joins = |file: &&PathBuf| {
+        has_raw_extension(file) || is_sidecar(file) && file.with_extension("") == stem(file)
+    };
     let joined: HashSet<PathBuf> = files.iter().filter(joins).map(|it| stem(it)).collect();
     let mut photos: BTreeMap<PathBuf, Photo> = BTreeMap::new();
     for file in files {

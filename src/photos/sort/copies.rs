@@ -16,7 +16,8 @@ use crate::jpeg_metadata::image_data;
 /// Copies `original` to a temporary file in `folder`, as a reflink if the file system supports it.
 /// Preserves the modification time, permissions and owner where possible.
 pub fn copy(original: &Path, folder: &Path) -> io::Result<TempPath> {
-    let (mut old, mut new) = (File::open(original)?, NamedTempFile::new_in(folder)?);
+    let mut old = File::open(original)?;
+    let mut new = NamedTempFile::new_in(folder)?;
     if ioctl_ficlone(&new, &old).is_err() {
         io::copy(&mut old, new.as_file_mut())?;
     }
@@ -73,20 +74,23 @@ pub fn create_folder(folder: &Path) -> io::Result<()> {
 /// Returns the file's size and modification time, as a cheap way to detect changes.
 pub fn stamp(path: &Path) -> io::Result<String> {
     let metadata = path.metadata()?;
-    let (seconds, nanoseconds) = (metadata.mtime(), metadata.mtime_nsec());
+    let seconds = metadata.mtime();
+    let nanoseconds = metadata.mtime_nsec();
     Ok(format!("{} {seconds}.{nanoseconds:09}", metadata.len()))
 }
 
 /// Whether both paths resolve to the same inode.
 pub fn is_linked(a: &Path, b: &Path) -> io::Result<bool> {
-    let (a, b) = (a.metadata()?, b.metadata()?);
+    let a = a.metadata()?;
+    let b = b.metadata()?;
     Ok((a.dev(), a.ino()) == (b.dev(), b.ino()))
 }
 
 /// Whether both files have the same image data, ignoring JPEG metadata that other programs may have
 /// edited.
 pub fn has_same_image_data(a: &Path, b: &Path) -> io::Result<bool> {
-    let (a, b) = (read(a)?, read(b)?);
+    let a = read(a)?;
+    let b = read(b)?;
     Ok(image_data(&a) == image_data(&b))
 }
 

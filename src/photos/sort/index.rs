@@ -75,11 +75,16 @@ pub fn write(folder: &Path, copies: &Index) -> io::Result<()> {
 
 /// Re-keys the entries of originals that were moved to one of `files`. They are recognized by file
 /// name, size and modification time. Relative paths start at `parent`.
-pub fn track_moves<'a>(copies: &mut Index, files: impl Iterator<Item = &'a PathBuf>, parent: &Path) {
+pub fn track_moves<'a>(
+    copies: &mut Index,
+    files: impl Iterator<Item = &'a PathBuf>,
+    parent: &Path,
+) {
     let key =
         |file: &Path, stamp: &str| Some((file.file_name()?.to_os_string(), stamp.to_string()));
     let missing = copies.iter().filter(|(file, _)| !parent.join(file).exists());
-    let missing = missing.filter_map(|(file, copy)| Some((key(file, &copy.original_stamp)?, file.clone())));
+    let missing =
+        missing.filter_map(|(file, copy)| Some((key(file, &copy.original_stamp)?, file.clone())));
     let mut missing: HashMap<_, PathBuf> = missing.collect();
     for file in files {
         let stamp = stamp(&parent.join(file)).unwrap_or_default();

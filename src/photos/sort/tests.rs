@@ -52,10 +52,9 @@ impl Library {
                 Some((labels[index].1.into(), 1.0 / (1 + index) as f32))
             })
             .collect();
-        let classified = found
-            .iter()
-            .zip(&predictions)
-            .map(|(file, predictions)| ClassifiedImage { file, prediction: predictions.as_ref().ok_or("it is broken") });
+        let classified = found.iter().zip(&predictions).map(|(file, predictions)| {
+            ClassifiedImage { file, prediction: predictions.as_ref().ok_or("it is broken") }
+        });
         sorted.sort(&classified.collect::<Vec<_>>(), &Interruptible::begin())
     }
 
@@ -223,7 +222,8 @@ fn a_lost_or_corrupt_index_causes_no_duplicates() {
     library.sort(&[("jpg", "rose")], false).expect("sorted");
     let expected = library.output();
     let outside = library.path("outside").display().to_string();
-    let half = std::fs::read_to_string(library.path("sorted").join(SORT_RECORD_FILE)).expect("there");
+    let half =
+        std::fs::read_to_string(library.path("sorted").join(SORT_RECORD_FILE)).expect("there");
     let half = &half[..half.len() / 2];
     for damaged in ["", "\0\u{fffd}\n\"", half, &format!("../outside,a/1.jpg\n{outside},b/1.jpg")] {
         library.write("sorted/.dlc-sorted.csv", damaged);

@@ -20,7 +20,10 @@ impl TryFrom<Arc<str>> for NodeId {
         // `.` and `..` are excluded because node names are also used as directory names.
         let is_dot_name = matches!(&*name, "." | "..");
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-        if name.is_empty() || is_dot_name || name.len() > Self::LENGTH_MAX || !name.chars().all(is_allowed)
+        if name.is_empty()
+            || is_dot_name
+            || name.len() > Self::LENGTH_MAX
+            || !name.chars().all(is_allowed)
         {
             return Err(NameError::Node(name.to_string()));
         }

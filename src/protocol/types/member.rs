@@ -126,7 +126,8 @@ impl View {
     /// no worse than the rest.
     pub fn should_avoid(&self, member: &Member) -> bool {
         let is_degraded = |it: &&Member| it.health.is_slow || it.health.disk == DiskState::Failing;
-        is_degraded(&member) && 2 * self.members.values().filter(is_degraded).count() < self.members.len()
+        is_degraded(&member)
+            && 2 * self.members.values().filter(is_degraded).count() < self.members.len()
     }
 }
 

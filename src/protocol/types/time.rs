@@ -84,8 +84,9 @@ impl SlidingWindowRate {
     /// Returns the events per second in the 10 s before `now`, or after `since` if that is later.
     /// A shorter window than 1 s counts as 1 s.
     pub fn rate(&self, since: u64, now: u64) -> f64 {
-        let recent =
-            |(start, _): &&(u64, u64)| start + Self::WINDOW_MS > now && start + Self::BUCKET_MS > since;
+        let recent = |(start, _): &&(u64, u64)| {
+            start + Self::WINDOW_MS > now && start + Self::BUCKET_MS > since
+        };
         let count: u64 = self.buckets.iter().filter(recent).map(|b| b.1).sum();
         let window = now.saturating_sub(since).clamp(1_000, Self::WINDOW_MS);
         count as f64 * 1_000.0 / window as f64
@@ -122,7 +123,9 @@ mod tests {
     #[test]
     fn the_rate_covers_at_most_the_last_ten_seconds() {
         let mut recent = SlidingWindowRate::default();
-        let rate = |recent: &SlidingWindowRate, second: u64| recent.rate(recent.oldest_bucket(), second * 1_000);
+        let rate = |recent: &SlidingWindowRate, second: u64| {
+            recent.rate(recent.oldest_bucket(), second * 1_000)
+        };
         assert_eq!(rate(&recent, 5), 0.0);
         recent.add(5_000, 100);
         assert_eq!(rate(&recent, 5), 100.0, "the window is at least one second");

@@ -65,7 +65,8 @@ fn leader_without_a_quorum_steps_down_within_a_timeout() {
     assert!(cluster.raft(old).is_quorum_reachable(cluster.now));
     cluster.isolate(&[old, follower]);
     let lost = cluster.propose(old).unwrap();
-    let (ready, failed) = (cluster.counts.reads_ready, cluster.counts.reads_failed);
+    let ready = cluster.counts.reads_ready;
+    let failed = cluster.counts.reads_failed;
     cluster.read(old).unwrap();
     cluster.run(config::ELECTION_TIMEOUT_MAX + ms(100));
     assert!(cluster.propose(old).is_none() && cluster.read(old).is_none());
@@ -73,7 +74,8 @@ fn leader_without_a_quorum_steps_down_within_a_timeout() {
     assert!(cluster.hosts[old].durable < lost.0);
     cluster.run(ms(3000));
     assert!(!cluster.raft(old).is_quorum_reachable(cluster.now));
-    let silent: BTreeSet<ServerId> = cluster.raft(old).unreachable_voters(cluster.now).into_iter().collect();
+    let silent: BTreeSet<ServerId> =
+        cluster.raft(old).unreachable_voters(cluster.now).into_iter().collect();
     let others = (0..5).filter(|slot| *slot != old && *slot != follower);
     assert_eq!(silent, others.map(server).collect());
     let new = cluster.leader().unwrap();

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use dlc_protocol::types::{Index, NodeId, Rng, ServerId, StorageId, Term, Time};
 
-use crate::quorum::{replicas_needed, majority};
+use crate::quorum::{majority, replicas_needed};
 use crate::{
-    Config, Raft, MessageBody, Entry, HardState, LogWrite, Message, Output, Payload, ReadId,
-    PersistentState, Role, Snapshot,
+    Config, Entry, HardState, LogWrite, Message, MessageBody, Output, Payload, PersistentState,
+    Raft, ReadId, Role, Snapshot,
 };
 
 pub(crate) fn ms(count: u64) -> Duration {
@@ -284,7 +284,8 @@ impl Cluster {
     pub(crate) fn start(&mut self, slot: usize) {
         assert!(!self.is_up(slot));
         let seed = self.rng.next_u64();
-        let (config, now) = (self.config.clone(), self.now);
+        let config = self.config.clone();
+        let now = self.now;
         let host = &mut self.hosts[slot];
         host.starts += 1;
         host.applied = host.disk.state.snapshot_index().0;
@@ -452,7 +453,8 @@ impl Cluster {
             let raft = self.hosts[*slot].raft.as_ref();
             raft.is_some_and(|raft| raft.is_disk_stalled(self.now))
         };
-        let stalled: BTreeSet<ServerId> = (0..self.hosts.len()).filter(is_stalled).map(server).collect();
+        let stalled: BTreeSet<ServerId> =
+            (0..self.hosts.len()).filter(is_stalled).map(server).collect();
         if stalled != self.reported_stalled {
             self.reported_stalled = stalled.clone();
             for slot in 0..self.hosts.len() {
@@ -463,7 +465,8 @@ impl Cluster {
 
     /// Pauses the server for `span`, and then reports the pause to it.
     pub(crate) fn stall(&mut self, slot: usize, span: Duration) {
-        let (until, starts) = (self.now + span, self.hosts[slot].starts);
+        let until = self.now + span;
+        let starts = self.hosts[slot].starts;
         self.hosts[slot].paused_until = until;
         self.schedule(until, Event::Stalled(slot, starts, span));
     }
@@ -537,7 +540,8 @@ impl Cluster {
         if raft.role() != Role::Leader {
             return;
         }
-        let (term, me) = (raft.term(), (slot, self.hosts[slot].starts));
+        let term = raft.term();
+        let me = (slot, self.hosts[slot].starts);
         let known = *self.leaders.entry(term).or_insert(me);
         assert_eq!(known, me, "two leaders in {term:?}");
         if self.has_divergent_logs {

@@ -199,7 +199,10 @@ fn safety_holds_under_random_faults() {
         return;
     }
     let seeds: u64 = std::env::var("RAFT_SEEDS").map_or(600, |n| n.parse().unwrap());
-    let (mut committed, mut reads, mut voters, mut restored) = (0_u64, 0_u64, 0_u64, 0_u64);
+    let mut committed = 0_u64;
+    let mut reads = 0_u64;
+    let mut voters = 0_u64;
+    let mut restored = 0_u64;
     for seed in 0..seeds {
         let cluster = run_seed(seed);
         committed += cluster.committed.len() as u64;

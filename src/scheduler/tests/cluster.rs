@@ -54,7 +54,8 @@ fn check_rows(sim: &Simulation, specs: &[JobSpec]) {
             } else {
                 format!("digit{index}.png,{},0.500000,", label_of(job.id, index))
             };
-            let failed_on_first = line.ends_with("not an image") && spec.bad_on_first.contains(&index);
+            let failed_on_first =
+                line.ends_with("not an image") && spec.bad_on_first.contains(&index);
             let dispatched = sim.dispatched.get(&(job.id, index)).copied().unwrap_or(0);
             let blamed = line.contains("nodes failed") && dispatched >= CRASHES_MAX.into();
             if !failed_on_first && !blamed {
@@ -165,7 +166,8 @@ fn straggler_delays_a_job_by_at_most_two_fast_tasks() {
     };
     // A task takes 80 ms on a fast node and 400 ms on the slow one.
     for inputs in 100..160 {
-        let (with, without) = (completion_time(vec![1, 1, 1, 5], inputs), completion_time(vec![1, 1, 1], inputs));
+        let with = completion_time(vec![1, 1, 1, 5], inputs);
+        let without = completion_time(vec![1, 1, 1], inputs);
         let longer = with.since(without);
         assert!(longer <= Duration::from_millis(170), "{inputs}: {longer:?}");
     }
@@ -210,7 +212,8 @@ fn concurrent_counts(sim: &Simulation, specs: &[JobSpec], nodes: usize) -> Vec<(
             totals[&JobId(job)] + margin < u64::from(specs[job as usize].inputs)
         };
         let shares = [counts.0 / u64::from(specs[0].weight), counts.1 / u64::from(specs[1].weight)];
-        if has_inputs_left(0) && has_inputs_left(1) && shares.iter().all(|share| *share >= warm_up) {
+        if has_inputs_left(0) && has_inputs_left(1) && shares.iter().all(|share| *share >= warm_up)
+        {
             samples.push(counts);
         }
     }
@@ -246,7 +249,8 @@ fn rates_follow_the_weights_within_ten_percent() {
 
 #[test]
 fn rates_follow_changed_weights_and_a_paused_job_does_not_catch_up() {
-    let specs = vec![job_spec("lenet", 300, 6_000, 4, 5_000), job_spec("resnet50", 300, 6_000, 4, 5_000)];
+    let specs =
+        vec![job_spec("lenet", 300, 6_000, 4, 5_000), job_spec("resnet50", 300, 6_000, 4, 5_000)];
     let mut scenario = fault_free_scenario(4, specs);
     let seconds = Duration::from_secs;
     scenario.controls = vec![
@@ -264,7 +268,8 @@ fn rates_follow_changed_weights_and_a_paused_job_does_not_catch_up() {
         counts.push([count(0), count(1)]);
     }
     let gained = |second: usize, job: usize| counts[second][job] - counts[second - 1][job];
-    let assert_near = |value: f64, expected: f64| assert!((value - expected).abs() < 0.1, "{counts:?}");
+    let assert_near =
+        |value: f64, expected: f64| assert!((value - expected).abs() < 0.1, "{counts:?}");
     assert_near(gained(1, 1) / gained(1, 0), 1.0);
     assert_near(gained(2, 1) / gained(2, 0) / 3.0, 1.0);
     // Tasks that were running when the job was paused still finish.

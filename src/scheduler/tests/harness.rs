@@ -8,13 +8,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::scheduler::{Assignment, FinishedTask, JobControl, Outcome, WorkerReport, TaskResult};
+use dlc_protocol::scheduler::{
+    Assignment, FinishedTask, JobControl, Outcome, TaskResult, WorkerReport,
+};
 use dlc_protocol::types::{Blob, Incarnation, JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node};
 
 use crate::jobs::Jobs;
 use crate::worker::Worker;
-use crate::{SchedulerOutput, Scheduler};
+use crate::{Scheduler, SchedulerOutput};
 
 /// A job that the simulation submits.
 #[derive(Clone, Debug)]
@@ -131,7 +133,8 @@ impl Simulation {
         for number in 0..sim.scenario.jobs.len() {
             sim.schedule_at(sim.scenario.jobs[number].at, Event::Submit(number));
         }
-        let (until, scenario) = (sim.scenario.faults_until, sim.scenario.clone());
+        let until = sim.scenario.faults_until;
+        let scenario = sim.scenario.clone();
         for (when, number, control) in &scenario.controls {
             sim.schedule_at(*when, Event::Control(JobId(*number as u64), *control));
         }
@@ -250,7 +253,8 @@ impl Simulation {
             }
             Event::Loaded(name, incarnation, model_name) => {
                 if let Some(Machine { worker, .. }) = self.machine(&name, incarnation) {
-                    let (key, result) = (model(model_name).key(), Ok(()));
+                    let key = model(model_name).key();
+                    let result = Ok(());
                     worker.models.handle_loaded(now, key, result);
                     worker.report_now();
                 }
@@ -289,7 +293,14 @@ impl Simulation {
         let spec = self.scenario.jobs[number].clone();
         let at = WallTime(self.now.0 / 1_000_000);
         let blobs = inputs(spec.inputs);
-        self.jobs.submit(&model(spec.model), "digit.png", spec.batch, spec.weight, at, blobs.into());
+        self.jobs.submit(
+            &model(spec.model),
+            "digit.png",
+            spec.batch,
+            spec.weight,
+            at,
+            blobs.into(),
+        );
     }
 
     /// Jobs are submitted in the order of their specs, so a job's id is its index.
@@ -310,7 +321,8 @@ impl Simulation {
         self.machines.insert(name.clone(), machine);
         self.announce(&name);
         for model_name in MODELS {
-            let delay = Duration::from_millis(if incarnation == 1 { 0 } else { self.rng.below(900) });
+            let delay =
+                Duration::from_millis(if incarnation == 1 { 0 } else { self.rng.below(900) });
             self.schedule_after(delay, Event::Loaded(name.clone(), incarnation, model_name));
         }
         self.schedule_after(Duration::ZERO, Event::View);
@@ -337,7 +349,8 @@ impl Simulation {
     fn announce(&mut self, name: &NodeId) {
         if self.term > 0 {
             let leader = node(&format!("leader{}", self.term));
-            let (term, incarnation) = (Term(self.term), self.machines[name].incarnation);
+            let term = Term(self.term);
+            let incarnation = self.machines[name].incarnation;
             // One heartbeat interval, or longer after a failover.
             let longest = Duration::from_millis(if self.term == 1 { 100 } else { 1_000 });
             let delay = self.rng.duration_between(Duration::ZERO, longest);
@@ -376,7 +389,9 @@ impl Simulation {
             *self.dispatched.entry((task.job, input.index)).or_default() += 1;
         }
         if let Some(incarnation) = self.machines.get(&to).map(|machine| machine.incarnation) {
-            self.transmit(|| Event::ToWorker(to.clone(), incarnation, leader.clone(), task.clone()));
+            self.transmit(|| {
+                Event::ToWorker(to.clone(), incarnation, leader.clone(), task.clone())
+            });
         }
     }
 
@@ -427,7 +442,8 @@ impl Simulation {
         let number: usize = name.as_str()[1..].parse().expect("a node name like n0");
         let queries = rows.len() as u32;
         let time = spec.per_query * queries * self.scenario.slowdown[number];
-        let (id, waited) = (task.id, Duration::ZERO);
+        let id = task.id;
+        let waited = Duration::ZERO;
         let result = TaskResult { id, rows, waited };
         self.schedule_after(time, Event::Computed(name.clone(), incarnation, result));
     }

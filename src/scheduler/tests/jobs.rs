@@ -8,7 +8,7 @@ use dlc_protocol::scheduler::{JobControl, Outcome};
 use dlc_protocol::types::{FileName, JobId, WallTime};
 use test_fixtures::{inputs, model, node};
 
-use super::{prediction, finish, finished, one_job};
+use super::{finish, finished, one_job, prediction};
 use crate::jobs::{Jobs, MODELS_MAX, UNFINISHED_INPUTS_MAX};
 
 /// Returns the statistics of the first job at an uptime of `now` milliseconds.
@@ -27,7 +27,8 @@ fn first_applied_row_of_an_input_wins() {
     let second = Duration::from_secs(1);
     let first = finished(0, second, vec![(0, prediction("a")), (1, prediction("b"))]);
     assert_eq!(finish(&mut jobs, &first, 1_000), 2);
-    let again = finished(0, second, vec![(1, prediction("c")), (2, prediction("d")), (9, prediction("x"))]);
+    let again =
+        finished(0, second, vec![(1, prediction("c")), (2, prediction("d")), (9, prediction("x"))]);
     assert_eq!(finish(&mut jobs, &again, 2_000), 1);
     assert_eq!(finish(&mut jobs, &again, 3_000), 0);
     assert_eq!(finish(&mut jobs, &finished(7, second, vec![(0, prediction("a"))]), 0), 0);
@@ -50,10 +51,8 @@ fn the_result_file_is_quoted_ordered_and_holds_the_rows_so_far() {
         (2, prediction("7")),
     ];
     finish(&mut jobs, &finished(0, Duration::ZERO, rows), 0);
-    let expected = "file,label,confidence,error\n\
-        \"a,\"\"b\"\".png\",\"cat, tabby\",0.250000,\n\
-        digit2.png,7,0.250000,\n\
-        digit3.png,,,\"line 1\nline 2\"\n";
+    let expected = "file,label,confidence,error\n\"a,\"\"b\"\".png\",\"cat, \
+                    tabby\",0.250000,\ndigit2.png,7,0.250000,\ndigit3.png,,,\"line 1\nline 2\"\n";
     assert_eq!(String::from_utf8(jobs.job(JobId(0)).unwrap().to_csv()).unwrap(), expected);
     let names = |rows: Vec<dlc_protocol::client::Row>| -> Vec<String> {
         rows.iter().map(|row| row.file.to_string()).collect()
@@ -153,7 +152,8 @@ fn a_job_is_queued_then_in_progress_then_completed() {
 #[test]
 fn a_job_is_paused_resumed_and_cancelled() {
     use JobControl::{Cancel, Pause, Resume, Weight};
-    let (mut jobs, job) = (one_job(9, 1), JobId(0));
+    let mut jobs = one_job(9, 1);
+    let job = JobId(0);
     assert_eq!(jobs.control(JobId(9), Pause), Err(Refusal::UnknownJob(JobId(9))));
     // The last column says whether the row of a task that was running counts.
     let steps = [

@@ -155,7 +155,8 @@ impl ReferenceCatalog {
     fn step(&mut self, step: &Step) -> Option<(CatalogCommand, Vec<Version>)> {
         match *step {
             Step::Put(file, id, holder) => {
-                let (file, id) = (NAMES[usize::from(file)], blob(1, u64::from(id)));
+                let file = NAMES[usize::from(file)];
+                let id = blob(1, u64::from(id));
                 let known = self.rows.iter().find(|row| row.2 == id).map(|row| row.1);
                 let next = self.next.entry(file.into()).or_default();
                 let version = match known {

@@ -16,7 +16,10 @@ struct Node {
 
 impl Node {
     fn new(held: &[BlobId]) -> Node {
-        Node { replicas: LocalReplicas::new(server(ME), held.to_vec()), catalog: Catalog::default() }
+        Node {
+            replicas: LocalReplicas::new(server(ME), held.to_vec()),
+            catalog: Catalog::default(),
+        }
     }
 
     /// Applies `command`, and returns the replicas to delete.
@@ -42,7 +45,8 @@ fn located(blob: BlobId) -> LocatedBlob {
 
 #[test]
 fn log_replay_deletes_only_replicas_of_deleted_files() {
-    let (id, unknown) = (blob(1, 0), blob(1, 9));
+    let id = blob(1, 0);
+    let unknown = blob(1, 9);
     let mut node = Node::new(&[id, unknown]);
     // Before the restart, the replica was listed, removed and pulled again.
     assert_eq!(node.apply(&put("a", id, &[ME, 2])), []);
@@ -68,7 +72,8 @@ fn pull_of_a_listed_replica_is_not_acknowledged() {
 
 #[test]
 fn orphan_is_deleted_when_the_leader_releases_it() {
-    let (id, other) = (blob(2, 0), blob(2, 1));
+    let id = blob(2, 0);
+    let other = blob(2, 1);
     let mut node = Node::new(&[id, other]);
     node.apply(&put("a", id, &[ME, 2, 3]));
     assert_eq!(node.apply(&change(id, &[4], &[ME])), []);
@@ -122,7 +127,8 @@ fn release_requests_cycle_through_all_orphans() {
 #[test]
 fn fetches_are_bounded() {
     let mut replicas = LocalReplicas::new(server(ME), Vec::new());
-    let pulls: Vec<LocatedBlob> = (0..FETCHES_MAX as u64 + 5).map(|i| located(blob(1, i))).collect();
+    let pulls: Vec<LocatedBlob> =
+        (0..FETCHES_MAX as u64 + 5).map(|i| located(blob(1, i))).collect();
     let accepted = replicas.handle_pull(pulls.clone());
     assert_eq!(accepted, pulls[..FETCHES_MAX]);
     let again = replicas.handle_pull(pulls);
@@ -172,7 +178,8 @@ fn replica_found_corrupt_during_its_fetch_is_not_held() {
 
 #[test]
 fn replacing_the_catalog_deletes_nothing() {
-    let (kept, lost) = (blob(2, 0), blob(3, 0));
+    let kept = blob(2, 0);
+    let lost = blob(3, 0);
     let mut node = Node::new(&[]);
     for (file_name, id) in [("a", kept), ("b", lost)] {
         node.replicas.handle_stored(id);

@@ -9,7 +9,7 @@ use dlc_protocol::types::{BlobId, ServerId, StorageId, Time, View};
 use test_fixtures::{blob, server, servers, upload, view};
 
 use super::{NO_SERVERS, candidates};
-use crate::planner::{PullCommands, Planner};
+use crate::planner::{Planner, PullCommands};
 use crate::{Candidates, Catalog, Ring, planner};
 
 const NOW: Time = Time(1_000);
@@ -129,7 +129,8 @@ fn commit_skips_unreachable_members_but_needs_a_write_quorum() {
         [(9, 0, 4), (9, 5, 4), (5, 1, 4), (5, 2, 3), (5, 4, 3), (4, 3, 2)]
     {
         let live: Vec<u64> = (0..members).collect();
-        let (view, unreachable) = (view(1, &live, &[]), live[live.len() - unreachable..].to_vec());
+        let view = view(1, &live, &[]);
+        let unreachable = live[live.len() - unreachable..].to_vec();
         let unreachable: BTreeSet<ServerId> = servers(&unreachable).into_iter().collect();
         let mut members = candidates(&view);
         members.unreachable = &unreachable;

@@ -30,7 +30,8 @@ fn begin_all(
 }
 
 fn begin(uploads: &mut PendingUploads, file_name: &str, live: &[u64]) -> Placement {
-    let (begin_id, view) = (new_begin_id(live[0]), view(1, live, &[]));
+    let begin_id = new_begin_id(live[0]);
+    let view = view(1, live, &[]);
     let begun = begin_all(uploads, vec![name(file_name)], &begin_id, &view);
     begun.expect("begins").remove(0)
 }
@@ -115,7 +116,8 @@ fn failed_target_is_temporarily_deprioritized() {
     assert!(!primary_targets(&begin(&mut uploads, "a", &live)).contains(&targets[0]));
     assert_eq!(primary_targets(&begin(&mut uploads, "a", &[0, 1, 2, 3])).len(), 4);
 
-    let (begin_id, all) = (new_begin_id(0), view(1, &live, &[]));
+    let begin_id = new_begin_id(0);
+    let all = view(1, &live, &[]);
     let failed = vec![targets[1].clone(), server(7)];
     let later = NOW + Duration::from_secs(60);
     let begun = uploads.begin(later, vec![name("a")], failed, &begin_id, &candidates(&all));
@@ -127,7 +129,8 @@ fn failed_target_is_temporarily_deprioritized() {
 
 #[test]
 fn begin_is_refused_without_a_write_quorum() {
-    let (all, unreachable) = (view(1, &[0, 1, 2], &[]), servers(&[1, 2]).into_iter().collect());
+    let all = view(1, &[0, 1, 2], &[]);
+    let unreachable = servers(&[1, 2]).into_iter().collect();
     let mut members = candidates(&all);
     members.unreachable = &unreachable;
     let mut uploads = PendingUploads::new(Term(1));

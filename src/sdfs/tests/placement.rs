@@ -10,10 +10,18 @@ use test_fixtures::{server, servers, view, view_of_machines};
 use super::{NO_SERVERS, first_targets};
 use crate::Ring;
 
-fn targets_of(name: &str, live: &[u64], suspect: &[u64], exclude: &[u64], count: usize) -> Vec<ServerId> {
-    let (view, exclude) = (view(1, live, suspect), servers(exclude));
+fn targets_of(
+    name: &str,
+    live: &[u64],
+    suspect: &[u64],
+    exclude: &[u64],
+    count: usize,
+) -> Vec<ServerId> {
+    let view = view(1, live, suspect);
+    let exclude = servers(exclude);
     let ring = Ring::new(&view, &NO_SERVERS);
-    let targets = ring.select_targets(name, [], |it| (!exclude.contains(it)).then_some(false), count);
+    let targets =
+        ring.select_targets(name, [], |it| (!exclude.contains(it)).then_some(false), count);
     targets.into_iter().map(Member::server_id).collect()
 }
 

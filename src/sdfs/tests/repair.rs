@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::sdfs::{CatalogCommand, ReplicaChange};
-use dlc_protocol::types::{BlobId, Health, DiskState, ServerId, Term, Time, View};
+use dlc_protocol::types::{BlobId, DiskState, Health, ServerId, Term, Time, View};
 use test_fixtures::{blob, name, put, server, servers, upload, view, view_of_machines};
 
 use super::first_targets;
-use crate::planner::{PullCommands, Planner, TARGET_BLOBS_MAX, TARGET_BYTES_MAX};
+use crate::planner::{Planner, PullCommands, TARGET_BLOBS_MAX, TARGET_BYTES_MAX};
 use crate::{Candidates, Catalog};
 
 const FIRST: BlobId = BlobId { term: Term(1), counter: 0 };
@@ -46,8 +46,8 @@ impl Leader {
     fn plan(&mut self) -> Plan {
         let mut plan = Plan::default();
         for _ in 0..100 {
-            let (members, mut pulls) =
-                (Candidates::new(&self.view, &self.unreachable), PullCommands::new());
+            let members = Candidates::new(&self.view, &self.unreachable);
+            let mut pulls = PullCommands::new();
             self.planner.handle_timeout(self.now);
             plan.changes = self.planner.plan(self.now, &self.catalog, &members, &mut pulls);
             for (to, blobs) in pulls {
@@ -168,7 +168,11 @@ fn only_a_requested_replica_replaces_a_dead_one() {
     assert_eq!(leader.report_stored(3, &[FIRST]), [], "once");
     assert_eq!(leader.planner.poll_timeout(true), None, "nothing is left to do");
     let mut leader = Leader::new(&[&[0, 1]], &[2]);
-    assert_eq!(leader.report_stored(2, &[FIRST]).len(), 1, "the last replica counts without a pull");
+    assert_eq!(
+        leader.report_stored(2, &[FIRST]).len(),
+        1,
+        "the last replica counts without a pull"
+    );
 }
 
 #[test]
@@ -203,9 +207,15 @@ fn replica_is_released_only_if_unlisted_and_surplus() {
     let mut under_replicated = Leader::new(&[&[0, 1, 2]], &[0, 1, 2, 4]);
     assert!(!is_released(&under_replicated, 4), "too few others");
     assert_eq!(under_replicated.targets(), [4]);
-    (under_replicated.catalog, under_replicated.view) = (full.catalog, full.view);
+    under_replicated.catalog = full.catalog;
+    under_replicated.view = full.view;
     assert!(!is_released(&under_replicated, 4), "a pull is outstanding");
-    under_replicated.planner.handle_stored(&server(4), &[FIRST], &under_replicated.catalog, &under_replicated.view);
+    under_replicated.planner.handle_stored(
+        &server(4),
+        &[FIRST],
+        &under_replicated.catalog,
+        &under_replicated.view,
+    );
     assert!(!is_released(&under_replicated, 4), "it is about to be listed");
 }
 
@@ -215,7 +225,10 @@ fn pulls_are_bounded_by_blobs_and_by_bytes() {
     let first = &leader.plan().pulls[&1];
     assert_eq!(first.len(), TARGET_BLOBS_MAX);
     assert_eq!(leader.complete_pulls(1, &first[..10]), [], "no refill above half of the window");
-    assert_eq!(leader.complete_pulls(1, &first[10..TARGET_BLOBS_MAX / 2]).len(), TARGET_BLOBS_MAX / 2);
+    assert_eq!(
+        leader.complete_pulls(1, &first[10..TARGET_BLOBS_MAX / 2]).len(),
+        TARGET_BLOBS_MAX / 2
+    );
 
     let mut leader = Leader::new(&[], &[0, 1]);
     for (counter, tenths) in [(0, 100), (1, 6), (2, 6)] {
@@ -225,7 +238,11 @@ fn pulls_are_bounded_by_blobs_and_by_bytes() {
     }
     assert_eq!(leader.plan().pulls[&1], [FIRST]);
     for counter in [0, 1] {
-        assert_eq!(leader.complete_pulls(1, &[blob(1, counter)]), [blob(1, counter + 1)], "one at a time");
+        assert_eq!(
+            leader.complete_pulls(1, &[blob(1, counter)]),
+            [blob(1, counter + 1)],
+            "one at a time"
+        );
     }
 }
 
@@ -244,7 +261,8 @@ fn failed_pull_moves_to_the_next_member_with_exponential_backoff() {
     let mut leader = Leader::new(&[&[0, 1, 2, 9]], &[0, 1, 2, 3, 4, 5]);
     let mut waits = Vec::new();
     for _ in 0..4 {
-        let (mut next, mut attempted) = (leader.targets().pop(), BTreeSet::new());
+        let mut next = leader.targets().pop();
+        let mut attempted = BTreeSet::new();
         while let Some(target) = next {
             assert!(attempted.insert(target), "{target} was retried without backoff");
             next = leader.report_missing(target, &[FIRST]).pulls.into_keys().next();

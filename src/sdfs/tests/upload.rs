@@ -15,7 +15,9 @@ const ID: RequestId = RequestId { client: 5, sequence: 10 };
 fn transcript(files: usize, replies: Vec<Reply>, stores: bool) -> String {
     let mut upload =
         Upload::new(vec![(name("a"), 1); files], CatalogCommand::Put(Vec::new()).into(), ID);
-    let (mut now, mut replies, mut events) = (Time(0), replies.into_iter(), Vec::new());
+    let mut now = Time(0);
+    let mut replies = replies.into_iter();
+    let mut events = Vec::new();
     loop {
         match upload.poll_output() {
             Some(UploadOutput::Request(request)) => {
@@ -32,7 +34,9 @@ fn transcript(files: usize, replies: Vec<Reply>, stores: bool) -> String {
                 upload.handle_transfer(now, &transfer, &[(0, stores)], &digests);
             }
             Some(UploadOutput::Abort(_)) => events.push("abort".into()),
-            Some(UploadOutput::Done(result)) => events.push(result.map_or("fail", |_| "done").into()),
+            Some(UploadOutput::Done(result)) => {
+                events.push(result.map_or("fail", |_| "done").into())
+            }
             None => {
                 let Some(due) = upload.poll_timeout() else {
                     break;
@@ -62,7 +66,8 @@ fn each_reply_triggers_the_expected_step() {
     let placed = &placed(&[0]);
     let [busy, unknown] = &[Refusal::Busy, Refusal::UnknownUpload].map(Reply::Refused);
     let no_quorum = &Reply::Refused(Refusal::NoQuorum(Vec::new()));
-    let too_few = &Reply::Refused(Refusal::TooFewReplicas { name: name("a"), stored: 1, wanted: 2 });
+    let too_few =
+        &Reply::Refused(Refusal::TooFewReplicas { name: name("a"), stored: 1, wanted: 2 });
     assert_eq!(run(&[busy]), "begin wait begin");
     assert_eq!(run(&[no_quorum]), "begin fail");
     assert_eq!(run(&[&Reply::Done]), "begin fail", "not a valid reply to `PutBegin`");

@@ -182,10 +182,12 @@ impl Channel {
         let deadline = Instant::now() + timeout;
         let mut message = [0; HANDSHAKE_BYTES];
         read_exact_before(stream, &mut message, deadline)?;
-        let (mut noise, key) = authenticate_initiator(&message, &keyring.keys()).ok_or(WireError::Unauthenticated)?;
+        let (mut noise, key) =
+            authenticate_initiator(&message, &keyring.keys()).ok_or(WireError::Unauthenticated)?;
         noise.write_message(&[], &mut message).expect("the message fits the buffer");
         (&**stream).write_all(&message)?;
-        let (mut length, mut record) = ([0; 2], [0; FIRST_RECORD_MAX]);
+        let mut length = [0; 2];
+        let mut record = [0; FIRST_RECORD_MAX];
         read_exact_before(stream, &mut length, deadline)?;
         let record = record.get_mut(..usize::from(u16::from_le_bytes(length)));
         let record = record.ok_or(WireError::Unauthenticated)?;
@@ -279,7 +281,8 @@ impl Channel {
     /// Encrypts `payload` as one record, and sends the buffered records once there are enough.
     fn seal(&mut self, payload: &[u8]) -> io::Result<()> {
         let length = payload.len() + TAG_BYTES;
-        let (start, end) = (self.unsent + 2, self.unsent + 2 + length);
+        let start = self.unsent + 2;
+        let end = self.unsent + 2 + length;
         if self.records.len() < end {
             self.records.resize(end, 0);
         }
@@ -331,7 +334,8 @@ impl Read for Channel {
             payload.resize(length.max(payload.len()), 0);
             let opened = self.open_record(length, &mut payload);
             self.payload = payload;
-            (self.consumed, self.filled) = (0, opened?);
+            self.consumed = 0;
+            self.filled = opened?;
         }
         let count = buffer.len().min(self.filled - self.consumed);
         buffer[..count].copy_from_slice(&self.payload[self.consumed..self.consumed + count]);
@@ -426,7 +430,8 @@ pub mod tests {
     #[test]
     fn bytes_arrive_in_order_across_records() {
         let (client, server) = channels(&[1], &[2, 1]);
-        let (mut client, mut server) = (client.expect("a key"), server.expect("a key"));
+        let mut client = client.expect("a key");
+        let mut server = server.expect("a key");
         assert_eq!(server.key(), &Key::new([1; 32]));
         let sent: Vec<u8> = (0..1_000_000u32).flat_map(u32::to_le_bytes).collect();
         let expected = sent.clone();

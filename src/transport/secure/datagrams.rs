@@ -1,4 +1,5 @@
-//! Encrypted datagrams: a session with its own key between each two processes that send to each other.
+//! Encrypted datagrams: a session with its own key between each two processes that send to each
+//! other.
 //!
 //! ```text
 //! asker                                       answerer
@@ -7,13 +8,13 @@
 //!   Data in the new session              ──▶  uses the session from now on
 //! ```
 //!
-//! Both numbers are used only once, and the key of the session depends on both. So a recorded datagram is
-//! worthless after either process has restarted. Within a session each datagram has a counter, and is
-//! accepted once.
+//! Both numbers are used only once, and the key of the session depends on both. So a recorded
+//! datagram is worthless after either process has restarted. Within a session each datagram has a
+//! counter, and is accepted once.
 //!
-//! A process asks `Who` before its first datagram to an address, and when it gets one that it cannot
-//! decrypt, because one of the two has restarted. This is a state machine without a socket or a clock, like
-//! the other cores.
+//! A process asks `Who` before its first datagram to an address, and when it gets one that it
+//! cannot decrypt, because one of the two has restarted. This is a state machine without a socket
+//! or a clock, like the other cores.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -38,8 +39,8 @@ const _: () = assert!(OVERHEAD_BYTES == HEADER_BYTES + TAG_BYTES);
 
 /// Addresses with a session. Another one takes the place of the one that was used least recently.
 const PEERS_MAX: usize = 4096;
-/// Sessions that were offered and not used yet. A stranger can cause such offers by sending a recorded `Who`
-/// again.
+/// Sessions that were offered and not used yet. A stranger can cause such offers by sending a
+/// recorded `Who` again.
 const OFFERS_MAX: usize = 1024;
 /// The same for one address. A datagram that nobody can read is tried with each of them.
 const OFFERS_TO_ONE: usize = 4;
@@ -47,8 +48,8 @@ const OFFERS_TO_ONE: usize = 4;
 const WAITING_MAX: usize = 8;
 /// An unanswered `Who` is repeated with the next datagram after this time.
 const REPEAT: Duration = Duration::from_millis(150);
-/// A process that has been silent for this long may have restarted: it is asked again. So is one whose session
-/// has an old key.
+/// A process that has been silent for this long may have restarted: it is asked again. So is one
+/// whose session has an old key.
 const SILENCE: Duration = Duration::from_secs(5);
 /// Questions to unknown senders in a second. Their addresses may be forged.
 const QUESTIONS_MAX: u32 = 1000;
@@ -94,8 +95,8 @@ struct Peer {
     heard: Option<Time>,
 }
 
-/// A `Who` that was sent. It is repeated unchanged until it is answered: over a slow link, the answer to the
-/// first one arrives after the second one was sent.
+/// A `Who` that was sent. It is repeated unchanged until it is answered: over a slow link, the
+/// answer to the first one arrives after the second one was sent.
 struct Question {
     at: Time,
     number: Number,
@@ -126,7 +127,8 @@ struct Session {
 struct Window {
     /// One more than the highest counter.
     end: u64,
-    /// Whether the counter `n` has arrived, at the bit `n` modulo the width. Covers the last counters.
+    /// Whether the counter `n` has arrived, at the bit `n` modulo the width. Covers the last
+    /// counters.
     seen: [u64; Window::WIDTH as usize / 64],
 }
 
@@ -139,8 +141,8 @@ impl Window {
         self.end.checked_add_signed(distance.into())
     }
 
-    /// Whether `counter` has not arrived before. From then on it has. Call this only after the tag was
-    /// checked.
+    /// Whether `counter` has not arrived before. From then on it has. Call this only after the tag
+    /// was checked.
     fn accept(&mut self, counter: u64) -> bool {
         if counter + Window::WIDTH < self.end {
             return false;
@@ -401,7 +403,8 @@ impl DatagramSessions {
             let sessions = [&mut peer.current, &mut peer.former].into_iter().flatten();
             let mut valid = sessions.filter(|session| keyring.contains(&session.root));
             if let Some(opened) = valid.find_map(|session| session.open(bytes)) {
-                (peer.heard, peer.used) = (Some(now), Some(now));
+                peer.heard = Some(now);
+                peer.used = Some(now);
                 return opened;
             }
         }
@@ -568,7 +571,8 @@ mod tests {
         }
     }
 
-    /// A stranger plays everything again that it has recorded, also to other processes, and after restarts.
+    /// A stranger plays everything again that it has recorded, also to other processes, and after
+    /// restarts.
     #[test]
     fn nothing_recorded_is_accepted_again() {
         let mut net = Net::new(3);
@@ -619,7 +623,8 @@ mod tests {
             let mut net = Net::new(3);
             let mut number = 0;
             for _ in 0..300 {
-                let (from, to) = (random.below(3) as usize, random.below(3) as usize);
+                let from = random.below(3) as usize;
+                let to = random.below(3) as usize;
                 if from != to {
                     number += 1;
                     net.send(from, to, &format!("{number} to {to}"));

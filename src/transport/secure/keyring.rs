@@ -235,7 +235,8 @@ fn read(path: &Path) -> Result<Vec<Key>, KeyError> {
     file.take(limit).read_to_end(&mut bytes).map_err(io_error(path))?;
     let (keys, rest) = bytes.as_chunks::<KEY_LENGTH>();
     if keys.is_empty() || !rest.is_empty() || keys.len() > KEYS_MAX {
-        let (path, found) = (path.into(), bytes.len());
+        let path = path.into();
+        let found = bytes.len();
         return Err(KeyError::InvalidLength { path, found });
     }
     Ok(keys.iter().map(|bytes| Key(*bytes)).collect())

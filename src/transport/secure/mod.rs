@@ -19,7 +19,7 @@ pub mod datagrams;
 pub mod keyring;
 
 pub use self::channel::Channel;
-pub use self::datagrams::{OpenOutcome, DatagramSessions};
+pub use self::datagrams::{DatagramSessions, OpenOutcome};
 pub use self::keyring::{Key, KeyError, Keyring};
 
 /// Returns the crypto provider for TLS, which is used with browsers and external servers.

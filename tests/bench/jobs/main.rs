@@ -123,8 +123,8 @@ fn write_flowers(dir: &Path, count: usize) -> Option<()> {
 fn compare(workload: &Workload, dir: &Path) {
     let files = dir.join("files");
     println!(
-        "{}: {} files, {} times, queries/s of the cluster and the baseline \
-         (median ratio; target: at least {})",
+        "{}: {} files, {} times, queries/s of the cluster and the baseline (median ratio; target: \
+         at least {})",
         workload.model, workload.count, workload.jobs, workload.min_ratio
     );
     println!("nodes  batch    cluster   baseline   ratio");
@@ -148,7 +148,10 @@ fn compare(workload: &Workload, dir: &Path) {
             results.sort_by(|a, b| a[0].total_cmp(&b[0]));
             let [ratio, cluster_rate, baseline_rate] = results[results.len() / 2];
             let verdict = verdict(ratio >= workload.min_ratio);
-            println!("{nodes:>5} {batch:>6} {cluster_rate:>10.0} {baseline_rate:>10.0} {ratio:>7.2} {verdict}");
+            println!(
+                "{nodes:>5} {batch:>6} {cluster_rate:>10.0} {baseline_rate:>10.0} {ratio:>7.2} \
+                 {verdict}"
+            );
         }
     }
 }

@@ -29,18 +29,21 @@ pub fn measure(dir: &Path) {
     cluster.ok("n1", &["train", "lenet"]);
     let upload = |stem: &str, count: usize| {
         let pattern = files.join(format!("{stem}.png")).display().to_string();
-        let (before, start) = (memory(&cluster), Instant::now());
+        let before = memory(&cluster);
+        let start = Instant::now();
         cluster.ok("n1", &["upload_data", &pattern, &count.to_string()]);
         let description = format!("{count} files stored");
         report(&cluster, &description, start, before, count);
     };
     upload("digit", INPUTS);
     upload("small", SMALL_INPUTS);
-    let (before, start) = (memory(&cluster), Instant::now());
+    let before = memory(&cluster);
+    let start = Instant::now();
     submit(&cluster, "digit.png");
     report(&cluster, "the large job submitted", start, before, INPUTS);
     time_commands(&cluster, "with the large job running");
-    let (before, start) = (memory(&cluster), Instant::now());
+    let before = memory(&cluster);
+    let start = Instant::now();
     let submissions = (0..SMALL_JOBS).map(|_| submit(&cluster, "small.png"));
     let mut times: Vec<Duration> = submissions.collect();
     times.sort();
@@ -78,9 +81,11 @@ fn time_commands(cluster: &Cluster, when: &str) {
 
 fn wait_for_jobs(cluster: &Cluster) {
     let finished_queries = || cluster.finished_queries("n1").iter().sum::<u64>();
-    let (start, before) = (Instant::now(), finished_queries());
+    let start = Instant::now();
+    let before = finished_queries();
     assert_eq!(cluster.wait_for_jobs("n1", TIMEOUT), SMALL_JOBS + 1);
-    let (after, seconds) = (finished_queries(), start.elapsed().as_secs_f64());
+    let after = finished_queries();
+    let seconds = start.elapsed().as_secs_f64();
     let expected = (INPUTS + SMALL_JOBS * SMALL_INPUTS) as u64;
     assert_eq!(after, expected, "each input has its row");
     let rate = (after - before) as f64 / seconds;
@@ -95,7 +100,8 @@ fn memory(cluster: &Cluster) -> f64 {
 }
 
 fn report(cluster: &Cluster, description: &str, start: Instant, before: f64, count: usize) {
-    let (elapsed, after) = (start.elapsed(), memory(cluster));
+    let elapsed = start.elapsed();
+    let after = memory(cluster);
     println!(
         "{description} in {:.2} s; {:.0} MB resident, an increase of {:.0} bytes per item",
         elapsed.as_secs_f64(),

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use test_support::measurements::{median, env_number, verdict};
-use test_support::{Cluster, upscale_to_camera_size, models, sample_images, root};
+use test_support::measurements::{env_number, median, verdict};
+use test_support::{Cluster, models, root, sample_images, upscale_to_camera_size};
 
 const LARGE_COUNT: usize = 80;
 
@@ -25,8 +25,8 @@ pub fn measure(dir: &Path, script: &PythonBaseline) {
     let first = small[0].to_string_lossy();
     cluster.ok("n1", &["classify", "--model", &model.to_string_lossy(), &first]);
     println!(
-        "photographs: end-to-end seconds of ResNet-18 and of the Python baseline \
-         (median ratio; target: at most 1)"
+        "photographs: end-to-end seconds of ResNet-18 and of the Python baseline (median ratio; \
+         target: at most 1)"
     );
     for (size, count) in [("500 pixels", small.len()), ("12 megapixels", LARGE_COUNT)] {
         let image_dir = cluster.dir.join(size);

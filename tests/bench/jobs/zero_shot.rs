@@ -8,8 +8,8 @@ use std::process::Command;
 use std::time::Instant;
 
 use dlc_protocol::types::{Digest, Rng};
-use test_support::measurements::{median, memory_kib, env_number, verdict};
-use test_support::{Browser, Cluster, executable, flowers_dir, sample_images, root};
+use test_support::measurements::{env_number, median, memory_kib, verdict};
+use test_support::{Browser, Cluster, executable, flowers_dir, root, sample_images};
 
 use crate::photographs::PythonBaseline;
 
@@ -48,18 +48,23 @@ pub fn measure_accuracy(dir: &Path) {
     println!("zero-shot, five labels: {correct:.1} % correct, {wrong:.1} % wrong {is_met}");
     let with_default_labels = predict(&[], 100);
     let correct = percent(&with_default_labels, |(expected, label)| expected == label);
-    let distinct_labels = BTreeSet::from_iter(with_default_labels.iter().map(|(_, label)| label)).len();
+    let distinct_labels =
+        BTreeSet::from_iter(with_default_labels.iter().map(|(_, label)| label)).len();
     let is_met = verdict(correct >= 85.0 && distinct_labels <= 25);
     println!("default labels: {correct:.1} % correct, {distinct_labels} distinct labels {is_met}");
 
-    let ten_shot = |shift: usize| (0..5).map(move |class| (CLASSES[(class + shift) % 5].1, class, 10));
+    let ten_shot =
+        |shift: usize| (0..5).map(move |class| (CLASSES[(class + shift) % 5].1, class, 10));
     let accuracy = evaluate_probe(&cluster, &class_files, &ten_shot(0).collect::<Vec<_>>(), 5);
     println!("linear probe, ten examples per class: {accuracy:.1} % {}", verdict(accuracy >= 97.0));
     let permuted = evaluate_probe(&cluster, &class_files, &ten_shot(1).collect::<Vec<_>>(), 5);
     let is_met = verdict(permuted >= accuracy - 1.0);
     println!("the same with permuted class names: {permuted:.1} % {is_met}");
     let imbalanced = evaluate_probe(&cluster, &class_files, &[("tulip", 4, 8), ("rose", 2, 40)], 1);
-    println!("imbalanced, 8 tulips and 40 roses: {imbalanced:.1} % {}", verdict(imbalanced >= 92.0));
+    println!(
+        "imbalanced, 8 tulips and 40 roses: {imbalanced:.1} % {}",
+        verdict(imbalanced >= 92.0)
+    );
 }
 
 /// Trains a linear probe on `classes`, each a name, an index into `class_files` and a number of
@@ -73,8 +78,8 @@ fn evaluate_probe(
 ) -> f64 {
     let mut results = Vec::new();
     for seed in 0..env_number("ROUNDS", 5) {
-        let (mut rng, image_dir) =
-            (Rng::new(seed), tempfile::tempdir().expect("create a temporary directory"));
+        let mut rng = Rng::new(seed);
+        let image_dir = tempfile::tempdir().expect("create a temporary directory");
         let mut held_out = Vec::new();
         for (name, class, count) in classes {
             let mut files = class_files[*class].clone();
@@ -158,8 +163,9 @@ pub fn time_warm_cache(dir: &Path) {
                     false => run_standalone(&cache, &args, &image_dir),
                 })
             };
-            let times = [true, false]
-                .map(|is_running| median((0..5).map(|round| time_command(round, is_running)).collect()));
+            let times = [true, false].map(|is_running| {
+                median((0..5).map(|round| time_command(round, is_running)).collect())
+            });
             let is_met = verdict(times[0] < limits[0] && times[1] < limits[1]);
             println!(
                 "{count} cached, {command:?}: {:.2} s, {:.2} s without a running node {is_met}",
@@ -188,8 +194,11 @@ pub fn time_page(dir: &Path) {
     page.choose_files("#files", &photograph);
     page.wait_for("photographs.size === 1 && !$('table').disabled");
     page.evaluate(&format!(
-        "copyOf(photographs.values().next().value).then(copy => {{ const [first] = photographs.values(), all = {images:?}.map((image, n) => ({{ ...first, copy, tile: null, id: `${{n}}`, key: `${{n}}`, image }}));
-           all.forEach(it => photographs.set(it.key, it)); keep(all); keepCopies(all); return useWords('daisy, rose').then(() => kept.turn) }})"
+        "copyOf(photographs.values().next().value).then(copy => {{ const [first] = \
+         photographs.values(), all = {images:?}.map((image, n) => ({{ ...first, copy, tile: null, \
+         id: `${{n}}`, key: `${{n}}`, image }}));
+           all.forEach(it => photographs.set(it.key, it)); keep(all); keepCopies(all); return \
+         useWords('daisy, rose').then(() => kept.turn) }})"
     ));
     let is_done =
         "typeof photographs === 'object' && photographs.size > 10000 && !$('table').disabled";
@@ -203,8 +212,10 @@ pub fn time_page(dir: &Path) {
             const frame = () => new Promise(requestAnimationFrame), long = [];
             document.querySelector('.more').click();
             await frame(); await frame();
-            new PerformanceObserver(list => long.push(...list.getEntries().map(it => it.duration))).observe({ type: 'longtask' });
-            for (let step = 0; step < 600; step++) { scrollBy(0, step % 100 ? 100 : 20000); await frame(); }
+            new PerformanceObserver(list => long.push(...list.getEntries().map(it => \
+         it.duration))).observe({ type: 'longtask' });
+            for (let step = 0; step < 600; step++) { scrollBy(0, step % 100 ? 100 : 20000); await \
+         frame(); }
             return long;
         })()",
     );
@@ -233,14 +244,18 @@ fn seed_cache(cache: &Path, image_dir: &Path, count: usize) -> Vec<String> {
         .find(is_embedding_cache)
         .expect("an embedding cache file");
     let record = std::fs::read(&cache_file).expect("read the file")[32..36 + 2 * 768].to_vec();
-    let mut cache_file =
-        std::fs::File::options().append(true).open(cache_file).expect("open the file for appending");
+    let mut cache_file = std::fs::File::options()
+        .append(true)
+        .open(cache_file)
+        .expect("open the file for appending");
     let write = |number| {
         let bytes = [b"\xff\xd8\xff\xe0", format!("{count} {number:64}").as_bytes()].concat();
         let album = image_dir.join(format!("album {}", number / 500));
         std::fs::create_dir_all(&album).expect("create the directory");
         std::fs::write(album.join(format!("IMG_{number}.jpg")), &bytes).expect("write the file");
-        cache_file.write_all(&[&Digest::of(&bytes).0[..], &record].concat()).expect("write the file");
+        cache_file
+            .write_all(&[&Digest::of(&bytes).0[..], &record].concat())
+            .expect("write the file");
         Digest::of(&bytes).to_string()
     };
     (0..count).map(write).collect()

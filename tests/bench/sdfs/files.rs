@@ -26,7 +26,10 @@ pub fn measure(dir: &Path) {
         let source = dir.join("source");
         write_random(&source, bytes);
         let path = source.to_str().expect("a UTF-8 path");
-        let (mut puts, mut put_baselines, mut gets, mut get_baselines) = (vec![], vec![], vec![], vec![]);
+        let mut puts = vec![];
+        let mut put_baselines = vec![];
+        let mut gets = vec![];
+        let mut get_baselines = vec![];
         for round in 0..rounds(5) {
             let name = format!("{bytes}-{round}");
             put_baselines.push(limits::write_four_copies(dir, &source));
@@ -45,10 +48,22 @@ pub fn measure(dir: &Path) {
         }
         eprintln!("{description}: puts {puts:.3?}, baselines {put_baselines:.3?}");
         eprintln!("{description}: gets {gets:.3?}, baselines {get_baselines:.3?}");
-        let (put, baseline) = (median(puts), median(put_baselines));
-        report(&format!("put {description} (four replicas, synced)"), put, baseline, 1.5 * baseline);
-        let (get, baseline) = (median(gets), median(get_baselines));
-        report(&format!("get {description} (warm copy and hash)"), get, baseline, 1.5 * baseline + GET_OVERHEAD);
+        let put = median(puts);
+        let baseline = median(put_baselines);
+        report(
+            &format!("put {description} (four replicas, synced)"),
+            put,
+            baseline,
+            1.5 * baseline,
+        );
+        let get = median(gets);
+        let baseline = median(get_baselines);
+        report(
+            &format!("get {description} (warm copy and hash)"),
+            get,
+            baseline,
+            1.5 * baseline + GET_OVERHEAD,
+        );
         if bytes == SMALL {
             small_get_time = get;
         }

@@ -61,8 +61,8 @@ pub fn measure(dir: &Path) {
     let after = (end - repaired) as f64 / BASELINE_DURATION.as_secs_f64();
     let ratio = during / after;
     println!(
-        "jobs while {replicas} replicas are repaired in {seconds:.1} s: {during:.0} queries/s, then \
-         {after:.0}; ratio {ratio:.2}, at least {MIN_RATIO}: {}",
+        "jobs while {replicas} replicas are repaired in {seconds:.1} s: {during:.0} queries/s, \
+         then {after:.0}; ratio {ratio:.2}, at least {MIN_RATIO}: {}",
         verdict(ratio >= MIN_RATIO)
     );
 }

@@ -65,8 +65,8 @@ pub fn write_small_files(dir: &Path, count: usize, bytes: usize, copies: usize) 
                     std::fs::create_dir_all(&target_dir).expect("create the directory");
                     let content = vec![7; bytes];
                     for file in 0..count {
-                        let mut file =
-                            File::create(target_dir.join(file.to_string())).expect("create the file");
+                        let mut file = File::create(target_dir.join(file.to_string()))
+                            .expect("create the file");
                         file.write_all(&content).expect("write the file");
                     }
                 });

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{
-    Blob, BlobId, Health, Digest, FileName, Incarnation, Member, MemberState, NodeId, StorageId,
+    Blob, BlobId, Digest, FileName, Health, Incarnation, Member, MemberState, NodeId, StorageId,
     Term, Time, View, WallTime,
 };
-use dlc_sdfs::planner::{PullCommands, Planner};
+use dlc_sdfs::planner::{Planner, PullCommands};
 use dlc_sdfs::{Candidates, Catalog};
 use test_support::measurements::verdict;
 
@@ -29,8 +29,11 @@ pub fn measure(_: &Path) {
         catalog.apply(&CatalogCommand::Put(vec![UploadedFile { blob, replicas }]));
     }
     let live = members.into_iter().skip(1).map(|it| (it.node.clone(), it)).collect();
-    let (view, unreachable) = (View { revision: 1, members: live, ..View::default() }, BTreeSet::new());
-    let (mut planner, mut iterations, mut pulls) = (Planner::default(), Vec::new(), PullCommands::new());
+    let view = View { revision: 1, members: live, ..View::default() };
+    let unreachable = BTreeSet::new();
+    let mut planner = Planner::default();
+    let mut iterations = Vec::new();
+    let mut pulls = PullCommands::new();
     loop {
         let mut changes = Vec::new();
         iterations.push(time(|| {
@@ -49,8 +52,8 @@ pub fn measure(_: &Path) {
     assert!(catalog.records().all(|it| planner.shortage(it, &view).is_none()));
     let longest = iterations.iter().copied().fold(0.0, f64::max);
     println!(
-        "planner with {FILES} files: {} iterations in {:.2} s, the longest {:.1} ms; \
-         at most 10 ms: {}",
+        "planner with {FILES} files: {} iterations in {:.2} s, the longest {:.1} ms; at most 10 \
+         ms: {}",
         iterations.len(),
         iterations.iter().sum::<f64>(),
         longest * 1e3,

@@ -40,8 +40,8 @@ pub fn measure(dir: &Path) {
     let plain = limits::write_small_files(&baseline_dir, repair.replicas as usize, 300, 1);
     let baseline = repair.replicas / plain.as_secs_f64();
     println!(
-        "{:.0} replicas of small files after a crash: {rate:.0} files/s (plain files and one syncfs: \
-         {baseline:.0}), at least half of that: {}",
+        "{:.0} replicas of small files after a crash: {rate:.0} files/s (plain files and one \
+         syncfs: {baseline:.0}), at least half of that: {}",
         repair.replicas,
         verdict(rate >= baseline / 2.0)
     );

@@ -16,8 +16,10 @@ pub fn measure(dir: &Path) {
         let content = vec![number as u8; 300];
         std::fs::write(dir.join(format!("digit{number}.png")), content).expect("write the file");
     }
-    let (mut uploads, mut upload_baselines) = (Vec::new(), Vec::new());
-    let (mut downloads, mut download_baselines) = (Vec::new(), Vec::new());
+    let mut uploads = Vec::new();
+    let mut upload_baselines = Vec::new();
+    let mut downloads = Vec::new();
+    let mut download_baselines = Vec::new();
     for _ in 0..rounds(5) {
         let baseline_dir = dir.join("limits");
         std::fs::create_dir_all(&baseline_dir).expect("create the directory");
@@ -37,15 +39,17 @@ pub fn measure(dir: &Path) {
         // Otherwise the next round would skip them.
         cluster.ok("n1", &["delete", "--dataset", "digit.png"]);
     }
-    let (rate, baseline) = (median(uploads), median(upload_baselines));
+    let rate = median(uploads);
+    let baseline = median(upload_baselines);
     println!(
         "upload of {FILES} small files, four replicas: {rate:.0} files/s (plain files and one \
          syncfs: {baseline:.0}), at least {MIN_RATE}: {}",
         verdict(rate >= MIN_RATE)
     );
-    let (rate, baseline) = (median(downloads), median(download_baselines));
+    let rate = median(downloads);
+    let baseline = median(download_baselines);
     println!(
-        "download of {FILES} small files: {rate:.0} files/s (warm copy and hash of the files, one by \
-         one: {baseline:.0})"
+        "download of {FILES} small files: {rate:.0} files/s (warm copy and hash of the files, one \
+         by one: {baseline:.0})"
     );
 }

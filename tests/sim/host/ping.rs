@@ -10,11 +10,12 @@ use dlc_protocol::types::View;
 use dlc_protocol::{decode_datagram, encode_datagram};
 use dlc_transport::secure::OpenOutcome;
 
-use super::{Action, Channel, HostId, BootId, MembershipHandler, PingInput, HostProcess, Sim};
+use super::{Action, BootId, Channel, HostId, HostProcess, MembershipHandler, PingInput, Sim};
 
 impl Sim {
     pub fn wake_ping(&mut self, id: HostId) {
-        let (global, now) = (self.now, self.hosts[id].clock.local(self.now));
+        let global = self.now;
+        let now = self.hosts[id].clock.local(self.now);
         let Some(process) = self.hosts[id].process_mut() else {
             return;
         };
@@ -62,12 +63,14 @@ impl Sim {
         let datagram = match decode_datagram(&message) {
             Ok(datagram) => datagram,
             Err(error) => {
-                let violation = format!("node-{id} cannot decode a datagram from node-{from}: {error}");
+                let violation =
+                    format!("node-{id} cannot decode a datagram from node-{from}: {error}");
                 return self.report_violation("wire", violation);
             }
         };
         self.trace.hash_bytes(&message);
-        self.trace.host_event(self.now, id, "datagram", || format!("from node-{from} {datagram:?}"));
+        self.trace
+            .host_event(self.now, id, "datagram", || format!("from node-{from} {datagram:?}"));
         match &mut self.hosts[id].process {
             HostProcess::Stopped => {}
             HostProcess::Node(process) => {
@@ -153,7 +156,8 @@ impl Sim {
         };
         // If an older view is still in flight, this one replaces it.
         if process.pending_view.replace(view).is_none() {
-            let (at, boot) = (self.next_arrival(id, Channel::PingToNode), self.boot_id(id));
+            let at = self.next_arrival(id, Channel::PingToNode);
+            let boot = self.boot_id(id);
             self.schedule(at, Some(boot), Action::ViewReady);
         }
     }
@@ -203,7 +207,9 @@ impl Sim {
         let is_local = self.hosts[from].addr.ip() == self.hosts[boot.0].addr.ip();
         match &mut self.hosts[boot.0].process {
             HostProcess::Stopped => {}
-            HostProcess::Node(_) => self.notify_ping_thread(boot, PingInput::Request(request, handler)),
+            HostProcess::Node(_) => {
+                self.notify_ping_thread(boot, PingInput::Request(request, handler))
+            }
             HostProcess::Introducer(introducer) => {
                 let reply = introducer.handle_request(now, request, is_local);
                 handler(self, reply);

@@ -1,11 +1,11 @@
 //! Exemptions from guarantee P3: the disks that a put need not wait for, because they are faulty or
 //! unreachable from the leader.
 
-use dlc_protocol::types::{Health, DiskState};
+use dlc_protocol::types::{DiskState, Health};
 
 use super::{
-    BlobId, Partition, DISK_HANG_THRESHOLD, DISK_RECOVERY_MAX, RECONNECT_MAX, HostId, NodeRecord, Time, UNREACHABLE_AFTER,
-    InvariantChecker,
+    BlobId, DISK_HANG_THRESHOLD, DISK_RECOVERY_MAX, HostId, InvariantChecker, NodeRecord,
+    Partition, RECONNECT_MAX, Time, UNREACHABLE_AFTER,
 };
 
 impl InvariantChecker {
@@ -30,11 +30,15 @@ impl InvariantChecker {
         };
         let has_hung = |node: &NodeRecord| {
             let hung_at = node.write_pending_since.map(|since| since + DISK_HANG_THRESHOLD);
-            hung_at.is_some_and(|hung_at| hung_at <= to) || within(&node.hung) || within(&node.avoided)
+            hung_at.is_some_and(|hung_at| hung_at <= to)
+                || within(&node.hung)
+                || within(&node.avoided)
         };
-        let is_bad =
-            |node: &NodeRecord| has_hung(node) || within(&node.full) || node.rejected_blobs.contains(&blob);
-        let leaders = (0..self.nodes.len()).filter(|id| within(&self.nodes[*id].leader_intervals(to)));
+        let is_bad = |node: &NodeRecord| {
+            has_hung(node) || within(&node.full) || node.rejected_blobs.contains(&blob)
+        };
+        let leaders =
+            (0..self.nodes.len()).filter(|id| within(&self.nodes[*id].leader_intervals(to)));
         let leaders: Vec<HostId> = leaders.collect();
         let is_unreachable = |id: HostId| {
             // If the disk was already faulty, the leader may not have heard from the node for a
@@ -42,13 +46,19 @@ impl InvariantChecker {
             let bad = self.nodes[id].hung.iter().chain(&self.nodes[id].slow);
             let was_bad = |at| bad.clone().any(|(begin, end)| (*begin..=*end).contains(&at));
             // The leader has never heard from a node that joined during the partition.
-            let is_new = |partition: &Partition| self.nodes[id].joined_at.is_some_and(|at| at >= partition.begin);
+            let is_new = |partition: &Partition| {
+                self.nodes[id].joined_at.is_some_and(|at| at >= partition.begin)
+            };
             let is_long = |partition: &&Partition| {
-                self.effective_start(partition) + UNREACHABLE_AFTER <= to || was_bad(partition.begin) || is_new(partition)
+                self.effective_start(partition) + UNREACHABLE_AFTER <= to
+                    || was_bad(partition.begin)
+                    || is_new(partition)
             };
             let partitions = self.partitions.iter().filter(is_long).chain(&self.unreachable_pairs);
-            let mut partitions = partitions.filter(|partition| partition.overlaps(from - DISK_RECOVERY_MAX, to));
-            partitions.any(|partition| leaders.iter().any(|leader| partition.separates(*leader, id)))
+            let mut partitions =
+                partitions.filter(|partition| partition.overlaps(from - DISK_RECOVERY_MAX, to));
+            partitions
+                .any(|partition| leaders.iter().any(|leader| partition.separates(*leader, id)))
         };
         let nodes = || self.nodes.iter().enumerate();
         let without_entry = nodes().filter(|(id, node)| has_hung(node) || is_unreachable(*id));
@@ -67,14 +77,23 @@ impl InvariantChecker {
     }
 
     /// Records that node `from` was told whether it can connect to `to`.
-    pub fn on_reachability_change(&mut self, now: Time, from: HostId, to: HostId, is_reachable: bool) {
+    pub fn on_reachability_change(
+        &mut self,
+        now: Time,
+        from: HostId,
+        to: HostId,
+        is_reachable: bool,
+    ) {
         let mut known = self.unreachable_pairs.iter_mut();
-        let known = known.find(|partition| partition.end.is_none() && partition.links.contains(&(from, to)));
+        let known = known
+            .find(|partition| partition.end.is_none() && partition.links.contains(&(from, to)));
         match known {
             Some(partition) if is_reachable => partition.end = Some(now),
-            None if !is_reachable => {
-                self.unreachable_pairs.push(Partition { begin: now, end: None, links: [(from, to)].into() })
-            }
+            None if !is_reachable => self.unreachable_pairs.push(Partition {
+                begin: now,
+                end: None,
+                links: [(from, to)].into(),
+            }),
             _ => {}
         }
     }

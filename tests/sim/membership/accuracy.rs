@@ -37,7 +37,8 @@ fn loss_pauses_and_broken_links_remove_nobody() {
         let mut cluster = Cluster::new(90_000 + loss);
         cluster.metered = false;
         cluster.form(size);
-        (cluster.loss, cluster.duplicates) = (loss, 5);
+        cluster.loss = loss;
+        cluster.duplicates = 5;
         cluster.probes_connect = fault != Fault::NoTcp;
         let mut rng = Rng::new(loss);
         let end = cluster.now + secs(hours * 3600) / size as u32;
@@ -53,7 +54,8 @@ fn loss_pauses_and_broken_links_remove_nobody() {
 /// Injects the next fault, and returns the time until the following one.
 fn inject(cluster: &mut Cluster, fault: Fault, size: usize, rng: &mut Rng) -> Duration {
     let mut pick = || Cluster::addr(rng.below(size as u64) as usize);
-    let (one, other) = (pick(), pick());
+    let one = pick();
+    let other = pick();
     match fault {
         Fault::None | Fault::NoTcp => secs(3600),
         Fault::Pauses => {
@@ -81,8 +83,11 @@ fn a_long_paused_member_removes_nobody_and_returns() {
     assert_eq!(removed, vec![node_id("n2"); 5], "all five other members must remove it");
     cluster.run(secs(15));
     assert!(cluster.has_converged(6), "the paused member did not rejoin");
-    let false_removals: Vec<&ViewChange> =
-        cluster.view_changes.iter().filter(|change| change.is_removal && change.observer == paused).collect();
+    let false_removals: Vec<&ViewChange> = cluster
+        .view_changes
+        .iter()
+        .filter(|change| change.is_removal && change.observer == paused)
+        .collect();
     assert!(false_removals.is_empty(), "the paused member removed others: {false_removals:?}");
     assert_eq!(cluster.membership(paused).stats().pauses, 1, "the pause must be counted once");
     assert!(cluster.has_emitted(paused, |output| matches!(output, Output::SaveIncarnation(_))));

@@ -8,7 +8,8 @@ use crate::harness::*;
 fn a_member_with_a_new_address_stays_the_same_member() {
     for seed in 0..20 {
         let mut cluster = Cluster::formed(30_000 + seed, 5);
-        let (old, new) = (Cluster::addr(seed as usize % 5), Cluster::addr(77));
+        let old = Cluster::addr(seed as usize % 5);
+        let new = Cluster::addr(77);
         let storage = cluster.membership(old).me().storage;
         cluster.run(millis(seed * 50));
         cluster.change_address(old, new);
@@ -34,7 +35,8 @@ fn nodes_without_a_network_wait_for_it() {
         }
         cluster.start_introducer(0);
         cluster.run(secs(60));
-        let status = cluster.membership(unspecified(0)).join_status().expect("node is waiting to join");
+        let status =
+            cluster.membership(unspecified(0)).join_status().expect("node is waiting to join");
         assert!(status.contains("no address"), "{status}");
         for index in 0..5 {
             cluster.run(millis(seed * 20));

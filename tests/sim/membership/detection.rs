@@ -19,7 +19,8 @@ fn silent_failures_are_detected_within_five_seconds_and_usually_three() {
             latencies.push(latency.expect("all members detect the failure in time"));
             cluster.run(secs(10));
             assert!(cluster.has_converged(10 - count));
-            let victims: Vec<_> = victims.iter().map(|it| &cluster.membership(*it).me().node).collect();
+            let victims: Vec<_> =
+                victims.iter().map(|it| &cluster.membership(*it).me().node).collect();
             let removals = cluster.removals();
             assert!(removals.iter().all(|it| victims.contains(&&it.node)));
         }
@@ -36,7 +37,9 @@ fn the_last_of_four_members_notices_that_three_failed() {
         cluster.run(millis(seed * 53));
         let victims = [Cluster::addr(0), Cluster::addr(1), Cluster::addr(2)];
         victims.iter().for_each(|addr| cluster.silence(*addr));
-        cluster.measure_detection(&victims, secs(5)).expect("the survivor detects the failures in time");
+        cluster
+            .measure_detection(&victims, secs(5))
+            .expect("the survivor detects the failures in time");
     }
 }
 
@@ -51,7 +54,8 @@ fn a_killed_process_is_detected_by_all_within_a_second() {
             _ => vec![order[0]],
         };
         victims.iter().for_each(|addr| cluster.crash(*addr));
-        let latency = cluster.measure_detection(&victims, secs(1)).expect("all members detect the crash");
+        let latency =
+            cluster.measure_detection(&victims, secs(1)).expect("all members detect the crash");
         assert!(latency <= secs(1), "{count} nodes: {latency:?}");
     }
 }

@@ -1,7 +1,7 @@
 //! Joining, leaving and rejoining while introducers start and stop.
 
 use dlc_membership::*;
-use dlc_protocol::membership::{RecipientTag, Datagram, MemberDatagram, Message, SenderTag};
+use dlc_protocol::membership::{Datagram, MemberDatagram, Message, RecipientTag, SenderTag};
 use dlc_protocol::types::*;
 
 use crate::harness::*;
@@ -85,7 +85,8 @@ fn restart_introducer_in_another_cluster(cluster: &mut Cluster) {
         message: Message::Announce { addr: Cluster::addr(200), digest: [0; 8] },
         updates: Vec::new(),
     });
-    let (now, addr) = (cluster.now, Cluster::introducer_addr(0));
+    let now = cluster.now;
+    let addr = Cluster::introducer_addr(0);
     let introducer = cluster.introducers.get_mut(&addr).unwrap();
     let from = Cluster::addr(200);
     introducer.state_machine.handle_datagram(now, from, announcement);
@@ -96,7 +97,8 @@ fn an_introducer_that_asks_to_wait_outweighs_one_of_another_cluster() {
     let mut cluster = Cluster::new(717);
     cluster.start_introducer(1);
     cluster.form(1);
-    let (addr, id) = (Cluster::addr(0), cluster.id());
+    let addr = Cluster::addr(0);
+    let id = cluster.id();
     cluster.crash(addr);
     restart_introducer_in_another_cluster(&mut cluster);
     cluster.start_introducer(1);

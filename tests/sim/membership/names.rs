@@ -17,9 +17,11 @@ fn a_live_holder_keeps_its_name() {
     for (seed, (is_clone, has_introducer, pause)) in (0..).zip([&paused[..], &cases].concat()) {
         let mut cluster = Cluster::formed(3_000 + seed, 4);
         cluster.run(millis(seed * 97));
-        let (holder, twin) = (Cluster::addr(2), Cluster::addr(9));
+        let holder = Cluster::addr(2);
+        let twin = Cluster::addr(9);
         let before = cluster.membership(holder).me().clone();
-        let mut identity = new_identity("n2", if is_clone { before.storage } else { StorageId(77) });
+        let mut identity =
+            new_identity("n2", if is_clone { before.storage } else { StorageId(77) });
         if !has_introducer {
             cluster.stop_introducer(0);
             identity.members = cluster.running();
@@ -63,7 +65,8 @@ fn is_refused_as_clone(cluster: &Cluster, addr: SocketAddr) -> bool {
 fn a_clone_detects_the_original_if_both_start_at_once() {
     for seed in 0..20 {
         let mut cluster = Cluster::formed(40_000 + seed, 1);
-        let (original, clone) = (Cluster::addr(0), Cluster::addr(7));
+        let original = Cluster::addr(0);
+        let clone = Cluster::addr(7);
         cluster.crash(original);
         cluster.stop_introducer(0);
         cluster.run(secs(60));
@@ -82,7 +85,8 @@ fn a_clone_detects_the_original_if_both_start_at_once() {
 fn one_of_two_live_clones_survives_when_they_meet() {
     for seed in 0..20 {
         let mut cluster = Cluster::formed(41_000 + seed, 1);
-        let (first, second) = (Cluster::addr(0), Cluster::addr(7));
+        let first = Cluster::addr(0);
+        let second = Cluster::addr(7);
         cluster.partition(&[first, Cluster::introducer_addr(0)], &[second]);
         cluster.restart_at(first, second, false);
         cluster.run(secs(30));

@@ -72,7 +72,9 @@ impl BlobStore {
             reserved: Mutex::new(0),
             bytes_written: AtomicU64::new(0),
         };
-        for folder in [&blobs.blobs_dir, &blobs.incoming_dir, &blobs.corrupt_dir, &blobs.unreadable_dir] {
+        for folder in
+            [&blobs.blobs_dir, &blobs.incoming_dir, &blobs.corrupt_dir, &blobs.unreadable_dir]
+        {
             fs::create_dir_all(folder).map_err(io_error("create the directory", folder))?;
         }
         sync_directory(directory)?;
@@ -114,7 +116,9 @@ impl BlobStore {
             for path in list_directory(&directory)? {
                 match self.open_file(&path) {
                     Ok((_, trailer)) => ids.push(trailer.id),
-                    Err(error @ DiskError::Io { .. }) if !error.is_data_loss() => return Err(error),
+                    Err(error @ DiskError::Io { .. }) if !error.is_data_loss() => {
+                        return Err(error);
+                    }
                     Err(error) => log::error!("{error}"),
                 }
             }
@@ -172,7 +176,11 @@ impl BlobStore {
         let mut reserved = self.reserved.lock();
         let free = self.free_bytes_excluding(*reserved)?;
         if free < bytes {
-            return Err(DiskError::InsufficientSpace { path: self.blobs_dir.clone(), required: bytes, free });
+            return Err(DiskError::InsufficientSpace {
+                path: self.blobs_dir.clone(),
+                required: bytes,
+                free,
+            });
         }
         *reserved += bytes;
         Ok(Reservation { blobs: self, bytes })
@@ -245,7 +253,11 @@ impl BlobStore {
             }
         }
         let content = self.read(blob)?;
-        if Digest::of(&content) == digest { Ok(content) } else { Err(DiskError::BlobNotFound(blob)) }
+        if Digest::of(&content) == digest {
+            Ok(content)
+        } else {
+            Err(DiskError::BlobNotFound(blob))
+        }
     }
 
     /// Removes these blobs, ignoring missing ones. The removals are not synced: if a crash brings a
@@ -421,7 +433,8 @@ fn read_trailer(file: &File, size: u64) -> io::Result<Option<Blob>> {
 
 fn encode_trailer(trailer: &Blob) -> Vec<u8> {
     let mut bytes = dlc_protocol::encode(trailer);
-    let (crc, length) = (crc32fast::hash(&bytes), bytes.len() as u32);
+    let crc = crc32fast::hash(&bytes);
+    let length = bytes.len() as u32;
     bytes.extend_from_slice(&crc.to_le_bytes());
     bytes.extend_from_slice(&length.to_le_bytes());
     bytes.extend_from_slice(&MAGIC);

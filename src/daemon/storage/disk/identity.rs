@@ -284,8 +284,8 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, DiskError> {
     }
     let Some(text) = read_text(&path.join("identity.json"))? else {
         if format.is_some() || path.join("log").exists() || path.join("blobs").exists() {
-            let problem = "the file is missing, but the directory contains data: restore the file, \
-                           or use another --data-dir";
+            let problem = "the file is missing, but the directory contains data: restore the \
+                           file, or use another --data-dir";
             return Err(damaged("identity.json", problem.into()));
         }
         return Ok(None);

@@ -31,7 +31,7 @@ use std::path::{Path, PathBuf};
 
 use dlc_protocol::types::BlobId;
 
-pub use self::blobs::{BlobBatch, BlobWriter, BlobStore, FREE_BYTES_MIN};
+pub use self::blobs::{BlobBatch, BlobStore, BlobWriter, FREE_BYTES_MIN};
 pub use self::identity::{DataDirectory, last_address, replace_identity};
 pub use self::journal::Journal;
 

@@ -248,7 +248,8 @@ fn concurrent_uploads_cannot_use_the_same_free_space() {
     let (blobs, _) = blobs(dir.path());
     // Other programs may be using this disk, so leave a margin.
     let two_thirds = blobs.free_bytes().expect("known") / 3 * 2;
-    let refused = |bytes| matches!(blobs.reserve_space(bytes), Err(DiskError::InsufficientSpace { .. }));
+    let refused =
+        |bytes| matches!(blobs.reserve_space(bytes), Err(DiskError::InsufficientSpace { .. }));
     let mut first = blobs.create(blob(1), &name("a"), two_thirds).expect("fits");
     assert!(refused(two_thirds));
     drop(blobs.create(blob(2), &name("b"), two_thirds / 4).expect("fits"));

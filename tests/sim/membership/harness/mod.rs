@@ -19,7 +19,7 @@ use dlc_protocol::types::{
     ClusterId, Identity, Incarnation, Member, MemberState, NodeId, Rng, StorageId, Time, WallTime,
     ring_position,
 };
-use dlc_transport::secure::{Key, Keyring, DatagramSessions};
+use dlc_transport::secure::{DatagramSessions, Key, Keyring};
 
 use self::network::NetworkEvent;
 pub use self::observers::ViewChange;
@@ -187,8 +187,11 @@ impl Cluster {
     /// Starts an introducer with empty state, replacing any previous one at that address.
     pub fn start_introducer(&mut self, index: usize) {
         let state_machine = Introducer::new(self.seed, self.now);
-        let introducer =
-            IntroducerProcess { state_machine, up: true, sessions: new_sessions(self.now.0 + index as u64) };
+        let introducer = IntroducerProcess {
+            state_machine,
+            up: true,
+            sessions: new_sessions(self.now.0 + index as u64),
+        };
         self.introducers.insert(Self::introducer_addr(index), introducer);
     }
 

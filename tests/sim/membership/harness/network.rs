@@ -156,8 +156,10 @@ impl Cluster {
             }
             NetworkEvent::Wake(_) | NetworkEvent::Result(..) | NetworkEvent::Closed { .. } => {}
         }
-        while let Some((target, datagram)) =
-            self.introducers.get_mut(&to).and_then(|introducer| introducer.state_machine.poll_output())
+        while let Some((target, datagram)) = self
+            .introducers
+            .get_mut(&to)
+            .and_then(|introducer| introducer.state_machine.poll_output())
         {
             self.trace.record(now, to, &datagram);
             self.send(to, target, datagram);
@@ -238,11 +240,13 @@ impl Cluster {
     /// Encrypts `datagram` as in production, and counts the bytes that nodes send for it. That may
     /// include the handshake datagrams that establish a session.
     fn meter(&mut self, from: SocketAddr, to: SocketAddr, datagram: &Datagram) {
-        let (now, message) = (self.now, encode_datagram(datagram).expect("datagram fits"));
+        let now = self.now;
+        let message = encode_datagram(datagram).expect("datagram fits");
         if let Some(sessions) = self.sessions(from) {
             sessions.send(now, to, message);
         }
-        let (mut sender, mut receiver) = (from, to);
+        let mut sender = from;
+        let mut receiver = to;
         while let Some(sessions) = self.sessions(sender) {
             let sent: Vec<_> = std::iter::from_fn(|| sessions.poll_output()).collect();
             if sent.is_empty() {
@@ -282,8 +286,12 @@ impl Cluster {
         id: ExchangeId,
         request: MembershipRequest,
     ) {
-        let mut pending =
-            PendingRequest { from, id, boot: self.nodes[&from].boot, deadline: self.now + CONNECT_TIMEOUT };
+        let mut pending = PendingRequest {
+            from,
+            id,
+            boot: self.nodes[&from].boot,
+            deadline: self.now + CONNECT_TIMEOUT,
+        };
         let probe = matches!(request, MembershipRequest::Probe { .. });
         let can_connect = !probe || self.probes_connect;
         if !can_connect || self.is_blocked(from, to) || self.is_lost() || self.is_lost() {

@@ -22,11 +22,13 @@ impl Cluster {
     pub(super) fn record_view_changes(&mut self, observer: SocketAddr) {
         let at = self.now;
         let process = self.nodes.get_mut(&observer).expect("node exists");
-        let (old, new) = (&mut process.view, &process.membership.view().members);
+        let old = &mut process.view;
+        let new = &process.membership.view().members;
         if old.keys().eq(new.keys()) {
             return;
         }
-        let change = |node: &NodeId, is_removal| ViewChange { at, observer, node: node.clone(), is_removal };
+        let change =
+            |node: &NodeId, is_removal| ViewChange { at, observer, node: node.clone(), is_removal };
         for (node, _) in old.extract_if(.., |node, _| !new.contains_key(node)) {
             self.view_changes.push(change(&node, true));
         }
@@ -45,8 +47,13 @@ impl Cluster {
 
     /// Runs until every running node has removed all `victims`. Returns the elapsed time, or `None`
     /// if it exceeds `limit`.
-    pub fn measure_detection(&mut self, victims: &[SocketAddr], limit: Duration) -> Option<Duration> {
-        let (start, mut checked) = (self.now, self.view_changes.len());
+    pub fn measure_detection(
+        &mut self,
+        victims: &[SocketAddr],
+        limit: Duration,
+    ) -> Option<Duration> {
+        let start = self.now;
+        let mut checked = self.view_changes.len();
         let observers: BTreeSet<SocketAddr> = self.running().into_iter().collect();
         let names = victims.iter().map(|it| self.membership(*it).me().node.clone());
         let names: BTreeSet<NodeId> = names.collect();

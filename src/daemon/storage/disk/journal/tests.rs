@@ -32,8 +32,12 @@ fn write(
 
 /// Writes of several kinds, each with the state that recovery must return after it.
 fn steps() -> Vec<(LogWrite, PersistentState)> {
-    let recovered_state =
-        |hard_state, entries| PersistentState { hard_state, snapshot: None, entries, commit: Index(1) };
+    let recovered_state = |hard_state, entries| PersistentState {
+        hard_state,
+        snapshot: None,
+        entries,
+        commit: Index(1),
+    };
     let first = LogWrite {
         commit: Some(Index(1)),
         ..write(Some(state(1)), None, vec![entry(1, 1), entry(1, 2)])
@@ -149,7 +153,8 @@ fn entries_with_a_gap_are_an_error() {
 fn a_missing_log_is_an_error() {
     let dir = temp_dir();
     let node = NodeId::new("n1").expect("a valid name");
-    let directory = crate::storage::disk::DataDirectory::open(dir.path(), &node, true, StorageId(1));
+    let directory =
+        crate::storage::disk::DataDirectory::open(dir.path(), &node, true, StorageId(1));
     drop(directory.expect("opened"));
     drop(open(dir.path()));
     fs::remove_file(dir.path().join("log")).expect("removed");
@@ -188,7 +193,10 @@ fn a_snapshot_replaces_all_writes_before_it() {
             write(snapshot(9), Some(state(6)), None, vec![entry(6, 10)]),
             recovered_state(6, 9, vec![entry(6, 10)]),
         ),
-        (write(None, None, None, vec![entry(6, 11)]), recovered_state(6, 9, vec![entry(6, 10), entry(6, 11)])),
+        (
+            write(None, None, None, vec![entry(6, 11)]),
+            recovered_state(6, 9, vec![entry(6, 10), entry(6, 11)]),
+        ),
         (
             write(None, Some(state(7)), Some(11), vec![entry(7, 11)]),
             recovered_state(7, 9, vec![entry(6, 10), entry(7, 11)]),

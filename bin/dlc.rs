@@ -14,8 +14,8 @@ use std::time::Duration;
 use clap::Parser;
 use dlc_cli::command::Command;
 use dlc_cli::temporary_node::TemporaryNode;
-use dlc_cli::{Caller, CommandOutput, members, run, stdin, temporary_node};
-use dlc_client::registry::local_manifests;
+use dlc_cli::{Caller, CommandOutput, console, members, run, temporary_node};
+use dlc_client::registry::saved_probes;
 use dlc_client::{Client, ClientError};
 use dlc_daemon::config;
 use dlc_daemon::config::KeyArgument;
@@ -88,14 +88,17 @@ fn main() -> ExitCode {
             let _ = keys.reload();
         }
     });
-    let mut caller =
-        Caller { prompt: &mut prompt, print: &mut stdin::print_chunk, wants_json: arguments.json };
+    let mut caller = Caller {
+        prompt: &mut prompt,
+        print: &mut console::print_chunk,
+        wants_json: arguments.json,
+    };
     let is_page = matches!(arguments.command, Command::Page { .. });
     let result = match &node {
         Some(_) if is_page => members::serve_page(&mut client, &mut caller),
         // Once the temporary node exits, the saved manifest is all that remains of a probe.
         Some(_) if matches!(arguments.command, Command::Train { .. }) => {
-            local_manifests::check_writable()
+            saved_probes::check_writable()
                 .and_then(|()| run::run(&mut client, &arguments.command, &mut caller))
         }
         _ => run::run(&mut client, &arguments.command, &mut caller),

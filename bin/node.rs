@@ -8,8 +8,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use clap::Parser;
-use dlc_cli::stdin::StartMode;
-use dlc_cli::{api, stdin, temporary_node};
+use dlc_cli::console::StartMode;
+use dlc_cli::{api, console, temporary_node};
 use dlc_client::Client;
 use dlc_daemon::config::{HttpOption, NodeArguments};
 use dlc_daemon::{Daemon, ExitReason};
@@ -68,14 +68,15 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     let start = console_start(arguments);
     // This thread is never joined, because it may be blocked on stdin.
     std::thread::Builder::new().name("console".into()).spawn(move || {
-        if stdin::run_stdin(addr, keyring, start) == stdin::ConsoleExit::Interrupted || is_temporary
+        if console::run_stdin(addr, keyring, start) == console::ConsoleExit::Interrupted
+            || is_temporary
         {
             stopper.stop();
         }
     })?;
     let exit_reason = running.wait();
     if exit_reason == ExitReason::Left {
-        stdin::finish_command();
+        console::finish_command();
     }
     // The console may have been in the middle of a download.
     atomic_file::remove_unfinished();

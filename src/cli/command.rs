@@ -366,7 +366,7 @@ fn help(name: &str) -> Result<String, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::images::rows::OutputOptions;
+    use crate::images::output::OutputOptions;
 
     fn parse(line: &str) -> Command {
         let command = parse_line(line).unwrap_or_else(|error| panic!("{line}: {error}"));

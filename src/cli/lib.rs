@@ -6,6 +6,7 @@
 
 pub mod api;
 pub mod command;
+pub mod console;
 mod datasets;
 mod download_data;
 mod files;
@@ -17,7 +18,6 @@ mod models;
 mod rebuild;
 pub mod run;
 mod status;
-pub mod stdin;
 mod tables;
 pub mod temporary_node;
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! The commands `train [MODEL]`, `models` and `models remove`.
 
-use dlc_client::registry::{local_manifests, published};
+use dlc_client::registry::{published, saved_probes};
 use dlc_client::{Client, ClientError, registry};
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::types::ModelName;
@@ -67,7 +67,7 @@ pub fn list(client: &mut Client) -> Result<CommandOutput, ClientError> {
     });
     let is_published = |name: &ModelName| models.iter().any(|it| it.model.name == name.as_str());
     let removed = registry::removed(client)?;
-    let saved = local_manifests::names().into_iter().filter(|name| !is_published(name));
+    let saved = saved_probes::names().into_iter().filter(|name| !is_published(name));
     let saved = saved.filter(|name| !removed.contains(name));
     let saved = saved.map(|name| {
         let source = "trained by you; published on first use".into();

@@ -3,8 +3,8 @@
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use dlc_client::images::batches::PAGE_TITLE_PREFIX;
-use dlc_client::nodes::Failover;
+use dlc_client::failover::Failover;
+use dlc_client::images::pipeline::PAGE_TITLE_PREFIX;
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
     ConnectionRequest, JobInfo, JobStats, JobStatus, MemberInfo, NodeRequest, ReadRequest, Reply,

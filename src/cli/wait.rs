@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dlc_client::nodes::Failover;
+use dlc_client::failover::Failover;
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{JobStats, JobStatus, ReadRequest, Refusal, Reply};
 use dlc_protocol::types::{FileName, JobId};

@@ -8,10 +8,10 @@
 //! | [`registry`] | resolves, imports and publishes models |
 //! | [`images`] | runs inference on local images, caches the results and assigns labels |
 //! | [`probe`] | training data and evaluation for linear probes |
-//! | [`nodes`] | fails over to another node |
+//! | [`failover`] | fails over to another node |
 
+pub mod failover;
 pub mod images;
-pub mod nodes;
 pub mod probe;
 pub mod registry;
 pub mod transfer;

@@ -21,9 +21,9 @@ use dlc_raft::LogWrite;
 
 use crate::Shared;
 use crate::counters::{add, increment};
+use crate::driver_request::DriverRequest;
 use crate::membership::ping::{PingCommand, PingHandle, send_queued};
 use crate::net::peers::PeerHandle;
-use crate::node_request::DriverRequest;
 use crate::storage::result_files;
 use crate::storage::writers::DiskCommand;
 use crate::supervisor::ExitReason;

@@ -30,10 +30,10 @@ use dlc_transport::push::{PushEvent, push};
 use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
 
 use crate::counters::{add, increment};
+use crate::driver_request::{DriverRequest, call_driver};
 use crate::membership::ping::{PingCommand, PingHandle};
 use crate::net::bandwidth;
 use crate::net::connections::{CONNECTIONS_MAX, Connection, Service};
-use crate::node_request::{DriverRequest, call_driver};
 use crate::storage::disk::{BlobBatch, BlobStore, DiskError};
 use crate::storage::incoming::{ActiveUploads, IncomingUpload, StoreError};
 use crate::storage::scrub::Scrubber;

@@ -31,9 +31,9 @@ use dlc_transport::secure::{Key, Keyring};
 use test_fixtures::model;
 use test_support::accept;
 
+use super::driver_request::DriverRequest;
 use super::membership::ping::{PingCommand, PingHandle};
 use super::node_driver::{InputChannels, NodeDriver, OutputChannels};
-use super::node_request::DriverRequest;
 use super::storage::reader::ReplicaReader;
 use super::storage::scrub::Scrubber;
 use super::storage::writers::DiskCommand;

@@ -25,7 +25,7 @@ use std::time::Duration;
 use dlc_protocol::types::{NodeId, Rng, ServerId, Time};
 
 use crate::config;
-use crate::evidence::ProbeFailure;
+use crate::events::ProbeFailure;
 
 /// How long the result of an indirect probe is retained. A failure confirms any accusation that
 /// arrives within this time.

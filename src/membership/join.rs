@@ -16,7 +16,7 @@ use dlc_protocol::membership::{
 };
 use dlc_protocol::types::{ClusterId, Incarnation, MemberState, Time};
 
-use crate::evidence::EventKind;
+use crate::events::EventKind;
 use crate::{ExchangeError, ExchangePurpose, INCARNATION_MAX, Membership, Output, Phase, config};
 
 /// The addresses that a node may send join requests to.

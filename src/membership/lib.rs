@@ -43,11 +43,11 @@
 //! - Lifeguard (Dadgar, Phillips and Currey, 2018)
 
 mod admission;
+mod anti_entropy;
 mod config;
-mod convergence;
 mod datagrams;
 pub mod detector;
-pub mod evidence;
+pub mod events;
 pub mod gossip;
 pub mod introducer;
 mod join;
@@ -68,9 +68,9 @@ use dlc_protocol::types::{
 };
 
 use self::admission::ReachabilityCheck;
-use self::convergence::DivergentView;
+use self::anti_entropy::DivergentView;
 use self::detector::{Detector, ProbeStats};
-pub use self::evidence::{Event, EventKind};
+pub use self::events::{Event, EventKind};
 use self::gossip::Gossip;
 pub use self::introducer::Introducer;
 use self::join::{Contacts, JoinState};

@@ -12,7 +12,7 @@ use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::membership::{Message, Update};
 use dlc_protocol::types::{Incarnation, Member, MemberState, NodeId, SUCCESSORS, ServerId, Time};
 
-use crate::evidence::{EventKind, ProbeFailure, RemovalReason};
+use crate::events::{EventKind, ProbeFailure, RemovalReason};
 use crate::members::{MemberRecord, is_live, precedence};
 use crate::{INCARNATION_MAX, Membership, Output, Phase, UPDATES_MAX, config};
 

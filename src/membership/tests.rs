@@ -10,7 +10,7 @@ use dlc_protocol::types::{DiskState, StorageId, ring_position};
 use dlc_protocol::{datagram_size, encode_datagram};
 
 use super::detector::{Action, Detector};
-use super::evidence::ProbeFailure;
+use super::events::ProbeFailure;
 use super::members::supersedes;
 use super::*;
 

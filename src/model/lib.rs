@@ -9,6 +9,6 @@ pub mod jpeg_encoder;
 pub mod linear;
 pub mod manifest;
 pub mod onnx;
-pub mod outputs;
+pub mod postprocess;
 pub mod preprocess;
 pub mod tokenizer;

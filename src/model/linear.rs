@@ -8,7 +8,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
 
-use crate::outputs::softmax;
+use crate::postprocess::softmax;
 
 /// Gradient descent iterations. More do not improve accuracy.
 const ITERATIONS: usize = 100;

@@ -13,7 +13,7 @@ use dlc_protocol::types::{Digest, ModelFile, ModelName};
 use serde::{Deserialize, Serialize};
 
 use crate::linear::LinearHead;
-use crate::outputs::rank;
+use crate::postprocess::rank;
 
 /// Maximum size of a manifest in bytes, enough for a linear head with 1,000 classes.
 pub const MANIFEST_BYTES_MAX: u64 = 32 << 20;

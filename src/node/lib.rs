@@ -25,7 +25,6 @@
 
 pub mod context;
 mod coordinator;
-mod discarded;
 mod gateway;
 mod health;
 pub mod io;
@@ -33,8 +32,9 @@ mod joining;
 mod leaving;
 mod replicas;
 mod requests;
+mod salvage;
+mod shutdown;
 pub mod state;
-mod stopping;
 #[cfg(test)]
 mod tests;
 

@@ -13,9 +13,9 @@
 //! | `copies` | creates and compares copies and links |
 
 mod companions;
-mod copies;
+mod file_ops;
+mod folder_names;
 mod index;
-mod labels;
 
 use std::collections::HashMap;
 use std::fs::{File, TryLockError};
@@ -32,9 +32,9 @@ use dlc_util::{progress, terminal};
 use walkdir::WalkDir;
 
 use self::companions::{Photo, is_sidecar, stem, with_extensions_of};
-use self::copies::{create_folder, has_same_content, has_same_image_data, is_linked, stamp};
+use self::file_ops::{create_folder, has_same_content, has_same_image_data, is_linked, stamp};
+use self::folder_names::{LabelFolders, fold_case, numbered};
 use self::index::{Index, IndexEntry};
-use self::labels::{LabelFolders, fold_case, numbered};
 use crate::report::ClassifiedImage;
 
 /// How often the index is saved, which bounds the work that a crash can lose.
@@ -295,14 +295,14 @@ impl OutputFolder {
         let mut old = self.copies.get_mut(file);
         if let Some(old) = old.as_mut().filter(|old| old.path != path) {
             let before = self.folder.join(&old.path);
-            copies::rename_no_replace(&before, &target)?;
+            file_ops::rename_no_replace(&before, &target)?;
             // This only succeeds if the label's folder is now empty.
             let _ = std::fs::remove_dir(before.parent().expect("a copy is in a label's folder"));
             old.path = path.clone();
         }
         let make = match self.use_links {
-            true => copies::link,
-            false => copies::copy,
+            true => file_ops::link,
+            false => file_ops::copy,
         };
         let current_stamp = stamp(&original)?;
         let folder = target.parent().expect("a label's folder");
@@ -343,7 +343,7 @@ impl OutputFolder {
                     Err(_) => known.is_some(),
                 };
                 let reflinks = reflinks.entry(metadata.dev());
-                let can_reflink = || copies::can_reflink(&original, &self.folder);
+                let can_reflink = || file_ops::can_reflink(&original, &self.folder);
                 if !is_present && !*reflinks.or_insert_with(can_reflink) {
                     needed += metadata.len();
                 }

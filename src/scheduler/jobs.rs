@@ -19,8 +19,8 @@ use dlc_protocol::scheduler::{Accuracy, FinishedTask, JobControl, Model, OutputK
 use dlc_protocol::types::{Blob, BlobId, JobId, NodeId, SlidingWindowRate, WallTime};
 use serde::{Deserialize, Serialize};
 
+use crate::latency::LatencyHistogram;
 use crate::rows::Rows;
-use crate::timing::LatencyHistogram;
 
 /// Maximum number of inputs per job. Larger datasets are refused.
 pub const INPUTS_MAX: usize = 1_000_000;

@@ -34,12 +34,12 @@ mod backlog;
 mod dispatch;
 pub mod fairness;
 pub mod jobs;
+mod latency;
 pub mod loaded_models;
 mod results;
 pub mod rows;
 #[cfg(test)]
 mod tests;
-mod timing;
 pub mod worker;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use dlc_protocol::types::Time;
 
-use crate::cluster::Sim;
+use crate::event_loop::Sim;
 use crate::network::HostId;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);

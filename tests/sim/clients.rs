@@ -14,10 +14,10 @@ use dlc_protocol::scheduler::{JobCommand, Model};
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{Digest, FileName, JobId, RequestId, Version, WallTime};
 
-use crate::cluster::Sim;
-use crate::controls::ControlHistory;
+use crate::event_loop::Sim;
 use crate::history::{Histories, History};
 use crate::host::ReplyHandler;
+use crate::job_controls::ControlHistory;
 use crate::linearizability::Response;
 use crate::network::HostId;
 

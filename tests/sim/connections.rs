@@ -15,7 +15,7 @@ use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::types::{ServerId, Time, View};
 use dlc_protocol::{decode, encode};
 
-use crate::cluster::{Action, BootId, Sim};
+use crate::event_loop::{Action, BootId, Sim};
 use crate::host::{HostProcess, PingInput};
 use crate::network::HostId;
 

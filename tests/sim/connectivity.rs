@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use dlc_protocol::types::{FileName, REPLICAS};
 
-use crate::cluster::Sim;
+use crate::event_loop::Sim;
 use crate::faults::Fault;
 use crate::network::HostId;
 

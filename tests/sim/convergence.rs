@@ -13,12 +13,12 @@ use dlc_protocol::types::{
     Blob, BlobId, DiskState, FileName, JobId, MemberState, REPLICAS, ServerId, Time, Version,
 };
 
-use crate::cluster::Sim;
-use crate::devices::expected_outcome;
+use crate::event_loop::Sim;
 use crate::history::PutOutcome;
 use crate::host::Host;
 use crate::linearizability::Verdict;
 use crate::network::HostId;
+use crate::node_io::expected_outcome;
 use crate::workload::{CONVERGENCE_DEADLINE, RUN_DURATION_MIN};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

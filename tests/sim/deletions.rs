@@ -12,7 +12,7 @@ use dlc_protocol::sdfs::SdfsMessage;
 use dlc_protocol::types::{BlobId, Index, ServerId, StorageId};
 use dlc_raft::Role;
 
-use crate::cluster::{BootId, Sim};
+use crate::event_loop::{BootId, Sim};
 use crate::network::HostId;
 
 #[derive(Default)]

@@ -10,9 +10,9 @@ use dlc_protocol::scheduler::{JobCommand, OutputKind};
 use dlc_protocol::types::{FileName, JobId, WallTime};
 
 use crate::clients::{FileContent, model_digest};
-use crate::cluster::Sim;
-use crate::devices::expected_outcome;
+use crate::event_loop::Sim;
 use crate::network::HostId;
+use crate::node_io::expected_outcome;
 
 /// How often a client polls for rows.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);

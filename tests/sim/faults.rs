@@ -11,7 +11,7 @@ use dlc_protocol::client::NodeRequest;
 use dlc_protocol::types::{Rng, ServerId, StorageId, Time};
 use dlc_raft::Role;
 
-use crate::cluster::{BootId, Sim};
+use crate::event_loop::{BootId, Sim};
 use crate::history::PutOutcome;
 use crate::invariants::{CRASH_DETECTION_MAX, DETECTION_MAX};
 use crate::network::{HostId, Network};

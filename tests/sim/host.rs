@@ -23,12 +23,12 @@ use dlc_protocol::types::{
 };
 use dlc_transport::secure::{DatagramSessions, Key, Keyring};
 
-use crate::bad_disks::DiskFaults;
 use crate::clock::Clock;
-use crate::cluster::{Action, BootId, Sim};
 use crate::connections::PeerState;
 use crate::disk;
 use crate::disk::Disk;
+use crate::disk_faults::DiskFaults;
+use crate::event_loop::{Action, BootId, Sim};
 use crate::network::HostId;
 
 /// Number of events that the kernel buffers for a paused process. Further datagrams are dropped.

@@ -24,7 +24,7 @@ use dlc_raft::{Payload, Role};
 
 use crate::Counts;
 use crate::clients::FileContent;
-use crate::cluster::{BootId, Sim};
+use crate::event_loop::{BootId, Sim};
 use crate::history::PutId;
 use crate::host::Process;
 use crate::network::HostId;

@@ -15,28 +15,28 @@
 //! `SHOW=1` prints the traces of the scripted scenarios, such as those in `count_exempt_disks`.
 
 mod availability;
-mod bad_disks;
+mod chain_replication;
 mod clients;
 mod clock;
-mod cluster;
 mod connections;
 mod connectivity;
-mod controls;
 mod convergence;
+mod crash_points;
 mod deletions;
-mod devices;
 mod disk;
+mod disk_faults;
 mod ephemeral_jobs;
+mod event_loop;
 mod faults;
 mod history;
 mod host;
 mod invariants;
+mod job_controls;
 mod linearizability;
 mod network;
-mod pushes;
+mod node_io;
 mod rebuild;
 mod scenarios;
-mod steps;
 mod trace;
 mod transfers;
 mod workload;
@@ -52,7 +52,7 @@ use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::types::Time;
 
-use self::cluster::Sim;
+use self::event_loop::Sim;
 use self::invariants::Violation;
 
 /// Without `SEEDS`, seeds are started until this time has elapsed and [`TEST_SEEDS_MIN`] have run.
@@ -216,7 +216,7 @@ fn random_seeds() {
     assert_eq!(failed, 0, "{failed} seeds violated an invariant");
 }
 
-/// Crashes three nodes at each of [`STEPS`] evenly spaced steps of the scenario in [`steps`].
+/// Crashes three nodes at each of [`STEPS`] evenly spaced steps of the scenario in [`crash_points`].
 #[test]
 fn three_nodes_die_at_any_step() {
     let last = run(0, Some(0), false, None).steps;
@@ -249,7 +249,7 @@ fn failpoints_are_caught() {
         Failpoint::PrematureVoterChange,
     ];
     for failpoint in Failpoint::value_variants() {
-        if SKIPPED.contains(failpoint) || bad_disks::DISK_FAILPOINTS.contains(failpoint) {
+        if SKIPPED.contains(failpoint) || disk_faults::DISK_FAILPOINTS.contains(failpoint) {
             continue;
         }
         let report = sweep(0, Some(2000), Some(*failpoint));

@@ -11,7 +11,7 @@ use dlc_protocol::client::{NodeRequest, Reply, Request};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{Blob, BlobId, FileName};
 
-use crate::cluster::Sim;
+use crate::event_loop::Sim;
 use crate::faults::Fault;
 use crate::network::HostId;
 

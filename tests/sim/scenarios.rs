@@ -9,7 +9,7 @@ use dlc_node::io::NodeEvent;
 use dlc_protocol::client::{NodeRequest, ReadRequest, Reply, Request};
 use dlc_protocol::types::{DiskState, FileName, Health, Time};
 
-use crate::cluster::{BootId, Sim};
+use crate::event_loop::{BootId, Sim};
 use crate::faults::Fault;
 use crate::host::Channel;
 use crate::network::HostId;

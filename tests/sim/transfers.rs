@@ -15,12 +15,12 @@ use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob};
 use dlc_protocol::types::{BlobId, Digest, FileName, REPLICAS, Time, Version};
 use dlc_sdfs::upload::{Upload, UploadOutput};
 
+use crate::chain_replication::PushEvent;
 use crate::clients::FileContent;
-use crate::cluster::Sim;
-use crate::devices::BlobPayload;
+use crate::event_loop::Sim;
 use crate::history::{PutId, ReadId};
 use crate::network::{HostId, SLOW_LINK_MICROS_PER_BYTE};
-use crate::pushes::PushEvent;
+use crate::node_io::BlobPayload;
 
 /// Maximum number of locate attempts per `get`, and the delay between them.
 const LOCATE_ATTEMPTS: u32 = 3;

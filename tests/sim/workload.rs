@@ -7,9 +7,9 @@ use dlc_protocol::scheduler::JobControl;
 use dlc_protocol::types::{FileName, Rng, Time};
 
 use crate::clients::FileContent;
-use crate::cluster::Sim;
-use crate::controls;
+use crate::event_loop::Sim;
 use crate::faults::Fault;
+use crate::job_controls;
 use crate::network::HostId;
 
 /// When clients start. The cluster has formed by then.
@@ -129,7 +129,8 @@ impl Plan {
         }
         for _ in 0..rng.below(8) {
             let at = rng.duration_between(Duration::from_secs(13), HEAL_AT);
-            operations.push((at, Operation::Control(rng.below(8), controls::random_control(rng))));
+            operations
+                .push((at, Operation::Control(rng.below(8), job_controls::random_control(rng))));
         }
         // The scheduler's unit tests cover slower machines.
         let service = match rng.below(8) {

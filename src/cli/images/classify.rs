@@ -14,7 +14,7 @@ use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::scheduler::RANKING_MAX;
 use dlc_util::terminal;
 
-use super::rows::{Artifacts, OutputOptions, RowWriter};
+use super::output::{Artifacts, OutputOptions, RowWriter};
 use crate::{Caller, CommandOutput};
 
 /// Maximum number of notices about skipped files. The rest are only counted.

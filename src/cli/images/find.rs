@@ -15,7 +15,7 @@ use dlc_protocol::scheduler::{Outcome, OutputKind};
 use dlc_protocol::types::Digest;
 use dlc_util::terminal;
 
-use super::rows::{Artifacts, OutputOptions, RowWriter};
+use super::output::{Artifacts, OutputOptions, RowWriter};
 use crate::{Caller, CommandOutput};
 
 /// The arguments of `find`. Without `like`, the first path is the text.

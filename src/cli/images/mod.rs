@@ -5,10 +5,10 @@
 //! |---|---|
 //! | [`classify`](mod@classify) | `classify`: one result row per image |
 //! | [`find`](mod@find) | `find`: search by text or by example |
-//! | [`rows`] | the output options that these two share |
+//! | [`output`] | the output options that these two share |
 //! | [`train`](mod@train) | `train NAME DIRECTORY`: a linear probe for the user's own classes |
 
 pub mod classify;
 pub mod find;
-pub mod rows;
+pub mod output;
 pub mod train;

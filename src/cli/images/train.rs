@@ -15,7 +15,7 @@ use dlc_client::registry::PROBE_SOURCE_PREFIX;
 use dlc_client::registry::probes::{embed_class_names, find_backbone, publish};
 use dlc_client::{Client, ClientError};
 use dlc_model::linear::{LinearHead, Matrix};
-use dlc_model::outputs::dequantize_embedding;
+use dlc_model::postprocess::dequantize_embedding;
 use dlc_protocol::scheduler::{Outcome, OutputKind};
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;

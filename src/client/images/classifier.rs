@@ -8,7 +8,7 @@ use std::path::Path;
 
 use dlc_model::linear::{LinearHead, Matrix};
 use dlc_model::manifest::{Manifest, NOT_SURE};
-use dlc_model::outputs::{dequantize_embedding, quantize_embedding};
+use dlc_model::postprocess::{dequantize_embedding, quantize_embedding};
 use dlc_protocol::client::{ConnectionRequest, PublishedModel, Reply, TEXTS_MAX};
 use dlc_protocol::scheduler::{Model, Outcome, OutputKind};
 use dlc_protocol::types::Digest;

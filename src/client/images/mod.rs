@@ -7,10 +7,10 @@
 //! | [`run`] | runs a model over local files, skipping cached results |
 //! | [`files`] | finds, reads and converts image files |
 //! | [`cache`] | the on-disk result cache |
-//! | [`batches`] | submits images as jobs, and polls for their rows |
+//! | [`pipeline`] | submits images as jobs, and polls for their rows |
 
-pub mod batches;
 pub mod cache;
 pub mod classifier;
 pub mod files;
+pub mod pipeline;
 pub mod run;

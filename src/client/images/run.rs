@@ -12,10 +12,10 @@ use dlc_util::signals::Interruptible;
 use indicatif::ProgressBar;
 use rayon::prelude::*;
 
-use super::batches::InferencePipeline;
 use super::cache::{AppendLog, ResultCache, fingerprint};
 use super::files::{FileContent, InputFile};
-use super::{batches, files};
+use super::pipeline::InferencePipeline;
+use super::{files, pipeline};
 use crate::{Client, ClientError};
 
 /// One pass of a model over a list of local files, backed by the result cache.
@@ -70,7 +70,7 @@ impl<'a> CachedRun<'a> {
         let pipeline = if uncached.is_empty() {
             None
         } else {
-            let spec = batches::JobSpec { model: model.model.key(), title, output_kind };
+            let spec = pipeline::JobSpec { model: model.model.key(), title, output_kind };
             let contents = files::read_all(&files, uncached);
             let images: HashSet<Digest> = cache.digests().collect();
             Some(InferencePipeline::start(client, spec, contents, images)?)

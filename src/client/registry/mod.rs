@@ -7,7 +7,7 @@
 //! | `directory` | reads an untrusted model and its companion files, within size limits |
 //! | `exporters` | collects the metadata that each exporter writes |
 //! | `preprocessor` | derives the image preprocessing from that metadata |
-//! | [`local_manifests`] | saves the linear probes that this user has trained |
+//! | [`saved_probes`] | saves the linear probes that this user has trained |
 //! | [`local`] | publishes models from a node's model directory |
 //! | [`probes`] | publishes linear probes |
 //! | `stored` | stores a model's files in SDFS |
@@ -17,9 +17,9 @@ mod exporters;
 mod hub;
 pub mod import;
 pub mod local;
-pub mod local_manifests;
 mod preprocessor;
 pub mod probes;
+pub mod saved_probes;
 mod stored;
 
 use std::collections::BTreeSet;
@@ -123,7 +123,7 @@ pub fn publish_named(
     client: &mut Client,
     name: &ModelName,
 ) -> Result<Option<PublishedModel>, ClientError> {
-    match local_manifests::publish(client, name)? {
+    match saved_probes::publish(client, name)? {
         Some(probe) => Ok(Some(probe)),
         None => local::publish(client, name),
     }
@@ -132,7 +132,7 @@ pub fn publish_named(
 /// The names that [`find`] accepts, sorted.
 fn available(client: &mut Client) -> Result<Vec<String>, ClientError> {
     let removed = removed(client)?;
-    let unpublished = local_manifests::names().into_iter().chain(local::names(client));
+    let unpublished = saved_probes::names().into_iter().chain(local::names(client));
     let unpublished = unpublished.filter(|name| !removed.contains(name));
     let mut names: BTreeSet<String> = unpublished.map(|name| name.to_string()).collect();
     names.extend(published(client)?.into_iter().map(|it| it.model.name));
@@ -147,7 +147,7 @@ pub fn remove(client: &mut Client, name: &ModelName) -> Result<bool, ClientError
         Err(ClientError::Refused(Refusal::UnknownModel { .. })) => false,
         Err(error) => return Err(error),
     };
-    let was_saved = local_manifests::delete(name)?;
+    let was_saved = saved_probes::delete(name)?;
     if !was_published && !was_saved {
         return Err(ClientError::NothingToRemove(name.clone()));
     }

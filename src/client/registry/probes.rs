@@ -8,7 +8,7 @@ use dlc_util::terminal;
 
 use super::hub::Repository;
 use super::stored::StoredFiles;
-use super::{DEFAULT_MODEL, IfTaken, PROBE_SOURCE_PREFIX, is_onnx_path, local_manifests};
+use super::{DEFAULT_MODEL, IfTaken, PROBE_SOURCE_PREFIX, is_onnx_path, saved_probes};
 use crate::images::classifier;
 use crate::{Client, ClientError};
 
@@ -46,8 +46,7 @@ pub fn find_backbone(
 
 /// Returns whether a published model, or a probe that this user has saved, has this name.
 pub fn is_taken(client: &mut Client, name: &ModelName) -> Result<bool, ClientError> {
-    let is_saved =
-        local_manifests::names().contains(name) && !super::removed(client)?.contains(name);
+    let is_saved = saved_probes::names().contains(name) && !super::removed(client)?.contains(name);
     Ok(is_saved || super::published(client)?.iter().any(|it| it.model.name == name.as_str()))
 }
 
@@ -93,7 +92,7 @@ pub fn publish(
     };
     let stored = &mut StoredFiles::default();
     super::publish(client, stored, &manifest, backbone.weights, source, IfTaken::Replace)?;
-    local_manifests::save(&manifest);
+    saved_probes::save(&manifest);
     Ok(())
 }
 

@@ -18,7 +18,7 @@ use dlc_transport::dial;
 use dlc_transport::secure::Channel;
 
 use crate::Shared;
-use crate::node_request::{DriverRequest, call_driver};
+use crate::driver_request::{DriverRequest, call_driver};
 use crate::node_service::NodeService;
 
 /// A link is slow if fewer bytes than this arrive within [`SAMPLE_TIME`].

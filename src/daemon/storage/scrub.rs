@@ -13,7 +13,7 @@ use dlc_protocol::types::{BlobId, Time};
 
 use crate::Shared;
 use crate::counters::{add, increment};
-use crate::node_request::{DriverRequest, call_driver};
+use crate::driver_request::{DriverRequest, call_driver};
 use crate::storage::disk::{BlobStore, DiskError};
 use crate::worker::priority::Priority;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, Sender};
 use dlc_model::backend::Backend;
 use dlc_model::linear::Matrix;
-use dlc_model::outputs::{EMBEDDING_DIMENSIONS_MAX, normalize, quantize_embedding};
+use dlc_model::postprocess::{EMBEDDING_DIMENSIONS_MAX, normalize, quantize_embedding};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::scheduler::{ModelKey, Outcome, OutputKind, TaskResult};
 use dlc_protocol::types::Time;

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use dlc_model::outputs::rank;
+use dlc_model::postprocess::rank;
 use test_support::onnx::{columns, external, file, graph, integer, integers, node, value};
 
 use super::*;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use dlc_model::linear::Matrix;
-use dlc_model::outputs::{normalize, rank};
+use dlc_model::postprocess::{normalize, rank};
 use dlc_model::preprocess::preprocess_image;
 use tch::nn::{self, ModuleT, VarStore};
 use test_support::digits::{Split, read_digits};

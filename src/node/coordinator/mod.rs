@@ -7,7 +7,7 @@
 //! |---|---|
 //! | this one | drives scheduling, uploads, repair and voter changes |
 //! | [`commands`] | validates and proposes client requests, and replies once that is safe |
-//! | [`queries`] | builds replies from the replicated state |
+//! | [`reads`] | builds replies from the replicated state |
 //! | [`leases`] | cancels ephemeral jobs whose clients are gone |
 //! | [`result_files`] | stores the result file of a finished job, and ends the job |
 //! | [`voters`] | chooses the voters |
@@ -18,7 +18,7 @@
 
 mod commands;
 mod leases;
-mod queries;
+mod reads;
 mod result_files;
 mod voters;
 

@@ -7,9 +7,9 @@ use std::sync::{Arc, Weak};
 
 use crossbeam_channel::{Sender, bounded};
 use dlc_client::Client;
-use dlc_client::images::batches;
-use dlc_client::images::batches::JobSpec;
 use dlc_client::images::files::Image;
+use dlc_client::images::pipeline;
+use dlc_client::images::pipeline::JobSpec;
 use dlc_http::message::HttpError;
 use dlc_protocol::scheduler::Outcome;
 use dlc_protocol::types::Digest;
@@ -40,7 +40,7 @@ impl Batcher {
         let _running = queue.running.lock();
         if receiver.is_empty() {
             let (images, senders): (Vec<_>, Vec<_>) = queue.pending.lock().drain(..).unzip();
-            let result = batches::infer(&mut client.clone(), &spec, images.concat());
+            let result = pipeline::infer(&mut client.clone(), &spec, images.concat());
             let result = result.map(Arc::new).map_err(HttpError::from);
             senders.iter().for_each(|sender| drop(sender.send(result.clone())));
         }

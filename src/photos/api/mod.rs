@@ -13,10 +13,10 @@ mod train;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 
-use dlc_client::images::batches::{JobSpec, PAGE_TITLE_PREFIX};
 use dlc_client::images::cache::ResultCache;
 use dlc_client::images::classifier::{Classifier, LabelPrompts, SEARCH_MARGIN};
 use dlc_client::images::files::Image;
+use dlc_client::images::pipeline::{JobSpec, PAGE_TITLE_PREFIX};
 use dlc_client::images::{classifier, files};
 use dlc_client::registry::DEFAULT_MODEL;
 use dlc_client::{Client, registry};

@@ -14,7 +14,7 @@ use std::path::{Component, Path, PathBuf};
 
 use dlc_client::images::files::SORT_RECORD_FILE;
 
-use super::copies::stamp;
+use super::file_ops::stamp;
 
 /// The entries, by the path of the original. Where possible, that path is relative to the output
 /// folder's parent, so that originals and copies can be moved together.

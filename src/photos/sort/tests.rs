@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use dlc_client::images::files;
 use tempfile::TempDir;
 
-use super::labels::folder_name;
+use super::folder_names::folder_name;
 use super::*;
 
 /// A temporary photo folder. Its subfolder `sorted` is the output folder.
@@ -262,7 +262,7 @@ fn insufficient_space_is_detected_before_copying() {
     let large = File::create(library.path("b.jpg")).expect("made");
     // A sparse file, which takes no space itself.
     large.set_len(1 << 43).expect("sparse files are supported");
-    if copies::can_reflink(&library.path("b.jpg"), library.0.path()) {
+    if file_ops::can_reflink(&library.path("b.jpg"), library.0.path()) {
         return test_support::skipped("this file system supports reflinks");
     }
     let error = library.sort(&[("", "rose")], false).expect_err("not enough space");

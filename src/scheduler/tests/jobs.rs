@@ -114,7 +114,7 @@ fn percentiles_interpolate_between_samples() {
 
 #[test]
 fn latency_histogram_stays_small_and_accurate() {
-    let mut latency = crate::timing::LatencyHistogram::default();
+    let mut latency = crate::latency::LatencyHistogram::default();
     for number in 0..250_000u64 {
         latency.add((number * 7_919 % 250_000) * 1_000_000, 1);
     }

@@ -8,7 +8,7 @@ use std::time::Instant;
 use dlc_inference::ModelLoader;
 use dlc_model::backend::Backend;
 use dlc_model::manifest::Manifest;
-use dlc_model::outputs::rank;
+use dlc_model::postprocess::rank;
 use dlc_model::preprocess::preprocess_into;
 use rayon::{ThreadPool, ThreadPoolBuilder};
 use test_support::models;

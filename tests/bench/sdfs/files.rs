@@ -6,7 +6,7 @@ use std::time::Duration;
 use test_support::Cluster;
 use test_support::measurements::{median, verdict};
 
-use crate::{GROWTH_MAX, limits, memory, memory_growth, report, rounds, start_cluster, time};
+use crate::{GROWTH_MAX, baseline, memory, memory_growth, report, rounds, start_cluster, time};
 
 const SMALL: usize = 25_000_000;
 const LARGE: usize = 500_000_000;
@@ -32,13 +32,13 @@ pub fn measure(dir: &Path) {
         let mut get_baselines = vec![];
         for round in 0..rounds(5) {
             let name = format!("{bytes}-{round}");
-            put_baselines.push(limits::write_four_copies(dir, &source));
-            limits::clear(dir);
+            put_baselines.push(baseline::write_four_copies(dir, &source));
+            baseline::clear(dir);
             std::thread::sleep(SETTLE_TIME);
             puts.push(time(|| drop(cluster.ok("n1", &["put", path, &name]))));
             std::thread::sleep(SETTLE_TIME);
-            get_baselines.push(limits::copy_and_hash(dir, &source));
-            limits::clear(dir);
+            get_baselines.push(baseline::copy_and_hash(dir, &source));
+            baseline::clear(dir);
             std::thread::sleep(SETTLE_TIME);
             gets.push(time(|| drop(cluster.ok("n1", &["get", &name, "got"]))));
             assert_eq!(digest(&dir.join("got")), digest(&source), "the same bytes");

@@ -5,9 +5,9 @@
 //! repair). `ROUNDS` (default 5) is the number of repetitions, of which the median is reported. The
 //! times include the startup of `dlc`.
 
+mod baseline;
 mod files;
 mod jobs_during_repair;
-mod limits;
 mod planner;
 mod repair;
 mod small;

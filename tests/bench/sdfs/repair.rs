@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use test_support::Cluster;
 use test_support::measurements::verdict;
 
-use crate::{NODES, limits, poll, start_cluster};
+use crate::{NODES, baseline, poll, start_cluster};
 
 const LARGE_BYTES: usize = 40_000_000;
 const SMALL_FILES: usize = 10_000;
@@ -37,7 +37,7 @@ pub fn measure(dir: &Path) {
     let rate = repair.replicas / repair.seconds;
     let baseline_dir = dir.join("limits");
     std::fs::create_dir_all(&baseline_dir).expect("create the directory");
-    let plain = limits::write_small_files(&baseline_dir, repair.replicas as usize, 300, 1);
+    let plain = baseline::write_small_files(&baseline_dir, repair.replicas as usize, 300, 1);
     let baseline = repair.replicas / plain.as_secs_f64();
     println!(
         "{:.0} replicas of small files after a crash: {rate:.0} files/s (plain files and one \

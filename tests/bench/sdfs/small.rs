@@ -4,7 +4,7 @@ use std::path::Path;
 
 use test_support::measurements::{median, verdict};
 
-use crate::{limits, rounds, start_cluster, time};
+use crate::{baseline, rounds, start_cluster, time};
 
 const FILES: usize = 10_000;
 /// Required upload throughput in files per second.
@@ -23,9 +23,9 @@ pub fn measure(dir: &Path) {
     for _ in 0..rounds(5) {
         let baseline_dir = dir.join("limits");
         std::fs::create_dir_all(&baseline_dir).expect("create the directory");
-        let seconds = limits::write_small_files(&baseline_dir, FILES, 300, 4).as_secs_f64();
+        let seconds = baseline::write_small_files(&baseline_dir, FILES, 300, 4).as_secs_f64();
         upload_baselines.push(FILES as f64 / seconds);
-        limits::clear(&baseline_dir);
+        baseline::clear(&baseline_dir);
         let count = FILES.to_string();
         let seconds = time(|| drop(cluster.ok("n1", &["upload_data", "digit.png", &count])));
         uploads.push(FILES as f64 / seconds);
@@ -33,8 +33,8 @@ pub fn measure(dir: &Path) {
         downloads.push(FILES as f64 / seconds);
         let download_dir = dir.join("got");
         assert_eq!(std::fs::read_dir(&download_dir).expect("list the directory").count(), FILES);
-        download_baselines.push(FILES as f64 / limits::copy_directory(dir, &download_dir));
-        limits::clear(dir);
+        download_baselines.push(FILES as f64 / baseline::copy_directory(dir, &download_dir));
+        baseline::clear(dir);
         std::fs::remove_dir_all(&download_dir).expect("remove the directory");
         // Otherwise the next round would skip them.
         cluster.ok("n1", &["delete", "--dataset", "digit.png"]);

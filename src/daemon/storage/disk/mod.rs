@@ -22,7 +22,7 @@
 //! 2020).
 
 mod blobs;
-mod identity;
+mod data_directory;
 mod journal;
 
 use std::fs::File;
@@ -32,7 +32,7 @@ use std::path::{Path, PathBuf};
 use dlc_protocol::types::BlobId;
 
 pub use self::blobs::{BlobBatch, BlobStore, BlobWriter, FREE_BYTES_MIN};
-pub use self::identity::{DataDirectory, last_address, replace_identity};
+pub use self::data_directory::{DataDirectory, last_address, replace_identity};
 pub use self::journal::Journal;
 
 /// A failed operation on the data directory.

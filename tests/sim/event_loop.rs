@@ -20,10 +20,10 @@ use dlc_protocol::types::{NodeId, Rng, Time};
 use crate::availability::HealthSamples;
 use crate::clients::Clients;
 use crate::connections::Connections;
-use crate::devices::Devices;
 use crate::host::{Host, PingInput};
 use crate::invariants::{InvariantChecker, Violation};
 use crate::network::{HostId, Network};
+use crate::node_io::Devices;
 use crate::trace::Trace;
 use crate::workload::{EVENTS_MAX, Plan};
 
@@ -134,7 +134,7 @@ impl Sim {
         let mut streams = RngStreams::new(seed);
         let mut plan = Plan::generate(&mut streams.workload, &mut streams.faults);
         if step.is_some() {
-            crate::steps::apply_scenario(&mut plan);
+            crate::crash_points::apply_scenario(&mut plan);
             plan.crash_step = step;
         }
         let count = plan.node_count + plan.introducer_count;

@@ -10,7 +10,7 @@ use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::types::{BlobId, DiskState, FileName, Rng, Time};
 
-use crate::cluster::{BootId, Sim};
+use crate::event_loop::{BootId, Sim};
 use crate::faults::Fault;
 use crate::host::{Channel, PingInput};
 use crate::invariants::Violation;

@@ -11,7 +11,7 @@ use dlc_protocol::client::{JobInfo, JobStats, JobStatus, Refusal, Reply, Request
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::types::{JobId, Rng};
 
-use crate::cluster::Sim;
+use crate::event_loop::Sim;
 use crate::network::HostId;
 
 /// The control commands issued for one job.

@@ -11,9 +11,9 @@ use dlc_protocol::types::BlobId;
 use dlc_transport::CONNECT_TIMEOUT;
 use dlc_transport::push::Push;
 
-use crate::cluster::{BootId, Sim};
-use crate::devices::BlobPayload;
+use crate::event_loop::{BootId, Sim};
 use crate::network::HostId;
+use crate::node_io::BlobPayload;
 
 /// How often a sender checks its connection.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -14,7 +14,7 @@ use dlc_protocol::types::{Digest, FileName, JobId, WallTime};
 use indicatif::ProgressBar;
 
 use super::files::{FileContent, Image};
-use crate::nodes::Failover;
+use crate::failover::Failover;
 use crate::{Client, ClientError, ask, transfer};
 
 /// Minimum size of the next job, indexed by the number of jobs in flight. The last job may be

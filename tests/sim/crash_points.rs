@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dlc_protocol::types::{Rng, Time};
 
-use crate::cluster::Sim;
+use crate::event_loop::Sim;
 use crate::faults::Fault;
 use crate::workload::{Operation, Plan};
 

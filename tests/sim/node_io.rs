@@ -20,10 +20,10 @@ use dlc_raft::LogWrite;
 use dlc_scheduler::jobs::Job;
 use dlc_transport::pull::{ATTEMPTS_MAX, group_by_source};
 
-use crate::cluster::Sim;
+use crate::chain_replication::PushEvent;
+use crate::event_loop::Sim;
 use crate::host::Channel;
 use crate::network::HostId;
-use crate::pushes::PushEvent;
 
 /// A reader abandons a source that makes no progress for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);

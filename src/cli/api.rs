@@ -43,7 +43,7 @@ pub fn handle_request(client: &mut Client, path: &[String], has_token: bool) -> 
     match run::run(client, &command, &mut caller) {
         Ok(output) if has_token => (200, output.json),
         Ok(output) => (200, redact_names(output.json, "")),
-        Err(reason) => error_response(503, reason.to_string()),
+        Err(reason) => error_response(reason.kind().http_status(), reason.to_string()),
     }
 }
 

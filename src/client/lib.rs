@@ -17,7 +17,7 @@ pub mod registry;
 pub mod transfer;
 
 use std::fmt::Display;
-use std::io::{ErrorKind, IsTerminal, Write};
+use std::io::{self, IsTerminal, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -137,7 +137,76 @@ pub enum ClientError {
     Other(String),
 }
 
+/// The category of an error, from which a server chooses a status code.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// The request or its data is invalid. Retrying does not help.
+    InvalidInput,
+    /// A file, job or model that the request names does not exist.
+    NotFound,
+    /// The request is valid, but conflicts with the current state of a job, model or cluster.
+    Conflict,
+    /// The cluster cannot serve the request now. A retry may succeed.
+    Unavailable,
+    /// A fault of the node or its machine.
+    Internal,
+}
+
+impl ErrorKind {
+    /// Returns the HTTP status code for errors of this kind.
+    pub fn http_status(self) -> u16 {
+        match self {
+            ErrorKind::InvalidInput => 400,
+            ErrorKind::NotFound => 404,
+            ErrorKind::Conflict => 409,
+            ErrorKind::Unavailable => 503,
+            ErrorKind::Internal => 500,
+        }
+    }
+}
+
+impl From<&Refusal> for ErrorKind {
+    fn from(refusal: &Refusal) -> ErrorKind {
+        match refusal {
+            Refusal::Reserved(_)
+            | Refusal::DatasetTooLarge { .. }
+            | Refusal::BadArgument { .. } => ErrorKind::InvalidInput,
+            Refusal::NotFound(_)
+            | Refusal::UnknownModel { .. }
+            | Refusal::EmptyDataset { .. }
+            | Refusal::UnknownJob(_) => ErrorKind::NotFound,
+            Refusal::HasQuorum
+            | Refusal::JoinRefused { .. }
+            | Refusal::ModelReplaced { .. }
+            | Refusal::JobRunning(_)
+            | Refusal::JobEnded(_) => ErrorKind::Conflict,
+            Refusal::ModelNotLoaded { .. } | Refusal::Failed { .. } => ErrorKind::Internal,
+            // The others describe the cluster's health: no quorum, too few replicas, a busy node.
+            _ => ErrorKind::Unavailable,
+        }
+    }
+}
+
 impl ClientError {
+    /// Returns the error's category.
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            ClientError::Refused(refusal) => refusal.into(),
+            ClientError::NoNode { .. }
+            | ClientError::KeyRefused { .. }
+            | ClientError::ConnectionLost { .. }
+            | ClientError::Interrupted => ErrorKind::Unavailable,
+            ClientError::NothingToRemove(_) => ErrorKind::NotFound,
+            ClientError::SoleReplicas(_) => ErrorKind::Conflict,
+            ClientError::ErrorRows { .. } | ClientError::Other(_) => ErrorKind::InvalidInput,
+            ClientError::UnexpectedReply { .. }
+            | ClientError::IncompleteModel { .. }
+            | ClientError::ProbesUnwritable { .. }
+            | ClientError::OutputClosed
+            | ClientError::Write(_) => ErrorKind::Internal,
+        }
+    }
+
     /// Creates an error about a local file or directory, formatted as `path: reason`.
     pub fn local(path: impl AsRef<Path>, reason: impl Display) -> ClientError {
         ClientError::Other(format!("{}: {reason}", path.as_ref().display()))
@@ -374,7 +443,7 @@ fn wait_for_reply(channel: &mut Channel, addr: SocketAddr) -> Result<(), WireErr
         let timeout = NOTICE_PERIOD.min(remaining).max(Duration::from_millis(1));
         match channel.wait_readable(Some(timeout)) {
             Ok(_) => return Ok(()),
-            Err(error) if error.kind() == ErrorKind::TimedOut && remaining > NOTICE_PERIOD => {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut && remaining > NOTICE_PERIOD => {
                 if std::io::stderr().is_terminal() {
                     eprintln!(
                         "no reply from {addr} for {} of at most {} s: the node may be starting, \
@@ -384,15 +453,15 @@ fn wait_for_reply(channel: &mut Channel, addr: SocketAddr) -> Result<(), WireErr
                     );
                 }
             }
-            Err(error) if error.kind() == ErrorKind::TimedOut => {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
                 let reason = format!(
                     "no reply within {} s; a node that has just started may still be scanning its \
                      disk",
                     REPLY_TIMEOUT.as_secs()
                 );
-                return Err(std::io::Error::new(ErrorKind::TimedOut, reason).into());
+                return Err(io::Error::new(io::ErrorKind::TimedOut, reason).into());
             }
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error.into()),
         }
     }

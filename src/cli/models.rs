@@ -44,7 +44,7 @@ pub fn train(client: &mut Client, only: Option<&str>) -> Result<CommandOutput, C
 
 fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, ClientError> {
     registry::publish_named(client, name)?.ok_or_else(|| ClientError::IncompleteModel {
-        name: name.clone(),
+        name: name.to_string(),
         problem: format!(
             "this node's model directory has no {name}.toml: run `make models`, or use `train \
              {name} FOLDER` to train a model of your own"
@@ -65,7 +65,7 @@ pub fn list(client: &mut Client) -> Result<CommandOutput, ClientError> {
             it.model.source.clone(),
         ]
     });
-    let is_published = |name: &ModelName| models.iter().any(|it| it.model.name == name.as_str());
+    let is_published = |name: &ModelName| models.iter().any(|it| it.model.name == *name);
     let removed = registry::removed(client)?;
     let saved = saved_probes::names().into_iter().filter(|name| !is_published(name));
     let saved = saved.filter(|name| !removed.contains(name));

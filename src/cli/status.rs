@@ -180,7 +180,7 @@ impl CoordinatorView {
                 .map(|seconds| HumanDuration(Duration::from_secs(seconds)).to_string());
             vec![
                 info.job.to_string(),
-                info.model.clone(),
+                info.model.to_string(),
                 tables::cell(&info.status),
                 format!("{done:.0} %"),
                 format!("{rate:.1}"),

@@ -319,7 +319,7 @@ fn assigned(index: u32, counter: u64, content: &[u8], sources: Vec<u16>) -> Assi
 
 fn load(weights: &[u8], counters: (u64, u64)) -> LoadCommand {
     let files = ModelFiles {
-        name: "m".into(),
+        name: "m".parse().expect("a model name"),
         digest: Digest::of(weights),
         manifest: located(counters.0, MANIFEST.as_bytes(), vec![]),
         weights: located(counters.1, weights, vec![]),
@@ -346,7 +346,7 @@ fn task_yields_one_row_per_local_remote_or_failed_input() {
     workers.load.send(load(b"weights", (1, 2))).expect("sent");
     let loaded = workers.results.recv_timeout(TIMEOUT).expect("a load result");
     assert!(
-        matches!(&loaded, NodeEvent::ModelLoaded { model, result: Ok(_), .. } if model.0 == "m"),
+        matches!(&loaded, NodeEvent::ModelLoaded { model, result: Ok(_), .. } if model.name.as_str() == "m"),
         "{loaded:?}"
     );
     let holders = vec![member("dead", unused_address()), member("holder", remote.node.addr())];

@@ -103,8 +103,8 @@ impl Context {
         Some(ModelFiles {
             name: model.name.clone(),
             digest: model.digest,
-            manifest: located(&model.manifest.1)?,
-            weights: located(&model.weights.1)?,
+            manifest: located(&model.manifest.blob)?,
+            weights: located(&model.weights.blob)?,
         })
     }
 

@@ -12,7 +12,7 @@ use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::peer::{Change, LogCommand};
 use dlc_protocol::scheduler::{JobCommand, JobControl, Model};
 use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::types::{Blob, BlobId, FileName, Index, JobId, RequestId, Term, Version};
+use dlc_protocol::types::{Blob, BlobId, FileName, Index, JobId, ModelName, RequestId, Term, Version};
 use dlc_protocol::{WireError, failpoints};
 use dlc_raft::{Entry, Payload};
 use dlc_scheduler::jobs::{INPUTS_MAX, Jobs, MODELS_MAX, UNFINISHED_INPUTS_MAX, UNFINISHED_MAX};
@@ -203,20 +203,20 @@ impl ReplicatedState {
             }
             JobCommand::SubmitEphemeral {
                 model,
-                output_kind: wanted,
+                output_kind,
                 title,
                 inputs,
                 batch,
                 at,
             } => {
-                let published = self.model_for_job(&model.0)?;
-                if published.digest != model.1 {
+                let published = self.model_for_job(&model.name)?;
+                if published.digest != model.digest {
                     return Err(Refusal::ModelReplaced(published.name));
                 }
                 self.check_capacity(true, inputs.len())?;
                 let inputs = self.catalog.put_inputs(&inputs).into();
                 let job = self.jobs.submit(&published, &title, batch, 1, at, inputs);
-                self.jobs.mark_ephemeral(job, wanted);
+                self.jobs.mark_ephemeral(job, output_kind);
                 return Ok(ApplyOutcome::Submitted(job));
             }
             JobCommand::TasksFinished(tasks) => {
@@ -254,9 +254,9 @@ impl ReplicatedState {
         if known.is_some_and(|known| known.model.digest != model.digest) {
             return Err(Refusal::ModelReplaced(model.name));
         }
-        for (name, blob) in [&model.manifest, &model.weights] {
-            if self.catalog.record(blob).is_none() {
-                return Err(Refusal::NotFound(name.clone()));
+        for file in [&model.manifest, &model.weights] {
+            if self.catalog.record(&file.blob).is_none() {
+                return Err(Refusal::NotFound(file.name.clone()));
             }
         }
         let before = self.jobs.model_blobs();
@@ -280,14 +280,12 @@ impl ReplicatedState {
         self.catalog.unpin(&obsolete);
     }
 
-    fn unknown_model(&self, model: &str) -> Refusal {
+    fn unknown_model(&self, model: &ModelName) -> Refusal {
         let known = self.jobs.models().map(|it| it.model.name.clone());
-        let model = model.into();
-        let known = known.collect();
-        Refusal::UnknownModel { model, known }
+        Refusal::UnknownModel { model: model.to_string(), known: known.collect() }
     }
 
-    fn model_for_job(&self, model: &str) -> Result<Model, Refusal> {
+    fn model_for_job(&self, model: &ModelName) -> Result<Model, Refusal> {
         let published = self.jobs.model(model).ok_or_else(|| self.unknown_model(model))?;
         Ok(published.model.clone())
     }
@@ -333,16 +331,21 @@ mod tests {
     use std::time::Duration;
 
     use dlc_protocol::types::{Digest, WallTime};
-    use test_fixtures::{blob, name, put};
+    use dlc_protocol::scheduler::FileRef;
+    use test_fixtures::{blob, model_name, name, put};
 
     use super::*;
 
     const FILES: u64 = 3;
 
-    fn model(manifest: (FileName, BlobId), weights: (FileName, BlobId)) -> Model {
+    fn file(file: &str, counter: u64) -> FileRef {
+        FileRef { name: name(file), blob: blob(1, counter) }
+    }
+
+    fn model(manifest: FileRef, weights: FileRef) -> Model {
         Model {
-            name: "m".into(),
-            digest: Digest::of(&manifest.1.counter.to_le_bytes()),
+            name: model_name("m"),
+            digest: Digest::of(&manifest.blob.counter.to_le_bytes()),
             embedding_digest: Digest::of(&[]),
             source: String::new(),
             labels: 0,
@@ -354,8 +357,8 @@ mod tests {
     /// Returns a state with a published model and some files.
     fn populated_state() -> ReplicatedState {
         let mut state = ReplicatedState::default();
-        let manifest = (name("m.toml"), blob(1, 100));
-        let weights = (name("m.safetensors"), blob(1, 101));
+        let manifest = file("m.toml", 100);
+        let weights = file("m.safetensors", 101);
         state.jobs.publish(model(manifest, weights));
         for counter in 0..FILES {
             state.apply_catalog(&put(&format!("x{counter}.png"), blob(1, counter), &[])).unwrap();
@@ -365,7 +368,7 @@ mod tests {
 
     fn submit(state: &mut ReplicatedState) -> JobId {
         let outcome = state.apply_job(JobCommand::Submit {
-            model: "m".into(),
+            model: model_name("m"),
             dataset: "x.png".into(),
             batch: 1,
             weight: 1,
@@ -447,8 +450,8 @@ mod tests {
         let publish = |state: &mut ReplicatedState, first: u64| {
             state.apply_catalog(&put("m.toml", blob(1, first), &[])).unwrap();
             state.apply_catalog(&put("m.pt", blob(1, first + 1), &[])).unwrap();
-            let manifest = (name("m.toml"), blob(1, first));
-            let weights = (name("m.pt"), blob(1, first + 1));
+            let manifest = file("m.toml", first);
+            let weights = file("m.pt", first + 1);
             let model = model(manifest, weights);
             let is_new = false;
             state.apply_job(JobCommand::Publish { model, is_new })
@@ -472,16 +475,16 @@ mod tests {
         // A newer version of its files does not unpin them; only removing the model does.
         state.apply_catalog(&put("m.toml", blob(1, 50), &[])).unwrap();
         let publish = |model, is_new| JobCommand::Publish { model, is_new };
-        let other = model((name("m.toml"), blob(1, 50)), (name("m.pt"), blob(1, 31)));
+        let other = model(file("m.toml", 50), file("m.pt", 31));
         let taken = state.apply_job(publish(other, true));
         assert!(matches!(taken, Err(Refusal::ModelReplaced(_))));
         assert!(is_known(&state, 30));
         assert!(matches!(
-            state.apply_job(JobCommand::RemoveModel("m".into())),
+            state.apply_job(JobCommand::RemoveModel(model_name("m"))),
             Ok(ApplyOutcome::Done)
         ));
         assert!(!is_known(&state, 30));
-        let gone = model((name("m.toml"), blob(1, 20)), (name("m.pt"), blob(1, 21)));
+        let gone = model(file("m.toml", 20), file("m.pt", 21));
         let refused = state.apply_job(publish(gone, false));
         assert!(matches!(refused, Err(Refusal::NotFound(_))));
     }

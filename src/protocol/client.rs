@@ -393,7 +393,7 @@ pub struct PageUrls {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalModel {
     /// The model's name.
-    pub name: String,
+    pub name: ModelName,
     /// Why it cannot be published; `None` if it can.
     pub problem: Option<String>,
 }
@@ -440,7 +440,7 @@ pub struct JobInfo {
     /// The job's id.
     pub job: JobId,
     /// The model's name.
-    pub model: String,
+    pub model: ModelName,
     /// The model's digest.
     pub digest: Digest,
     /// The job's lifecycle state.
@@ -615,7 +615,7 @@ pub enum Reply {
     /// To `Models`.
     Models(Vec<PublishedModel>),
     /// To `RemovedModels`.
-    RemovedModels(Vec<String>),
+    RemovedModels(Vec<ModelName>),
     /// To `Publish`: the model's version.
     Published(u64),
     /// To `Submit` and `SubmitEphemeral`: the new job.
@@ -721,17 +721,17 @@ pub enum Refusal {
         unknown_model_advice(.model)
     )]
     UnknownModel {
-        /// The requested name.
+        /// What the user asked for, which need not be a valid name.
         model: String,
         /// The names of the published models.
-        known: Vec<String>,
+        known: Vec<ModelName>,
     },
     /// Another model was published under this name concurrently.
     #[error("model {0} was replaced in the meantime: run the same command again")]
-    ModelReplaced(String),
+    ModelReplaced(ModelName),
     /// Every live node has rejected the model. Carries its name and one node's reason.
     #[error("no node can load model {0:?}: {1}")]
-    ModelNotLoaded(String, String),
+    ModelNotLoaded(ModelName, String),
     /// The dataset pattern matches nothing.
     #[error("dataset {0:?} matches no file in SDFS: upload it with `upload_data`")]
     EmptyDataset(String),

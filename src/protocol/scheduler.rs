@@ -7,20 +7,41 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::sdfs::{LocatedBlob, UploadedFile};
-use crate::types::{Blob, BlobId, Digest, FileName, JobId, Member, NodeId, Term, WallTime};
+use crate::types::{Blob, BlobId, Digest, FileName, JobId, Member, ModelName, NodeId, Term, WallTime};
 
-/// Identifies one version of a model by its name and digest.
-pub type ModelKey = (String, Digest);
+/// Identifies one version of a model.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ModelKey {
+    /// The name that it is published under.
+    pub name: ModelName,
+    /// See [`Model::digest_of`].
+    pub digest: Digest,
+}
+
+/// Refers to one version of an SDFS file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileRef {
+    /// The file.
+    pub name: FileName,
+    /// The content of that version.
+    pub blob: BlobId,
+}
+
+impl From<&Blob> for FileRef {
+    fn from(blob: &Blob) -> FileRef {
+        FileRef { name: blob.name.clone(), blob: blob.id }
+    }
+}
 
 /// The metadata of a published model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Model {
     /// The name that it is published under.
-    pub name: String,
-    /// The SDFS file of the manifest, and the blob of the published version.
-    pub manifest: (FileName, BlobId),
-    /// The SDFS file of the weights, and the blob of the published version.
-    pub weights: (FileName, BlobId),
+    pub name: ModelName,
+    /// The manifest file.
+    pub manifest: FileRef,
+    /// The weights file.
+    pub weights: FileRef,
     /// See [`Model::digest_of`]. Nodes reload the model when it changes.
     pub digest: Digest,
     /// Equal for models that compute the same embeddings.
@@ -34,7 +55,7 @@ pub struct Model {
 impl Model {
     /// Returns its name and digest.
     pub fn key(&self) -> ModelKey {
-        (self.name.clone(), self.digest)
+        ModelKey { name: self.name.clone(), digest: self.digest }
     }
 
     /// Computes a model's digest from those of its manifest and weights.
@@ -133,11 +154,11 @@ pub enum JobCommand {
         is_new: bool,
     },
     /// Removes the model with this name.
-    RemoveModel(String),
+    RemoveModel(ModelName),
     /// Starts a job. Its inputs are the files that match `dataset` when this is applied.
     Submit {
         /// The name of a published model.
-        model: String,
+        model: ModelName,
         /// The dataset pattern, as the user typed it.
         dataset: String,
         /// The batch size: the maximum number of inputs per task.
@@ -280,6 +301,17 @@ pub struct Assignment {
     pub holders: Vec<Member>,
 }
 
+/// The task that a worker runs. A new leader adopts it instead of assigning its inputs again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunningTask {
+    /// The assignment.
+    pub id: AssignmentId,
+    /// The job that the task belongs to.
+    pub job: JobId,
+    /// The indices of its inputs in the job.
+    pub inputs: Vec<u32>,
+}
+
 /// The state of a worker, sent to the leader on every change and every 500 ms.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerStatus {
@@ -288,8 +320,8 @@ pub struct WorkerStatus {
     /// The fencing token that the next assignment must carry. It increases with each result, so a
     /// delayed or duplicated assignment is refused.
     pub token: u64,
-    /// The running task: its assignment, its job and the indices of its inputs.
-    pub running: Option<(AssignmentId, JobId, Vec<u32>)>,
+    /// The task that the worker runs, if any.
+    pub running: Option<RunningTask>,
     /// The loaded models.
     pub models: BTreeSet<ModelKey>,
     /// The models that failed to load.
@@ -338,7 +370,7 @@ pub enum SchedulerMessage {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelFiles {
     /// The model's name.
-    pub name: String,
+    pub name: ModelName,
     /// See [`Model::digest_of`].
     pub digest: Digest,
     /// The manifest file.
@@ -350,6 +382,6 @@ pub struct ModelFiles {
 impl ModelFiles {
     /// Returns the model's name and digest.
     pub fn key(&self) -> ModelKey {
-        (self.name.clone(), self.digest)
+        ModelKey { name: self.name.clone(), digest: self.digest }
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, Refusal, Row};
 use dlc_protocol::scheduler::{Accuracy, FinishedTask, JobControl, Model, OutputKind};
-use dlc_protocol::types::{Blob, BlobId, JobId, NodeId, SlidingWindowRate, WallTime};
+use dlc_protocol::types::{Blob, BlobId, JobId, ModelName, NodeId, SlidingWindowRate, WallTime};
 use serde::{Deserialize, Serialize};
 
 use crate::latency::LatencyHistogram;
@@ -213,9 +213,9 @@ pub struct Jobs {
     /// The cluster's run time, accumulated from the monotonic clocks of its leaders. Rates are
     /// based on it because wall clocks may be skewed or stepped.
     pub uptime: Duration,
-    models: BTreeMap<String, ModelVersion>,
+    models: BTreeMap<ModelName, ModelVersion>,
     /// The last [`MODELS_MAX`] names that were removed and not published again, oldest first.
-    removed_models: Vec<String>,
+    removed_models: Vec<ModelName>,
     jobs: BTreeMap<JobId, Job>,
     unfinished: BTreeSet<JobId>,
     /// Ended jobs, in the order in which they ended.
@@ -246,7 +246,7 @@ impl Jobs {
     }
 
     /// Unpublishes a model, and returns whether it existed. Jobs that use it continue.
-    pub fn remove_model(&mut self, name: &str) -> bool {
+    pub fn remove_model(&mut self, name: &ModelName) -> bool {
         if self.models.remove(name).is_none() {
             return false;
         }
@@ -254,18 +254,18 @@ impl Jobs {
         if self.removed_models.len() == MODELS_MAX {
             self.removed_models.remove(0);
         }
-        self.removed_models.push(name.into());
+        self.removed_models.push(name.clone());
         true
     }
 
     /// Returns the names of removed models, which clients must not republish on first use from a
     /// stale local file.
-    pub fn removed_models(&self) -> &[String] {
+    pub fn removed_models(&self) -> &[ModelName] {
         &self.removed_models
     }
 
     /// Returns the model published as `name`.
-    pub fn model(&self, name: &str) -> Option<&ModelVersion> {
+    pub fn model(&self, name: &ModelName) -> Option<&ModelVersion> {
         self.models.get(name)
     }
 
@@ -279,7 +279,7 @@ impl Jobs {
     pub fn model_blobs(&self) -> BTreeSet<BlobId> {
         let published = self.models.values().map(|published| &published.model);
         let models = published.chain(self.unfinished().map(|job| &job.model));
-        models.flat_map(|model| [model.manifest.1, model.weights.1]).collect()
+        models.flat_map(|model| [model.manifest.blob, model.weights.blob]).collect()
     }
 
     /// Ensures that new ids are greater than `job`, of which only the result file remains.

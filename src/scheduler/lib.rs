@@ -187,7 +187,7 @@ impl ActiveJob {
     /// Describes what slows a node down on this job, as a phrase that follows the node's name.
     fn diagnose(&self, name: &NodeId, node: &WorkerRecord) -> Option<String> {
         if let Some(failure) = node.status.as_ref()?.failed_models.get(&self.model) {
-            let model = &self.model.0;
+            let model = &self.model.name;
             let reason = failure.reason();
             return Some(format!("cannot load model `{model}`: {reason}"));
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dlc_protocol::client::{Refusal, Reply};
 use dlc_protocol::scheduler::{LoadFailure, Model, ModelFiles, ModelKey};
-use dlc_protocol::types::{Digest, Time};
+use dlc_protocol::types::Time;
 
 use crate::jobs::Jobs;
 
@@ -57,12 +57,9 @@ impl LoadedModels {
     }
 
     /// Returns whether this model is neither loaded nor in backoff.
-    fn is_due(&self, now: Time, name: &str, digest: Digest) -> bool {
-        // Runs for every unfinished job in every iteration of the node's event loop, so avoid
-        // allocating a `ModelKey`.
-        let is_same_model = |key: &ModelKey| key.1 == digest && key.0 == name;
-        !self.loaded.iter().any(is_same_model)
-            && !self.failed(now).any(|(key, _)| is_same_model(key))
+    fn is_due(&self, now: Time, key: &ModelKey) -> bool {
+        let is_in_backoff = self.failed.get(key).is_some_and(|failure| now < failure.retry_at);
+        !self.loaded.contains(key) && !is_in_backoff
     }
 
     /// Polls the trial load of an unpublished model, and queues it if necessary.
@@ -100,12 +97,12 @@ impl LoadedModels {
             return None;
         }
         let mut trials = self.trials.iter().map(|(files, _)| files);
-        let trial = trials.find(|files| self.is_due(now, &files.name, files.digest));
+        let trial = trials.find(|files| self.is_due(now, &files.key()));
         let files = if let Some(files) = trial {
             files.clone()
         } else {
             let mut needed = jobs.unfinished().map(|job| &job.model);
-            let model = needed.find(|model| self.is_due(now, &model.name, model.digest))?;
+            let model = needed.find(|model| self.is_due(now, &model.key()))?;
             let Some(files) = locate(model) else {
                 let reason = "its files are no longer in SDFS: publish the model again".to_string();
                 self.handle_loaded(now, model.key(), Err(LoadFailure::Unavailable(reason)));
@@ -138,7 +135,7 @@ impl LoadedModels {
             }
             Err(cause) => cause,
         };
-        log::warn!("cannot load model `{}`: {}", key.0, cause.reason());
+        log::warn!("cannot load model `{}`: {}", key.name, cause.reason());
         let backoff = match (&cause, previous) {
             (LoadFailure::Refused(_), Some(previous)) => RETRY_DELAY_MAX.min(2 * previous.backoff),
             _ => RETRY_DELAY,
@@ -151,16 +148,16 @@ impl LoadedModels {
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::scheduler::JobControl;
+    use dlc_protocol::scheduler::{FileRef, JobControl};
     use dlc_protocol::sdfs::LocatedBlob;
-    use dlc_protocol::types::{Blob, BlobId, FileName, JobId, WallTime};
+    use dlc_protocol::types::{Blob, JobId, WallTime};
     use test_fixtures::{inputs, model};
 
     use super::*;
 
     fn files(model: &Model) -> Option<ModelFiles> {
-        let located = |(name, blob): &(FileName, BlobId)| LocatedBlob {
-            blob: Blob { id: *blob, name: name.clone(), bytes: 1, digest: model.digest },
+        let located = |file: &FileRef| LocatedBlob {
+            blob: Blob { id: file.blob, name: file.name.clone(), bytes: 1, digest: model.digest },
             sources: Vec::new(),
         };
         Some(ModelFiles {
@@ -183,7 +180,7 @@ mod tests {
     /// Returns the name of the next model to load, and those of the models that must stay loaded.
     fn next(models: &mut LoadedModels, now: Time, jobs: &Jobs) -> Option<(String, Vec<String>)> {
         let (files, needed) = models.next_load(now, jobs, files)?;
-        Some((files.name, needed.into_iter().map(|key| key.0).collect()))
+        Some((files.name.to_string(), needed.iter().map(|key| key.name.to_string()).collect()))
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! This module detects the end of a task, accepts its rows or requeues its inputs, and batches
 //! finished tasks into log entries.
 
+use dlc_protocol::scheduler::RunningTask;
 use dlc_protocol::scheduler::{
     EMBEDDING_BYTES_MAX, FinishedTask, Outcome, RANKING_MAX, TEXT_MAX, TaskResult, WorkerReport,
     WorkerStatus,
@@ -36,9 +37,9 @@ impl Scheduler {
         let competition_stale = record.status.as_ref().is_none_or(|it| it.models != status.models);
         record.status = Some(status);
         match (running, &mut record.task) {
-            (Some((id, ..)), Some(task)) if task.id == id => task.resend = None,
+            (Some(running), Some(task)) if task.id == running.id => task.resend = None,
             // An earlier leader assigned this task.
-            (Some((id, job, inputs)), _) => {
+            (Some(RunningTask { id, job, inputs }), _) => {
                 self.drop_task(now, jobs, node, false);
                 self.begin_task(jobs, node, Task::new(id, token, job, inputs, now));
             }

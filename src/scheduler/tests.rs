@@ -7,6 +7,7 @@ mod jobs;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use dlc_protocol::scheduler::RunningTask;
 use dlc_protocol::client::JobStats;
 use dlc_protocol::scheduler::{
     AssignedInput, Assignment, AssignmentId, FinishedTask, LoadFailure, Outcome, OutputKind,
@@ -230,7 +231,7 @@ impl Leader {
     fn report_running(&mut self, name: char, inputs: &[u32]) {
         let task = self.tasks.get(&node_id(name)).cloned().unwrap_or(assignment(0, 0));
         let mut status = self.status(task.token);
-        status.running = Some((task.id, task.job, inputs.to_vec()));
+        status.running = Some(RunningTask { id: task.id, job: task.job, inputs: inputs.to_vec() });
         self.report(name, status, None);
     }
 

@@ -18,8 +18,8 @@
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::scheduler::{Assignment, AssignmentId, TaskResult, WorkerReport, WorkerStatus};
-use dlc_protocol::types::{Incarnation, JobId, NodeId, Term, Time};
+use dlc_protocol::scheduler::{Assignment, RunningTask, TaskResult, WorkerReport, WorkerStatus};
+use dlc_protocol::types::{Incarnation, NodeId, Term, Time};
 
 use crate::STATUS_INTERVAL;
 use crate::loaded_models::LoadedModels;
@@ -37,7 +37,7 @@ pub struct Worker {
     term: Term,
     leader: Option<NodeId>,
     token: u64,
-    running: Option<(AssignmentId, JobId, Vec<u32>)>,
+    running: Option<RunningTask>,
     /// Sent with the next report.
     result: Option<TaskResult>,
     /// The node's models. Call [`Worker::report_now`] after changing them.
@@ -94,13 +94,13 @@ impl Worker {
         // The next periodic report confirms the task, unless its result comes first.
         self.report_at = now + STATUS_INTERVAL;
         let inputs = assignment.inputs.iter().map(|input| input.index).collect();
-        self.running = Some((assignment.id, assignment.job, inputs));
+        self.running = Some(RunningTask { id: assignment.id, job: assignment.job, inputs });
         true
     }
 
     /// Ends the running task and reports its result. Results of other tasks are ignored.
     pub fn handle_result(&mut self, result: TaskResult) {
-        if self.running.take_if(|running| running.0 == result.id).is_some() {
+        if self.running.take_if(|running| running.id == result.id).is_some() {
             self.token += 1;
             self.result = Some(result);
             self.report_now();

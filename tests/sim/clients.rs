@@ -12,7 +12,7 @@ use std::time::Duration;
 use dlc_protocol::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
 use dlc_protocol::scheduler::{JobCommand, Model};
 use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::types::{Digest, FileName, JobId, RequestId, Version, WallTime};
+use dlc_protocol::types::{Digest, FileName, JobId, ModelName, RequestId, Version, WallTime};
 
 use crate::event_loop::Sim;
 use crate::history::{Histories, History};
@@ -177,7 +177,6 @@ impl Sim {
         };
         let files = vec![file("toml"), file("safetensors")];
         let digest = model_digest(name);
-        let names = (files[0].name.clone(), files[1].name.clone());
         self.put(
             host,
             files,
@@ -187,9 +186,9 @@ impl Sim {
                         .after(Duration::from_millis(500), move |sim| sim.publish_model(name));
                 };
                 let model = Model {
-                    name: name.into(),
-                    manifest: (names.0, files[0].blob.id),
-                    weights: (names.1, files[1].blob.id),
+                    name: ModelName::new(name).expect("valid name"),
+                    manifest: (&files[0].blob).into(),
+                    weights: (&files[1].blob).into(),
                     digest,
                     embedding_digest: digest,
                     source: String::new(),
@@ -213,7 +212,7 @@ impl Sim {
         let submissions = &mut self.clients.submissions;
         let submission = submissions.begin(started, Some(Response::Put(name, None)));
         let submit = JobCommand::Submit {
-            model: model.into(),
+            model: ModelName::new(model).expect("valid name"),
             dataset: dataset.clone(),
             batch,
             weight,

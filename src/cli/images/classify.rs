@@ -99,7 +99,7 @@ pub fn classify(
         run.inference.poll()?;
         run.write_finished()?;
     }
-    run.finish(artifacts, &model.model.name, arguments)
+    run.finish(artifacts, model.model.name.as_str(), arguments)
 }
 
 /// Resolves `--model`. The default is SigLIP, with `imagenet` as the fallback on a node without it.

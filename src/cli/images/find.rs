@@ -103,7 +103,7 @@ pub fn find(
         });
     }
     let summary = rows.finish(shown.len())?;
-    match artifacts.write(&model.model.name, &shown, &run.interruptible)? {
+    match artifacts.write(model.model.name.as_str(), &shown, &run.interruptible)? {
         0 => Ok(summary),
         failed => {
             Err(ClientError::Other(format!("{failed} images could not be sorted: see above")))

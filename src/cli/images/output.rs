@@ -158,7 +158,7 @@ impl<'a, 'b> RowWriter<'a, 'b> {
             }
             if self.has_provenance {
                 let digest = self.model.digest.to_string();
-                fields.extend([self.model.name.clone().into_bytes(), digest.into_bytes()]);
+                fields.extend([self.model.name.to_string().into_bytes(), digest.into_bytes()]);
             }
             csv_line(fields)
         }

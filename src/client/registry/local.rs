@@ -16,7 +16,7 @@ fn list(client: &mut Client) -> Result<Vec<LocalModel>, ClientError> {
 pub fn names(client: &mut Client) -> Vec<ModelName> {
     let models = list(client).unwrap_or_default().into_iter();
     let complete = models.filter(|model| model.problem.is_none());
-    complete.filter_map(|model| ModelName::new(&model.name).ok()).collect()
+    complete.map(|model| model.name).collect()
 }
 
 /// Publishes the model `name`. Returns `None` if the directory has no such manifest.
@@ -27,7 +27,7 @@ pub fn publish(
     client: &mut Client,
     name: &ModelName,
 ) -> Result<Option<PublishedModel>, ClientError> {
-    let Some(model) = list(client)?.into_iter().find(|model| model.name == name.as_str()) else {
+    let Some(model) = list(client)?.into_iter().find(|model| model.name == *name) else {
         return Ok(None);
     };
     if let Some(problem) = model.problem {

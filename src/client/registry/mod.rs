@@ -108,7 +108,7 @@ fn find_named(
     client: &mut Client,
     name: &ModelName,
 ) -> Result<Option<PublishedModel>, ClientError> {
-    if let Some(model) = published(client)?.into_iter().find(|it| it.model.name == name.as_str()) {
+    if let Some(model) = published(client)?.into_iter().find(|it| it.model.name == *name) {
         return import::refresh_labels(client, model).map(Some);
     }
     if removed(client)?.contains(name) {
@@ -130,11 +130,11 @@ pub fn publish_named(
 }
 
 /// The names that [`find`] accepts, sorted.
-fn available(client: &mut Client) -> Result<Vec<String>, ClientError> {
+fn available(client: &mut Client) -> Result<Vec<ModelName>, ClientError> {
     let removed = removed(client)?;
     let unpublished = saved_probes::names().into_iter().chain(local::names(client));
     let unpublished = unpublished.filter(|name| !removed.contains(name));
-    let mut names: BTreeSet<String> = unpublished.map(|name| name.to_string()).collect();
+    let mut names: BTreeSet<ModelName> = unpublished.collect();
     names.extend(published(client)?.into_iter().map(|it| it.model.name));
     Ok(names.into_iter().collect())
 }
@@ -142,7 +142,7 @@ fn available(client: &mut Client) -> Result<Vec<String>, ClientError> {
 /// Unpublishes a model, and deletes this user's saved copy if it is a probe. Returns whether there
 /// was such a copy.
 pub fn remove(client: &mut Client, name: &ModelName) -> Result<bool, ClientError> {
-    let was_published = match client.change(JobCommand::RemoveModel(name.to_string())) {
+    let was_published = match client.change(JobCommand::RemoveModel(name.clone())) {
         Ok(_) => true,
         Err(ClientError::Refused(Refusal::UnknownModel { .. })) => false,
         Err(error) => return Err(error),
@@ -158,8 +158,7 @@ pub fn remove(client: &mut Client, name: &ModelName) -> Result<bool, ClientError
 /// manifest. Built-in models are exempt: they are always published again on demand.
 pub fn removed(client: &mut Client) -> Result<BTreeSet<ModelName>, ClientError> {
     let names = ask!(client.request(ReadRequest::RemovedModels), Reply::RemovedModels)?;
-    let names = names.iter().filter_map(|name| ModelName::new(name).ok());
-    Ok(names.filter(|name| !name.is_builtin()).collect())
+    Ok(names.into_iter().filter(|name| !name.is_builtin()).collect())
 }
 
 /// Downloads and parses the manifest of a published model.
@@ -188,15 +187,15 @@ fn publish(
 ) -> Result<PublishedModel, ClientError> {
     let manifest_file = stored.store(client, manifest.to_bytes(), "toml")?;
     let files = ModelFiles {
-        name: manifest.name.to_string(),
+        name: manifest.name.clone(),
         digest: Model::digest_of(manifest_file.blob.digest, weights.blob.digest),
         manifest: manifest_file,
         weights,
     };
     let model = Model {
         name: files.name.clone(),
-        manifest: (files.manifest.blob.name.clone(), files.manifest.blob.id),
-        weights: (files.weights.blob.name.clone(), files.weights.blob.id),
+        manifest: (&files.manifest.blob).into(),
+        weights: (&files.weights.blob).into(),
         digest: files.digest,
         embedding_digest: manifest.embedding_digest(files.weights.blob.digest),
         source,

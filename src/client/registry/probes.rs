@@ -33,7 +33,7 @@ pub fn find_backbone(
     };
     // Checked last, because publishing the backbone may have taken the name.
     let is_conflict = |it: &PublishedModel| {
-        it.model.name == name.as_str() && !it.model.source.starts_with(PROBE_SOURCE_PREFIX)
+        it.model.name == *name && !it.model.source.starts_with(PROBE_SOURCE_PREFIX)
     };
     if super::published(client)?.iter().any(is_conflict) {
         return Err(cannot_train(
@@ -47,7 +47,7 @@ pub fn find_backbone(
 /// Returns whether a published model, or a probe that this user has saved, has this name.
 pub fn is_taken(client: &mut Client, name: &ModelName) -> Result<bool, ClientError> {
     let is_saved = saved_probes::names().contains(name) && !super::removed(client)?.contains(name);
-    Ok(is_saved || super::published(client)?.iter().any(|it| it.model.name == name.as_str()))
+    Ok(is_saved || super::published(client)?.iter().any(|it| it.model.name == *name))
 }
 
 /// Text embeddings of the class names, `[classes, dimensions]`, as a prior for training. Zeros if
@@ -59,7 +59,7 @@ pub fn embed_class_names(
     dimensions: usize,
 ) -> Matrix {
     let zeros = Matrix::zeros(names.len(), dimensions);
-    if backbone.model.name != DEFAULT_MODEL {
+    if backbone.model.name.as_str() != DEFAULT_MODEL {
         return zeros;
     }
     let texts: Vec<String> = names.iter().map(|name| name.replace('/', " ")).collect();
@@ -100,5 +100,5 @@ pub fn publish(
 fn reference(published: &PublishedModel) -> &str {
     let source = &published.model.source;
     let is_imported = is_onnx_path(source) || Repository::parse(source).is_some();
-    if is_imported { source } else { &published.model.name }
+    if is_imported { source } else { published.model.name.as_str() }
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use dlc_model::manifest::{Manifest, read_error};
+use dlc_protocol::types::ModelName;
 use dlc_protocol::CHUNK_MAX;
 use dlc_protocol::client::{LocalModel, Refusal, Reply};
 use dlc_protocol::types::ModelFile;
@@ -51,8 +52,8 @@ pub(super) fn list_models(dir: &Path) -> Result<Vec<LocalModel>> {
     let mut models = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(read_error(dir))? {
         let path = entry.map_err(read_error(dir))?.path();
-        if path.extension() == Some("toml".as_ref()) {
-            let name = path.file_stem().unwrap_or_default().to_string_lossy().into();
+        let stem = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".toml"));
+        if let Some(name) = stem.and_then(|stem| ModelName::new(stem).ok()) {
             let problem = check_files(&path).err().map(|error| error.to_string());
             models.push(LocalModel { name, problem });
         }
@@ -103,7 +104,7 @@ labels = ["a", "b"]
         write("readme.md", "not a model");
         let found = list_models(dir.path()).expect("directory");
         let names: Vec<_> =
-            found.iter().map(|model| (&model.name[..], model.problem.is_none())).collect();
+            found.iter().map(|model| (model.name.as_str(), model.problem.is_none())).collect();
         let expected =
             [("bare", false), ("broken", false), ("empty", false), ("net", true), ("other", false)];
         assert_eq!(names, expected);

@@ -63,7 +63,7 @@ impl Prefetcher {
     ) -> Vec<Option<InputTensor>> {
         let mut missing = BTreeSet::new();
         let take = |input: &AssignedInput| {
-            let key_range = (input.blob.id, model.1, 0)..=(input.blob.id, model.1, u64::MAX);
+            let key_range = (input.blob.id, model.digest, 0)..=(input.blob.id, model.digest, u64::MAX);
             let first_key = self.decoded.range(key_range).next().map(|(key, _)| *key);
             let decoded = first_key.and_then(|key| self.decoded.remove(&key));
             let decoded = decoded.map(|(_, decoded)| decoded);
@@ -124,7 +124,7 @@ impl Prefetcher {
         decoded: InputTensor,
     ) {
         self.decoded_bytes += size_of_val(&decoded[..]);
-        self.decoded.insert((blob, model.1, self.next_sequence), (started, decoded));
+        self.decoded.insert((blob, model.digest, self.next_sequence), (started, decoded));
         self.next_sequence += 1;
     }
 }
@@ -182,7 +182,7 @@ mod tests {
     }
 
     fn model(byte: u8) -> ModelKey {
-        ("lenet".to_string(), Digest([byte; 32]))
+        ModelKey { name: "lenet".parse().expect("a model name"), digest: Digest([byte; 32]) }
     }
 
     /// Takes these inputs, and returns the first element of each cache hit.

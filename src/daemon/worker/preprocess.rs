@@ -63,7 +63,7 @@ impl PreprocessThread {
         let mut result = TaskResult { id, rows, waited };
         let Some(loaded) = self.models.get(&model, assigned_at) else {
             // The model's sandbox has just exited, or the model was evicted.
-            let reason = format!("model {} is not loaded on this node", model.0);
+            let reason = format!("model {} is not loaded on this node", model.name);
             let row = |input: &AssignedInput| (input.index, Outcome::Unavailable(reason.clone()));
             result.rows.extend(inputs.iter().map(row));
             return self.results.send(NodeEvent::TaskDone(result)).is_ok();

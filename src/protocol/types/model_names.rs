@@ -6,6 +6,7 @@
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -19,9 +20,9 @@ const BUILTIN: [&str; 4] = ["lenet", "resnet50", "imagenet", "siglip"];
 
 /// The name of a model: 1 to 63 of the characters `A-Z a-z 0-9 . _ -`, not starting with a dot or a
 /// dash, and not an alias.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String")]
-pub struct ModelName(String);
+pub struct ModelName(Arc<str>);
 
 impl ModelName {
     const LENGTH_MAX: usize = 63;
@@ -103,6 +104,12 @@ impl FromStr for ModelName {
 impl fmt::Display for ModelName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
+    }
+}
+
+impl fmt::Debug for ModelName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self.as_str(), f)
     }
 }
 

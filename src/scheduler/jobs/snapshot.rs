@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::types::{Blob, JobId};
+use dlc_protocol::types::{Blob, JobId, ModelName};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -14,8 +14,8 @@ use super::{Job, Jobs, ModelVersion};
 #[derive(Serialize, Deserialize)]
 struct JobsSnapshot<'a> {
     uptime: Duration,
-    models: Cow<'a, BTreeMap<String, ModelVersion>>,
-    removed_models: Cow<'a, [String]>,
+    models: Cow<'a, BTreeMap<ModelName, ModelVersion>>,
+    removed_models: Cow<'a, [ModelName]>,
     lists: Vec<Arc<[Blob]>>,
     jobs: Vec<JobSnapshot<'a>>,
     history: Cow<'a, VecDeque<JobId>>,

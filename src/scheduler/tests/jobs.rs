@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use test_fixtures::model_name;
 use dlc_protocol::client::{JobStats, JobStatus, Refusal};
 use dlc_protocol::scheduler::{JobControl, Outcome};
 use dlc_protocol::types::{FileName, JobId, WallTime};
@@ -216,9 +217,9 @@ fn total_inputs_of_unfinished_jobs_are_bounded() {
 fn a_removed_name_is_remembered_until_it_is_published_again() {
     let mut jobs = Jobs::default();
     jobs.publish(model("pets"));
-    assert!(jobs.remove_model("pets") && !jobs.remove_model("unknown"));
+    assert!(jobs.remove_model(&model_name("pets")) && !jobs.remove_model(&model_name("unknown")));
     let mut jobs: Jobs = dlc_protocol::decode(&dlc_protocol::encode(&jobs)).unwrap();
-    assert_eq!(jobs.removed_models(), ["pets"]);
+    assert_eq!(jobs.removed_models(), [model_name("pets")]);
     jobs.publish(model("pets"));
     assert!(jobs.removed_models().is_empty());
 }
@@ -227,22 +228,22 @@ fn a_removed_name_is_remembered_until_it_is_published_again() {
 fn republishing_a_model_does_not_affect_running_jobs() {
     let mut jobs = Jobs::default();
     assert_eq!(jobs.publish(model("resnet50")), Some(0));
-    let old = jobs.model("resnet50").unwrap().model.clone();
+    let old = jobs.model(&model_name("resnet50")).unwrap().model.clone();
     jobs.submit(&old, "x", 1, 1, WallTime(0), inputs(1).into());
     let mut newer = model("resnet50");
     newer.digest = model("other").digest;
     assert_eq!(jobs.publish(newer.clone()), Some(1));
-    assert_eq!(jobs.model("resnet50").unwrap().model, newer);
+    assert_eq!(jobs.model(&model_name("resnet50")).unwrap().model, newer);
     assert_eq!(jobs.unfinished().next().unwrap().model, old);
     finish(&mut jobs, &finished(0, Duration::ZERO, vec![(0, prediction("0"))]), 0);
     jobs.complete(JobId(0), WallTime(0), None);
     assert_eq!(jobs.unfinished().count(), 0);
-    assert!(jobs.model("alexnet").is_none());
+    assert!(jobs.model(&model_name("alexnet")).is_none());
     for number in 1..MODELS_MAX {
         assert!(jobs.publish(model(&format!("m{number}"))).is_some());
     }
     assert_eq!(jobs.publish(model("one-more")), None);
-    assert!(jobs.remove_model("m1") && !jobs.remove_model("m1"));
+    assert!(jobs.remove_model(&model_name("m1")) && !jobs.remove_model(&model_name("m1")));
     assert_eq!(jobs.publish(model("one-more")), Some(0));
 }
 

@@ -8,6 +8,7 @@ use std::io::IsTerminal;
 
 use dlc_client::{Client, ClientError, ask, registry, transfer};
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, ROWS_MAX, ReadRequest, Reply, Row};
+use dlc_protocol::result_csv;
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl, Outcome};
 use dlc_protocol::types::{Digest, FileName, JobId, WallTime};
 use dlc_util::atomic_file;
@@ -115,11 +116,13 @@ pub fn download_rows(
     inputs: u32,
     local: &str,
 ) -> Result<Option<CommandOutput>, ClientError> {
-    let mut text = String::from(Row::CSV_HEADER);
+    let mut text = String::from(result_csv::HEADER);
     for from in (0..inputs).step_by(ROWS_MAX as usize) {
         let count = ROWS_MAX;
         match client.request(ReadRequest::Rows { job, from, count })? {
-            Reply::Rows(rows) => rows.iter().for_each(|row| text.push_str(&row.to_csv())),
+            Reply::Rows(rows) => {
+                rows.iter().for_each(|row| text.push_str(&result_csv::format_row(row)))
+            }
             Reply::RowsInResultFile => return Ok(None),
             _ => return Err(client.unexpected()),
         }
@@ -143,7 +146,7 @@ pub fn tail(client: &mut Client, job: JobId, count: u32) -> Result<CommandOutput
         Reply::RowsInResultFile => (read_last_rows(client, job, count as usize)?, false),
         _ => return Err(client.unexpected()),
     };
-    let mut text: String = rows.iter().map(Row::to_csv).collect();
+    let mut text: String = rows.iter().map(result_csv::format_row).collect();
     if rows.is_empty() {
         text = format!("job {job} has no rows yet");
     } else if may_lack_rows {

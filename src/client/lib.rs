@@ -23,7 +23,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use dlc_protocol::client::{NodeRequest, Refusal, Reply, Request, RequestHandler, Role};
-use dlc_protocol::peer::{Change, Purpose};
+use dlc_protocol::log::Change;
+use dlc_protocol::peer::Purpose;
 use dlc_protocol::types::{ModelName, NameError, RequestId};
 use dlc_protocol::{WireError, read_message, write_message};
 use dlc_sdfs::upload::ATTEMPTS_MAX;

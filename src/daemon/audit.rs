@@ -1,7 +1,7 @@
 //! Selects the client requests for the audit log: those that stop, delete or replace something.
 
 use dlc_protocol::client::{NodeRequest, Request};
-use dlc_protocol::peer::Change::{Catalog, Job};
+use dlc_protocol::log::Change::{Catalog, Job};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::CatalogCommand;
 

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{Refusal, Reply};
-use dlc_protocol::peer::{Change, LogCommand, PeerMessage};
+use dlc_protocol::log::{Change, LogCommand};
+use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::{Model, ModelFiles};
 use dlc_protocol::sdfs::{LocatedBlob, SdfsMessage};
 use dlc_protocol::types::{FileName, RequestId, ServerId, Time, Version, View, WallTime};

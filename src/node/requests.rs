@@ -4,7 +4,7 @@
 use dlc_protocol::client::{
     BLOB_SHARDS, LogState, MemberInfo, NodeRequest, Refusal, Reply, Request, Role, ShardReplicas,
 };
-use dlc_protocol::peer::Change;
+use dlc_protocol::log::Change;
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{Blob, Member, Version};
 use dlc_raft::Role as LogRole;

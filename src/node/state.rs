@@ -9,10 +9,12 @@ use std::sync::Arc;
 
 use dlc_protocol::client::{JobStatus, Refusal};
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::peer::{Change, LogCommand};
+use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::scheduler::{JobCommand, JobControl, Model};
 use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::types::{Blob, BlobId, FileName, Index, JobId, ModelName, RequestId, Term, Version};
+use dlc_protocol::types::{
+    Blob, BlobId, FileName, Index, JobId, ModelName, RequestId, Term, Version,
+};
 use dlc_protocol::{WireError, failpoints};
 use dlc_raft::{Entry, Payload};
 use dlc_scheduler::jobs::{INPUTS_MAX, Jobs, MODELS_MAX, UNFINISHED_INPUTS_MAX, UNFINISHED_MAX};
@@ -201,14 +203,7 @@ impl ReplicatedState {
                 let job = self.jobs.submit(&model, &dataset, batch, weight, at, inputs);
                 return Ok(ApplyOutcome::Submitted(job));
             }
-            JobCommand::SubmitEphemeral {
-                model,
-                output_kind,
-                title,
-                inputs,
-                batch,
-                at,
-            } => {
+            JobCommand::SubmitEphemeral { model, output_kind, title, inputs, batch, at } => {
                 let published = self.model_for_job(&model.name)?;
                 if published.digest != model.digest {
                     return Err(Refusal::ModelReplaced(published.name));
@@ -330,8 +325,8 @@ pub fn rebuild_refusal() -> Refusal {
 mod tests {
     use std::time::Duration;
 
-    use dlc_protocol::types::{Digest, WallTime};
     use dlc_protocol::scheduler::FileRef;
+    use dlc_protocol::types::{Digest, WallTime};
     use test_fixtures::{blob, model_name, name, put};
 
     use super::*;

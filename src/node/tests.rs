@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use dlc_protocol::FRAME_MAX;
 use dlc_protocol::client::{NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request, UploadRequest};
-use dlc_protocol::peer::{Change, LogCommand, PeerMessage};
+use dlc_protocol::log::{Change, LogCommand};
+use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{BlobId, ClusterId, Index, MemberState, RequestId, Term, Time, WallTime};
 use dlc_raft::{Entry, Message, MessageBody, Payload, PersistentState};

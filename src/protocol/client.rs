@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::peer::Change;
+use crate::log::Change;
 use crate::scheduler::{Accuracy, Model, ModelFiles, Outcome};
 use crate::sdfs::LocatedBlob;
 use crate::types::{
@@ -508,40 +508,6 @@ pub struct Row {
     pub file: FileName,
     /// The prediction or error for it.
     pub outcome: Outcome,
-}
-
-impl Row {
-    /// The header line of a result file.
-    pub const CSV_HEADER: &str = "file,label,confidence,error\n";
-
-    /// Formats the row as a line of the result file, with RFC 4180 quoting and a line break.
-    pub fn to_csv(&self) -> String {
-        let (label, confidence, error) = match self.outcome.label() {
-            Ok((label, confidence)) => (escape_csv_label(label), format!("{confidence:.6}"), ""),
-            Err(error) => (String::new(), String::new(), error),
-        };
-        let line = csv_line([self.file.as_str(), &label, &confidence, error]);
-        String::from_utf8(line).expect("all fields are UTF-8")
-    }
-}
-
-/// Escapes a label against CSV injection: an untrusted model may have labels that a spreadsheet
-/// would evaluate as formulas.
-pub fn escape_csv_label(label: &str) -> String {
-    let text = label.trim_start();
-    let is_formula =
-        text.starts_with('=') || text.starts_with(['+', '-', '@']) && text.contains(['(', '|']);
-    format!("{}{label}", if is_formula { "'" } else { "" })
-}
-
-/// Formats a CSV line with its line break. Fields are bytes, because paths need not be UTF-8.
-pub fn csv_line<T: AsRef<[u8]>>(fields: impl IntoIterator<Item = T>) -> Vec<u8> {
-    let mut builder = csv::WriterBuilder::new();
-    // The default buffer is much larger than a row.
-    let mut writer = builder.buffer_capacity(256).from_writer(Vec::new());
-    let written = writer.write_record(fields);
-    written.expect("writing to a Vec cannot fail");
-    writer.into_inner().expect("writing to a Vec cannot fail")
 }
 
 /// A node's reply to a [`Request`].

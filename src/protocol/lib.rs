@@ -5,11 +5,13 @@
 //! | [`types`] | ids, names, time, members and views |
 //! | [`client`] | client requests and their replies |
 //! | [`membership`] | SWIM datagrams over UDP; join and sync requests over TCP |
-//! | [`peer`] | connection preamble, messages between members, log commands, blob transfers |
+//! | [`peer`] | connection preamble, messages between members, blob transfers |
+//! | [`log`] | the commands in the replicated log |
 //! | [`raft`] | Raft messages and log entries |
 //! | [`sdfs`] | catalog commands and replication messages |
 //! | [`scheduler`] | job commands, task assignments and worker reports |
 //! | [`patterns`] | dataset patterns and natural sort order |
+//! | [`result_csv`] | the format of result files |
 //! | [`failpoints`] | injected bugs that validate the simulator's invariant checkers |
 //!
 //! Messages are encoded with bincode. Sockets and encryption are in the crate `dlc-transport`.
@@ -24,10 +26,12 @@ mod bytes;
 pub mod client;
 pub mod failpoints;
 mod frame;
+pub mod log;
 pub mod membership;
 pub mod patterns;
 pub mod peer;
 pub mod raft;
+pub mod result_csv;
 pub mod scheduler;
 pub mod sdfs;
 pub mod types;

@@ -1,18 +1,16 @@
-//! The preamble of every TCP connection, the messages between members, the commands in the
-//! replicated log, and the blob transfer protocol.
+//! The preamble of every TCP connection, the messages between members, and the blob transfer
+//! protocol.
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::client::{Reply, Request};
 use crate::raft;
-use crate::scheduler::{JobCommand, SchedulerMessage};
-use crate::sdfs::{CatalogCommand, SdfsMessage, UploadedFile};
-use crate::types::{BlobId, ClusterId, FileName, NodeId, RequestId, ServerId, WallTime};
+use crate::scheduler::SchedulerMessage;
+use crate::sdfs::SdfsMessage;
+use crate::types::{BlobId, ClusterId, FileName, NodeId, ServerId, WallTime};
 
 /// The first frame of every TCP connection, sent by the connecting side.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,70 +97,6 @@ pub enum PeerMessage {
         /// Echoed from the `Forward`.
         token: u64,
     },
-}
-
-/// A command in the replicated log.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct LogCommand {
-    /// Makes client retries idempotent: a command whose id was applied before is not applied
-    /// again.
-    pub request: Option<RequestId>,
-    /// The cluster's uptime when the command was proposed: a clock that survives leader changes.
-    pub uptime: Duration,
-    /// The change to apply.
-    pub change: Change,
-}
-
-/// A change to one of the two replicated state machines, as clients request it and the log stores
-/// it.
-///
-/// The on-disk log identifies variants by position, so add new ones at the end.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Change {
-    /// A change to the SDFS catalog.
-    Catalog(CatalogCommand),
-    /// A change to the jobs or the published models.
-    Job(JobCommand),
-}
-
-impl From<CatalogCommand> for Change {
-    fn from(command: CatalogCommand) -> Change {
-        Change::Catalog(command)
-    }
-}
-
-impl From<JobCommand> for Change {
-    fn from(command: JobCommand) -> Change {
-        Change::Job(command)
-    }
-}
-
-impl Change {
-    /// Returns the uploaded files that this change commits.
-    pub fn uploads(&self) -> &[UploadedFile] {
-        match self {
-            Change::Catalog(CatalogCommand::Put(files))
-            | Change::Job(JobCommand::SubmitEphemeral { inputs: files, .. }) => files,
-            _ => &[],
-        }
-    }
-
-    /// Replaces the files that [`Change::uploads`] returns. Other changes are returned as they are.
-    pub fn with_uploads(mut self, uploads: Vec<UploadedFile>) -> Change {
-        if let Change::Catalog(CatalogCommand::Put(files))
-        | Change::Job(JobCommand::SubmitEphemeral { inputs: files, .. }) = &mut self
-        {
-            *files = uploads;
-        }
-        self
-    }
-}
-
-impl LogCommand {
-    /// Encodes the command as the payload of a log entry.
-    pub fn encode(&self) -> Arc<[u8]> {
-        crate::encode(self).into()
-    }
 }
 
 /// A request on a [`Purpose::Blobs`] connection.

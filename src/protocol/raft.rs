@@ -17,7 +17,7 @@ pub enum Payload {
     Empty,
     /// A configuration change: the voters from this entry on, sorted and without duplicates.
     Voters(Vec<ServerId>),
-    /// An encoded [`crate::peer::LogCommand`].
+    /// An encoded [`crate::log::LogCommand`].
     Command(#[serde(with = "crate::bytes")] Arc<[u8]>),
 }
 

@@ -7,7 +7,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::sdfs::{LocatedBlob, UploadedFile};
-use crate::types::{Blob, BlobId, Digest, FileName, JobId, Member, ModelName, NodeId, Term, WallTime};
+use crate::types::{
+    Blob, BlobId, Digest, FileName, JobId, Member, ModelName, NodeId, Term, WallTime,
+};
 
 /// Identifies one version of a model.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, Refusal, Row};
+use dlc_protocol::result_csv;
 use dlc_protocol::scheduler::{Accuracy, FinishedTask, JobControl, Model, OutputKind};
 use dlc_protocol::types::{Blob, BlobId, JobId, ModelName, NodeId, SlidingWindowRate, WallTime};
 use serde::{Deserialize, Serialize};
@@ -201,8 +202,8 @@ impl Job {
 
     /// Renders the result file: a CSV header, then the rows.
     pub fn to_csv(&self) -> Vec<u8> {
-        let mut text = String::from(Row::CSV_HEADER);
-        self.rows().for_each(|row| text.push_str(&row.to_csv()));
+        let mut text = String::from(result_csv::HEADER);
+        self.rows().for_each(|row| text.push_str(&result_csv::format_row(&row)));
         text.into_bytes()
     }
 }

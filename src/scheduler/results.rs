@@ -3,10 +3,9 @@
 //! This module detects the end of a task, accepts its rows or requeues its inputs, and batches
 //! finished tasks into log entries.
 
-use dlc_protocol::scheduler::RunningTask;
 use dlc_protocol::scheduler::{
-    EMBEDDING_BYTES_MAX, FinishedTask, Outcome, RANKING_MAX, TEXT_MAX, TaskResult, WorkerReport,
-    WorkerStatus,
+    EMBEDDING_BYTES_MAX, FinishedTask, Outcome, RANKING_MAX, RunningTask, TEXT_MAX, TaskResult,
+    WorkerReport, WorkerStatus,
 };
 use dlc_protocol::types::{JobId, NodeId, Time};
 

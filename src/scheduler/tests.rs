@@ -7,11 +7,10 @@ mod jobs;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::scheduler::RunningTask;
 use dlc_protocol::client::JobStats;
 use dlc_protocol::scheduler::{
     AssignedInput, Assignment, AssignmentId, FinishedTask, LoadFailure, Outcome, OutputKind,
-    TaskResult, WorkerReport, WorkerStatus,
+    RunningTask, TaskResult, WorkerReport, WorkerStatus,
 };
 use dlc_protocol::types::{JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node};

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::client::{PUT_FILES_MAX, Placement, Refusal, Reply, Request, UploadRequest};
-use dlc_protocol::peer::Change;
+use dlc_protocol::log::Change;
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Member, RequestId, ServerId, Time};
 

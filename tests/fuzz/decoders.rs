@@ -15,8 +15,9 @@ use dlc_model::onnx;
 use dlc_model::preprocess::preprocess_image;
 use dlc_node::state::ReplicatedState;
 use dlc_protocol::client::{ConnectionRequest, Reply, Request};
+use dlc_protocol::log::LogCommand;
 use dlc_protocol::membership::{MembershipReply, MembershipRequest};
-use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, LogCommand, PeerMessage, Purpose};
+use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, PeerMessage, Purpose};
 use dlc_protocol::types::{Rng, Time};
 use dlc_protocol::{
     Frame, PROTOCOL_VERSION, decode, decode_datagram, encode, read_frame, write_message,

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use dlc_protocol::client::{ReadRequest, Reply, Row};
+use dlc_protocol::result_csv;
 use dlc_protocol::types::{
     Blob, BlobId, DiskState, FileName, JobId, MemberState, REPLICAS, ServerId, Time, Version,
 };
@@ -325,7 +326,7 @@ impl Sim {
     fn find_result_error(&self, job: JobId, text: &str) -> Option<String> {
         let leader = self.leader()?;
         let record = self.hosts[leader].process()?.node.state().jobs.job(job)?;
-        let Some(body) = text.strip_prefix(Row::CSV_HEADER) else {
+        let Some(body) = text.strip_prefix(result_csv::HEADER) else {
             let header = text.lines().next();
             return Some(format!("{job}.csv has the unexpected header {header:?}"));
         };
@@ -350,7 +351,7 @@ impl Sim {
             };
             let expected =
                 Row { file: input.name.clone(), outcome: expected_outcome(input.digest) };
-            if expected.to_csv().trim_end() == line {
+            if result_csv::format_row(&expected).trim_end() == line {
                 continue;
             }
             // The scheduler gives up on an input after five nodes have failed while classifying it.
@@ -360,7 +361,7 @@ impl Sim {
             }
             return Some(format!(
                 "{job}.csv has the row {line:?}, expected {:?}",
-                expected.to_csv()
+                result_csv::format_row(&expected)
             ));
         }
         None

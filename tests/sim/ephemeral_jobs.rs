@@ -5,11 +5,9 @@
 
 use std::time::Duration;
 
-use dlc_protocol::scheduler::ModelKey;
-use dlc_protocol::types::ModelName;
 use dlc_protocol::client::{ReadRequest, Refusal, Reply, Request};
-use dlc_protocol::scheduler::{JobCommand, OutputKind};
-use dlc_protocol::types::{FileName, JobId, WallTime};
+use dlc_protocol::scheduler::{JobCommand, ModelKey, OutputKind};
+use dlc_protocol::types::{FileName, JobId, ModelName, WallTime};
 
 use crate::clients::{FileContent, model_digest};
 use crate::event_loop::Sim;
@@ -38,7 +36,10 @@ impl Sim {
             inputs: Vec::new(),
             batch: 0,
             at: WallTime(0),
-            model: ModelKey { name: ModelName::new("lenet").expect("valid name"), digest: model_digest("lenet") },
+            model: ModelKey {
+                name: ModelName::new("lenet").expect("valid name"),
+                digest: model_digest("lenet"),
+            },
             output_kind: OutputKind::Ranking,
             title: "photographs".into(),
         };

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::decode;
-use dlc_protocol::peer::{Change, LogCommand, PeerMessage};
+use dlc_protocol::log::{Change, LogCommand};
+use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::raft::{Entry, MessageBody};
 use dlc_protocol::scheduler::{Assignment, AssignmentId};
 use dlc_protocol::sdfs::CatalogCommand;

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use dlc_protocol::client::{ReadRequest, Refusal, Reply, Request, UploadRequest};
-use dlc_protocol::peer::Change;
+use dlc_protocol::log::Change;
 use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob};
 use dlc_protocol::types::{BlobId, Digest, FileName, REPLICAS, Time, Version};
 use dlc_sdfs::upload::{Upload, UploadOutput};

@@ -12,7 +12,7 @@ use dlc_client::images::files;
 use dlc_photos::report;
 use dlc_photos::report::ClassifiedImage;
 use dlc_photos::sort::OutputFolder;
-use dlc_protocol::client::{csv_line, escape_csv_label};
+use dlc_protocol::result_csv::{csv_line, escape_csv_label};
 use dlc_protocol::scheduler::Model;
 use dlc_protocol::types::Digest;
 use dlc_util::atomic_file::AtomicFile;

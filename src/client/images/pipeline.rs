@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, never, select};
 use dlc_protocol::client::{LEASE_TTL, PUT_FILES_MAX, ReadRequest, Refusal, Reply};
-use dlc_protocol::peer::Change;
+use dlc_protocol::log::Change;
 use dlc_protocol::scheduler::{JobCommand, Outcome, OutputKind};
 use dlc_protocol::types::{Digest, FileName, JobId, WallTime};
 use indicatif::ProgressBar;

@@ -57,8 +57,7 @@ pub fn import(
         let bytes = manifest.to_bytes();
         Manifest::parse(&bytes, display_name)
             .map_err(|error| ClientError::Other(error.to_string()))?;
-        let Some(existing) = models.iter().find(|it| it.model.name == manifest.name)
-        else {
+        let Some(existing) = models.iter().find(|it| it.model.name == manifest.name) else {
             break;
         };
         if existing.model.digest == Model::digest_of(Digest::of(&bytes), weights) {

@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Sender, bounded};
 use dlc_protocol::client::{Refusal, Reply, UploadRequest};
-use dlc_protocol::peer::{BlobHeader, Change};
+use dlc_protocol::log::Change;
+use dlc_protocol::peer::BlobHeader;
 use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob};
 use dlc_protocol::types::{BlobId, Digest, FileName, Time, Version};
 use dlc_protocol::{CHUNK_MAX, WireError};

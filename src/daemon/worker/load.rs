@@ -176,7 +176,10 @@ mod tests {
     #[test]
     fn least_recently_used_model_is_evicted_first() {
         let models = ModelCache::default();
-        let key = |name: &str| ModelKey { name: name.parse().expect("a model name"), digest: Digest::of(name.as_bytes()) };
+        let key = |name: &str| ModelKey {
+            name: name.parse().expect("a model name"),
+            digest: Digest::of(name.as_bytes()),
+        };
         for (time, name) in ["a", "b", "c", "d"].into_iter().enumerate() {
             let loaded =
                 LoadedModel { backend: Box::new(BrightnessBackend(4)), manifest: manifest() };

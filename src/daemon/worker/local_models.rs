@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use dlc_model::manifest::{Manifest, read_error};
-use dlc_protocol::types::ModelName;
 use dlc_protocol::CHUNK_MAX;
 use dlc_protocol::client::{LocalModel, Refusal, Reply};
-use dlc_protocol::types::ModelFile;
+use dlc_protocol::types::{ModelFile, ModelName};
 
 /// The model directory, as given by `--models`.
 #[derive(Clone, Debug)]

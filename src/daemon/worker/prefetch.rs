@@ -63,7 +63,8 @@ impl Prefetcher {
     ) -> Vec<Option<InputTensor>> {
         let mut missing = BTreeSet::new();
         let take = |input: &AssignedInput| {
-            let key_range = (input.blob.id, model.digest, 0)..=(input.blob.id, model.digest, u64::MAX);
+            let key_range =
+                (input.blob.id, model.digest, 0)..=(input.blob.id, model.digest, u64::MAX);
             let first_key = self.decoded.range(key_range).next().map(|(key, _)| *key);
             let decoded = first_key.and_then(|key| self.decoded.remove(&key));
             let decoded = decoded.map(|(_, decoded)| decoded);

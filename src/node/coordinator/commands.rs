@@ -10,7 +10,8 @@ use dlc_protocol::client::{
     LOCATED_MAX, PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest,
 };
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::peer::{Change, PeerMessage};
+use dlc_protocol::log::Change;
+use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{BlobId, Index, RequestId, ServerId};

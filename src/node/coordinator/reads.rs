@@ -4,7 +4,7 @@ use dlc_protocol::client::{
     JobInfo, JobStatus, LOCATED_MAX, PublishedModel, ROWS_MAX, ReadRequest, Refusal, Reply, Row,
     UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile,
 };
-use dlc_protocol::peer::Change;
+use dlc_protocol::log::Change;
 use dlc_protocol::scheduler::{JobCommand, LoadFailure};
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{DiskState, FileName, JobId, Version};

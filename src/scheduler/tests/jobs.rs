@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use test_fixtures::model_name;
 use dlc_protocol::client::{JobStats, JobStatus, Refusal};
 use dlc_protocol::scheduler::{JobControl, Outcome};
 use dlc_protocol::types::{FileName, JobId, WallTime};
-use test_fixtures::{inputs, model, node};
+use test_fixtures::{inputs, model, model_name, node};
 
 use super::{finish, finished, one_job, prediction};
 use crate::jobs::{Jobs, MODELS_MAX, UNFINISHED_INPUTS_MAX};

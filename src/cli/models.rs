@@ -44,7 +44,7 @@ pub fn train(client: &mut Client, only: Option<&str>) -> Result<CommandOutput, C
 
 fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, ClientError> {
     registry::publish_named(client, name)?.ok_or_else(|| ClientError::IncompleteModel {
-        name: name.to_string(),
+        name: name.clone(),
         problem: format!(
             "this node's model directory has no {name}.toml: run `make models`, or use `train \
              {name} FOLDER` to train a model of your own"
@@ -58,7 +58,7 @@ pub fn list(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let rows = models.iter().map(|it| {
         let labels = Some(it.model.labels).filter(|labels| *labels > 0);
         vec![
-            it.model.name.clone(),
+            it.model.name.to_string(),
             labels.map_or_else(String::new, |labels| labels.to_string()),
             format!("{:.1}", it.weights.blob.bytes as f64 / 1e6),
             it.model.digest.to_string()[..12].into(),

@@ -16,8 +16,8 @@ use dlc_protocol::peer::{Hello, PeerMessage, Purpose};
 use dlc_protocol::raft::{Entry, Payload};
 use dlc_protocol::read_message;
 use dlc_protocol::scheduler::{
-    AssignedInput, Assignment, AssignmentId, ModelFiles, Outcome, OutputKind, PrefetchHint,
-    TaskResult,
+    AssignedInput, Assignment, AssignmentId, ModelFiles, ModelKey, Outcome, OutputKind,
+    PrefetchHint, TaskResult,
 };
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{
@@ -305,7 +305,7 @@ fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
         id: AssignmentId { term: Term(1), counter: 1 },
         token: 1,
         job: JobId(0),
-        model: ("m".into(), Digest::of(b"weights")),
+        model: model_key(),
         inputs,
         output_kind: OutputKind::Label,
         hints: Vec::new(),
@@ -315,6 +315,10 @@ fn assignment(inputs: Vec<AssignedInput>, holders: Vec<Member>) -> Assignment {
 
 fn assigned(index: u32, counter: u64, content: &[u8], sources: Vec<u16>) -> AssignedInput {
     AssignedInput { index, blob: located(counter, content, vec![]).blob, sources }
+}
+
+fn model_key() -> ModelKey {
+    ModelKey { name: "m".parse().expect("a model name"), digest: Digest::of(b"weights") }
 }
 
 fn load(weights: &[u8], counters: (u64, u64)) -> LoadCommand {
@@ -391,7 +395,7 @@ fn hinted_inputs_are_prefetched() {
     let blobs = Arc::new(blobs);
     let (infer, tasks) = bounded(2);
     let (mut preprocessor, _results, _reports) = preprocess_thread(blobs.clone(), infer);
-    let key = ("m".to_string(), Digest::of(b"weights"));
+    let key = model_key();
     let loaded = LoadedModel { backend: Box::new(BrightnessBackend(4)), manifest: manifest() };
     preprocessor.models.insert(key.clone(), Time(0), loaded);
     let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);

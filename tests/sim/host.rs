@@ -17,9 +17,9 @@ use dlc_node::Node;
 use dlc_node::io::{NodeEvent, Output, RequestToken, StartupState};
 use dlc_protocol::client::{NodeRequest, Reply, Request};
 use dlc_protocol::membership::{MembershipReply, MembershipRequest};
-use dlc_protocol::scheduler::AssignmentId;
+use dlc_protocol::scheduler::{AssignmentId, ModelKey};
 use dlc_protocol::types::{
-    ClusterId, Digest, Health, Identity, NodeId, Rng, ServerId, Time, View, WallTime,
+    ClusterId, Health, Identity, NodeId, Rng, ServerId, Time, View, WallTime,
 };
 use dlc_transport::secure::{DatagramSessions, Key, Keyring};
 
@@ -79,7 +79,7 @@ pub struct Process {
     next_token: u64,
     /// The task that the infer thread is running.
     pub running_task: Option<AssignmentId>,
-    pub loaded_models: BTreeSet<(String, Digest)>,
+    pub loaded_models: BTreeSet<ModelKey>,
     /// Number of fetches in progress.
     pub active_fetches: usize,
     ping_timer: Option<Time>,

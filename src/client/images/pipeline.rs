@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, never, select};
 use dlc_protocol::client::{LEASE_TTL, PUT_FILES_MAX, ReadRequest, Refusal, Reply};
 use dlc_protocol::log::Change;
-use dlc_protocol::scheduler::{JobCommand, Outcome, OutputKind};
+use dlc_protocol::scheduler::{JobCommand, ModelKey, Outcome, OutputKind};
 use dlc_protocol::types::{Digest, FileName, JobId, WallTime};
 use indicatif::ProgressBar;
 
@@ -49,7 +49,7 @@ enum Event {
 #[derive(Clone, PartialEq)]
 pub struct JobSpec {
     /// Name and digest of the model.
-    pub model: (String, Digest),
+    pub model: ModelKey,
     /// Shown in the `Dataset` column of `job_info`.
     pub title: String,
     /// The output to compute for each image.

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 
 use dlc_client::{Client, ClientError, ask};
+use dlc_protocol::types::FileRole;
 use dlc_protocol::client::{
     BLOB_SHARDS, ConnectionRequest, LogState, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal,
     Reply, Role,
@@ -116,7 +117,7 @@ fn find_lost_uploads(
             let Reply::ShardBlobs(server, found) = client.request(survey)? else {
                 return Err(client.unexpected());
             };
-            let is_lost = |it: &Blob| Some(it.id) > newest && it.name.job_input_name().is_none();
+            let is_lost = |it: &Blob| Some(it.id) > newest && it.name.role() != FileRole::JobInput;
             for blob in found.into_iter().filter(is_lost) {
                 let upload = lost
                     .entry(blob.id)

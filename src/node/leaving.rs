@@ -145,7 +145,7 @@ impl Node {
             let is_sole_replica = others().all(|it| it.health.disk == DiskState::Hanging);
             needed.sole_replicas += usize::from(is_sole_replica);
             if others().filter(|it| it.retains_replicas()).count()
-                < record.blob.name.replication_factor().min(staying)
+                < record.blob.name.role().replication_factor().min(staying)
             {
                 needed.under_replicated += 1;
                 needed.bytes += record.blob.bytes;

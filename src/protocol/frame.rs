@@ -238,15 +238,14 @@ pub fn read_message<T: DeserializeOwned>(reader: &mut impl Read) -> Result<T, Wi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{FileName, NodeId};
+    use crate::types::NodeId;
 
     #[test]
     fn names_are_validated_when_decoded() {
         let name = |text: &str| encode(&text.to_string());
-        assert!(decode::<NodeId>(&name("n1")).is_ok() && decode::<FileName>(&name("a b")).is_ok());
+        assert!(decode::<NodeId>(&name("n1")).is_ok());
         for invalid in ["", "..", "a/b", "\u{1b}[2J"] {
             assert!(decode::<NodeId>(&name(invalid)).is_err(), "{invalid:?}");
         }
-        assert!(decode::<FileName>(&name("\u{1b}[2J")).is_err());
     }
 }

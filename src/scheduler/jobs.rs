@@ -5,7 +5,7 @@
 //! methods in log order. The leader's volatile [`Scheduler`](crate::Scheduler) assigns the tasks,
 //! and the caller resolves datasets and stores `JOB.csv`.
 //!
-//! An unfinished job uses 72 bytes per input, shared by all jobs over the same files, and 16 bytes
+//! An unfinished job uses 88 bytes per input, shared by all jobs over the same files, and 16 bytes
 //! per row. Both are freed when the job ends.
 
 mod snapshot;

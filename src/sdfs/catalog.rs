@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
+use dlc_protocol::types::FileRole;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::patterns::{Pattern, compare_natural};
@@ -138,7 +139,7 @@ impl Catalog {
         let parsed = Pattern::new(pattern);
         let files = || {
             let files = self.files_after(pattern, None);
-            files.filter(|(name, _)| !name.is_reserved())
+            files.filter(|(name, _)| name.role() == FileRole::User)
         };
         let numbered = files().map(|(name, blob)| Some((parsed.number(name.as_str())?, *blob)));
         // Fast path: usually the names differ only in a number.

@@ -92,8 +92,8 @@ impl PendingUploads {
 
     /// Begins an upload for each of `names`, and returns its blob id and targets.
     ///
-    /// Each file gets up to [`FileName::replicas`] targets plus a spare. Targets that `failed` in
-    /// an earlier attempt are selected last.
+    /// Each file gets up to its replication factor of targets, plus a spare. Targets that `failed`
+    /// in an earlier attempt are selected last.
     ///
     /// A retried request gets the cached reply. If the retry arrives after one of its uploads has
     /// ended, it begins new uploads, which stay unused and expire.
@@ -149,10 +149,10 @@ impl PendingUploads {
                 name.as_str(),
                 [],
                 preference,
-                name.replication_factor() + SPARES,
+                name.role().replication_factor() + SPARES,
             );
             let mut targets: Vec<Member> = targets.into_iter().cloned().collect();
-            let replica_count = name.replication_factor().min(targets.len());
+            let replica_count = name.role().replication_factor().min(targets.len());
             // The client sends to the first target of the chain, so put its own node first.
             targets[..replica_count].sort_by_key(|target| target.server_id() != begin_id.0);
             let pending = PendingUpload {

@@ -320,7 +320,7 @@ impl Planner {
         let replication_factor = if failpoints::is_active(Failpoint::CommitUnderReplicated) {
             1
         } else {
-            blob.name.replication_factor()
+            blob.name.role().replication_factor()
         };
         let count_preferred =
             |servers: &[ServerId]| servers.iter().filter(|it| !members.is_avoided(it)).count();
@@ -451,7 +451,7 @@ impl Planner {
         };
         let add = servers_in(TransferState::Stored);
         let lost = servers_in(TransferState::Lost);
-        let replication_factor = record.blob.name.replication_factor();
+        let replication_factor = record.blob.name.role().replication_factor();
         let counted: Vec<&ServerId> = self.counted_holders(record, view).collect();
         let remove: Vec<ServerId> = if !add.is_empty() {
             self.repair_throughput.add(now.millis(), record.blob.bytes * add.len() as u64);
@@ -635,6 +635,6 @@ fn desired_replicas(record: &VersionRecord, view: &View) -> usize {
     view.members
         .values()
         .filter(|it| it.retains_replicas())
-        .take(record.blob.name.replication_factor())
+        .take(record.blob.name.role().replication_factor())
         .count()
 }

@@ -83,7 +83,7 @@ impl Sim {
                     })
             };
             let needed = live
-                .min(blob.name.replication_factor())
+                .min(blob.name.role().replication_factor())
                 .saturating_sub(record.replicas.iter().filter(is_gone).count());
             let permits = deletions.permits.entry(blob.id).or_default();
             // If the cluster has shrunk, this permit may overtake an earlier one.

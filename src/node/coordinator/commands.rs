@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dlc_protocol::types::FileRole;
 use dlc_protocol::client::{
     LOCATED_MAX, PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest,
 };
@@ -14,7 +15,7 @@ use dlc_protocol::log::Change;
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::types::{BlobId, Index, RequestId, ServerId};
+use dlc_protocol::types::{BlobId, FileName, Index, RequestId, ServerId};
 use dlc_protocol::{FRAME_MAX, failpoints};
 use dlc_raft::ReadId;
 use dlc_scheduler::jobs::{BATCH_MAX, WEIGHT_MAX};
@@ -110,9 +111,7 @@ impl Coordinator {
         match request {
             UploadRequest::PutBegin { .. } if ctx.state.is_rebuilding => Err(rebuild_refusal()),
             UploadRequest::PutBegin { names, failed } => {
-                if let Some(name) = names.iter().find(|name| name.is_reserved()) {
-                    return Err(Refusal::Reserved(name.clone()));
-                }
+                check_roles(&names, &[FileRole::User, FileRole::JobInput])?;
                 let members = Candidates::new(&ctx.view, &self.unreachable);
                 self.uploads.begin(ctx.now, names, failed, from, &members).map(Reply::Placements)
             }
@@ -187,15 +186,13 @@ impl Coordinator {
         check_encoding(change)?;
         let bad_argument = |reason: &str| Err(Refusal::BadArgument(reason.into()));
         match change {
-            Change::Catalog(Put(files)) | Change::Job(SubmitEphemeral { inputs: files, .. }) => {
-                let are_inputs = matches!(change, Change::Job(_));
-                let mut names = files.iter().map(|file| &file.blob.name);
-                match names.find(|name| {
-                    name.is_reserved() || name.job_input_name().is_some() != are_inputs
-                }) {
-                    Some(name) => Err(Refusal::Reserved(name.clone())),
-                    None => self.uploads.commit(ctx.now, files),
-                }
+            Change::Catalog(Put(files)) => {
+                check_roles(files.iter().map(|file| &file.blob.name), &[FileRole::User])?;
+                self.uploads.commit(ctx.now, files)
+            }
+            Change::Job(SubmitEphemeral { inputs, .. }) => {
+                check_roles(inputs.iter().map(|file| &file.blob.name), &[FileRole::JobInput])?;
+                self.uploads.commit(ctx.now, inputs)
             }
             Change::Catalog(Delete(names)) if names.len() > LOCATED_MAX + 1 => Err(Refusal::Busy),
             Change::Catalog(Adopt(_) | EndRebuild) if !ctx.state.is_rebuilding => {
@@ -326,6 +323,16 @@ fn check_encoding(change: &Change) -> Result<(), Refusal> {
         return Ok(());
     };
     Err(Refusal::BadArgument(format!("the request cannot be written to the log: {problem}")))
+}
+
+fn check_roles<'a>(
+    names: impl IntoIterator<Item = &'a FileName>,
+    allowed: &[FileRole],
+) -> Result<(), Refusal> {
+    match names.into_iter().find(|name| !allowed.contains(&name.role())) {
+        Some(name) => Err(Refusal::Reserved(name.clone())),
+        None => Ok(()),
+    }
 }
 
 fn check_range(name: &str, value: u32, max: u32) -> Result<(), Refusal> {

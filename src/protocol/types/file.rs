@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{JobId, NameError, Term};
 
@@ -15,22 +15,81 @@ pub const REPLICAS: usize = 4;
 /// The replication factor of an ephemeral job's inputs, which are of no use once the job has ended.
 const INPUT_REPLICAS: usize = 2;
 
-/// The name prefix of an ephemeral job's inputs.
+/// Distinguishes the inputs of ephemeral jobs from users' files where both are displayed.
 const INPUT_PREFIX: &str = "job-input/";
 
-/// The name of a file in SDFS: 1 to 1,024 bytes of UTF-8 without control characters.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "Arc<str>")]
-pub struct FileName(Arc<str>);
+/// What a file is for. It determines who may write the file, and how many replicas it gets.
+///
+/// Model files and dataset labels are ordinary user files: users may list, replace and delete them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum FileRole {
+    /// A versioned file that clients put.
+    User,
+    /// The result file of this job, `JOB.csv`. The coordinator writes it once.
+    JobResult(JobId),
+    /// A temporary input of an ephemeral job. It cannot be looked up by name, and is deleted with
+    /// the job. Only [`FileName::for_job_input`] creates such a name.
+    JobInput,
+    /// No file may have this name, because it could be mistaken for one of a job: `007.csv`, or
+    /// `job-input/x` as typed by a user.
+    Reserved,
+}
 
-impl TryFrom<Arc<str>> for FileName {
-    type Error = NameError;
-
-    fn try_from(name: Arc<str>) -> Result<FileName, NameError> {
-        if name.is_empty() || name.len() > Self::LENGTH_MAX || name.chars().any(char::is_control) {
-            return Err(NameError::File(name.to_string()));
+impl FileRole {
+    /// Returns the role of the file that a user means by `text`. This is the only place that
+    /// derives a role from the spelling of a name.
+    fn of_user_input(text: &str) -> FileRole {
+        let is_number = |stem: &&str| !stem.is_empty() && stem.bytes().all(|b| b.is_ascii_digit());
+        match text.strip_suffix(".csv").filter(is_number) {
+            Some(number) => match number.parse().map(JobId) {
+                Ok(job) if job.to_string() == number => FileRole::JobResult(job),
+                _ => FileRole::Reserved,
+            },
+            None if text.starts_with(INPUT_PREFIX) => FileRole::Reserved,
+            None => FileRole::User,
         }
-        Ok(FileName(name))
+    }
+
+    /// Returns the target number of replicas, provided that enough members are live.
+    pub fn replication_factor(self) -> usize {
+        match self {
+            FileRole::JobInput => INPUT_REPLICAS,
+            FileRole::User | FileRole::JobResult(_) | FileRole::Reserved => REPLICAS,
+        }
+    }
+}
+
+/// Identifies a file in SDFS by its [`FileRole`] and its text: 1 to 1,024 bytes of UTF-8 without
+/// control characters.
+///
+/// Names are ordered bytewise by their text. In JSON, a name is only its text.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FileName {
+    text: Arc<str>,
+    role: FileRole,
+}
+
+impl Serialize for FileName {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            self.text.serialize(serializer)
+        } else {
+            (&self.text, self.role).serialize(serializer)
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for FileName {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<FileName, D::Error> {
+        if deserializer.is_human_readable() {
+            return FileName::new(&String::deserialize(deserializer)?).map_err(D::Error::custom);
+        }
+        let (text, role) = <(Arc<str>, FileRole)>::deserialize(deserializer)?;
+        // Otherwise a client could create two files that users cannot tell apart.
+        if role != FileRole::JobInput && role != FileRole::of_user_input(&text) {
+            return Err(D::Error::custom("a file's role contradicts its name"));
+        }
+        FileName::with_role(text, role).map_err(D::Error::custom)
     }
 }
 
@@ -46,17 +105,24 @@ impl FileName {
     /// Maximum length of a name, in bytes.
     pub const LENGTH_MAX: usize = 1024;
 
-    /// Validates `name`.
+    /// Parses a name as a user types it. `7.csv` names the result file of job 7.
     ///
     /// # Errors
     /// `name` is empty, is too long, or contains a control character.
     pub fn new(name: &str) -> Result<FileName, NameError> {
-        Arc::<str>::from(name).try_into()
+        FileName::with_role(name.into(), FileRole::of_user_input(name))
+    }
+
+    fn with_role(text: Arc<str>, role: FileRole) -> Result<FileName, NameError> {
+        if text.is_empty() || text.len() > Self::LENGTH_MAX || text.chars().any(char::is_control) {
+            return Err(NameError::File(text.to_string()));
+        }
+        Ok(FileName { text, role })
     }
 
     /// Returns the name of the result file of `job`. Only jobs may write files with such names.
     pub fn for_job_results(job: JobId) -> FileName {
-        FileName(format!("{job}.csv").into())
+        FileName { text: format!("{job}.csv").into(), role: FileRole::JobResult(job) }
     }
 
     /// Returns the name of the file with the ground-truth labels of `dataset`. If that file exists,
@@ -73,51 +139,34 @@ impl FileName {
     /// # Errors
     /// The result is not a valid name, for example because it is too long.
     pub fn for_job_input(name: &str) -> Result<FileName, NameError> {
-        FileName::new(&format!("{INPUT_PREFIX}{name}"))
+        FileName::with_role(format!("{INPUT_PREFIX}{name}").into(), FileRole::JobInput)
     }
 
-    /// Returns the name that was passed to [`FileName::for_job_input`], or `None` for other files.
-    pub fn job_input_name(&self) -> Option<&str> {
-        self.0.strip_prefix(INPUT_PREFIX)
+    /// Returns what the file is for.
+    pub fn role(&self) -> FileRole {
+        self.role
     }
 
-    /// Returns the target number of replicas, provided that enough members are live.
-    pub fn replication_factor(&self) -> usize {
-        match self.job_input_name() {
-            Some(_) => INPUT_REPLICAS,
-            None => REPLICAS,
-        }
-    }
-
-    /// Returns whether only jobs may write this file (`[0-9]+.csv`).
-    pub fn is_reserved(&self) -> bool {
-        self.0
-            .strip_suffix(".csv")
-            .is_some_and(|stem| !stem.is_empty() && stem.bytes().all(|b| b.is_ascii_digit()))
-    }
-
-    /// Returns the job whose result file this is, if any (`0.csv`, but not `00.csv`).
+    /// Returns the job whose result file this is, if any.
     pub fn job(&self) -> Option<JobId> {
-        let stem = self.0.strip_suffix(".csv")?;
-        let job = JobId(stem.parse().ok()?);
-        (job.to_string() == stem).then_some(job)
+        if let FileRole::JobResult(job) = self.role { Some(job) } else { None }
     }
 
     /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
-        &self.0
+        &self.text
     }
 }
 
 impl fmt::Display for FileName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(&self.text)
     }
 }
 
 impl fmt::Debug for FileName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", &*self.0)
+        write!(f, "{:?}", self.as_str())
     }
 }
 
@@ -205,5 +254,41 @@ impl fmt::Display for Digest {
 impl fmt::Debug for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0[..4].iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{decode, encode};
+
+    #[test]
+    fn users_can_name_result_files_but_not_job_inputs() {
+        let role = |text| FileName::new(text).unwrap().role();
+        assert_eq!(FileName::new("7.csv"), Ok(FileName::for_job_results(JobId(7))));
+        for text in ["007.csv", "99999999999999999999.csv", "job-input/a.png"] {
+            assert_eq!(role(text), FileRole::Reserved, "{text}");
+        }
+        for text in ["a.csv", ".csv", "+7.csv", "7.csv.gz", "labels/7.csv"] {
+            assert_eq!(role(text), FileRole::User, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_role_survives_encoding() {
+        let input = FileName::for_job_input("7.csv").unwrap();
+        assert_eq!(input.role(), FileRole::JobInput);
+        for name in [input, FileName::for_job_results(JobId(7)), FileName::new("a").unwrap()] {
+            assert_eq!(decode::<FileName>(&encode(&name)).unwrap(), name);
+        }
+    }
+
+    #[test]
+    fn text_and_role_are_validated_when_decoded() {
+        let decodes = |text: &str, role| decode::<FileName>(&encode(&(text, role))).is_ok();
+        assert!(decodes("a b", FileRole::User));
+        assert!(!decodes("\u{1b}[2J", FileRole::User));
+        assert!(!decodes("7.csv", FileRole::User));
+        assert!(!decodes("7.csv", FileRole::JobResult(JobId(8))));
     }
 }

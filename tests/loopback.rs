@@ -514,7 +514,7 @@ fn check_cluster(listen: [&str; 3], own: &str) {
     let mut client = dial(advertised(&duplicate), Purpose::Client);
     let reply = ask(&mut client, NodeRequest::Join { is_new: false });
     assert!(
-        matches!(&reply, Reply::Refused(Refusal::JoinRefused(reason)) if reason.contains("the same name")),
+        matches!(&reply, Reply::Refused(Refusal::JoinRefused(reason)) if reason.to_string().contains("the same name")),
         "{reply:?}"
     );
     [duplicate, second, first, introducer].into_iter().for_each(stop);

@@ -10,6 +10,7 @@ use dlc_membership::Membership;
 use dlc_model::backend::BackendLoader;
 use dlc_node::Node;
 use dlc_node::io::{NodeEvent, RequestToken, StartupState};
+use dlc_protocol::membership::JoinStatus;
 use dlc_protocol::client::NodeRequest;
 use dlc_protocol::scheduler::Assignment;
 use dlc_protocol::sdfs::LocatedBlob;
@@ -239,7 +240,7 @@ fn new_node(
         let request = NodeRequest::Join { is_new: false }.into();
         node.handle(now, NodeEvent::Request { token, request });
         // Clients see this status until membership reports what the join is waiting for.
-        node.handle(now, NodeEvent::JoinDelayed("it is joining".into()));
+        node.handle(now, NodeEvent::JoinDelayed(JoinStatus::Started));
     }
     node
 }

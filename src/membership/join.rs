@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
+use dlc_protocol::membership::JoinStatus;
 use dlc_protocol::membership::{
     JoinRefusal, JoinRequest, MembershipReply, MembershipRequest, Message, Update, WaitReason,
 };
@@ -107,37 +108,30 @@ impl Membership {
         }
     }
 
-    /// Describes to the user what the join is waiting for, or returns `None` if none is running.
-    pub fn join_status(&self) -> Option<String> {
+    /// Returns what the join is waiting for, or `None` if none is running.
+    pub fn join_status(&self) -> Option<JoinStatus> {
         if !matches!(self.phase, Phase::Joining) {
             return None;
         }
         if self.joining.saving_cluster_id {
-            return Some("waiting for this node's disk to save the cluster id".into());
+            return Some(JoinStatus::SavingClusterId);
         }
         if self.me.addr.ip().is_unspecified() {
-            return Some("waiting for a network: this machine has no address yet".into());
+            return Some(JoinStatus::NoAddress);
         }
         let is_introducer = |addr: &SocketAddr| self.contacts.introducers.contains(addr);
         // A member's reason is more informative than an introducer's.
         let reasons = self.joining.reasons.iter();
         let reason = reasons.max_by_key(|(addr, reason)| (!is_introducer(addr), *reason));
         if let Some((addr, reason)) = reason {
-            let kind = if is_introducer(addr) { "introducer" } else { "member" };
-            return Some(format!("waiting for the {kind} at {addr}: {reason}"));
+            return Some(if is_introducer(addr) {
+                JoinStatus::WaitingForIntroducer(*addr, reason.clone())
+            } else {
+                JoinStatus::WaitingForMember(*addr, reason.clone())
+            });
         }
-        let contacts = &self.contacts;
-        let contacts = contacts.introducers.iter().chain(&contacts.former_members);
-        let contacts: Vec<String> = contacts.map(SocketAddr::to_string).collect();
-        Some(if contacts.is_empty() {
-            "waiting for the address of an introducer: specify one with --introducer".into()
-        } else {
-            format!(
-                "waiting for an introducer or a member at {}. Start it, or open its port for TCP \
-                 and UDP in the firewall of its machine",
-                contacts.join(", ")
-            )
-        })
+        let contacts = [&self.contacts.introducers[..], &self.contacts.former_members].concat();
+        Some(if contacts.is_empty() { JoinStatus::NoContacts } else { JoinStatus::NoReply(contacts) })
     }
 
     fn start_round(&mut self) {

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use dlc_protocol::membership::{JoinRefusal, JoinStatus};
 use dlc_protocol::client::{Placement, Reply, Request};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::{
@@ -63,9 +64,9 @@ pub enum NodeEvent {
     /// Whether this node receives unsolicited datagrams. Initially true; sent on every change.
     ReceivesDatagrams(bool),
     /// The join is taking long, for this reason.
-    JoinDelayed(String),
+    JoinDelayed(JoinStatus),
     /// The join was refused, for this reason.
-    JoinRefused(String),
+    JoinRefused(JoinRefusal),
     /// The latest membership view. The driver may skip intermediate ones.
     View(View),
     /// The members know that this node is leaving, so the process may exit.

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use dlc_protocol::membership::{JoinRefusal, JoinStatus};
 use dlc_protocol::client::{Refusal, Reply};
 use dlc_protocol::types::{ClusterId, Index, Member, NodeId, Time};
 use dlc_raft::Role;
@@ -20,7 +21,7 @@ pub(super) struct Joining {
     /// This node's member record, once it has joined.
     pub(super) member: Option<Member>,
     /// Why the join is delayed or was refused.
-    pub(super) status: Option<String>,
+    pub(super) status: Option<JoinStatus>,
     /// This node receives no unsolicited datagrams.
     pub(super) lacks_datagrams: bool,
     /// The cluster that this node joins as soon as its log is ready.
@@ -62,10 +63,10 @@ impl Node {
         self.joining.member = Some(member);
     }
 
-    pub(super) fn handle_join_refused(&mut self, reason: String) {
-        self.joining.status = Some(reason.clone());
+    pub(super) fn handle_join_refused(&mut self, reason: JoinRefusal) {
+        self.joining.status = Some(JoinStatus::Refused(reason.clone()));
         for (client, _) in std::mem::take(&mut self.joining.clients) {
-            let refusal = Refusal::JoinRefused(reason.clone());
+            let refusal = Refusal::JoinRefused(Box::new(reason.clone()));
             self.ctx.reply(client, Reply::Refused(refusal));
         }
     }
@@ -101,41 +102,23 @@ impl Node {
                 Some(_) => missing_log_reason.clone(),
                 None => self.joining.status.clone(),
             };
-            let reason = reason.unwrap_or("no introducer has answered yet".into());
-            let refusal = Refusal::JoinRefused(format!("{reason}. This node keeps trying"));
+            let refusal = Refusal::JoinTimedOut(Box::new(reason.unwrap_or(JoinStatus::Started)));
             self.ctx.reply(client, Reply::Refused(refusal));
         }
     }
 
     /// Explains the delay if this node has not received the cluster's log yet. If all voters have
     /// failed, such a member would otherwise look healthy although no command works.
-    ///
-    /// `rebuild` can discard committed changes, so it is suggested only if there is no coordinator
-    /// and members have failed. Without the log, this node cannot tell whether those were voters.
-    fn missing_log_reason(&self) -> Option<String> {
+    fn missing_log_reason(&self) -> Option<JoinStatus> {
         if self.ctx.raft.commit() > Index(0) {
             return None;
         }
         if let Some((coordinator, known_at)) = &self.joining.coordinator
             && self.ctx.now.since(*known_at) < JOIN_TIMEOUT
         {
-            return Some(format!(
-                "it is still receiving the cluster's state from the coordinator {coordinator}, \
-                 which takes a while for a large cluster or on a slow link"
-            ));
+            return Some(JoinStatus::ReceivingState(coordinator.clone()));
         }
-        let failed: Vec<&str> = self.ctx.view.failed.iter().map(NodeId::as_str).collect();
-        let advice = if failed.is_empty() {
-            "Check with `list_mem` on another node that there is one, and that it can connect to \
-             this node"
-                .into()
-        } else {
-            format!(
-                "Failed: {}. Start these nodes again. Run `rebuild` only if they are permanently \
-                 lost and `list_mem` shows no coordinator on any node",
-                failed.join(", ")
-            )
-        };
-        Some(format!("it has no contact with a coordinator. {advice}"))
+        let failed: Vec<NodeId> = self.ctx.view.failed.iter().cloned().collect();
+        Some(if failed.is_empty() { JoinStatus::NoCoordinator } else { JoinStatus::MembersFailed(failed) })
     }
 }

@@ -20,7 +20,7 @@ impl Node {
             Request::Node(NodeRequest::Leave) => return self.leave(token),
             Request::Node(NodeRequest::PrepareStop) => return self.prepare_stop(token),
             _ if self.joining.member.is_none() => {
-                let status = self.joining.status.clone();
+                let status = self.joining.status.clone().map(Box::new);
                 Reply::Refused(status.map_or(Refusal::NotJoined, Refusal::Joining))
             }
             Request::Node(NodeRequest::Identity) => {
@@ -50,7 +50,7 @@ impl Node {
                 Reply::Refused(Refusal::Busy)
             }
             // Never reached: the connection's thread serves these.
-            Request::Connection(_) => Reply::Refused(Refusal::Busy),
+            Request::Connection(_) => Reply::Refused(Refusal::ProtocolViolation),
         };
         self.ctx.reply(token, reply);
     }

@@ -121,7 +121,7 @@ impl ReplicatedState {
         );
         let outcome = match command.change {
             _ if self.is_rebuilding && command.request.is_some() && !is_rebuild_step => {
-                Err(rebuild_refusal())
+                Err(Refusal::Rebuilding)
             }
             Change::Catalog(change) => self.apply_catalog(&change),
             Change::Job(change) => self.apply_job(change),
@@ -255,12 +255,7 @@ impl ReplicatedState {
             }
         }
         let before = self.jobs.model_blobs();
-        let Some(version) = self.jobs.publish(model) else {
-            return Err(Refusal::BadArgument(format!(
-                "the limit of {MODELS_MAX} published models is reached: remove one with `models \
-                 remove NAME`"
-            )));
-        };
+        let version = self.jobs.publish(model).ok_or(Refusal::TooManyModels { limit: MODELS_MAX })?;
         self.pin_models(&before);
         Ok(ApplyOutcome::Published(version))
     }
@@ -289,21 +284,18 @@ impl ReplicatedState {
         if self.jobs.has_room(is_ephemeral, inputs as u64) {
             return Ok(());
         }
-        Err(Refusal::BadArgument(format!(
-            "the job queue is full (at most {UNFINISHED_MAX} jobs and {UNFINISHED_INPUTS_MAX} \
-             inputs): wait for a job to end, or use `cancel JOB` or `cancel all`"
-        )))
+        Err(Refusal::JobQueueFull { jobs_max: UNFINISHED_MAX, inputs_max: UNFINISHED_INPUTS_MAX })
     }
 
     /// Resolves `dataset` to the newest versions of its files, in natural order, and pins them.
     fn resolve_inputs(&mut self, dataset: &str) -> Result<Arc<[Blob]>, Refusal> {
         let blobs = self.catalog.matching(dataset);
-        let count = blobs.len() as u64;
-        let limit = INPUTS_MAX as u64;
-        if count == 0 {
+        let files = blobs.len();
+        if files == 0 {
             return Err(Refusal::EmptyDataset(dataset.into()));
-        } else if count > limit {
-            return Err(Refusal::DatasetTooLarge(dataset.into(), count, limit));
+        } else if files > INPUTS_MAX {
+            let dataset = dataset.into();
+            return Err(Refusal::DatasetTooLarge { dataset, files, limit: INPUTS_MAX });
         }
         self.check_capacity(false, blobs.len())?;
         // The first job over a file list pins its blobs. The last job to finish unpins them.
@@ -312,13 +304,6 @@ impl ReplicatedState {
             None => self.catalog.pin(&blobs).into(),
         })
     }
-}
-
-/// Returns the refusal that client writes get while a `rebuild` is in progress.
-pub fn rebuild_refusal() -> Refusal {
-    let reason = "`rebuild` has not added all files to the catalog yet: wait until it ends, or \
-                  run it again if it was interrupted";
-    Refusal::Failed(reason.into())
 }
 
 #[cfg(test)]

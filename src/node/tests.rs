@@ -202,7 +202,7 @@ fn an_interrupted_rebuild_loses_nothing_and_can_continue() {
     cluster.restart();
     assert_eq!(cluster.local_blobs, all.into());
     let put = cluster.request(put_begin("b"));
-    assert!(matches!(put, Reply::Refused(Refusal::Failed(reason)) if reason.contains("`rebuild`")));
+    assert_eq!(put, Reply::Refused(Refusal::Rebuilding));
 
     assert_eq!(cluster.request(NodeRequest::ForceNewCluster), Reply::Done);
     let rest = [file("a", unlisted), file("b", found)];
@@ -279,15 +279,28 @@ fn a_change_that_would_not_decode_never_enters_the_log() {
     let mut oversized = upload("a", blob(7, 0), &[0]);
     let replica_bytes = dlc_protocol::encode(&server(0)).len();
     oversized.replicas = vec![server(0); (FRAME_MAX - 128) / replica_bytes];
-    let too_many = vec![upload("a", blob(7, 0), &[0]); PUT_FILES_MAX + 1];
+    let last_index = cluster.log.last_index();
+    let reply = cluster.change(CatalogCommand::Adopt(vec![impossible]));
+    assert!(matches!(reply, Reply::Refused(Refusal::Undecodable(_))), "{reply:?}");
+    let reply = cluster.change(CatalogCommand::Adopt(vec![oversized]));
+    assert!(matches!(reply, Reply::Refused(Refusal::ChangeTooLarge { .. })), "{reply:?}");
+    assert_eq!(cluster.log.last_index(), last_index);
+}
+
+#[test]
+fn a_request_with_too_many_files_is_not_told_to_try_again() {
+    let mut cluster = Cluster::new(&[]);
+    assert_eq!(cluster.request(NodeRequest::ForceNewCluster), Reply::Done);
+    let files = 2 * PUT_FILES_MAX;
+    let uploads = vec![upload("a", blob(7, 0), &[0]); files];
     let last_index = cluster.log.last_index();
     for change in [
-        CatalogCommand::Adopt(vec![impossible]),
-        CatalogCommand::Adopt(vec![oversized]),
-        CatalogCommand::Put(too_many),
+        CatalogCommand::Delete(vec![name("a"); files]),
+        CatalogCommand::Adopt(uploads.clone()),
+        CatalogCommand::Put(uploads),
     ] {
         let reply = cluster.change(change);
-        assert!(matches!(reply, Reply::Refused(Refusal::BadArgument(_))), "{reply:?}");
-        assert_eq!(cluster.log.last_index(), last_index);
+        assert!(matches!(reply, Reply::Refused(Refusal::TooManyFiles { .. })), "{reply:?}");
     }
+    assert_eq!(cluster.log.last_index(), last_index);
 }

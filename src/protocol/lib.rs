@@ -34,6 +34,7 @@ pub mod raft;
 pub mod result_csv;
 pub mod scheduler;
 pub mod sdfs;
+mod text;
 pub mod types;
 
 pub use self::frame::{

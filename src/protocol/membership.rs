@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::text::list;
 use crate::types::{ClusterId, Incarnation, Member, NodeId, ServerId, WallTime};
 
 /// Maximum datagram size in bytes. It fits the minimum IPv6 MTU of 1,280 without fragmentation.
@@ -312,6 +313,61 @@ pub enum WaitReason {
          cluster"
     )]
     KeyMismatch(String),
+}
+
+/// What a joining node is waiting for: first for admission, and then for the cluster's log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum JoinStatus {
+    /// The join has only just begun.
+    #[error("no introducer has answered yet")]
+    Started,
+    /// The cluster id is not on disk yet.
+    #[error("waiting for this node's disk to save the cluster id")]
+    SavingClusterId,
+    /// The machine has no IP address.
+    #[error("waiting for a network: this machine has no address yet")]
+    NoAddress,
+    /// The node knows neither an introducer nor a former member.
+    #[error("waiting for the address of an introducer: specify one with --introducer")]
+    NoContacts,
+    /// None of these introducers and former members has replied.
+    #[error(
+        "waiting for an introducer or a member at {}. Start it, or open its port for TCP and UDP \
+         in the firewall of its machine",
+        list(.0)
+    )]
+    NoReply(Vec<SocketAddr>),
+    /// The introducer at this address has not admitted the node yet.
+    #[error("waiting for the introducer at {0}: {1}")]
+    WaitingForIntroducer(SocketAddr, WaitReason),
+    /// The member at this address has not admitted the node yet.
+    #[error("waiting for the member at {0}: {1}")]
+    WaitingForMember(SocketAddr, WaitReason),
+    /// The last attempt was refused.
+    #[error("{0}")]
+    Refused(JoinRefusal),
+    /// The node is a member, and this coordinator is sending it the log.
+    #[error(
+        "it is still receiving the cluster's state from the coordinator {0}, which takes a while \
+         for a large cluster or on a slow link"
+    )]
+    ReceivingState(NodeId),
+    /// The node is a member, but knows no coordinator. No member has failed.
+    #[error(
+        "it has no contact with a coordinator. Check with `list_mem` on another node that there \
+         is one, and that it can connect to this node"
+    )]
+    NoCoordinator,
+    /// The node is a member, but knows no coordinator, and these members have failed.
+    ///
+    /// Only this status suggests `rebuild`, which can discard committed changes. Without the log,
+    /// the node cannot tell whether the failed members were voters.
+    #[error(
+        "it has no contact with a coordinator. Failed: {}. Start these nodes again. Run `rebuild` \
+         only if they are permanently lost and `list_mem` shows no coordinator on any node",
+        list(.0)
+    )]
+    MembersFailed(Vec<NodeId>),
 }
 
 /// Why a node may not join.

@@ -25,6 +25,9 @@ pub enum NameError {
     /// Not a valid [`NodeId`].
     #[error("{0:?} is not a valid node name: use 1 to 63 of the characters A-Z a-z 0-9 . _ -")]
     Node(String),
+    /// Not a valid [`JobId`].
+    #[error("{0:?} is not a job: use a job ID from `job_info`")]
+    Job(String),
     /// Not a valid [`FileName`].
     #[error(
         "{0:?} is not a valid SDFS file name: use 1 to 1024 bytes of text without control \

@@ -75,6 +75,16 @@ pub const CORRUPT_LOG_ADVICE: &str = "move `log` and `format` out of this node's
                                       and start it again: it joins as a new node and keeps its \
                                       files";
 
+/// A [`LogWrite`] does not continue the log that it is replayed on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected log entry {}, found entry {}", .expected.0, .found.0)]
+pub struct LogGap {
+    /// The index after the last entry of the log.
+    pub expected: Index,
+    /// The index of the entry in the write.
+    pub found: Index,
+}
+
 /// The persistent state of a server, as read from disk at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PersistentState {
@@ -104,7 +114,7 @@ impl PersistentState {
     /// # Errors
     ///
     /// Fails if the entries of `write` do not continue the log without a gap.
-    pub fn apply(&mut self, write: LogWrite) -> Result<(), String> {
+    pub fn apply(&mut self, write: LogWrite) -> Result<(), LogGap> {
         if let Some(snapshot) = write.snapshot {
             self.commit = snapshot.index;
             self.snapshot = Some(snapshot);
@@ -117,10 +127,9 @@ impl PersistentState {
             self.entries.retain(|entry| entry.index < from);
         }
         for entry in write.entries {
-            let found = entry.index.0;
-            let expected = self.last_index().0 + 1;
-            if found != expected {
-                return Err(format!("expected log entry {expected}, found entry {found}"));
+            let expected = Index(self.last_index().0 + 1);
+            if entry.index != expected {
+                return Err(LogGap { expected, found: entry.index });
             }
             self.entries.push(entry);
         }

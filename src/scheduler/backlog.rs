@@ -351,7 +351,7 @@ impl Backlog {
         &self,
         job: &Job,
         on_time: &BTreeMap<u32, u32>,
-    ) -> Result<(), String> {
+    ) {
         for input in (0..job.total as u32).filter(|it| self.needs_row(job, *it)) {
             let state = self.states.get(&input);
             let tasks = on_time.get(&input);
@@ -360,13 +360,11 @@ impl Backlog {
                 Some(_) => tasks.is_none(),
                 None => tasks.is_none() && input >= self.window_end,
             };
-            if !is_consistent {
-                return Err(format!(
-                    "job {}: input {input} is in state {state:?}, but in {tasks:?} tasks",
-                    job.id
-                ));
-            }
+            let id = job.id;
+            assert!(
+                is_consistent,
+                "job {id}: input {input} is in state {state:?}, but in {tasks:?} tasks"
+            );
         }
-        Ok(())
     }
 }

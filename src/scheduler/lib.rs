@@ -413,23 +413,22 @@ impl Scheduler {
 
     /// Checks the invariants in the crate documentation, for tests and the simulator.
     ///
-    /// # Errors
+    /// # Panics
     ///
-    /// Returns a description of the first violation.
-    pub fn check_invariants(&self, jobs: &Jobs) -> Result<(), String> {
+    /// Panics if one is violated.
+    pub fn check_invariants(&self, jobs: &Jobs) {
         for (id, active) in &self.jobs {
             let mut on_time: BTreeMap<u32, u32> = BTreeMap::new();
             for input in self.tasks_on_time(*id).flat_map(|task| &task.inputs) {
                 *on_time.entry(*input).or_default() += 1;
             }
-            if active.share.served != active.row_count + active.backlog.served() {
-                return Err(format!("job {id}: the share disagrees with the backlog: {active:?}"));
-            }
+            let served = active.row_count + active.backlog.served();
+            assert_eq!(active.share.served, served, "job {id}: the share disagrees with the backlog: {active:?}");
             if let Some(job) = jobs.job(*id) {
-                active.backlog.check_invariants(job, &on_time)?;
+                active.backlog.check_invariants(job, &on_time);
             }
         }
-        self.check_fairness_bound()
+        self.check_fairness_bound();
     }
 
     fn tasks_on_time(&self, job: JobId) -> impl Iterator<Item = &Task> {
@@ -438,20 +437,18 @@ impl Scheduler {
     }
 
     /// Checks the bound in [`fairness`] for all pairs of competing jobs.
-    fn check_fairness_bound(&self) -> Result<(), String> {
+    fn check_fairness_bound(&self) {
         let competing = || self.jobs.iter().filter(|(_, active)| active.competing);
         for (ahead, high) in competing() {
             for (behind, low) in competing() {
-                if !self.competition_stale && !high.share.is_within_bound(&low.share) {
-                    let high = &high.share;
-                    let low = &low.share;
-                    return Err(format!(
-                        "job {ahead} is too far ahead of job {behind}: {high:?}, {low:?}"
-                    ));
-                }
+                let high = &high.share;
+                let low = &low.share;
+                assert!(
+                    self.competition_stale || high.is_within_bound(low),
+                    "job {ahead} is too far ahead of job {behind}: {high:?}, {low:?}"
+                );
             }
         }
-        Ok(())
     }
 
     /// Makes the next [`Scheduler::poll_output`] look for assignments again.

@@ -74,7 +74,7 @@ impl LoadedModels {
             return Reply::Done;
         }
         if let Some((_, failure)) = self.failed(now).find(|(failed, _)| **failed == key) {
-            return Reply::Refused(Refusal::Failed(failure.reason().into()));
+            return Reply::Refused(Refusal::TrialFailed(failure.clone()));
         }
         if self.trials.len() >= TRIALS_MAX {
             return Reply::Refused(Refusal::Busy);
@@ -221,7 +221,7 @@ mod tests {
         };
         let refused = Err(LoadFailure::Refused("it never answers".into()));
         assert_eq!(attempt(now, refused), (Reply::Pending, true));
-        let reply = Reply::Refused(Refusal::Failed("it never answers".into()));
+        let reply = Reply::Refused(Refusal::TrialFailed(LoadFailure::Refused("it never answers".into())));
         assert_eq!(attempt(now, Ok(())), (reply, false));
         let later = now + RETRY_DELAY;
         assert_eq!(attempt(later, Ok(())), (Reply::Pending, true));

@@ -290,7 +290,7 @@ impl Leader {
                 SchedulerOutput::Propose(tasks) => self.proposals.push(tasks),
             }
         }
-        self.scheduler.check_invariants(&self.jobs).unwrap();
+        self.scheduler.check_invariants(&self.jobs);
     }
 
     fn inputs(&self, name: char) -> Vec<u32> {

@@ -14,7 +14,6 @@ use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{BlobId, FileName, Member, ServerId, Term, Time, View, WallTime};
 
 use crate::placement::{Candidates, Ring};
-use crate::upload::too_many_files;
 
 /// Maximum number of pending uploads. Further ones are refused as `Busy`.
 pub const PENDING_MAX: usize = 200_000;
@@ -100,10 +99,10 @@ impl PendingUploads {
     ///
     /// # Errors
     ///
-    /// - [`Refusal::BadArgument`] if there are too many names.
+    /// - [`Refusal::TooManyFiles`] if there are too many names.
     /// - [`Refusal::Busy`] if too many uploads are pending, or the forwarding node is not a live
     ///   member.
-    /// - [`Refusal::Failed`] if fewer than half of the members can store replicas.
+    /// - [`Refusal::NoWriteQuorum`] if fewer than half of the members can store replicas.
     pub fn begin(
         &mut self,
         now: Time,
@@ -116,7 +115,7 @@ impl PendingUploads {
             return Ok(placements.clone());
         }
         if names.len() > PUT_FILES_MAX {
-            return Err(too_many_files());
+            return Err(Refusal::TooManyFiles { files: names.len(), limit: PUT_FILES_MAX });
         }
         let member = members.view.live_member(&begin_id.0).ok_or(Refusal::Busy)?;
         if self.pending.len() + names.len() > PENDING_MAX {
@@ -125,12 +124,7 @@ impl PendingUploads {
         if members.accepting().count() < members.write_quorum() {
             let all = members.view.members.values();
             let unavailable = all.filter(|it| !members.accepts_replicas(&it.server_id()));
-            let unavailable: Vec<&str> = unavailable.map(|it| it.node.as_str()).collect();
-            return Err(Refusal::Failed(format!(
-                "fewer than half of the nodes can store files (full, stalled or unreachable: {}). \
-                 Run `list_mem` for details, then fix these nodes or add one",
-                unavailable.join(", ")
-            )));
+            return Err(Refusal::NoWriteQuorum(unavailable.map(|it| it.node.clone()).collect()));
         }
         self.penalize(now, failed.into_iter().filter(|it| members.view.live_member(it).is_some()));
         let deprioritized = self.failed_targets.keys().cloned().collect();

@@ -110,7 +110,8 @@ impl Upload {
         if upload.files.is_empty() {
             upload.finish(Ok(Reply::Located(Vec::new())));
         } else if upload.files.len() > PUT_FILES_MAX {
-            upload.finish(Err(too_many_files()));
+            let files = upload.files.len();
+upload.finish(Err(Refusal::TooManyFiles { files, limit: PUT_FILES_MAX }));
         } else {
             upload.request(Step::Begin);
         }
@@ -142,11 +143,7 @@ impl Upload {
                 self.finish(Ok(reply))
             }
             (step, Reply::Refused(refusal)) => self.handle_refusal(now, step, refusal),
-            _ => {
-                let reason = "unexpected reply from the node: run the same version on the client \
-                              and the node";
-                self.fail(Refusal::Failed(reason.into()));
-            }
+            _ => self.fail(Refusal::ProtocolViolation),
         }
         self.advance(now);
     }
@@ -321,9 +318,4 @@ impl Upload {
         self.send_at = None;
         self.outputs.push_back(UploadOutput::Done(result));
     }
-}
-
-pub(super) fn too_many_files() -> Refusal {
-    let reason = format!("a put accepts at most {PUT_FILES_MAX} files: split it into several puts");
-    Refusal::BadArgument(reason)
 }

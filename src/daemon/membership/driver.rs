@@ -102,10 +102,11 @@ impl MembershipDriver {
 
     /// Tells `node` what the join is waiting for, and logs it if the join is slow.
     fn report_join(&mut self) {
-        let Some(status) = self.membership.join_status() else {
+        let Some(current) = self.membership.join_status() else {
             self.joining = None;
             return;
         };
+        let status = current.to_string();
         let now = self.shared.clock.now();
         let joining = self.joining.get_or_insert_with(|| JoinProgress {
             since: now,
@@ -114,7 +115,7 @@ impl MembershipDriver {
         });
         if joining.sent != status {
             joining.sent.clone_from(&status);
-            self.queued_events.push_back(NodeEvent::JoinDelayed(status.clone()));
+            self.queued_events.push_back(NodeEvent::JoinDelayed(current));
         }
         if now.since(joining.since) >= SLOW_JOIN_THRESHOLD && joining.logged != status {
             log::warn!("not joined yet: {status}");
@@ -286,7 +287,7 @@ impl MembershipHandler for MembershipDriver {
                 if self.restart_with_new_name(&reason) => {}
             Output::JoinRefused { reason } => {
                 log::error!("cannot join: {reason}");
-                self.queued_events.push_back(NodeEvent::JoinRefused(reason.to_string()));
+                self.queued_events.push_back(NodeEvent::JoinRefused(reason));
             }
             Output::Left => self.queued_events.push_back(NodeEvent::Left),
             Output::Evicted { reason } => return Err(reason.to_string()),

@@ -23,10 +23,12 @@ use dlc_sdfs::Candidates;
 
 use super::{CommitOwner, Coordinator};
 use crate::context::Context;
-use crate::state::{ApplyOutcome, rebuild_refusal};
+use crate::state::ApplyOutcome;
 
 /// Maximum number of pending requests. Beyond that, the forwarding node is told to retry.
 const PENDING_MAX: usize = 10_000;
+/// Maximum number of files in one `Delete`: a page of a dataset, and its labels.
+const DELETE_FILES_MAX: usize = LOCATED_MAX + 1;
 /// Maximum size of an encoded change from a client. The rest of a frame is left for what the
 /// coordinator adds: the replicas of uploads, and the headers of the entry and of its message.
 const CHANGE_BYTES_MAX: usize = FRAME_MAX / 2;
@@ -96,7 +98,9 @@ impl Coordinator {
             Request::Read(request) => self.pending.new_reads.push((to, request)),
             Request::Change(id, request) => self.handle_change(ctx, to, id, request),
             // Nodes serve these themselves.
-            Request::Connection(_) | Request::Node(_) => {}
+            Request::Connection(_) | Request::Node(_) => {
+ send_reply(ctx, to, Reply::Refused(Refusal::ProtocolViolation));
+}
         }
     }
 
@@ -109,7 +113,7 @@ impl Coordinator {
         request: UploadRequest,
     ) -> Result<Reply, Refusal> {
         match request {
-            UploadRequest::PutBegin { .. } if ctx.state.is_rebuilding => Err(rebuild_refusal()),
+            UploadRequest::PutBegin { .. } if ctx.state.is_rebuilding => Err(Refusal::Rebuilding),
             UploadRequest::PutBegin { names, failed } => {
                 check_roles(&names, &[FileRole::User, FileRole::JobInput])?;
                 let members = Candidates::new(&ctx.view, &self.unreachable);
@@ -184,7 +188,6 @@ impl Coordinator {
         use CatalogCommand::*;
         use JobCommand::*;
         check_encoding(change)?;
-        let bad_argument = |reason: &str| Err(Refusal::BadArgument(reason.into()));
         match change {
             Change::Catalog(Put(files)) => {
                 check_roles(files.iter().map(|file| &file.blob.name), &[FileRole::User])?;
@@ -194,29 +197,21 @@ impl Coordinator {
                 check_roles(inputs.iter().map(|file| &file.blob.name), &[FileRole::JobInput])?;
                 self.uploads.commit(ctx.now, inputs)
             }
-            Change::Catalog(Delete(names)) if names.len() > LOCATED_MAX + 1 => Err(Refusal::Busy),
+            Change::Catalog(Delete(names)) => check_file_count(names.len(), DELETE_FILES_MAX),
             Change::Catalog(Adopt(_) | EndRebuild) if !ctx.state.is_rebuilding => {
-                Err(Refusal::Failed(
-                    "the catalog is complete: another `rebuild` has finished in the meantime"
-                        .into(),
-                ))
+                Err(Refusal::NotRebuilding)
             }
-            Change::Catalog(Adopt(files)) if files.len() > PUT_FILES_MAX => Err(Refusal::Busy),
-            Change::Catalog(SetRetention(Some(0))) => {
-                bad_argument("cannot keep 0 versions: keep at least 1, or `all`")
-            }
+            Change::Catalog(Adopt(files)) => check_file_count(files.len(), PUT_FILES_MAX),
+            Change::Catalog(SetRetention(Some(0))) => Err(Refusal::ZeroRetention),
             Change::Job(Control { control: JobControl::Weight(weight), .. }) => {
-                check_range("weight", *weight, WEIGHT_MAX)
+                check_weight(*weight)
             }
             Change::Job(Submit { batch, weight, .. }) => {
-                check_range("batch size", *batch, BATCH_MAX)
-                    .and(check_range("weight", *weight, WEIGHT_MAX))
+                check_batch_size(*batch).and(check_weight(*weight))
             }
             Change::Catalog(ChangeReplicas(_) | BeginRebuild)
-            | Change::Job(TasksFinished(_) | Completed { .. }) => {
-                bad_argument("only the coordinator may propose this change")
-            }
-            Change::Catalog(Delete(_) | Adopt(_) | EndRebuild | SetRetention(_))
+            | Change::Job(TasksFinished(_) | Completed { .. }) => Err(Refusal::CoordinatorOnly),
+            Change::Catalog(EndRebuild | SetRetention(_))
             | Change::Job(
                 Publish { .. } | RemoveModel(_) | Control { .. } | Release(_) | CancelAll,
             ) => Ok(()),
@@ -312,17 +307,17 @@ fn choose_batch_size(images: usize, (nodes, parallelism): (usize, u16)) -> u32 {
 /// Refuses a change whose log entry could not be replicated or decoded: once committed, it would
 /// stop every node. Clients inside a node's process bypass the checks of the wire format.
 fn check_encoding(change: &Change) -> Result<(), Refusal> {
+    check_file_count(change.uploads().len(), PUT_FILES_MAX)?;
     let bytes = dlc_protocol::encode(change);
-    let problem = if change.uploads().len() > PUT_FILES_MAX {
-        format!("it has more than {PUT_FILES_MAX} files")
-    } else if bytes.len() > CHANGE_BYTES_MAX {
-        format!("it has {} bytes, and the limit is {CHANGE_BYTES_MAX}", bytes.len())
-    } else if let Err(error) = dlc_protocol::decode::<Change>(&bytes) {
-        error.to_string()
-    } else {
-        return Ok(());
-    };
-    Err(Refusal::BadArgument(format!("the request cannot be written to the log: {problem}")))
+    if bytes.len() > CHANGE_BYTES_MAX {
+        return Err(Refusal::ChangeTooLarge { bytes: bytes.len(), limit: CHANGE_BYTES_MAX });
+    }
+    let decoded = dlc_protocol::decode::<Change>(&bytes);
+    decoded.map(drop).map_err(|error| Refusal::Undecodable(error.to_string()))
+}
+
+fn check_file_count(files: usize, limit: usize) -> Result<(), Refusal> {
+    if files <= limit { Ok(()) } else { Err(Refusal::TooManyFiles { files, limit }) }
 }
 
 fn check_roles<'a>(
@@ -335,14 +330,14 @@ fn check_roles<'a>(
     }
 }
 
-fn check_range(name: &str, value: u32, max: u32) -> Result<(), Refusal> {
-    if (1..=max).contains(&value) {
-        Ok(())
-    } else {
-        Err(Refusal::BadArgument(format!(
-            "{value} is not a valid {name}: use a whole number from 1 to {max}"
-        )))
-    }
+fn check_batch_size(value: u32) -> Result<(), Refusal> {
+    let max = BATCH_MAX;
+    if (1..=max).contains(&value) { Ok(()) } else { Err(Refusal::InvalidBatchSize { value, max }) }
+}
+
+fn check_weight(value: u32) -> Result<(), Refusal> {
+    let max = WEIGHT_MAX;
+    if (1..=max).contains(&value) { Ok(()) } else { Err(Refusal::InvalidWeight { value, max }) }
 }
 
 #[cfg(test)]

@@ -410,9 +410,7 @@ impl Coordinator {
     /// # Panics
     /// If an invariant is violated.
     pub fn check_invariants(&self, state: &ReplicatedState) {
-        if let Err(violation) = self.scheduler.check_invariants(&state.jobs) {
-            panic!("{violation}");
-        }
+        self.scheduler.check_invariants(&state.jobs);
         self.pending.check_invariants();
     }
 }

@@ -80,8 +80,7 @@ impl Coordinator {
         failures.retain(|(_, failure)| matches!(failure, LoadFailure::Refused(_)));
         match failures.first() {
             Some((node, failure)) if is_waiting && failures.len() == ctx.view.members.len() => {
-                let reason = format!("{node}: {}", failure.reason());
-                Err(Refusal::ModelNotLoaded(job.model.name.clone(), reason))
+                Err(Refusal::ModelNotLoaded { model: job.model.name.clone(), node: (*node).clone(), failure: (*failure).clone() })
             }
             _ => Ok(()),
         }

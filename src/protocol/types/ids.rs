@@ -127,10 +127,10 @@ pub struct Index(pub u64);
 pub struct JobId(pub u64);
 
 impl FromStr for JobId {
-    type Err = &'static str;
+    type Err = NameError;
 
-    fn from_str(text: &str) -> Result<JobId, &'static str> {
-        let number = text.parse().map_err(|_| "use a job ID from `job_info`")?;
+    fn from_str(text: &str) -> Result<JobId, NameError> {
+        let number = text.parse().map_err(|_| NameError::Job(text.into()))?;
         Ok(JobId(number))
     }
 }

@@ -72,7 +72,7 @@ fn invalid_and_excess_uploads_are_refused() {
     };
     let files = |count| vec![name("a"); count];
     let too_many = begin(files(PUT_FILES_MAX + 1), &[1]);
-    assert!(matches!(too_many, Err(Refusal::BadArgument(_))));
+    assert!(matches!(too_many, Err(Refusal::TooManyFiles { .. })));
     assert_eq!(begin(files(1), &[]), Err(Refusal::Busy));
     // A refused batch begins no uploads, so the table is still empty.
     for _ in 0..PENDING_MAX / PUT_FILES_MAX {
@@ -135,7 +135,7 @@ fn begin_is_refused_without_a_write_quorum() {
     members.unreachable = &unreachable;
     let mut uploads = PendingUploads::new(Term(1));
     let begun = uploads.begin(NOW, vec![name("a")], Vec::new(), &new_begin_id(0), &members);
-    assert!(matches!(begun, Err(Refusal::Failed(reason)) if reason.contains("n1, n2")));
+    assert!(matches!(begun, Err(refusal @ Refusal::NoWriteQuorum(_)) if refusal.to_string().contains("n1, n2")));
 }
 
 #[test]

@@ -113,7 +113,7 @@ impl Sim {
                     self.send_to_node_thread(id, Channel::PingToNode, input);
                 }
                 Output::JoinRefused { reason } => {
-                    let input = NodeEvent::JoinRefused(reason.to_string());
+                    let input = NodeEvent::JoinRefused(reason);
                     self.send_to_node_thread(id, Channel::PingToNode, input);
                 }
                 Output::Left => {

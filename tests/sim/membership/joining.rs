@@ -13,13 +13,13 @@ fn a_join_waits_with_a_message_while_no_introducer_is_up() {
     cluster.stop_introducer(0);
     let node = cluster.start_node(0);
     cluster.run(secs(20));
-    let status = cluster.membership(node).join_status().unwrap();
+    let status = cluster.membership(node).join_status().unwrap().to_string();
     let expected = "waiting for an introducer or a member at 10.0.0.0:6000. Start it";
     assert!(status.starts_with(expected), "{status}");
     assert_eq!(cluster.bytes_sent, 0);
     cluster.start_introducer(0);
     cluster.run(millis(1500));
-    let status = cluster.membership(node).join_status().unwrap();
+    let status = cluster.membership(node).join_status().unwrap().to_string();
     assert!(status.contains("just started"), "{status}");
     assert!(cluster.run_until(secs(4), |cluster| cluster.has_converged(1)));
 }
@@ -149,7 +149,7 @@ fn a_second_introducer_never_bootstraps_a_cluster() {
     let node = cluster.start_node(0);
     cluster.run(secs(20));
     assert!(!cluster.membership(node).is_member());
-    let status = cluster.membership(node).join_status().unwrap();
+    let status = cluster.membership(node).join_status().unwrap().to_string();
     assert!(status.contains("knows no member"), "{status}");
 }
 
@@ -183,7 +183,7 @@ fn a_silent_cluster_is_not_replaced_by_a_new_one() {
     cluster.run(secs(12));
     let newcomer = cluster.start_node(7);
     cluster.run(secs(10));
-    let status = cluster.membership(newcomer).join_status().unwrap();
+    let status = cluster.membership(newcomer).join_status().unwrap().to_string();
     assert!(status.contains("is responding"), "{status}");
     // One of the old members returns. The new node joins the same cluster.
     cluster.restart(Cluster::addr(1), false);

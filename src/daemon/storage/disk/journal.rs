@@ -87,7 +87,7 @@ impl Journal {
         let mut end = HEADER.len();
         while let Some(payload) = frame(&bytes, end) {
             decode_write(payload)
-                .and_then(|write| recovered.apply(write))
+                .and_then(|write| recovered.apply(write).map_err(|gap| gap.to_string()))
                 .map_err(|problem| damaged(&path, end, &problem))?;
             end += FRAME_HEADER_BYTES + payload.len();
         }

@@ -11,13 +11,12 @@
 use std::collections::BTreeMap;
 
 use dlc_client::{Client, ClientError, ask};
-use dlc_protocol::types::FileRole;
 use dlc_protocol::client::{
     BLOB_SHARDS, ConnectionRequest, LogState, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal,
     Reply, Role,
 };
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::types::{Blob, BlobId};
+use dlc_protocol::types::{Blob, BlobId, FileRole};
 use serde_json::json;
 
 use crate::{CommandOutput, command_output};

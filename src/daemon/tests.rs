@@ -25,7 +25,7 @@ use dlc_protocol::types::{
     StorageId, Term, Time, WallTime,
 };
 use dlc_raft::{LogWrite, PersistentState, Snapshot};
-use dlc_scheduler::jobs::Jobs;
+use dlc_scheduler::jobs::{Jobs, Submission};
 use dlc_transport::bind;
 use dlc_transport::secure::{Key, Keyring};
 use test_fixtures::model;
@@ -466,7 +466,7 @@ fn accuracy_commands_leave_capacity_for_model_loads() {
     let mut driver = NodeDriver::new(Node::new(start, Time(0)), shared, inputs, outputs);
     let mut jobs = Jobs::default();
     for _ in 0..20 {
-        let job = jobs.submit(&model("m"), "x", 1, 1, WallTime(0), Arc::default());
+        let job = jobs.submit(Submission::new(model("m"), Arc::default()));
         let compute = Output::ComputeAccuracy {
             job: Box::new(jobs.job(job).expect("submitted").clone()),
             labels: located(1, b"", vec![]),

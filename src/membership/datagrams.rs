@@ -10,6 +10,7 @@ use dlc_protocol::membership::{
 };
 use dlc_protocol::types::{Member, MemberState, NodeId, Time};
 
+use crate::detector::Requester;
 use crate::members::MemberRecord;
 use crate::{Membership, Output, Phase};
 
@@ -76,7 +77,7 @@ impl Membership {
                 if target != self.me.node
                     && let Some(member) = self.members.live(&target)
                 {
-                    let requester = (sender.node.clone(), from, sequence);
+                    let requester = Requester { node: sender.node.clone(), addr: from, sequence };
                     let server = member.server_id();
                     self.detector.probe_now(now, &server, connect, Some(requester));
                 }

@@ -90,6 +90,17 @@ pub enum Action {
     },
 }
 
+/// A member that has asked this node for an indirect probe.
+#[derive(Clone, Debug)]
+pub struct Requester {
+    /// Its name.
+    pub node: NodeId,
+    /// The address to relay the ack to.
+    pub addr: SocketAddr,
+    /// Sequence number of its own probe.
+    pub sequence: u64,
+}
+
 #[derive(Clone, Debug)]
 struct Probe {
     sequence: u64,
@@ -213,13 +224,13 @@ impl Detector {
     /// Starts a probe of `server` immediately, unless one is already running.
     ///
     /// If `connect` is set, the probe also tries TCP right away. For an indirect probe, `requester`
-    /// is the name, address and sequence number of the member to relay the ack to.
+    /// is the member to relay the ack to.
     pub fn probe_now(
         &mut self,
         now: Time,
         server: &ServerId,
         connect: bool,
-        requester: Option<(NodeId, SocketAddr, u64)>,
+        requester: Option<Requester>,
     ) {
         let requested = self.targets.len() - self.monitored().count();
         let known = self.targets.get(&server.node);
@@ -246,7 +257,7 @@ impl Detector {
             probe.next_ping = now;
         }
         probe.indirect_immediately |= connect && requester.is_none();
-        if let Some((node, addr, sequence)) = requester
+        if let Some(Requester { node, addr, sequence }) = requester
             && (probe.requesters.len() < REQUESTERS_MAX || probe.requesters.contains_key(&node))
         {
             probe.requesters.insert(node, (addr, sequence));

@@ -11,9 +11,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
-use dlc_protocol::membership::JoinStatus;
 use dlc_protocol::membership::{
-    JoinRefusal, JoinRequest, MembershipReply, MembershipRequest, Message, Update, WaitReason,
+    JoinRefusal, JoinRequest, JoinStatus, MembershipReply, MembershipRequest, Message, Update,
+    WaitReason,
 };
 use dlc_protocol::types::{ClusterId, Incarnation, MemberState, Time};
 
@@ -131,7 +131,11 @@ impl Membership {
             });
         }
         let contacts = [&self.contacts.introducers[..], &self.contacts.former_members].concat();
-        Some(if contacts.is_empty() { JoinStatus::NoContacts } else { JoinStatus::NoReply(contacts) })
+        Some(if contacts.is_empty() {
+            JoinStatus::NoContacts
+        } else {
+            JoinStatus::NoReply(contacts)
+        })
     }
 
     fn start_round(&mut self) {

@@ -13,6 +13,7 @@ use super::detector::{Action, Detector};
 use super::events::ProbeFailure;
 use super::members::supersedes;
 use super::*;
+use crate::detector::Requester;
 
 fn millis(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -342,7 +343,7 @@ fn run_due(detector: &mut Detector, now: Time) -> Vec<Action> {
 #[test]
 fn indirect_probe_uses_no_further_helpers() {
     let target = server("target");
-    let asks = |requester: Option<(NodeId, SocketAddr, u64)>| {
+    let asks = |requester: Option<Requester>| {
         let mut detector = Detector::default();
         let now = Time(0) + secs(7);
         detector.monitor(now, std::slice::from_ref(&target), &mut Rng::new(1));
@@ -351,7 +352,7 @@ fn indirect_probe_uses_no_further_helpers() {
         actions.any(|it| matches!(it, Action::RequestIndirectProbes { .. }))
     };
     assert!(asks(None), "this node's own connection was closed");
-    assert!(!asks(Some((name("other"), addr(1), 5))));
+    assert!(!asks(Some(Requester { node: name("other"), addr: addr(1), sequence: 5 })));
 }
 
 #[test]

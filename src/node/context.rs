@@ -17,14 +17,25 @@ use dlc_sdfs::catalog::VersionRecord;
 use crate::io::{Output, RequestToken};
 use crate::state::ReplicatedState;
 
+/// A client whose reply is deferred.
+#[derive(Clone, Copy, Debug)]
+pub struct WaitingClient {
+    /// Identifies its request.
+    pub token: RequestToken,
+    /// It gets its reply by this time at the latest.
+    pub deadline: Time,
+}
+
 /// The part of a node that its coordinator borrows on every call.
 pub struct Context {
     /// This node's identity.
     pub me: ServerId,
     /// The time of the latest event. It never goes backwards.
     pub now: Time,
-    /// One instant on both the monotonic and the wall clock.
-    pub(super) clock_origin: (Time, WallTime),
+    /// When the node started.
+    pub(super) started: Time,
+    /// The same instant on the wall clock.
+    pub(super) started_wall: WallTime,
     /// When the last log entry was applied.
     pub(super) applied_at: Time,
     /// This node's Raft instance.
@@ -35,8 +46,8 @@ pub struct Context {
     pub view: View,
     /// The members that this node cannot connect to.
     pub unreachable: BTreeSet<ServerId>,
-    /// During a graceful shutdown: the waiting client and its deadline.
-    pub stopping: Option<(RequestToken, Time)>,
+    /// During a graceful shutdown: the client that has requested it.
+    pub stopping: Option<WaitingClient>,
     /// The outputs that the driver has not polled yet.
     pub outputs: VecDeque<Output>,
     /// This node's messages to itself.
@@ -46,7 +57,7 @@ pub struct Context {
 impl Context {
     /// Returns the current wall-clock time, for display only.
     pub fn wall_now(&self) -> WallTime {
-        WallTime(self.clock_origin.1.0 + self.now.since(self.clock_origin.0).as_millis() as u64)
+        WallTime(self.started_wall.0 + self.now.since(self.started).as_millis() as u64)
     }
 
     /// Returns the cluster's uptime. A new leader continues from the last applied entry.

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dlc_protocol::membership::{JoinRefusal, JoinStatus};
 use dlc_protocol::client::{Placement, Reply, Request};
+use dlc_protocol::membership::{JoinRefusal, JoinStatus};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::{
     Accuracy, Assignment, LoadFailure, ModelFiles, ModelKey, TaskResult,

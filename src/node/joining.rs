@@ -5,12 +5,13 @@
 
 use std::time::Duration;
 
-use dlc_protocol::membership::{JoinRefusal, JoinStatus};
 use dlc_protocol::client::{Refusal, Reply};
+use dlc_protocol::membership::{JoinRefusal, JoinStatus};
 use dlc_protocol::types::{ClusterId, Index, Member, NodeId, Time};
 use dlc_raft::Role;
 
 use crate::Node;
+use crate::context::WaitingClient;
 use crate::io::{Output, RequestToken};
 
 /// How long a client waits for `join`. The node keeps trying afterwards.
@@ -29,14 +30,14 @@ pub(super) struct Joining {
     /// The last known coordinator, and when it was last known. On a slow link, heartbeats queue
     /// behind the chunks of a snapshot, so Raft forgets a live leader between two chunks.
     coordinator: Option<(NodeId, Time)>,
-    /// The waiting clients and their deadlines.
-    clients: Vec<(RequestToken, Time)>,
+    /// The clients that have requested the join.
+    clients: Vec<WaitingClient>,
 }
 
 impl Joining {
     /// Returns the earliest deadline of a waiting client.
     pub(super) fn poll_timeout(&self) -> Option<Time> {
-        self.clients.iter().map(|(_, deadline)| *deadline).min()
+        self.clients.iter().map(|client| client.deadline).min()
     }
 }
 
@@ -44,7 +45,7 @@ impl Node {
     /// Handles a client's request to join.
     pub(super) fn join(&mut self, client: RequestToken, is_new: bool) {
         let deadline = self.ctx.now + JOIN_TIMEOUT;
-        self.joining.clients.push((client, deadline));
+        self.joining.clients.push(WaitingClient { token: client, deadline });
         if self.joining.member.is_none() {
             self.ctx.outputs.push_back(Output::Join { is_new });
         }
@@ -65,9 +66,9 @@ impl Node {
 
     pub(super) fn handle_join_refused(&mut self, reason: JoinRefusal) {
         self.joining.status = Some(JoinStatus::Refused(reason.clone()));
-        for (client, _) in std::mem::take(&mut self.joining.clients) {
+        for client in std::mem::take(&mut self.joining.clients) {
             let refusal = Refusal::JoinRefused(Box::new(reason.clone()));
-            self.ctx.reply(client, Reply::Refused(refusal));
+            self.ctx.reply(client.token, Reply::Refused(refusal));
         }
     }
 
@@ -91,19 +92,19 @@ impl Node {
             && missing_log_reason.is_none()
         {
             let id = member.process_id();
-            for (client, _) in std::mem::take(&mut self.joining.clients) {
-                self.ctx.reply(client, Reply::Identity(id.clone()));
+            for client in std::mem::take(&mut self.joining.clients) {
+                self.ctx.reply(client.token, Reply::Identity(id.clone()));
             }
         }
         let now = self.ctx.now;
-        let is_expired = |(_, deadline): &mut (RequestToken, Time)| *deadline <= now;
-        for (client, _) in self.joining.clients.extract_if(.., is_expired) {
+        let is_expired = |client: &mut WaitingClient| client.deadline <= now;
+        for client in self.joining.clients.extract_if(.., is_expired) {
             let reason = match &self.joining.member {
                 Some(_) => missing_log_reason.clone(),
                 None => self.joining.status.clone(),
             };
             let refusal = Refusal::JoinTimedOut(Box::new(reason.unwrap_or(JoinStatus::Started)));
-            self.ctx.reply(client, Reply::Refused(refusal));
+            self.ctx.reply(client.token, Reply::Refused(refusal));
         }
     }
 
@@ -119,6 +120,10 @@ impl Node {
             return Some(JoinStatus::ReceivingState(coordinator.clone()));
         }
         let failed: Vec<NodeId> = self.ctx.view.failed.iter().cloned().collect();
-        Some(if failed.is_empty() { JoinStatus::NoCoordinator } else { JoinStatus::MembersFailed(failed) })
+        Some(if failed.is_empty() {
+            JoinStatus::NoCoordinator
+        } else {
+            JoinStatus::MembersFailed(failed)
+        })
     }
 }

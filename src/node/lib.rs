@@ -43,7 +43,7 @@ use std::collections::{BTreeSet, VecDeque};
 use dlc_protocol::client::Reply;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::peer::PeerMessage;
+use dlc_protocol::peer::{ForwardId, PeerMessage};
 use dlc_protocol::scheduler::SchedulerMessage;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{
@@ -150,7 +150,8 @@ impl Node {
             ctx: Context {
                 me: start.me,
                 now,
-                clock_origin: (now, start.wall_time),
+                started: now,
+                started_wall: start.wall_time,
                 applied_at: now,
                 raft,
                 state,
@@ -247,7 +248,7 @@ impl Node {
             self.gateway.poll_timeout(raft.leader().is_some()),
             self.joining.poll_timeout(),
             self.leaving.as_ref().and_then(Leaving::poll_timeout),
-            self.ctx.stopping.map(|(_, deadline)| deadline),
+            self.ctx.stopping.map(|client| client.deadline),
             self.has_replicas_to_report().then_some(self.report_at),
             coordinator.and_then(|coordinator| coordinator.poll_timeout(&self.ctx)),
         ];
@@ -353,8 +354,8 @@ impl Node {
     /// Compacts the log into a snapshot once it is large enough. It must also be twice the size of
     /// the state, so that all snapshots together write no more bytes than the log does.
     fn compact_log(&mut self) {
-        let (log, state) = self.ctx.raft.log_bytes();
-        if log >= self.snapshot_bytes.max(2 * state) {
+        let raft = &self.ctx.raft;
+        if raft.applied_bytes() >= self.snapshot_bytes.max(2 * raft.snapshot_bytes()) {
             let state = &self.ctx.state;
             self.ctx.raft.compact(state.applied, state.encode());
         }
@@ -421,7 +422,11 @@ impl Node {
             }
             PeerMessage::Forward { token, request } => match &mut self.coordinator {
                 Some(coordinator) => {
-                    coordinator.handle_request(&mut self.ctx, (from, token), request);
+                    coordinator.handle_request(
+                        &mut self.ctx,
+                        ForwardId { server: from, token },
+                        request,
+                    );
                 }
                 None => self.ctx.send(from, PeerMessage::Retry { token }),
             },
@@ -449,12 +454,12 @@ impl Node {
             dlc_raft::Output::Durable(index) => {
                 self.with_coordinator(|coordinator, ctx| coordinator.handle_durable(ctx, index))
             }
-            dlc_raft::Output::ReadReady { id } => self.with_coordinator(|coordinator, ctx| {
-                coordinator.handle_confirmation(ctx, id, true)
-            }),
-            dlc_raft::Output::ReadFailed { id } => self.with_coordinator(|coordinator, ctx| {
-                coordinator.handle_confirmation(ctx, id, false)
-            }),
+            dlc_raft::Output::ReadReady { id } => {
+                self.with_coordinator(|coordinator, ctx| coordinator.handle_read_ready(ctx, id))
+            }
+            dlc_raft::Output::ReadFailed { id } => {
+                self.with_coordinator(|coordinator, ctx| coordinator.handle_read_failed(ctx, id))
+            }
             dlc_raft::Output::Leader { term, leader } => self.handle_leader(term, leader),
         }
     }

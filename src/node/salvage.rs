@@ -5,9 +5,9 @@
 //! sides meet, the nodes of one side discard their log. They then report the files that the
 //! surviving catalog has never contained, and the coordinator adopts them as the newest versions.
 
-use dlc_protocol::types::FileRole;
 use dlc_protocol::client::PUT_FILES_MAX;
 use dlc_protocol::sdfs::SdfsMessage;
+use dlc_protocol::types::FileRole;
 use dlc_sdfs::catalog::{Catalog, VersionRecord};
 
 use crate::Node;
@@ -20,7 +20,8 @@ impl Node {
              only to this node become the newest versions; its own deletions and jobs are lost"
         );
         // Skip result files: a job of the cluster may have the same id, and needs that file name.
-        let is_file = |record: &&VersionRecord| !record.deleted && record.blob.name.role() == FileRole::User;
+        let is_file =
+            |record: &&VersionRecord| !record.deleted && record.blob.name.role() == FileRole::User;
         let files = previous.records().filter(is_file);
         self.discarded.extend(files.map(|record| self.ctx.locate_version(record)));
     }

@@ -10,6 +10,7 @@ use dlc_protocol::client::Reply;
 use dlc_raft::Role;
 
 use crate::Node;
+use crate::context::WaitingClient;
 use crate::io::RequestToken;
 
 /// The node stops after this time even if it is still the sole voter.
@@ -19,7 +20,8 @@ impl Node {
     pub(super) fn prepare_stop(&mut self, client: RequestToken) {
         let ctx = &mut self.ctx;
         if ctx.stopping.is_none() && ctx.raft.voters() == [ctx.me.clone()] {
-            ctx.stopping = Some((client, ctx.now + HANDOVER_TIMEOUT));
+            ctx.stopping =
+                Some(WaitingClient { token: client, deadline: ctx.now + HANDOVER_TIMEOUT });
         } else {
             ctx.reply(client, Reply::Done);
         }
@@ -30,8 +32,8 @@ impl Node {
         // A leader that has removed itself from the voters leads until that change is committed.
         let is_needed = ctx.raft.role() == Role::Leader || ctx.raft.voters().contains(&ctx.me);
         let can_stop = !is_needed || ctx.view.members.len() < 2;
-        if let Some((client, _)) = ctx.stopping.take_if(|it| can_stop || it.1 <= ctx.now) {
-            ctx.reply(client, Reply::Done);
+        if let Some(client) = ctx.stopping.take_if(|it| can_stop || it.deadline <= ctx.now) {
+            ctx.reply(client.token, Reply::Done);
         }
     }
 }

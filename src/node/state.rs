@@ -17,7 +17,9 @@ use dlc_protocol::types::{
 };
 use dlc_protocol::{WireError, failpoints};
 use dlc_raft::{Entry, Payload};
-use dlc_scheduler::jobs::{INPUTS_MAX, Jobs, MODELS_MAX, UNFINISHED_INPUTS_MAX, UNFINISHED_MAX};
+use dlc_scheduler::jobs::{
+    INPUTS_MAX, JobKind, Jobs, MODELS_MAX, Submission, UNFINISHED_INPUTS_MAX, UNFINISHED_MAX,
+};
 use dlc_sdfs::catalog::Catalog;
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +55,15 @@ impl ApplyOutcome {
             _ => 1,
         }
     }
+}
+
+/// A client request that a log entry has executed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AppliedRequest {
+    /// The id that the client chose.
+    pub id: RequestId,
+    /// The result for the client.
+    pub outcome: ApplyOutcome,
 }
 
 /// The state that the log determines. A snapshot is its encoding.
@@ -93,21 +104,23 @@ impl ReplicatedState {
         dlc_protocol::decode_large(bytes)
     }
 
-    /// Applies the next entry. If it is a command, returns its request id and its outcome.
+    /// Applies the next entry. If it is a client's request, returns its id and its outcome.
     ///
     /// # Errors
     /// The command cannot be decoded. The state is unchanged, and no later entry may be applied.
-    pub fn apply(
-        &mut self,
-        entry: &Entry,
-    ) -> Result<Option<(Option<RequestId>, ApplyOutcome)>, WireError> {
+    pub fn apply(&mut self, entry: &Entry) -> Result<Option<AppliedRequest>, WireError> {
         let command: Option<LogCommand> = match &entry.payload {
             Payload::Command(bytes) => Some(dlc_protocol::decode_large(bytes)?),
             Payload::Empty | Payload::Voters(_) => None,
         };
         self.applied = entry.index;
         self.term = entry.term;
-        Ok(command.map(|command| (command.request, self.apply_command(entry.index, command))))
+        let Some(command) = command else {
+            return Ok(None);
+        };
+        let request = command.request;
+        let outcome = self.apply_command(entry.index, command);
+        Ok(request.map(|id| AppliedRequest { id, outcome }))
     }
 
     fn apply_command(&mut self, index: Index, command: LogCommand) -> ApplyOutcome {
@@ -200,7 +213,16 @@ impl ReplicatedState {
             JobCommand::Submit { model, dataset, batch, weight, at } => {
                 let model = self.model_for_job(&model)?;
                 let inputs = self.resolve_inputs(&dataset)?;
-                let job = self.jobs.submit(&model, &dataset, batch, weight, at, inputs);
+                let kind = JobKind::Batch;
+                let job = self.jobs.submit(Submission {
+                    kind,
+                    model,
+                    dataset,
+                    batch,
+                    weight,
+                    at,
+                    inputs,
+                });
                 return Ok(ApplyOutcome::Submitted(job));
             }
             JobCommand::SubmitEphemeral { model, output_kind, title, inputs, batch, at } => {
@@ -208,10 +230,16 @@ impl ReplicatedState {
                 if published.digest != model.digest {
                     return Err(Refusal::ModelReplaced(published.name));
                 }
-                self.check_capacity(true, inputs.len())?;
+                let kind = JobKind::Ephemeral(output_kind);
+                self.check_capacity(kind, inputs.len())?;
                 let inputs = self.catalog.put_inputs(&inputs).into();
-                let job = self.jobs.submit(&published, &title, batch, 1, at, inputs);
-                self.jobs.mark_ephemeral(job, output_kind);
+                let job = self.jobs.submit(Submission {
+                    kind,
+                    dataset: title,
+                    batch,
+                    at,
+                    ..Submission::new(published, inputs)
+                });
                 return Ok(ApplyOutcome::Submitted(job));
             }
             JobCommand::TasksFinished(tasks) => {
@@ -255,7 +283,8 @@ impl ReplicatedState {
             }
         }
         let before = self.jobs.model_blobs();
-        let version = self.jobs.publish(model).ok_or(Refusal::TooManyModels { limit: MODELS_MAX })?;
+        let version =
+            self.jobs.publish(model).ok_or(Refusal::TooManyModels { limit: MODELS_MAX })?;
         self.pin_models(&before);
         Ok(ApplyOutcome::Published(version))
     }
@@ -280,8 +309,8 @@ impl ReplicatedState {
         Ok(published.model.clone())
     }
 
-    fn check_capacity(&self, is_ephemeral: bool, inputs: usize) -> Result<(), Refusal> {
-        if self.jobs.has_room(is_ephemeral, inputs as u64) {
+    fn check_capacity(&self, kind: JobKind, inputs: usize) -> Result<(), Refusal> {
+        if self.jobs.has_room(kind, inputs as u64) {
             return Ok(());
         }
         Err(Refusal::JobQueueFull { jobs_max: UNFINISHED_MAX, inputs_max: UNFINISHED_INPUTS_MAX })
@@ -297,7 +326,7 @@ impl ReplicatedState {
             let dataset = dataset.into();
             return Err(Refusal::DatasetTooLarge { dataset, files, limit: INPUTS_MAX });
         }
-        self.check_capacity(false, blobs.len())?;
+        self.check_capacity(JobKind::Batch, blobs.len())?;
         // The first job over a file list pins its blobs. The last job to finish unpins them.
         Ok(match self.jobs.shared_inputs(&blobs) {
             Some(list) => list,

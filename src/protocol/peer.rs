@@ -99,6 +99,15 @@ pub enum PeerMessage {
     },
 }
 
+/// Identifies a [`PeerMessage::Forward`] and its retransmissions.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ForwardId {
+    /// The node that forwarded the request, and that gets the reply.
+    pub server: ServerId,
+    /// That node's token for the request.
+    pub token: u64,
+}
+
 /// A request on a [`Purpose::Blobs`] connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BlobRequest {

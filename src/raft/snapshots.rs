@@ -62,11 +62,14 @@ impl Raft {
         }
     }
 
-    /// Returns the sizes in bytes of the entries applied since the last snapshot, and of that
-    /// snapshot's state.
-    pub fn log_bytes(&self) -> (usize, usize) {
-        let state = self.log.snapshot().map_or(0, |snapshot| snapshot.state.len());
-        (self.applied_bytes, state)
+    /// Returns the size in bytes of the entries applied since the last snapshot.
+    pub fn applied_bytes(&self) -> usize {
+        self.applied_bytes
+    }
+
+    /// Returns the size in bytes of the state in the last snapshot, or 0 if there is none.
+    pub fn snapshot_bytes(&self) -> usize {
+        self.log.snapshot().map_or(0, |snapshot| snapshot.state.len())
     }
 
     /// Returns the index of the last entry that was applied or covered by a restored snapshot.

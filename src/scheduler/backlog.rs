@@ -212,7 +212,8 @@ impl Backlog {
     pub(super) fn select_hints(
         &mut self,
         job: &Job,
-        (node, node_count): (&NodeId, usize),
+        node: &NodeId,
+        node_count: usize,
         size: usize,
         holds: &dyn Fn(u32) -> bool,
     ) -> Vec<u32> {
@@ -308,16 +309,18 @@ impl Backlog {
         &mut self,
         now: Time,
         job: &Job,
-        (node, ran_alone): (&NodeId, bool),
-        (input, outcome): &(u32, Outcome),
+        node: &NodeId,
+        task_size: usize,
+        input: u32,
+        outcome: &Outcome,
     ) -> bool {
-        if !self.needs_row(job, *input) {
+        if !self.needs_row(job, input) {
             return failpoints::is_active(Failpoint::RowTwice);
         }
-        let history = self.failures.entry(*input);
+        let history = self.failures.entry(input);
         let becomes_row = match outcome {
             Outcome::Error(_) => {
-                history.or_default().failed_on.replace(node.clone()).is_some() && ran_alone
+                history.or_default().failed_on.replace(node.clone()).is_some() && task_size == 1
             }
             Outcome::Unavailable(_) => {
                 *history.or_default().unreadable_since.get_or_insert(now) + DEFER_MAX <= now
@@ -325,7 +328,7 @@ impl Backlog {
             _ => true,
         };
         if becomes_row {
-            self.set(*input, Some(Proposed));
+            self.set(input, Some(Proposed));
         }
         becomes_row
     }
@@ -347,11 +350,7 @@ impl Backlog {
 
     /// Checks that every input without a row is accounted for, and that the running ones match
     /// `on_time`, which counts the on-time tasks of each input.
-    pub(super) fn check_invariants(
-        &self,
-        job: &Job,
-        on_time: &BTreeMap<u32, u32>,
-    ) {
+    pub(super) fn check_invariants(&self, job: &Job, on_time: &BTreeMap<u32, u32>) {
         for input in (0..job.total as u32).filter(|it| self.needs_row(job, *it)) {
             let state = self.states.get(&input);
             let tasks = on_time.get(&input);

@@ -78,8 +78,9 @@ impl Scheduler {
     ) -> Option<SchedulerOutput> {
         let pairs =
             self.free_nodes().flat_map(|free| self.tasks().map(move |(_, task)| (free, task)));
-        let due = pairs
-            .filter_map(|(free, task)| Some((self.speculation_due(free, task)?, free.0, task)));
+        let due = pairs.filter_map(|((name, node), task)| {
+            Some((self.speculation_due(name, node, task)?, name, task))
+        });
         let (due, node, task) = due.min_by_key(|(due, ..)| *due)?;
         if now < due {
             self.speculate_at = Some(due);
@@ -91,7 +92,7 @@ impl Scheduler {
     }
 
     /// Returns when this free node may duplicate `task`, or `None` if it may not.
-    fn speculation_due(&self, (name, node): (&NodeId, &WorkerRecord), task: &Task) -> Option<Time> {
+    fn speculation_due(&self, name: &NodeId, node: &WorkerRecord, task: &Task) -> Option<Time> {
         let active = self.jobs.get(&task.job)?;
         let is_eligible =
             !task.late && task.inputs.iter().any(|it| active.backlog.may_speculate(*it));
@@ -232,7 +233,7 @@ impl Scheduler {
             let job = jobs.job(id)?;
             let held = |input: u32| holds(node, &job.inputs[input as usize]);
             let size = active.task_size(node, record);
-            let inputs = active.backlog.select_hints(job, (node, self.nodes.len()), size, &held);
+            let inputs = active.backlog.select_hints(job, node, self.nodes.len(), size, &held);
             let model = active.model.clone();
             let inputs = assigned_inputs(&inputs, job);
             (!inputs.is_empty()).then_some(PrefetchHint { model, inputs })

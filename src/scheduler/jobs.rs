@@ -48,6 +48,62 @@ pub struct ModelVersion {
     pub version: u64,
 }
 
+/// How a job delivers its rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobKind {
+    /// In a result file, with one label per input.
+    Batch,
+    /// Directly to its client. See [`Job::is_ephemeral`].
+    Ephemeral(OutputKind),
+}
+
+impl JobKind {
+    fn is_ephemeral(self) -> bool {
+        matches!(self, JobKind::Ephemeral(_))
+    }
+
+    fn output_kind(self) -> OutputKind {
+        match self {
+            JobKind::Batch => OutputKind::Label,
+            JobKind::Ephemeral(output_kind) => output_kind,
+        }
+    }
+}
+
+/// The parameters of a new job. See the fields of [`Job`] for details.
+#[derive(Clone, Debug)]
+pub struct Submission {
+    /// How it delivers its rows.
+    pub kind: JobKind,
+    /// The model to run.
+    pub model: Model,
+    /// The dataset pattern, or the title of an ephemeral job.
+    pub dataset: String,
+    /// The batch size.
+    pub batch: u32,
+    /// The fair-share weight.
+    pub weight: u32,
+    /// The submission time.
+    pub at: WallTime,
+    /// The inputs, in natural order of their names.
+    pub inputs: Arc<[Blob]>,
+}
+
+impl Submission {
+    /// Describes a batch job with batch size 1 and weight 1, without a dataset pattern or a time.
+    pub fn new(model: Model, inputs: Arc<[Blob]>) -> Submission {
+        Submission {
+            kind: JobKind::Batch,
+            model,
+            dataset: String::new(),
+            batch: 1,
+            weight: 1,
+            at: WallTime(0),
+            inputs,
+        }
+    }
+}
+
 /// The replicated state of one inference job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Job {
@@ -288,30 +344,23 @@ impl Jobs {
         self.next_id = self.next_id.max(job.0.saturating_add(1));
     }
 
-    /// Starts a job over `inputs`, which must be in natural order of their names.
-    pub fn submit(
-        &mut self,
-        model: &Model,
-        dataset: &str,
-        batch: u32,
-        weight: u32,
-        at: WallTime,
-        inputs: Arc<[Blob]>,
-    ) -> JobId {
+    /// Starts a job, and returns its id.
+    pub fn submit(&mut self, submission: Submission) -> JobId {
+        let Submission { kind, model, dataset, batch, weight, at, inputs } = submission;
         let id = JobId(self.next_id);
         self.next_id += 1;
         self.revision += 1;
         let job = Job {
             id,
-            model: model.clone(),
-            dataset: dataset.into(),
+            model,
+            dataset,
             batch: batch.clamp(1, BATCH_MAX),
             weight: weight.clamp(1, WEIGHT_MAX),
             submitted: at,
             completed: None,
             accuracy: None,
-            output_kind: OutputKind::Label,
-            is_ephemeral: false,
+            output_kind: kind.output_kind(),
+            is_ephemeral: kind.is_ephemeral(),
             paused: false,
             cancelled: false,
             rows: Rows::new(inputs.len()),
@@ -327,14 +376,6 @@ impl Jobs {
         self.jobs.insert(id, job);
         self.unfinished.insert(id);
         id
-    }
-
-    /// Marks `job` as ephemeral, and sets the kind of its output.
-    pub fn mark_ephemeral(&mut self, job: JobId, output_kind: OutputKind) {
-        if let Some(job) = self.jobs.get_mut(&job) {
-            job.is_ephemeral = true;
-            job.output_kind = output_kind;
-        }
     }
 
     /// Returns the input list of an unfinished job over exactly these blobs, for a new job to
@@ -435,8 +476,8 @@ impl Jobs {
     ///
     /// The limits apply separately to ephemeral jobs, so that a long batch queue cannot lock out
     /// interactive requests.
-    pub fn has_room(&self, is_ephemeral: bool, count: u64) -> bool {
-        let others = || self.unfinished().filter(|job| job.is_ephemeral == is_ephemeral);
+    pub fn has_room(&self, kind: JobKind, count: u64) -> bool {
+        let others = || self.unfinished().filter(|job| job.is_ephemeral == kind.is_ephemeral());
         others().count() < UNFINISHED_MAX
             && others().map(|job| job.total).sum::<u64>() + count <= UNFINISHED_INPUTS_MAX
     }

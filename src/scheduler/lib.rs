@@ -55,10 +55,8 @@ use self::backlog::Backlog;
 use self::fairness::Share;
 use self::jobs::{Job, Jobs};
 
-/// Interval at which a worker reports its status.
-pub const STATUS_INTERVAL: Duration = Duration::from_millis(500);
-/// Retransmission interval of unconfirmed assignments. It is longer than [`STATUS_INTERVAL`], so
-/// that a status can confirm an assignment first.
+/// Retransmission interval of unconfirmed assignments. It is longer than
+/// [`worker::STATUS_INTERVAL`], so that a status can confirm an assignment first.
 const ASSIGN_RESEND_INTERVAL: Duration = Duration::from_millis(750);
 /// How long finished tasks are batched, so that one log entry carries several.
 const PROPOSAL_DELAY: Duration = Duration::from_millis(10);
@@ -92,6 +90,15 @@ pub enum SchedulerOutput {
     Assign(NodeId, Assignment),
     /// Append the tasks to the log as `JobCommand::TasksFinished`.
     Propose(Vec<FinishedTask>),
+}
+
+/// How much work the cluster can do at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Capacity {
+    /// The number of nodes that take tasks.
+    pub nodes: usize,
+    /// The most images that any of them processes in parallel.
+    pub parallelism: u16,
 }
 
 #[derive(Clone, Debug)]
@@ -306,10 +313,10 @@ impl Scheduler {
         failures.collect()
     }
 
-    /// Returns the number of nodes, and the most images that any of them processes in parallel.
-    pub fn capacity(&self) -> (usize, u16) {
+    /// Returns how much work the live nodes can do at once.
+    pub fn capacity(&self) -> Capacity {
         let images = self.statuses().map(|(_, status)| status.parallelism);
-        (self.nodes.len(), images.max().unwrap_or(1))
+        Capacity { nodes: self.nodes.len(), parallelism: images.max().unwrap_or(1) }
     }
 
     /// Handles a membership change. `staying` holds the live members that are not leaving.
@@ -334,7 +341,8 @@ impl Scheduler {
         for node in staying {
             self.nodes.entry(node.clone()).or_default();
         }
-        self.wake(true);
+        self.competition_stale = true;
+        self.wake();
     }
 
     /// Releases the inputs of late tasks, and fires the retry and speculation timers.
@@ -349,14 +357,15 @@ impl Scheduler {
             let job = task.job;
             let inputs = task.inputs.clone();
             self.release(now, job, &inputs);
-            self.wake(false);
+            self.wake();
         }
         if self.retry_at.take_if(|at| *at <= now).is_some() {
             self.jobs.values_mut().for_each(|it| it.backlog.retry_deferred());
-            self.wake(true);
+            self.competition_stale = true;
+            self.wake();
         }
         if self.speculate_at.is_some_and(|at| at <= now) {
-            self.wake(false);
+            self.wake();
         }
     }
 
@@ -423,7 +432,10 @@ impl Scheduler {
                 *on_time.entry(*input).or_default() += 1;
             }
             let served = active.row_count + active.backlog.served();
-            assert_eq!(active.share.served, served, "job {id}: the share disagrees with the backlog: {active:?}");
+            assert_eq!(
+                active.share.served, served,
+                "job {id}: the share disagrees with the backlog: {active:?}"
+            );
             if let Some(job) = jobs.job(*id) {
                 active.backlog.check_invariants(job, &on_time);
             }
@@ -452,10 +464,9 @@ impl Scheduler {
     }
 
     /// Makes the next [`Scheduler::poll_output`] look for assignments again.
-    fn wake(&mut self, competition_stale: bool) {
+    fn wake(&mut self) {
         self.nothing_to_assign = false;
         self.speculate_at = None;
-        self.competition_stale |= competition_stale;
     }
 
     /// Catches up with the changes that were applied to `jobs` since the last call.
@@ -492,6 +503,7 @@ impl Scheduler {
             }
             competition_stale |= active.sync_share();
         }
-        self.wake(competition_stale);
+        self.competition_stale |= competition_stale;
+        self.wake();
     }
 }

@@ -154,6 +154,7 @@ mod tests {
     use test_fixtures::{inputs, model};
 
     use super::*;
+    use crate::jobs::Submission;
 
     fn files(model: &Model) -> Option<ModelFiles> {
         let located = |file: &FileRef| LocatedBlob {
@@ -172,7 +173,7 @@ mod tests {
     fn jobs(names: &[&str]) -> Jobs {
         let mut jobs = Jobs::default();
         for name in names {
-            jobs.submit(&model(name), "x", 1, 1, WallTime(0), inputs(1).into());
+            jobs.submit(Submission::new(model(name), inputs(1).into()));
         }
         jobs
     }
@@ -221,7 +222,8 @@ mod tests {
         };
         let refused = Err(LoadFailure::Refused("it never answers".into()));
         assert_eq!(attempt(now, refused), (Reply::Pending, true));
-        let reply = Reply::Refused(Refusal::TrialFailed(LoadFailure::Refused("it never answers".into())));
+        let reply =
+            Reply::Refused(Refusal::TrialFailed(LoadFailure::Refused("it never answers".into())));
         assert_eq!(attempt(now, Ok(())), (reply, false));
         let later = now + RETRY_DELAY;
         assert_eq!(attempt(later, Ok(())), (Reply::Pending, true));

@@ -11,11 +11,8 @@ use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::backlog::CRASHES_MAX;
 use crate::jobs::{Job, Jobs};
-use crate::worker::INCARNATION_SHIFT;
-use crate::{
-    DEFER_INTERVAL, PROPOSAL_DELAY, PROPOSAL_ROWS_MAX, STATUS_INTERVAL, Scheduler, Task,
-    WorkerRecord,
-};
+use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
+use crate::{DEFER_INTERVAL, PROPOSAL_DELAY, PROPOSAL_ROWS_MAX, Scheduler, Task, WorkerRecord};
 
 impl Scheduler {
     /// Handles a report from the worker on `node`, which the caller identifies by its connection.
@@ -44,7 +41,8 @@ impl Scheduler {
             }
             (None, _) => self.handle_idle(now, jobs, node, token),
         }
-        self.wake(competition_stale);
+        self.competition_stale |= competition_stale;
+        self.wake();
     }
 
     /// Handles a report that `node` is idle.
@@ -70,13 +68,14 @@ impl Scheduler {
         let Some(task) = record.and_then(|it| it.task.take_if(|task| task.id == result.id)) else {
             return;
         };
-        self.wake(false);
+        self.wake();
         let (Some(active), Some(job)) = (self.jobs.get_mut(&task.job), jobs.job(task.job)) else {
             return;
         };
         let rows = result.rows.into_iter().take(task.inputs.len());
-        let rows =
-            rows.filter(|row| active.backlog.accept(now, job, (node, task.inputs.len() == 1), row));
+        let rows = rows.filter(|(input, outcome)| {
+            active.backlog.accept(now, job, node, task.inputs.len(), *input, outcome)
+        });
         let rows: Vec<_> = rows.map(|(input, it)| (input, truncate_outcome(it))).collect();
         let elapsed = now.since(task.dispatched);
         let queries = task.inputs.len().max(1) as u32;

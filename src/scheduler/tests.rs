@@ -20,6 +20,7 @@ use super::fairness::Share;
 use super::jobs::Jobs;
 use super::worker::Worker;
 use super::{Scheduler, SchedulerOutput};
+use crate::jobs::Submission;
 
 pub fn prediction(label: &str) -> Outcome {
     Outcome::Label { label: label.into(), confidence: 0.25 }
@@ -44,7 +45,7 @@ pub fn one_job(count: u32, batch: u32) -> Jobs {
 
 fn submit(jobs: &mut Jobs, count: u32, batch: u32) -> JobId {
     let inputs = inputs(count).into();
-    jobs.submit(&model("lenet"), "digit.png", batch, 1, WallTime(0), inputs)
+    jobs.submit(Submission { batch, ..Submission::new(model("lenet"), inputs) })
 }
 
 // Fairness.

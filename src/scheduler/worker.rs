@@ -16,14 +16,17 @@
 //! If a leader expects token 7 and receives token 8 without a result, the result went to another
 //! leader, or was lost in transit or in a crash. The leader then reassigns the inputs.
 
+use std::time::Duration;
+
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::scheduler::{Assignment, RunningTask, TaskResult, WorkerReport, WorkerStatus};
 use dlc_protocol::types::{Incarnation, NodeId, Term, Time};
 
-use crate::STATUS_INTERVAL;
 use crate::loaded_models::LoadedModels;
 
+/// Interval at which a worker reports its status.
+pub const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of loaded models in one status, and of failed ones. The leader does not use
 /// models beyond this limit.
 pub const STATUS_MODELS_MAX: usize = 1_024;

@@ -10,12 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
-use dlc_protocol::types::FileRole;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::patterns::{Pattern, compare_natural};
 use dlc_protocol::sdfs::{CatalogCommand, ReplicaChange, UploadedFile};
-use dlc_protocol::types::{Blob, BlobId, FileName, ServerId, Version};
+use dlc_protocol::types::{Blob, BlobId, FileName, FileRole, ServerId, Version};
 use serde::{Deserialize, Serialize};
 
 /// Length of the history behind [`Catalog::changed_since`]. A reader that lags further must scan
@@ -104,9 +103,14 @@ impl Catalog {
         Vec::new()
     }
 
-    /// Returns the number of versions and their total bytes, including deleted but pinned ones.
-    pub fn size(&self) -> (u64, u64) {
-        (self.blobs.len() as u64, self.bytes)
+    /// Returns the number of versions, including deleted but pinned ones.
+    pub fn version_count(&self) -> usize {
+        self.blobs.len()
+    }
+
+    /// Returns the total size of those versions, counting each once.
+    pub fn total_bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Returns the number of versions retained per file, or `None` if all are retained.

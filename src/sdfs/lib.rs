@@ -44,7 +44,7 @@ pub mod upload;
 pub use self::catalog::{Catalog, VersionRecord};
 pub use self::local_replicas::{FetchReport, LocalReplicas};
 pub use self::pending_uploads::PendingUploads;
-pub use self::placement::{Candidates, Ring};
+pub use self::placement::{Candidates, Preference, Ring};
 pub use self::planner::Planner;
 pub use self::upload::{Upload, UploadOutput};
 

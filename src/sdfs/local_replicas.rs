@@ -46,8 +46,10 @@ pub struct LocalReplicas {
     held: BTreeSet<BlobId>,
     /// The subset of `held` that the catalog does not list.
     orphaned: BTreeSet<BlobId>,
-    /// The id of the latest release request, and its blobs that have not been pulled since.
-    release_request: (u64, BTreeSet<BlobId>),
+    /// The id of the latest release request.
+    release_id: u64,
+    /// The blobs of that request that have not been pulled since.
+    release_blobs: BTreeSet<BlobId>,
     /// Fetches in progress, and whether each blob must be deleted on arrival.
     in_flight: BTreeMap<BlobId, bool>,
     /// Replicas that the driver is deleting. They must not be fetched again until it has finished.
@@ -68,7 +70,8 @@ impl LocalReplicas {
             me,
             orphaned: held.clone(),
             held,
-            release_request: (0, BTreeSet::new()),
+            release_id: 0,
+            release_blobs: BTreeSet::new(),
             in_flight: BTreeMap::new(),
             removing: BTreeSet::new(),
             lost: BTreeSet::new(),
@@ -94,7 +97,7 @@ impl LocalReplicas {
 
     /// Records that a complete replica of `blob` has been fsynced to this disk.
     pub fn handle_stored(&mut self, blob: BlobId) {
-        self.release_request.1.remove(&blob);
+        self.release_blobs.remove(&blob);
         if self.held.insert(blob) && !self.lost.remove(&blob) {
             self.orphaned.insert(blob);
         }
@@ -127,7 +130,7 @@ impl LocalReplicas {
     /// treated as an orphan and left to the leader.
     pub fn handle_restored(&mut self) {
         self.orphaned = self.held.clone();
-        self.release_request.1.clear();
+        self.release_blobs.clear();
         self.lost.clear();
         self.revision = 0;
     }
@@ -139,7 +142,7 @@ impl LocalReplicas {
     pub fn handle_pull(&mut self, mut blobs: Vec<LocatedBlob>) -> Vec<LocatedBlob> {
         blobs.retain(|located| {
             let blob = located.blob.id;
-            self.release_request.1.remove(&blob);
+            self.release_blobs.remove(&blob);
             // If the local catalog lists the replica but the leader's does not, one of them lags.
             // Do not acknowledge the replica until they agree.
             let is_listed = self.holds(&blob) && !self.orphaned.contains(&blob);
@@ -209,9 +212,10 @@ impl LocalReplicas {
     /// orphans.
     #[must_use]
     pub fn begin_release_request(&mut self, request_id: u64) -> Vec<BlobId> {
-        let last = self.release_request.1.last().copied();
+        let last = self.release_blobs.last().copied();
         let blobs: Vec<BlobId> = cycle_after(&self.orphaned, last).take(MISSING_MAX).collect();
-        self.release_request = (request_id, blobs.iter().copied().collect());
+        self.release_id = request_id;
+        self.release_blobs = blobs.iter().copied().collect();
         blobs
     }
 
@@ -219,11 +223,11 @@ impl LocalReplicas {
     /// must delete. Replies to earlier requests are ignored.
     #[must_use]
     pub fn handle_release(&mut self, request_id: u64, blobs: &[BlobId]) -> Vec<BlobId> {
-        if request_id != self.release_request.0 {
+        if request_id != self.release_id {
             return Vec::new();
         }
         let is_releasable =
-            |blob: &BlobId| self.release_request.1.contains(blob) && self.orphaned.contains(blob);
+            |blob: &BlobId| self.release_blobs.contains(blob) && self.orphaned.contains(blob);
         let released: Vec<BlobId> = blobs.iter().copied().filter(is_releasable).collect();
         released.iter().for_each(|blob| self.mark_removing(blob));
         released

@@ -10,10 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_protocol::client::{PUT_FILES_MAX, Placement, Refusal};
+use dlc_protocol::peer::ForwardId;
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{BlobId, FileName, Member, ServerId, Term, Time, View, WallTime};
 
-use crate::placement::{Candidates, Ring};
+use crate::placement::{Candidates, Preference, Ring};
 
 /// Maximum number of pending uploads. Further ones are refused as `Busy`.
 pub const PENDING_MAX: usize = 200_000;
@@ -27,14 +28,11 @@ const FAILED_TARGET_PENALTY: Duration = Duration::from_secs(10);
 /// Number of extra targets, used if another target fails.
 const SPARES: usize = 1;
 
-/// Identifies a `PutBegin` request by the forwarding node and that node's token.
-pub type BeginId = (ServerId, u64);
-
 #[derive(Clone, Debug)]
 struct PendingUpload {
     name: FileName,
     /// The request that started the upload.
-    begun_by: BeginId,
+    begun_by: ForwardId,
     /// Join time of the forwarding node. If it changes, the node has restarted and the client is
     /// gone.
     joined: WallTime,
@@ -56,7 +54,7 @@ pub struct PendingUploads {
     failed_targets: BTreeMap<ServerId, Time>,
     /// Cached replies that make `PutBegin` idempotent. A reply is evicted when one of its uploads
     /// ends, because by then the client has received it or is gone.
-    cached_replies: BTreeMap<BeginId, Vec<Placement>>,
+    cached_replies: BTreeMap<ForwardId, Vec<Placement>>,
     /// No upload expires before this.
     next_expiry: Option<Time>,
 }
@@ -108,7 +106,7 @@ impl PendingUploads {
         now: Time,
         names: Vec<FileName>,
         failed: Vec<ServerId>,
-        begin_id: &BeginId,
+        begin_id: &ForwardId,
         members: &Candidates,
     ) -> Result<Vec<Placement>, Refusal> {
         if let Some(placements) = self.cached_replies.get(begin_id) {
@@ -117,7 +115,7 @@ impl PendingUploads {
         if names.len() > PUT_FILES_MAX {
             return Err(Refusal::TooManyFiles { files: names.len(), limit: PUT_FILES_MAX });
         }
-        let member = members.view.live_member(&begin_id.0).ok_or(Refusal::Busy)?;
+        let member = members.view.live_member(&begin_id.server).ok_or(Refusal::Busy)?;
         if self.pending.len() + names.len() > PENDING_MAX {
             return Err(Refusal::Busy);
         }
@@ -130,7 +128,7 @@ impl PendingUploads {
         let deprioritized = self.failed_targets.keys().cloned().collect();
         let ring = Ring::new(members.view, &deprioritized);
         // A client reaches its own node without crossing that node's slow link.
-        let is_local = |server: &ServerId| *server == begin_id.0 && member.health.is_slow;
+        let is_local = |server: &ServerId| *server == begin_id.server && member.health.is_slow;
         let is_target = |it: &ServerId| {
             members.accepts_replicas(it) && (!members.is_avoided(it) || is_local(it))
         };
@@ -138,7 +136,7 @@ impl PendingUploads {
         for name in names {
             let blob = BlobId { term: self.term, counter: self.counter };
             self.counter += 1;
-            let preference = |server: &ServerId| is_target(server).then_some(false);
+            let preference = |server: &ServerId| is_target(server).then_some(Preference::Normal);
             let targets = ring.select_targets(
                 name.as_str(),
                 [],
@@ -148,7 +146,7 @@ impl PendingUploads {
             let mut targets: Vec<Member> = targets.into_iter().cloned().collect();
             let replica_count = name.role().replication_factor().min(targets.len());
             // The client sends to the first target of the chain, so put its own node first.
-            targets[..replica_count].sort_by_key(|target| target.server_id() != begin_id.0);
+            targets[..replica_count].sort_by_key(|target| target.server_id() != begin_id.server);
             let pending = PendingUpload {
                 name,
                 begun_by: begin_id.clone(),
@@ -208,7 +206,7 @@ impl PendingUploads {
     /// Abandons the uploads whose forwarding node is no longer in `view` or has restarted.
     pub fn handle_view(&mut self, view: &View) {
         self.abandon(|it| {
-            view.live_member(&it.begun_by.0).is_none_or(|node| node.joined != it.joined)
+            view.live_member(&it.begun_by.server).is_none_or(|node| node.joined != it.joined)
         });
     }
 

@@ -50,6 +50,15 @@ impl<'a> Candidates<'a> {
     }
 }
 
+/// How readily a server is selected for a new replica. The smaller variant wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Preference {
+    /// Nothing speaks against it.
+    Normal,
+    /// Only if no other server is left.
+    LastResort,
+}
+
 /// The members of a view in ring order. Build it once and reuse it for many names.
 #[derive(Clone, Debug)]
 pub struct Ring<'a> {
@@ -83,25 +92,26 @@ impl<'a> Ring<'a> {
 
     /// Selects up to `count` members for new replicas of `name`.
     ///
-    /// `is_last` returns `None` to exclude a server, and `Some(true)` to use it only as a last
-    /// resort. Suspects, avoided members and members that do not keep their replicas are also
-    /// selected only if no other is left. Among equals, the machine with the fewest replicas wins,
-    /// counting those on `holders`, and then ring order.
+    /// `preference` returns `None` to exclude a server. Suspects, avoided members and members that
+    /// do not keep their replicas are selected only if no other of the same preference is left.
+    /// Among equals, the machine with the fewest replicas wins, counting those on `holders`, and
+    /// then ring order.
     pub fn select_targets<'b>(
         &self,
         name: &str,
         holders: impl IntoIterator<Item = &'b ServerId>,
-        is_last: impl Fn(&ServerId) -> Option<bool>,
+        preference: impl Fn(&ServerId) -> Option<Preference>,
         count: usize,
     ) -> Vec<&'a Member> {
         let mut used = self.machines_of(holders);
-        let allowed = self.walk_from(name).filter_map(|it| Some((is_last(&it.server_id())?, it)));
-        let mut remaining: Vec<(bool, &Member)> = allowed.collect();
+        let allowed =
+            self.walk_from(name).filter_map(|it| Some((preference(&it.server_id())?, it)));
+        let mut remaining: Vec<(Preference, &Member)> = allowed.collect();
         let next = || {
             let replicas_on_machine =
                 |member: &Member| used.iter().filter(|it| **it == member.machine()).count();
-            let rank = |(is_last, it): (bool, &Member)| {
-                (is_last, self.is_deprioritized(it), replicas_on_machine(it))
+            let rank = |(preference, it): (Preference, &Member)| {
+                (preference, self.is_deprioritized(it), replicas_on_machine(it))
             };
             let (_, best) =
                 remaining.remove((0..remaining.len()).min_by_key(|it| rank(remaining[*it]))?);

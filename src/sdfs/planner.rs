@@ -24,8 +24,8 @@ use dlc_protocol::types::{
 };
 
 use crate::catalog::{Catalog, VersionRecord};
-use crate::placement::{Candidates, Ring};
-use crate::transfers::{TransferState, TransferTable};
+use crate::placement::{Candidates, Preference, Ring};
+use crate::transfers::{Load, TransferState, TransferTable};
 
 /// Maximum number of blobs in flight to one member for repair.
 pub const TARGET_BLOBS_MAX: usize = 64;
@@ -52,6 +52,15 @@ const BACKOFF_EXPONENT_MAX: u32 = 6;
 
 /// The blobs that each member must pull.
 pub type PullCommands = BTreeMap<ServerId, Vec<LocatedBlob>>;
+
+/// The replica counts of an under-replicated version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shortage {
+    /// The number of readable replicas on members that keep them.
+    pub replicas: usize,
+    /// The number that it should have.
+    pub target: usize,
+}
 
 /// The files of one commit while they are being replicated.
 #[derive(Clone, Debug)]
@@ -223,13 +232,15 @@ impl Planner {
         allowed: impl Fn(&ServerId) -> bool,
         count: usize,
     ) -> Vec<ServerId> {
-        let is_last = |server: &ServerId| match self.transfers.state(blob.id, server) {
+        let preference = |server: &ServerId| match self.transfers.state(blob.id, server) {
             _ if !allowed(server) => None,
-            None => Some(self.timed_out.contains_key(server)),
-            Some(state) => (state == TransferState::Deprioritized).then_some(true),
+            None if self.timed_out.contains_key(server) => Some(Preference::LastResort),
+            None => Some(Preference::Normal),
+            Some(TransferState::Deprioritized) => Some(Preference::LastResort),
+            Some(_) => None,
         };
         let chosen =
-            ring.select_targets(blob.name.as_str(), holders.iter().copied(), is_last, count);
+            ring.select_targets(blob.name.as_str(), holders.iter().copied(), preference, count);
         chosen.into_iter().map(Member::server_id).collect()
     }
 
@@ -242,7 +253,7 @@ impl Planner {
         pulls: &mut PullCommands,
     ) {
         let Blob { id, bytes, .. } = located.blob;
-        let bytes_in_flight = self.transfers.load(&server).1 + bytes;
+        let bytes_in_flight = self.transfers.load(&server).bytes + bytes;
         let deadline =
             now + PULL_TIMEOUT + Duration::from_secs(bytes_in_flight / BYTES_PER_SECOND_MIN);
         self.transfers.set(id, &server, Some(TransferState::Pulling(bytes)), deadline);
@@ -272,17 +283,18 @@ impl Planner {
         &mut self,
         now: Time,
         files: &mut NewFiles,
-        members: (&Candidates, &Ring),
+        members: &Candidates,
+        ring: &Ring,
         pulls: &mut PullCommands,
     ) -> Option<Result<Vec<UploadedFile>, Refusal>> {
-        let current = Some((members.0.view.revision, self.new_blob_revision));
+        let current = Some((members.view.revision, self.new_blob_revision));
         let should_resend = files.resend_at <= now;
         if std::mem::replace(&mut files.last_check, current) == current && !should_resend {
             return None;
         } else if should_resend {
             files.resend_at = now + RESEND_INTERVAL;
         }
-        let advance = |blob| self.advance_file(now, blob, members, should_resend, pulls);
+        let advance = |blob| self.advance_file(now, blob, members, ring, should_resend, pulls);
         let holders: Result<Vec<_>, _> = files.blobs.iter().map(advance).collect();
         let result = holders.map(Option::from_iter).transpose()?;
         for blob in &files.blobs {
@@ -302,7 +314,8 @@ impl Planner {
         &mut self,
         now: Time,
         blob: &Blob,
-        (members, ring): (&Candidates, &Ring),
+        members: &Candidates,
+        ring: &Ring,
         should_resend: bool,
         pulls: &mut PullCommands,
     ) -> Result<Option<UploadedFile>, Refusal> {
@@ -385,7 +398,7 @@ impl Planner {
             // Skip the changed blobs: their new replicas have left the transfer table but are not
             // in the catalog yet.
             let changed = changes.iter().map(|change| change.blob).collect();
-            self.pull_queued(now, catalog, (members, &ring), &changed, pulls);
+            self.pull_queued(now, catalog, members, &ring, &changed, pulls);
         }
         changes
     }
@@ -472,7 +485,7 @@ impl Planner {
             let retained = ring.select_targets(
                 record.blob.name.as_str(),
                 [],
-                |it| counted.contains(&it).then_some(false),
+                |it| counted.contains(&it).then_some(Preference::Normal),
                 replication_factor,
             );
             counted
@@ -497,14 +510,15 @@ impl Planner {
         &mut self,
         now: Time,
         catalog: &Catalog,
-        (members, ring): (&Candidates, &Ring),
+        members: &Candidates,
+        ring: &Ring,
         changed: &BTreeSet<BlobId>,
         pulls: &mut PullCommands,
     ) {
         // Refill a member only when half of its window is free. Smaller refills would cost a pass
         // over the queue for every few replicas.
         let is_idle =
-            |(blobs, bytes)| blobs <= TARGET_BLOBS_MAX / 2 && bytes <= TARGET_BYTES_MAX / 2;
+            |Load { blobs, bytes }| blobs <= TARGET_BLOBS_MAX / 2 && bytes <= TARGET_BYTES_MAX / 2;
         let idle: BTreeSet<ServerId> =
             members.accepting().filter(|it| is_idle(self.transfers.load(it))).collect();
         let queued =
@@ -514,7 +528,7 @@ impl Planner {
             let targets = record.map(|it| self.repair_targets(it, members, ring));
             let mut must_wait = false;
             for (server, record) in targets.into_iter().flatten().zip(record.iter().cycle()) {
-                let (blobs, bytes) = self.transfers.load(&server);
+                let Load { blobs, bytes } = self.transfers.load(&server);
                 let fits = blobs == 0
                     || blobs < TARGET_BLOBS_MAX && bytes + record.blob.bytes <= TARGET_BYTES_MAX;
                 if fits && idle.contains(&server) {
@@ -601,10 +615,11 @@ impl Planner {
         !is_holder && self.shortage(record, view).is_none()
     }
 
-    /// Returns the actual and the desired replica count if the version is under-replicated.
-    pub fn shortage(&self, record: &VersionRecord, view: &View) -> Option<(usize, usize)> {
-        Some((self.counted_holders(record, view).count(), desired_replicas(record, view)))
-            .filter(|it| it.0 < it.1)
+    /// Returns the replica counts of a version if it is under-replicated.
+    pub fn shortage(&self, record: &VersionRecord, view: &View) -> Option<Shortage> {
+        let replicas = self.counted_holders(record, view).count();
+        let target = desired_replicas(record, view);
+        (replicas < target).then_some(Shortage { replicas, target })
     }
 
     /// Iterates over the listed holders that are live and have not reported their replica lost.

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use dlc_protocol::types::{Member, ServerId, View};
 
-use super::{Candidates, Ring};
+use super::{Candidates, Preference, Ring};
 
 /// The empty set of servers.
 pub static NO_SERVERS: BTreeSet<ServerId> = BTreeSet::new();
@@ -25,6 +25,6 @@ pub fn candidates(view: &View) -> Candidates<'_> {
 /// Returns the targets for the first replicas of a new file.
 pub fn first_targets(name: &str, view: &View, count: usize) -> Vec<Member> {
     let ring = Ring::new(view, &NO_SERVERS);
-    let targets = ring.select_targets(name, [], |_| Some(false), count);
+    let targets = ring.select_targets(name, [], |_| Some(Preference::Normal), count);
     targets.into_iter().cloned().collect()
 }

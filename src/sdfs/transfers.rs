@@ -26,6 +26,15 @@ struct TransferEntry {
     failures: u32,
 }
 
+/// The pulls in flight to one server.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Load {
+    /// Their number.
+    pub blobs: usize,
+    /// Their total size.
+    pub bytes: u64,
+}
+
 /// Transfer states, indexed by blob, by deadline and by server load.
 #[derive(Clone, Debug, Default)]
 pub struct TransferTable {
@@ -33,7 +42,7 @@ pub struct TransferTable {
     /// Index of the finite deadlines. Only [`TransferTable::set`] updates this and `loads`.
     deadlines: BTreeSet<(Time, BlobId, ServerId)>,
     /// Number of blobs and bytes in flight to each server.
-    loads: BTreeMap<ServerId, (usize, u64)>,
+    loads: BTreeMap<ServerId, Load>,
 }
 
 impl TransferTable {
@@ -51,7 +60,8 @@ impl TransferTable {
         if let Some(old) = old {
             self.deadlines.remove(&(old.deadline, blob, server.clone()));
             if let TransferState::Pulling(bytes) = old.state {
-                *load = (load.0 - 1, load.1 - bytes);
+                load.blobs -= 1;
+                load.bytes -= bytes;
             }
         }
         if let Some(state) = state {
@@ -60,7 +70,8 @@ impl TransferTable {
             row.insert(server.clone(), TransferEntry { state, deadline, failures });
             self.deadlines.extend((deadline < Time::MAX).then(|| (deadline, blob, server.clone())));
             if let TransferState::Pulling(bytes) = state {
-                *load = (load.0 + 1, load.1 + bytes);
+                load.blobs += 1;
+                load.bytes += bytes;
             }
         } else if row.is_empty() {
             self.table.remove(&blob);
@@ -108,7 +119,7 @@ impl TransferTable {
     }
 
     /// Returns the number of blobs and bytes in flight to `server`.
-    pub fn load(&self, server: &ServerId) -> (usize, u64) {
+    pub fn load(&self, server: &ServerId) -> Load {
         self.loads.get(server).copied().unwrap_or_default()
     }
 

@@ -111,7 +111,7 @@ impl Upload {
             upload.finish(Ok(Reply::Located(Vec::new())));
         } else if upload.files.len() > PUT_FILES_MAX {
             let files = upload.files.len();
-upload.finish(Err(Refusal::TooManyFiles { files, limit: PUT_FILES_MAX }));
+            upload.finish(Err(Refusal::TooManyFiles { files, limit: PUT_FILES_MAX }));
         } else {
             upload.request(Step::Begin);
         }

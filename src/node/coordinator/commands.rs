@@ -6,18 +6,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::types::FileRole;
 use dlc_protocol::client::{
     LOCATED_MAX, PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest,
 };
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::log::Change;
-use dlc_protocol::peer::PeerMessage;
+use dlc_protocol::peer::{ForwardId, PeerMessage};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::types::{BlobId, FileName, Index, RequestId, ServerId};
+use dlc_protocol::types::{BlobId, FileName, FileRole, Index, RequestId, ServerId};
 use dlc_protocol::{FRAME_MAX, failpoints};
 use dlc_raft::ReadId;
+use dlc_scheduler::Capacity;
 use dlc_scheduler::jobs::{BATCH_MAX, WEIGHT_MAX};
 use dlc_sdfs::Candidates;
 
@@ -33,29 +33,35 @@ const DELETE_FILES_MAX: usize = LOCATED_MAX + 1;
 /// coordinator adds: the replicas of uploads, and the headers of the entry and of its message.
 const CHANGE_BYTES_MAX: usize = FRAME_MAX / 2;
 
-/// The node that forwarded a request, and that node's token for it.
-type ReplyTo = (ServerId, u64);
-
 /// The requests that wait for a reply.
 #[derive(Default)]
 pub(super) struct PendingRequests {
     /// Changes that are not applied yet.
-    changes: BTreeMap<RequestId, (Change, Vec<ReplyTo>)>,
+    changes: BTreeMap<RequestId, (Change, Vec<ForwardId>)>,
     /// Replies that are held back until the entry at this index is durable.
-    replies: BTreeMap<ReplyTo, (Index, Reply)>,
+    replies: BTreeMap<ForwardId, (Index, Reply)>,
     durable: Index,
     /// The reads that arrived in this iteration.
-    new_reads: Vec<(ReplyTo, ReadRequest)>,
+    new_reads: Vec<(ForwardId, ReadRequest)>,
     /// Reads that wait for the leadership to be confirmed.
-    reads: BTreeMap<ReadId, Vec<(ReplyTo, ReadRequest)>>,
+    reads: BTreeMap<ReadId, Vec<(ForwardId, ReadRequest)>>,
 }
 
 impl PendingRequests {
-    fn waiters(&self) -> impl Iterator<Item = &ReplyTo> {
+    fn waiters(&self) -> impl Iterator<Item = &ForwardId> {
         let changes = self.changes.values().flat_map(|(_, waiters)| waiters);
         let reads = self.reads.values().flatten().chain(&self.new_reads);
         let reads = reads.map(|(waiter, _)| waiter);
         changes.chain(self.replies.keys()).chain(reads)
+    }
+
+    fn take_reads(&mut self, id: ReadId) -> Vec<(ForwardId, ReadRequest)> {
+        let reads = if failpoints::is_active(Failpoint::ReadsLeaked) {
+            self.reads.get(&id).cloned()
+        } else {
+            self.reads.remove(&id)
+        };
+        reads.unwrap_or_default()
     }
 
     fn is_full(&self) -> bool {
@@ -65,8 +71,8 @@ impl PendingRequests {
 
     pub(super) fn check_invariants(&self) {
         let changes = self.changes.values().flat_map(|(_, waiters)| waiters);
-        let waiters: Vec<&ReplyTo> = changes.chain(self.replies.keys()).collect();
-        let distinct: BTreeSet<&ReplyTo> = waiters.iter().copied().collect();
+        let waiters: Vec<&ForwardId> = changes.chain(self.replies.keys()).collect();
+        let distinct: BTreeSet<&ForwardId> = waiters.iter().copied().collect();
         assert_eq!(waiters.len(), distinct.len(), "a request is pending twice");
     }
 }
@@ -85,7 +91,7 @@ impl Coordinator {
     }
 
     /// Handles a forwarded client request.
-    pub fn handle_request(&mut self, ctx: &mut Context, to: ReplyTo, request: Request) {
+    pub fn handle_request(&mut self, ctx: &mut Context, to: ForwardId, request: Request) {
         if self.pending.is_full() || !self.is_active(ctx) {
             return send_retry(ctx, to);
         }
@@ -99,8 +105,8 @@ impl Coordinator {
             Request::Change(id, request) => self.handle_change(ctx, to, id, request),
             // Nodes serve these themselves.
             Request::Connection(_) | Request::Node(_) => {
- send_reply(ctx, to, Reply::Refused(Refusal::ProtocolViolation));
-}
+                send_reply(ctx, to, Reply::Refused(Refusal::ProtocolViolation));
+            }
         }
     }
 
@@ -109,7 +115,7 @@ impl Coordinator {
     fn handle_upload_request(
         &mut self,
         ctx: &mut Context,
-        from: &ReplyTo,
+        from: &ForwardId,
         request: UploadRequest,
     ) -> Result<Reply, Refusal> {
         match request {
@@ -127,7 +133,7 @@ impl Coordinator {
     }
 
     /// Proposes a change, unless it is already pending or applied.
-    fn handle_change(&mut self, ctx: &mut Context, to: ReplyTo, id: RequestId, request: Change) {
+    fn handle_change(&mut self, ctx: &mut Context, to: ForwardId, id: RequestId, request: Change) {
         if let Some((index, outcome)) = ctx.state.cached_outcome(&id).cloned() {
             let reply = self.outcome_reply(ctx, &request, outcome);
             return self.reply_when_durable(ctx, index, to, reply);
@@ -236,7 +242,7 @@ impl Coordinator {
         }
     }
 
-    fn reply_when_durable(&mut self, ctx: &mut Context, index: Index, to: ReplyTo, reply: Reply) {
+    fn reply_when_durable(&mut self, ctx: &mut Context, index: Index, to: ForwardId, reply: Reply) {
         if index <= self.pending.durable {
             send_reply(ctx, to, reply);
         } else {
@@ -247,7 +253,7 @@ impl Coordinator {
     /// Sends the replies that waited for the entries up to `index` to become durable.
     pub fn handle_durable(&mut self, ctx: &mut Context, index: Index) {
         self.pending.durable = index;
-        let is_due = |_: &ReplyTo, (at, _): &mut (Index, Reply)| *at <= index;
+        let is_due = |_: &ForwardId, (at, _): &mut (Index, Reply)| *at <= index;
         for (to, (_, reply)) in self.pending.replies.extract_if(.., is_due) {
             send_reply(ctx, to, reply);
         }
@@ -265,41 +271,39 @@ impl Coordinator {
         }
     }
 
-    /// Serves the reads of `id` if the leadership was confirmed, and has them retried otherwise.
-    pub fn handle_confirmation(&mut self, ctx: &mut Context, id: ReadId, is_leader: bool) {
-        let reads = if failpoints::is_active(Failpoint::ReadsLeaked) {
-            self.pending.reads.get(&id).cloned()
-        } else {
-            self.pending.reads.remove(&id)
-        };
-        for (to, request) in reads.unwrap_or_default() {
-            if is_leader {
-                if let ReadRequest::Rows { job, .. } = request {
-                    self.leases.renew(ctx.now, job);
-                }
-                let reply = self.read(ctx, &request);
-                send_reply(ctx, to, reply.unwrap_or_else(Reply::Refused));
-            } else {
-                send_retry(ctx, to);
+    /// Serves the reads of `id`, for which the leadership has been confirmed.
+    pub fn handle_read_ready(&mut self, ctx: &mut Context, id: ReadId) {
+        for (to, request) in self.pending.take_reads(id) {
+            if let ReadRequest::Rows { job, .. } = request {
+                self.leases.renew(ctx.now, job);
             }
+            let reply = self.read(ctx, &request);
+            send_reply(ctx, to, reply.unwrap_or_else(Reply::Refused));
+        }
+    }
+
+    /// Has the reads of `id` retried, because the leadership could not be confirmed.
+    pub fn handle_read_failed(&mut self, ctx: &mut Context, id: ReadId) {
+        for (to, _) in self.pending.take_reads(id) {
+            send_retry(ctx, to);
         }
     }
 }
 
-fn send_reply(ctx: &mut Context, (server, token): ReplyTo, reply: Reply) {
+fn send_reply(ctx: &mut Context, ForwardId { server, token }: ForwardId, reply: Reply) {
     let reply = Box::new(reply);
     ctx.send(server, PeerMessage::ForwardReply { token, reply });
 }
 
 /// Tells the node that forwarded a request to send it again.
-fn send_retry(ctx: &mut Context, (server, token): ReplyTo) {
+fn send_retry(ctx: &mut Context, ForwardId { server, token }: ForwardId) {
     ctx.send(server, PeerMessage::Retry { token });
 }
 
 /// Chooses the batch size of an ephemeral job: up to four times a node's `parallelism`, because
 /// compute threads wait for each other at the end of a task. It is smaller if the job would not
 /// keep all `nodes` busy otherwise.
-fn choose_batch_size(images: usize, (nodes, parallelism): (usize, u16)) -> u32 {
+fn choose_batch_size(images: usize, Capacity { nodes, parallelism }: Capacity) -> u32 {
     let rounds = 1 + images / (2 * usize::from(parallelism) * nodes).max(1);
     (rounds.min(4) as u32 * u32::from(parallelism)).clamp(1, BATCH_MAX)
 }
@@ -346,8 +350,10 @@ mod tests {
 
     #[test]
     fn small_jobs_get_smaller_batches() {
-        assert_eq!((choose_batch_size(24, (6, 2)), choose_batch_size(23, (6, 2))), (4, 2));
-        assert_eq!((choose_batch_size(999, (6, 2)), choose_batch_size(5, (0, 0))), (8, 1));
-        assert_eq!(choose_batch_size(1 << 20, (1, 60_000)), BATCH_MAX);
+        let batch =
+            |images, nodes, parallelism| choose_batch_size(images, Capacity { nodes, parallelism });
+        assert_eq!([batch(23, 6, 2), batch(24, 6, 2), batch(999, 6, 2)], [2, 4, 8]);
+        assert_eq!(batch(5, 0, 0), 1);
+        assert_eq!(batch(1 << 20, 1, 60_000), BATCH_MAX);
     }
 }

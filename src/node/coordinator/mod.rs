@@ -43,7 +43,7 @@ use self::commands::PendingRequests;
 use self::leases::Leases;
 use self::result_files::ResultStage;
 use crate::context::Context;
-use crate::state::{ApplyOutcome, ReplicatedState};
+use crate::state::{AppliedRequest, ApplyOutcome, ReplicatedState};
 
 /// While uploads are pending, every disk is probed with a write at this interval.
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -180,11 +180,11 @@ impl Coordinator {
             return;
         }
         let deprioritized = self.uploads.failed_targets().cloned().collect();
-        let members =
-            (&Candidates::new(&ctx.view, &self.unreachable), &Ring::new(&ctx.view, &deprioritized));
+        let members = Candidates::new(&ctx.view, &self.unreachable);
+        let ring = Ring::new(&ctx.view, &deprioritized);
         let mut pulls = PullCommands::new();
         let advance = |(commit, files): (&CommitOwner, _)| {
-            Some((*commit, self.planner.advance(ctx.now, files, members, &mut pulls)?))
+            Some((*commit, self.planner.advance(ctx.now, files, &members, &ring, &mut pulls)?))
         };
         for (commit, files) in self.new_files.iter_mut().filter_map(advance).collect::<Vec<_>>() {
             self.new_files.remove(&commit);
@@ -311,19 +311,19 @@ impl Coordinator {
         }
     }
 
-    /// Handles an applied entry. `outcome` is set if it was a command.
+    /// Handles an applied entry. `request` is set if a client has requested it.
     pub fn handle_applied(
         &mut self,
         ctx: &mut Context,
         entry: &Entry,
-        outcome: Option<(Option<RequestId>, ApplyOutcome)>,
+        request: Option<AppliedRequest>,
     ) {
         if matches!(entry.payload, Payload::Empty) && entry.term == self.term {
             self.is_ready = true;
         }
         self.scheduler.handle_applied(&ctx.state.jobs);
-        if let Some((Some(request), outcome)) = outcome {
-            self.handle_outcome(ctx, request, entry.index, outcome);
+        if let Some(AppliedRequest { id, outcome }) = request {
+            self.handle_outcome(ctx, id, entry.index, outcome);
         }
     }
 

@@ -10,6 +10,7 @@ use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
 use dlc_protocol::types::{DiskState, FileName, JobId, Version};
 use dlc_scheduler::jobs::Job;
 use dlc_sdfs::catalog::VersionRecord;
+use dlc_sdfs::planner::Shortage;
 
 use super::Coordinator;
 use crate::context::Context;
@@ -80,7 +81,11 @@ impl Coordinator {
         failures.retain(|(_, failure)| matches!(failure, LoadFailure::Refused(_)));
         match failures.first() {
             Some((node, failure)) if is_waiting && failures.len() == ctx.view.members.len() => {
-                Err(Refusal::ModelNotLoaded { model: job.model.name.clone(), node: (*node).clone(), failure: (*failure).clone() })
+                Err(Refusal::ModelNotLoaded {
+                    model: job.model.name.clone(),
+                    node: (*node).clone(),
+                    failure: (*failure).clone(),
+                })
             }
             _ => Ok(()),
         }
@@ -91,10 +96,9 @@ impl Coordinator {
         let bad_disks = members().filter(|it| it.health.disk != DiskState::Ok);
         let unreachable = ctx.unreachable.iter();
         let unreachable = unreachable.filter_map(|server| ctx.view.live_member(server));
-        let (versions, stored) = ctx.state.catalog.size();
         let mut report = UnderReplicated {
-            versions,
-            stored_bytes: stored,
+            versions: ctx.state.catalog.version_count() as u64,
+            stored_bytes: ctx.state.catalog.total_bytes(),
             rate: self.planner.repair_rate(ctx.now),
             disks: bad_disks.map(|it| (it.node.clone(), it.health.disk)).collect(),
             slow: members().filter(|it| it.health.is_slow).map(|it| it.node.clone()).collect(),
@@ -102,7 +106,9 @@ impl Coordinator {
             ..UnderReplicated::default()
         };
         let shortage = |record| Some((record, self.planner.shortage(record, &ctx.view)?));
-        for (record, (replicas, target)) in ctx.state.catalog.records().filter_map(shortage) {
+        for (record, Shortage { replicas, target }) in
+            ctx.state.catalog.records().filter_map(shortage)
+        {
             report.total += 1;
             // A version without any replica cannot be repaired.
             if replicas > 0 {

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use dlc_protocol::peer::ForwardId;
 use dlc_protocol::scheduler::{Accuracy, JobCommand};
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{BlobId, FileName, JobId, Time};
@@ -82,7 +83,7 @@ impl Coordinator {
         // The job id serves as the token. The gateway's tokens start at a random value, so they do
         // not collide with it.
         let names = vec![FileName::for_job_results(job)];
-        let from = (ctx.me.clone(), job.0);
+        let from = ForwardId { server: ctx.me.clone(), token: job.0 };
         let members = Candidates::new(&ctx.view, &self.unreachable);
         let placement =
             self.uploads.begin(ctx.now, names, Vec::new(), &from, &members).ok()?.pop()?;

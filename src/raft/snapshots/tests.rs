@@ -105,10 +105,11 @@ fn entries_that_are_not_applied_do_not_count_towards_the_next_snapshot() {
         }
     }
     assert_eq!((raft.applied(), raft.last_index()), (Index(4), Index(11)));
-    let (log, _) = raft.log_bytes();
+    let log = raft.applied_bytes();
     assert!((3000..4000).contains(&log), "{log}");
     raft.compact(raft.applied(), [1].as_slice().into());
-    assert_eq!(raft.log_bytes(), (0, 1));
+    assert_eq!(raft.applied_bytes(), 0);
+    assert_eq!(raft.snapshot_bytes(), 1);
     // The old log covers the snapshot, so a full disk may skip it.
     let (_, written) = sent_and_written(&mut raft);
     assert!(written[0].snapshot.is_some());

@@ -14,7 +14,7 @@ use dlc_protocol::scheduler::{
 use dlc_protocol::types::{Blob, Incarnation, JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node};
 
-use crate::jobs::Jobs;
+use crate::jobs::{Jobs, Submission};
 use crate::worker::Worker;
 use crate::{Scheduler, SchedulerOutput};
 
@@ -291,14 +291,8 @@ impl Simulation {
         let spec = self.scenario.jobs[number].clone();
         let at = WallTime(self.now.0 / 1_000_000);
         let blobs = inputs(spec.inputs);
-        self.jobs.submit(
-            &model(spec.model),
-            "digit.png",
-            spec.batch,
-            spec.weight,
-            at,
-            blobs.into(),
-        );
+        let submission = Submission::new(model(spec.model), blobs.into());
+        self.jobs.submit(Submission { batch: spec.batch, weight: spec.weight, at, ..submission });
     }
 
     /// Jobs are submitted in the order of their specs, so a job's id is its index.

@@ -9,7 +9,7 @@ use dlc_protocol::types::{FileName, JobId, WallTime};
 use test_fixtures::{inputs, model, model_name, node};
 
 use super::{finish, finished, one_job, prediction};
-use crate::jobs::{Jobs, MODELS_MAX, UNFINISHED_INPUTS_MAX};
+use crate::jobs::{JobKind, Jobs, MODELS_MAX, Submission, UNFINISHED_INPUTS_MAX};
 
 /// Returns the statistics of the first job at an uptime of `now` milliseconds.
 fn stats(jobs: &Jobs, now: u64) -> JobStats {
@@ -44,7 +44,7 @@ fn the_result_file_is_quoted_ordered_and_holds_the_rows_so_far() {
     let mut jobs = Jobs::default();
     let mut list = inputs(4);
     list[0].name = FileName::new("a,\"b\".png").unwrap();
-    jobs.submit(&model("lenet"), "x", 1, 1, WallTime(0), list.into());
+    jobs.submit(Submission::new(model("lenet"), list.into()));
     let rows = vec![
         (3, Outcome::Error("line 1\nline 2".into())),
         (0, prediction("cat, tabby")),
@@ -181,7 +181,7 @@ fn jobs_over_the_same_files_share_inputs_and_the_last_unpins_them() {
         let inputs = inputs(count);
         let blobs: Vec<_> = inputs.iter().map(|input| input.id).collect();
         let inputs = jobs.shared_inputs(&blobs).unwrap_or(inputs.into());
-        jobs.submit(&model("lenet"), "x", 1, 1, WallTime(0), inputs)
+        jobs.submit(Submission::new(model("lenet"), inputs))
     };
     let ids = [300, 2, 300].map(|count| submit(&mut jobs, count));
     let list = |jobs: &Jobs, id: JobId| Arc::clone(&jobs.job(id).unwrap().inputs);
@@ -205,11 +205,11 @@ fn jobs_over_the_same_files_share_inputs_and_the_last_unpins_them() {
 #[test]
 fn total_inputs_of_unfinished_jobs_are_bounded() {
     let mut jobs = one_job(1_000, 1);
-    assert!(jobs.has_room(false, UNFINISHED_INPUTS_MAX - 1_000));
-    assert!(!jobs.has_room(false, UNFINISHED_INPUTS_MAX - 999));
+    assert!(jobs.has_room(JobKind::Batch, UNFINISHED_INPUTS_MAX - 1_000));
+    assert!(!jobs.has_room(JobKind::Batch, UNFINISHED_INPUTS_MAX - 999));
     jobs.control(JobId(0), JobControl::Cancel).unwrap();
     jobs.complete(JobId(0), WallTime(0), None);
-    assert!(jobs.has_room(false, UNFINISHED_INPUTS_MAX));
+    assert!(jobs.has_room(JobKind::Batch, UNFINISHED_INPUTS_MAX));
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn republishing_a_model_does_not_affect_running_jobs() {
     let mut jobs = Jobs::default();
     assert_eq!(jobs.publish(model("resnet50")), Some(0));
     let old = jobs.model(&model_name("resnet50")).unwrap().model.clone();
-    jobs.submit(&old, "x", 1, 1, WallTime(0), inputs(1).into());
+    jobs.submit(Submission::new(old.clone(), inputs(1).into()));
     let mut newer = model("resnet50");
     newer.digest = model("other").digest;
     assert_eq!(jobs.publish(newer.clone()), Some(1));
@@ -250,7 +250,7 @@ fn republishing_a_model_does_not_affect_running_jobs() {
 fn history_is_bounded() {
     let mut jobs = Jobs::default();
     for _ in 0..crate::jobs::HISTORY_MAX + 2 {
-        let id = jobs.submit(&model("lenet"), "x", 1, 1, WallTime(0), Arc::default());
+        let id = jobs.submit(Submission::new(model("lenet"), Arc::default()));
         assert!(jobs.complete(id, WallTime(0), None));
     }
     assert_eq!(jobs.jobs().next().unwrap().id, JobId(2));

@@ -37,7 +37,8 @@ impl Commit {
         match self.0.advance(
             now,
             &mut self.1,
-            (members, &Ring::new(members.view, &NO_SERVERS)),
+            members,
+            &Ring::new(members.view, &NO_SERVERS),
             &mut pulls,
         ) {
             Some(result) => result.map_or_else(Progress::Failed, Progress::Complete),

@@ -4,26 +4,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use dlc_protocol::client::{PUT_FILES_MAX, Placement, Refusal};
+use dlc_protocol::peer::ForwardId;
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{BlobId, FileName, Member, ServerId, Term, Time, View};
 use test_fixtures::{blob, content, name, server, servers, view};
 
 use super::{candidates, first_targets};
 use crate::PendingUploads;
-use crate::pending_uploads::{BeginId, PENDING_MAX, UPLOAD_TIMEOUT};
+use crate::pending_uploads::{PENDING_MAX, UPLOAD_TIMEOUT};
 
 const NOW: Time = Time(1_000);
 
 /// Returns the id of a new `PutBegin` forwarded by node `number`.
-fn new_begin_id(number: u64) -> BeginId {
+fn new_begin_id(number: u64) -> ForwardId {
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    (server(number), NEXT.fetch_add(1, Ordering::Relaxed))
+    ForwardId { server: server(number), token: NEXT.fetch_add(1, Ordering::Relaxed) }
 }
 
 fn begin_all(
     uploads: &mut PendingUploads,
     names: Vec<FileName>,
-    begin_id: &BeginId,
+    begin_id: &ForwardId,
     view: &View,
 ) -> Result<Vec<Placement>, Refusal> {
     uploads.begin(NOW, names, Vec::new(), begin_id, &candidates(view))
@@ -87,7 +88,7 @@ fn begin_is_idempotent() {
     let mut live = view(1, &[1, 2, 3], &[]);
     let begin_id = new_begin_id(1);
     let names = || vec![name("a"), name("b")];
-    let mut begin = |begin_id: &BeginId, live: &View| {
+    let mut begin = |begin_id: &ForwardId, live: &View| {
         let begun = begin_all(&mut uploads, names(), begin_id, live);
         (begun.expect("begins"), uploads.count())
     };
@@ -135,7 +136,9 @@ fn begin_is_refused_without_a_write_quorum() {
     members.unreachable = &unreachable;
     let mut uploads = PendingUploads::new(Term(1));
     let begun = uploads.begin(NOW, vec![name("a")], Vec::new(), &new_begin_id(0), &members);
-    assert!(matches!(begun, Err(refusal @ Refusal::NoWriteQuorum(_)) if refusal.to_string().contains("n1, n2")));
+    assert!(
+        matches!(begun, Err(refusal @ Refusal::NoWriteQuorum(_)) if refusal.to_string().contains("n1, n2"))
+    );
 }
 
 #[test]

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use test_fixtures::{server, servers, view, view_of_machines};
 
 use super::{NO_SERVERS, first_targets};
-use crate::Ring;
+use crate::{Preference, Ring};
 
 fn targets_of(
     name: &str,
@@ -20,8 +20,12 @@ fn targets_of(
     let view = view(1, live, suspect);
     let exclude = servers(exclude);
     let ring = Ring::new(&view, &NO_SERVERS);
-    let targets =
-        ring.select_targets(name, [], |it| (!exclude.contains(it)).then_some(false), count);
+    let targets = ring.select_targets(
+        name,
+        [],
+        |it| (!exclude.contains(it)).then_some(Preference::Normal),
+        count,
+    );
     targets.into_iter().map(Member::server_id).collect()
 }
 

@@ -149,7 +149,7 @@ fn leaving_member_is_only_a_source() {
     let mut leader = Leader::new(&[&[0, 1, 2, 3], &[0]], &[0, 1, 2, 3, 4]);
     leader.health_mut(0).is_leaving = true;
     let under = leader.catalog.records().filter_map(|it| leader.planner.shortage(it, &leader.view));
-    assert_eq!(under.collect::<Vec<_>>(), [(3, 4), (0, 4)]);
+    assert_eq!(under.map(|it| (it.replicas, it.target)).collect::<Vec<_>>(), [(3, 4), (0, 4)]);
     assert_eq!(leader.targets(), [1, 2, 3, 4]);
     leader.complete_pulls(4, &[FIRST]);
     assert_eq!(leader.plan().changes, [], "the fifth replica is not surplus");

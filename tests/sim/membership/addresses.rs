@@ -35,8 +35,11 @@ fn nodes_without_a_network_wait_for_it() {
         }
         cluster.start_introducer(0);
         cluster.run(secs(60));
-        let status =
-            cluster.membership(unspecified(0)).join_status().expect("node is waiting to join").to_string();
+        let status = cluster
+            .membership(unspecified(0))
+            .join_status()
+            .expect("node is waiting to join")
+            .to_string();
         assert!(status.contains("no address"), "{status}");
         for index in 0..5 {
             cluster.run(millis(seed * 20));
@@ -58,7 +61,8 @@ fn unreachable_node_is_not_admitted_and_reports_the_port_to_open() {
     let node = cluster.start_node(9);
     cluster.run(secs(20));
     assert!(cluster.has_converged(4));
-    let status = cluster.membership(node).join_status().expect("node is waiting to join").to_string();
+    let status =
+        cluster.membership(node).join_status().expect("node is waiting to join").to_string();
     assert!(status.contains("Open port 7000 for TCP and UDP"), "{status}");
     // An operator opens the firewall.
     cluster.probes_connect = true;

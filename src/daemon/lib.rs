@@ -70,7 +70,7 @@
 //!
 //! # Shutdown
 //!
-//! A node that is the only voter first hands over its vote (`dlc_node::stopping`). Connections end
+//! A node that is the only voter first hands over its vote (`dlc_node::shutdown`). Connections end
 //! next, while `node` still answers their requests. Then `node` and `ping` exit, which closes the
 //! channels that the remaining threads block on.
 

@@ -3,7 +3,7 @@
 //! Every change is also broadcast once (see `suspicion`), and piggybacking makes up for lost
 //! broadcasts. A member exchanges pings and acks with six ring neighbours, and repeats each update
 //! to each of them about twice. A member that still misses an update is detected by its view digest
-//! (see `convergence`).
+//! (see `anti_entropy`).
 
 use std::collections::BTreeMap;
 

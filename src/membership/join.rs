@@ -6,7 +6,7 @@
 //!
 //! A node that belongs to a cluster but reaches none of its members starts alone. Otherwise a
 //! cluster could not restart after a power outage. Divergent views are reconciled later (see
-//! `convergence`).
+//! `anti_entropy`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;

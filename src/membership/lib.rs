@@ -22,7 +22,7 @@
 //! # Dissemination
 //!
 //! Each change is broadcast once and then piggybacked on pings and acks ([`gossip`]). Two members
-//! whose views keep differing perform a full state sync (`convergence`). Updates are totally
+//! whose views keep differing perform a full state sync (`anti_entropy`). Updates are totally
 //! ordered, so all nodes resolve conflicts the same way ([`members`]).
 //!
 //! # Health

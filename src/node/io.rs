@@ -171,8 +171,8 @@ pub enum Output {
         /// They belong to an uncommitted upload, so a client is waiting for these replicas.
         are_new: bool,
     },
-    /// Upload the job's result file ([`Job::csv`]) to the placement's targets, as a client would.
-    /// Completes with [`NodeEvent::Pushed`].
+    /// Upload the job's result file ([`Job::to_csv`]) to the placement's targets, as a client
+    /// would. Completes with [`NodeEvent::Pushed`].
     PushResult(Box<Job>, Placement),
     /// Delete these blobs from this node's disk. Completes with [`NodeEvent::Removed`].
     Remove(Vec<BlobId>),

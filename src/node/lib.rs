@@ -13,8 +13,8 @@
 //! | `gateway` | forwards requests to the coordinator, with retries and timeouts |
 //! | `coordinator` | everything that only the leader does |
 //! | `replicas` | executes the coordinator's replication commands |
-//! | `discarded` | salvages the files of a log that `rebuild` has replaced |
-//! | `joining`, `leaving`, `stopping` | joining, decommissioning and graceful shutdown |
+//! | `salvage` | salvages the files of a log that `rebuild` has replaced |
+//! | `joining`, `leaving`, `shutdown` | joining, decommissioning and graceful shutdown |
 //! | `health` | reports this node's disk and link health, and tracks unreachable members |
 //!
 //! # Driving a node

@@ -9,8 +9,8 @@
 //! |---|---|
 //! | `companions` | groups the raw file, JPEG and sidecars of one photo |
 //! | `index` | reads and writes the index |
-//! | `labels` | turns labels into portable folder names |
-//! | `copies` | creates and compares copies and links |
+//! | `folder_names` | turns labels into portable folder names |
+//! | `file_ops` | creates and compares copies and links |
 
 mod companions;
 mod file_ops;

@@ -75,8 +75,8 @@ const ASSIGNED_WINDOW: Duration = Duration::from_secs(10);
 const FETCH_WAIT_WARNING: Duration = Duration::from_secs(1);
 /// Retry interval of inputs without a readable replica.
 const DEFER_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum total [size](dlc_protocol::scheduler::Outcome::size) of the rows in one proposal. The
-/// remaining rows follow immediately in further proposals.
+/// Maximum total [size](dlc_protocol::scheduler::Outcome::size_in_units) of the rows in one
+/// proposal. The remaining rows follow immediately in further proposals.
 const PROPOSAL_ROWS_MAX: usize = 8_192;
 
 /// Data locality predicate: whether a node has a replica of an input.

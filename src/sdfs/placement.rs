@@ -38,7 +38,7 @@ impl<'a> Candidates<'a> {
             && !self.unreachable.contains(server)
     }
 
-    /// Returns whether placement should avoid `server`. See [`View::avoids`].
+    /// Returns whether placement should avoid `server`. See [`View::should_avoid`].
     pub fn is_avoided(&self, server: &ServerId) -> bool {
         self.view.live_member(server).is_some_and(|it| self.view.should_avoid(it))
     }

@@ -1,7 +1,7 @@
 //! The discrete-event loop: virtual time and the event queue.
 //!
 //! Events are ordered by time, then by scheduling order. Delays are random, so each seed explores a
-//! different interleaving. The handlers are in `host`, `connections`, `devices`, `clients` and
+//! different interleaving. The handlers are in `host`, `connections`, `node_io`, `clients` and
 //! `faults`.
 //!
 //! An event may be bound to one boot of a process (from a start to the next crash). It is then
@@ -119,7 +119,7 @@ pub struct Sim {
     pub trace: Trace,
     pub checker: InvariantChecker,
     pub availability: HealthSamples,
-    /// Scenario steps counted so far; see `steps`.
+    /// Scenario steps counted so far; see `crash_points`.
     pub steps: u64,
     /// The first violation.
     pub violation: Option<Violation>,
@@ -129,7 +129,7 @@ pub struct Sim {
 
 impl Sim {
     /// Creates the cluster for `seed`. With a `step`, the random plan is replaced by the scenario
-    /// in `steps`, and three nodes crash at that step.
+    /// in `crash_points`, and three nodes crash at that step.
     pub fn new(seed: u64, step: Option<u64>, verbose: bool) -> Sim {
         let mut streams = RngStreams::new(seed);
         let mut plan = Plan::generate(&mut streams.workload, &mut streams.faults);

@@ -2,7 +2,7 @@
 //!
 //! The driver mirrors the threads of a real node. The ping thread owns `Membership`, the node
 //! thread owns `Node`, and FIFO channels with a short delay connect them. Pending membership views
-//! are coalesced, so only the latest is delivered. `network`, `connections` and `devices` perform
+//! are coalesced, so only the latest is delivered. `network`, `connections` and `node_io` perform
 //! the I/O that the state machines request.
 
 mod ping;

@@ -1,7 +1,7 @@
 //! Online checks of guarantees P1, P2, P3, P8 and P10, and the fault conditions under which each
 //! one applies.
 //!
-//! The other guarantees are checked elsewhere: P4 in `history`, P8 on a single node in `devices`,
+//! The other guarantees are checked elsewhere: P4 in `history`, P8 on a single node in `node_io`,
 //! P13 in `availability`, and P3, P4, P5 and P7 at the end of a run in `convergence`.
 
 mod exemptions;

@@ -63,7 +63,7 @@ pub struct Plan {
     pub service_time: Duration,
     /// Multiplier for the sync latency of all disks.
     pub disk_latency_factor: u32,
-    /// The step at which three nodes crash; see `steps`.
+    /// The step at which three nodes crash; see `crash_points`.
     pub crash_step: Option<u64>,
 }
 

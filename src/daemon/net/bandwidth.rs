@@ -104,7 +104,7 @@ fn receive_sample(from: SocketAddr, shared: &Shared) -> Result<usize, WireError>
     Ok(bytes)
 }
 
-/// Serves a [`BlobRequest::Sample`].
+/// Serves a [`BlobRequest::BandwidthProbe`].
 pub(crate) fn send_sample(channel: &mut Channel) -> Result<(), WireError> {
     for _ in 0..SAMPLE_BYTES / SAMPLE_CHUNK {
         write_chunk(channel, &[0; SAMPLE_CHUNK])?;

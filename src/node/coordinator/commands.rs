@@ -65,7 +65,7 @@ impl PendingRequests {
     }
 
     fn is_full(&self) -> bool {
-        let reads = self.new_reads.len() + self.reads.len();
+        let reads = self.new_reads.len() + self.reads.values().map(Vec::len).sum::<usize>();
         self.changes.len() + self.replies.len() + reads >= PENDING_MAX
     }
 
@@ -347,6 +347,17 @@ fn check_weight(value: u32) -> Result<(), Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_read_of_a_group_counts_towards_the_limit() {
+        let read = (ForwardId { server: test_fixtures::server(0), token: 0 }, ReadRequest::Jobs);
+        let is_full = |count| {
+            let reads = [(ReadId(0), vec![read.clone(); count])].into();
+            PendingRequests { reads, ..PendingRequests::default() }.is_full()
+        };
+        assert!(!is_full(PENDING_MAX - 1));
+        assert!(is_full(PENDING_MAX));
+    }
 
     #[test]
     fn small_jobs_get_smaller_batches() {

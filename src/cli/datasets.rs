@@ -3,7 +3,7 @@
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{ReadRequest, Refusal, Reply};
 use dlc_protocol::patterns::compare_natural;
-use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob};
+use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion};
 use dlc_protocol::types::{FileName, Version};
 use dlc_util::progress;
 use serde_json::json;
@@ -15,17 +15,17 @@ use crate::{CommandOutput, command_output, tables};
 pub fn for_each_page(
     client: &mut Client,
     dataset: &str,
-    mut handle: impl FnMut(&mut Client, Vec<(Version, LocatedBlob)>) -> Result<(), ClientError>,
+    mut handle: impl FnMut(&mut Client, Vec<LocatedVersion>) -> Result<(), ClientError>,
 ) -> Result<(), ClientError> {
     let mut after = None;
     loop {
         let dataset = dataset.into();
         let request = ReadRequest::LocateDataset { dataset, after };
         let files = ask!(client.request(request), Reply::Located)?;
-        let Some((_, last)) = files.last() else {
+        let Some(last) = files.last() else {
             return Ok(());
         };
-        after = Some(last.blob.name.clone());
+        after = Some(last.file.blob.name.clone());
         handle(client, files)?;
     }
 }
@@ -34,7 +34,7 @@ pub fn for_each_page(
 pub fn list(client: &mut Client, dataset: &str) -> Result<CommandOutput, ClientError> {
     let mut files = Vec::new();
     for_each_page(client, dataset, |_, page| {
-        files.extend(page.into_iter().map(|(version, it)| (version, it.blob)));
+        files.extend(page.into_iter().map(|it| (it.version, it.file.blob)));
         Ok(())
     })?;
     files.sort_by(|(_, a), (_, b)| compare_natural(a.name.as_str(), b.name.as_str()));
@@ -51,7 +51,7 @@ pub fn delete(client: &mut Client, dataset: &str) -> Result<CommandOutput, Clien
     for_each_page(client, dataset, |client, files| {
         let count = files.len() as u64;
         bar.inc_length(count);
-        let names = files.into_iter().map(|(_, file)| file.blob.name);
+        let names = files.into_iter().map(|it| it.file.blob.name);
         let names = names.chain(labels.take()).collect();
         match client.change(CatalogCommand::Delete(names)) {
             Ok(_) => bar.inc(count),

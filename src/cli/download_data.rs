@@ -28,7 +28,7 @@ pub fn download_data(
     let bar = progress::files(0, "download");
     let result = for_each_page(client, dataset, |client, files| {
         bar.inc_length(files.len() as u64);
-        let files: Vec<LocatedBlob> = files.into_iter().map(|(_, file)| file).collect();
+        let files: Vec<LocatedBlob> = files.into_iter().map(|it| it.file).collect();
         download_page(client, dataset, Path::new(directory), &files, &bar)
     });
     let downloaded = bar.position();

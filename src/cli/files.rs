@@ -4,7 +4,7 @@
 use dlc_client::transfer::Downloaded;
 use dlc_client::{Client, ClientError, ask, transfer};
 use dlc_protocol::client::{NodeRequest, ReadRequest, Reply, UnderReplicated};
-use dlc_protocol::sdfs::CatalogCommand;
+use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion};
 use dlc_protocol::types::{Blob, FileName, Member, Version};
 use indicatif::DecimalBytes;
 use serde_json::{Value, json};
@@ -20,7 +20,7 @@ pub fn put(
     name: &FileName,
 ) -> Result<CommandOutput, ClientError> {
     let content = transfer::Content::file(local.as_ref())?;
-    let (version, file) = transfer::put_one(client, content, name)?;
+    let LocatedVersion { version, file } = transfer::put_one(client, content, name)?;
     let replicas: Vec<String> = file.sources.iter().map(Member::process_id).collect();
     let bytes = file.blob.bytes;
     let digest = file.blob.digest;
@@ -50,7 +50,8 @@ pub fn get(
 ) -> Result<CommandOutput, ClientError> {
     match transfer::get(client, name, 1, stale, |_| local.into())? {
         Downloaded::Versions(versions) => {
-            let (version, file) = versions.first().ok_or_else(|| client.unexpected())?;
+            let LocatedVersion { version, file } =
+                versions.first().ok_or_else(|| client.unexpected())?;
             let mut text = "File downloaded successfully".to_string();
             if stale {
                 text += " (a newer version may exist)";
@@ -84,7 +85,7 @@ pub fn get_versions(
     };
     let mut text = "File downloaded successfully".to_string();
     let mut rows = Vec::new();
-    for (version, located) in &versions {
+    for LocatedVersion { version, file: located } in &versions {
         let path = path(*version);
         text += &format!("\nversion {}: {path}", version.0);
         rows.push(json!({
@@ -107,7 +108,7 @@ pub fn delete(client: &mut Client, name: &FileName) -> Result<CommandOutput, Cli
 pub fn list_replicas(client: &mut Client, name: &FileName) -> Result<CommandOutput, ClientError> {
     let replicas = ReadRequest::Replicas(name.clone());
     let mut newest = ask!(client.request(replicas), Reply::Located)?;
-    let (version, file) = newest.pop().ok_or_else(|| client.unexpected())?;
+    let LocatedVersion { version, file } = newest.pop().ok_or_else(|| client.unexpected())?;
     let ids: Vec<String> = file.sources.iter().map(Member::process_id).collect();
     let json = json!({ "file": name, "version": version, "replicas": ids });
     command_output(tables::process_ids(&ids), json)

@@ -169,7 +169,7 @@ fn read_last_rows(client: &mut Client, job: JobId, count: usize) -> Result<Vec<R
     let name = FileName::for_job_results(job);
     let read_error = |reason: String| ClientError::Other(format!("cannot read {name}: {reason}"));
     let newest = transfer::locate(client, &name, 1)?.pop();
-    let (_, file) = newest.ok_or_else(|| client.unexpected())?;
+    let file = newest.ok_or_else(|| client.unexpected())?.file;
     let content = transfer::read(client, &file)?;
     let mut reader = csv::Reader::from_reader(&content[..]);
     let mut rows = VecDeque::new();

@@ -8,7 +8,7 @@ use dlc_client::{Client, transfer};
 use dlc_protocol::client::{ConnectionRequest, ROWS_MAX, Reply, Request, Row};
 use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, Purpose};
 use dlc_protocol::scheduler::Outcome;
-use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
 use dlc_protocol::types::{Blob, Digest, FileName, JobId, Member, MemberState, Version};
 use dlc_protocol::{WireError, read_message, write_chunk, write_message};
 use dlc_transport::secure::{Key, Keyring};
@@ -58,7 +58,7 @@ fn serve(stream: TcpStream, replies: &[Reply]) -> Result<(), WireError> {
     Ok(std::io::Write::flush(&mut channel)?)
 }
 
-fn located(version: u64, addr: SocketAddr) -> (Version, LocatedBlob) {
+fn located(version: u64, addr: SocketAddr) -> LocatedVersion {
     let blob = Blob {
         id: blob(1, version),
         name: FileName::new("f").unwrap(),
@@ -67,7 +67,7 @@ fn located(version: u64, addr: SocketAddr) -> (Version, LocatedBlob) {
     };
     let source = Member { addr, ..member(1, MemberState::Alive) };
     let sources = vec![source];
-    (Version(version), LocatedBlob { blob, sources })
+    LocatedVersion { version: Version(version), file: LocatedBlob { blob, sources } }
 }
 
 #[test]

@@ -152,7 +152,8 @@ fn find_stored(
 ) -> Result<HashMap<FileName, (u64, Digest)>, ClientError> {
     let mut stored = HashMap::new();
     let listed = for_each_page(client, dataset, |_, page| {
-        let blobs = page.into_iter().filter(|it| !it.1.sources.is_empty()).map(|it| it.1.blob);
+        let blobs =
+            page.into_iter().filter(|it| !it.file.sources.is_empty()).map(|it| it.file.blob);
         stored.extend(blobs.map(|blob| (blob.name, (blob.bytes, blob.digest))));
         Ok(())
     });

@@ -9,8 +9,8 @@ use dlc_protocol::client::{Refusal, Reply};
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::{Model, ModelFiles};
-use dlc_protocol::sdfs::{LocatedBlob, SdfsMessage};
-use dlc_protocol::types::{FileName, RequestId, ServerId, Time, Version, View, WallTime};
+use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, SdfsMessage};
+use dlc_protocol::types::{FileName, RequestId, ServerId, Time, View, WallTime};
 use dlc_raft::Raft;
 use dlc_sdfs::catalog::VersionRecord;
 
@@ -105,8 +105,8 @@ impl Context {
     }
 
     /// Like [`Context::locate_blob`], with the version number.
-    pub fn locate_version(&self, record: &VersionRecord) -> (Version, LocatedBlob) {
-        (record.version, self.locate_blob(record))
+    pub fn locate_version(&self, record: &VersionRecord) -> LocatedVersion {
+        LocatedVersion { version: record.version, file: self.locate_blob(record) }
     }
 
     /// Locates the files of a published model. Returns `None` if the catalog no longer has them.
@@ -132,8 +132,8 @@ impl Context {
             };
         }
         let located = versions.iter().map(|record| self.locate_version(record));
-        let located: Vec<(Version, LocatedBlob)> = located.collect();
-        let lost = located.iter().position(|(_, it)| it.sources.is_empty());
+        let located: Vec<LocatedVersion> = located.collect();
+        let lost = located.iter().position(|it| it.file.sources.is_empty());
         match lost.map(|at| versions[at]) {
             Some(record) => {
                 let holders = record.replicas.iter();

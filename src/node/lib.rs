@@ -45,9 +45,9 @@ use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::peer::{ForwardId, PeerMessage};
 use dlc_protocol::scheduler::SchedulerMessage;
-use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::sdfs::LocatedVersion;
 use dlc_protocol::types::{
-    BlobId, DiskState, Member, SLOW_LINK_WARNING, ServerId, Term, Time, Version, View,
+    BlobId, DiskState, Member, SLOW_LINK_WARNING, ServerId, Term, Time, View,
 };
 use dlc_raft::{CORRUPT_LOG_ADVICE, Raft};
 use dlc_scheduler::worker::Worker;
@@ -83,7 +83,7 @@ pub struct Node {
     /// The times of the most recent of those losses, newest first.
     loss_times: VecDeque<Time>,
     /// The files of a discarded log that the cluster's catalog may never have contained.
-    discarded: Vec<(Version, LocatedBlob)>,
+    discarded: Vec<LocatedVersion>,
     /// The last [`NodeEvent::Disk`].
     disk: DiskState,
     /// The last [`NodeEvent::SlowLink`].

@@ -33,7 +33,7 @@ impl Node {
             return;
         }
         let catalog = &self.ctx.state.catalog;
-        self.discarded.retain(|(version, file)| !catalog.has_ever_contained(*version, &file.blob));
+        self.discarded.retain(|it| !catalog.has_ever_contained(it.version, &it.file.blob));
         if self.discarded.is_empty() {
             return;
         }

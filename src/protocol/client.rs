@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::log::Change;
 use crate::membership::{JoinRefusal, JoinStatus};
 use crate::scheduler::{Accuracy, LoadFailure, Model, ModelFiles, Outcome};
-use crate::sdfs::LocatedBlob;
+use crate::sdfs::{LocatedBlob, LocatedVersion};
 use crate::text::list;
 use crate::types::{
     Blob, BlobId, Digest, DiskState, FileName, Incarnation, Index, JobId, Member, MemberState,
@@ -565,7 +565,7 @@ pub enum Reply {
     Embeddings(Vec<Vec<f32>>),
     /// To `Locate` and `LocateStale`: newest first. To `LocateDataset`: empty after the last file.
     /// To `Replicas`: the newest version. To `Put`: in the order of the files.
-    Located(Vec<(Version, LocatedBlob)>),
+    Located(Vec<LocatedVersion>),
     /// To `Locate` for the result file of a job that has not ended. Use `Rows` to read its rows.
     LocatedJob {
         /// The job that will write the file.

@@ -67,6 +67,15 @@ impl LocatedBlob {
     }
 }
 
+/// One version of a file, and the members that it can be read from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocatedVersion {
+    /// The version number.
+    pub version: Version,
+    /// Its content and holders.
+    pub file: LocatedBlob,
+}
+
 /// A replication message between the leader and a member.
 ///
 /// Messages are retransmitted until the catalog reflects their effect. The leader's messages carry
@@ -92,7 +101,7 @@ pub enum SdfsMessage {
         blobs: Vec<BlobId>,
     },
     /// To the leader: files from the sender's discarded log that the catalog has never contained.
-    Discarded(Vec<(Version, LocatedBlob)>),
+    Discarded(Vec<LocatedVersion>),
     /// To a member: the reply to `Unlisted`.
     Release {
         /// The leader's term.

@@ -154,7 +154,9 @@ impl Sim {
         self.send_request(host, ReadRequest::Replicas(name), move |sim, reply| {
             let histories = &mut sim.clients.histories;
             let result = match reply {
-                Some(Reply::Located(newest)) => histories.end_list(read, sim.now, newest[0].0),
+                Some(Reply::Located(newest)) => {
+                    histories.end_list(read, sim.now, newest[0].version)
+                }
                 Some(Reply::Refused(Refusal::NotFound(_))) => {
                     histories.end_read_not_found(read, sim.now)
                 }

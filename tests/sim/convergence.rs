@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use dlc_protocol::client::{ReadRequest, Reply, Row};
 use dlc_protocol::result_csv;
+use dlc_protocol::sdfs::LocatedVersion;
 use dlc_protocol::types::{
     Blob, BlobId, DiskState, FileName, JobId, MemberState, REPLICAS, ServerId, Time, Version,
 };
@@ -308,7 +309,7 @@ impl Sim {
             let Some(Reply::Located(versions)) = reply else {
                 return sim.report_violation("P7", format!("{job}.csv is missing: {reply:?}"));
             };
-            let (version, located) = &versions[0];
+            let LocatedVersion { version, file: located } = &versions[0];
             let (_, found) = sim.read_blobs(host, std::slice::from_ref(located));
             let Some(bytes) = &found[0] else {
                 return sim.report_violation("P7", format!("{job}.csv cannot be read"));

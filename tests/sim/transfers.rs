@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use dlc_protocol::client::{ReadRequest, Refusal, Reply, Request, UploadRequest};
 use dlc_protocol::log::Change;
-use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob};
+use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob, LocatedVersion};
 use dlc_protocol::types::{BlobId, Digest, FileName, REPLICAS, Time, Version};
 use dlc_sdfs::upload::{Upload, UploadOutput};
 
@@ -203,7 +203,7 @@ impl Sim {
             }
         };
         self.trace.cluster_event(now, "put", || format!("{blobs:?} {versions:?}"));
-        for (index, (version, _)) in versions.iter().enumerate() {
+        for (index, LocatedVersion { version, .. }) in versions.iter().enumerate() {
             let id = history[index];
             let blob = blobs[index];
             let histories = &mut self.clients.histories;
@@ -211,7 +211,7 @@ impl Sim {
             self.check_ok("P4", verdict);
             self.check_put_durability(&files[index], blob, id);
         }
-        let files = versions.into_iter().map(|(_, file)| file);
+        let files = versions.into_iter().map(|it| it.file);
         done(self, Some(files.collect()));
     }
 
@@ -237,7 +237,7 @@ impl Sim {
         let request = ReadRequest::Locate { name, max_versions: newest };
         self.send_request(host, request, move |sim, reply| match reply {
             Some(Reply::Located(versions)) => {
-                let files: Vec<LocatedBlob> = versions.iter().map(|(_, it)| it.clone()).collect();
+                let files: Vec<LocatedBlob> = versions.iter().map(|it| it.file.clone()).collect();
                 let (elapsed, found) = sim.read_blobs(host, &files);
                 let is_complete = found.iter().all(Option::is_some);
                 sim.after(elapsed, move |sim| {
@@ -260,16 +260,16 @@ impl Sim {
         });
     }
 
-    fn end_get(&mut self, get: PendingGet, versions: &[(Version, LocatedBlob)]) {
+    fn end_get(&mut self, get: PendingGet, versions: &[LocatedVersion]) {
         let now = self.now;
         let newest = get.newest;
-        let numbers: Vec<Version> = versions.iter().map(|(version, _)| *version).collect();
+        let numbers: Vec<Version> = versions.iter().map(|it| it.version).collect();
         let is_gapless = numbers.windows(2).all(|pair| pair[0].0 == pair[1].0 + 1);
         if versions.is_empty() || versions.len() as u64 > newest || !is_gapless {
             let message = format!("a get of the newest {newest} versions returned {numbers:?}");
             return self.report_violation("P4", message);
         }
-        for (index, (version, located)) in versions.iter().enumerate() {
+        for (index, LocatedVersion { version, file: located }) in versions.iter().enumerate() {
             let version = *version;
             let digest = located.blob.digest;
             let histories = &mut self.clients.histories;

@@ -32,7 +32,7 @@ impl StoredFiles {
         let stem = &digest.to_string()[..NAME_DIGITS];
         let name = FileName::new(&format!("models/{stem}.{extension}"))?;
         let newest = match transfer::locate(client, &name, 1) {
-            Ok(mut versions) => versions.pop().map(|(_, file)| file),
+            Ok(mut versions) => versions.pop().map(|it| it.file),
             Err(ClientError::Refused(Refusal::NotFound(_))) => None,
             Err(error) => return Err(error),
         };
@@ -42,7 +42,7 @@ impl StoredFiles {
         if let Some(file) = newest.filter(is_usable) {
             return Ok(file);
         }
-        let (_, file) = transfer::put_one(client, Content::Bytes(bytes.into(), digest), &name)?;
+        let file = transfer::put_one(client, Content::Bytes(bytes.into(), digest), &name)?.file;
         if is_new {
             self.created.push(name);
         }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use dlc_protocol::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
-use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
 use dlc_protocol::types::{FileName, JobId, Version};
 use dlc_transport::pull::{PullError, PullSink, Puller};
 use dlc_util::atomic_file::AtomicFile;
@@ -24,7 +24,7 @@ const LOCATE_RETRY_DELAY: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug, PartialEq)]
 pub enum Downloaded {
     /// The downloaded versions, newest first.
-    Versions(Vec<(Version, LocatedBlob)>),
+    Versions(Vec<LocatedVersion>),
     /// Nothing was downloaded, because the name is the result file of an unfinished job. Fetch its
     /// rows with [`ReadRequest::Rows`].
     Job {
@@ -69,9 +69,8 @@ pub fn get(
             Err(ClientError::Refused(Refusal::Busy)) if attempts < LOCATE_ATTEMPTS_MAX => continue,
             Err(error) => return Err(error),
         };
-        let (version_numbers, files): (Vec<Version>, Vec<LocatedBlob>) =
-            versions.iter().cloned().unzip();
-        let mut sink = FileSink::new(version_numbers.into_iter().map(&path), None)?;
+        let files: Vec<LocatedBlob> = versions.iter().map(|it| it.file.clone()).collect();
+        let mut sink = FileSink::new(versions.iter().map(|it| path(it.version)), None)?;
         let results = puller.read(&files, &mut sink).into_iter().zip(&versions);
         let mut failed = results.filter_map(|(it, file)| Some((it.err()?, file)));
         match failed.next() {
@@ -81,7 +80,9 @@ pub fn get(
             }
             Some((PullError::Sink(reason), _)) => return Err(ClientError::Other(reason)),
             Some(_) if attempts < LOCATE_ATTEMPTS_MAX => {}
-            Some((_, (version, file))) => return Err(unreadable_error(*version, file)),
+            Some((_, LocatedVersion { version, file })) => {
+                return Err(unreadable_error(*version, file));
+            }
         }
     }
 }

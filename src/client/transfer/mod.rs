@@ -9,8 +9,8 @@ mod download;
 mod upload;
 
 use dlc_protocol::client::{ReadRequest, Reply};
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{FileName, Version};
+use dlc_protocol::sdfs::LocatedVersion;
+use dlc_protocol::types::FileName;
 
 pub use self::download::{Downloaded, FileSink, get, read};
 pub use self::upload::{Content, put, put_one, upload};
@@ -21,7 +21,7 @@ pub fn locate(
     client: &mut Client,
     name: &FileName,
     newest: u64,
-) -> Result<Vec<(Version, LocatedBlob)>, ClientError> {
+) -> Result<Vec<LocatedVersion>, ClientError> {
     let name = name.clone();
     let locate = ReadRequest::Locate { name, max_versions: newest };
     ask!(client.request(locate), Reply::Located)

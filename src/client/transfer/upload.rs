@@ -16,8 +16,8 @@ use crossbeam_channel::{Sender, bounded};
 use dlc_protocol::client::{Refusal, Reply, UploadRequest};
 use dlc_protocol::log::Change;
 use dlc_protocol::peer::BlobHeader;
-use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob};
-use dlc_protocol::types::{BlobId, Digest, FileName, Time, Version};
+use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion};
+use dlc_protocol::types::{BlobId, Digest, FileName, Time};
 use dlc_protocol::{CHUNK_MAX, WireError};
 use dlc_sdfs::upload::{Transfer, Upload, UploadOutput};
 use dlc_transport::Dialer;
@@ -119,7 +119,7 @@ pub fn put_one(
     client: &mut Client,
     content: Content,
     name: &FileName,
-) -> Result<(Version, LocatedBlob), ClientError> {
+) -> Result<LocatedVersion, ClientError> {
     let bar = progress::large_file(content.bytes(), "store");
     let versions = put(client, vec![(name.clone(), content)], &bar);
     // A transfer thread may still hold a clone of the bar, so dropping it is not enough.
@@ -132,7 +132,7 @@ pub fn put(
     client: &mut Client,
     files: Vec<(FileName, Content)>,
     bar: &ProgressBar,
-) -> Result<Vec<(Version, LocatedBlob)>, ClientError> {
+) -> Result<Vec<LocatedVersion>, ClientError> {
     let commit = CatalogCommand::Put(Vec::new()).into();
     let Reply::Located(versions) = upload(client, files, commit, bar)? else {
         return Err(client.unexpected());

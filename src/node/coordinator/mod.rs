@@ -29,9 +29,9 @@ use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::{Assignment, JobCommand, SchedulerMessage, WorkerReport};
-use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob, SdfsMessage, UploadedFile};
+use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion, SdfsMessage, UploadedFile};
 use dlc_protocol::types::{
-    Blob, BlobId, Index, JobId, Member, NodeId, RequestId, ServerId, Term, Time, Version, View,
+    Blob, BlobId, Index, JobId, Member, NodeId, RequestId, ServerId, Term, Time, View,
 };
 use dlc_raft::{Entry, Payload, Role};
 use dlc_scheduler::{Scheduler, SchedulerOutput};
@@ -239,13 +239,8 @@ impl Coordinator {
     }
 
     /// Adopts the files of a log that `rebuild` has replaced, as the newest versions.
-    fn adopt(
-        &mut self,
-        ctx: &mut Context,
-        from: &ServerId,
-        mut files: Vec<(Version, LocatedBlob)>,
-    ) {
-        files.retain(|(version, file)| !ctx.state.catalog.has_ever_contained(*version, &file.blob));
+    fn adopt(&mut self, ctx: &mut Context, from: &ServerId, mut files: Vec<LocatedVersion>) {
+        files.retain(|it| !ctx.state.catalog.has_ever_contained(it.version, &it.file.blob));
         // A `rebuild` in progress must adopt files in upload order, so do not interleave with it.
         if files.is_empty() || !self.is_active(ctx) || ctx.state.is_rebuilding {
             return;
@@ -253,7 +248,7 @@ impl Coordinator {
         let node = &from.node;
         let count = files.len();
         log::warn!("adopting {count} files from {node} that `rebuild` did not find");
-        let adopted = files.into_iter().map(|(_, file)| UploadedFile {
+        let adopted = files.into_iter().map(|LocatedVersion { file, .. }| UploadedFile {
             blob: file.blob,
             replicas: file.sources.iter().map(Member::server_id).collect(),
         });

@@ -6,8 +6,8 @@ use dlc_protocol::client::{
 };
 use dlc_protocol::log::Change;
 use dlc_protocol::scheduler::{JobCommand, LoadFailure};
-use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
-use dlc_protocol::types::{DiskState, FileName, JobId, Version};
+use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, UploadedFile};
+use dlc_protocol::types::{DiskState, FileName, JobId};
 use dlc_scheduler::jobs::Job;
 use dlc_sdfs::catalog::VersionRecord;
 use dlc_sdfs::planner::Shortage;
@@ -56,9 +56,10 @@ impl Coordinator {
     }
 
     /// Locates a version, omitting holders that have reported their replica as corrupt.
-    fn locate_readable(&self, ctx: &Context, record: &VersionRecord) -> (Version, LocatedBlob) {
+    fn locate_readable(&self, ctx: &Context, record: &VersionRecord) -> LocatedVersion {
         let holders = self.planner.readable_holders(record, &ctx.view);
-        (record.version, LocatedBlob::from_holders(&record.blob, holders, &ctx.view))
+        let file = LocatedBlob::from_holders(&record.blob, holders, &ctx.view);
+        LocatedVersion { version: record.version, file }
     }
 
     fn locate_dataset(&self, ctx: &Context, dataset: &str, after: Option<&FileName>) -> Reply {
@@ -159,7 +160,8 @@ impl Coordinator {
             (ApplyOutcome::Put(versions), _) => {
                 let versions = versions.into_iter().map(|(_, _, version)| version);
                 let files = request.uploads().iter().map(|file| locate_committed(ctx, file));
-                Reply::Located(versions.zip(files).collect())
+                let located = |(version, file)| LocatedVersion { version, file };
+                Reply::Located(versions.zip(files).map(located).collect())
             }
             (ApplyOutcome::Done, _) => Reply::Done,
         }

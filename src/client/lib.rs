@@ -171,17 +171,28 @@ impl From<&Refusal> for ErrorKind {
         match refusal {
             Refusal::Reserved(_)
             | Refusal::DatasetTooLarge { .. }
-            | Refusal::BadArgument { .. } => ErrorKind::InvalidInput,
+            | Refusal::InvalidBatchSize { .. }
+            | Refusal::InvalidWeight { .. }
+            | Refusal::ZeroRetention
+            | Refusal::TooManyFiles { .. }
+            | Refusal::ChangeTooLarge { .. }
+            | Refusal::Undecodable(_)
+            | Refusal::CoordinatorOnly => ErrorKind::InvalidInput,
             Refusal::NotFound(_)
             | Refusal::UnknownModel { .. }
             | Refusal::EmptyDataset { .. }
             | Refusal::UnknownJob(_) => ErrorKind::NotFound,
             Refusal::HasQuorum
+            | Refusal::NotRebuilding
             | Refusal::JoinRefused { .. }
+            | Refusal::TooManyModels { .. }
             | Refusal::ModelReplaced { .. }
             | Refusal::JobRunning(_)
             | Refusal::JobEnded(_) => ErrorKind::Conflict,
-            Refusal::ModelNotLoaded { .. } | Refusal::Failed { .. } => ErrorKind::Internal,
+            Refusal::ModelNotLoaded { .. }
+            | Refusal::TrialFailed(_)
+            | Refusal::ProtocolViolation
+            | Refusal::Failed { .. } => ErrorKind::Internal,
             // The others describe the cluster's health: no quorum, too few replicas, a busy node.
             _ => ErrorKind::Unavailable,
         }

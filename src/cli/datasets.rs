@@ -4,7 +4,7 @@ use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{ReadRequest, Refusal, Reply};
 use dlc_protocol::patterns::compare_natural;
 use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion};
-use dlc_protocol::types::{FileName, Version};
+use dlc_protocol::types::FileName;
 use dlc_util::progress;
 use serde_json::json;
 

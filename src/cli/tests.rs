@@ -87,7 +87,7 @@ fn versions_appear_together_or_not_at_all() {
         let mut client = client(move |addr| {
             let versions = (0..VERSIONS).rev().map(|version| located(version, addr));
             let mut versions: Vec<_> = versions.collect();
-            versions[VERSIONS as usize - 1].1.blob.digest = oldest_digest;
+            versions[VERSIONS as usize - 1].file.blob.digest = oldest_digest;
             vec![Reply::Located(versions)]
         });
         let directory = tempfile::tempdir().unwrap();

@@ -195,7 +195,7 @@ fn upload_files(
             let started = std::time::Instant::now();
             let versions =
                 transfer::put(client, std::mem::take(&mut batch), &ProgressBar::hidden())?;
-            let newer = versions.iter().filter(|(it, _)| *it > Version(0));
+            let newer = versions.iter().filter(|it| it.version > Version(0));
             replaced += newer.count();
             bar.inc(uploaded);
             let rate = bytes as f64 / started.elapsed().as_secs_f64();

@@ -12,7 +12,7 @@ use dlc_protocol::scheduler::{
     AssignedInput, Assignment, AssignmentId, FinishedTask, LoadFailure, Outcome, OutputKind,
     RunningTask, TaskResult, WorkerReport, WorkerStatus,
 };
-use dlc_protocol::types::{JobId, NodeId, Rng, Term, Time, WallTime};
+use dlc_protocol::types::{JobId, NodeId, Rng, Term, Time};
 use test_fixtures::{inputs, model, node};
 
 use super::backlog::CRASHES_MAX;

@@ -14,7 +14,7 @@ use dlc_protocol::log::Change;
 use dlc_protocol::peer::{ForwardId, PeerMessage};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::types::{BlobId, FileName, FileRole, Index, RequestId, ServerId};
+use dlc_protocol::types::{BlobId, FileName, FileRole, Index, RequestId};
 use dlc_protocol::{FRAME_MAX, failpoints};
 use dlc_raft::ReadId;
 use dlc_scheduler::Capacity;

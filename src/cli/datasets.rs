@@ -1,7 +1,7 @@
 //! Lists and deletes the files of a dataset.
 
 use dlc_client::{Client, ClientError, ask};
-use dlc_protocol::client::{ReadRequest, Refusal, Reply};
+use dlc_protocol::client::{ReadRequest, Refusal, Reply, StoredVersion};
 use dlc_protocol::patterns::compare_natural;
 use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion};
 use dlc_protocol::types::FileName;
@@ -34,10 +34,12 @@ pub fn for_each_page(
 pub fn list(client: &mut Client, dataset: &str) -> Result<CommandOutput, ClientError> {
     let mut files = Vec::new();
     for_each_page(client, dataset, |_, page| {
-        files.extend(page.into_iter().map(|it| (it.version, it.file.blob)));
+        files.extend(
+            page.into_iter().map(|it| StoredVersion { version: it.version, blob: it.file.blob }),
+        );
         Ok(())
     })?;
-    files.sort_by(|(_, a), (_, b)| compare_natural(a.name.as_str(), b.name.as_str()));
+    files.sort_by(|a, b| compare_natural(a.blob.name.as_str(), b.blob.name.as_str()));
     let files = describe_versions(&files);
     let columns = [("SDFS File Names", "file"), ("Version", "version"), ("Bytes", "bytes")];
     command_output(tables::from_objects(&files, &columns), json!({ "files": files }))

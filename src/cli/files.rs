@@ -3,7 +3,7 @@
 
 use dlc_client::transfer::Downloaded;
 use dlc_client::{Client, ClientError, ask, transfer};
-use dlc_protocol::client::{NodeRequest, ReadRequest, Reply, UnderReplicated};
+use dlc_protocol::client::{NodeRequest, ReadRequest, Reply, StoredVersion, UnderReplicated};
 use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion};
 use dlc_protocol::types::{Blob, FileName, Member, Version};
 use indicatif::DecimalBytes;
@@ -36,8 +36,8 @@ fn describe_transfer(version: Version, blob: &Blob) -> Value {
 }
 
 /// Returns the JSON rows of `ls` and `store`.
-pub fn describe_versions(versions: &[(Version, Blob)]) -> Vec<Value> {
-    let row = |(version, blob): &(Version, Blob)| json!({ "file": blob.name, "version": version, "bytes": blob.bytes });
+pub fn describe_versions(versions: &[StoredVersion]) -> Vec<Value> {
+    let row = |StoredVersion { version, blob }: &StoredVersion| json!({ "file": blob.name, "version": version, "bytes": blob.bytes });
     versions.iter().map(row).collect()
 }
 
@@ -118,7 +118,7 @@ pub fn list_replicas(client: &mut Client, name: &FileName) -> Result<CommandOutp
 pub fn store(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let holdings = ask!(client.request(NodeRequest::StoredVersions), Reply::StoredVersions)?;
     let rows = holdings.iter();
-    let rows = rows.map(|(version, blob)| vec![tables::versioned(blob.name.as_str(), *version)]);
+    let rows = rows.map(|it| vec![tables::versioned(it.blob.name.as_str(), it.version)]);
     let json = json!({ "files": describe_versions(&holdings) });
     command_output(tables::table(&["SDFS File Names"], rows), json)
 }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::io::IsTerminal;
 
 use dlc_client::{Client, ClientError, ask, registry, transfer};
-use dlc_protocol::client::{JobInfo, JobStats, JobStatus, ROWS_MAX, ReadRequest, Reply, Row};
+use dlc_protocol::client::{JobStats, JobStatus, JobSummary, ROWS_MAX, ReadRequest, Reply, Row};
 use dlc_protocol::result_csv;
 use dlc_protocol::scheduler::{Accuracy, JobCommand, JobControl, Outcome};
 use dlc_protocol::types::{Digest, FileName, JobId, WallTime};
@@ -80,7 +80,7 @@ pub fn cancel_all(client: &mut Client) -> Result<CommandOutput, ClientError> {
 /// `job_info`: lists all jobs, with an accuracy column if any has ground truth labels.
 pub fn job_info(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
-    let describe = |(job, _): &(JobInfo, JobStats)| {
+    let describe = |JobSummary { info: job, .. }: &JobSummary| {
         json!({
             "job": job.job, "type": job.model, "status": job.status, "batch_size": job.batch,
             "dataset": job.dataset, "digest": job.digest.to_string(),
@@ -94,7 +94,7 @@ pub fn job_info(client: &mut Client) -> Result<CommandOutput, ClientError> {
         row["accuracy"] = json!(row["accuracy"].as_f64().map(percent));
     }
     let mut columns = INFO_COLUMNS.to_vec();
-    if jobs.iter().any(|(job, _)| job.accuracy.is_some()) {
+    if jobs.iter().any(|job| job.info.accuracy.is_some()) {
         columns.push(("Accuracy", "accuracy"));
     }
     command_output(tables::from_objects(&rows, &columns), json)
@@ -103,7 +103,7 @@ pub fn job_info(client: &mut Client) -> Result<CommandOutput, ClientError> {
 /// `job_stats`: lists the latency, throughput and assigned nodes of all jobs.
 pub fn job_stats(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
-    let jobs: Vec<JobStats> = jobs.into_iter().map(|(_, stats)| stats).collect();
+    let jobs: Vec<JobStats> = jobs.into_iter().map(|job| job.stats).collect();
     command_output(tables::from_objects(&jobs, &STATS_COLUMNS), json!({ "jobs": jobs }))
 }
 

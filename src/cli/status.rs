@@ -7,8 +7,8 @@ use dlc_client::failover::Failover;
 use dlc_client::images::pipeline::PAGE_TITLE_PREFIX;
 use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::client::{
-    ConnectionRequest, JobInfo, JobStats, JobStatus, MemberInfo, NodeRequest, ReadRequest, Reply,
-    Role, Straggler, UnderReplicated,
+    ConnectionRequest, JobInfo, JobStats, JobStatus, JobSummary, MemberInfo, NodeRequest,
+    ReadRequest, Reply, Role, Straggler, UnderReplicated,
 };
 use dlc_util::signals::Interruptible;
 use dlc_util::terminal::AlternateScreen;
@@ -67,7 +67,7 @@ struct Snapshot {
 
 struct CoordinatorView {
     files: UnderReplicated,
-    jobs: Vec<(JobInfo, JobStats)>,
+    jobs: Vec<JobSummary>,
     late: Vec<Straggler>,
 }
 
@@ -96,7 +96,7 @@ impl Snapshot {
             })
         });
         let jobs = self.cluster.iter().flat_map(|cluster| &cluster.jobs);
-        let jobs = jobs.map(|(info, stats)| {
+        let jobs = jobs.map(|JobSummary { info, stats }| {
             json!({
                 "job": info.job, "page": parse_page_title(info).map(|[page, ..]| page), "type": info.model, "dataset": info.dataset,
                 "status": info.status, "batch_size": info.batch, "weight": info.weight,
@@ -168,9 +168,9 @@ impl CoordinatorView {
             return String::new();
         }
         let (ended, active): (Vec<_>, Vec<_>) =
-            self.jobs.iter().partition(|job| job.0.status.has_ended());
+            self.jobs.iter().partition(|job| job.info.status.has_ended());
         let hidden = ended.len().saturating_sub(ENDED_PRINTED);
-        let rows = ended[hidden..].iter().chain(&active).map(|(info, stats)| {
+        let rows = ended[hidden..].iter().chain(&active).map(|JobSummary { info, stats }| {
             let rate = match info.status {
                 status if status.has_ended() => stats.rate_total,
                 _ => stats.rate_10s,
@@ -204,12 +204,14 @@ fn parse_page_title(info: &JobInfo) -> Option<[u64; 3]> {
 }
 
 /// Merges the jobs of each sorter page into one entry, because users think of them as one job.
-fn merge_page_jobs(jobs: Vec<(JobInfo, JobStats)>) -> Vec<(JobInfo, JobStats)> {
-    let mut merged: Vec<(JobInfo, JobStats)> = Vec::new();
-    for (info, mut stats) in jobs {
+fn merge_page_jobs(jobs: Vec<JobSummary>) -> Vec<JobSummary> {
+    let mut merged: Vec<JobSummary> = Vec::new();
+    for JobSummary { info, mut stats } in jobs {
         if let Some([page, before, total]) = parse_page_title(&info) {
             let is_same = |other: &JobInfo| parse_page_title(other).is_some_and(|it| it[0] == page);
-            if let Some((_, first)) = merged.iter_mut().find(|(other, _)| is_same(other)) {
+            if let Some(JobSummary { stats: first, .. }) =
+                merged.iter_mut().find(|it| is_same(&it.info))
+            {
                 first.count = first.count + stats.count;
                 first.total = total;
                 first.rate_10s += stats.rate_10s;
@@ -218,7 +220,7 @@ fn merge_page_jobs(jobs: Vec<(JobInfo, JobStats)>) -> Vec<(JobInfo, JobStats)> {
             stats.count = stats.count + before;
             stats.total = total;
         }
-        merged.push((info, stats));
+        merged.push(JobSummary { info, stats });
     }
     merged
 }

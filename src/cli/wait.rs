@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dlc_client::failover::Failover;
 use dlc_client::{Client, ClientError, ask};
-use dlc_protocol::client::{JobStats, JobStatus, ReadRequest, Refusal, Reply};
+use dlc_protocol::client::{JobStats, JobStatus, JobSummary, ReadRequest, Refusal, Reply};
 use dlc_protocol::types::{FileName, JobId};
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
@@ -27,7 +27,7 @@ pub fn wait(client: &mut Client, job: JobId) -> Result<CommandOutput, ClientErro
     let mut failover = Failover::discover(client)?;
     let fetch_progress = |client: &mut Client| {
         let mut jobs = ask!(client.request(ReadRequest::Progress(job)), Reply::Jobs)?;
-        let (info, stats) = jobs.pop().ok_or_else(|| client.unexpected())?;
+        let JobSummary { info, stats } = jobs.pop().ok_or_else(|| client.unexpected())?;
         Ok((info.status, stats))
     };
     let (mut status, mut stats) = failover.run(client, fetch_progress)?;

@@ -134,7 +134,7 @@ impl Routes {
             return Ok(bytes);
         }
         let files = ask!(client.request(NodeRequest::StoredVersions), Reply::StoredVersions)?;
-        let bytes = files.iter().map(|(_, blob)| blob.bytes).sum();
+        let bytes = files.iter().map(|file| file.blob.bytes).sum();
         *stored_bytes = Some((Instant::now(), bytes));
         Ok(bytes)
     }

@@ -3,10 +3,11 @@
 
 use dlc_protocol::client::{
     BLOB_SHARDS, LogState, MemberInfo, NodeRequest, Refusal, Reply, Request, Role, ShardReplicas,
+    StoredVersion,
 };
 use dlc_protocol::log::Change;
 use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::types::{Blob, Member, Version};
+use dlc_protocol::types::Member;
 use dlc_raft::Role as LogRole;
 
 use crate::Node;
@@ -136,12 +137,13 @@ impl Node {
         }
     }
 
-    fn stored_versions(&self) -> Vec<(Version, Blob)> {
+    fn stored_versions(&self) -> Vec<StoredVersion> {
         let listed = self.ctx.state.catalog.held_by(&self.ctx.me);
         let held = listed.filter(|record| !record.deleted && self.replicas.holds(&record.blob.id));
-        let mut stored_versions: Vec<(Version, Blob)> =
-            held.map(|record| (record.version, record.blob.clone())).collect();
-        stored_versions.sort_by(|a, b| (&a.1.name, a.0).cmp(&(&b.1.name, b.0)));
+        let mut stored_versions: Vec<StoredVersion> = held
+            .map(|record| StoredVersion { version: record.version, blob: record.blob.clone() })
+            .collect();
+        stored_versions.sort_by(|a, b| (&a.blob.name, a.version).cmp(&(&b.blob.name, b.version)));
         stored_versions
     }
 

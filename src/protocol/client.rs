@@ -322,6 +322,15 @@ pub struct UnderReplicatedFile {
     pub target: u64,
 }
 
+/// One version of a file, without its holders: a row of `store` or `ls`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredVersion {
+    /// The version number.
+    pub version: Version,
+    /// Its name, size and digest.
+    pub blob: Blob,
+}
+
 /// The replicas in one shard directory of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardReplicas {
@@ -491,6 +500,15 @@ pub struct JobStats {
     pub assigned_nodes: Vec<NodeId>,
 }
 
+/// Everything that clients are told about one job.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct JobSummary {
+    /// Its parameters and status.
+    pub info: JobInfo,
+    /// Its progress, latency and throughput.
+    pub stats: JobStats,
+}
+
 /// A node that makes no progress on a job. The JSON field names are part of `status --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Straggler {
@@ -536,7 +554,7 @@ pub enum Reply {
     /// To `Members`.
     Members(Vec<MemberInfo>),
     /// To `StoredVersions`: sorted by name and version.
-    StoredVersions(Vec<(Version, Blob)>),
+    StoredVersions(Vec<StoredVersion>),
     /// To `Stats`: the counters by name.
     Stats(BTreeMap<String, u64>),
     /// To `Why`: one line for each event, oldest first.
@@ -591,7 +609,7 @@ pub enum Reply {
     /// To `Control`: the job's new status.
     Status(JobStatus),
     /// To `Jobs` and `Progress`.
-    Jobs(Vec<(JobInfo, JobStats)>),
+    Jobs(Vec<JobSummary>),
     /// To `Stragglers`.
     Stragglers(Vec<Straggler>),
     /// To `Rows` and `Tail`.

@@ -183,7 +183,7 @@ fn finish_jobs(cluster: &Cluster, node: &str) {
 /// Returns the number of finished queries of each job.
 fn counts(client: &mut Client) -> Option<Vec<u64>> {
     match client.request(ReadRequest::Jobs) {
-        Ok(Reply::Jobs(jobs)) => Some(jobs.iter().map(|(_, job)| job.count).collect()),
+        Ok(Reply::Jobs(jobs)) => Some(jobs.iter().map(|job| job.stats.count).collect()),
         _ => None,
     }
 }

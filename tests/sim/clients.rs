@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
+use dlc_protocol::client::{JobSummary, NodeRequest, ReadRequest, Refusal, Reply, Request};
 use dlc_protocol::scheduler::{JobCommand, Model};
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{Digest, FileName, JobId, ModelName, RequestId, Version, WallTime};
@@ -251,7 +251,7 @@ impl Sim {
             let Some(Reply::Jobs(jobs)) = reply else {
                 return;
             };
-            let jobs: Vec<_> = jobs.into_iter().map(|(info, _)| info).collect();
+            let jobs: Vec<_> = jobs.into_iter().map(|job| job.info).collect();
             let newest = jobs.iter().map(|job| Version(job.job.0)).max();
             let response = newest.map_or(Response::NotFound, |it| Response::Found(it, None));
             sim.clients.submissions.end(read, started, sim.now, response);
@@ -281,7 +281,7 @@ impl Sim {
                 return;
             };
             sim.count_succeeded("job_stats");
-            for (_, stats) in jobs {
+            for JobSummary { stats, .. } in jobs {
                 if let Some(message) = sim.clients.controls.find_stats_error(&before, &stats) {
                     return sim.report_violation("P7", message);
                 }

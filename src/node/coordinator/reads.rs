@@ -1,8 +1,8 @@
 //! Builds the coordinator's replies from the replicated state.
 
 use dlc_protocol::client::{
-    JobInfo, JobStatus, LOCATED_MAX, PublishedModel, ROWS_MAX, ReadRequest, Refusal, Reply, Row,
-    UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile,
+    JobInfo, JobStatus, JobSummary, LOCATED_MAX, PublishedModel, ROWS_MAX, ReadRequest, Refusal,
+    Reply, Row, UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile,
 };
 use dlc_protocol::log::Change;
 use dlc_protocol::scheduler::{JobCommand, LoadFailure};
@@ -132,7 +132,7 @@ impl Coordinator {
         let jobs = &ctx.state.jobs;
         let describe = |info: JobInfo| {
             let stats = self.scheduler.stats(jobs.job(info.job)?, ctx.now, ctx.uptime());
-            Some((info, stats))
+            Some(JobSummary { info, stats })
         };
         let infos = jobs.infos(&|job| self.scheduler.has_started(job)).into_iter();
         let infos = infos.filter(|info| only.is_none_or(|job| job == info.job));

@@ -170,7 +170,7 @@ fn run_jobs(cluster: &Cluster, workload: &Workload, batch: usize) -> f64 {
         elapsed = start.elapsed();
         match client.request(ReadRequest::Jobs) {
             Ok(Reply::Jobs(jobs)) => {
-                let jobs = jobs.iter().map(|(_, stats)| stats);
+                let jobs = jobs.iter().map(|job| &job.stats);
                 let own_jobs = jobs.filter(|job| submitted.contains(&job.job.0));
                 let is_done = |job: &JobStats| job.errors == 0 && job.count == job.total;
                 own_jobs.filter(|job| is_done(job)).count() == submitted.len()

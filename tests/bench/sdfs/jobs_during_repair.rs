@@ -78,7 +78,7 @@ fn missing_replicas(client: &mut Client) -> u64 {
 fn progress(client: &mut Client) -> (u64, u64) {
     match client.request(ReadRequest::Jobs) {
         Ok(Reply::Jobs(jobs)) => {
-            jobs.iter().fold((0, 0), |sum, (_, job)| (sum.0 + job.count, sum.1 + job.total))
+            jobs.iter().fold((0, 0), |sum, job| (sum.0 + job.stats.count, sum.1 + job.stats.total))
         }
         other => panic!("{other:?}"),
     }

@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard};
 use clap::Parser;
 use dlc_daemon::config::NodeArguments;
 use dlc_daemon::{Daemon, ExitReason};
-use dlc_model::backend::{Backend, BackendLoader};
+use dlc_model::backend::{Backend, BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{ConnectionRequest, NodeRequest, Refusal, Reply, Request};
 use dlc_protocol::peer::{BlobHeader, BlobReply, BlobRequest, Hello, Purpose};
@@ -38,8 +38,12 @@ fn lock_serial() -> MutexGuard<'static, ()> {
 struct StubLoader;
 
 impl BackendLoader for StubLoader {
-    fn load(&mut self, _: &Manifest, _: &[u8]) -> Result<Box<dyn Backend>, String> {
-        Err("this test loads no models".into())
+    fn load(&mut self, _: &Manifest, _: &[u8]) -> Result<Box<dyn Backend>, BackendError> {
+        Err(BackendError::Rejected("this test loads no models".into()))
+    }
+
+    fn has_room_for(&self, _: u64) -> bool {
+        true
     }
 
     fn parallelism(&self) -> u16 {

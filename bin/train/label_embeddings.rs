@@ -29,7 +29,7 @@ pub fn write(models: &Path) -> Result<usize> {
     let encoder = TextEncoder::new(models.into());
     let rows = entries.iter().map(|entry| {
         let embeddings = entry.prompts.iter().map(|it| encoder.encode(&format_prompt(it)));
-        Ok(normalized_mean(embeddings.collect::<Result<Vec<_>>>()?.into_iter(), LOGIT_SCALE))
+        Ok(normalized_mean(embeddings.collect::<Result<Vec<_>, _>>()?.into_iter(), LOGIT_SCALE))
     });
     let mut rows = rows.collect::<Result<Vec<Vec<f32>>>>()?;
     // The abstention label has zero weights, so its logit is just its bias.

@@ -250,7 +250,9 @@ impl NodeService {
     fn encode(&self, texts: &[String]) -> Reply {
         let is_short = |text: &String| text.len() <= TEXT_MAX;
         let encoded = match self.shared.encoder.get() {
-            Some(encode) if texts.len() <= TEXTS_MAX && texts.iter().all(is_short) => encode(texts),
+            Some(encode) if texts.len() <= TEXTS_MAX && texts.iter().all(is_short) => {
+                encode(texts).map_err(|error| error.to_string())
+            }
             Some(_) => Err("the prompts are too long or too many: shorten them".into()),
             None => Err("this node has no text encoder: use another node".into()),
         };

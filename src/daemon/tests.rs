@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicUsize;
 
 use clap::Parser;
 use crossbeam_channel::{bounded, never};
-use dlc_model::backend::{Backend, BackendLoader};
+use dlc_model::backend::{Backend, BackendError, BackendLoader, ModelOutput};
 use dlc_model::manifest::Manifest;
 use dlc_node::Node;
 use dlc_node::io::{NodeEvent, Output, StartupState};
@@ -140,12 +140,20 @@ fn located(counter: u64, content: &[u8], sources: Vec<Member>) -> LocatedBlob {
 struct BrightnessLoader(Arc<AtomicUsize>);
 
 impl BackendLoader for BrightnessLoader {
-    fn load(&mut self, manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Backend>, String> {
+    fn load(
+        &mut self,
+        manifest: &Manifest,
+        weights: &[u8],
+    ) -> Result<Box<dyn Backend>, BackendError> {
         self.0.fetch_add(1, Ordering::SeqCst);
         match weights {
             b"weights" => Ok(Box::new(BrightnessBackend(manifest.input.len()))),
-            _ => Err("invalid weights".into()),
+            _ => Err(BackendError::Rejected("invalid weights".into())),
         }
+    }
+
+    fn has_room_for(&self, _: u64) -> bool {
+        true
     }
 
     fn parallelism(&self) -> u16 {
@@ -157,8 +165,9 @@ impl BackendLoader for BrightnessLoader {
 pub(crate) struct BrightnessBackend(pub(crate) usize);
 
 impl Backend for BrightnessBackend {
-    fn classify(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
-        assert_eq!(pixels.len(), count * self.0);
+    fn run(&self, pixels: &[f32], output: ModelOutput) -> Result<Vec<Vec<f32>>, BackendError> {
+        assert_eq!(output, ModelOutput::Probabilities, "the stub model has no embeddings");
+        assert_eq!(pixels.len() % self.0, 0);
         // A grey image yields NaN.
         let probabilities = |input: &[f32]| match input[0] {
             0.2..0.4 => vec![f32::NAN, 0.5],
@@ -166,10 +175,6 @@ impl Backend for BrightnessBackend {
             _ => vec![0.75, 0.25],
         };
         Ok(pixels.chunks(self.0).map(probabilities).collect())
-    }
-
-    fn embed(&self, _: &[f32], _: usize) -> Result<Vec<Vec<f32>>, String> {
-        Err("the stub model has no embeddings".into())
     }
 }
 

@@ -1,5 +1,7 @@
 //! Reduces errors from libtorch and ONNX Runtime to one readable line.
 
+use dlc_model::backend::BackendError;
+
 /// Returns the first non-empty line of a message, without libtorch's C++ backtrace.
 pub(super) fn first_line(text: &str) -> String {
     let text = text.split("Exception raised from").next().unwrap_or("");
@@ -8,6 +10,16 @@ pub(super) fn first_line(text: &str) -> String {
     line.trim().chars().take(300).collect()
 }
 
-pub(super) fn torch_error(error: tch::TchError) -> anyhow::Error {
-    anyhow::anyhow!("libtorch failed: {}", first_line(&error.to_string()))
+pub(super) fn torch_error(error: tch::TchError) -> BackendError {
+    BackendError::Libtorch(first_line(&error.to_string()))
+}
+
+pub(super) fn ort_error(error: ort::Error) -> BackendError {
+    match error.message() {
+        // ONNX Runtime has no status code for a failed allocation.
+        reason if reason.contains("Failed to allocate") || reason.contains("bad_alloc") => {
+            BackendError::BatchOutOfMemory
+        }
+        reason => BackendError::OnnxRuntime(first_line(reason)),
+    }
 }

@@ -8,9 +8,10 @@
 //! The forward pass uses only the fallible (`f_`) operators, so that running out of memory is an
 //! error rather than a panic.
 
-use anyhow::Result;
+use dlc_model::backend::BackendError;
 use tch::{TchError, Tensor};
 
+use crate::error::torch_error;
 use crate::weights::Weights;
 
 /// PyTorch's default `eps` for batch norm.
@@ -26,7 +27,11 @@ pub(super) struct Layer {
 
 impl Layer {
     /// Loads the layer `name`, whose weight must have the given shape.
-    pub(super) fn load(weights: &mut Weights, name: &str, shape: &[i64]) -> Result<Layer> {
+    pub(super) fn load(
+        weights: &mut Weights,
+        name: &str,
+        shape: &[i64],
+    ) -> Result<Layer, BackendError> {
         let weight = weights.take(&format!("{name}.weight"), shape)?;
         let bias = weights.take(&format!("{name}.bias"), &weight.size()[..1])?;
         Ok(Layer { weight: weights.to_device(&weight)?, bias: weights.to_device(&bias)? })
@@ -38,12 +43,12 @@ impl Layer {
         name: &str,
         norm: &str,
         shape: [i64; 4],
-    ) -> Result<Layer> {
+    ) -> Result<Layer, BackendError> {
         let weight = weights.take(&format!("{name}.weight"), &shape)?;
         let mut take = |part: &str| weights.take(&format!("{norm}.{part}"), &shape[..1]);
         let factor = take("weight")? / (take("running_var")? + EPSILON).sqrt();
         let bias = take("bias")? - take("running_mean")? * &factor;
-        let weight = channels_last(&(weight * factor.view([-1, 1, 1, 1])))?;
+        let weight = channels_last(&(weight * factor.view([-1, 1, 1, 1]))).map_err(torch_error)?;
         Ok(Layer { weight: weights.to_device(&weight)?, bias: weights.to_device(&bias)? })
     }
 

@@ -5,7 +5,6 @@
 //! instead of trainable subsampling, a second convolution that connects all channels, and a linear
 //! output layer.
 
-use anyhow::Result;
 use tch::{TchError, Tensor};
 
 use crate::layers::{Layer, channels_last};
@@ -22,7 +21,9 @@ pub(super) struct LeNet {
 impl LeNet {
     /// Builds the model by calling `layer` with each layer's name and weight shape. The callback
     /// either loads the parameters or initializes them for training.
-    pub(super) fn new(mut layer: impl FnMut(&str, &[i64]) -> Result<Layer>) -> Result<LeNet> {
+    pub(super) fn new<E>(
+        mut layer: impl FnMut(&str, &[i64]) -> Result<Layer, E>,
+    ) -> Result<LeNet, E> {
         Ok(LeNet {
             conv1: layer("conv1", &[6, 1, 5, 5])?,
             conv2: layer("conv2", &[16, 6, 5, 5])?,

@@ -15,16 +15,17 @@ pub mod torch;
 pub mod training;
 mod weights;
 
-use anyhow::{Error, Result, ensure};
-use dlc_model::backend::{Backend, BackendLoader};
+use dlc_model::backend::{
+    Backend, BackendError, BackendLoader, ModelOutput, SignatureError, WeightsError,
+};
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_protocol::types::Digest;
-use dlc_util::memory::{has_room_for_model, is_limit_hidden};
+use dlc_util::memory::{available_memory, is_limit_hidden};
 
 use self::onnx::OrtLoader;
 use self::sandboxed::SandboxedBackend;
 pub use self::text_encoder::TextEncoder;
-use self::torch::TorchBackend;
+use self::torch::{TorchBackend, UnknownDevice, compute_threads};
 
 /// Loads each model into the backend for its architecture.
 pub struct ModelLoader {
@@ -38,13 +39,16 @@ impl ModelLoader {
     /// # Errors
     ///
     /// Fails if the device name is invalid or the GPU is not available.
-    pub fn new(device: &str) -> Result<ModelLoader> {
-        let device = torch::device(device)?;
-        let onnx = OrtLoader::default();
-        Ok(ModelLoader { device, onnx })
+    pub fn new(device: &str) -> Result<ModelLoader, UnknownDevice> {
+        torch::device(device).map(ModelLoader::on_device)
     }
 
-    /// Loads a model and warms it up. An ONNX model runs in a sandbox unless `is_trusted` is set.
+    fn on_device(device: tch::Device) -> ModelLoader {
+        ModelLoader { device, onnx: OrtLoader::default() }
+    }
+
+    /// Loads a model and warms it up, without checking first that it fits in memory. An ONNX model
+    /// runs in a sandbox unless it is built in.
     ///
     /// # Errors
     ///
@@ -53,56 +57,59 @@ impl ModelLoader {
         &mut self,
         manifest: &Manifest,
         weights: &[u8],
-        is_trusted: bool,
-    ) -> Result<Box<dyn Backend>> {
+    ) -> Result<Box<dyn Backend>, BackendError> {
         let digest = Digest::of(weights);
-        let expected = manifest.weights_digest().unwrap_or(digest);
-        ensure!(
-            expected == digest,
-            "the weights have digest {digest} instead of {expected}: fetch or train them again"
-        );
+        if let Some(expected) = manifest.weights_digest().filter(|it| *it != digest) {
+            return Err(WeightsError::DigestMismatch { expected, actual: digest }.into());
+        }
         let backend: Box<dyn Backend> = match manifest.architecture {
-            Architecture::Onnx if is_trusted => {
+            Architecture::Onnx if manifest.is_builtin() => {
                 Box::new(self.onnx.load(manifest.input, weights, digest)?)
             }
             Architecture::Onnx => Box::new(SandboxedBackend::start(weights, manifest.input)?),
             _ => Box::new(TorchBackend::start(manifest, weights, self.device)?),
         };
-        warm_up(backend, manifest)
+        warm_up(backend.as_ref(), manifest)?;
+        Ok(backend)
     }
 }
 
 /// Runs a model on one blank image, and checks its output against the manifest.
-fn warm_up(backend: Box<dyn Backend>, manifest: &Manifest) -> Result<Box<dyn Backend>> {
+fn warm_up(backend: &dyn Backend, manifest: &Manifest) -> Result<(), BackendError> {
     let image = vec![0.0; manifest.input.len()];
-    let (expected, output) = match &manifest.head {
-        Some(layer) => (layer.weights.columns, backend.embed(&image, 1)),
-        None => (manifest.labels.len(), backend.classify(&image, 1)),
+    let values = backend.run(&image, ModelOutput::for_labels(manifest))?.concat();
+    if !values.iter().all(|value| value.is_finite()) {
+        return Err(SignatureError::NotFinite.into());
+    }
+    let expected = match &manifest.head {
+        Some(head) => head.weights.columns,
+        None => manifest.labels.len(),
     };
-    let values = output.map_err(Error::msg)?.concat();
-    ensure!(
-        values.iter().all(|value| value.is_finite()),
-        "the output for a blank image contains NaN or infinity: retrain the model, or correct its \
-         mean and standard deviation"
-    );
-    let actual = values.len();
-    ensure!(
-        [0, actual].contains(&expected),
-        "the manifest expects {expected} outputs, but the model has {actual}: correct the labels, \
-         or retrain the linear head"
-    );
-    Ok(backend)
+    // A manifest without labels accepts any number of outputs.
+    if expected != 0 && expected != values.len() {
+        return Err(SignatureError::OutputCount { expected, actual: values.len() }.into());
+    }
+    Ok(())
 }
 
 impl BackendLoader for ModelLoader {
-    fn load(&mut self, manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Backend>, String> {
-        let is_builtin = manifest.is_builtin();
-        let has_room = has_room_for_model(weights.len() as u64) && !is_limit_hidden();
-        let needs_dry_run = is_builtin && !has_room && !self.onnx.is_loaded(&Digest::of(weights));
-        let dry_run =
-            if needs_dry_run { sandboxed::dry_run_builtin(manifest, weights) } else { Ok(()) };
-        let loaded = dry_run.and_then(|()| self.load_backend(manifest, weights, is_builtin));
-        loaded.map_err(|error| format!("model {}: {error}", manifest.name))
+    fn load(
+        &mut self,
+        manifest: &Manifest,
+        weights: &[u8],
+    ) -> Result<Box<dyn Backend>, BackendError> {
+        let has_room = self.has_room_for(weights.len() as u64) && !is_limit_hidden();
+        if manifest.is_builtin() && !has_room && !self.onnx.is_loaded(&Digest::of(weights)) {
+            sandboxed::dry_run_builtin(manifest, weights)?;
+        }
+        self.load_backend(manifest, weights)
+    }
+
+    /// The estimate is three times the file size, plus the file size per compute thread, plus
+    /// 256 MiB for the process and its images. Returns `true` if the available memory is unknown.
+    fn has_room_for(&self, weights_bytes: u64) -> bool {
+        let required = (256 << 20) + (3 + compute_threads() as u64) * weights_bytes;
+        available_memory().is_none_or(|free| free >= required)
     }
 
     fn parallelism(&self) -> u16 {

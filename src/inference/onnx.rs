@@ -8,8 +8,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail, ensure};
-use dlc_model::backend::Backend;
+use dlc_model::backend::{Backend, BackendError, ModelOutput, SignatureError};
 use dlc_model::manifest::{InputSpec, LABELS_MAX};
 use dlc_model::onnx;
 use dlc_model::postprocess::softmax;
@@ -23,7 +22,7 @@ use parking_lot::Mutex;
 use rayon::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::error::first_line;
+use crate::error::{first_line, ort_error};
 use crate::torch::compute_threads;
 
 const LIBRARY: &str = "libonnxruntime.so";
@@ -89,7 +88,12 @@ impl OrtLoader {
     /// # Errors
     ///
     /// Fails if the file is invalid, or if the model's input or output is unsupported.
-    pub fn load(&mut self, input: InputSpec, file: &[u8], digest: Digest) -> Result<OrtBackend> {
+    pub fn load(
+        &mut self,
+        input: InputSpec,
+        file: &[u8],
+        digest: Digest,
+    ) -> Result<OrtBackend, BackendError> {
         let sessions = match self.loaded.get(&digest).and_then(Weak::upgrade) {
             Some(sessions) => sessions,
             None => {
@@ -105,29 +109,26 @@ impl OrtLoader {
 }
 
 impl Backend for OrtBackend {
-    fn classify(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
-        let mut scores = self.compute(pixels, count, Output::Scores);
-        if !self.sessions.outputs_probabilities {
-            scores.iter_mut().flatten().for_each(|it| softmax(it));
+    fn run(&self, pixels: &[f32], output: ModelOutput) -> Result<Vec<Vec<f32>>, BackendError> {
+        let mut rows = self.compute(pixels, output)?;
+        if output == ModelOutput::Probabilities && !self.sessions.outputs_probabilities {
+            rows.iter_mut().for_each(|logits| softmax(logits));
         }
-        scores.map_err(|error| error.to_string())
-    }
-
-    fn embed(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
-        let embeddings = self.compute(pixels, count, Output::Embedding);
-        embeddings.map_err(|error| error.to_string())
+        Ok(rows)
     }
 }
 
 impl OrtBackend {
-    fn compute(&self, batch: &[f32], count: usize, output: Output) -> Result<Vec<Vec<f32>>> {
+    /// Splits a batch across the sessions. Returns the graph's raw output, which may be logits.
+    fn compute(&self, batch: &[f32], output: ModelOutput) -> Result<Vec<Vec<f32>>, BackendError> {
         let image_length = self.input.len();
+        let count = batch.len() / image_length;
         let per_thread = &self.sessions.per_thread;
         if per_thread.is_empty() || count < per_thread.len() {
             let mut session = self.sessions.shared.lock();
             let chunks = batch.chunks(self.sessions.batch_size * image_length);
-            let values = chunks.map(|images| self.run(&mut session, images, output));
-            return Ok(values.collect::<Result<Vec<_>>>()?.concat());
+            let values = chunks.map(|images| self.run_chunk(&mut session, images, output));
+            return Ok(values.collect::<Result<Vec<_>, BackendError>>()?.concat());
         }
         // Guided self-scheduling: chunks shrink, so that all threads finish at about the same time.
         let next = Mutex::new(0..count);
@@ -143,29 +144,28 @@ impl OrtBackend {
             let mut session = per_thread[index].lock();
             let chunks = std::iter::from_fn(take).map(|chunk| {
                 let images = &batch[chunk.start * image_length..chunk.end * image_length];
-                Ok((chunk.start, self.run(&mut session, images, output)?))
+                Ok((chunk.start, self.run_chunk(&mut session, images, output)?))
             });
-            chunks.collect::<Result<Vec<_>>>()
+            chunks.collect::<Result<Vec<_>, BackendError>>()
         };
         let indices = (0..per_thread.len()).into_par_iter().with_max_len(1);
-        let mut chunks = indices.map(compute).collect::<Result<Vec<_>>>()?.concat();
+        let mut chunks = indices.map(compute).collect::<Result<Vec<_>, BackendError>>()?.concat();
         chunks.sort_by_key(|(first, _)| *first);
         Ok(chunks.into_iter().flat_map(|(_, values)| values).collect())
     }
 
-    fn run(&self, session: &mut Session, images: &[f32], output: Output) -> Result<Vec<Vec<f32>>> {
+    fn run_chunk(
+        &self,
+        session: &mut Session,
+        images: &[f32],
+        output: ModelOutput,
+    ) -> Result<Vec<Vec<f32>>, BackendError> {
         let count = (images.len() / self.input.len()) as u32;
         let time = TIME_SLACK + TIME_FACTOR * count * self.sessions.image_time;
         let _limit =
             self.sessions.has_time_limit.then(|| CpuTimeLimit::for_thread(time)).transpose()?;
         run(session, images, &self.input, output)
     }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Output {
-    Scores,
-    Embedding,
 }
 
 impl SessionPool {
@@ -175,30 +175,26 @@ impl SessionPool {
     /// # Errors
     ///
     /// Fails if the file is invalid, or if the model's input or output is unsupported.
-    pub(super) fn start(file: &[u8], input: &InputSpec) -> Result<SessionPool> {
-        let reject = |external: onnx::ExternalData| {
-            Err(format!(
-                "the weights are in an external file, {:?}: publish the model with `classify \
-                 --model FILE.onnx`, which inlines them",
-                external.file
-            ))
-        };
-        onnx::inline_external_data(file, &mut { reject }).map_err(anyhow::Error::msg)?;
-        let description = onnx::describe(file).map_err(anyhow::Error::msg)?;
+    pub(super) fn start(file: &[u8], input: &InputSpec) -> Result<SessionPool, BackendError> {
+        onnx::check_self_contained(file)?;
+        let description = onnx::describe(file)?;
         let before = process_memory("VmRSS:");
         let mut shared = start_session(file, compute_threads())?;
         // A session holds two copies of the weights while it is being created.
         let session_bytes =
             process_memory("VmRSS:").saturating_sub(before).max(2 * file.len() as u64);
         release_freed_memory();
-        let is_batch_size_one = check_input(shared.inputs(), input)?;
+        let batch_dimension = check_input(shared.inputs(), input)?;
         let mut rng = Rng::new(2);
         let images: Vec<f32> = (0..2 * input.len()).map(|_| 4.0 * rng.next_f32() - 2.0).collect();
-        let mut run = |images: &[f32]| run(&mut shared, images, input, Output::Scores);
+        let mut run = |images: &[f32]| run(&mut shared, images, input, ModelOutput::Probabilities);
         let bytes = process_memory("VmData:");
         let time = process_cpu_time();
         let (first, second) = images.split_at(input.len());
-        let batched_scores = if is_batch_size_one { None } else { run(&images).ok() };
+        let batched_scores = match batch_dimension {
+            BatchDimension::One => None,
+            BatchDimension::Dynamic => run(&images).ok(),
+        };
         let batch_size = if batched_scores.is_some() { BATCH_SIZE_MAX } else { 1 };
         let scores = match batched_scores {
             Some(scores) => scores,
@@ -211,15 +207,13 @@ impl SessionPool {
         let image_time = (process_cpu_time() - time) / scores.len() as u32;
         let outputs_probabilities =
             description.outputs_probabilities || scores.iter().all(|it| is_distribution(it));
-        ensure!(
-            scores[0].len() > 1 || outputs_probabilities,
-            "the model has a single output, so every image would get the same label: export it \
-             with one output per label"
-        );
+        if scores[0].len() == 1 && !outputs_probabilities {
+            return Err(SignatureError::SingleOutput.into());
+        }
         Ok(SessionPool {
             shared: Mutex::new(shared),
             per_thread: Vec::new(),
-            batch_size: batch_size,
+            batch_size,
             outputs_probabilities,
             session_bytes,
             image_bytes,
@@ -229,7 +223,7 @@ impl SessionPool {
     }
 
     /// Creates one session per compute thread, or as many as fit in memory.
-    pub(super) fn add_sessions(&mut self, file: &[u8]) -> Result<()> {
+    pub(super) fn add_sessions(&mut self, file: &[u8]) -> Result<(), BackendError> {
         let bytes_per_session = self.session_bytes + self.image_bytes;
         let capacity =
             available_memory().map_or(u64::MAX, |free| free / MEMORY_DIVISOR / bytes_per_session);
@@ -241,7 +235,7 @@ impl SessionPool {
                 .into_par_iter();
             let next = next
                 .map(|_| start_session(file, compute_threads() / session_count).map(Mutex::new));
-            per_thread.extend(next.collect::<Result<Vec<_>>>()?);
+            per_thread.extend(next.collect::<Result<Vec<_>, BackendError>>()?);
             release_freed_memory();
         }
         Ok(())
@@ -276,46 +270,44 @@ fn is_distribution(scores: &[f32]) -> bool {
     scores.len() > 1 && scores.iter().all(|it| *it >= 0.0) && (sum - 1.0).abs() < 0.02
 }
 
-pub(super) fn start_session(file: &[u8], threads: usize) -> Result<Session> {
-    static ENVIRONMENT: OnceLock<Result<Environment, String>> = OnceLock::new();
+pub(super) fn start_session(file: &[u8], threads: usize) -> Result<Session, BackendError> {
+    static ENVIRONMENT: OnceLock<Result<Environment, BackendError>> = OnceLock::new();
     let environment = ENVIRONMENT.get_or_init(|| {
-        let library = ort::init_from(LIBRARY).map_err(|error| error.to_string())?;
+        let library = ort::init_from(LIBRARY)
+            .map_err(|error| BackendError::OnnxRuntimeMissing(error.to_string()))?;
         let environment = library.with_telemetry(false).build();
-        environment.map_err(|error| error.to_string())
+        environment.map_err(|error| BackendError::OnnxRuntimeMissing(error.to_string()))
     });
-    let environment = environment.as_ref().map_err(|reason| {
-        anyhow!("cannot load ONNX Runtime ({reason}): run `make libtorch`, or reinstall this node")
-    })?;
+    let environment = environment.as_ref().map_err(BackendError::clone)?;
     let start = || {
         // Spin-waiting threads would take CPU time from other processes.
         let builder = Session::builder(environment)?.with_intra_threads(threads)?;
         builder.with_intra_op_spinning(false)?.commit_from_memory(file)
     };
-    start().map_err(|error: ort::Error| {
-        anyhow!("ONNX Runtime rejected the model: {}", first_line(error.message()))
-    })
+    start().map_err(|error: ort::Error| BackendError::Rejected(first_line(error.message())))
 }
 
-/// Checks the model's input against the manifest. Returns whether its batch size is fixed at 1.
-fn check_input(inputs: &[Outlet], input: &InputSpec) -> Result<bool> {
+/// The batch sizes that a model's input declares.
+#[derive(Clone, Copy)]
+enum BatchDimension {
+    One,
+    Dynamic,
+}
+
+/// Checks the model's input against the manifest.
+fn check_input(inputs: &[Outlet], input: &InputSpec) -> Result<BatchDimension, SignatureError> {
     let [outlet] = inputs else {
-        bail!(
-            "the model has {} inputs: export it with images as its only input. For Keras, export \
-             a SavedModel and convert that with tf2onnx",
-            inputs.len()
-        );
+        return Err(SignatureError::InputCount(inputs.len()));
     };
     let expected = [1, input.channels, input.height, input.width].map(i64::from);
     let ValueType::Tensor { ty: TensorElementType::Float32, shape, .. } = outlet.dtype() else {
-        bail!("the model's input is {}: export it with a float32 input", outlet.dtype());
+        return Err(SignatureError::InputType(outlet.dtype().to_string()));
     };
     let is_match = |(actual, expected): (&i64, i64)| [-1, expected].contains(actual);
-    ensure!(
-        shape.len() == 4 && shape.iter().zip(expected).all(is_match),
-        "the model's input has shape {shape:?} instead of {expected:?} (batch, channels, height, \
-         width): export it with a batch size of 1 or a dynamic one"
-    );
-    Ok(shape[0] == 1)
+    if shape.len() != 4 || !shape.iter().zip(expected).all(is_match) {
+        return Err(SignatureError::InputShape { expected, actual: shape.to_vec() });
+    }
+    Ok(if shape[0] == 1 { BatchDimension::One } else { BatchDimension::Dynamic })
 }
 
 /// Runs one batch, and returns the selected output for each image.
@@ -323,38 +315,27 @@ fn run(
     session: &mut Session,
     images: &[f32],
     input: &InputSpec,
-    output: Output,
-) -> Result<Vec<Vec<f32>>> {
+    output: ModelOutput,
+) -> Result<Vec<Vec<f32>>, BackendError> {
     let count = images.len() / input.len();
-    let convert_error = |error: ort::Error| match error.message() {
-        reason if reason.contains("Failed to allocate") || reason.contains("bad_alloc") => {
-            anyhow!("inference needs too much memory")
-        }
-        reason => anyhow!("ONNX Runtime failed: {}", first_line(reason)),
-    };
     let [channels, height, width] =
         [input.channels, input.height, input.width].map(|it| it as usize);
     let tensor = TensorRef::from_array_view(([count, channels, height, width], images))
-        .map_err(convert_error)?;
-    let outputs = session.run(ort::inputs![tensor]).map_err(convert_error)?;
+        .map_err(ort_error)?;
+    let outputs = session.run(ort::inputs![tensor]).map_err(ort_error)?;
     let result = match output {
-        Output::Scores => &outputs[0],
-        Output::Embedding => outputs.get(EMBEDDING_OUTPUT).unwrap_or(&outputs[0]),
+        ModelOutput::Probabilities => &outputs[0],
+        ModelOutput::Embeddings => outputs.get(EMBEDDING_OUTPUT).unwrap_or(&outputs[0]),
     };
-    let invalid_output = || {
-        anyhow!(
-            "the model returns {} instead of one float32 per label: export a classifier",
-            result.dtype()
-        )
-    };
+    let invalid_output = || SignatureError::OutputType(result.dtype().to_string());
     let (shape, values) = result.try_extract_tensor::<f32>().map_err(|_| invalid_output())?;
-    ensure!(
-        shape.len() >= 2
-            && shape[0] == count as i64
-            && (1..=LABELS_MAX as i64).contains(&shape[1])
-            && shape[2..].iter().all(|size| *size == 1),
-        invalid_output()
-    );
+    let has_one_row_per_image = shape.len() >= 2
+        && shape[0] == count as i64
+        && (1..=LABELS_MAX as i64).contains(&shape[1])
+        && shape[2..].iter().all(|size| *size == 1);
+    if !has_one_row_per_image {
+        return Err(invalid_output().into());
+    }
     Ok(values.chunks(values.len() / count).map(<[f32]>::to_vec).collect())
 }
 

@@ -3,7 +3,7 @@
 //! The layers and their names match torchvision and timm, so their weights load unchanged. See He
 //! et al., "Deep Residual Learning for Image Recognition", 2015, table 1.
 
-use anyhow::Result;
+use dlc_model::backend::BackendError;
 use tch::{TchError, Tensor};
 
 use crate::layers::{Layer, channels_last};
@@ -34,7 +34,7 @@ impl Bottleneck {
         inputs: i64,
         width: i64,
         stride: i64,
-    ) -> Result<Bottleneck> {
+    ) -> Result<Bottleneck, BackendError> {
         let outputs = width * EXPANSION;
         let mut fold = |convolution: &str, norm: &str, shape| {
             let [convolution, norm] = [convolution, norm].map(|part| format!("{name}.{part}"));
@@ -71,7 +71,7 @@ pub(super) struct ResNet50 {
 
 impl ResNet50 {
     /// Loads the model. The number of classes is taken from the weights.
-    pub(super) fn load(weights: &mut Weights) -> Result<ResNet50> {
+    pub(super) fn load(weights: &mut Weights) -> Result<ResNet50, BackendError> {
         let stem = Layer::load_folded(weights, "conv1", "bn1", [WIDTH, 3, 7, 7])?;
         let mut blocks = Vec::new();
         let mut inputs = WIDTH;

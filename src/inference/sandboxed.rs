@@ -9,16 +9,18 @@
 //!
 //! Each model has its own process, so that a crash does not affect other models.
 
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Error, Result, bail};
 use bytemuck::{cast_slice, pod_collect_to_vec};
-use dlc_model::backend::{Backend, TextEncoderFn};
+use dlc_model::backend::{Backend, BackendError, ModelOutput, TextEncoderFn};
 use dlc_model::heif;
 use dlc_model::manifest::{InputSpec, Manifest};
 use dlc_util::memory::available_memory;
-use dlc_util::sandbox::{CpuTimeLimit, SANDBOX_FLAG, Sandbox, limit_memory, serve};
+use dlc_util::sandbox::{CpuTimeLimit, SANDBOX_FLAG, Sandbox, SandboxError, limit_memory, serve};
+use serde::Serialize;
+use tch::Device;
 
 use crate::ModelLoader;
 use crate::onnx::{OrtBackend, SessionPool};
@@ -50,20 +52,20 @@ pub fn run_if_sandboxed() {
         [SANDBOX_FLAG, "onnx", threads, input] => serve_onnx(threads, input),
         [SANDBOX_FLAG, "builtin", threads, length] => serve_builtin(threads, length),
         [SANDBOX_FLAG, "text", threads, models] => serve_text(threads, models),
-        [SANDBOX_FLAG, "heif"] => {
-            serve_with_fixed_limits(|file| heif::to_jpeg(&file).map_err(Error::msg))
-                .map_err(Error::from)
-        }
+        [SANDBOX_FLAG, heif::WORKLOAD] => serve_with_fixed_limits(|file| heif::to_jpeg(&file)),
         _ => return,
     };
     dlc_util::process::exit(0)
 }
 
-fn start_compute_threads(count: &str) -> Result<()> {
-    Ok(rayon::ThreadPoolBuilder::new().num_threads(count.parse()?).build_global()?)
+fn start_compute_threads(count: &str) -> io::Result<()> {
+    let count = count.parse().map_err(io::Error::other)?;
+    rayon::ThreadPoolBuilder::new().num_threads(count).build_global().map_err(io::Error::other)
 }
 
-fn serve_with_fixed_limits(handle: impl Fn(Vec<u8>) -> Result<Vec<u8>>) -> std::io::Result<()> {
+fn serve_with_fixed_limits<E: Serialize + From<SandboxError>>(
+    handle: impl Fn(Vec<u8>) -> Result<Vec<u8>, E>,
+) -> io::Result<()> {
     // Allow for the threads that native libraries spawn, each of which has an 8 MiB stack.
     let stacks = std::thread::available_parallelism()?.get() as u64 * (64 << 20);
     limit_memory(Some(FIXED_BYTES + stacks));
@@ -78,16 +80,20 @@ fn serve_with_fixed_limits(handle: impl Fn(Vec<u8>) -> Result<Vec<u8>>) -> std::
 pub fn text_encoder(models: &Path) -> TextEncoderFn {
     let sandbox =
         Sandbox::new(&["text", &compute_threads().to_string(), &models.to_string_lossy()]);
-    let encode = move |text: &String| Ok(pod_collect_to_vec(&sandbox.request(&[text.as_bytes()])?));
+    let encode = move |text: &String| {
+        let response = sandbox.request::<BackendError>(&[text.as_bytes()]);
+        response.map(|bytes| pod_collect_to_vec(&bytes))
+    };
     Box::new(move |texts| texts.iter().map(&encode).collect())
 }
 
-fn serve_text(threads: &str, models: &str) -> Result<()> {
+fn serve_text(threads: &str, models: &str) -> io::Result<()> {
     start_compute_threads(threads)?;
     let encoder = TextEncoder::new(models.into());
-    Ok(serve_with_fixed_limits(|text| {
-        Ok(cast_slice(&encoder.encode(str::from_utf8(&text)?)?).into())
-    })?)
+    serve_with_fixed_limits::<BackendError>(|request| {
+        let text = str::from_utf8(&request).map_err(|_| SandboxError::MalformedMessage)?;
+        Ok(cast_slice(&encoder.encode(text)?).into())
+    })
 }
 
 /// Checks that a built-in model fits in memory by running it in a sandbox, where running out of
@@ -96,22 +102,20 @@ fn serve_text(threads: &str, models: &str) -> Result<()> {
 /// # Errors
 ///
 /// Fails if the model does not fit or cannot be loaded.
-pub fn dry_run_builtin(manifest: &Manifest, weights: &[u8]) -> Result<()> {
+pub fn dry_run_builtin(manifest: &Manifest, weights: &[u8]) -> Result<(), BackendError> {
     let text = manifest.to_bytes();
     let sandbox =
         Sandbox::new(&["builtin", &compute_threads().to_string(), &text.len().to_string()]);
     match sandbox.request(&[&text, weights]) {
-        Ok(_) => Ok(()),
-        Err(reason) if sandbox.is_running() => bail!(reason),
-        Err(_) => bail!(
-            "not enough free memory on this machine: close other programs, or use a larger \
-             machine or a smaller model"
-        ),
+        Err(BackendError::Sandbox(error)) if error.is_death() => {
+            Err(BackendError::ModelOutOfMemory)
+        }
+        response => response.map(drop),
     }
 }
 
 /// Serves a dry run. The request is a manifest of `length` bytes, followed by the weights.
-fn serve_builtin(threads: &str, length: &str) -> Result<()> {
+fn serve_builtin(threads: &str, length: &str) -> io::Result<()> {
     start_compute_threads(threads)?;
     // Poll instead of setting an rlimit: libtorch reserves much address space that it never uses.
     std::thread::Builder::new().spawn(|| {
@@ -120,19 +124,20 @@ fn serve_builtin(threads: &str, length: &str) -> Result<()> {
         }
         dlc_util::process::exit(1)
     })?;
-    Ok(serve(|request| {
+    let length = length.parse().map_err(io::Error::other)?;
+    serve::<BackendError>(|request| {
         let (manifest, weights) =
-            request.split_at_checked(length.parse()?).context("the request has no manifest")?;
-        let manifest = Manifest::parse(manifest, "the manifest")?;
-        let backend = ModelLoader::new("cpu")?.load_backend(&manifest, weights, true)?;
+            request.split_at_checked(length).ok_or(SandboxError::MalformedMessage)?;
+        let manifest = Manifest::parse(manifest, "the manifest")
+            .map_err(|_| SandboxError::MalformedMessage)?;
+        let backend = ModelLoader::on_device(Device::Cpu).load_backend(&manifest, weights)?;
         drop(request);
         // The task size that `classify` uses.
         let batch_size = 4 * compute_threads();
-        let compute = if manifest.head.is_some() { Backend::embed } else { Backend::classify };
-        compute(&*backend, &vec![0.5; batch_size * manifest.input.len()], batch_size)
-            .map_err(Error::msg)?;
+        let pixels = vec![0.5; batch_size * manifest.input.len()];
+        backend.run(&pixels, ModelOutput::for_labels(&manifest))?;
         Ok(Vec::new())
-    })?)
+    })
 }
 
 /// A proxy for an untrusted ONNX model that runs in its own sandbox process.
@@ -147,41 +152,33 @@ impl SandboxedBackend {
     /// # Errors
     ///
     /// Fails if the model is invalid, or exceeds the time or memory limit during warm-up.
-    pub fn start(file: &[u8], input: InputSpec) -> Result<SandboxedBackend> {
-        let sandbox =
-            Sandbox::new(&["onnx", &compute_threads().to_string(), &toml::to_string(&input)?]);
+    pub fn start(file: &[u8], input: InputSpec) -> Result<SandboxedBackend, BackendError> {
+        let input_toml = toml::to_string(&input).expect("an input specification is a table");
+        let sandbox = Sandbox::new(&["onnx", &compute_threads().to_string(), &input_toml]);
         match sandbox.request(&[file]) {
             Ok(_) => Ok(SandboxedBackend { sandbox, input }),
-            Err(reason) if sandbox.is_running() => bail!(reason),
-            Err(reason) => bail!("{reason}: export a smaller model, or one without loops"),
+            Err(BackendError::Sandbox(error)) if error.is_death() => {
+                Err(BackendError::DiedInWarmUp(error))
+            }
+            Err(error) => Err(error),
         }
-    }
-
-    fn compute(&self, pixels: &[f32], wants_embeddings: bool) -> Result<Vec<Vec<f32>>, String> {
-        let image_length = self.input.len();
-        let mut rows = Vec::new();
-        let images_per_request = (REQUEST_BYTES_MAX / size_of::<f32>() / image_length).max(1);
-        for chunk in pixels.chunks(images_per_request * image_length) {
-            let response = self.sandbox.request(&[cast_slice(chunk), &[wants_embeddings.into()]]);
-            let values: Vec<f32> = pod_collect_to_vec(&response.map_err(|reason| {
-                format!(
-                    "{reason}. The model passed its warm-up, so report this image to its authors"
-                )
-            })?);
-            let length = values.len() / (chunk.len() / image_length);
-            rows.extend(values.chunks(length.max(1)).map(<[f32]>::to_vec));
-        }
-        Ok(rows)
     }
 }
 
 impl Backend for SandboxedBackend {
-    fn classify(&self, pixels: &[f32], _: usize) -> Result<Vec<Vec<f32>>, String> {
-        self.compute(pixels, false)
-    }
-
-    fn embed(&self, pixels: &[f32], _: usize) -> Result<Vec<Vec<f32>>, String> {
-        self.compute(pixels, true)
+    fn run(&self, pixels: &[f32], output: ModelOutput) -> Result<Vec<Vec<f32>>, BackendError> {
+        let image_length = self.input.len();
+        let mut rows = Vec::new();
+        let images_per_request = (REQUEST_BYTES_MAX / size_of::<f32>() / image_length).max(1);
+        for chunk in pixels.chunks(images_per_request * image_length) {
+            let response = self.sandbox.request(&[cast_slice(chunk), &[output as u8]]);
+            let response =
+                response.map_err(|error| BackendError::FailedAfterWarmUp(Box::new(error)))?;
+            let values: Vec<f32> = pod_collect_to_vec(&response);
+            let length = values.len() / (chunk.len() / image_length);
+            rows.extend(values.chunks(length.max(1)).map(<[f32]>::to_vec));
+        }
+        Ok(rows)
     }
 
     fn has_exited(&self) -> bool {
@@ -189,25 +186,27 @@ impl Backend for SandboxedBackend {
     }
 }
 
-fn serve_onnx(threads: &str, input: &str) -> Result<()> {
+fn serve_onnx(threads: &str, input: &str) -> io::Result<()> {
     start_compute_threads(threads)?;
-    let input: InputSpec = toml::from_str(input)?;
+    let input: InputSpec = toml::from_str(input).map_err(io::Error::other)?;
     let mut loaded = None;
-    Ok(serve(|mut request| {
+    serve::<BackendError>(|mut request| {
         let Some(backend): &Option<OrtBackend> = &loaded else {
             loaded = Some(load_with_limits(&request, input)?);
             return Ok(Vec::new());
         };
-        let wants_embeddings = request.pop().context("the request is empty")? == 1;
+        let output = match request.pop() {
+            Some(tag) if tag == ModelOutput::Probabilities as u8 => ModelOutput::Probabilities,
+            Some(tag) if tag == ModelOutput::Embeddings as u8 => ModelOutput::Embeddings,
+            _ => return Err(SandboxError::MalformedMessage.into()),
+        };
         let pixels: Vec<f32> = pod_collect_to_vec(&request);
-        let compute = if wants_embeddings { Backend::embed } else { Backend::classify };
-        let rows = compute(backend, &pixels, pixels.len() / input.len()).map_err(Error::msg)?;
-        Ok(cast_slice(&rows.concat()).into())
-    })?)
+        Ok(cast_slice(&backend.run(&pixels, output)?.concat()).into())
+    })
 }
 
 /// Loads and warms up a model under generous limits, then tightens them based on the measurements.
-fn load_with_limits(file: &[u8], input: InputSpec) -> Result<OrtBackend> {
+fn load_with_limits(file: &[u8], input: InputSpec) -> Result<OrtBackend, BackendError> {
     let memory_budget = || available_memory().map(|bytes| bytes / MEMORY_DIVISOR);
     limit_memory(memory_budget());
     let time = WARM_UP_TIME + Duration::from_secs(file.len() as u64 / FILE_BYTES_PER_SECOND);

@@ -2,12 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result};
+use dlc_model::backend::BackendError;
 use dlc_model::tokenizer::{SEQUENCE_LENGTH, Tokenizer};
 use ort::session::Session;
 use ort::value::TensorRef;
 use parking_lot::Mutex;
 
+use crate::error::ort_error;
 use crate::onnx::start_session;
 use crate::torch::compute_threads;
 
@@ -28,26 +29,31 @@ impl TextEncoder {
     /// # Errors
     ///
     /// Fails if the model cannot be loaded, or if inference fails.
-    pub fn encode(&self, text: &str) -> Result<Vec<f32>> {
+    pub fn encode(&self, text: &str) -> Result<Vec<f32>, BackendError> {
         let mut loaded = self.loaded.lock();
         let (tokens, session) = match loaded.take() {
             Some(cached) => loaded.insert(cached),
             None => loaded.insert(load(&self.models)?),
         };
         let tokens = tokens.encode(text);
-        let tensor = TensorRef::from_array_view(([1, SEQUENCE_LENGTH], &tokens[..]))?;
-        let outputs = session.run(ort::inputs![tensor])?;
-        Ok(outputs[0].try_extract_tensor::<f32>()?.1.to_vec())
+        let tensor =
+            TensorRef::from_array_view(([1, SEQUENCE_LENGTH], &tokens[..])).map_err(ort_error)?;
+        let outputs = session.run(ort::inputs![tensor]).map_err(ort_error)?;
+        Ok(outputs[0].try_extract_tensor::<f32>().map_err(ort_error)?.1.to_vec())
     }
 }
 
-fn load(models: &Path) -> Result<(Tokenizer, Session)> {
-    let read = |name: &str| {
-        let path = models.join(name);
-        let missing = || format!("cannot read {}: run `make models`, or reinstall", path.display());
-        std::fs::read(&path).with_context(missing)
-    };
-    let vocabulary = String::from_utf8(read("siglip-text.tokens")?)?;
-    let tokenizer = Tokenizer::parse(&vocabulary).context("siglip-text.tokens is corrupt")?;
-    Ok((tokenizer, start_session(&read("siglip-text.onnx")?, compute_threads())?))
+fn load(models: &Path) -> Result<(Tokenizer, Session), BackendError> {
+    let path = models.join("siglip-text.tokens");
+    let vocabulary = read(&path)?;
+    let tokenizer = str::from_utf8(&vocabulary).ok().and_then(Tokenizer::parse);
+    let tokenizer = tokenizer.ok_or(BackendError::CorruptVocabulary(path))?;
+    Ok((tokenizer, start_session(&read(&models.join("siglip-text.onnx"))?, compute_threads())?))
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, BackendError> {
+    std::fs::read(path).map_err(|error| BackendError::TextEncoderUnreadable {
+        path: path.into(),
+        reason: error.to_string(),
+    })
 }

@@ -4,8 +4,7 @@ use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
-use anyhow::{Result, anyhow};
-use dlc_model::backend::Backend;
+use dlc_model::backend::{Backend, BackendError, ModelOutput};
 use dlc_model::manifest::{Architecture, InputSpec, Manifest};
 use dlc_util::process::LIBRARY_ENV;
 use rayon::prelude::*;
@@ -19,6 +18,17 @@ use crate::weights::Weights;
 
 /// The batch size that saturates a GPU.
 const GPU_BATCH_SIZE: u16 = 32;
+
+/// A value of `--device` that names neither the CPU nor a usable GPU.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "device {name:?} does not exist: use auto, cpu, or cuda:N, where N is the index of a GPU that \
+     libtorch can use"
+)]
+pub struct UnknownDevice {
+    /// The rejected value.
+    pub name: String,
+}
 
 /// A model architecture: a backbone followed by a linear head.
 pub(super) trait Module: Send {
@@ -45,12 +55,6 @@ pub(super) trait Module: Send {
     fn batch_size_max(&self) -> usize;
 }
 
-#[derive(Clone, Copy)]
-enum Output {
-    Probabilities,
-    Embeddings,
-}
-
 /// A model that runs on libtorch in this process.
 pub(super) struct TorchBackend {
     input: InputSpec,
@@ -65,13 +69,21 @@ unsafe impl Sync for TorchBackend {}
 
 impl TorchBackend {
     /// Loads LeNet or ResNet-50 from a safetensors file. On a GPU, it uses half precision.
-    pub(super) fn start(manifest: &Manifest, file: &[u8], device: Device) -> Result<TorchBackend> {
+    pub(super) fn start(
+        manifest: &Manifest,
+        file: &[u8],
+        device: Device,
+    ) -> Result<TorchBackend, BackendError> {
         retain_freed_memory();
         let kind = if device.is_cuda() { Kind::Half } else { Kind::Float };
         TorchBackend::load(manifest, file, (kind, device))
     }
 
-    fn load(manifest: &Manifest, file: &[u8], target: (Kind, Device)) -> Result<TorchBackend> {
+    fn load(
+        manifest: &Manifest,
+        file: &[u8],
+        target: (Kind, Device),
+    ) -> Result<TorchBackend, BackendError> {
         let mut weights = Weights::read(file, target)?;
         let module: Box<dyn Module> = if manifest.architecture == Architecture::Lenet {
             let layer = |name: &str, shape: &[i64]| Layer::load(&mut weights, name, shape);
@@ -88,9 +100,9 @@ impl TorchBackend {
     fn compute_parallel(
         &self,
         pixels: &[f32],
-        count: usize,
-        output: Output,
+        output: ModelOutput,
     ) -> Result<Vec<Vec<f32>>, TchError> {
+        let count = pixels.len() / self.input.len();
         let threads = compute_threads();
         let (_, device) = self.target;
         if count < threads || device.is_cuda() {
@@ -111,7 +123,7 @@ impl TorchBackend {
         &self,
         pixels: &[f32],
         threads: usize,
-        output: Output,
+        output: ModelOutput,
     ) -> Result<Vec<Vec<f32>>, TchError> {
         set_intra_op_threads(threads);
         let InputSpec { channels, height, width, .. } = self.input;
@@ -119,22 +131,18 @@ impl TorchBackend {
         let images = Tensor::f_from_slice(pixels)?.f_view(shape)?;
         let images = images.f_to_dtype_layout(self.target, false, false)?;
         let rows = match output {
-            Output::Probabilities => self.module.forward(&images)?.f_softmax(1, Kind::Float)?,
-            Output::Embeddings => self.module.embed(&images)?.f_to_kind(Kind::Float)?,
+            ModelOutput::Probabilities => {
+                self.module.forward(&images)?.f_softmax(1, Kind::Float)?
+            }
+            ModelOutput::Embeddings => self.module.embed(&images)?.f_to_kind(Kind::Float)?,
         };
         Vec::try_from(rows.f_to_device(Device::Cpu)?)
     }
 }
 
 impl Backend for TorchBackend {
-    fn classify(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
-        let outputs = self.compute_parallel(pixels, count, Output::Probabilities);
-        outputs.map_err(|error| torch_error(error).to_string())
-    }
-
-    fn embed(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
-        let embeddings = self.compute_parallel(pixels, count, Output::Embeddings);
-        embeddings.map_err(|error| torch_error(error).to_string())
+    fn run(&self, pixels: &[f32], output: ModelOutput) -> Result<Vec<Vec<f32>>, BackendError> {
+        self.compute_parallel(pixels, output).map_err(torch_error)
     }
 }
 
@@ -150,13 +158,8 @@ pub(super) fn compute_threads() -> usize {
 
 /// Parses `--device auto|cpu|cuda:N`. `auto` selects the first GPU that libtorch can use, or else
 /// the CPU.
-pub(super) fn device(text: &str) -> Result<Device> {
-    let unknown = || {
-        anyhow!(
-            "device {text:?} does not exist: use auto, cpu, or cuda:N, where N is the index of a \
-             GPU that libtorch can use"
-        )
-    };
+pub(super) fn device(text: &str) -> Result<Device, UnknownDevice> {
+    let unknown = || UnknownDevice { name: text.into() };
     match text {
         "cpu" => Ok(Device::Cpu),
         "auto" => {

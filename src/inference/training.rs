@@ -7,14 +7,14 @@ use std::f64::consts::PI;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
-use dlc_model::manifest::Manifest;
+use dlc_model::manifest::{Manifest, ManifestError};
 use dlc_protocol::types::Digest;
 use tch::nn::{AdamW, OptimizerConfig as _, VarStore};
 use tch::vision::dataset::Dataset;
 use tch::vision::mnist;
-use tch::{Device, Tensor};
+use tch::{Device, TchError, Tensor};
 
+use crate::error::first_line;
 use crate::layers::Layer;
 use crate::lenet::LeNet;
 use crate::torch::{Module as _, set_intra_op_threads};
@@ -33,6 +33,45 @@ const SCALE_CHANGE_MAX: f64 = 0.1;
 const SHEAR_MAX: f64 = 0.1;
 /// Maximum translation, in normalized coordinates: 2 of the 14 pixels from the center to the edge.
 const TRANSLATION_MAX: f64 = 2.0 / 14.0;
+
+/// Why training failed.
+#[derive(Debug, thiserror::Error)]
+pub enum TrainError {
+    /// `lenet.toml` is missing or invalid.
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    /// The MNIST files are missing or invalid.
+    #[error(
+        "cannot read MNIST: run `make data`, or specify the directory of its uncompressed files"
+    )]
+    Dataset(#[source] TchError),
+    /// The dataset in this directory is smaller than a batch.
+    #[error("{}: training needs at least {BATCH_SIZE} images: add more", .0.display())]
+    TooFewImages(PathBuf),
+    /// The loss became NaN or infinite.
+    #[error(
+        "the loss is not finite, so the existing weights were kept: check the images, and `mean` \
+         and `std` in lenet.toml"
+    )]
+    Diverged,
+    /// A libtorch operator failed with this diagnostic.
+    #[error("libtorch failed: {0}")]
+    Libtorch(String),
+    /// The weights or the manifest cannot be written.
+    #[error("{}: cannot write the weights: check permissions and free space", directory.display())]
+    Save {
+        /// The model directory.
+        directory: PathBuf,
+        /// The error of libtorch or of the operating system.
+        source: TchError,
+    },
+}
+
+impl From<TchError> for TrainError {
+    fn from(error: TchError) -> TrainError {
+        TrainError::Libtorch(first_line(&error.to_string()))
+    }
+}
 
 /// Options for training LeNet.
 #[derive(Clone, Debug, clap::Args)]
@@ -61,7 +100,7 @@ pub struct TrainOptions {
 ///
 /// Fails if the manifest or MNIST cannot be read, if training diverges, or if the weights cannot be
 /// written.
-pub fn train(options: &TrainOptions) -> Result<f64> {
+pub fn train(options: &TrainOptions) -> Result<f64, TrainError> {
     let path = options.models.join("lenet.toml");
     let manifest = Manifest::read(&path)?;
     let mean = f64::from(manifest.mean[0]);
@@ -70,7 +109,7 @@ pub fn train(options: &TrainOptions) -> Result<f64> {
     let digits = read_mnist(&options.data)?;
     tch::manual_seed(options.seed);
     let store = VarStore::new(Device::Cpu);
-    let model = LeNet::new(|name, shape| {
+    let model = LeNet::new::<TchError>(|name, shape| {
         let layer = store.root() / name;
         let weight = layer.f_kaiming_uniform("weight", shape)?;
         let bias = layer.f_zeros("bias", &shape[..1])?;
@@ -90,33 +129,26 @@ pub fn train(options: &TrainOptions) -> Result<f64> {
             mean_loss += loss.double_value(&[]) / steps;
         }
         println!("epoch {}/{epochs}: loss {mean_loss:.4}", epoch + 1);
-        ensure!(
-            mean_loss.is_finite(),
-            "the loss is not finite, so the existing weights were kept: check the images, and \
-             `mean` and `std` in lenet.toml"
-        );
+        if !mean_loss.is_finite() {
+            return Err(TrainError::Diverged);
+        }
     }
     let test_logits = tch::no_grad(|| logits(&digits.test_images))?;
     let accuracy = test_logits.accuracy_for_logits(&digits.test_labels);
-    save(&store, &manifest, &path).with_context(|| {
-        let models = options.models.display();
-        format!("{models}: cannot write the weights: check permissions and free space")
-    })?;
+    save(&store, &manifest, &path)
+        .map_err(|source| TrainError::Save { directory: options.models.clone(), source })?;
     Ok(accuracy.double_value(&[]))
 }
 
 /// Loads MNIST. The images have the shape [`BATCH_SHAPE`] and pixel values from 0 to 1.
-fn read_mnist(directory: &Path) -> Result<Dataset> {
-    let advice =
-        "cannot read MNIST: run `make data`, or specify the directory of its uncompressed files";
-    let mut digits = mnist::load_dir(directory).context(advice)?;
-    digits.train_images = digits.train_images.f_view(BATCH_SHAPE).context(advice)?;
-    digits.test_images = digits.test_images.f_view(BATCH_SHAPE).context(advice)?;
-    ensure!(
-        digits.train_labels.size()[0] >= BATCH_SIZE,
-        "{}: training needs at least {BATCH_SIZE} images: add more",
-        directory.display()
-    );
+fn read_mnist(directory: &Path) -> Result<Dataset, TrainError> {
+    let mut digits =
+        mnist::load_dir(directory).map_err(|error| TrainError::Dataset(error.into()))?;
+    digits.train_images = digits.train_images.f_view(BATCH_SHAPE).map_err(TrainError::Dataset)?;
+    digits.test_images = digits.test_images.f_view(BATCH_SHAPE).map_err(TrainError::Dataset)?;
+    if digits.train_labels.size()[0] < BATCH_SIZE {
+        return Err(TrainError::TooFewImages(directory.into()));
+    }
     Ok(digits)
 }
 
@@ -151,7 +183,7 @@ fn augment(images: &Tensor) -> Tensor {
 
 /// Writes the weights next to the manifest at `path`. If the manifest has a digest, it is replaced
 /// textually, to preserve comments.
-fn save(store: &VarStore, manifest: &Manifest, path: &Path) -> Result<()> {
+fn save(store: &VarStore, manifest: &Manifest, path: &Path) -> Result<(), TchError> {
     let weights = path.with_file_name(&manifest.weights);
     store.save(&weights)?;
     if let Some(old) = &manifest.digest {

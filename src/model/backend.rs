@@ -3,6 +3,9 @@
 //! `dlc_inference` implements these traits, and `bin/node.rs` passes the implementation to the
 //! daemon. The daemon's tests use a stub, so they do not need libtorch.
 
+mod error;
+
+pub use self::error::{BackendError, SignatureError, WeightsError};
 use crate::manifest::Manifest;
 
 /// Creates a [`Backend`] for each model that a node loads.
@@ -12,28 +15,47 @@ pub trait BackendLoader: Send {
     /// # Errors
     ///
     /// Fails if the weights are invalid, do not match the manifest, or do not fit in memory.
-    fn load(&mut self, manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Backend>, String>;
+    fn load(
+        &mut self,
+        manifest: &Manifest,
+        weights: &[u8],
+    ) -> Result<Box<dyn Backend>, BackendError>;
+
+    /// Returns whether a model whose weights file has this size is certain to fit in memory.
+    fn has_room_for(&self, weights_bytes: u64) -> bool;
 
     /// Returns the number of images that this machine processes in parallel.
     fn parallelism(&self) -> u16;
 }
 
+/// What a [`Backend`] computes for each image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ModelOutput {
+    /// One probability per class.
+    Probabilities,
+    /// The input of the last layer. It is not normalized.
+    Embeddings,
+}
+
+impl ModelOutput {
+    /// Returns the output from which a model's labels are computed: embeddings if it has a linear
+    /// head.
+    pub fn for_labels(manifest: &Manifest) -> ModelOutput {
+        if manifest.head.is_some() { ModelOutput::Embeddings } else { ModelOutput::Probabilities }
+    }
+}
+
 /// A loaded model, ready for inference.
 pub trait Backend: Send + Sync {
-    /// Returns the class probabilities of each of `count` images.
+    /// Runs the model on a batch, and returns one vector per image.
     ///
-    /// `pixels` has the shape `[count, channels, height, width]`.
+    /// `pixels` has the shape `[images, channels, height, width]`.
     ///
     /// # Errors
     ///
     /// Fails for the whole batch if the runtime reports an error, or if a sandboxed model exceeds
     /// its time or memory limit.
-    fn classify(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String>;
-
-    /// Returns the embedding of each of `count` images, that is, the input of the last layer.
-    ///
-    /// The input and the errors are the same as for [`Backend::classify`].
-    fn embed(&self, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String>;
+    fn run(&self, pixels: &[f32], output: ModelOutput) -> Result<Vec<Vec<f32>>, BackendError>;
 
     /// Returns whether the model's sandbox process has exited, in which case it must be reloaded.
     fn has_exited(&self) -> bool {
@@ -42,4 +64,5 @@ pub trait Backend: Send + Sync {
 }
 
 /// Embeds texts in the image embedding space, one vector per text.
-pub type TextEncoderFn = Box<dyn Fn(&[String]) -> Result<Vec<Vec<f32>>, String> + Send + Sync>;
+pub type TextEncoderFn =
+    Box<dyn Fn(&[String]) -> Result<Vec<Vec<f32>>, BackendError> + Send + Sync>;

@@ -4,19 +4,20 @@ use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr::{null, null_mut};
 use std::sync::LazyLock;
 
+use dlc_util::sandbox::{Sandbox, SandboxError};
 use image::RgbaImage;
 use libloading::Library;
+use serde::{Deserialize, Serialize};
 
-use crate::preprocess::{check_size, composite_on_white};
+use crate::preprocess::{ImageError, check_size, composite_on_white};
 
 static LIBRARY: LazyLock<Option<Library>> = LazyLock::new(|| {
     // SAFETY: loading libheif runs no initialization code with side effects.
     unsafe { Library::new("libheif.so.1") }.ok()
 });
 
-const LIBRARY_MISSING: &str = "this machine cannot decode HEIC and AVIF images: install libheif \
-                               (package libheif1 on Debian and Ubuntu), then try again";
-
+/// The name of the sandbox workload that calls [`to_jpeg`] on each request.
+pub const WORKLOAD: &str = "heif";
 /// Images are stored as tiles, which may extend this many pixels past the edge.
 const TILE_SIDE: u32 = 1024;
 
@@ -25,22 +26,53 @@ const COLORSPACE_RGB: c_int = 1;
 const CHANNEL_INTERLEAVED: c_int = 10;
 const CHROMA_INTERLEAVED_RGBA: c_int = 11;
 
+/// Why a HEIC or AVIF file cannot be transcoded.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum HeifError {
+    /// libheif is not installed.
+    #[error(
+        "this machine cannot decode HEIC and AVIF images: install libheif (package libheif1 on \
+         Debian and Ubuntu), then try again"
+    )]
+    NotInstalled,
+    /// The installed libheif lacks the function of this name.
+    #[error("the installed libheif has no function {0}: install another version of it")]
+    MissingFunction(String),
+    /// libheif rejected the file with this diagnostic.
+    #[error("libheif cannot decode the file: {0}")]
+    Undecodable(String),
+    /// The image exceeds the limits of [`check_size`].
+    #[error("{}", ImageError::TooLarge { width: *.width, height: *.height })]
+    TooLarge {
+        /// Width in pixels.
+        width: u32,
+        /// Height in pixels.
+        height: u32,
+    },
+    /// Decoding needs this many MiB, which are not available at the moment.
+    #[error("{}", ImageError::OutOfMemory(*.0))]
+    OutOfMemory(u64),
+    /// The sandbox of [`to_jpeg_sandboxed`] failed.
+    #[error(transparent)]
+    Sandbox(#[from] SandboxError),
+}
+
 /// `heif_error`, which most libheif functions return. `code` is 0 on success.
 #[repr(C)]
-struct HeifError {
+struct Status {
     code: c_int,
     subcode: c_int,
     message: *const c_char,
 }
 
-impl HeifError {
-    fn check(&self) -> Result<(), String> {
+impl Status {
+    fn check(&self) -> Result<(), HeifError> {
         if self.code == 0 {
             return Ok(());
         }
         // SAFETY: libheif guarantees that `message` is a valid C string.
         let message = unsafe { CStr::from_ptr(self.message) };
-        Err(format!("libheif cannot decode the file: {}", message.to_string_lossy()))
+        Err(HeifError::Undecodable(message.to_string_lossy().into()))
     }
 }
 
@@ -55,11 +87,13 @@ impl Drop for HeifObject<'_> {
     }
 }
 
-fn symbol<T: Copy>(name: &[u8]) -> Result<T, String> {
-    let library = LIBRARY.as_ref().ok_or(LIBRARY_MISSING)?;
+fn symbol<T: Copy>(name: &[u8]) -> Result<T, HeifError> {
+    let library = LIBRARY.as_ref().ok_or(HeifError::NotInstalled)?;
     // SAFETY: all callers instantiate `T` with the symbol's signature in libheif 1.
     let symbol = unsafe { library.get::<T>(name) };
-    symbol.map(|symbol| *symbol).map_err(|error| error.to_string())
+    symbol
+        .map(|symbol| *symbol)
+        .map_err(|_| HeifError::MissingFunction(String::from_utf8_lossy(name).into()))
 }
 
 /// Transcodes the primary image of a HEIC or AVIF file to JPEG, which every node can decode.
@@ -67,7 +101,7 @@ fn symbol<T: Copy>(name: &[u8]) -> Result<T, String> {
 /// # Errors
 ///
 /// Fails if libheif is not installed, or if the image is corrupt or too large.
-pub fn to_jpeg(bytes: &[u8]) -> Result<Vec<u8>, String> {
+pub fn to_jpeg(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
     decode(bytes, |image| {
         let mut image = image.into();
         composite_on_white(&mut image);
@@ -75,18 +109,24 @@ pub fn to_jpeg(bytes: &[u8]) -> Result<Vec<u8>, String> {
     })
 }
 
+/// Runs [`to_jpeg`] in a sandbox process, so that an untrusted file cannot crash this one. The
+/// program must serve the [`WORKLOAD`], as `node` does.
+///
+/// # Errors
+///
+/// As for [`to_jpeg`], or [`HeifError::Sandbox`] if the decoder crashes or exceeds a limit.
+pub fn to_jpeg_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
+    static SANDBOX: LazyLock<Sandbox> = LazyLock::new(|| Sandbox::new(&[WORKLOAD]));
+    SANDBOX.request(&[bytes])
+}
+
 /// Decodes the primary image, applies its orientation, and passes it to `consume` while the memory
 /// permit is held.
-fn decode<T>(bytes: &[u8], consume: impl FnOnce(RgbaImage) -> T) -> Result<T, String> {
-    type Read = unsafe extern "C" fn(*mut c_void, *const u8, usize, *const c_void) -> HeifError;
-    type Get = unsafe extern "C" fn(*mut c_void, *mut *mut c_void) -> HeifError;
-    type Decode = unsafe extern "C" fn(
-        *mut c_void,
-        *mut *mut c_void,
-        c_int,
-        c_int,
-        *const c_void,
-    ) -> HeifError;
+fn decode<T>(bytes: &[u8], consume: impl FnOnce(RgbaImage) -> T) -> Result<T, HeifError> {
+    type Read = unsafe extern "C" fn(*mut c_void, *const u8, usize, *const c_void) -> Status;
+    type Get = unsafe extern "C" fn(*mut c_void, *mut *mut c_void) -> Status;
+    type Decode =
+        unsafe extern "C" fn(*mut c_void, *mut *mut c_void, c_int, c_int, *const c_void) -> Status;
     type Dimension = unsafe extern "C" fn(*mut c_void, c_int) -> c_int;
     type Plane = unsafe extern "C" fn(*mut c_void, c_int, *mut c_int) -> *const u8;
     let create: unsafe extern "C" fn() -> *mut c_void = symbol(b"heif_context_alloc")?;
@@ -109,7 +149,10 @@ fn decode<T>(bytes: &[u8], consume: impl FnOnce(RgbaImage) -> T) -> Result<T, St
         get(context.0, &mut handle.0).check()?;
         let size = declared_size.map(|dimension| dimension(handle.0) as u32);
         let bytes = (u64::from(size[0]) * u64::from(size[1])).saturating_mul(8);
-        let _permit = check_size(size.into(), bytes).map_err(|error| error.to_string())?;
+        let _permit = check_size(size.into(), bytes).map_err(|error| match error {
+            ImageError::OutOfMemory(mebibytes) => HeifError::OutOfMemory(mebibytes),
+            _ => HeifError::TooLarge { width: size[0], height: size[1] },
+        })?;
         // The coded tiles may be larger than the declared size.
         limit(context.0, (size[0].max(size[1]) + TILE_SIDE) as c_int);
         let mut image = HeifObject(null_mut(), b"heif_image_release");
@@ -157,7 +200,7 @@ mod tests {
                     .copy_from_slice(&[9000, 1].map(u32::to_be_bytes).concat().repeat(2));
             }
         }
-        let error = to_jpeg(&file).expect_err("too large");
+        let error = to_jpeg(&file).expect_err("too large").to_string();
         assert!(error.contains("too large (9000x9000 pixels)"), "{error}");
     }
 }

@@ -5,13 +5,14 @@
 //! example, `weights` must be a plain file name, so that it cannot point outside the model
 //! directory. The contents of the weights file are checked by `dlc_inference`.
 
-use std::io;
+mod error;
+
 use std::path::Path;
 
-use anyhow::{Result, anyhow, ensure};
 use dlc_protocol::types::{Digest, ModelFile, ModelName};
 use serde::{Deserialize, Serialize};
 
+pub use self::error::{FieldError, InvalidLabel, ManifestError, RankError};
 use crate::linear::LinearHead;
 use crate::postprocess::rank;
 
@@ -42,11 +43,9 @@ const LABEL_LENGTH_MAX: usize = 200;
 /// # Errors
 ///
 /// Fails if the label is empty, is longer than 200 bytes, or contains control characters.
-pub fn check_label(label: &str) -> Result<(), String> {
+pub fn check_label(label: &str) -> Result<(), InvalidLabel> {
     if label.is_empty() || label.len() > LABEL_LENGTH_MAX || label.chars().any(char::is_control) {
-        return Err(format!(
-            "{label:?}: a label must have 1 to {LABEL_LENGTH_MAX} bytes and no control characters"
-        ));
+        return Err(InvalidLabel { label: label.into(), bytes_max: LABEL_LENGTH_MAX });
     }
     Ok(())
 }
@@ -185,14 +184,14 @@ impl Manifest {
     /// # Errors
     ///
     /// Fails on invalid UTF-8, TOML or field values. The message names the line or the field.
-    pub fn parse(bytes: &[u8], path: &str) -> Result<Manifest> {
-        let syntax_error = |cause: String| anyhow!("{path}: {cause}: correct the manifest");
+    pub fn parse(bytes: &[u8], path: &str) -> Result<Manifest, ManifestError> {
         let text = std::str::from_utf8(bytes)
-            .map_err(|error| syntax_error(format!("the file is not valid UTF-8 ({error})")))?;
+            .map_err(|cause| ManifestError::NotUtf8 { path: path.into(), cause })?;
         let manifest: Manifest = toml::from_str(text).map_err(|error| {
             let start = error.span().map_or(0, |span| span.start);
             let line = 1 + text.bytes().take(start).filter(|byte| *byte == b'\n').count();
-            syntax_error(format!("line {line}: {}", error.message().replace('\n', " ")))
+            let reason = error.message().replace('\n', " ");
+            ManifestError::Syntax { path: path.into(), line, reason }
         })?;
         manifest.validate(path)?;
         Ok(manifest)
@@ -210,132 +209,119 @@ impl Manifest {
     ///
     /// Fails if the file is unreadable, too large or invalid, or if it is not named after the
     /// model.
-    pub fn read(path: &Path) -> Result<Manifest> {
-        let display_path = path.display().to_string();
-        let length = std::fs::metadata(path).map_err(read_error(path))?.len();
-        ensure!(
-            length <= MANIFEST_BYTES_MAX,
-            "{display_path}: the file has {length} bytes, but the limit is {MANIFEST_BYTES_MAX}: \
-             correct the manifest"
-        );
-        let bytes = std::fs::read(path).map_err(read_error(path))?;
-        let manifest = Manifest::parse(&bytes, &display_path)?;
-        let stem = path.file_stem().unwrap_or_default();
-        let name = &manifest.name;
-        ensure!(
-            stem == name.as_str(),
-            "{display_path}: field `name`: {name} does not match the file name: rename the file \
-             to {name}.toml or change the field"
-        );
+    pub fn read(path: &Path) -> Result<Manifest, ManifestError> {
+        let unreadable = |cause| ManifestError::Unreadable { path: path.into(), cause };
+        let length = std::fs::metadata(path).map_err(unreadable)?.len();
+        if length > MANIFEST_BYTES_MAX {
+            return Err(ManifestError::TooLarge {
+                path: path.into(),
+                length,
+                limit: MANIFEST_BYTES_MAX,
+            });
+        }
+        let bytes = std::fs::read(path).map_err(unreadable)?;
+        let manifest = Manifest::parse(&bytes, &path.to_string_lossy())?;
+        if path.file_stem().unwrap_or_default() != manifest.name.as_str() {
+            return Err(ManifestError::NameMismatch { path: path.into(), name: manifest.name });
+        }
         Ok(manifest)
     }
 
-    fn validate(&self, path: &str) -> Result<()> {
+    fn validate(&self, path: &str) -> Result<(), ManifestError> {
         let checks = [
             ("weights", self.check_weights()),
             ("digest", self.check_digest()),
             ("input", self.check_input()),
-            ("mean", self.check_channels("mean", &self.mean)),
-            ("std", self.check_channels("std", &self.std)),
+            ("mean", self.check_channels(&self.mean)),
+            ("std", self.check_channels(&self.std)),
             ("std", self.check_std()),
             ("labels", self.check_labels()),
             ("layer", self.check_head()),
         ];
         for (field, check) in checks {
-            check.map_err(|problem| anyhow!("{path}: field `{field}`: {problem}"))?;
+            check.map_err(|problem| ManifestError::InvalidField {
+                path: path.into(),
+                field,
+                problem,
+            })?;
         }
         Ok(())
     }
 
-    fn check_weights(&self) -> Result<(), String> {
+    fn check_weights(&self) -> Result<(), FieldError> {
         let expected = self.architecture.extension();
         if self.weights.extension() != expected {
-            return Err(format!("{}: this architecture needs a .{expected} file", self.weights));
+            return Err(FieldError::Extension { file: self.weights.clone(), expected });
         }
         Ok(())
     }
 
-    fn check_digest(&self) -> Result<(), String> {
+    fn check_digest(&self) -> Result<(), FieldError> {
         match &self.digest {
-            Some(hex) if self.weights_digest().is_none() => Err(format!(
-                "{hex:?}: a BLAKE3 digest has 64 hexadecimal digits: correct it or remove the \
-                 field"
-            )),
+            Some(hex) if self.weights_digest().is_none() => Err(FieldError::Digest(hex.clone())),
             _ => Ok(()),
         }
     }
 
-    fn check_input(&self) -> Result<(), String> {
+    fn check_input(&self) -> Result<(), FieldError> {
         let InputSpec { channels, height, width, .. } = self.input;
         if channels != 1 && channels != 3 {
-            return Err(format!("channels = {channels}: use 1 (grayscale) or 3 (RGB)"));
+            return Err(FieldError::Channels(channels));
         }
         for (side, pixels) in [("height", height), ("width", width)] {
             if !(1..=INPUT_SIDE_MAX).contains(&pixels) {
-                return Err(format!("{side} = {pixels}: use 1 to {INPUT_SIDE_MAX} pixels"));
+                return Err(FieldError::Side { side, pixels, max: INPUT_SIDE_MAX });
             }
         }
         if height * width > INPUT_PIXELS_MAX {
-            return Err(format!("{width} x {height}: use at most 2 megapixels"));
+            return Err(FieldError::TooManyPixels { width, height });
         }
         let sides = match self.input.effective_resize() {
             Resize::Shorter(side) => [side; 2],
             Resize::Exact(sides) => sides,
         };
-        for (resize, minimum) in sides.into_iter().zip([height, width]) {
-            if !(minimum..=INPUT_SIDE_MAX).contains(&resize) {
-                return Err(format!(
-                    "resize = {resize}: use {minimum} to {INPUT_SIDE_MAX}, so that the crop fits \
-                     within the resized image"
-                ));
+        for (resize, min) in sides.into_iter().zip([height, width]) {
+            if !(min..=INPUT_SIDE_MAX).contains(&resize) {
+                return Err(FieldError::Resize { resize, min, max: INPUT_SIDE_MAX });
             }
         }
+        let shape = [channels, height, width];
         match self.architecture {
-            Architecture::Lenet if (channels, height, width) != (1, 28, 28) => Err(format!(
-                "{channels} x {height} x {width}: lenet needs channels = 1, height = 28, width = \
-                 28"
-            )),
-            Architecture::Resnet50 if channels != 3 || height < 32 || width < 32 => Err(format!(
-                "{channels} x {height} x {width}: resnet50 needs channels = 3 and at least 32 \
-                 pixels on each side"
-            )),
+            Architecture::Lenet if shape != [1, 28, 28] => Err(FieldError::LenetShape(shape)),
+            Architecture::Resnet50 if channels != 3 || height < 32 || width < 32 => {
+                Err(FieldError::ResnetShape(shape))
+            }
             _ => Ok(()),
         }
     }
 
-    fn check_channels(&self, field: &str, values: &[f32]) -> Result<(), String> {
-        if values.len() != self.input.channels as usize {
-            return Err(format!(
-                "{} values: give one {field} for each of the {} channels",
-                values.len(),
-                self.input.channels
-            ));
+    fn check_channels(&self, values: &[f32]) -> Result<(), FieldError> {
+        let channels = self.input.channels;
+        if values.len() != channels as usize {
+            return Err(FieldError::ValueCount { count: values.len(), channels });
         }
         match values.iter().find(|value| !value.is_finite()) {
-            Some(value) => Err(format!("{value}: use finite numbers")),
+            Some(value) => Err(FieldError::NotFinite(*value)),
             None => Ok(()),
         }
     }
 
-    fn check_std(&self) -> Result<(), String> {
+    fn check_std(&self) -> Result<(), FieldError> {
         match self.std.iter().find(|value| **value <= 0.0) {
-            Some(value) => Err(format!("{value}: use numbers above 0")),
+            Some(value) => Err(FieldError::NotPositive(*value)),
             None => Ok(()),
         }
     }
 
-    fn check_labels(&self) -> Result<(), String> {
+    fn check_labels(&self) -> Result<(), FieldError> {
         let are_optional = self.architecture == Architecture::Onnx && self.head.is_none();
         if (self.labels.is_empty() && !are_optional) || self.labels.len() > LABELS_MAX {
-            return Err(format!(
-                "{} labels: give one label per model output, 1 to {LABELS_MAX} in total",
-                self.labels.len()
-            ));
+            return Err(FieldError::LabelCount { count: self.labels.len(), max: LABELS_MAX });
         }
-        self.labels.iter().try_for_each(|label| check_label(label))
+        Ok(self.labels.iter().try_for_each(|label| check_label(label))?)
     }
 
-    fn check_head(&self) -> Result<(), String> {
+    fn check_head(&self) -> Result<(), FieldError> {
         let Some(LinearHead { weights, biases }) = &self.head else {
             return Ok(());
         };
@@ -343,9 +329,7 @@ impl Manifest {
         if [weights.rows, biases.len()] != [self.labels.len(); 2]
             || !values.all(|value| value.is_finite())
         {
-            return Err("the linear head does not match the labels or is not finite: create it \
-                        with `train NAME FOLDER`"
-                .into());
+            return Err(FieldError::Head);
         }
         Ok(())
     }
@@ -358,22 +342,14 @@ impl Manifest {
     /// # Errors
     ///
     /// Fails if `probabilities` is empty or not finite, or if a top output has no label.
-    pub fn rank(&self, probabilities: &[f32]) -> Result<Vec<(String, f32)>, String> {
-        let name = &self.name;
+    pub fn rank(&self, probabilities: &[f32]) -> Result<Vec<(String, f32)>, RankError> {
         let ranked = rank(probabilities).filter(|ranked| !ranked.is_empty());
-        let ranked = ranked.ok_or_else(|| {
-            format!("model {name} produced no finite output for this image: train the model again")
-        })?;
+        let ranked = ranked.ok_or_else(|| RankError::NotFinite(self.name.clone()))?;
         let labeled = ranked.into_iter().map(|(class, probability)| {
             let label = match self.labels.get(class) {
                 _ if self.labels.is_empty() => class.to_string(),
                 Some(label) => label.clone(),
-                None => {
-                    return Err(format!(
-                        "model {name} predicted class {class}, which has no label: correct the \
-                         labels"
-                    ));
-                }
+                None => return Err(RankError::Unlabeled { model: self.name.clone(), class }),
             };
             Ok((label, probability))
         });
@@ -423,12 +399,6 @@ impl Manifest {
     pub fn weights_digest(&self) -> Option<Digest> {
         let hash = blake3::Hash::from_hex(self.digest.as_deref()?).ok()?;
         Some(Digest(*hash.as_bytes()))
-    }
-}
-
-pub fn read_error(path: &Path) -> impl Fn(io::Error) -> anyhow::Error {
-    move |cause| {
-        anyhow!("{}: cannot read: {cause}: check that it exists and is readable", path.display())
     }
 }
 

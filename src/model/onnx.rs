@@ -8,13 +8,15 @@
 
 mod adapt;
 mod describe;
+mod error;
 mod protobuf;
 
 use std::borrow::Cow;
 
 pub use self::adapt::{AdaptOptions, adapt};
 pub use self::describe::{GraphInfo, PixelRange, describe};
-use self::protobuf::{MALFORMED, Value, encode_header, fields, get_bytes};
+pub use self::error::OnnxError;
+use self::protobuf::{Value, encode_header, fields, get_bytes};
 
 /// Maximum size of an ONNX file in bytes, which is the limit for a protobuf message.
 pub const FILE_BYTES_MAX: u64 = i32::MAX as u64;
@@ -70,7 +72,18 @@ pub struct ExternalData {
 
 /// A rewritten file as a sequence of chunks, most of which borrow from the original.
 pub type Chunks<'a> = Vec<Cow<'a, [u8]>>;
-type ReadExternal<'r> = &'r mut dyn FnMut(ExternalData) -> Result<Vec<u8>, String>;
+type ReadExternal<'r, E> = &'r mut dyn FnMut(ExternalData) -> Result<Vec<u8>, E>;
+
+/// Checks that a file has no external data references.
+///
+/// # Errors
+///
+/// [`OnnxError::ExternalData`] if it has one. Also fails if the file is malformed or nested too
+/// deeply.
+pub fn check_self_contained(file: &[u8]) -> Result<(), OnnxError> {
+    inline_external_data(file, &mut |external| Err(OnnxError::ExternalData(external.file)))
+        .map(drop)
+}
 
 /// Replaces each external data reference with the bytes that `read` returns for it. Returns `None`
 /// if the file has no such references.
@@ -78,19 +91,19 @@ type ReadExternal<'r> = &'r mut dyn FnMut(ExternalData) -> Result<Vec<u8>, Strin
 /// # Errors
 ///
 /// Fails if the file is malformed or nested too deeply, or if `read` fails.
-pub fn inline_external_data<'a>(
+pub fn inline_external_data<'a, E: From<OnnxError>>(
     file: &'a [u8],
-    read: ReadExternal,
-) -> Result<Option<Chunks<'a>>, String> {
+    read: ReadExternal<E>,
+) -> Result<Option<Chunks<'a>>, E> {
     inline_in_message(file, MessageType::Model, DEPTH_MAX, read)
 }
 
-fn inline_in_message<'a>(
+fn inline_in_message<'a, E: From<OnnxError>>(
     message: &'a [u8],
     message_type: MessageType,
     depth: usize,
-    read: ReadExternal,
-) -> Result<Option<Chunks<'a>>, String> {
+    read: ReadExternal<E>,
+) -> Result<Option<Chunks<'a>>, E> {
     if let MessageType::Tensor = message_type {
         return inline_in_tensor(message, read);
     }
@@ -103,7 +116,7 @@ fn inline_in_message<'a>(
         else {
             continue;
         };
-        let depth = depth.checked_sub(1).ok_or(MALFORMED)?;
+        let depth = depth.checked_sub(1).ok_or(OnnxError::TooDeep(DEPTH_MAX))?;
         if let Some(inlined) = inline_in_message(bytes, inner, depth, read)? {
             let length = inlined.iter().map(|chunk| chunk.len()).sum();
             chunks.push(message[copied..field.start].into());
@@ -119,10 +132,10 @@ fn inline_in_message<'a>(
     Ok(Some(chunks))
 }
 
-fn inline_in_tensor<'a>(
+fn inline_in_tensor<'a, E: From<OnnxError>>(
     tensor: &'a [u8],
-    read: ReadExternal,
-) -> Result<Option<Chunks<'a>>, String> {
+    read: ReadExternal<E>,
+) -> Result<Option<Chunks<'a>>, E> {
     const RAW_DATA: u64 = 9;
     let mut chunks = Chunks::new();
     let mut external = ExternalData::default();
@@ -133,7 +146,7 @@ fn inline_in_tensor<'a>(
             (13, Value::Bytes(entry)) => {
                 let [key, value] =
                     [get_bytes(entry, 1)?, get_bytes(entry, 2)?].map(String::from_utf8_lossy);
-                let parse_integer = || value.parse().map_err(|_| String::from(MALFORMED));
+                let parse_integer = || value.parse().map_err(|_| OnnxError::Malformed);
                 match &key[..] {
                     "location" => external.file = value.into(),
                     "offset" => external.offset = parse_integer()?,
@@ -159,10 +172,6 @@ mod tests {
     use test_support::onnx::{columns, external, file, graph, node, subgraph, value, weights};
 
     use super::*;
-
-    fn reject(external: ExternalData) -> Result<Vec<u8>, String> {
-        Err(external.file)
-    }
 
     #[test]
     fn describe_reports_shapes_and_output_activation() {
@@ -222,7 +231,7 @@ mod tests {
         let mut requested = Vec::new();
         let inlined = inline_external_data(&with_external_data, &mut |external| {
             requested.push(external);
-            Ok(vec![7; 8])
+            Ok::<_, OnnxError>(vec![7; 8])
         });
         let inlined = inlined.expect("valid").expect("changed").concat();
         let file = "data.bin".into();
@@ -232,30 +241,32 @@ mod tests {
         assert_eq!(requested, [expected]);
         // Identical except for the order of the fields.
         assert_eq!(inlined.len(), inner(weights("w", 1, &[2], vec![7; 8])).len());
-        assert_eq!(inline_external_data(&inlined, &mut reject), Ok(None));
-        assert_eq!(inline_external_data(&with_external_data, &mut reject), Err("data.bin".into()));
+        assert_eq!(check_self_contained(&inlined), Ok(()));
+        assert_eq!(
+            check_self_contained(&with_external_data),
+            Err(OnnxError::ExternalData("data.bin".into()))
+        );
     }
 
     #[test]
     fn malformed_input_neither_panics_nor_hangs() {
         let valid = columns(3, 4);
-        assert_eq!(inline_external_data(&valid, &mut reject), Ok(None));
+        assert_eq!(check_self_contained(&valid), Ok(()));
         for length in 0..valid.len() {
-            let _ =
-                (inline_external_data(&valid[..length], &mut reject), describe(&valid[..length]));
+            let _ = (check_self_contained(&valid[..length]), describe(&valid[..length]));
         }
         for index in 0..valid.len() {
             for flip in [1, 0x80, 0xff] {
                 let mut bytes = valid.clone();
                 bytes[index] ^= flip;
-                let _ = (inline_external_data(&bytes, &mut reject), describe(&bytes));
+                let _ = (check_self_contained(&bytes), describe(&bytes));
             }
         }
         let mut deep = graph(&[], &[], &[], &[]);
         for _ in 0..1_000 {
             deep = graph(&[node("If", &[], &[], &[subgraph("b", deep)])], &[], &[], &[]);
         }
-        assert_eq!(inline_external_data(&file(deep), &mut reject), Err(MALFORMED.into()));
+        assert_eq!(check_self_contained(&file(deep)), Err(OnnxError::TooDeep(DEPTH_MAX)));
         assert!(describe(b"a text").is_err() && describe(b"").is_err());
     }
 }

@@ -17,15 +17,6 @@ pub fn available_memory() -> Option<u64> {
     available_under(Path::new("/"))
 }
 
-/// Returns whether a model with a weights file of `bytes` bytes is certain to fit in memory.
-///
-/// The estimate is three times the file size, plus the file size per compute thread, plus 256 MiB
-/// for the process and its images. Returns `true` if the available memory is unknown.
-pub fn has_room_for_model(bytes: u64) -> bool {
-    let required = (256 << 20) + (3 + rayon::current_num_threads() as u64) * bytes;
-    available_memory().is_none_or(|free| free >= required)
-}
-
 /// Returns whether this process may have a memory limit that it cannot read, because a container
 /// sandbox hides the cgroup file system.
 pub fn is_limit_hidden() -> bool {

@@ -10,26 +10,62 @@
 //! `dlc_inference::sandboxed`.
 //!
 //! Requests and responses are length-prefixed byte strings on a Unix socket, which is the
-//! subprocess's standard input. The last byte of a response is 1 for success or 0 for an error
-//! message.
+//! subprocess's standard input. The last byte of a response says whether the rest is a result or
+//! the workload's error as JSON, so the parent gets the same typed error as a direct call would.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::ptr::null_mut;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::memory::process_memory;
 
 /// The first argument of a sandbox process. The name of the workload follows.
-pub const SANDBOX_FLAG: &str = "--isolated";
+pub const SANDBOX_FLAG: &str = "--sandbox";
 /// The subprocess limits its own CPU time. This wall-clock timeout catches one that blocks forever.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
+// The last byte of a response.
+const SUCCESS: u8 = 1;
+const FAILURE: u8 = 0;
+
+/// A failure of the sandbox itself, as opposed to an error that its workload returns.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum SandboxError {
+    /// The process could not be spawned, for the operating system's reason.
+    #[error("cannot start a sandbox process: {0}")]
+    Spawn(String),
+    /// The timer of a [`CpuTimeLimit`] could not be created, for the operating system's reason.
+    #[error("cannot limit the CPU time of the sandbox process: {0}")]
+    Timer(String),
+    /// The process exceeded its CPU time limit, or did not respond.
+    #[error("the sandbox process took too long and was killed")]
+    TimedOut,
+    /// The process ended with this wait status before it responded.
+    #[error(
+        "the sandbox process crashed or needed too much memory ({})",
+        ExitStatus::from_raw(*.0)
+    )]
+    Crashed(i32),
+    /// A request or a response could not be decoded.
+    #[error("a message to or from the sandbox process is malformed")]
+    MalformedMessage,
+}
+
+impl SandboxError {
+    /// Returns whether the process died while it worked, which usually means that the request
+    /// exceeded a limit.
+    pub fn is_death(&self) -> bool {
+        matches!(self, SandboxError::TimedOut | SandboxError::Crashed(_))
+    }
+}
 
 /// The parent's handle to a sandbox process, which is spawned on the first request and respawned on
 /// the first request after it has died.
@@ -38,7 +74,10 @@ pub struct Sandbox {
     process: Mutex<Option<Process>>,
 }
 
-struct Process(Child, UnixStream);
+struct Process {
+    child: Child,
+    socket: UnixStream,
+}
 
 impl Sandbox {
     /// Creates a sandbox whose process will receive `arguments` after [`SANDBOX_FLAG`].
@@ -57,19 +96,19 @@ impl Sandbox {
     ///
     /// # Errors
     ///
-    /// Returns the workload's error message, or the reason why the process died or could not start.
-    pub fn request(&self, parts: &[&[u8]]) -> Result<Vec<u8>, String> {
+    /// Returns the workload's error, whose type must be the one that it passes to [`serve`], or a
+    /// [`SandboxError`] if the process died or could not start.
+    pub fn request<E>(&self, parts: &[&[u8]]) -> Result<Vec<u8>, E>
+    where
+        E: DeserializeOwned + From<SandboxError>,
+    {
         let mut running = self.process.lock();
         let process = running.take().map_or_else(|| self.spawn(), Ok);
-        let mut process =
-            process.map_err(|error| format!("cannot start a sandbox process: {error}"))?;
-        let response = send(&process.1, parts).and_then(|()| receive(&process.1));
-        let mut response = response.map_err(|error| process.kill_and_diagnose(&error))?;
+        let mut process = process.map_err(|error| SandboxError::Spawn(error.to_string()))?;
+        let response = send(&process.socket, parts).and_then(|()| receive(&process.socket));
+        let response = response.map_err(|error| process.kill_and_diagnose(&error))?;
         *running = Some(process);
-        match response.pop() {
-            Some(1) => Ok(response),
-            _ => Err(String::from_utf8_lossy(&response).into()),
-        }
+        decode_response(response)
     }
 
     fn spawn(&self) -> io::Result<Process> {
@@ -82,26 +121,26 @@ impl Sandbox {
         // A separate process group keeps Ctrl-C at the node's prompt from reaching the sandbox.
         command.process_group(0);
         command.stdin(OwnedFd::from(child_end)).stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(Process(command.spawn()?, parent_end))
+        Ok(Process { child: command.spawn()?, socket: parent_end })
     }
 }
 
 impl Process {
     /// Kills and reaps the process, and describes why it did not respond.
-    fn kill_and_diagnose(&mut self, error: &io::Error) -> String {
+    fn kill_and_diagnose(&mut self, error: &io::Error) -> SandboxError {
         // This does not change the exit status of a process that is already exiting.
-        let _ = self.0.kill();
-        let status = self.0.wait().unwrap_or_default();
+        let _ = self.child.kill();
+        let status = self.child.wait().unwrap_or_default();
         if status.signal() == Some(libc::SIGXCPU) || error.kind() == ErrorKind::WouldBlock {
-            return "it took too long and was killed".into();
+            return SandboxError::TimedOut;
         }
-        format!("it crashed or needed too much memory ({status})")
+        SandboxError::Crashed(status.into_raw())
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
+        let _ = self.child.kill().and_then(|()| self.child.wait());
     }
 }
 
@@ -121,21 +160,35 @@ fn receive(mut socket: &UnixStream) -> io::Result<Vec<u8>> {
     if bytes.len() == length { Ok(bytes) } else { Err(ErrorKind::UnexpectedEof.into()) }
 }
 
+fn send_response<E: Serialize>(socket: &UnixStream, result: Result<Vec<u8>, E>) -> io::Result<()> {
+    match result {
+        Ok(response) => send(socket, &[&response, &[SUCCESS]]),
+        Err(error) => send(socket, &[&serde_json::to_vec(&error)?, &[FAILURE]]),
+    }
+}
+
+fn decode_response<E>(mut response: Vec<u8>) -> Result<Vec<u8>, E>
+where
+    E: DeserializeOwned + From<SandboxError>,
+{
+    if response.pop() == Some(SUCCESS) {
+        return Ok(response);
+    }
+    Err(serde_json::from_slice(&response).unwrap_or_else(|_| SandboxError::MalformedMessage.into()))
+}
+
 /// Runs the request loop of the sandbox process.
 ///
 /// # Errors
 ///
 /// Returns only with an error, normally because the parent has closed the socket.
-pub fn serve(mut work: impl FnMut(Vec<u8>) -> anyhow::Result<Vec<u8>>) -> io::Result<()> {
+pub fn serve<E: Serialize>(mut work: impl FnMut(Vec<u8>) -> Result<Vec<u8>, E>) -> io::Result<()> {
     let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
     // Make this process the OOM killer's first choice.
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     loop {
-        match work(receive(&socket)?) {
-            Ok(response) => send(&socket, &[&response, &[1]])?,
-            Err(error) => send(&socket, &[format!("{error:#}").as_bytes(), &[0]])?,
-        }
+        send_response(&socket, work(receive(&socket)?))?;
     }
 }
 
@@ -160,7 +213,7 @@ impl CpuTimeLimit {
     /// # Errors
     ///
     /// Fails if the kernel cannot create the timer.
-    pub fn for_thread(time: Duration) -> io::Result<CpuTimeLimit> {
+    pub fn for_thread(time: Duration) -> Result<CpuTimeLimit, SandboxError> {
         CpuTimeLimit::start(libc::CLOCK_THREAD_CPUTIME_ID, time)
     }
 
@@ -169,11 +222,11 @@ impl CpuTimeLimit {
     /// # Errors
     ///
     /// Fails if the kernel cannot create the timer.
-    pub fn for_process(time: Duration) -> io::Result<CpuTimeLimit> {
+    pub fn for_process(time: Duration) -> Result<CpuTimeLimit, SandboxError> {
         CpuTimeLimit::start(libc::CLOCK_PROCESS_CPUTIME_ID, time)
     }
 
-    fn start(clock: libc::clockid_t, time: Duration) -> io::Result<CpuTimeLimit> {
+    fn start(clock: libc::clockid_t, time: Duration) -> Result<CpuTimeLimit, SandboxError> {
         // SAFETY: all-zero bytes are valid for both structs, and the calls retain no pointers.
         unsafe {
             let (mut event, mut due): (libc::sigevent, libc::itimerspec) = std::mem::zeroed();
@@ -185,7 +238,7 @@ impl CpuTimeLimit {
             if libc::timer_create(clock, &mut event, &mut timer) != 0
                 || libc::timer_settime(timer, 0, &due, null_mut()) != 0
             {
-                return Err(io::Error::last_os_error());
+                return Err(SandboxError::Timer(io::Error::last_os_error().to_string()));
             }
             Ok(CpuTimeLimit(timer))
         }
@@ -196,5 +249,20 @@ impl Drop for CpuTimeLimit {
     fn drop(&mut self) {
         // SAFETY: `start` created the timer, and nothing else deletes it.
         unsafe { libc::timer_delete(self.0) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn results_and_typed_errors_survive_the_socket() {
+        let (parent, child) = UnixStream::pair().unwrap();
+        for result in [Ok(vec![]), Ok(vec![FAILURE]), Err(SandboxError::Timer("busy".into()))] {
+            send_response(&child, result.clone()).unwrap();
+            assert_eq!(decode_response(receive(&parent).unwrap()), result);
+        }
+        assert_eq!(decode_response(vec![b'?', FAILURE]), Err(SandboxError::MalformedMessage));
     }
 }

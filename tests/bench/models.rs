@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use dlc_inference::{ModelLoader, torch};
-use dlc_model::backend::Backend;
+use dlc_model::backend::{Backend, ModelOutput};
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_model::onnx;
 use test_support::measurements::{env_number, env_numbers, median};
@@ -50,8 +50,8 @@ fn ours(backend: Box<dyn Backend>, manifest: &Manifest) -> Runner {
     let manifest = manifest.clone();
     Box::new(move |count, seconds| {
         let batch = batch(count, &manifest);
-        let classify = || backend.classify(&batch, count).map(drop);
-        time(count, seconds, || classify().map_err(anyhow::Error::msg))
+        let classify = || backend.run(&batch, ModelOutput::Probabilities).map(drop);
+        time(count, seconds, || Ok(classify()?))
     })
 }
 
@@ -92,7 +92,7 @@ fn runners(
     threads: usize,
 ) -> Result<Vec<(&'static str, Runner)>> {
     let bytes = std::fs::read(weights).with_context(|| weights.display().to_string())?;
-    let backend = ModelLoader::new("cpu")?.load_backend(manifest, &bytes, manifest.is_builtin())?;
+    let backend = ModelLoader::new("cpu")?.load_backend(manifest, &bytes)?;
     let mut runners = vec![("ours", ours(backend, manifest))];
     if manifest.architecture == Architecture::Onnx {
         for name in ["onnxruntime", "openvino"] {
@@ -140,13 +140,13 @@ fn measure_onnx(file: &Path) -> Result<()> {
 /// Builds a manifest without labels for an ONNX file.
 fn manifest_for(file: &Path) -> Result<Manifest> {
     let bytes = std::fs::read(file)?;
-    let description = onnx::describe(&bytes).map_err(anyhow::Error::msg)?;
+    let description = onnx::describe(&bytes)?;
     let size = description.input_shape.last().copied().flatten().unwrap_or(224);
     let text = format!(
         "name = \"user\"\narchitecture = \"onnx\"\nweights = \"user.onnx\"\ninput = {{ channels = \
          3, height = {size}, width = {size} }}\nmean = [0.0, 0.0, 0.0]\nstd = [1.0, 1.0, 1.0]\n"
     );
-    Manifest::parse(text.as_bytes(), "user.toml")
+    Ok(Manifest::parse(text.as_bytes(), "user.toml")?)
 }
 
 /// Prints a table for one thread and one for two.

@@ -78,7 +78,9 @@ const LENET: &[u8] = include_bytes!("../../models/lenet.toml");
 const RESNET50: &[u8] = include_bytes!("../../models/resnet50.toml");
 
 fn onnx_file(bytes: &[u8]) {
-    let _ = onnx::inline_external_data(bytes, &mut |external| Ok(external.file.into()));
+    let _ = onnx::inline_external_data::<onnx::OnnxError>(bytes, &mut |external| {
+        Ok(external.file.into())
+    });
     let options = onnx::AdaptOptions { is_bgr: true, is_multi_label: true };
     let _ = onnx::describe(bytes).and_then(|it| onnx::adapt(bytes, &it, options));
 }

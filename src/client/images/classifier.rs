@@ -202,7 +202,9 @@ impl Classifier {
             let embeddings = embedding_matrix(outcomes, head.weights.columns);
             let probabilities = head.probabilities(&embeddings);
             let ranked = outcomes.iter().enumerate().map(move |(row, outcome)| match outcome {
-                Outcome::Embedding(_) => self.0.rank(probabilities.row(row)),
+                Outcome::Embedding(_) => {
+                    self.0.rank(probabilities.row(row)).map_err(|error| error.to_string())
+                }
                 other => into_prediction(other.clone()),
             });
             ranked.collect::<Vec<_>>()

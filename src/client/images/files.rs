@@ -268,7 +268,7 @@ pub fn image(format: Format, bytes: Vec<u8>, name: Option<&str>) -> Result<Image
 /// `None` if it can be uploaded unchanged.
 fn convert(format: Format, bytes: &[u8]) -> Result<Option<Vec<u8>>, String> {
     match format {
-        Format::Heif => heif::to_jpeg(bytes).map(Some),
+        Format::Heif => heif::to_jpeg(bytes).map(Some).map_err(|error| error.to_string()),
         Format::Raw => {
             let reason = "this raw file has no preview: convert it to JPEG and try again";
             Ok(Some(extract_preview(bytes).ok_or(reason)?))

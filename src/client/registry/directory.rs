@@ -56,14 +56,16 @@ impl ModelDirectory {
         add_to_total(length)?;
         let file = read(file, length)?;
         // Sum the sizes before reading anything: a model can reference the same data many times.
-        onnx::inline_external_data(&file, &mut |external| {
-            add_to_total(self.open_external_data(&external)?.1)
-        })?;
-        let packed = onnx::inline_external_data(&file, &mut |external| {
-            let (file, length) = self.open_external_data(&external)?;
-            read(file, length)
-        });
-        Ok(packed?.map(|parts| parts.concat()).unwrap_or(file))
+        onnx::inline_external_data::<Box<dyn std::error::Error>>(&file, &mut |external| {
+            Ok(add_to_total(self.open_external_data(&external)?.1)?)
+        })
+        .map_err(|error| error.to_string())?;
+        let packed =
+            onnx::inline_external_data::<Box<dyn std::error::Error>>(&file, &mut |external| {
+                let (file, length) = self.open_external_data(&external)?;
+                Ok(read(file, length)?)
+            });
+        Ok(packed.map_err(|error| error.to_string())?.map(|parts| parts.concat()).unwrap_or(file))
     }
 
     /// Returns the external data file, positioned at the tensor, and the tensor's length in bytes.

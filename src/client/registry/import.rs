@@ -106,7 +106,7 @@ pub fn refresh_labels(
 fn prepare(client: &mut Client, path: &Path) -> Result<PreparedModel, String> {
     let directory = ModelDirectory::locate(path)?;
     let file = directory.read_model()?;
-    let description = onnx::describe(&file)?;
+    let description = onnx::describe(&file).map_err(|error| error.to_string())?;
     let metadata = ExportMetadata::collect(&description, &directory)?;
     let preprocessor = Preprocessor(&metadata.preprocessing);
     let input = preprocessor.input(&description.input_shape)?;
@@ -155,7 +155,9 @@ fn prepare(client: &mut Client, path: &Path) -> Result<PreparedModel, String> {
         backbone: None,
         head: None,
     };
-    let file = onnx::adapt(&file, &description, options)?.unwrap_or(file);
+    let file = onnx::adapt(&file, &description, options)
+        .map_err(|error| error.to_string())?
+        .unwrap_or(file);
     Ok(PreparedModel { file, manifest, note })
 }
 

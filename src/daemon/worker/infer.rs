@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
-use dlc_model::backend::Backend;
+use dlc_model::backend::{Backend, ModelOutput};
 use dlc_model::linear::Matrix;
 use dlc_model::postprocess::{EMBEDDING_DIMENSIONS_MAX, normalize, quantize_embedding};
 use dlc_node::io::NodeEvent;
@@ -42,7 +42,7 @@ pub(crate) fn run(
     Priority::Compute.apply();
     for task in tasks {
         shared.inference.begin_batch();
-        let outcomes = classify(&task.loaded, &task.pixels, task.indices.len(), task.output_kind);
+        let outcomes = classify(&task.loaded, &task.pixels, task.output_kind);
         let finished = shared.clock.now();
         shared.inference.end_batch(finished);
         let counters = &shared.counters;
@@ -73,29 +73,30 @@ pub(crate) fn run(
 fn classify(
     loaded: &LoadedModel,
     pixels: &[f32],
-    count: usize,
     output_kind: OutputKind,
 ) -> Result<Vec<Outcome>, String> {
     let LoadedModel { backend, manifest } = loaded;
-    if count == 0 {
+    if pixels.is_empty() {
         // No input of the task could be decoded, and a linear head cannot take an empty matrix.
         return Ok(Vec::new());
     }
     if output_kind == OutputKind::Embedding {
-        let embeddings = embed(backend.as_ref(), pixels, count)?;
+        let embeddings = embed(backend.as_ref(), pixels)?;
         return Ok(embeddings.iter().map(|embedding| embedding_outcome(embedding)).collect());
     }
     let outputs = match &manifest.head {
         Some(head) => {
-            let embeddings = embed(backend.as_ref(), pixels, count)?;
+            let embeddings = embed(backend.as_ref(), pixels)?;
             head.probabilities(&Matrix::try_from(embeddings)?).into()
         }
-        None => backend.classify(pixels, count)?,
+        None => {
+            backend.run(pixels, ModelOutput::Probabilities).map_err(|error| error.to_string())?
+        }
     };
     let outcomes = outputs.iter().map(|output| {
         let labels = manifest.rank(output);
         match labels {
-            Err(reason) => Outcome::Error(reason),
+            Err(error) => Outcome::Error(error.to_string()),
             Ok(labels) if output_kind == OutputKind::Ranking => Outcome::Ranking(labels),
             Ok(mut labels) => {
                 let (label, confidence) = labels.swap_remove(0);
@@ -107,8 +108,9 @@ fn classify(
 }
 
 /// Computes L2-normalized embeddings.
-fn embed(model: &dyn Backend, pixels: &[f32], count: usize) -> Result<Vec<Vec<f32>>, String> {
-    let mut embeddings = model.embed(pixels, count)?;
+fn embed(model: &dyn Backend, pixels: &[f32]) -> Result<Vec<Vec<f32>>, String> {
+    let mut embeddings =
+        model.run(pixels, ModelOutput::Embeddings).map_err(|error| error.to_string())?;
     embeddings.iter_mut().for_each(|embedding| normalize(embedding));
     Ok(embeddings)
 }

@@ -16,7 +16,6 @@ use dlc_protocol::scheduler::{Accuracy, LoadFailure, ModelFiles, ModelKey};
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::Time;
 use dlc_scheduler::jobs::Job;
-use dlc_util::memory::has_room_for_model;
 use parking_lot::Mutex;
 
 use super::priority::Priority;
@@ -127,7 +126,7 @@ impl LoadThread {
     fn load(&mut self, files: &ModelFiles, needed: &BTreeSet<ModelKey>) -> NodeEvent {
         let model = files.key();
         let unloaded =
-            self.models.evict_lru(needed, || has_room_for_model(files.weights.blob.bytes));
+            self.models.evict_lru(needed, || self.loader.has_room_for(files.weights.blob.bytes));
         if !unloaded.is_empty() {
             // Fails only during shutdown.
             let _ = self.results.send(NodeEvent::ModelsEvicted(unloaded));
@@ -135,7 +134,9 @@ impl LoadThread {
         let loaded = self.read_model(files).map_err(LoadFailure::Unavailable);
         let loaded = loaded.and_then(|(manifest, weights)| {
             let model = self.loader.load(&manifest, &weights);
-            let model = model.map_err(LoadFailure::Refused)?;
+            let model = model.map_err(|error| {
+                LoadFailure::Refused(format!("model {}: {error}", manifest.name))
+            })?;
             Ok(LoadedModel { backend: model, manifest })
         });
         let result = loaded.map(|loaded| {

@@ -7,7 +7,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
-use dlc_model::manifest::{Manifest, read_error};
+use dlc_model::manifest::{Manifest, ManifestError};
 use dlc_protocol::CHUNK_MAX;
 use dlc_protocol::client::{LocalModel, Refusal, Reply};
 use dlc_protocol::types::{ModelFile, ModelName};
@@ -48,9 +48,10 @@ impl LocalModels {
 
 /// Lists the models in `dir`, sorted by name.
 pub(super) fn list_models(dir: &Path) -> Result<Vec<LocalModel>> {
+    let unreadable = |cause| ManifestError::Unreadable { path: dir.into(), cause };
     let mut models = Vec::new();
-    for entry in std::fs::read_dir(dir).map_err(read_error(dir))? {
-        let path = entry.map_err(read_error(dir))?.path();
+    for entry in std::fs::read_dir(dir).map_err(unreadable)? {
+        let path = entry.map_err(unreadable)?.path();
         let stem = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".toml"));
         if let Some(name) = stem.and_then(|stem| ModelName::new(stem).ok()) {
             let problem = check_files(&path).err().map(|error| error.to_string());

@@ -13,7 +13,7 @@ fn input(channels: u32, side: u32) -> InputSpec {
     InputSpec { channels, height, width, ..InputSpec::default() }
 }
 
-fn load(input: InputSpec, file: &[u8]) -> Result<OrtBackend> {
+fn load(input: InputSpec, file: &[u8]) -> Result<OrtBackend, BackendError> {
     OrtLoader::default().load(input, file, Digest::of(file))
 }
 
@@ -32,7 +32,7 @@ fn outputs_keep_input_order_with_any_thread_count() {
             (1..=count)
                 .map(|count| {
                     let images = &images[..count * 3 * side * side];
-                    model.classify(images, count).expect("probabilities")
+                    model.run(images, ModelOutput::Probabilities).expect("probabilities")
                 })
                 .collect::<Vec<_>>()
         };
@@ -68,7 +68,8 @@ fn softmax_is_applied_only_to_logits() {
         (&["Exp", "Log"], [0.119, 0.881]),
     ] {
         let model = load(input(3, 2), &model(last)).expect("valid");
-        let probabilities = model.classify(&images, 1).expect("probabilities").concat();
+        let probabilities =
+            model.run(&images, ModelOutput::Probabilities).expect("probabilities").concat();
         let error = probabilities.iter().zip(expected).map(|(a, b)| (a - b).abs());
         assert!(error.fold(0.0, f32::max) < 0.001, "{last:?}: {probabilities:?}");
     }
@@ -145,7 +146,9 @@ fn logits_match_onnx_runtime_in_python() {
         let mut read = |external: onnx::ExternalData| {
             let data = std::fs::read(dir.path().join(&external.file)).expect("written");
             let from = &data[external.offset as usize..];
-            Ok(from[..external.length.map_or(from.len(), |it| it as usize)].to_vec())
+            Ok::<_, onnx::OnnxError>(
+                from[..external.length.map_or(from.len(), |it| it as usize)].to_vec(),
+            )
         };
         let inlined = onnx::inline_external_data(&file, &mut read).expect("valid");
         let file = inlined.map_or_else(|| file.clone(), |chunks| chunks.concat());
@@ -153,7 +156,7 @@ fn logits_match_onnx_runtime_in_python() {
         let expected = read_floats(path.with_extension("logits"));
         let side = (images.len() / 9).isqrt() as u32;
         let model = load(input(3, side), &file).expect("usable");
-        let actual = model.compute(&images, 3, Output::Scores).expect("logits").concat();
+        let actual = model.compute(&images, ModelOutput::Probabilities).expect("logits").concat();
         assert!(actual.iter().all(|logit| logit.is_finite()));
         let pairs = actual.iter().zip(&expected);
         let difference = pairs.fold(0f32, |max, (a, b)| max.max((a - b).abs()));

@@ -25,8 +25,8 @@ pub(crate) fn read_builtin(name: &str) -> (Manifest, Vec<u8>) {
     read_model(&models::directory(), name)
 }
 
-fn load(manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Backend>> {
-    ModelLoader::new("cpu")?.load_backend(manifest, weights, true)
+fn load(manifest: &Manifest, weights: &[u8]) -> Result<Box<dyn Backend>, BackendError> {
+    ModelLoader::on_device(Device::Cpu).load_backend(manifest, weights)
 }
 
 pub(crate) fn labeled_digits() -> Option<Vec<LabeledImage>> {
@@ -44,11 +44,11 @@ pub(crate) fn count_correct(models: &Path, name: &str, images: &[LabeledImage]) 
     let pixels = Vec::from_iter(pixels);
     let outputs: Vec<Vec<f32>> = match &manifest.head {
         Some(head) => {
-            let mut embeddings = backend.embed(&pixels, images.len()).expect("embeddings");
+            let mut embeddings = backend.run(&pixels, ModelOutput::Embeddings).expect("embeddings");
             embeddings.iter_mut().for_each(|embedding| normalize(embedding));
             head.probabilities(&Matrix::try_from(embeddings).expect("a matrix")).into()
         }
-        None => backend.classify(&pixels, images.len()).expect("probabilities"),
+        None => backend.run(&pixels, ModelOutput::Probabilities).expect("probabilities"),
     };
     let top_label =
         |probabilities: &Vec<f32>| &manifest.labels[rank(probabilities).expect("finite")[0].0];
@@ -126,8 +126,9 @@ fn outputs_match_the_reference_model_with_any_thread_count() {
         let check = |backend: &TorchBackend, threads: usize, count: u32, tolerance: f64| {
             let pixels = &pixels[..count as usize * manifest.input.len()];
             let threads = rayon::ThreadPoolBuilder::new().num_threads(threads).build();
-            let actual =
-                threads.expect("started").install(|| backend.classify(pixels, count as usize));
+            let actual = threads
+                .expect("started")
+                .install(|| backend.run(pixels, ModelOutput::Probabilities));
             let actual = Tensor::from_slice2(&actual.expect("probabilities")).log();
             let difference = (actual - expected.narrow(0, 0, count.into())).abs().max();
             let difference = difference.double_value(&[]);
@@ -142,7 +143,7 @@ fn outputs_match_the_reference_model_with_any_thread_count() {
             check(&backend, 3, count, 1e-3);
         }
         // A task is empty if none of its images can be decoded.
-        assert_eq!(backend.classify(&[], 0), Ok(Vec::new()));
+        assert_eq!(backend.run(&[], ModelOutput::Probabilities), Ok(Vec::new()));
     }
 }
 

@@ -4,6 +4,7 @@
 //! The added operators have the same semantics in every ONNX version since 1.2.
 
 use super::describe::{FLOAT, GraphInfo};
+use super::error::OnnxError;
 use super::protobuf::{
     Value, encode_header, encode_integer, field, fields, get_bytes, get_repeated,
 };
@@ -91,7 +92,7 @@ pub fn adapt(
     file: &[u8],
     info: &GraphInfo,
     options: AdaptOptions,
-) -> Result<Option<Vec<u8>>, String> {
+) -> Result<Option<Vec<u8>>, OnnxError> {
     let mut chain = ChainBuilder { nodes: Vec::new(), output: INPUT_NAME.into() };
     chain.adapt_input(info, options);
     let adapted_input = std::mem::replace(&mut chain.output, info.score_output.name.into());

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::protobuf::{MALFORMED, get_bytes, get_integer, get_repeated, get_string};
+use super::error::OnnxError;
+use super::protobuf::{get_bytes, get_integer, get_repeated, get_string};
 
 // Values of `TensorProto.DataType`.
 pub(super) const FLOAT: u64 = 1;
@@ -70,7 +71,7 @@ pub(super) struct ValueInfo<'a> {
 }
 
 impl<'a> ValueInfo<'a> {
-    fn parse(value: &'a [u8]) -> Result<ValueInfo<'a>, String> {
+    fn parse(value: &'a [u8]) -> Result<ValueInfo<'a>, OnnxError> {
         let tensor = get_bytes(get_bytes(value, 2)?, 1)?;
         let length = |dimension| get_integer(dimension, 1).filter(|it| (1..1 << 31).contains(it));
         let shape = get_repeated(get_bytes(tensor, 2)?, 1)?.into_iter().map(length).collect();
@@ -90,7 +91,7 @@ struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
-    fn parse(message: &'a [u8]) -> Result<Node<'a>, String> {
+    fn parse(message: &'a [u8]) -> Result<Node<'a>, OnnxError> {
         let operator = str::from_utf8(get_bytes(message, 4)?).unwrap_or_default();
         Ok(Node {
             message,
@@ -106,7 +107,7 @@ impl<'a> Node<'a> {
 /// # Errors
 ///
 /// Fails if the file is malformed, or if the graph has no input or no output.
-pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, String> {
+pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
     let graph = get_bytes(file, 7)?;
     let nodes: Vec<Node> =
         get_repeated(graph, 1)?.into_iter().map(Node::parse).collect::<Result<_, _>>()?;
@@ -122,7 +123,7 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, String> {
     };
     // Older exporters also list the weights as inputs.
     let image_input = value_infos(11)?.into_iter().find(|it| !constants.contains_key(it.name));
-    let image_input = image_input.ok_or(MALFORMED)?;
+    let image_input = image_input.ok_or(OnnxError::Malformed)?;
     let (score_output, class_names) = find_scores(value_infos(12)?, &nodes)?;
     let mut input_shape = image_input.shape.clone();
     let is_channel_count = |dimension| matches!(dimension, Some(1 | 3));
@@ -148,7 +149,10 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, String> {
         outputs_probabilities: outputs_probabilities(&nodes, score_output.name),
         class_names,
         producer: get_string(file, 2)?,
-        metadata: get_repeated(file, 14)?.into_iter().map(entry).collect::<Result<_, String>>()?,
+        metadata: get_repeated(file, 14)?
+            .into_iter()
+            .map(entry)
+            .collect::<Result<_, OnnxError>>()?,
         first_convolution: get_string(first_convolution.map_or(&[], |it| it.message), 3)?,
         image_input,
         score_output,
@@ -160,20 +164,24 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, String> {
 fn find_scores<'a>(
     outputs: Vec<ValueInfo<'a>>,
     nodes: &[Node<'a>],
-) -> Result<(ValueInfo<'a>, Vec<String>), String> {
+) -> Result<(ValueInfo<'a>, Vec<String>), OnnxError> {
     if let Some(map) = nodes.iter().find(|it| it.operator == "ZipMap") {
         let class_names = get_repeated(get_bytes(map.message, 5)?, 9)?.into_iter();
         let class_names: Vec<String> =
             class_names.map(|key| String::from_utf8_lossy(key).into()).collect();
         let shape = vec![None, Some(class_names.len() as u64).filter(|count| *count > 0)];
         return Ok((
-            ValueInfo { name: map.inputs.first().ok_or(MALFORMED)?, element_type: 0, shape },
+            ValueInfo {
+                name: map.inputs.first().ok_or(OnnxError::Malformed)?,
+                element_type: 0,
+                shape,
+            },
             class_names,
         ));
     }
     let scores =
         outputs.iter().find(|it| FLOAT_TYPES.contains(&it.element_type)).or(outputs.first());
-    Ok((scores.ok_or(MALFORMED)?.clone(), Vec::new()))
+    Ok((scores.ok_or(OnnxError::Malformed)?.clone(), Vec::new()))
 }
 
 /// Infers the pixel range by following the input through the first operators, until one of them

@@ -2,8 +2,8 @@
 //!
 //! See "Encoding" in the Protocol Buffers documentation.
 
-/// The error message for any file that cannot be parsed.
-pub const MALFORMED: &str = "the file is truncated or is not an ONNX file: export the model again";
+use super::error::OnnxError;
+
 /// Maximum length of a repeated field. Bounds memory use, because the list of slices can be larger
 /// than the file.
 const FIELDS_MAX: usize = 1 << 20;
@@ -79,16 +79,15 @@ impl<'a> Fields<'a> {
 }
 
 impl<'a> Iterator for Fields<'a> {
-    type Item = Result<Field<'a>, String>;
+    type Item = Result<Field<'a>, OnnxError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        (self.position < self.message.len())
-            .then(|| self.read_field().ok_or_else(|| MALFORMED.into()))
+        (self.position < self.message.len()).then(|| self.read_field().ok_or(OnnxError::Malformed))
     }
 }
 
 /// Returns the payloads of all non-varint fields with this number.
-pub fn get_repeated(message: &[u8], number: u64) -> Result<Vec<&[u8]>, String> {
+pub fn get_repeated(message: &[u8], number: u64) -> Result<Vec<&[u8]>, OnnxError> {
     let mut payloads = Vec::new();
     for field in fields(message) {
         let field = field?;
@@ -96,7 +95,7 @@ pub fn get_repeated(message: &[u8], number: u64) -> Result<Vec<&[u8]>, String> {
             payloads.push(bytes);
         }
         if payloads.len() > FIELDS_MAX {
-            return Err(MALFORMED.into());
+            return Err(OnnxError::TooManyItems(FIELDS_MAX));
         }
     }
     Ok(payloads)
@@ -104,12 +103,12 @@ pub fn get_repeated(message: &[u8], number: u64) -> Result<Vec<&[u8]>, String> {
 
 /// Returns the payload of the last non-varint field with this number. An absent field yields an
 /// empty slice, which parses as an empty message.
-pub fn get_bytes(message: &[u8], number: u64) -> Result<&[u8], String> {
+pub fn get_bytes(message: &[u8], number: u64) -> Result<&[u8], OnnxError> {
     Ok(get_repeated(message, number)?.pop().unwrap_or_default())
 }
 
 /// Returns the string field with this number, replacing invalid UTF-8.
-pub fn get_string(message: &[u8], number: u64) -> Result<String, String> {
+pub fn get_string(message: &[u8], number: u64) -> Result<String, OnnxError> {
     Ok(String::from_utf8_lossy(get_bytes(message, number)?).into())
 }
 

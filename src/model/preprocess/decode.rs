@@ -12,7 +12,7 @@
 use std::io::{Cursor, ErrorKind};
 use std::panic::catch_unwind;
 
-use image::error::ImageError as Failure;
+use image::error::ImageError as CodecError;
 use image::{DynamicImage, ImageDecoder as _, ImageFormat, ImageReader, Limits};
 use image_webp::WebPDecoder;
 use png::{DecodingError, Transformations};
@@ -216,10 +216,10 @@ fn decode_generic(
     name: &'static str,
 ) -> Result<DecodedImage, ImageError> {
     let convert_error = |error| match error {
-        Failure::IoError(cause) if cause.kind() == ErrorKind::UnexpectedEof => {
+        CodecError::IoError(cause) if cause.kind() == ErrorKind::UnexpectedEof => {
             ImageError::Truncated(name)
         }
-        Failure::Unsupported(_) => ImageError::UnsupportedVariant(name),
+        CodecError::Unsupported(_) => ImageError::UnsupportedVariant(name),
         error => corrupt(name, &error.to_string()),
     };
     let open = || ImageReader::with_format(Cursor::new(bytes), format);
@@ -234,7 +234,7 @@ fn decode_generic(
     limits.max_alloc = Some(3 * length + bytes.len() as u64 + OVERHEAD_BYTES_MAX as u64);
     reader.limits(limits);
     let image = match reader.decode() {
-        Err(Failure::Limits(_)) => return Err(ImageError::TooLarge { width, height }),
+        Err(CodecError::Limits(_)) => return Err(ImageError::TooLarge { width, height }),
         decoded => decoded.map_err(convert_error)?,
     };
     Ok(DecodedImage::full_size(to_8_bit(image), orientation_from_tiff(bytes), permit))

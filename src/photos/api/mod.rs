@@ -11,7 +11,7 @@ mod thumbnails;
 mod train;
 
 use std::path::PathBuf;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use dlc_client::images::cache::ResultCache;
 use dlc_client::images::classifier::{Classifier, LabelPrompts, SEARCH_MARGIN};
@@ -22,12 +22,12 @@ use dlc_client::registry::DEFAULT_MODEL;
 use dlc_client::{Client, registry};
 use dlc_http::Application;
 use dlc_http::message::{HttpError, Request, Response, http_error};
+use dlc_model::heif;
 use dlc_model::manifest::NOT_SURE;
 use dlc_model::preprocess::{FILE_BYTES_MAX, Format};
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::scheduler::{Outcome, OutputKind, RANKING_MAX};
 use dlc_protocol::types::{Digest, ModelName};
-use dlc_util::sandbox::Sandbox;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -322,9 +322,12 @@ fn split_body(mut body: &[u8], sizes: &str) -> Option<Vec<Vec<u8>>> {
 ///
 /// Returns the reason why nodes cannot process the file.
 pub fn image(file: Vec<u8>) -> Result<Image, String> {
-    static HEIF: LazyLock<Sandbox> = LazyLock::new(|| Sandbox::new(&["heif"]));
     match Format::detect(&file).map_err(|reason| reason.to_string())? {
-        Format::Heif => files::image(Format::Jpeg, HEIF.request(&[&file])?, None),
+        Format::Heif => files::image(
+            Format::Jpeg,
+            heif::to_jpeg_sandboxed(&file).map_err(|error| error.to_string())?,
+            None,
+        ),
         format => files::image(format, file, None),
     }
 }

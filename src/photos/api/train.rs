@@ -78,7 +78,7 @@ impl TrainRequest {
         let mut labels = self.words.iter().chain(self.labels.keys());
         labels
             .try_for_each(|label| manifest::check_label(label))
-            .map_err(|reason| http_error(400, reason))?;
+            .map_err(|error| http_error(400, error.to_string()))?;
         match &self.model_name()? {
             Some(name) if !self.replace && probes::is_taken(client, name)? => {
                 let reason = format!(

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use dlc_inference::ModelLoader;
-use dlc_model::backend::Backend;
+use dlc_model::backend::{Backend, ModelOutput};
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::rank;
 use dlc_model::preprocess::preprocess_into;
@@ -27,7 +27,8 @@ impl Baseline {
         let manifest =
             Manifest::read(&models.join(format!("{model}.toml"))).expect("a valid model");
         let weights = std::fs::read(models.join(&manifest.weights)).expect("the model's weights");
-        let load = || ModelLoader::new("cpu")?.load_backend(&manifest, &weights, true);
+        let load =
+            || ModelLoader::new("cpu").expect("the CPU exists").load_backend(&manifest, &weights);
         let start_worker = |_| {
             let pool = ThreadPoolBuilder::new().num_threads(1).build();
             let pool = pool.expect("build the thread pool");
@@ -70,7 +71,7 @@ impl Baseline {
             let bytes = std::fs::read(dir.join(name)).expect("read the file");
             preprocess_into(&bytes, &self.manifest, &mut input).expect("an image");
         }
-        let outputs = backend.classify(&input, names.len()).expect("run inference");
+        let outputs = backend.run(&input, ModelOutput::Probabilities).expect("run inference");
         let mut rows = String::new();
         for (name, logits) in names.iter().zip(outputs) {
             let (label, confidence) = rank(&logits).expect("finite logits")[0];

@@ -1,0 +1,168 @@
+//! The errors of inference backends. They are serializable, so that they keep their type when they
+//! leave a sandbox process.
+
+use std::path::PathBuf;
+
+use dlc_protocol::types::Digest;
+use dlc_util::sandbox::SandboxError;
+use serde::{Deserialize, Serialize};
+
+use crate::onnx::OnnxError;
+
+const ARCHITECTURE_MISMATCH: &str = "the weights belong to another architecture; correct \
+                                     `weights` or `architecture` in the manifest";
+
+/// Why a model cannot be loaded or run. The message does not name the model; the caller adds that.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum BackendError {
+    /// The weights file is invalid.
+    #[error(transparent)]
+    Weights(#[from] WeightsError),
+    /// The ONNX file is invalid.
+    #[error(transparent)]
+    Onnx(#[from] OnnxError),
+    /// The model's input or output is unusable.
+    #[error(transparent)]
+    Signature(#[from] SignatureError),
+    /// A file of the text encoder cannot be read.
+    #[error("cannot read {}: {reason}: run `make models`, or reinstall", path.display())]
+    TextEncoderUnreadable {
+        /// The file.
+        path: PathBuf,
+        /// The operating system's message.
+        reason: String,
+    },
+    /// The text encoder's vocabulary, at this path, cannot be parsed.
+    #[error("{} is corrupt: run `make models`, or reinstall", .0.display())]
+    CorruptVocabulary(PathBuf),
+    /// The ONNX Runtime library cannot be loaded, for the dynamic linker's reason.
+    #[error("cannot load ONNX Runtime ({0}): run `make libtorch`, or reinstall this node")]
+    OnnxRuntimeMissing(String),
+    /// ONNX Runtime cannot create a session, and gave this diagnostic.
+    #[error("ONNX Runtime rejected the model: {0}")]
+    Rejected(String),
+    /// ONNX Runtime cannot run a batch, and gave this diagnostic.
+    #[error("ONNX Runtime failed: {0}")]
+    OnnxRuntime(String),
+    /// A libtorch operator failed with this diagnostic.
+    #[error("libtorch failed: {0}")]
+    Libtorch(String),
+    /// The activations of a batch cannot be allocated.
+    #[error("inference needs too much memory")]
+    BatchOutOfMemory,
+    /// The dry run of a built-in model ran out of memory.
+    #[error(
+        "not enough free memory on this machine: close other programs, or use a larger machine or \
+         a smaller model"
+    )]
+    ModelOutOfMemory,
+    /// An untrusted model killed its sandbox during loading or warm-up.
+    #[error("{0}: export a smaller model, or one without loops")]
+    DiedInWarmUp(SandboxError),
+    /// An untrusted model passed its warm-up, but failed on real images.
+    #[error("{0}. The model passed its warm-up, so report this image to its authors")]
+    FailedAfterWarmUp(Box<BackendError>),
+    /// The sandbox failed.
+    #[error(transparent)]
+    Sandbox(#[from] SandboxError),
+}
+
+/// Why a weights file does not fit its manifest or its architecture.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum WeightsError {
+    /// The file is not the one that the manifest pins.
+    #[error("the weights have digest {actual} instead of {expected}: fetch or train them again")]
+    DigestMismatch {
+        /// The digest in the manifest.
+        expected: Digest,
+        /// The digest of the file.
+        actual: Digest,
+    },
+    /// The file was written by `torch.save`.
+    #[error(
+        "the weights are a Python pickle (.pt), not a safetensors file: save them with \
+         safetensors.torch.save_file(model.state_dict(), FILE)"
+    )]
+    Pickle,
+    /// The safetensors parser rejected the file with this diagnostic.
+    #[error("the weights are not an intact safetensors file ({0}): fetch or train them again")]
+    Corrupt(String),
+    /// The architecture needs a tensor of this name.
+    #[error("the weights have no tensor {0}: {ARCHITECTURE_MISMATCH}")]
+    MissingTensor(String),
+    /// The architecture has no use for the tensor of this name.
+    #[error("the weights have an unknown tensor {0}: {ARCHITECTURE_MISMATCH}")]
+    UnknownTensor(String),
+    /// A tensor has the wrong shape.
+    #[error("tensor {name} has shape {actual:?} instead of {expected:?}: {ARCHITECTURE_MISMATCH}")]
+    Shape {
+        /// The tensor's name.
+        name: String,
+        /// The shape that the architecture needs, in which -1 matches any size.
+        expected: Vec<i64>,
+        /// The shape in the file.
+        actual: Vec<i64>,
+    },
+    /// A tensor does not hold floating-point numbers.
+    #[error("tensor {name} has type {data_type}: save the weights as floats")]
+    DataType {
+        /// The tensor's name.
+        name: String,
+        /// Its type, as safetensors names it.
+        data_type: String,
+    },
+    /// The tensor of this name is not finite.
+    #[error("tensor {0} contains NaN or infinity: train the model again")]
+    NotFinite(String),
+}
+
+/// Why a model's input or output is not that of the image classifier that its manifest describes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum SignatureError {
+    /// The model has this many inputs instead of one.
+    #[error(
+        "the model has {0} inputs: export it with images as its only input. For Keras, export a \
+         SavedModel and convert that with tf2onnx"
+    )]
+    InputCount(usize),
+    /// The input has this type, as ONNX Runtime names it.
+    #[error("the model's input is {0}: export it with a float32 input")]
+    InputType(String),
+    /// The input shape differs from the manifest's.
+    #[error(
+        "the model's input has shape {actual:?} instead of {expected:?} (batch, channels, height, \
+         width): export it with a batch size of 1 or a dynamic one"
+    )]
+    InputShape {
+        /// The shape of one image, according to the manifest.
+        expected: [i64; 4],
+        /// The shape in the graph, in which -1 is a dynamic dimension.
+        actual: Vec<i64>,
+    },
+    /// The output has this type and shape, as ONNX Runtime names them.
+    #[error("the model returns {0} instead of one float32 per label: export a classifier")]
+    OutputType(String),
+    /// The output is one logit, whose softmax is always 1.
+    #[error(
+        "the model has a single output, so every image would get the same label: export it with \
+         one output per label"
+    )]
+    SingleOutput,
+    /// The number of outputs differs from the manifest's.
+    #[error(
+        "the manifest expects {expected} outputs, but the model has {actual}: correct the labels, \
+         or retrain the linear head"
+    )]
+    OutputCount {
+        /// The number of labels, or of the linear head's inputs.
+        expected: usize,
+        /// The number of values per image.
+        actual: usize,
+    },
+    /// The output of the warm-up is not finite.
+    #[error(
+        "the output for a blank image contains NaN or infinity: retrain the model, or correct its \
+         mean and standard deviation"
+    )]
+    NotFinite,
+}

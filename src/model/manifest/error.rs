@@ -1,0 +1,190 @@
+//! The errors of reading a manifest, and of labeling a model's output with it.
+
+use std::io;
+use std::path::PathBuf;
+use std::str::Utf8Error;
+
+use dlc_protocol::types::{ModelFile, ModelName};
+
+/// Why a manifest cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ManifestError {
+    /// The file or its directory cannot be read.
+    #[error("{}: cannot read: {cause}: check that it exists and is readable", path.display())]
+    Unreadable {
+        /// The file or directory.
+        path: PathBuf,
+        /// The operating system's error.
+        cause: io::Error,
+    },
+    /// The file is too large.
+    #[error(
+        "{}: the file has {length} bytes, but the limit is {limit}: correct the manifest",
+        path.display()
+    )]
+    TooLarge {
+        /// The manifest.
+        path: PathBuf,
+        /// Its size in bytes.
+        length: u64,
+        /// The maximum size in bytes.
+        limit: u64,
+    },
+    /// The file is not text.
+    #[error("{}: the file is not valid UTF-8 ({cause}): correct the manifest", path.display())]
+    NotUtf8 {
+        /// The manifest.
+        path: PathBuf,
+        /// The position of the invalid bytes.
+        cause: Utf8Error,
+    },
+    /// The file is not TOML, or a field is missing, unknown or of the wrong type.
+    #[error("{}: line {line}: {reason}: correct the manifest", path.display())]
+    Syntax {
+        /// The manifest.
+        path: PathBuf,
+        /// The line number, counted from 1.
+        line: usize,
+        /// The TOML parser's diagnostic.
+        reason: String,
+    },
+    /// The file is not named after the model.
+    #[error(
+        "{}: field `name`: {name} does not match the file name: rename the file to {name}.toml or \
+         change the field",
+        path.display()
+    )]
+    NameMismatch {
+        /// The manifest.
+        path: PathBuf,
+        /// The name in the manifest.
+        name: ModelName,
+    },
+    /// A field has an invalid value.
+    #[error("{}: field `{field}`: {problem}", path.display())]
+    InvalidField {
+        /// The manifest.
+        path: PathBuf,
+        /// The TOML key.
+        field: &'static str,
+        /// What is wrong with the value.
+        problem: FieldError,
+    },
+}
+
+/// What is wrong with the value of a manifest's field.
+#[derive(Debug, thiserror::Error)]
+pub enum FieldError {
+    /// The weights are not in the architecture's format.
+    #[error("{file}: this architecture needs a .{expected} file")]
+    Extension {
+        /// The name of the weights file.
+        file: ModelFile,
+        /// The extension that it must have.
+        expected: &'static str,
+    },
+    /// This text is not a digest.
+    #[error("{0:?}: a BLAKE3 digest has 64 hexadecimal digits: correct it or remove the field")]
+    Digest(String),
+    /// This number of channels is unsupported.
+    #[error("channels = {0}: use 1 (grayscale) or 3 (RGB)")]
+    Channels(u32),
+    /// A side of the input is out of range.
+    #[error("{side} = {pixels}: use 1 to {max} pixels")]
+    Side {
+        /// `height` or `width`.
+        side: &'static str,
+        /// Its value.
+        pixels: u32,
+        /// The largest valid value.
+        max: u32,
+    },
+    /// The input is too large.
+    #[error("{width} x {height}: use at most 2 megapixels")]
+    TooManyPixels {
+        /// Width in pixels.
+        width: u32,
+        /// Height in pixels.
+        height: u32,
+    },
+    /// The size before cropping is out of range.
+    #[error(
+        "resize = {resize}: use {min} to {max}, so that the crop fits within the resized image"
+    )]
+    Resize {
+        /// The size in pixels.
+        resize: u32,
+        /// The smallest valid value.
+        min: u32,
+        /// The largest valid value.
+        max: u32,
+    },
+    /// LeNet cannot take this `[channels, height, width]`.
+    #[error(
+        "{} x {} x {}: lenet needs channels = 1, height = 28, width = 28", .0[0], .0[1], .0[2]
+    )]
+    LenetShape([u32; 3]),
+    /// ResNet-50 cannot take this `[channels, height, width]`.
+    #[error(
+        "{} x {} x {}: resnet50 needs channels = 3 and at least 32 pixels on each side",
+        .0[0], .0[1], .0[2]
+    )]
+    ResnetShape([u32; 3]),
+    /// A per-channel list has the wrong length.
+    #[error("{count} values: give one value for each of the {channels} channels")]
+    ValueCount {
+        /// The length of the list.
+        count: usize,
+        /// The number of input channels.
+        channels: u32,
+    },
+    /// This value is NaN or infinite.
+    #[error("{0}: use finite numbers")]
+    NotFinite(f32),
+    /// This value is zero or negative.
+    #[error("{0}: use numbers above 0")]
+    NotPositive(f32),
+    /// There are no labels, or too many.
+    #[error("{count} labels: give one label per model output, 1 to {max} in total")]
+    LabelCount {
+        /// The number of labels.
+        count: usize,
+        /// The largest valid number.
+        max: usize,
+    },
+    /// A label is invalid.
+    #[error(transparent)]
+    Label(#[from] InvalidLabel),
+    /// The linear head has the wrong number of rows, or is not finite.
+    #[error(
+        "the linear head does not match the labels or is not finite: create it with `train NAME \
+         FOLDER`"
+    )]
+    Head,
+}
+
+/// A label that is empty, is too long, or contains control characters.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{label:?}: a label must have 1 to {bytes_max} bytes and no control characters")]
+pub struct InvalidLabel {
+    /// The rejected text.
+    pub label: String,
+    /// The maximum length of a label.
+    pub bytes_max: usize,
+}
+
+/// Why a model's output for one image cannot be converted to labels.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RankError {
+    /// The output of this model is empty, or contains NaN or infinity.
+    #[error("model {0} produced no finite output for this image: train the model again")]
+    NotFinite(ModelName),
+    /// The model has more outputs than labels.
+    #[error("model {model} predicted class {class}, which has no label: correct the labels")]
+    Unlabeled {
+        /// The model.
+        model: ModelName,
+        /// The index of the output.
+        class: usize,
+    },
+}

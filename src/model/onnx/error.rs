@@ -1,0 +1,23 @@
+//! The errors of ONNX inspection.
+
+use serde::{Deserialize, Serialize};
+
+/// Why an ONNX file cannot be inspected, or must not be loaded.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum OnnxError {
+    /// The file is not a protobuf message, or has no graph with an input and an output.
+    #[error("the file is truncated or is not an ONNX file: export the model again")]
+    Malformed,
+    /// Messages are nested deeper than this limit.
+    #[error("the ONNX file has more than {0} levels of nesting: export a simpler model")]
+    TooDeep(usize),
+    /// A repeated field is longer than this limit.
+    #[error("the ONNX file has a list of more than {0} items: export a simpler model")]
+    TooManyItems(usize),
+    /// A tensor refers to this other file, which a node must not read.
+    #[error(
+        "the weights are in an external file, {0:?}: publish the model with `classify --model \
+         FILE.onnx`, which inlines them"
+    )]
+    ExternalData(String),
+}

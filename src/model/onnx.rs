@@ -3,20 +3,23 @@
 //! An ONNX file can reference external data files for its weights. The client inlines them before
 //! publishing a model. Nodes reject such references, because a malicious model could use them to
 //! read local files.
-//!
-//! Field numbers and data types follow `onnx.proto`.
 
 mod adapt;
 mod describe;
 mod error;
 mod protobuf;
+mod schema;
 
 use std::borrow::Cow;
 
 pub use self::adapt::{AdaptOptions, adapt};
 pub use self::describe::{GraphInfo, PixelRange, describe};
 pub use self::error::OnnxError;
-use self::protobuf::{Value, encode_header, fields, get_bytes};
+use self::protobuf::{Value, encode_header, fields, get_string};
+use self::schema::{
+    attribute_proto, data_location, entry_proto, function_proto, graph_proto, model_proto,
+    node_proto, sparse_tensor_proto, tensor_proto, training_proto,
+};
 
 /// Maximum size of an ONNX file in bytes, which is the limit for a protobuf message.
 pub const FILE_BYTES_MAX: u64 = i32::MAX as u64;
@@ -40,19 +43,23 @@ impl MessageType {
     /// Returns the message type of the field with this number, if it can contain tensors.
     fn field_type(self, number: u64) -> Option<MessageType> {
         Some(match (self, number) {
-            (MessageType::Model, 7)
-            | (MessageType::Training, 1 | 2)
-            | (MessageType::Attribute, 6 | 11) => MessageType::Graph,
-            (MessageType::Model, 20) => MessageType::Training,
-            (MessageType::Model, 25) => MessageType::Function,
-            (MessageType::Graph, 1) | (MessageType::Function, 7) => MessageType::Node,
-            (MessageType::Node, 5) | (MessageType::Function, 11) => MessageType::Attribute,
-            (MessageType::Graph, 15) | (MessageType::Attribute, 22 | 23) => {
-                MessageType::SparseTensor
+            (Self::Model, model_proto::GRAPH)
+            | (Self::Training, training_proto::INITIALIZATION | training_proto::ALGORITHM)
+            | (Self::Attribute, attribute_proto::G | attribute_proto::GRAPHS) => Self::Graph,
+            (Self::Model, model_proto::TRAINING_INFO) => Self::Training,
+            (Self::Model, model_proto::FUNCTIONS) => Self::Function,
+            (Self::Graph, graph_proto::NODE) | (Self::Function, function_proto::NODE) => Self::Node,
+            (Self::Node, node_proto::ATTRIBUTE)
+            | (Self::Function, function_proto::ATTRIBUTE_PROTO) => Self::Attribute,
+            (Self::Graph, graph_proto::SPARSE_INITIALIZER)
+            | (Self::Attribute, attribute_proto::SPARSE_TENSOR | attribute_proto::SPARSE_TENSORS) => {
+                Self::SparseTensor
             }
-            (MessageType::Graph, 5)
-            | (MessageType::Attribute, 5 | 10)
-            | (MessageType::SparseTensor, 1 | 2) => MessageType::Tensor,
+            (Self::Graph, graph_proto::INITIALIZER)
+            | (Self::Attribute, attribute_proto::T | attribute_proto::TENSORS)
+            | (Self::SparseTensor, sparse_tensor_proto::VALUES | sparse_tensor_proto::INDICES) => {
+                Self::Tensor
+            }
             _ => return None,
         })
     }
@@ -136,25 +143,26 @@ fn inline_in_tensor<'a, E: From<OnnxError>>(
     tensor: &'a [u8],
     read: ReadExternal<E>,
 ) -> Result<Option<Chunks<'a>>, E> {
-    const RAW_DATA: u64 = 9;
     let mut chunks = Chunks::new();
     let mut external = ExternalData::default();
     let mut is_external = false;
     for field in fields(tensor) {
         let field = field?;
         match (field.number, field.value) {
-            (13, Value::Bytes(entry)) => {
-                let [key, value] =
-                    [get_bytes(entry, 1)?, get_bytes(entry, 2)?].map(String::from_utf8_lossy);
+            (tensor_proto::EXTERNAL_DATA, Value::Bytes(entry)) => {
+                let key = get_string(entry, entry_proto::KEY)?;
+                let value = get_string(entry, entry_proto::VALUE)?;
                 let parse_integer = || value.parse().map_err(|_| OnnxError::Malformed);
                 match &key[..] {
-                    "location" => external.file = value.into(),
+                    "location" => external.file = value,
                     "offset" => external.offset = parse_integer()?,
                     "length" => external.length = Some(parse_integer()?),
                     _ => {}
                 }
             }
-            (14, Value::Varint(data_location)) => is_external = data_location == 1,
+            (tensor_proto::DATA_LOCATION, Value::Varint(location)) => {
+                is_external = location == data_location::EXTERNAL
+            }
             _ => chunks.push(tensor[field.start..field.end].into()),
         }
     }
@@ -162,7 +170,7 @@ fn inline_in_tensor<'a, E: From<OnnxError>>(
         return Ok(None);
     }
     let content = read(external)?;
-    chunks.push(encode_header(RAW_DATA, content.len()).into());
+    chunks.push(encode_header(tensor_proto::RAW_DATA, content.len()).into());
     chunks.push(content.into());
     Ok(Some(chunks))
 }

@@ -3,10 +3,14 @@
 //!
 //! The added operators have the same semantics in every ONNX version since 1.2.
 
-use super::describe::{FLOAT, GraphInfo};
+use super::describe::GraphInfo;
 use super::error::OnnxError;
 use super::protobuf::{
     Value, encode_header, encode_integer, field, fields, get_bytes, get_repeated,
+};
+use super::schema::{
+    attribute_proto, attribute_type, data_type, dimension_proto, graph_proto, model_proto,
+    node_proto, shape_proto, tensor_proto, tensor_type_proto, type_proto, value_info_proto,
 };
 
 /// Properties of a model that cannot be inferred from its graph.
@@ -41,30 +45,37 @@ impl ChainBuilder {
 
     /// Appends a one-dimensional constant and returns its name.
     fn add_constant(&mut self, element_type: u64, count: u64, bytes: &[u8]) -> Vec<u8> {
-        let tensor =
-            [encode_integer(1, count), encode_integer(2, element_type), field(9, bytes)].concat();
-        self.add_node("Constant", &[], &attribute("value", 4, field(5, &tensor)))
+        let tensor = [
+            encode_integer(tensor_proto::DIMS, count),
+            encode_integer(tensor_proto::DATA_TYPE, element_type),
+            field(tensor_proto::RAW_DATA, bytes),
+        ]
+        .concat();
+        let value = attribute("value", attribute_type::TENSOR, field(attribute_proto::T, &tensor));
+        self.add_node("Constant", &[], &value)
     }
 
     fn adapt_input(&mut self, info: &GraphInfo, options: AdaptOptions) {
         if options.is_bgr {
-            let order = self.add_constant(7, 3, &[2, 1, 0].map(i64::to_le_bytes).concat());
+            let channels = [2, 1, 0].map(i64::to_le_bytes).concat();
+            let order = self.add_constant(data_type::INT64, 3, &channels);
             self.output =
                 self.add_node("Gather", &[INPUT_NAME, &order], &integer_attribute("axis", 1));
         }
         if info.is_channels_last {
-            let order = [0, 2, 3, 1].map(|dimension| encode_integer(8, dimension)).concat();
-            self.apply("Transpose", &attribute("perm", 7, order));
+            let order =
+                [0, 2, 3, 1].map(|axis| encode_integer(attribute_proto::INTS, axis)).concat();
+            self.apply("Transpose", &attribute("perm", attribute_type::INTS, order));
         }
-        if info.image_input.element_type != FLOAT {
+        if info.image_input.element_type != data_type::FLOAT {
             self.apply("Cast", &integer_attribute("to", info.image_input.element_type));
         }
     }
 
     fn adapt_output(&mut self, info: &GraphInfo, options: AdaptOptions) {
         let is_binary = info.output_count == Some(1);
-        if info.score_output.element_type != FLOAT {
-            self.apply("Cast", &integer_attribute("to", FLOAT));
+        if info.score_output.element_type != data_type::FLOAT {
+            self.apply("Cast", &integer_attribute("to", data_type::FLOAT));
         }
         if info.score_output.shape.len() == 1 || is_binary {
             self.apply("Flatten", &integer_attribute("axis", is_binary.into()));
@@ -74,7 +85,7 @@ impl ChainBuilder {
         }
         if is_binary {
             // A single output is the probability p of the positive class. Expand it to [1 - p, p].
-            let one = self.add_constant(FLOAT, 1, &1f32.to_le_bytes());
+            let one = self.add_constant(data_type::FLOAT, 1, &1f32.to_le_bytes());
             let positive = self.output.clone();
             let negative = self.add_node("Sub", &[&one, &positive], &[]);
             self.output =
@@ -98,55 +109,68 @@ pub fn adapt(
     let adapted_input = std::mem::replace(&mut chain.output, info.score_output.name.into());
     let prefix_length = chain.nodes.len();
     chain.adapt_output(info, options);
-    let graph = get_bytes(file, 7)?;
-    let is_first = get_repeated(graph, 12)?
+    let graph = get_bytes(file, model_proto::GRAPH)?;
+    let is_first = get_repeated(graph, graph_proto::OUTPUT)?
         .first()
-        .is_some_and(|it| get_bytes(it, 1) == Ok(info.score_output.name));
+        .is_some_and(|it| get_bytes(it, value_info_proto::NAME) == Ok(info.score_output.name));
     if chain.nodes.is_empty() && is_first {
         return Ok(None);
     }
     let (before, after) = chain.nodes.split_at(prefix_length);
     let bridge = node("Identity", &[&adapted_input], info.image_input.name, &[]);
-    let input = field(11, &float_value_info(INPUT_NAME, Some(&info.input_shape)));
-    let output = field(12, &float_value_info(&chain.output, None));
+    let input = field(graph_proto::INPUT, &float_value_info(INPUT_NAME, Some(&info.input_shape)));
+    let output = field(graph_proto::OUTPUT, &float_value_info(&chain.output, None));
     let mut chunks = vec![before, &bridge, &input];
     for old in fields(graph) {
         let old = old?;
         match (old.number, old.value) {
-            (11, Value::Bytes(input)) if get_bytes(input, 1)? == info.image_input.name => {}
-            (12, _) => {}
+            (graph_proto::INPUT, Value::Bytes(input))
+                if get_bytes(input, value_info_proto::NAME)? == info.image_input.name => {}
+            (graph_proto::OUTPUT, _) => {}
             _ => chunks.push(&graph[old.start..old.end]),
         }
     }
     chunks.extend([after, &output]);
-    let graph_header = encode_header(7, chunks.iter().map(|chunk| chunk.len()).sum());
+    let graph_header =
+        encode_header(model_proto::GRAPH, chunks.iter().map(|chunk| chunk.len()).sum());
     chunks.insert(0, &graph_header);
-    let others = fields(file).map_while(Result::ok).filter(|it| it.number != 7);
+    let others = fields(file).map_while(Result::ok).filter(|it| it.number != model_proto::GRAPH);
     chunks.extend(others.map(|it| &file[it.start..it.end]));
     Ok(Some(chunks.concat()))
 }
 
+/// Encodes a `GraphProto.node` field. `attribute` is empty, or the result of [`attribute`].
 fn node(operator: &str, inputs: &[&[u8]], output: &[u8], attribute: &[u8]) -> Vec<u8> {
-    let inputs: Vec<u8> = inputs.iter().flat_map(|input| field(1, input)).collect();
-    field(1, &[inputs, field(2, output), field(4, operator.as_bytes()), attribute.into()].concat())
+    let mut node: Vec<u8> =
+        inputs.iter().flat_map(|input| field(node_proto::INPUT, input)).collect();
+    node.extend(field(node_proto::OUTPUT, output));
+    node.extend(field(node_proto::OP_TYPE, operator.as_bytes()));
+    node.extend(attribute);
+    field(graph_proto::NODE, &node)
 }
 
-fn attribute(name: &str, attribute_type: u64, value: Vec<u8>) -> Vec<u8> {
-    field(5, &[field(1, name.as_bytes()), encode_integer(20, attribute_type), value].concat())
+/// Encodes a `NodeProto.attribute` field. `value` holds the encoded fields for its type.
+fn attribute(name: &str, value_type: u64, value: Vec<u8>) -> Vec<u8> {
+    let name = field(attribute_proto::NAME, name.as_bytes());
+    let value_type = encode_integer(attribute_proto::TYPE, value_type);
+    field(node_proto::ATTRIBUTE, &[name, value_type, value].concat())
 }
 
-/// Encodes an integer attribute.
 fn integer_attribute(name: &str, value: u64) -> Vec<u8> {
-    attribute(name, 2, encode_integer(3, value))
+    attribute(name, attribute_type::INT, encode_integer(attribute_proto::I, value))
 }
 
 /// Encodes the `ValueInfoProto` of a float32 tensor, with its shape if known.
 fn float_value_info(name: &[u8], dimensions: Option<&[Option<u64>]>) -> Vec<u8> {
-    let dimension = |dimension: &Option<u64>| {
-        field(1, &dimension.map_or(Vec::new(), |it| encode_integer(1, it)))
+    let dimension = |length: &Option<u64>| {
+        let value = length.map(|length| encode_integer(dimension_proto::DIM_VALUE, length));
+        field(shape_proto::DIM, &value.unwrap_or_default())
     };
-    let shape = dimensions
-        .map(|dimensions| field(2, &dimensions.iter().flat_map(dimension).collect::<Vec<u8>>()));
-    let tensor = [encode_integer(1, FLOAT), shape.unwrap_or_default()].concat();
-    [field(1, name), field(2, &field(1, &tensor))].concat()
+    let mut tensor = encode_integer(tensor_type_proto::ELEM_TYPE, data_type::FLOAT);
+    if let Some(dimensions) = dimensions {
+        let shape: Vec<u8> = dimensions.iter().flat_map(dimension).collect();
+        tensor.extend(field(tensor_type_proto::SHAPE, &shape));
+    }
+    let value_type = field(type_proto::TENSOR_TYPE, &tensor);
+    [field(value_info_proto::NAME, name), field(value_info_proto::TYPE, &value_type)].concat()
 }

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::error::OnnxError;
 use super::protobuf::{get_bytes, get_integer, get_repeated, get_string};
+use super::schema::{
+    attribute_proto, data_type, dimension_proto, entry_proto, graph_proto, model_proto, node_proto,
+    shape_proto, tensor_proto, tensor_type_proto, type_proto, value_info_proto,
+};
 
-// Values of `TensorProto.DataType`.
-pub(super) const FLOAT: u64 = 1;
-const FLOAT16: u64 = 10;
-const UINT8: u64 = 2;
-const FLOAT_TYPES: [u64; 3] = [FLOAT, FLOAT16, 11];
+const FLOAT_TYPES: [u64; 3] = [data_type::FLOAT, data_type::FLOAT16, data_type::DOUBLE];
 /// Operators that preserve values, apart from rounding.
 const PASS_THROUGH_OPERATORS: [&str; 10] = [
     "Identity",
@@ -65,19 +65,25 @@ pub enum PixelRange {
 #[derive(Clone, Debug, Default)]
 pub(super) struct ValueInfo<'a> {
     pub name: &'a [u8],
-    /// The element type, or 0 if the value is not a tensor.
+    /// The element type, or `UNDEFINED` if the value is not a tensor.
     pub element_type: u64,
     pub shape: Vec<Option<u64>>,
 }
 
 impl<'a> ValueInfo<'a> {
     fn parse(value: &'a [u8]) -> Result<ValueInfo<'a>, OnnxError> {
-        let tensor = get_bytes(get_bytes(value, 2)?, 1)?;
-        let length = |dimension| get_integer(dimension, 1).filter(|it| (1..1 << 31).contains(it));
-        let shape = get_repeated(get_bytes(tensor, 2)?, 1)?.into_iter().map(length).collect();
+        let tensor = get_bytes(get_bytes(value, value_info_proto::TYPE)?, type_proto::TENSOR_TYPE)?;
+        let length = |dimension| {
+            get_integer(dimension, dimension_proto::DIM_VALUE)
+                .filter(|it| (1..1 << 31).contains(it))
+        };
+        let dimensions =
+            get_repeated(get_bytes(tensor, tensor_type_proto::SHAPE)?, shape_proto::DIM)?;
+        let shape = dimensions.into_iter().map(length).collect();
         Ok(ValueInfo {
-            name: get_bytes(value, 1)?,
-            element_type: get_integer(tensor, 1).unwrap_or(0),
+            name: get_bytes(value, value_info_proto::NAME)?,
+            element_type: get_integer(tensor, tensor_type_proto::ELEM_TYPE)
+                .unwrap_or(data_type::UNDEFINED),
             shape,
         })
     }
@@ -92,12 +98,12 @@ struct Node<'a> {
 
 impl<'a> Node<'a> {
     fn parse(message: &'a [u8]) -> Result<Node<'a>, OnnxError> {
-        let operator = str::from_utf8(get_bytes(message, 4)?).unwrap_or_default();
+        let operator = str::from_utf8(get_bytes(message, node_proto::OP_TYPE)?).unwrap_or_default();
         Ok(Node {
             message,
             operator,
-            inputs: get_repeated(message, 1)?,
-            output: get_bytes(message, 2)?,
+            inputs: get_repeated(message, node_proto::INPUT)?,
+            output: get_bytes(message, node_proto::OUTPUT)?,
         })
     }
 }
@@ -108,35 +114,36 @@ impl<'a> Node<'a> {
 ///
 /// Fails if the file is malformed, or if the graph has no input or no output.
 pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
-    let graph = get_bytes(file, 7)?;
-    let nodes: Vec<Node> =
-        get_repeated(graph, 1)?.into_iter().map(Node::parse).collect::<Result<_, _>>()?;
-    let mut constants = HashMap::new();
-    for tensor in get_repeated(graph, 5)? {
-        constants.insert(get_bytes(tensor, 8)?, tensor);
-    }
-    for node in nodes.iter().filter(|it| it.operator == "Constant") {
-        constants.insert(node.output, get_bytes(get_bytes(node.message, 5)?, 5)?);
-    }
+    let graph = get_bytes(file, model_proto::GRAPH)?;
+    let nodes: Vec<Node> = get_repeated(graph, graph_proto::NODE)?
+        .into_iter()
+        .map(Node::parse)
+        .collect::<Result<_, _>>()?;
+    let constants = find_constants(graph, &nodes)?;
     let value_infos = |field| {
         get_repeated(graph, field)?.into_iter().map(ValueInfo::parse).collect::<Result<Vec<_>, _>>()
     };
     // Older exporters also list the weights as inputs.
-    let image_input = value_infos(11)?.into_iter().find(|it| !constants.contains_key(it.name));
+    let image_input =
+        value_infos(graph_proto::INPUT)?.into_iter().find(|it| !constants.contains_key(it.name));
     let image_input = image_input.ok_or(OnnxError::Malformed)?;
-    let (score_output, class_names) = find_scores(value_infos(12)?, &nodes)?;
+    let (score_output, class_names) = find_scores(value_infos(graph_proto::OUTPUT)?, &nodes)?;
     let mut input_shape = image_input.shape.clone();
     let is_channel_count = |dimension| matches!(dimension, Some(1 | 3));
-    let is_channels_last = matches!(input_shape[..], [_, second, _, last] if !is_channel_count(second) && is_channel_count(last));
+    let is_channels_last = match input_shape[..] {
+        [_, second, _, last] => !is_channel_count(second) && is_channel_count(last),
+        _ => false,
+    };
     if is_channels_last {
         input_shape[1..].rotate_right(1);
     }
-    let entry = |entry| Ok((get_string(entry, 1)?, get_string(entry, 2)?));
+    let entry =
+        |entry| Ok((get_string(entry, entry_proto::KEY)?, get_string(entry, entry_proto::VALUE)?));
     let first_convolution = nodes.iter().find(|it| it.operator == "Conv");
     Ok(GraphInfo {
         input_shape,
         is_channels_last,
-        pixel_range: if image_input.element_type == UINT8 {
+        pixel_range: if image_input.element_type == data_type::UINT8 {
             Some(PixelRange::Bytes)
         } else {
             infer_pixel_range(&nodes, &constants, image_input.name)
@@ -148,15 +155,34 @@ pub fn describe(file: &[u8]) -> Result<GraphInfo<'_>, OnnxError> {
         },
         outputs_probabilities: outputs_probabilities(&nodes, score_output.name),
         class_names,
-        producer: get_string(file, 2)?,
-        metadata: get_repeated(file, 14)?
+        producer: get_string(file, model_proto::PRODUCER_NAME)?,
+        metadata: get_repeated(file, model_proto::METADATA_PROPS)?
             .into_iter()
             .map(entry)
             .collect::<Result<_, OnnxError>>()?,
-        first_convolution: get_string(first_convolution.map_or(&[], |it| it.message), 3)?,
+        first_convolution: get_string(
+            first_convolution.map_or(&[], |it| it.message),
+            node_proto::NAME,
+        )?,
         image_input,
         score_output,
     })
+}
+
+/// Returns the graph's initializers and the values of its `Constant` nodes, as tensors by name.
+fn find_constants<'a>(
+    graph: &'a [u8],
+    nodes: &[Node<'a>],
+) -> Result<HashMap<&'a [u8], &'a [u8]>, OnnxError> {
+    let mut constants = HashMap::new();
+    for tensor in get_repeated(graph, graph_proto::INITIALIZER)? {
+        constants.insert(get_bytes(tensor, tensor_proto::NAME)?, tensor);
+    }
+    for node in nodes.iter().filter(|it| it.operator == "Constant") {
+        let attribute = get_bytes(node.message, node_proto::ATTRIBUTE)?;
+        constants.insert(node.output, get_bytes(attribute, attribute_proto::T)?);
+    }
+    Ok(constants)
 }
 
 /// Finds the output with the class scores: the first floating-point one. If the graph has a
@@ -166,14 +192,15 @@ fn find_scores<'a>(
     nodes: &[Node<'a>],
 ) -> Result<(ValueInfo<'a>, Vec<String>), OnnxError> {
     if let Some(map) = nodes.iter().find(|it| it.operator == "ZipMap") {
-        let class_names = get_repeated(get_bytes(map.message, 5)?, 9)?.into_iter();
+        let attribute = get_bytes(map.message, node_proto::ATTRIBUTE)?;
+        let class_names = get_repeated(attribute, attribute_proto::STRINGS)?.into_iter();
         let class_names: Vec<String> =
             class_names.map(|key| String::from_utf8_lossy(key).into()).collect();
         let shape = vec![None, Some(class_names.len() as u64).filter(|count| *count > 0)];
         return Ok((
             ValueInfo {
                 name: map.inputs.first().ok_or(OnnxError::Malformed)?,
-                element_type: 0,
+                element_type: data_type::UNDEFINED,
                 shape,
             },
             class_names,
@@ -211,15 +238,21 @@ fn infer_pixel_range<'a>(
 /// Returns the largest absolute value in a float tensor that is a scalar or has one element per
 /// channel.
 fn max_abs(tensor: &[u8]) -> Option<f32> {
-    let parts = [get_repeated(tensor, 4).ok()?, get_repeated(tensor, 9).ok()?].concat();
+    let parts = [
+        get_repeated(tensor, tensor_proto::FLOAT_DATA).ok()?,
+        get_repeated(tensor, tensor_proto::RAW_DATA).ok()?,
+    ]
+    .concat();
     let bytes: Vec<u8> = parts.into_iter().flatten().copied().take(16).collect();
     // Widen f16 to f32: shift the bits into place, then correct the exponent bias (127 - 15 = 112).
     let widen = |it: &[u8; 2]| {
         f32::from_bits(u32::from(u16::from_le_bytes(*it) & 0x7fff) << 13) * 2f32.powi(112)
     };
-    let values: Vec<f32> = match get_integer(tensor, 2)? {
-        FLOAT => bytes.as_chunks().0.iter().map(|it| f32::from_le_bytes(*it).abs()).collect(),
-        FLOAT16 => bytes.as_chunks().0.iter().map(widen).collect(),
+    let values: Vec<f32> = match get_integer(tensor, tensor_proto::DATA_TYPE)? {
+        data_type::FLOAT => {
+            bytes.as_chunks().0.iter().map(|it| f32::from_le_bytes(*it).abs()).collect()
+        }
+        data_type::FLOAT16 => bytes.as_chunks().0.iter().map(widen).collect(),
         _ => return None,
     };
     values.iter().copied().reduce(f32::max).filter(|_| values.len() <= 3)

@@ -161,7 +161,9 @@ fn inline_in_tensor<'a, E: From<OnnxError>>(
                 }
             }
             (tensor_proto::DATA_LOCATION, Value::Varint(location)) => {
-                is_external = location == data_location::EXTERNAL
+                // Protobuf truncates an enum to 32 bits and skips unknown values, so anything but
+                // the default may mean, or leave in effect, `EXTERNAL`.
+                is_external |= location != data_location::DEFAULT;
             }
             _ => chunks.push(tensor[field.start..field.end].into()),
         }
@@ -254,6 +256,16 @@ mod tests {
             check_self_contained(&with_external_data),
             Err(OnnxError::ExternalData("data.bin".into()))
         );
+    }
+
+    #[test]
+    fn disguised_external_data_is_detected() {
+        for location in [7, (1 << 32) + 1] {
+            let mut tensor = external("w", &[2], "secret", 0);
+            tensor.extend(protobuf::encode_integer(tensor_proto::DATA_LOCATION, location));
+            let model = file(graph(&[], &[tensor], &[], &[]));
+            assert_eq!(check_self_contained(&model), Err(OnnxError::ExternalData("secret".into())));
+        }
     }
 
     #[test]

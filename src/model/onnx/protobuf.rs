@@ -35,7 +35,7 @@ pub struct Fields<'a> {
     position: usize,
 }
 
-/// Returns an iterator over the fields of `message`. Stop iterating at the first error.
+/// Returns an iterator over the fields of `message`. It ends after the first error.
 pub fn fields(message: &[u8]) -> Fields<'_> {
     Fields { message, position: 0 }
 }
@@ -63,7 +63,8 @@ impl<'a> Fields<'a> {
 
     fn read_field(&mut self) -> Option<Field<'a>> {
         let start = self.position;
-        let tag = self.read_varint()?;
+        // ONNX Runtime's parser may drop the high bits of a longer tag, and see another field.
+        let tag = self.read_varint().filter(|tag| *tag <= u32::MAX.into())?;
         let value = match tag & 7 {
             0 => Value::Varint(self.read_varint()?),
             1 => self.read_bytes(8)?,
@@ -82,7 +83,14 @@ impl<'a> Iterator for Fields<'a> {
     type Item = Result<Field<'a>, OnnxError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        (self.position < self.message.len()).then(|| self.read_field().ok_or(OnnxError::Malformed))
+        if self.position == self.message.len() {
+            return None;
+        }
+        let field = self.read_field();
+        if field.is_none() {
+            self.position = self.message.len();
+        }
+        Some(field.ok_or(OnnxError::Malformed))
     }
 }
 
@@ -112,12 +120,13 @@ pub fn get_string(message: &[u8], number: u64) -> Result<String, OnnxError> {
     Ok(String::from_utf8_lossy(get_bytes(message, number)?).into())
 }
 
-/// Returns the first varint field with this number.
-pub fn get_integer(message: &[u8], field_number: u64) -> Option<u64> {
-    fields(message).map_while(Result::ok).find_map(|field| match field.value {
-        Value::Varint(value) if field.number == field_number => Some(value),
+/// Returns the last varint field with this number, as protobuf specifies for a duplicate.
+pub fn get_integer(message: &[u8], number: u64) -> Option<u64> {
+    let values = fields(message).map_while(Result::ok).filter_map(|field| match field.value {
+        Value::Varint(value) if field.number == number => Some(value),
         _ => None,
-    })
+    });
+    values.last()
 }
 
 fn encode_varint(mut value: u64) -> Vec<u8> {
@@ -143,4 +152,29 @@ pub fn field(number: u64, content: &[u8]) -> Vec<u8> {
 /// Encodes a varint field.
 pub fn encode_integer(number: u64, value: u64) -> Vec<u8> {
     [encode_varint(number << 3), encode_varint(value)].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn iteration_ends_after_an_error() {
+        let invalid_wire_type = vec![0x0f];
+        let message = [encode_integer(1, 5), invalid_wire_type, encode_integer(1, 6)].concat();
+        let numbers: Vec<_> = fields(&message).map(|field| field.map(|it| it.number)).collect();
+        assert_eq!(numbers, [Ok(1), Err(OnnxError::Malformed)]);
+    }
+
+    #[test]
+    fn the_last_duplicate_wins() {
+        let message = [encode_integer(1, 5), encode_integer(1, 6), encode_integer(2, 7)].concat();
+        assert_eq!(get_integer(&message, 1), Some(6));
+    }
+
+    #[test]
+    fn a_tag_longer_than_32_bits_is_rejected() {
+        assert_eq!(get_bytes(&field((1 << 29) - 1, b"a"), (1 << 29) - 1), Ok(&b"a"[..]));
+        assert_eq!(get_bytes(&field((1 << 29) + 7, b"a"), 7), Err(OnnxError::Malformed));
+    }
 }

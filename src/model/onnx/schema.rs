@@ -123,5 +123,5 @@ pub(super) mod data_type {
 
 /// Values of `TensorProto.DataLocation`.
 pub(super) mod data_location {
-    pub const EXTERNAL: u64 = 1;
+    pub const DEFAULT: u64 = 0;
 }

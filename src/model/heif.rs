@@ -9,12 +9,9 @@ use image::RgbaImage;
 use libloading::Library;
 use serde::{Deserialize, Serialize};
 
-use crate::preprocess::{ImageError, check_size, composite_on_white};
+use crate::preprocess::{DecodePermit, ImageError, SIDE_MAX, check_size, composite_on_white};
 
-static LIBRARY: LazyLock<Option<Library>> = LazyLock::new(|| {
-    // SAFETY: loading libheif runs no initialization code with side effects.
-    unsafe { Library::new("libheif.so.1") }.ok()
-});
+static LIBHEIF: LazyLock<Result<Libheif, HeifError>> = LazyLock::new(Libheif::load);
 
 /// The name of the sandbox workload that calls [`to_jpeg`] on each request.
 pub const WORKLOAD: &str = "heif";
@@ -41,6 +38,9 @@ pub enum HeifError {
     /// libheif rejected the file with this diagnostic.
     #[error("libheif cannot decode the file: {0}")]
     Undecodable(String),
+    /// libheif reported success, but returned no usable pixels.
+    #[error("libheif returned no pixels for the file: use an intact copy")]
+    NoPixels,
     /// The image exceeds the limits of [`check_size`].
     #[error("{}", ImageError::TooLarge { width: *.width, height: *.height })]
     TooLarge {
@@ -76,24 +76,106 @@ impl Status {
     }
 }
 
-/// An owned libheif object, and the name of the function that releases it.
-struct HeifObject<'a>(*mut c_void, &'a [u8]);
+/// A pointer to a `heif_context`, a `heif_image_handle` or a `heif_image`.
+type Pointer = *mut c_void;
 
-impl Drop for HeifObject<'_> {
-    fn drop(&mut self) {
-        // SAFETY: the named function is the destructor for this type of object.
-        let release = symbol::<unsafe extern "C" fn(*mut c_void)>(self.1);
-        release.map(|release| unsafe { release(self.0) }).ok();
+/// The functions of libheif 1 that are needed, with their signatures in `heif.h`.
+struct Libheif {
+    context_alloc: unsafe extern "C" fn() -> Pointer,
+    context_free: unsafe extern "C" fn(Pointer),
+    read: unsafe extern "C" fn(Pointer, *const u8, usize, *const c_void) -> Status,
+    set_size_limit: unsafe extern "C" fn(Pointer, c_int),
+    primary_handle: unsafe extern "C" fn(Pointer, *mut Pointer) -> Status,
+    handle_release: unsafe extern "C" fn(Pointer),
+    handle_width: unsafe extern "C" fn(Pointer) -> c_int,
+    handle_height: unsafe extern "C" fn(Pointer) -> c_int,
+    decode: unsafe extern "C" fn(Pointer, *mut Pointer, c_int, c_int, *const c_void) -> Status,
+    image_release: unsafe extern "C" fn(Pointer),
+    image_width: unsafe extern "C" fn(Pointer, c_int) -> c_int,
+    image_height: unsafe extern "C" fn(Pointer, c_int) -> c_int,
+    image_plane: unsafe extern "C" fn(Pointer, c_int, *mut c_int) -> *const u8,
+    /// Keeps the functions loaded.
+    _library: Library,
+}
+
+impl Libheif {
+    fn load() -> Result<Libheif, HeifError> {
+        // SAFETY: loading libheif runs no initialization code with side effects. Each field has the
+        // signature of its function, and the library lives as long as the fields.
+        unsafe {
+            let library = Library::new("libheif.so.1").map_err(|_| HeifError::NotInstalled)?;
+            Ok(Libheif {
+                context_alloc: symbol(&library, "heif_context_alloc")?,
+                context_free: symbol(&library, "heif_context_free")?,
+                read: symbol(&library, "heif_context_read_from_memory_without_copy")?,
+                set_size_limit: symbol(&library, "heif_context_set_maximum_image_size_limit")?,
+                primary_handle: symbol(&library, "heif_context_get_primary_image_handle")?,
+                handle_release: symbol(&library, "heif_image_handle_release")?,
+                handle_width: symbol(&library, "heif_image_handle_get_width")?,
+                handle_height: symbol(&library, "heif_image_handle_get_height")?,
+                decode: symbol(&library, "heif_decode_image")?,
+                image_release: symbol(&library, "heif_image_release")?,
+                image_width: symbol(&library, "heif_image_get_width")?,
+                image_height: symbol(&library, "heif_image_get_height")?,
+                image_plane: symbol(&library, "heif_image_get_plane_readonly")?,
+                _library: library,
+            })
+        }
+    }
+
+    /// Copies the pixels of a decoded image.
+    ///
+    /// # Safety
+    ///
+    /// `image` must point to a live `heif_image` with interleaved RGBA pixels.
+    unsafe fn copy_pixels(&self, image: Pointer) -> Result<RgbaImage, HeifError> {
+        // SAFETY: the caller guarantees the image. Its plane has `height` rows that are `stride`
+        // bytes apart, and a row is checked to fit within the stride.
+        unsafe {
+            let width = (self.image_width)(image, CHANNEL_INTERLEAVED);
+            let height = (self.image_height)(image, CHANNEL_INTERLEAVED);
+            let mut stride = 0;
+            let plane = (self.image_plane)(image, CHANNEL_INTERLEAVED, &mut stride);
+            let sides = 1..=SIDE_MAX as c_int;
+            let has_valid_size = sides.contains(&width) && sides.contains(&height);
+            if plane.is_null() || !has_valid_size || stride < 4 * width {
+                return Err(HeifError::NoPixels);
+            }
+            let mut copy = RgbaImage::new(width as u32, height as u32);
+            for (index, row) in copy.chunks_exact_mut(4 * width as usize).enumerate() {
+                let start = plane.add(index * stride as usize);
+                row.copy_from_slice(std::slice::from_raw_parts(start, row.len()));
+            }
+            Ok(copy)
+        }
     }
 }
 
-fn symbol<T: Copy>(name: &[u8]) -> Result<T, HeifError> {
-    let library = LIBRARY.as_ref().ok_or(HeifError::NotInstalled)?;
-    // SAFETY: all callers instantiate `T` with the symbol's signature in libheif 1.
-    let symbol = unsafe { library.get::<T>(name) };
-    symbol
-        .map(|symbol| *symbol)
-        .map_err(|_| HeifError::MissingFunction(String::from_utf8_lossy(name).into()))
+/// Looks up a function.
+///
+/// # Safety
+///
+/// `T` must be the function's signature, and the result must not outlive `library`.
+unsafe fn symbol<T: Copy>(library: &Library, name: &str) -> Result<T, HeifError> {
+    // SAFETY: the caller guarantees the type.
+    let symbol = unsafe { library.get::<T>(name.as_bytes()) };
+    symbol.map(|symbol| *symbol).map_err(|_| HeifError::MissingFunction(name.into()))
+}
+
+/// An owned libheif object.
+struct Owned {
+    /// Null until libheif has created the object.
+    pointer: Pointer,
+    release: unsafe extern "C" fn(Pointer),
+}
+
+impl Drop for Owned {
+    fn drop(&mut self) {
+        if !self.pointer.is_null() {
+            // SAFETY: `release` is the destructor for this type of object.
+            unsafe { (self.release)(self.pointer) };
+        }
+    }
 }
 
 /// Transcodes the primary image of a HEIC or AVIF file to JPEG, which every node can decode.
@@ -123,49 +205,39 @@ pub fn to_jpeg_sandboxed(bytes: &[u8]) -> Result<Vec<u8>, HeifError> {
 /// Decodes the primary image, applies its orientation, and passes it to `consume` while the memory
 /// permit is held.
 fn decode<T>(bytes: &[u8], consume: impl FnOnce(RgbaImage) -> T) -> Result<T, HeifError> {
-    type Read = unsafe extern "C" fn(*mut c_void, *const u8, usize, *const c_void) -> Status;
-    type Get = unsafe extern "C" fn(*mut c_void, *mut *mut c_void) -> Status;
-    type Decode =
-        unsafe extern "C" fn(*mut c_void, *mut *mut c_void, c_int, c_int, *const c_void) -> Status;
-    type Dimension = unsafe extern "C" fn(*mut c_void, c_int) -> c_int;
-    type Plane = unsafe extern "C" fn(*mut c_void, c_int, *mut c_int) -> *const u8;
-    let create: unsafe extern "C" fn() -> *mut c_void = symbol(b"heif_context_alloc")?;
-    let read: Read = symbol(b"heif_context_read_from_memory_without_copy")?;
-    let get: Get = symbol(b"heif_context_get_primary_image_handle")?;
-    let decode: Decode = symbol(b"heif_decode_image")?;
-    let limit: unsafe extern "C" fn(*mut c_void, c_int) =
-        symbol(b"heif_context_set_maximum_image_size_limit")?;
-    let declared_size: [unsafe extern "C" fn(*mut c_void) -> c_int; 2] =
-        [symbol(b"heif_image_handle_get_width")?, symbol(b"heif_image_handle_get_height")?];
-    let width: Dimension = symbol(b"heif_image_get_width")?;
-    let height: Dimension = symbol(b"heif_image_get_height")?;
-    let plane: Plane = symbol(b"heif_image_get_plane_readonly")?;
-    // SAFETY: `bytes` outlives the context, and the calls are in the order that libheif requires.
-    // Each row spans `stride` bytes, which include four bytes per pixel.
+    let libheif = LIBHEIF.as_ref().map_err(HeifError::clone)?;
+    // SAFETY: `bytes` outlives the context, the calls are in the order that libheif requires, and
+    // each object is paired with its destructor.
     unsafe {
-        let context = HeifObject(create(), b"heif_context_free");
-        read(context.0, bytes.as_ptr(), bytes.len(), null()).check()?;
-        let mut handle = HeifObject(null_mut(), b"heif_image_handle_release");
-        get(context.0, &mut handle.0).check()?;
-        let size = declared_size.map(|dimension| dimension(handle.0) as u32);
-        let bytes = (u64::from(size[0]) * u64::from(size[1])).saturating_mul(8);
-        let _permit = check_size(size.into(), bytes).map_err(|error| match error {
-            ImageError::OutOfMemory(mebibytes) => HeifError::OutOfMemory(mebibytes),
-            _ => HeifError::TooLarge { width: size[0], height: size[1] },
-        })?;
+        let context = Owned { pointer: (libheif.context_alloc)(), release: libheif.context_free };
+        (libheif.read)(context.pointer, bytes.as_ptr(), bytes.len(), null()).check()?;
+        let mut handle = Owned { pointer: null_mut(), release: libheif.handle_release };
+        (libheif.primary_handle)(context.pointer, &mut handle.pointer).check()?;
+        let width = (libheif.handle_width)(handle.pointer) as u32;
+        let height = (libheif.handle_height)(handle.pointer) as u32;
+        let _permit = acquire_permit(width, height)?;
         // The coded tiles may be larger than the declared size.
-        limit(context.0, (size[0].max(size[1]) + TILE_SIDE) as c_int);
-        let mut image = HeifObject(null_mut(), b"heif_image_release");
-        decode(handle.0, &mut image.0, COLORSPACE_RGB, CHROMA_INTERLEAVED_RGBA, null()).check()?;
-        let size =
-            [width, height].map(|dimension| dimension(image.0, CHANNEL_INTERLEAVED) as usize);
-        let mut stride = 0;
-        let pixels = plane(image.0, CHANNEL_INTERLEAVED, &mut stride);
-        let row = |row| std::slice::from_raw_parts(pixels.add(row * stride as usize), 4 * size[0]);
-        let pixels = (0..size[1]).flat_map(|index| row(index).iter().copied());
-        let image = RgbaImage::from_raw(size[0] as u32, size[1] as u32, pixels.collect());
-        Ok(consume(image.expect("the buffer matches the dimensions")))
+        (libheif.set_size_limit)(context.pointer, (width.max(height) + TILE_SIDE) as c_int);
+        let mut image = Owned { pointer: null_mut(), release: libheif.image_release };
+        (libheif.decode)(
+            handle.pointer,
+            &mut image.pointer,
+            COLORSPACE_RGB,
+            CHROMA_INTERLEAVED_RGBA,
+            null(),
+        )
+        .check()?;
+        libheif.copy_pixels(image.pointer).map(consume)
     }
+}
+
+/// Checks that there is memory for two RGBA copies of an image: libheif's and ours.
+fn acquire_permit(width: u32, height: u32) -> Result<DecodePermit, HeifError> {
+    let bytes = (u64::from(width) * u64::from(height)).saturating_mul(8);
+    check_size((width, height), bytes).map_err(|error| match error {
+        ImageError::OutOfMemory(mebibytes) => HeifError::OutOfMemory(mebibytes),
+        _ => HeifError::TooLarge { width, height },
+    })
 }
 
 #[cfg(test)]
@@ -174,7 +246,7 @@ mod tests {
 
     #[test]
     fn decodes_color_and_alpha() {
-        if LIBRARY.is_none() {
+        if matches!(*LIBHEIF, Err(HeifError::NotInstalled)) {
             return test_support::skipped("libheif is not installed");
         }
         let image = decode(include_bytes!("../../data/fixtures/half-red.heic"), |it| it)
@@ -186,8 +258,18 @@ mod tests {
     }
 
     #[test]
+    fn rejects_a_file_without_an_image() {
+        if matches!(*LIBHEIF, Err(HeifError::NotInstalled)) {
+            return test_support::skipped("libheif is not installed");
+        }
+        let file = include_bytes!("../../data/fixtures/half-red.heic");
+        let error = to_jpeg(&file[..32]).expect_err("truncated");
+        assert!(matches!(error, HeifError::Undecodable(_)), "{error}");
+    }
+
+    #[test]
     fn rejects_more_than_64_megapixels_before_decoding() {
-        if LIBRARY.is_none() {
+        if matches!(*LIBHEIF, Err(HeifError::NotInstalled)) {
             return test_support::skipped("libheif is not installed");
         }
         let mut file = include_bytes!("../../data/fixtures/half-red.heic").to_vec();

@@ -227,20 +227,24 @@ impl CpuTimeLimit {
     }
 
     fn start(clock: libc::clockid_t, time: Duration) -> Result<CpuTimeLimit, SandboxError> {
+        let last_error = || SandboxError::Timer(io::Error::last_os_error().to_string());
         // SAFETY: all-zero bytes are valid for both structs, and the calls retain no pointers.
         unsafe {
-            let (mut event, mut due): (libc::sigevent, libc::itimerspec) = std::mem::zeroed();
+            let mut event: libc::sigevent = std::mem::zeroed();
             event.sigev_notify = libc::SIGEV_SIGNAL;
             event.sigev_signo = libc::SIGXCPU;
+            let mut timer = null_mut();
+            if libc::timer_create(clock, &mut event, &mut timer) != 0 {
+                return Err(last_error());
+            }
+            let limit = CpuTimeLimit(timer);
+            let mut due: libc::itimerspec = std::mem::zeroed();
             due.it_value.tv_sec = time.as_secs() as _;
             due.it_value.tv_nsec = time.subsec_nanos().into();
-            let mut timer = null_mut();
-            if libc::timer_create(clock, &mut event, &mut timer) != 0
-                || libc::timer_settime(timer, 0, &due, null_mut()) != 0
-            {
-                return Err(SandboxError::Timer(io::Error::last_os_error().to_string()));
+            if libc::timer_settime(limit.0, 0, &due, null_mut()) != 0 {
+                return Err(last_error());
             }
-            Ok(CpuTimeLimit(timer))
+            Ok(limit)
         }
     }
 }

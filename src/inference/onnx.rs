@@ -95,7 +95,10 @@ impl OrtLoader {
         digest: Digest,
     ) -> Result<OrtBackend, BackendError> {
         let sessions = match self.loaded.get(&digest).and_then(Weak::upgrade) {
-            Some(sessions) => sessions,
+            Some(sessions) => {
+                check_input(sessions.shared.lock().inputs(), &input)?;
+                sessions
+            }
             None => {
                 let mut sessions = SessionPool::start(file, &input)?;
                 sessions.add_sessions(file)?;

@@ -112,6 +112,8 @@ fn models_with_the_same_file_share_sessions() {
     let first = loader.load(input(3, 2), &file, digest).expect("valid");
     let second = loader.load(input(3, 2), &file, digest).expect("valid");
     assert!(Arc::ptr_eq(&first.sessions, &second.sessions));
+    let error = loader.load(input(3, 5), &file, digest).err().expect("another input size");
+    assert!(matches!(error, BackendError::Signature(SignatureError::InputShape { .. })), "{error}");
     drop((first, second));
     assert_eq!(loader.loaded[&digest].strong_count(), 0);
 }

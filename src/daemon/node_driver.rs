@@ -19,11 +19,12 @@ use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{ServerId, Time, View};
 use dlc_raft::LogWrite;
 
-use crate::Shared;
+use crate::channels::send_queued;
 use crate::counters::{add, increment};
 use crate::driver_request::DriverRequest;
-use crate::membership::ping::{PingCommand, PingHandle, send_queued};
 use crate::net::peers::PeerHandle;
+use crate::ping_handle::{PingCommand, PingHandle};
+use crate::shared::Shared;
 use crate::storage::result_files;
 use crate::storage::writers::DiskCommand;
 use crate::supervisor::ExitReason;

@@ -18,27 +18,27 @@ use dlc_protocol::client::{
     BLOB_SHARDS, ConnectionRequest, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply,
     Request, TEXTS_MAX, UploadRequest, Verified,
 };
-use dlc_protocol::membership::{MembershipReply, MembershipRequest};
 use dlc_protocol::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMessage, Purpose};
 use dlc_protocol::scheduler::TEXT_MAX;
 use dlc_protocol::types::{BlobId, ServerId};
 use dlc_protocol::{
-    CHUNK_MAX, Frame, WireError, decode, read_frame, read_message, send_message, write_chunk,
-    write_message,
+    CHUNK_MAX, Frame, WireError, decode, read_frame, read_message, write_chunk, write_message,
 };
 use dlc_transport::push::{PushEvent, push};
 use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
 
+use crate::audit;
 use crate::counters::{add, increment};
+use crate::disk::{BlobBatch, BlobStore, DiskError};
 use crate::driver_request::{DriverRequest, call_driver};
-use crate::membership::ping::{PingCommand, PingHandle};
+use crate::net::address::external_ip;
 use crate::net::bandwidth;
-use crate::net::connections::{CONNECTIONS_MAX, Connection, Service};
-use crate::storage::disk::{BlobBatch, BlobStore, DiskError};
+use crate::net::connections::{Connection, Service, call_membership, send_reply};
+use crate::ping_handle::{PingCommand, PingHandle};
+use crate::shared::{CONNECTIONS_MAX, Shared};
 use crate::storage::incoming::{ActiveUploads, IncomingUpload, StoreError};
 use crate::storage::scrub::Scrubber;
 use crate::worker::local_models::LocalModels;
-use crate::{Shared, audit, external_ip};
 
 /// Connection slots reserved for members, so that clients cannot starve them.
 const RESERVED_MEMBER_CONNECTIONS: usize = 64;
@@ -60,7 +60,7 @@ pub(crate) struct NodeService {
     pub(crate) messages: Sender<NodeEvent>,
     pub(crate) driver_requests: Sender<DriverRequest>,
     pub(crate) blobs: Arc<BlobStore>,
-    pub(crate) uploads: ActiveUploads,
+    pub(crate) uploads: Arc<ActiveUploads>,
     pub(crate) scrubber: Scrubber,
     pub(crate) models: LocalModels,
 }
@@ -98,23 +98,6 @@ impl Service for NodeService {
             Purpose::Relay(addr) => self.relay(connection, addr),
         }
     }
-}
-
-pub(crate) fn send_reply<T: serde::Serialize>(
-    connection: &mut Connection,
-    reply: &T,
-) -> Result<(), WireError> {
-    send_message(&mut connection.channel, reply)
-}
-
-/// Reads one request and passes it to the membership state machine. Returns `None` on timeout.
-pub(crate) fn call_membership(
-    connection: &mut Connection,
-    ping: &PingHandle,
-) -> Result<Option<MembershipReply>, WireError> {
-    let request: MembershipRequest = read_message(&mut connection.channel)?;
-    let is_local = connection.is_local();
-    Ok(ping.call(|reply| PingCommand::Request { request, is_local, reply }))
 }
 
 impl NodeService {

@@ -20,24 +20,29 @@ use dlc_transport::secure::{DatagramSessions, Keyring};
 use dlc_transport::{BoundSockets, Dialer};
 
 use crate::config::{HostPort, NodeArguments, ResolvedHosts};
+use crate::disk::{BlobStore, DataDirectory, DiskError, Journal};
+use crate::keys::start_key_reloader;
 use crate::membership::driver::MembershipDriver;
-use crate::membership::ping::{PingCommand, PingHandle, PingThread};
+use crate::membership::ping::PingThread;
 use crate::net::{address, bandwidth, connections, dial, dns};
+use crate::node_driver;
 use crate::node_driver::{InputChannels, NodeDriver, OutputChannels};
 use crate::node_service::NodeService;
-use crate::storage::disk::{BlobStore, DataDirectory, DiskError, Journal};
+use crate::ping_handle::{PingCommand, PingHandle};
+use crate::priority::Priority;
+use crate::process::{Daemon, StartError};
+use crate::shared::Shared;
 use crate::storage::incoming::ActiveUploads;
 use crate::storage::reader::ReplicaReader;
 use crate::storage::scrub::Scrubber;
 use crate::storage::writers::DiskCommand;
 use crate::storage::{fetch, result_files, writers};
+use crate::system::random_bytes;
 use crate::worker::load::{LoadCommand, LoadThread, ModelCache};
 use crate::worker::local_models::LocalModels;
 use crate::worker::prefetch::Prefetcher;
 use crate::worker::preprocess::PreprocessThread;
-use crate::worker::priority::Priority;
 use crate::worker::{infer, load};
-use crate::{Daemon, Shared, StartError, node_driver, random_bytes, start_key_reloader};
 
 /// Log size, in bytes, that triggers compaction into a snapshot. A restarting node replays this
 /// much in well under a second.
@@ -172,7 +177,7 @@ pub fn start(
 /// Fails if the directory is in use, or its identity cannot be read or written.
 pub fn replace_identity(path: &Path, name: &NodeId, holder: SocketAddr) -> Result<(), StartError> {
     let new_storage = StorageId(u128::from_le_bytes(random_bytes()?));
-    Ok(crate::storage::disk::replace_identity(path, name, holder, new_storage)?)
+    Ok(crate::disk::replace_identity(path, name, holder, new_storage)?)
 }
 
 /// Locks the first of [`NodeArguments::candidates`] that is not in use, and records it in

@@ -14,7 +14,7 @@ use dlc_protocol::types::NodeId;
 use parking_lot::Mutex;
 
 use crate::clock::Clock;
-use crate::worker::priority::Priority;
+use crate::priority::Priority;
 
 /// Why the process exits.
 #[derive(Clone, Debug, PartialEq, Eq)]

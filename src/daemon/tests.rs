@@ -1,13 +1,14 @@
 //! Tests of individual threads, with real files, sockets and channels. Whole processes are tested
 //! in `tests/loopback.rs`.
 
-use std::collections::VecDeque;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
-use std::sync::atomic::AtomicUsize;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use clap::Parser;
-use crossbeam_channel::{bounded, never};
+use crossbeam_channel::{Receiver, Sender, bounded, never};
 use dlc_model::backend::{Backend, BackendError, BackendLoader, ModelOutput};
 use dlc_model::manifest::Manifest;
 use dlc_node::Node;
@@ -21,8 +22,8 @@ use dlc_protocol::scheduler::{
 };
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{
-    Blob, BlobId, Digest, FileName, Health, Incarnation, Index, JobId, Member, MemberState, NodeId,
-    StorageId, Term, Time, WallTime,
+    Blob, BlobId, ClusterId, Digest, FileName, Health, Incarnation, Index, JobId, Member,
+    MemberState, NodeId, ServerId, StorageId, Term, Time, WallTime,
 };
 use dlc_raft::{LogWrite, PersistentState, Snapshot};
 use dlc_scheduler::jobs::{Jobs, Submission};
@@ -32,8 +33,8 @@ use test_fixtures::model;
 use test_support::accept;
 
 use super::driver_request::DriverRequest;
-use super::membership::ping::{PingCommand, PingHandle};
 use super::node_driver::{InputChannels, NodeDriver, OutputChannels};
+use super::ping_handle::{PingCommand, PingHandle};
 use super::storage::reader::ReplicaReader;
 use super::storage::scrub::Scrubber;
 use super::storage::writers::DiskCommand;
@@ -41,12 +42,14 @@ use super::worker::infer::DecodedTask;
 use super::worker::load::{LoadCommand, LoadThread, LoadedModel, ModelCache};
 use super::worker::preprocess::PreprocessThread;
 use super::*;
+use crate::clock::Clock;
 use crate::config::NodeArguments;
-use crate::membership::ping;
+use crate::disk::tests::small_disk;
+use crate::disk::{BlobStore, DataDirectory, FREE_BYTES_MIN, Journal};
 use crate::net::peers;
-use crate::storage::disk::tests::small_disk;
-use crate::storage::disk::{BlobStore, DataDirectory, FREE_BYTES_MIN, Journal};
+use crate::shared::Shared;
 use crate::storage::{fetch, writers};
+use crate::supervisor::ThreadSupervisor;
 use crate::worker::{infer, load};
 
 const TIMEOUT: Duration = test_support::TIMEOUT;
@@ -718,21 +721,4 @@ fn log_skips_compaction_on_a_full_disk() {
     disk.clear();
     journal.append(&compaction).expect("written");
     assert_eq!(journal.reserved_bytes(), FREE_BYTES_MIN + (100 << 20));
-}
-
-#[test]
-fn unread_view_is_replaced_by_the_latest() {
-    let (sender, receiver) = bounded(1);
-    for number in 0..5 {
-        ping::send_latest(&sender, &receiver, number);
-    }
-    assert_eq!(receiver.try_recv(), Ok(4));
-    assert!(receiver.try_recv().is_err());
-    let (sender, receiver) = bounded(2);
-    let mut queue: VecDeque<i32> = (0..3).collect();
-    ping::send_queued(&mut queue, &sender);
-    assert_eq!(queue, [2]);
-    assert_eq!(receiver.recv(), Ok(0));
-    ping::send_queued(&mut queue, &sender);
-    assert_eq!(receiver.iter().take(2).collect::<Vec<_>>(), [1, 2]);
 }

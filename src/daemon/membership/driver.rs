@@ -14,10 +14,12 @@ use dlc_node::io::NodeEvent;
 use dlc_protocol::membership::{Datagram, JoinRefusal};
 use dlc_protocol::types::{Time, View};
 
-use super::ping::{Exchange, MembershipHandler, PingCommand, Step, send_latest, send_queued};
-use crate::Shared;
+use super::ping::{MembershipHandler, Step};
+use crate::channels::{send_latest, send_queued};
 use crate::config::ResolvedHosts;
 use crate::net::address;
+use crate::ping_handle::{Exchange, PingCommand};
+use crate::shared::Shared;
 use crate::storage::writers::DiskCommand;
 use crate::supervisor::ExitReason;
 

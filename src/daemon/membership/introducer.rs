@@ -15,12 +15,15 @@ use dlc_protocol::types::{NodeId, ServerId, StorageId, Time};
 use dlc_transport::BoundSockets;
 use dlc_transport::secure::{DatagramSessions, Keyring};
 
-use super::ping::{Exchange, MembershipHandler, PingCommand, PingHandle, PingThread, Step};
+use super::ping::{MembershipHandler, PingThread, Step};
 use crate::counters::increment;
+use crate::keys::start_key_reloader;
 use crate::net::connections;
-use crate::net::connections::{Connection, Service};
-use crate::node_service::{call_membership, send_reply};
-use crate::{Daemon, Shared, StartError, random_bytes, start_key_reloader};
+use crate::net::connections::{Connection, Service, call_membership, send_reply};
+use crate::ping_handle::{Exchange, PingCommand, PingHandle};
+use crate::process::{Daemon, StartError};
+use crate::shared::Shared;
+use crate::system::random_bytes;
 
 impl MembershipHandler for Introducer {
     fn handle_datagram(&mut self, now: Time, from: SocketAddr, datagram: Datagram) {

@@ -4,28 +4,25 @@
 //! It drains the socket before firing timers. Otherwise a process resuming from a pause would
 //! suspect its neighbours while their acks are still in the receive buffer.
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, TryRecvError, TrySendError, bounded};
-use dlc_membership::{ExchangeError, ExchangeId};
-use dlc_protocol::membership::{Datagram, MembershipReply, MembershipRequest};
-use dlc_protocol::types::{ClusterId, Health, NodeId, Time};
+use crossbeam_channel::{Receiver, Sender, TryRecvError};
+use dlc_membership::ExchangeError;
+use dlc_protocol::membership::Datagram;
+use dlc_protocol::types::Time;
 use dlc_protocol::{DATAGRAM_MAX, WireError, decode_datagram, encode_datagram};
 use dlc_transport::canonical;
 use dlc_transport::secure::{DatagramSessions, OpenOutcome};
 
-use crate::Shared;
-use crate::config::ResolvedHosts;
 use crate::counters::{add, increment};
-use crate::net::wake::Waker;
+use crate::ping_handle::{Exchange, PingCommand};
+use crate::shared::Shared;
+use crate::wake::Waker;
 
-/// Capacity of the command channel.
-const COMMANDS_MAX: usize = 256;
 /// Maximum number of datagrams, and of commands, per loop iteration.
 const INPUTS_PER_ITERATION_MAX: usize = 1000;
 /// Delay after receiving a datagram that cannot be decrypted. During a flood it batches the reads,
@@ -33,97 +30,6 @@ const INPUTS_PER_ITERATION_MAX: usize = 1000;
 const UNAUTHENTICATED_BACKOFF: Duration = Duration::from_millis(1);
 /// Maximum time between iterations, since each one retries the sends to full channels.
 const WAIT_MAX: Duration = Duration::from_millis(500);
-/// How long [`PingHandle::call`] blocks on a full channel.
-const SEND_TIMEOUT: Duration = Duration::from_secs(1);
-const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A command to the membership state machine. Each `reply` channel has capacity 1.
-pub(crate) enum PingCommand {
-    Join {
-        /// Whether to bootstrap a new cluster.
-        is_new: bool,
-    },
-    /// The configured hosts now resolve to these addresses.
-    Resolved(ResolvedHosts),
-    /// The id of the first cluster that this node joins is durable.
-    ClusterSaved(ClusterId),
-    Leave,
-    /// This node's health has changed.
-    Health(Health),
-    /// A request received over TCP.
-    Request {
-        request: MembershipRequest,
-        /// Whether the sender runs on this machine.
-        is_local: bool,
-        reply: Sender<MembershipReply>,
-    },
-    /// An [`Exchange`] has completed.
-    ExchangeCompleted {
-        id: ExchangeId,
-        result: Result<MembershipReply, ExchangeError>,
-    },
-    /// The TCP connection to this member was closed or refused, so it may have crashed.
-    ConnectionClosed(NodeId),
-    /// Requests the state machine's counters.
-    Stats {
-        reply: Sender<Vec<(&'static str, u64)>>,
-    },
-}
-
-/// Sends commands to the `ping` thread.
-#[derive(Clone)]
-pub(crate) struct PingHandle {
-    commands: Sender<PingCommand>,
-    pub(crate) waker: Waker,
-}
-
-impl PingHandle {
-    /// Creates a handle and the receiving end of its channel.
-    pub(crate) fn new() -> Result<(PingHandle, Receiver<PingCommand>), String> {
-        let (commands, receiver) = bounded(COMMANDS_MAX);
-        let waker = Waker::new()?;
-        Ok((PingHandle { commands, waker }, receiver))
-    }
-
-    /// Drops the command if the channel is full.
-    pub(crate) fn send_best_effort(&self, command: PingCommand) {
-        if self.commands.try_send(command).is_ok() {
-            self.waker.wake();
-        }
-    }
-
-    /// Blocks for up to `timeout` if the channel is full. Returns whether the command was sent.
-    pub(crate) fn send(&self, command: PingCommand, timeout: Duration) -> bool {
-        let sent = self.commands.send_timeout(command, timeout).is_ok();
-        self.waker.wake();
-        sent
-    }
-
-    /// Sends a command and blocks for its reply. Returns `None` on timeout.
-    pub(crate) fn call<T>(&self, command: impl FnOnce(Sender<T>) -> PingCommand) -> Option<T> {
-        let (reply, replies) = bounded(1);
-        if self.send(command(reply), SEND_TIMEOUT) {
-            replies.recv_timeout(REPLY_TIMEOUT).ok()
-        } else {
-            None
-        }
-    }
-
-    /// Sends from the front of `queue` until the channel is full.
-    pub(crate) fn send_queued(&self, queue: &mut VecDeque<PingCommand>) {
-        if !queue.is_empty() {
-            send_queued(queue, &self.commands);
-            self.waker.wake();
-        }
-    }
-}
-
-/// A TCP request-response exchange, performed by a `dial-N` thread.
-pub(crate) struct Exchange {
-    pub(crate) id: ExchangeId,
-    pub(crate) to: SocketAddr,
-    pub(crate) request: MembershipRequest,
-}
 
 /// The action that the thread takes for one output of the state machine.
 pub(crate) enum Step {
@@ -282,25 +188,6 @@ impl<C: MembershipHandler> PingThread<C> {
                     log::debug!("datagram to {to} not sent: {error}");
                 }
             }
-        }
-    }
-}
-
-/// Sends `value` without blocking, discarding the oldest unread values if the channel is full.
-pub(crate) fn send_latest<T>(sender: &Sender<T>, receiver: &Receiver<T>, mut value: T) {
-    while let Err(TrySendError::Full(unsent)) = sender.try_send(value) {
-        let _ = receiver.try_recv();
-        value = unsent;
-    }
-}
-
-/// Sends from the front of `queue` until the channel is full.
-pub(crate) fn send_queued<T>(queue: &mut VecDeque<T>, sender: &Sender<T>) {
-    while let Some(next) = queue.pop_front() {
-        match sender.try_send(next) {
-            Ok(()) => {}
-            Err(TrySendError::Full(unsent)) => return queue.push_front(unsent),
-            Err(TrySendError::Disconnected(_)) => return,
         }
     }
 }

@@ -1,26 +1,25 @@
 //! The TCP accept loop (`connections` thread), with one `connection-N` thread per connection.
 //!
-//! This module authenticates connections, enforces the connection limit and I/O timeouts, and
-//! closes connections on shutdown. A [`Service`] implements the application protocol.
+//! This module authenticates connections, and enforces the connection limit and I/O timeouts. A
+//! [`Service`] implements the application protocol.
 
-use std::collections::BTreeMap;
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use dlc_protocol::membership::{MembershipReply, MembershipRequest};
 use dlc_protocol::peer::{Hello, Purpose};
-use dlc_protocol::{PROTOCOL_VERSION, WireError, read_message};
-use dlc_transport::secure::{Channel, Key, Keyring};
+use dlc_protocol::{PROTOCOL_VERSION, WireError, read_message, send_message};
+use dlc_transport::secure::{Channel, Key};
 use dlc_transport::{canonical, set_tcp_options};
-use parking_lot::Mutex;
 
-use super::handshakes::{HANDSHAKE_TIMEOUT, PendingHandshakes};
-use crate::Shared;
 use crate::counters::increment;
+use crate::ping_handle::{PingCommand, PingHandle};
+use crate::shared::Shared;
 
-/// Maximum number of authenticated connections. Further ones are closed.
-pub(crate) const CONNECTIONS_MAX: usize = 256;
+/// Deadline for the whole handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of each read within a frame, and of each write.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay after a failed `accept`, for example when file descriptors are exhausted.
@@ -49,47 +48,25 @@ impl Connection {
     }
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct Connections {
-    handshakes: PendingHandshakes,
-    /// Authenticated connections by slot, each with the key that it used.
-    open: Mutex<BTreeMap<usize, (Arc<TcpStream>, Key)>>,
+pub(crate) fn send_reply<T: serde::Serialize>(
+    connection: &mut Connection,
+    reply: &T,
+) -> Result<(), WireError> {
+    send_message(&mut connection.channel, reply)
+}
+
+/// Reads one request and passes it to the membership state machine. Returns `None` on timeout.
+pub(crate) fn call_membership(
+    connection: &mut Connection,
+    ping: &PingHandle,
+) -> Result<Option<MembershipReply>, WireError> {
+    let request: MembershipRequest = read_message(&mut connection.channel)?;
+    let is_local = connection.is_local();
+    Ok(ping.call(|reply| PingCommand::Request { request, is_local, reply }))
 }
 
 fn log_refusal(from: SocketAddr, reason: &str) {
     log::warn!("refused connection from {from}: {reason} (counted in `stats`)");
-}
-
-impl Connections {
-    /// Returns the new connection's slot, or `None` at the connection limit.
-    fn add(&self, stream: &Arc<TcpStream>, key: &Key) -> Option<usize> {
-        let mut open = self.open.lock();
-        let slot = (0..CONNECTIONS_MAX).find(|slot| !open.contains_key(slot))?;
-        open.insert(slot, (stream.clone(), key.clone()));
-        Some(slot)
-    }
-
-    /// Closes the connections whose key has been removed from the key file.
-    pub(crate) fn close_revoked(&self, keyring: &Keyring) {
-        for (stream, key) in self.open.lock().values() {
-            if !keyring.contains(key) {
-                let _ = stream.shutdown(Shutdown::Both);
-            }
-        }
-    }
-
-    /// Shuts down the read half of all connections. Replies can still be written.
-    pub(crate) fn shutdown_reads(&self) {
-        for (stream, _) in self.open.lock().values() {
-            let _ = stream.shutdown(Shutdown::Read);
-        }
-    }
-
-    pub(crate) fn close_all(&self) {
-        for (stream, _) in self.open.lock().values() {
-            let _ = stream.shutdown(Shutdown::Both);
-        }
-    }
 }
 
 /// Unregisters a connection when its thread exits or panics.
@@ -110,7 +87,7 @@ impl ConnectionGuard {
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.shared.connections.open.lock().remove(&self.slot);
+        self.shared.connections.remove(self.slot);
         let open = &self.shared.counters.connections_open;
         open.fetch_sub(1, Ordering::Relaxed);
     }

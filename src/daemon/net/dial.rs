@@ -13,8 +13,8 @@ use dlc_protocol::{DATAGRAM_MAX, WireError, read_message, send_message};
 use dlc_transport::secure::{DatagramSessions, Keyring, OpenOutcome};
 use dlc_transport::{connect_udp, dial};
 
-use crate::membership::ping::{Exchange, PingCommand, PingHandle};
-use crate::random_bytes;
+use crate::ping_handle::{Exchange, PingCommand, PingHandle};
+use crate::system::random_bytes;
 
 /// Pool size. Once this many hosts are unreachable at the same time, other requests are delayed.
 pub(crate) const DIAL_THREADS: usize = 4;

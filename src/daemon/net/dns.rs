@@ -6,7 +6,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 
 use crate::config::{HostPort, NodeArguments, ResolvedHosts};
-use crate::membership::ping::{PingCommand, PingHandle};
+use crate::ping_handle::{PingCommand, PingHandle};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
 /// A send that times out is retried after the next lookup.

@@ -5,6 +5,4 @@ pub(crate) mod bandwidth;
 pub(crate) mod connections;
 pub(crate) mod dial;
 pub(crate) mod dns;
-pub(crate) mod handshakes;
 pub(crate) mod peers;
-pub(crate) mod wake;

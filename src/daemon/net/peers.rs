@@ -18,10 +18,10 @@ use dlc_protocol::{WireError, write_message};
 use dlc_transport::dial;
 use dlc_transport::secure::Channel;
 
-use super::wake::Waker;
-use crate::Shared;
 use crate::counters::{add, increment};
-use crate::membership::ping::{PingCommand, PingHandle};
+use crate::ping_handle::{PingCommand, PingHandle};
+use crate::shared::Shared;
+use crate::wake::Waker;
 
 /// Capacity of each peer's send queue.
 pub(crate) const MESSAGES_MAX: usize = 256;

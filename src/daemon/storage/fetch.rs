@@ -15,8 +15,8 @@ use dlc_transport::Dialer;
 use dlc_transport::pull::{PullError, PullSink, Puller};
 
 use super::throttle::Throttle;
-use crate::Shared;
-use crate::storage::disk::{BlobBatch, BlobStore, BlobWriter, DiskError};
+use crate::disk::{BlobBatch, BlobStore, BlobWriter, DiskError};
+use crate::shared::Shared;
 
 /// Number of threads in each pool.
 pub(crate) const POOL_THREADS: usize = 2;

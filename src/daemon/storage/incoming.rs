@@ -17,7 +17,7 @@ use dlc_transport::push::{BlobSource, PushSink};
 use dlc_transport::secure::Channel;
 use parking_lot::{Condvar, Mutex};
 
-use crate::storage::disk::{BlobBatch, BlobStore, BlobWriter, DiskError};
+use crate::disk::{BlobBatch, BlobStore, BlobWriter, DiskError};
 
 /// How long to wait for a superseded upload to end. Bounded, because its disk write may hang.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);

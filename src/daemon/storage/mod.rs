@@ -1,6 +1,6 @@
-//! Local storage: the on-disk format, and the threads that write, fetch and scrub replicas.
+//! Local storage: the threads that write the log, and that receive, fetch and scrub replicas. The
+//! file formats are in [`crate::disk`].
 
-pub(crate) mod disk;
 pub(crate) mod fetch;
 pub(crate) mod incoming;
 pub(crate) mod reader;

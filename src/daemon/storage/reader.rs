@@ -8,7 +8,7 @@ use dlc_transport::Dialer;
 use dlc_transport::pull::{PullError, Puller};
 
 use super::scrub::Scrubber;
-use crate::storage::disk::DiskError;
+use crate::disk::DiskError;
 
 pub(crate) struct ReplicaReader {
     pub(crate) scrubber: Scrubber,

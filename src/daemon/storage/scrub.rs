@@ -11,11 +11,11 @@ use dlc_protocol::CHUNK_MAX;
 use dlc_protocol::client::{BLOB_SHARDS, NodeRequest, Reply, ShardReplicas};
 use dlc_protocol::types::{BlobId, Time};
 
-use crate::Shared;
 use crate::counters::{add, increment};
+use crate::disk::{BlobStore, DiskError};
 use crate::driver_request::{DriverRequest, call_driver};
-use crate::storage::disk::{BlobStore, DiskError};
-use crate::worker::priority::Priority;
+use crate::priority::Priority;
+use crate::shared::Shared;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a sleeping scrubber checks for shutdown.

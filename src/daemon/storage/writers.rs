@@ -14,9 +14,9 @@ use dlc_node::io::NodeEvent;
 use dlc_protocol::types::{BlobId, ClusterId, DiskState, Incarnation};
 use dlc_raft::LogWrite;
 
-use crate::Shared;
-use crate::membership::ping::{PingCommand, PingHandle};
-use crate::storage::disk::{BlobStore, DataDirectory, DiskError, Journal};
+use crate::disk::{BlobStore, DataDirectory, DiskError, Journal};
+use crate::ping_handle::{PingCommand, PingHandle};
+use crate::shared::Shared;
 
 /// Capacity of the channel to the `log` thread. Raft has at most two writes in flight.
 pub(crate) const WRITES_MAX: usize = 4;

@@ -14,9 +14,9 @@ use dlc_protocol::scheduler::{ModelKey, Outcome, OutputKind, TaskResult};
 use dlc_protocol::types::Time;
 
 use super::load::{LoadedModel, ModelCache};
-use super::priority::Priority;
-use crate::Shared;
 use crate::counters::{add, increment};
+use crate::priority::Priority;
+use crate::shared::Shared;
 
 /// A task whose inputs are decoded.
 pub(crate) struct DecodedTask {

@@ -18,7 +18,7 @@ use dlc_protocol::types::Time;
 use dlc_scheduler::jobs::Job;
 use parking_lot::Mutex;
 
-use super::priority::Priority;
+use crate::priority::Priority;
 use crate::storage::reader::ReplicaReader;
 use crate::worker::accuracy::accuracy;
 

@@ -6,4 +6,3 @@ pub(crate) mod load;
 pub(crate) mod local_models;
 pub(crate) mod prefetch;
 pub(crate) mod preprocess;
-pub(crate) mod priority;

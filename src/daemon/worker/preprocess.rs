@@ -19,7 +19,7 @@ use rayon::prelude::*;
 use super::infer::DecodedTask;
 use super::load::ModelCache;
 use super::prefetch::{InputTensor, Prefetcher, locate};
-use crate::Shared;
+use crate::shared::Shared;
 use crate::storage::reader::{ReplicaReader, read_local};
 
 pub(crate) struct PreprocessThread {

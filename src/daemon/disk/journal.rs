@@ -25,9 +25,9 @@ use dlc_raft::{CORRUPT_LOG_ADVICE, LogWrite, PersistentState, Snapshot};
 use rustix::fs::{FallocateFlags, fallocate};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    DiskError, FREE_BYTES_MIN, install_replacement, io_error, replace_file, write_replacement,
-};
+use super::blobs::FREE_BYTES_MIN;
+use super::durable::{install_replacement, replace_file, write_replacement};
+use super::error::{DiskError, io_error};
 
 const HEADER: [u8; 8] = *b"DLCLOG01";
 const MAGIC: [u8; 4] = *b"\x01fr\x02";

@@ -6,14 +6,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Shutdown, TcpStream};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 
 /// At this limit, a new handshake evicts a pending one.
 const HANDSHAKES_MAX: usize = 1_024;
-/// Deadline for the whole handshake.
-pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Pending handshakes, oldest first.
 #[derive(Debug, Default)]

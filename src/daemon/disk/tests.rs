@@ -1,6 +1,7 @@
 //! Tests of the blob store and the data directory on a real file system.
 
 use std::fs;
+use std::io::Write;
 use std::path::Path;
 
 use dlc_protocol::types::{

@@ -14,7 +14,8 @@ use dlc_util::file_lock::FileLock;
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
-use super::{DiskError, io_error, replace_file};
+use super::durable::replace_file;
+use super::error::{DiskError, io_error};
 
 const ADDRESS_FILE: &str = "address";
 const HISTORY_FILE: &str = "history";

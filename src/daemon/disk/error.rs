@@ -1,39 +1,9 @@
-//! The layout of a node's data directory, and the format of each file in it.
-//!
-//! ```text
-//! DIR/lock            held (flock) by the process that uses the directory
-//! DIR/format          version of this layout
-//! DIR/identity.json   node name, storage id, incarnation, cluster id, known members
-//! DIR/address         the address that the node last listened on
-//! DIR/token           HTTP API token; readable only by the node's user and group
-//! DIR/history         the event log that `why` prints, one event per line
-//! DIR/log             the Raft log (`journal`)
-//! DIR/blobs/XX/T-C    one blob: term T, counter C; the shard XX is the counter's low byte
-//! DIR/incoming/       blobs being written; emptied at startup
-//! DIR/corrupt/        quarantined blobs, kept for inspection
-//! DIR/unreadable/     blobs that failed with an I/O error; retried at the next start
-//! ```
-//!
-//! Files are replaced atomically: write a temporary file, fsync, rename, fsync the directory. This
-//! module detects and isolates corrupt files. Replacing a lost replica is up to SDFS.
-//!
-//! A failed fsync is never retried, because the kernel may have dropped the dirty pages. The data
-//! is treated as lost (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC
-//! 2020).
+//! The errors of the data directory.
 
-mod blobs;
-mod data_directory;
-mod journal;
-
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use dlc_protocol::types::BlobId;
-
-pub use self::blobs::{BlobBatch, BlobStore, BlobWriter, FREE_BYTES_MIN};
-pub use self::data_directory::{DataDirectory, last_address, replace_identity};
-pub use self::journal::Journal;
 
 /// A failed operation on the data directory.
 #[derive(Debug, thiserror::Error)]
@@ -131,7 +101,10 @@ impl DiskError {
 }
 
 /// Adds the action and the path to an I/O error, and maps `ENOSPC` and `EDQUOT` to `Full`.
-fn io_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> DiskError + 'a {
+pub(super) fn io_error<'a>(
+    action: &'static str,
+    path: &'a Path,
+) -> impl FnOnce(io::Error) -> DiskError + 'a {
     move |cause| match cause.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             DiskError::Full { path: path.into() }
@@ -139,38 +112,3 @@ fn io_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) 
         _ => DiskError::Io { action, path: path.into(), cause },
     }
 }
-
-/// Makes file creations, renames and removals in `directory` durable.
-fn sync_directory(directory: &Path) -> Result<(), DiskError> {
-    File::open(directory)
-        .and_then(|opened| opened.sync_all())
-        .map_err(io_error("sync the directory", directory))
-}
-
-/// Atomically replaces the content of `path`: a crash leaves either the old or the new file.
-fn replace_file(path: &Path, parts: &[&[u8]]) -> Result<(), DiskError> {
-    write_replacement(path, parts)?;
-    install_replacement(path)
-}
-
-/// Writes the new content of `path` to a temporary file and syncs it. `path` itself is untouched.
-fn write_replacement(path: &Path, parts: &[&[u8]]) -> Result<File, DiskError> {
-    let temporary = path.with_extension("new");
-    let mut file = File::create(&temporary).map_err(io_error("create", &temporary))?;
-    let written = parts.iter().try_for_each(|part| file.write_all(part));
-    if let Err(error) = written.and_then(|()| file.sync_all()) {
-        // Release the space, in case the disk is full.
-        let _ = std::fs::remove_file(&temporary);
-        return Err(io_error("write", &temporary)(error));
-    }
-    Ok(file)
-}
-
-/// Renames the file from [`write_replacement`] to `path`, and syncs the directory.
-fn install_replacement(path: &Path) -> Result<(), DiskError> {
-    std::fs::rename(path.with_extension("new"), path).map_err(io_error("rename to", path))?;
-    sync_directory(path.parent().unwrap_or(Path::new(".")))
-}
-
-#[cfg(test)]
-pub(crate) mod tests;

@@ -21,7 +21,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Term};
 use parking_lot::Mutex;
 
-use super::{DiskError, io_error, sync_directory};
+use super::durable::sync_directory;
+use super::error::{DiskError, io_error};
 
 /// Uploads always leave this many bytes free, so that the log stays writable.
 pub const FREE_BYTES_MIN: u64 = 64 << 20;

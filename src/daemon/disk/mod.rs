@@ -1,0 +1,36 @@
+//! The layout of a node's data directory, and the format of each file in it.
+//!
+//! ```text
+//! DIR/lock            held (flock) by the process that uses the directory
+//! DIR/format          version of this layout
+//! DIR/identity.json   node name, storage id, incarnation, cluster id, known members
+//! DIR/address         the address that the node last listened on
+//! DIR/token           HTTP API token; readable only by the node's user and group
+//! DIR/history         the event log that `why` prints, one event per line
+//! DIR/log             the Raft log (`journal`)
+//! DIR/blobs/XX/T-C    one blob: term T, counter C; the shard XX is the counter's low byte
+//! DIR/incoming/       blobs being written; emptied at startup
+//! DIR/corrupt/        quarantined blobs, kept for inspection
+//! DIR/unreadable/     blobs that failed with an I/O error; retried at the next start
+//! ```
+//!
+//! Files are replaced atomically: write a temporary file, fsync, rename, fsync the directory. This
+//! module detects and isolates corrupt files. Replacing a lost replica is up to SDFS.
+//!
+//! A failed fsync is never retried, because the kernel may have dropped the dirty pages. The data
+//! is treated as lost (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC
+//! 2020).
+
+mod blobs;
+mod data_directory;
+mod durable;
+mod error;
+mod journal;
+
+pub use self::blobs::{BlobBatch, BlobStore, BlobWriter, FREE_BYTES_MIN};
+pub use self::data_directory::{DataDirectory, last_address, replace_identity};
+pub use self::error::DiskError;
+pub use self::journal::Journal;
+
+#[cfg(test)]
+pub(crate) mod tests;

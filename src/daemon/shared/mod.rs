@@ -1,0 +1,84 @@
+//! The state that all threads of a process share.
+
+mod connections;
+mod handshakes;
+mod inference_activity;
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, OnceLock};
+
+use crossbeam_channel::Receiver;
+use dlc_model::backend::TextEncoderFn;
+use dlc_protocol::WireError;
+use dlc_protocol::client::{PageAction, PageUrls};
+use dlc_protocol::types::{ClusterId, ServerId};
+use dlc_transport::secure::Keyring;
+use parking_lot::RwLock;
+
+pub(crate) use self::connections::CONNECTIONS_MAX;
+use self::connections::Connections;
+use self::inference_activity::InferenceActivity;
+use crate::clock::Clock;
+use crate::counters::Counters;
+use crate::history::History;
+use crate::supervisor::{ExitReason, ThreadSupervisor};
+
+/// State shared by all threads of a process.
+pub(crate) struct Shared {
+    pub(crate) clock: Clock,
+    pub(crate) supervisor: ThreadSupervisor,
+    pub(crate) counters: Counters,
+    pub(crate) history: History,
+    pub(crate) inference: InferenceActivity,
+    pub(crate) connections: Connections,
+    /// This node's name and storage id. Unused by an introducer.
+    pub(crate) me: ServerId,
+    /// The address that this process advertises to others.
+    pub(crate) advertised_addr: RwLock<SocketAddr>,
+    /// `None` until this node has joined a cluster.
+    pub(crate) cluster: RwLock<Option<ClusterId>>,
+    pub(crate) keyring: Keyring,
+    pub(crate) page_handler: OnceLock<PageHandler>,
+    pub(crate) encoder: OnceLock<TextEncoderFn>,
+}
+
+/// Enables or disables remote access to the sorter page. The second argument is this machine's
+/// external IP address, if it has one.
+pub type PageHandler =
+    Box<dyn Fn(PageAction, Option<IpAddr>) -> Result<PageUrls, String> + Send + Sync>;
+
+impl Shared {
+    /// Creates the shared state, and the channel that receives the exit reason.
+    pub(crate) fn new(
+        me: ServerId,
+        advertised_addr: SocketAddr,
+        cluster: Option<ClusterId>,
+        keyring: Keyring,
+    ) -> (Arc<Shared>, Receiver<ExitReason>) {
+        let clock = Clock::start();
+        let (supervisor, exit_reasons) = ThreadSupervisor::new(clock);
+        let shared = Shared {
+            clock,
+            supervisor,
+            counters: Counters::default(),
+            history: History::default(),
+            inference: InferenceActivity::default(),
+            connections: Connections::default(),
+            me,
+            advertised_addr: RwLock::new(advertised_addr),
+            cluster: RwLock::new(cluster),
+            keyring,
+            page_handler: OnceLock::new(),
+            encoder: OnceLock::new(),
+        };
+        (Arc::new(shared), exit_reasons)
+    }
+
+    pub(crate) fn fail_if_stopping(&self) -> Result<(), WireError> {
+        if self.supervisor.is_stopping() {
+            Err(std::io::Error::other("this node is shutting down").into())
+        } else {
+            Ok(())
+        }
+    }
+}

@@ -21,7 +21,8 @@ use dlc_protocol::types::{
     BlobId, ClusterId, Digest, FileName, NodeId, RequestId, ServerId, StorageId, Term,
 };
 use dlc_protocol::{
-    CHUNK_MAX, Frame, PROTOCOL_VERSION, read_frame, read_message, write_chunk, write_message,
+    CHUNK_MAX, Counter, Frame, PROTOCOL_VERSION, read_frame, read_message, write_chunk,
+    write_message,
 };
 use dlc_transport::secure::{Channel, Key, Keyring};
 use rustix::process::Signal;
@@ -99,16 +100,16 @@ fn ask(stream: &mut Channel, request: impl Into<Request>) -> Reply {
     read_message(stream).expect("answered")
 }
 
-fn stats(addr: SocketAddr) -> std::collections::BTreeMap<String, u64> {
+fn stats(addr: SocketAddr) -> std::collections::BTreeMap<Counter, u64> {
     match ask(&mut dial(addr, Purpose::Client), ConnectionRequest::Stats) {
         Reply::Stats(stats) => stats,
         other => panic!("{other:?}"),
     }
 }
 
-fn wait_for_counter(addr: SocketAddr, name: &str, expected: u64) {
-    let what = format!("the counter {name} reaches {expected}");
-    wait_until(&what, TIMEOUT, || stats(addr)[name] >= expected);
+fn wait_for_counter(addr: SocketAddr, counter: Counter, expected: u64) {
+    let what = format!("the counter {counter:?} reaches {expected}");
+    wait_until(&what, TIMEOUT, || stats(addr)[&counter] >= expected);
 }
 
 fn blob(counter: u64) -> BlobId {
@@ -235,7 +236,7 @@ fn refused_upload_is_drained_so_the_sender_gets_the_reason() {
             write_chunk(&mut stream, &vec![7; CHUNK_MAX]).expect("sent");
         }
         assert_refused(&mut stream, "free");
-        assert_eq!(stats(addr)["uploads_refused"], 1);
+        assert_eq!(stats(addr)[&Counter::UploadsRefused], 1);
     });
 }
 
@@ -296,7 +297,7 @@ fn uploads_are_read_back_until_a_reader_reports_that_they_are_corrupt() {
         assert_eq!(download(&mut stream), Ok(content(4)));
         assert!(download(&mut stream).is_err_and(|reason| reason.contains("1-99")));
         assert_eq!(download(&mut stream), Ok(content(0)));
-        assert_eq!(stats(addr)["blobs_corrupt"], 1);
+        assert_eq!(stats(addr)[&Counter::BlobsCorrupt], 1);
         assert!(!file.exists() && dir.join("corrupt/1-3").exists());
     });
 }
@@ -357,14 +358,14 @@ fn bad_frames_and_datagrams_are_counted_and_dropped() {
         let mut blobs = dial(addr, Purpose::Blobs);
         write_chunk(&mut blobs, b"bytes without a header").expect("sent");
         assert_closed(blobs);
-        wait_for_counter(addr, "frames_bad", 7);
-        wait_for_counter(addr, "strangers_refused", 2);
+        wait_for_counter(addr, Counter::FramesBad, 7);
+        wait_for_counter(addr, Counter::ConnectionsUnauthenticated, 2);
 
         let udp = UdpSocket::bind(localhost()).expect("bound");
         for bytes in [&b""[..], &[PROTOCOL_VERSION], &[99, 1, 2], &[1; 1300], &[1; 40]] {
             udp.send_to(bytes, addr).expect("sent");
         }
-        wait_for_counter(addr, "datagrams_bad", 5);
+        wait_for_counter(addr, Counter::DatagramsBad, 5);
     });
 }
 
@@ -379,7 +380,7 @@ fn a_peer_of_another_cluster_is_refused() {
         let from = server("n2");
         let to = server("n1");
         assert_closed(dial(addr, Purpose::Peer { cluster, from, to }));
-        assert_eq!(stats(addr)["peers_refused"], 1);
+        assert_eq!(stats(addr)[&Counter::PeersRefused], 1);
     });
 }
 
@@ -391,7 +392,7 @@ fn excess_connections_are_refused_until_others_close() {
         let wait_for_open = |client: &mut Channel, count| {
             wait_until(&format!("{count} connections are open"), TIMEOUT, || {
                 let reply = ask(client, ConnectionRequest::Stats);
-                matches!(reply, Reply::Stats(stats) if stats["connections_open"] == count)
+                matches!(reply, Reply::Stats(stats) if stats[&Counter::ConnectionsOpen] == count)
             });
         };
         wait_for_open(&mut clients[0], 192);
@@ -406,7 +407,7 @@ fn excess_connections_are_refused_until_others_close() {
         assert_closed(dial(addr, Purpose::Membership));
         drop((silent, clients.split_off(1)));
         wait_for_open(&mut clients[0], 1);
-        assert!(stats(addr)["connections_refused"] >= 1);
+        assert!(stats(addr)[&Counter::ConnectionsRefused] >= 1);
     });
 }
 
@@ -415,7 +416,7 @@ fn idle_unauthenticated_connections_do_not_block_clients() {
     with_node(|addr, _| {
         let connect = |_| TcpStream::connect(addr).expect("connected");
         let unauthenticated: Vec<TcpStream> = (0..500).map(connect).collect();
-        assert_eq!(stats(addr)["connections_open"], 1);
+        assert_eq!(stats(addr)[&Counter::ConnectionsOpen], 1);
         drop(unauthenticated);
     });
 }
@@ -511,7 +512,7 @@ fn check_cluster(listen: [&str; 3], own: &str) {
             identity(dir.path())["members"] == serde_json::json!(both)
         });
         // Only timely UDP acks yield a round-trip time. The TCP fallback does not.
-        wait_for_counter(advertised(own), "round_trip_median_us", 1);
+        wait_for_counter(advertised(own), Counter::RoundTripMedianUs, 1);
     }
     // A duplicate name is refused, because the introducer can reach the node that has it.
     let duplicate = start(listen[2], "n2", three.path(), contact);

@@ -212,7 +212,8 @@ fn describe_without_events(client: &mut Client, node: &str) -> Result<String, Cl
 
 pub fn stats(client: &mut Client) -> Result<CommandOutput, ClientError> {
     let stats = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
-    let row = |(name, value): (&String, &u64)| vec![name.clone(), value.to_string()];
-    let rows = stats.iter().map(row);
+    let rows = stats.iter().map(|(counter, value)| vec![counter.name().into(), value.to_string()]);
+    let mut rows: Vec<Vec<String>> = rows.collect();
+    rows.sort();
     command_output(tables::table(&["Counter", "Value"], rows), json!(stats))
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, select_biased};
 use dlc_node::Node;
 use dlc_node::io::{NodeEvent, Output, RequestToken};
+use dlc_protocol::Counter;
 use dlc_protocol::client::Reply;
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::Assignment;
@@ -20,7 +21,6 @@ use dlc_protocol::types::{ServerId, Time, View};
 use dlc_raft::LogWrite;
 
 use crate::channels::send_queued;
-use crate::counters::{add, increment};
 use crate::driver_request::DriverRequest;
 use crate::net::peers::PeerHandle;
 use crate::ping_handle::{PingCommand, PingHandle};
@@ -296,9 +296,9 @@ impl NodeDriver {
             }
             Output::Persist(write) => {
                 let counters = &self.shared.counters;
-                increment(&counters.log_writes);
-                add(&counters.log_entries, write.entries.len() as u64);
-                add(&counters.log_snapshots, write.snapshot.is_some().into());
+                counters.increment(Counter::LogWrites);
+                counters.add(Counter::LogEntries, write.entries.len() as u64);
+                counters.add(Counter::LogSnapshots, write.snapshot.is_some().into());
                 // Never full: Raft has fewer writes in flight than the channel holds.
                 let sent = self.outputs.log.try_send(write);
                 sent.map_err(|error| format!("cannot send a write to the log thread: {error}"))?;
@@ -342,7 +342,7 @@ impl NodeDriver {
     fn send(&self, to: &ServerId, message: PeerMessage) {
         match self.peers.get(to) {
             Some(peer) => peer.send(message, &self.shared),
-            None => increment(&self.shared.counters.messages_lost),
+            None => self.shared.counters.increment(Counter::MessagesLost),
         }
     }
 
@@ -354,7 +354,7 @@ impl NodeDriver {
 
     /// Queues a failure event for an output that was dropped because its channel was full.
     fn report_failure(&mut self, input: NodeEvent) {
-        increment(&self.shared.counters.orders_refused);
+        self.shared.counters.increment(Counter::OutputsDropped);
         self.failures.push_back(input);
     }
 }

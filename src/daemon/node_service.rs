@@ -22,13 +22,13 @@ use dlc_protocol::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMes
 use dlc_protocol::scheduler::TEXT_MAX;
 use dlc_protocol::types::{BlobId, ServerId};
 use dlc_protocol::{
-    CHUNK_MAX, Frame, WireError, decode, read_frame, read_message, write_chunk, write_message,
+    CHUNK_MAX, Counter, Frame, WireError, decode, read_frame, read_message, write_chunk,
+    write_message,
 };
 use dlc_transport::push::{PushEvent, push};
 use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
 
 use crate::audit;
-use crate::counters::{add, increment};
 use crate::disk::{BlobBatch, BlobStore, DiskError};
 use crate::driver_request::{DriverRequest, call_driver};
 use crate::net::address::external_ip;
@@ -72,7 +72,7 @@ impl Service for NodeService {
             Purpose::Peer { cluster, from, to } => {
                 let local_cluster = *self.shared.cluster.read();
                 if local_cluster != Some(cluster) || to != self.shared.me {
-                    increment(&self.shared.counters.peers_refused);
+                    self.shared.counters.increment(Counter::PeersRefused);
                     log::debug!(
                         "refused connection from {from:?}: it is addressed to {to:?} in cluster \
                          {cluster:?}"
@@ -86,12 +86,12 @@ impl Service for NodeService {
                 None => Ok(()),
             },
             Purpose::Client if is_reserved_slot => {
-                increment(&self.shared.counters.requests_refused);
+                self.shared.counters.increment(Counter::RequestsRefused);
                 send_reply(connection, &Reply::Refused(Refusal::Busy))
             }
             Purpose::Client => self.serve_client(connection),
             Purpose::Blobs | Purpose::Relay(_) if is_reserved_slot => {
-                increment(&self.shared.counters.requests_refused);
+                self.shared.counters.increment(Counter::RequestsRefused);
                 Ok(())
             }
             Purpose::Blobs => self.serve_blobs(connection),
@@ -112,13 +112,13 @@ impl NodeService {
                     Ok(message) => message,
                     // The whole frame was consumed, so the stream is still in sync.
                     Err(error) => {
-                        increment(&self.shared.counters.messages_bad);
+                        self.shared.counters.increment(Counter::MessagesBad);
                         log::warn!("message from {} dropped: {error}", from.node);
                         continue;
                     }
                 },
                 Frame::Chunk(_) => {
-                    increment(&self.shared.counters.messages_bad);
+                    self.shared.counters.increment(Counter::MessagesBad);
                     continue;
                 }
             };
@@ -243,12 +243,9 @@ impl NodeService {
     }
 
     fn stats(&self) -> Reply {
-        let mut counters = self.shared.counters.snapshot();
-        if let Some(stats) = self.ping.call(|reply| PingCommand::Stats { reply }) {
-            let named = stats.into_iter().map(|(name, value)| (name.into(), value));
-            counters.extend(named);
-        }
-        Reply::Stats(counters)
+        // On a timeout, the membership counters keep their previous values.
+        self.ping.call(|reply| PingCommand::PublishStats { reply });
+        Reply::Stats(self.shared.counters.snapshot())
     }
 
     fn survey(&self, shard: u8) -> Reply {
@@ -297,7 +294,7 @@ impl NodeService {
         let (reply, replies) = bounded(1);
         let request = DriverRequest::Request { request, reply };
         if let Err(error) = self.driver_requests.send_timeout(request, SEND_TIMEOUT) {
-            increment(&self.shared.counters.requests_refused);
+            self.shared.counters.increment(Counter::RequestsRefused);
             let refusal = if error.is_timeout() { Refusal::Busy } else { Refusal::Stopping };
             return Some(Reply::Refused(refusal));
         }
@@ -450,13 +447,13 @@ impl NodeService {
     /// garbage-collect them.
     fn commit_upload(&self, batch: BlobBatch, headers: &[BlobHeader]) -> Result<(), String> {
         if let Err(error) = batch.commit() {
-            increment(&self.shared.counters.uploads_refused);
+            self.shared.counters.increment(Counter::UploadsRefused);
             log::error!("cannot commit an upload to disk: {error}");
             return Err(error.to_string());
         }
         let blobs = headers.iter().map(|header| header.blob).collect();
         let bytes = headers.iter().map(|header| header.bytes).sum();
-        add(&self.shared.counters.blob_bytes_stored, bytes);
+        self.shared.counters.add(Counter::BlobBytesStored, bytes);
         let recorded =
             call_driver(&self.driver_requests, |reply| DriverRequest::Stored { blobs, reply });
         recorded.map(drop).ok_or_else(|| Refusal::Busy.to_string())
@@ -464,7 +461,7 @@ impl NodeService {
 
     /// Rejects an upload and tells the sender why.
     fn reject_upload(&self, connection: &mut Connection, reason: &str) -> Result<(), WireError> {
-        increment(&self.shared.counters.uploads_refused);
+        self.shared.counters.increment(Counter::UploadsRefused);
         log::error!("upload from {} failed: {reason}", connection.from);
         send_reply(connection, &BlobReply::Stored(0, Err(reason.into())))?;
         // Drain the bytes in flight, or the sender never gets to read the reason.
@@ -488,7 +485,7 @@ impl NodeService {
             }
         };
         write_message(&mut connection.channel, &BlobReply::Sending(reader.remaining()))?;
-        add(&self.shared.counters.blob_bytes_read, reader.remaining());
+        self.shared.counters.add(Counter::BlobBytesRead, reader.remaining());
         let mut buffer = vec![0; CHUNK_MAX.min(reader.remaining() as usize)];
         while reader.remaining() > 0 {
             match reader.read(&mut buffer) {

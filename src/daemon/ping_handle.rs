@@ -46,9 +46,9 @@ pub(crate) enum PingCommand {
     },
     /// The TCP connection to this member was closed or refused, so it may have crashed.
     ConnectionClosed(NodeId),
-    /// Requests the state machine's counters.
-    Stats {
-        reply: Sender<Vec<(&'static str, u64)>>,
+    /// Copies the state machine's statistics to the counters of the process.
+    PublishStats {
+        reply: Sender<()>,
     },
 }
 

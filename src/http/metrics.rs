@@ -3,50 +3,216 @@
 
 use std::collections::BTreeMap;
 
-/// One time series: the suffix or labels that follow the metric name, and the key of its value.
-type Series = (&'static str, &'static str);
+use dlc_protocol::Counter;
 
 const VERSION: &str = concat!("{version=\"", env!("CARGO_PKG_VERSION"), "\"}");
 
-/// The name, type, help text and series of each metric.
-#[rustfmt::skip]
-const METRICS: &[(&str, &str, &str, &[Series])] = &[
-    ("dlc_build_info", "gauge", "The version of this node", &[(VERSION, "one")]),
-    ("dlc_queries_total", "counter", "Images classified by this node", &[("", "images_classified")]),
-    ("dlc_received_file_bytes_total", "counter", "File bytes received and stored", &[("", "blob_bytes_stored")]),
-    ("dlc_sent_file_bytes_total", "counter", "File bytes sent", &[("", "blob_bytes_read")]),
-    ("dlc_corrupt_replicas_total", "counter", "Replicas found corrupt or unreadable", &[("", "blobs_corrupt")]),
-    ("dlc_checked_replicas_total", "counter", "Replicas read in full and found intact", &[("", "copies_checked")]),
-    ("dlc_refused_uploads_total", "counter", "Uploads that this node's disk could not store", &[("", "uploads_refused")]),
-    ("dlc_log_writes_total", "counter", "Synced writes to the Raft log", &[("", "log_writes")]),
-    ("dlc_log_entries_total", "counter", "Raft log entries written", &[("", "log_entries")]),
-    ("dlc_datagram_sent_bytes_total", "counter", "Bytes sent by the failure detector", &[("", "datagram_bytes_sent")]),
-    ("dlc_datagram_received_bytes_total", "counter", "Bytes received by the failure detector", &[("", "datagram_bytes_received")]),
-    ("dlc_pings_total", "counter", "Pings sent to other members", &[("", "pings")]),
-    ("dlc_unanswered_pings_total", "counter", "Pings that timed out", &[("", "pings_unanswered")]),
-    ("dlc_removed_members_total", "counter", "Members removed from the cluster", &[("", "removals")]),
-    ("dlc_lost_messages_total", "counter", "Messages to members that could not be sent", &[("", "messages_lost")]),
-    ("dlc_refused_requests_total", "counter", "Requests rejected because too many were queued", &[("", "requests_refused")]),
-    ("dlc_refused_unauthenticated_total", "counter", "Connections rejected for lack of the cluster key", &[("", "strangers_refused")]),
-    ("dlc_open_connections", "gauge", "Open connections", &[("", "connections_open")]),
-    ("dlc_round_trip_seconds", "gauge", "Median round-trip time of pings", &[("", "round_trip_median_us")]),
-    ("dlc_task_duration_seconds", "summary", "Task latency, from arrival to results", &[("_sum", "task_us"), ("_count", "tasks")]),
-    ("dlc_stored_bytes", "gauge", "Total size of the replicas on this node's disk", &[("", "stored")]),
-    ("dlc_members", "gauge", "Cluster members by state, as seen by this node", &[("{state=\"alive\"}", "alive"), ("{state=\"suspect\"}", "suspect")]),
-    ("dlc_has_coordinator", "gauge", "1 if this node knows a coordinator", &[("", "has_coordinator")]),
-    ("dlc_is_coordinator", "gauge", "1 if this node is the coordinator", &[("", "is_coordinator")]),
+/// The state of a node at the time of a scrape.
+pub struct NodeSnapshot {
+    /// The reply to `stats`.
+    pub counters: BTreeMap<Counter, u64>,
+    /// Total size of the replicas on the node's disk.
+    pub stored_bytes: u64,
+    /// Number of members that the node considers alive.
+    pub alive_members: usize,
+    /// Number of members that it suspects.
+    pub suspect_members: usize,
+    /// Whether it knows a coordinator.
+    pub has_coordinator: bool,
+    /// Whether it is the coordinator.
+    pub is_coordinator: bool,
+}
+
+impl NodeSnapshot {
+    /// A node reports every counter, so the value is never NaN in practice.
+    fn count(&self, counter: Counter) -> f64 {
+        self.counters.get(&counter).map_or(f64::NAN, |value| *value as f64)
+    }
+
+    /// Converts a counter of microseconds.
+    fn seconds(&self, counter: Counter) -> f64 {
+        self.count(counter) / 1e6
+    }
+}
+
+struct Metric {
+    name: &'static str,
+    /// The Prometheus metric type.
+    kind: &'static str,
+    help: &'static str,
+    series: &'static [Series],
+}
+
+/// One time series of a metric.
+struct Series {
+    /// The suffix or the labels that follow the metric's name.
+    suffix: &'static str,
+    value: fn(&NodeSnapshot) -> f64,
+}
+
+const METRICS: &[Metric] = &[
+    Metric {
+        name: "dlc_build_info",
+        kind: "gauge",
+        help: "The version of this node",
+        series: &[Series { suffix: VERSION, value: |_| 1.0 }],
+    },
+    Metric {
+        name: "dlc_queries_total",
+        kind: "counter",
+        help: "Images classified by this node",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::ImagesClassified) }],
+    },
+    Metric {
+        name: "dlc_received_file_bytes_total",
+        kind: "counter",
+        help: "File bytes received and stored",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::BlobBytesStored) }],
+    },
+    Metric {
+        name: "dlc_sent_file_bytes_total",
+        kind: "counter",
+        help: "File bytes sent",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::BlobBytesRead) }],
+    },
+    Metric {
+        name: "dlc_corrupt_replicas_total",
+        kind: "counter",
+        help: "Replicas found corrupt or unreadable",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::BlobsCorrupt) }],
+    },
+    Metric {
+        name: "dlc_checked_replicas_total",
+        kind: "counter",
+        help: "Replicas read in full and found intact",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::ReplicasVerified) }],
+    },
+    Metric {
+        name: "dlc_refused_uploads_total",
+        kind: "counter",
+        help: "Uploads that this node's disk could not store",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::UploadsRefused) }],
+    },
+    Metric {
+        name: "dlc_log_writes_total",
+        kind: "counter",
+        help: "Synced writes to the Raft log",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::LogWrites) }],
+    },
+    Metric {
+        name: "dlc_log_entries_total",
+        kind: "counter",
+        help: "Raft log entries written",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::LogEntries) }],
+    },
+    Metric {
+        name: "dlc_datagram_sent_bytes_total",
+        kind: "counter",
+        help: "Bytes sent by the failure detector",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::DatagramBytesSent) }],
+    },
+    Metric {
+        name: "dlc_datagram_received_bytes_total",
+        kind: "counter",
+        help: "Bytes received by the failure detector",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::DatagramBytesReceived) }],
+    },
+    Metric {
+        name: "dlc_pings_total",
+        kind: "counter",
+        help: "Pings sent to other members",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::Pings) }],
+    },
+    Metric {
+        name: "dlc_unanswered_pings_total",
+        kind: "counter",
+        help: "Pings that timed out",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::PingsUnanswered) }],
+    },
+    Metric {
+        name: "dlc_removed_members_total",
+        kind: "counter",
+        help: "Members removed from the cluster",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::Removals) }],
+    },
+    Metric {
+        name: "dlc_lost_messages_total",
+        kind: "counter",
+        help: "Messages to members that could not be sent",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::MessagesLost) }],
+    },
+    Metric {
+        name: "dlc_refused_requests_total",
+        kind: "counter",
+        help: "Requests rejected because too many were queued",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::RequestsRefused) }],
+    },
+    Metric {
+        name: "dlc_refused_unauthenticated_total",
+        kind: "counter",
+        help: "Connections rejected for lack of the cluster key",
+        series: &[Series {
+            suffix: "",
+            value: |node| node.count(Counter::ConnectionsUnauthenticated),
+        }],
+    },
+    Metric {
+        name: "dlc_open_connections",
+        kind: "gauge",
+        help: "Open connections",
+        series: &[Series { suffix: "", value: |node| node.count(Counter::ConnectionsOpen) }],
+    },
+    Metric {
+        name: "dlc_round_trip_seconds",
+        kind: "gauge",
+        help: "Median round-trip time of pings",
+        series: &[Series { suffix: "", value: |node| node.seconds(Counter::RoundTripMedianUs) }],
+    },
+    Metric {
+        name: "dlc_task_duration_seconds",
+        kind: "summary",
+        help: "Task latency, from arrival to results",
+        series: &[
+            Series { suffix: "_sum", value: |node| node.seconds(Counter::TaskUs) },
+            Series { suffix: "_count", value: |node| node.count(Counter::Tasks) },
+        ],
+    },
+    Metric {
+        name: "dlc_stored_bytes",
+        kind: "gauge",
+        help: "Total size of the replicas on this node's disk",
+        series: &[Series { suffix: "", value: |node| node.stored_bytes as f64 }],
+    },
+    Metric {
+        name: "dlc_members",
+        kind: "gauge",
+        help: "Cluster members by state, as seen by this node",
+        series: &[
+            Series { suffix: "{state=\"alive\"}", value: |node| node.alive_members as f64 },
+            Series { suffix: "{state=\"suspect\"}", value: |node| node.suspect_members as f64 },
+        ],
+    },
+    Metric {
+        name: "dlc_has_coordinator",
+        kind: "gauge",
+        help: "1 if this node knows a coordinator",
+        series: &[Series { suffix: "", value: |node| node.has_coordinator.into() }],
+    },
+    Metric {
+        name: "dlc_is_coordinator",
+        kind: "gauge",
+        help: "1 if this node is the coordinator",
+        series: &[Series { suffix: "", value: |node| node.is_coordinator.into() }],
+    },
 ];
 
-/// Renders all metrics. Values whose keys end in `_us` are converted from microseconds to seconds.
-/// A missing key is exported as 0.
-pub fn render(values: &BTreeMap<String, u64>) -> String {
+/// Renders all metrics.
+pub fn render(node: &NodeSnapshot) -> String {
     let mut text = String::new();
-    for (name, kind, help, series) in METRICS {
+    for Metric { name, kind, help, series } in METRICS {
         text += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
-        for (suffix, key) in *series {
-            let unit = if key.ends_with("_us") { 1e6 } else { 1.0 };
-            let value = values.get(*key).copied().unwrap_or_default() as f64 / unit;
-            text += &format!("{name}{suffix} {value}\n");
+        for Series { suffix, value } in *series {
+            text += &format!("{name}{suffix} {}\n", value(node));
         }
     }
     text

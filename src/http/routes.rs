@@ -1,6 +1,6 @@
 //! The read-only routes, with a short-lived response cache that coalesces concurrent requests.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,7 @@ use serde_json::Value;
 use crate::application::document;
 use crate::message::Response;
 use crate::metrics;
+use crate::metrics::NodeSnapshot;
 
 const DASHBOARD: &str = include_str!("web/dashboard.html");
 /// How long a response is served from the cache.
@@ -101,28 +102,23 @@ impl Routes {
     }
 
     /// Returns the counters of `stats`, plus the gauges that [`metrics`] exports.
-    fn collect_metrics(&self, client: &mut Client) -> Result<BTreeMap<String, u64>, ClientError> {
-        let mut values = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
+    fn collect_metrics(&self, client: &mut Client) -> Result<NodeSnapshot, ClientError> {
+        let counters = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
         let members = match ask!(client.request(NodeRequest::Members), Reply::Members) {
             Err(ClientError::Refused(Refusal::NotJoined | Refusal::Joining(_))) => Vec::new(),
             members => members?,
         };
         let id = client.request(NodeRequest::Identity)?;
         let coordinator = members.iter().find(|it| it.role == Role::Coordinator);
-        let count = |state| members.iter().filter(|it| it.state == state).count() as u64;
-        let gauges = [
-            ("one", 1),
-            ("stored", self.stored_bytes(client)?),
-            ("alive", count(MemberState::Alive)),
-            ("suspect", count(MemberState::Suspect)),
-            ("has_coordinator", coordinator.is_some().into()),
-            (
-                "is_coordinator",
-                coordinator.is_some_and(|it| id == Reply::Identity(it.id.clone())).into(),
-            ),
-        ];
-        values.extend(gauges.map(|(name, value)| (name.into(), value)));
-        Ok(values)
+        let count = |state| members.iter().filter(|it| it.state == state).count();
+        Ok(NodeSnapshot {
+            counters,
+            stored_bytes: self.stored_bytes(client)?,
+            alive_members: count(MemberState::Alive),
+            suspect_members: count(MemberState::Suspect),
+            has_coordinator: coordinator.is_some(),
+            is_coordinator: coordinator.is_some_and(|it| id == Reply::Identity(it.id.clone())),
+        })
     }
 
     /// Returns the total size of the replicas on this node's disk, in bytes.

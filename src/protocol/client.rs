@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::counter::Counter;
 use crate::log::Change;
 use crate::membership::{JoinRefusal, JoinStatus};
 use crate::scheduler::{Accuracy, LoadFailure, Model, ModelFiles, Outcome};
@@ -555,8 +556,8 @@ pub enum Reply {
     Members(Vec<MemberInfo>),
     /// To `StoredVersions`: sorted by name and version.
     StoredVersions(Vec<StoredVersion>),
-    /// To `Stats`: the counters by name.
-    Stats(BTreeMap<String, u64>),
+    /// To `Stats`: the value of every counter.
+    Stats(BTreeMap<Counter, u64>),
     /// To `Why`: one line for each event, oldest first.
     Events(Vec<String>),
     /// To `LocalModels`.

@@ -24,6 +24,7 @@
 
 mod bytes;
 pub mod client;
+mod counter;
 pub mod failpoints;
 mod frame;
 pub mod log;
@@ -37,6 +38,7 @@ pub mod sdfs;
 mod text;
 pub mod types;
 
+pub use self::counter::Counter;
 pub use self::frame::{
     CHUNK_MAX, FRAME_MAX, Frame, PROTOCOL_VERSION, WireError, datagram_size, decode,
     decode_datagram, decode_large, encode, encode_datagram, read_frame, read_frame_into,

@@ -11,12 +11,14 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender};
 use dlc_membership::{Membership, Output, Stats};
 use dlc_node::io::NodeEvent;
+use dlc_protocol::Counter;
 use dlc_protocol::membership::{Datagram, JoinRefusal};
 use dlc_protocol::types::{Time, View};
 
 use super::ping::{MembershipHandler, Step};
 use crate::channels::{send_latest, send_queued};
 use crate::config::ResolvedHosts;
+use crate::counters::Counters;
 use crate::net::address;
 use crate::ping_handle::{Exchange, PingCommand};
 use crate::shared::Shared;
@@ -200,28 +202,31 @@ impl MembershipDriver {
     }
 }
 
-/// The state machine's counters, under the names that `stats` prints.
-fn counters(stats: &Stats) -> Vec<(&'static str, u64)> {
+/// Copies the state machine's statistics to the counters of the process.
+fn publish_stats(stats: &Stats, counters: &Counters) {
     let probes = &stats.probes;
-    vec![
-        ("membership_not_member", stats.not_member),
-        ("membership_wrong_destination", stats.wrong_destination),
-        ("membership_unknown_senders", stats.unknown_senders),
-        ("membership_invalid", stats.invalid),
-        ("membership_refused_members", stats.refused_members),
-        ("pings", probes.probes),
-        ("pings_repeated", probes.retried),
-        ("pings_unanswered", probes.missed),
-        ("pings_for_others_ignored", probes.ignored),
-        ("round_trip_median_us", probes.round_trip_median.as_micros() as u64),
-        ("round_trip_max_us", probes.round_trip_max.as_micros() as u64),
-        ("accusations", stats.accusations),
-        ("refutations", stats.refutations),
-        ("removals", stats.removals),
-        ("flaps", stats.flaps),
-        ("full_exchanges", stats.syncs),
-        ("pauses", stats.pauses),
-    ]
+    let values = [
+        (Counter::MembershipNotMember, stats.not_member),
+        (Counter::MembershipWrongDestination, stats.wrong_destination),
+        (Counter::MembershipUnknownSenders, stats.unknown_senders),
+        (Counter::MembershipInvalid, stats.invalid),
+        (Counter::MembershipRefusedMembers, stats.refused_members),
+        (Counter::Pings, probes.probes),
+        (Counter::PingsRepeated, probes.retried),
+        (Counter::PingsUnanswered, probes.missed),
+        (Counter::PingsForOthersIgnored, probes.ignored),
+        (Counter::RoundTripMedianUs, probes.round_trip_median.as_micros() as u64),
+        (Counter::RoundTripMaxUs, probes.round_trip_max.as_micros() as u64),
+        (Counter::Accusations, stats.accusations),
+        (Counter::Refutations, stats.refutations),
+        (Counter::Removals, stats.removals),
+        (Counter::Flaps, stats.flaps),
+        (Counter::FullExchanges, stats.syncs),
+        (Counter::Pauses, stats.pauses),
+    ];
+    for (counter, value) in values {
+        counters.set(counter, value);
+    }
 }
 
 impl MembershipHandler for MembershipDriver {
@@ -253,8 +258,9 @@ impl MembershipHandler for MembershipDriver {
             PingCommand::ConnectionClosed(node) => {
                 self.membership.handle_connection_closed(now, &node);
             }
-            PingCommand::Stats { reply } => {
-                let _ = reply.try_send(counters(&self.membership.stats()));
+            PingCommand::PublishStats { reply } => {
+                publish_stats(&self.membership.stats(), &self.shared.counters);
+                let _ = reply.try_send(());
             }
         }
     }

@@ -7,16 +7,15 @@ use std::sync::Arc;
 
 use crossbeam_channel::bounded;
 use dlc_membership::Introducer;
-use dlc_protocol::WireError;
 use dlc_protocol::client::{Refusal, Reply};
 use dlc_protocol::membership::{Datagram, MembershipReply, WaitReason};
 use dlc_protocol::peer::Purpose;
 use dlc_protocol::types::{NodeId, ServerId, StorageId, Time};
+use dlc_protocol::{Counter, WireError};
 use dlc_transport::BoundSockets;
 use dlc_transport::secure::{DatagramSessions, Keyring};
 
 use super::ping::{MembershipHandler, PingThread, Step};
-use crate::counters::increment;
 use crate::keys::start_key_reloader;
 use crate::net::connections;
 use crate::net::connections::{Connection, Service, call_membership, send_reply};
@@ -66,7 +65,7 @@ impl Service for IntroducerService {
                 send_reply(connection, &Reply::Refused(Refusal::Failed(reason.into())))
             }
             Purpose::Peer { .. } | Purpose::Blobs | Purpose::Relay(_) => {
-                increment(&self.shared.counters.peers_refused);
+                self.shared.counters.increment(Counter::PeersRefused);
                 Ok(())
             }
         }

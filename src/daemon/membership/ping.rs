@@ -14,11 +14,10 @@ use crossbeam_channel::{Receiver, Sender, TryRecvError};
 use dlc_membership::ExchangeError;
 use dlc_protocol::membership::Datagram;
 use dlc_protocol::types::Time;
-use dlc_protocol::{DATAGRAM_MAX, WireError, decode_datagram, encode_datagram};
+use dlc_protocol::{Counter, DATAGRAM_MAX, WireError, decode_datagram, encode_datagram};
 use dlc_transport::canonical;
 use dlc_transport::secure::{DatagramSessions, OpenOutcome};
 
-use crate::counters::{add, increment};
 use crate::ping_handle::{Exchange, PingCommand};
 use crate::shared::Shared;
 use crate::wake::Waker;
@@ -114,24 +113,24 @@ impl<C: MembershipHandler> PingThread<C> {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error),
             };
-            increment(&counters.datagrams_received);
-            add(&counters.datagram_bytes_received, length as u64);
+            counters.increment(Counter::DatagramsReceived);
+            counters.add(Counter::DatagramBytesReceived, length as u64);
             let now = self.shared.clock.now();
             match self.sessions.open(now, from, &buffer[..length]) {
                 OpenOutcome::Message(message) => match decode_datagram(&message) {
                     Ok(datagram) => self.handler.handle_datagram(now, from, datagram),
                     Err(error) => {
-                        increment(&counters.datagrams_bad);
+                        counters.increment(Counter::DatagramsBad);
                         log::debug!("datagram from {from} dropped: {error}");
                     }
                 },
                 OpenOutcome::Consumed => {}
                 OpenOutcome::Unreadable => {
-                    increment(&counters.datagrams_bad);
+                    counters.increment(Counter::DatagramsBad);
                     saw_unauthenticated = true;
                 }
                 OpenOutcome::VersionMismatch(version) => {
-                    increment(&counters.datagrams_bad);
+                    counters.increment(Counter::DatagramsBad);
                     log::debug!(
                         "datagram from {from} dropped: {}",
                         WireError::VersionMismatch(version)
@@ -151,7 +150,7 @@ impl<C: MembershipHandler> PingThread<C> {
                     let id = exchange.id;
                     if self.exchanges.try_send(exchange).is_err() {
                         // The state machine retries after a timeout, or tries another process.
-                        increment(&self.shared.counters.orders_refused);
+                        self.shared.counters.increment(Counter::OutputsDropped);
                         let result = Err(ExchangeError::TimedOut);
                         let now = self.shared.clock.now();
                         let command = PingCommand::ExchangeCompleted { id, result };
@@ -169,7 +168,7 @@ impl<C: MembershipHandler> PingThread<C> {
         match encode_datagram(datagram) {
             Ok(message) => self.sessions.send(self.shared.clock.now(), to, message),
             Err(error) => {
-                increment(&self.shared.counters.datagrams_unsent);
+                self.shared.counters.increment(Counter::DatagramsUnsent);
                 log::error!("datagram to {to} not sent: {error}");
             }
         }
@@ -180,11 +179,11 @@ impl<C: MembershipHandler> PingThread<C> {
         while let Some((to, bytes)) = self.sessions.poll_output() {
             match self.socket.send_to(&bytes, to) {
                 Ok(bytes) => {
-                    increment(&counters.datagrams_sent);
-                    add(&counters.datagram_bytes_sent, bytes as u64);
+                    counters.increment(Counter::DatagramsSent);
+                    counters.add(Counter::DatagramBytesSent, bytes as u64);
                 }
                 Err(error) => {
-                    increment(&counters.datagrams_unsent);
+                    counters.increment(Counter::DatagramsUnsent);
                     log::debug!("datagram to {to} not sent: {error}");
                 }
             }

@@ -5,16 +5,14 @@
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use dlc_protocol::membership::{MembershipReply, MembershipRequest};
 use dlc_protocol::peer::{Hello, Purpose};
-use dlc_protocol::{PROTOCOL_VERSION, WireError, read_message, send_message};
+use dlc_protocol::{Counter, PROTOCOL_VERSION, WireError, read_message, send_message};
 use dlc_transport::secure::{Channel, Key};
 use dlc_transport::{canonical, set_tcp_options};
 
-use crate::counters::increment;
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::shared::Shared;
 
@@ -79,8 +77,8 @@ impl ConnectionGuard {
     /// Returns `None` at the connection limit.
     fn new(shared: &Arc<Shared>, stream: &Arc<TcpStream>, key: &Key) -> Option<ConnectionGuard> {
         let slot = shared.connections.add(stream, key)?;
-        increment(&shared.counters.connections_accepted);
-        increment(&shared.counters.connections_open);
+        shared.counters.increment(Counter::ConnectionsAccepted);
+        shared.counters.increment(Counter::ConnectionsOpen);
         Some(ConnectionGuard { shared: shared.clone(), slot })
     }
 }
@@ -88,8 +86,7 @@ impl ConnectionGuard {
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.shared.connections.remove(self.slot);
-        let open = &self.shared.counters.connections_open;
-        open.fetch_sub(1, Ordering::Relaxed);
+        self.shared.counters.decrement(Counter::ConnectionsOpen);
     }
 }
 
@@ -159,12 +156,12 @@ fn report_error(error: &WireError, from: SocketAddr, shared: &Shared) {
     match error {
         WireError::Io(error) => log::debug!("connection from {from}: {error}"),
         WireError::Unauthenticated => {
-            increment(&shared.counters.strangers_refused);
+            shared.counters.increment(Counter::ConnectionsUnauthenticated);
             let reason = "authentication failed: the peer does not have the cluster key";
             log_refusal(from, reason);
         }
         error => {
-            increment(&shared.counters.frames_bad);
+            shared.counters.increment(Counter::FramesBad);
             log::warn!("connection from {from} closed: {error}");
         }
     }
@@ -178,7 +175,7 @@ fn serve(
 ) -> Result<(), WireError> {
     let purpose = read_hello(&mut channel, shared)?;
     let Some(guard) = ConnectionGuard::new(shared, channel.stream(), channel.key()) else {
-        increment(&shared.counters.connections_refused);
+        shared.counters.increment(Counter::ConnectionsRefused);
         let reason = "too many connections are open: close some clients";
         log_refusal(from, reason);
         return Ok(());

@@ -14,11 +14,10 @@ use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::peer::{PeerMessage, Purpose};
 use dlc_protocol::types::{ClusterId, ServerId};
-use dlc_protocol::{WireError, write_message};
+use dlc_protocol::{Counter, WireError, write_message};
 use dlc_transport::dial;
 use dlc_transport::secure::Channel;
 
-use crate::counters::{add, increment};
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::shared::Shared;
 use crate::wake::Waker;
@@ -74,7 +73,7 @@ impl PeerHandle {
     pub(crate) fn send(&self, message: PeerMessage, shared: &Shared) {
         let queue = self.queue.as_ref().expect("set until dropped");
         if queue.try_send(message).is_err() {
-            increment(&shared.counters.messages_lost);
+            shared.counters.increment(Counter::MessagesLost);
         }
         self.waker.wake();
     }
@@ -182,7 +181,7 @@ impl PeerThread {
                 match self.messages.try_recv() {
                     Ok(message) => {
                         if let Err(error) = write_message(channel, &message) {
-                            increment(&self.shared.counters.messages_lost);
+                            self.shared.counters.increment(Counter::MessagesLost);
                             match error {
                                 WireError::TooLarge(..) => {
                                     log::error!("message to {} dropped: {error}", self.to.node);
@@ -197,7 +196,7 @@ impl PeerThread {
                 }
             }
             if sent > 0 {
-                add(&self.shared.counters.messages_sent, sent);
+                self.shared.counters.add(Counter::MessagesSent, sent);
                 if channel.flush().is_err() {
                     return CloseReason::Closed;
                 }
@@ -216,7 +215,7 @@ impl PeerThread {
         loop {
             let remaining = deadline.since(self.shared.clock.now());
             match self.messages.recv_timeout(remaining) {
-                Ok(_) => increment(&self.shared.counters.messages_lost),
+                Ok(_) => self.shared.counters.increment(Counter::MessagesLost),
                 Err(error) => return error.is_disconnected(),
             }
             if remaining.is_zero() {

@@ -7,11 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
-use dlc_protocol::CHUNK_MAX;
 use dlc_protocol::client::{BLOB_SHARDS, NodeRequest, Reply, ShardReplicas};
 use dlc_protocol::types::{BlobId, Time};
+use dlc_protocol::{CHUNK_MAX, Counter};
 
-use crate::counters::{add, increment};
 use crate::disk::{BlobStore, DiskError};
 use crate::driver_request::{DriverRequest, call_driver};
 use crate::priority::Priority;
@@ -65,8 +64,8 @@ impl Scrubber {
         }
         // Avoid polluting the page cache with cold files.
         reader.evict_from_page_cache();
-        increment(&self.shared.counters.copies_checked);
-        add(&self.shared.counters.copy_bytes_checked, reader.trailer().bytes);
+        self.shared.counters.increment(Counter::ReplicasVerified);
+        self.shared.counters.add(Counter::ReplicaBytesVerified, reader.trailer().bytes);
         Ok(Ok(()))
     }
 
@@ -82,7 +81,7 @@ impl Scrubber {
         if error.is_data_loss() {
             // A missing blob has usually just been deleted, which is not an error.
             if !matches!(error, DiskError::BlobNotFound(_)) {
-                increment(&self.shared.counters.blobs_corrupt);
+                self.shared.counters.increment(Counter::BlobsCorrupt);
                 log::error!("{error}");
             }
             // Fails only under overload or during shutdown. The next check reports it again.

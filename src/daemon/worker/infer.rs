@@ -10,11 +10,11 @@ use dlc_model::backend::{Backend, ModelOutput};
 use dlc_model::linear::Matrix;
 use dlc_model::postprocess::{EMBEDDING_DIMENSIONS_MAX, normalize, quantize_embedding};
 use dlc_node::io::NodeEvent;
+use dlc_protocol::Counter;
 use dlc_protocol::scheduler::{ModelKey, Outcome, OutputKind, TaskResult};
 use dlc_protocol::types::Time;
 
 use super::load::{LoadedModel, ModelCache};
-use crate::counters::{add, increment};
 use crate::priority::Priority;
 use crate::shared::Shared;
 
@@ -46,10 +46,10 @@ pub(crate) fn run(
         let finished = shared.clock.now();
         shared.inference.end_batch(finished);
         let counters = &shared.counters;
-        add(&counters.images_classified, task.indices.len() as u64);
-        increment(&counters.tasks);
+        counters.add(Counter::ImagesClassified, task.indices.len() as u64);
+        counters.increment(Counter::Tasks);
         let latency_us = finished.since(task.assigned_at).as_micros() as u64;
-        add(&counters.task_us, latency_us);
+        counters.add(Counter::TaskUs, latency_us);
         let name = &task.loaded.manifest.name;
         let failed =
             |reason| vec![Outcome::Error(format!("model {name}: {reason}")); task.indices.len()];

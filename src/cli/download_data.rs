@@ -10,7 +10,7 @@ use dlc_client::{Client, ClientError, transfer};
 use dlc_protocol::patterns::Pattern;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::FileName;
-use dlc_transport::pull::{PullError, Puller};
+use dlc_transport::pull::Puller;
 use dlc_util::progress;
 use indicatif::ProgressBar;
 use rayon::prelude::*;
@@ -70,22 +70,19 @@ fn download_page(
     let dialer = client.dialer().clone();
     let read = |(files, paths): (&[LocatedBlob], &[PathBuf])| {
         let mut local = FileSink::new(paths, Some(bar.clone()))?;
-        Ok(Puller::new(dialer.clone(), None).read(files, &mut local))
+        let pulled = Puller::new(dialer.clone(), None).read(files, &mut local);
+        pulled.sink_error.map_or(Ok(pulled.results), Err)
     };
     // For small files, local file system calls take longer than the transfer.
     let chunk_size = files.len().div_ceil(rayon::current_num_threads());
     let chunks = files.par_chunks(chunk_size).zip(paths.par_chunks(chunk_size));
     let results: Vec<Vec<_>> = chunks.map(read).collect::<Result<_, ClientError>>()?;
     for ((file, path), result) in files.iter().zip(&paths).zip(results.into_iter().flatten()) {
-        match result {
-            Ok(()) => {}
-            Err(PullError::Sink(reason)) => return Err(ClientError::Other(reason)),
+        if result.is_err() {
             // The replicas may have moved, so locate the file again.
-            Err(_) => {
-                let path = |_| path.display().to_string();
-                transfer::get(client, &file.blob.name, 1, false, path)?;
-                bar.inc(1);
-            }
+            let path = |_| path.display().to_string();
+            transfer::get(client, &file.blob.name, 1, false, path)?;
+            bar.inc(1);
         }
     }
     Ok(())

@@ -25,7 +25,7 @@ use dlc_protocol::{
     CHUNK_MAX, Counter, Frame, WireError, decode, read_frame, read_message, write_chunk,
     write_message,
 };
-use dlc_transport::push::{PushEvent, push};
+use dlc_transport::push::{PushEvent, Targets, push};
 use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
 
 use crate::audit;
@@ -345,8 +345,9 @@ impl NodeService {
     fn serve_blobs(&self, connection: &mut Connection) -> Result<(), WireError> {
         while connection.channel.wait_readable(None)? {
             match read_message(&mut connection.channel)? {
-                BlobRequest::Store { blobs, downstream: next, replicas } => {
-                    return self.store_upload(connection, &blobs, (&next, replicas.into()));
+                BlobRequest::Store { blobs, downstream, replicas } => {
+                    let downstream = Targets { addresses: &downstream, replicas: replicas.into() };
+                    return self.store_upload(connection, &blobs, downstream);
                 }
                 BlobRequest::Read(blobs) if blobs.len() <= PUT_FILES_MAX => {
                     for blob in blobs {
@@ -378,17 +379,20 @@ impl NodeService {
         Ok(())
     }
 
-    /// Stores an upload and forwards it to `replicas` of the `next` nodes (chain replication). The
+    /// Stores an upload and forwards it to the `downstream` nodes (chain replication). The
     /// sender receives one acknowledgement per node.
     fn store_upload(
         &self,
         connection: &mut Connection,
         headers: &[BlobHeader],
-        (next, replicas): (&[SocketAddr], usize),
+        downstream: Targets,
     ) -> Result<(), WireError> {
         let mut sizes = headers.iter().map(|header| header.bytes);
         let total = sizes.try_fold(0u64, u64::checked_add);
-        if total.is_none() || headers.len() > PUT_FILES_MAX || next.len() > TARGETS_MAX {
+        if total.is_none()
+            || headers.len() > PUT_FILES_MAX
+            || downstream.addresses.len() > TARGETS_MAX
+        {
             return Err(too_many_files());
         }
         let incoming = IncomingUpload::new(&self.blobs, headers);
@@ -396,10 +400,10 @@ impl NodeService {
         std::thread::scope(|scope| {
             let close_guard = incoming.close_on_drop();
             let named_thread = |name: &str| Builder::new().name(name.into());
-            if replicas > 0 {
+            if downstream.replicas > 0 {
                 let acks = acks.clone();
                 let incoming = &incoming;
-                let forward = move || self.forward(incoming, headers, (next, replicas), &acks);
+                let forward = move || self.forward(incoming, headers, downstream, &acks);
                 named_thread("forward").spawn_scoped(scope, forward)?;
             }
             let stream = connection.channel.stream().clone();
@@ -429,11 +433,12 @@ impl NodeService {
         &self,
         incoming: &IncomingUpload,
         headers: &[BlobHeader],
-        targets: (&[SocketAddr], usize),
+        targets: Targets,
         acks: &Sender<BlobReply>,
     ) {
         let mut on_event = |event| {
             if let PushEvent::Reply(index, result) = event {
+                let result = result.map_err(|error| error.to_string());
                 let _ = acks.send(BlobReply::Stored(index as u8 + 1, result));
             }
             !incoming.is_closed()

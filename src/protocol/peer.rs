@@ -146,6 +146,15 @@ pub struct BlobHeader {
     pub bytes: u64,
 }
 
+/// The outcome of an upload at one of its targets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TargetAck {
+    /// The target's index in the upload's list of targets.
+    pub index: usize,
+    /// Whether the blobs are on its disk.
+    pub has_stored: bool,
+}
+
 /// A reply on a [`Purpose::Blobs`] connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BlobReply {

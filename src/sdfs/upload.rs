@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use dlc_protocol::client::{PUT_FILES_MAX, Placement, Refusal, Reply, Request, UploadRequest};
 use dlc_protocol::log::Change;
+use dlc_protocol::peer::TargetAck;
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Member, RequestId, ServerId, Time};
 
@@ -150,13 +151,13 @@ impl Upload {
 
     /// Handles the end of a transfer.
     ///
-    /// `acks` holds the index of each target that replied, and whether it stored the files.
+    /// `acks` holds the outcome at each target that replied or failed.
     /// `digests` holds the digest of each file as sent, if any target stored them.
     pub fn handle_transfer(
         &mut self,
         now: Time,
         transfer: &Transfer,
-        acks: &[(usize, bool)],
+        acks: &[TargetAck],
         digests: &[Digest],
     ) {
         // The transfer may belong to an earlier attempt.
@@ -165,8 +166,9 @@ impl Upload {
             return;
         }
         self.open_transfers -= 1;
-        let server = |it: &(usize, bool)| transfer.targets[it.0].server_id();
-        let (stored, failed): (Vec<_>, Vec<_>) = acks.iter().partition(|it| it.1);
+        let server = |ack: &TargetAck| transfer.targets[ack.index].server_id();
+        let (stored, failed): (Vec<TargetAck>, Vec<TargetAck>) =
+            acks.iter().partition(|ack| ack.has_stored);
         self.failed.extend(failed.iter().map(server));
         let replicas: Vec<ServerId> = stored.iter().map(server).collect();
         for ((id, index), digest) in transfer.files.iter().zip(digests) {

@@ -120,25 +120,30 @@ impl Dialer {
     ///
     /// Fails if the node is reachable neither directly nor through the relay.
     pub fn connect(&self, addr: SocketAddr, timeout: Duration) -> Result<Channel, WireError> {
+        let Some(relay_addr) = self.relay_addr.filter(|relay_addr| *relay_addr != addr) else {
+            return dial(addr, Purpose::Blobs, &self.keyring, CONNECT_TIMEOUT, timeout);
+        };
         let since = self.relayed_since.lock().get(&addr).copied();
         if since.is_some_and(|at| at.elapsed() < DIRECT_RETRY_INTERVAL) {
-            return self.connect_via_relay(addr, timeout);
+            return self.connect_via(relay_addr, addr, timeout);
         }
-        let can_relay = self.relay_addr.is_some_and(|relay_addr| relay_addr != addr);
-        let connect_timeout = if can_relay { DIRECT_TIMEOUT } else { CONNECT_TIMEOUT };
-        let direct = dial(addr, Purpose::Blobs, &self.keyring, connect_timeout, timeout);
-        if direct.is_ok() || !can_relay {
+        let direct = dial(addr, Purpose::Blobs, &self.keyring, DIRECT_TIMEOUT, timeout);
+        if direct.is_ok() {
             return direct;
         }
-        let relayed = self.connect_via_relay(addr, timeout);
+        let relayed = self.connect_via(relay_addr, addr, timeout);
         if relayed.is_ok() {
             self.relayed_since.lock().insert(addr, Instant::now());
         }
         relayed.or(direct)
     }
 
-    fn connect_via_relay(&self, addr: SocketAddr, timeout: Duration) -> Result<Channel, WireError> {
-        let relay_addr = self.relay_addr.ok_or(WireError::Unauthenticated)?;
+    fn connect_via(
+        &self,
+        relay_addr: SocketAddr,
+        addr: SocketAddr,
+        timeout: Duration,
+    ) -> Result<Channel, WireError> {
         // Allow time for the relay's own connection to the target.
         let keyring = &self.keyring;
         let connect_timeout = 2 * CONNECT_TIMEOUT;

@@ -5,7 +5,9 @@
 //! at the next replica. After a digest mismatch, the node is asked to verify its replica.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::peer::{BlobReply, BlobRequest};
@@ -54,47 +56,78 @@ pub fn group_by_source(
 ///
 /// An error from any method aborts the whole download.
 pub trait PullSink {
+    /// The error of a failed write.
+    type Error;
+
     /// Starts an empty blob of `bytes` bytes. Called again if its download restarts at another
     /// replica.
-    fn begin(&mut self, index: usize, bytes: u64) -> Result<(), String>;
+    ///
+    /// # Errors
+    ///
+    /// Fails if the destination cannot be written.
+    fn begin(&mut self, index: usize, bytes: u64) -> Result<(), Self::Error>;
+
     /// Appends data to a blob.
-    fn append(&mut self, index: usize, bytes: &[u8]) -> Result<(), String>;
+    ///
+    /// # Errors
+    ///
+    /// Fails if the destination cannot be written.
+    fn append(&mut self, index: usize, bytes: &[u8]) -> Result<(), Self::Error>;
+
     /// Completes a blob, after all its data has arrived and its digest was verified.
-    fn finish(&mut self, index: usize) -> Result<(), String>;
+    ///
+    /// # Errors
+    ///
+    /// Fails if the destination cannot be written.
+    fn finish(&mut self, index: usize) -> Result<(), Self::Error>;
 }
 
 /// Collects the blobs in memory. The vector must have one element per blob.
 impl PullSink for Vec<Vec<u8>> {
-    fn begin(&mut self, index: usize, _: u64) -> Result<(), String> {
+    type Error = Infallible;
+
+    fn begin(&mut self, index: usize, _: u64) -> Result<(), Infallible> {
         self[index].clear();
         Ok(())
     }
 
-    fn append(&mut self, index: usize, bytes: &[u8]) -> Result<(), String> {
+    fn append(&mut self, index: usize, bytes: &[u8]) -> Result<(), Infallible> {
         self[index].extend_from_slice(bytes);
         Ok(())
     }
 
-    fn finish(&mut self, _: usize) -> Result<(), String> {
+    fn finish(&mut self, _: usize) -> Result<(), Infallible> {
         Ok(())
     }
 }
 
 /// Why a blob could not be read.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum PullError {
     /// There was no replica to read from.
     #[error("no live node holds a replica: start the nodes that hold one")]
     NoSource,
-    /// The last node tried failed or refused the request.
+    /// The last node tried refused the request, with this diagnostic.
     #[error("{0}")]
-    Source(String),
+    Refused(String),
+    /// The connection to the last node tried failed.
+    #[error("{0}")]
+    Connection(Arc<WireError>),
     /// The data from the last node tried did not match the digest.
     #[error("the replica is corrupt and is being replaced: try again later")]
     Corrupt,
-    /// The [`PullSink`] failed.
-    #[error("{0}")]
-    Sink(String),
+    /// The download ended early, with [`Pulled::sink_error`].
+    #[error("the download was aborted, because its destination cannot be written")]
+    Aborted,
+}
+
+/// The outcome of [`Puller::read`].
+#[derive(Debug)]
+pub struct Pulled<E> {
+    /// The result for each blob, in the order of the request.
+    pub results: Vec<Result<(), PullError>>,
+    /// The error of the [`PullSink`], if it aborted the download.
+    pub sink_error: Option<E>,
 }
 
 /// Downloads blobs with failover between replicas, and caches connections for reuse.
@@ -112,46 +145,43 @@ impl Puller {
         Puller { dialer, me, connections: Vec::new() }
     }
 
-    /// Downloads `blobs` into `sink`, trying one replica after another, and returns the result for
-    /// each blob.
-    pub fn read(
-        &mut self,
-        blobs: &[LocatedBlob],
-        sink: &mut impl PullSink,
-    ) -> Vec<Result<(), PullError>> {
+    /// Downloads `blobs` into `sink`, trying one replica after another.
+    pub fn read<S: PullSink>(&mut self, blobs: &[LocatedBlob], sink: &mut S) -> Pulled<S::Error> {
         let mut results = vec![Err(PullError::NoSource); blobs.len()];
         for attempt in 0..ATTEMPTS_MAX {
             let pending = (0..blobs.len()).filter(|index| results[*index].is_err());
             for (addr, group) in group_by_source(blobs, pending, attempt, self.me.as_ref()) {
-                if let Err(error) = self.read_from(addr, &group, blobs, sink, &mut results) {
-                    log::info!("cannot read files from {addr}: {error}");
-                    for index in group {
-                        if results[index].is_err() {
-                            results[index] = Err(PullError::Source(error.to_string()));
+                match self.read_from(addr, &group, blobs, sink, &mut results) {
+                    Ok(()) => {}
+                    Err(Interruption::Connection(error)) => {
+                        log::info!("cannot read files from {addr}: {error}");
+                        let error = PullError::Connection(Arc::new(error));
+                        for index in group {
+                            if results[index].is_err() {
+                                results[index] = Err(error.clone());
+                            }
                         }
                     }
-                }
-                let is_sink_error =
-                    |it: &&Result<(), PullError>| matches!(it, Err(PullError::Sink(_)));
-                if let Some(sink_error) = results.iter().find(is_sink_error).cloned() {
-                    let unread = results.iter_mut().filter(|it| it.is_err());
-                    unread.for_each(|it| *it = sink_error.clone());
-                    return results;
+                    Err(Interruption::Sink(error)) => {
+                        let unread = results.iter_mut().filter(|it| it.is_err());
+                        unread.for_each(|it| *it = Err(PullError::Aborted));
+                        return Pulled { results, sink_error: Some(error) };
+                    }
                 }
             }
         }
-        results
+        Pulled { results, sink_error: None }
     }
 
     /// Reads the blobs of `group` from one node, until the connection fails.
-    fn read_from(
+    fn read_from<S: PullSink>(
         &mut self,
         addr: SocketAddr,
         mut group: &[usize],
         blobs: &[LocatedBlob],
-        sink: &mut impl PullSink,
+        sink: &mut S,
         results: &mut [Result<(), PullError>],
-    ) -> Result<(), WireError> {
+    ) -> Result<(), Interruption<S::Error>> {
         while !group.is_empty() {
             let mut channel = self.connect(addr)?;
             let batch = &group[..group.len().min(BLOBS_PER_REQUEST_MAX)];
@@ -159,13 +189,15 @@ impl Puller {
             send_message(&mut channel, &BlobRequest::Read(ids.collect()))?;
             let mut is_usable = true;
             for index in batch {
-                results[*index] = receive(&mut channel, &blobs[*index], *index, sink)?;
-                match results[*index] {
-                    Err(PullError::Sink(_)) => return Ok(()),
-                    // The node will not reply again until it has verified the whole replica.
-                    Err(PullError::Corrupt) => is_usable = false,
-                    _ => {}
-                }
+                results[*index] = match receive(&mut channel, &blobs[*index], *index, sink)? {
+                    Received::Intact => Ok(()),
+                    Received::Refused(reason) => Err(PullError::Refused(reason)),
+                    Received::Corrupt => {
+                        // The node will not reply again until it has verified the whole replica.
+                        is_usable = false;
+                        Err(PullError::Corrupt)
+                    }
+                };
             }
             group = &group[batch.len()..];
             if is_usable {
@@ -189,22 +221,40 @@ impl Puller {
     }
 }
 
-/// Reads the next blob of a request. After an outer error, the connection is unusable.
-fn receive(
+/// A node's complete reply for one blob.
+enum Received {
+    Intact,
+    /// The node sent this diagnostic instead of the blob.
+    Refused(String),
+    Corrupt,
+}
+
+/// Why a reply was not read to its end, which makes the connection unusable.
+enum Interruption<E> {
+    Connection(WireError),
+    Sink(E),
+}
+
+impl<E> From<WireError> for Interruption<E> {
+    fn from(error: WireError) -> Self {
+        Interruption::Connection(error)
+    }
+}
+
+/// Reads the next blob of a request.
+fn receive<S: PullSink>(
     channel: &mut Channel,
     located: &LocatedBlob,
     index: usize,
-    sink: &mut impl PullSink,
-) -> Result<Result<(), PullError>, WireError> {
+    sink: &mut S,
+) -> Result<Received, Interruption<S::Error>> {
     let size_mismatch = || WireError::Malformed("the data does not match the blob's size".into());
     match read_message(channel)? {
         BlobReply::Sending(bytes) if bytes == located.blob.bytes => {}
-        BlobReply::Refused(reason) => return Ok(Err(PullError::Source(reason))),
-        _ => return Err(size_mismatch()),
+        BlobReply::Refused(reason) => return Ok(Received::Refused(reason)),
+        _ => return Err(size_mismatch().into()),
     }
-    if let Err(error) = sink.begin(index, located.blob.bytes) {
-        return Ok(Err(PullError::Sink(error)));
-    }
+    sink.begin(index, located.blob.bytes).map_err(Interruption::Sink)?;
     let mut remaining = located.blob.bytes;
     let mut hasher = blake3::Hasher::new();
     while remaining > 0 {
@@ -212,18 +262,17 @@ fn receive(
             Frame::Chunk(chunk) if !chunk.is_empty() && chunk.len() as u64 <= remaining => {
                 remaining -= chunk.len() as u64;
                 hasher.update(&chunk);
-                if let Err(error) = sink.append(index, &chunk) {
-                    return Ok(Err(PullError::Sink(error)));
-                }
+                sink.append(index, &chunk).map_err(Interruption::Sink)?;
             }
-            _ => return Err(size_mismatch()),
+            _ => return Err(size_mismatch().into()),
         }
     }
     if *hasher.finalize().as_bytes() != located.blob.digest.0 {
         send_message(channel, &BlobRequest::Check(vec![located.blob.id]))?;
-        return Ok(Err(PullError::Corrupt));
+        return Ok(Received::Corrupt);
     }
-    Ok(sink.finish(index).map_err(PullError::Sink))
+    sink.finish(index).map_err(Interruption::Sink)?;
+    Ok(Received::Intact)
 }
 
 #[cfg(test)]

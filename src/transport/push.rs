@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::peer::{BlobHeader, BlobReply, BlobRequest};
+use dlc_protocol::peer::{BlobHeader, BlobReply, BlobRequest, TargetAck};
 use dlc_protocol::types::Digest;
 use dlc_protocol::{CHUNK_MAX, WireError, failpoints, read_message, send_message, write_chunk};
 use socket2::SockRef;
@@ -33,6 +33,26 @@ const SYNC_TIME_PER_FILE: Duration = Duration::from_millis(5);
 /// How long to wait for the error message of a target that has stopped reading.
 const ERROR_REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// The nodes that a push may replicate to.
+#[derive(Clone, Copy, Debug)]
+pub struct Targets<'a> {
+    /// The candidates, in order of preference.
+    pub addresses: &'a [SocketAddr],
+    /// How many of them must store the blobs. The others are spares.
+    pub replicas: usize,
+}
+
+/// The route of one connection of a push.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Chain {
+    /// The target to connect to.
+    pub head: SocketAddr,
+    /// The targets that `head` forwards to.
+    pub downstream: Vec<SocketAddr>,
+    /// How many of `downstream` must store the blobs.
+    pub replicas: usize,
+}
+
 /// The replication state of one push. Targets are identified by their index in the request.
 #[derive(Clone, Debug)]
 pub struct Push {
@@ -43,22 +63,22 @@ pub struct Push {
     /// The targets of the current connection, in chain order.
     chain: Vec<usize>,
     /// See [`Push::results`].
-    results: Vec<(usize, bool)>,
+    results: Vec<TargetAck>,
 }
 
 impl Push {
-    /// Starts a push that needs `replicas` of `targets`, preferring earlier ones.
-    pub fn new(targets: &[SocketAddr], replicas: usize) -> Push {
+    /// Starts a push to `targets`.
+    pub fn new(targets: Targets) -> Push {
         Push {
-            pending: targets.iter().copied().enumerate().collect(),
-            replicas,
+            pending: targets.addresses.iter().copied().enumerate().collect(),
+            replicas: targets.replicas,
             chain: Vec::new(),
             results: Vec::new(),
         }
     }
 
-    /// Returns the index of each target that has replied, and whether it stored the blobs.
-    pub fn results(&self) -> &[(usize, bool)] {
+    /// Returns the outcome at each target that has replied or failed.
+    pub fn results(&self) -> &[TargetAck] {
         &self.results
     }
 
@@ -68,16 +88,17 @@ impl Push {
     }
 
     /// Starts a new chain, or returns `None` if the push is done.
-    ///
-    /// Returns the target to connect to, the targets downstream of it, and how many of the latter
-    /// must store the blobs.
-    pub fn start_chain(&mut self) -> Option<(SocketAddr, Vec<SocketAddr>, usize)> {
+    pub fn start_chain(&mut self) -> Option<Chain> {
         if self.is_done() {
             return None;
         }
         self.chain = self.pending.iter().map(|(index, _)| *index).collect();
         let mut targets = self.pending.iter().map(|(_, addr)| *addr);
-        Some((targets.next()?, targets.collect(), self.replicas - 1))
+        Some(Chain {
+            head: targets.next()?,
+            downstream: targets.collect(),
+            replicas: self.replicas - 1,
+        })
     }
 
     /// Records the reply of the target at position `hop` in the current chain. Returns its index,
@@ -90,7 +111,7 @@ impl Push {
         };
         let position = self.pending.iter().position(|it| it.0 == index)?;
         self.pending.remove(position);
-        self.results.push((index, has_stored));
+        self.results.push(TargetAck { index, has_stored });
         self.replicas = self.replicas.saturating_sub(has_stored.into());
         Some(index)
     }
@@ -114,8 +135,30 @@ pub trait BlobSource {
     ///
     /// # Errors
     ///
-    /// The outer error is a failure to read the source. The inner one is returned by `sink`.
-    fn read(&self, sink: &mut PushSink) -> Result<Result<Vec<Digest>, WireError>, Self::Error>;
+    /// Fails if the source cannot be read, or if `sink` fails.
+    fn read(&self, sink: &mut PushSink) -> Result<Vec<Digest>, StreamError<Self::Error>>;
+}
+
+/// Why a [`BlobSource`] was not streamed to its end.
+#[derive(Debug, thiserror::Error)]
+pub enum StreamError<E> {
+    /// The source cannot be read, which ends the push.
+    #[error(transparent)]
+    Source(E),
+    /// The connection failed. The push continues with the next target.
+    #[error(transparent)]
+    Sink(#[from] WireError),
+}
+
+/// Why a target did not store the blobs.
+#[derive(Debug, thiserror::Error)]
+pub enum TargetError {
+    /// The target, or the node that forwarded to it, sent this diagnostic.
+    #[error("{0}")]
+    Rejected(String),
+    /// The connection to the target failed.
+    #[error(transparent)]
+    Connection(WireError),
 }
 
 /// Receives the bytes of a [`BlobSource`].
@@ -128,13 +171,13 @@ pub enum PushEvent {
     /// The sender is waiting for targets to persist the blobs.
     Waiting,
     /// The target with this index has persisted the blobs, or failed with this error.
-    Reply(usize, Result<(), String>),
+    Reply(usize, Result<(), TargetError>),
 }
 
 /// Receives every [`PushEvent`]. Returning `false` cancels the [`push`].
 pub type PushListener<'a> = dyn FnMut(PushEvent) -> bool + 'a;
 
-/// Replicates `blobs` to `replicas` of `targets`, and returns the final [`Push::results`].
+/// Replicates `blobs` to `targets`, and returns the final [`Push::results`].
 ///
 /// # Errors
 ///
@@ -142,32 +185,33 @@ pub type PushListener<'a> = dyn FnMut(PushEvent) -> bool + 'a;
 pub fn push<S: BlobSource>(
     dialer: &Dialer,
     blobs: &[BlobHeader],
-    (targets, replicas): (&[SocketAddr], usize),
+    targets: Targets,
     source: &S,
     listener: &mut PushListener,
-) -> Result<Vec<(usize, bool)>, S::Error> {
-    let mut push = Push::new(targets, replicas);
-    while let Some((first, next, replicas)) = push.start_chain()
+) -> Result<Vec<TargetAck>, S::Error> {
+    let mut push = Push::new(targets);
+    while let Some(Chain { head, downstream, replicas }) = push.start_chain()
         && listener(PushEvent::Sent(0))
     {
-        let request = BlobRequest::Store {
-            blobs: blobs.to_vec(),
-            downstream: next,
-            replicas: replicas as u8,
-        };
-        let outcome = match open_chain(dialer, first, &request) {
-            Ok(mut channel) => {
-                let sent = send(&mut channel, source, listener)?;
-                let timeout = if sent.is_ok() { sync_timeout(blobs) } else { ERROR_REPLY_TIMEOUT };
-                let received = receive(&mut channel, timeout, &mut push, listener);
-                sent.and(received)
-            }
+        // A chain is never this long.
+        let replicas = u8::try_from(replicas).unwrap_or(u8::MAX);
+        let request = BlobRequest::Store { blobs: blobs.to_vec(), downstream, replicas };
+        let outcome = match open_chain(dialer, head, &request) {
+            Ok(mut channel) => match send(&mut channel, source, listener) {
+                Ok(()) => receive(&mut channel, sync_timeout(blobs), &mut push, listener),
+                Err(StreamError::Source(error)) => return Err(error),
+                Err(StreamError::Sink(error)) => {
+                    // The target may have said why it stopped reading.
+                    let _ = receive(&mut channel, ERROR_REPLY_TIMEOUT, &mut push, listener);
+                    Err(error)
+                }
+            },
             Err(error) => Err(error),
         };
         if let Err(error) = outcome {
-            log::info!("blob transfer to {first} failed: {error}");
+            log::info!("blob transfer to {head} failed: {error}");
             if let Some(index) = push.handle_failure() {
-                listener(PushEvent::Reply(index, Err(error.to_string())));
+                listener(PushEvent::Reply(index, Err(TargetError::Connection(error))));
             }
         }
     }
@@ -200,7 +244,7 @@ fn send<S: BlobSource>(
     channel: &mut Channel,
     source: &S,
     listener: &mut PushListener,
-) -> Result<Result<(), WireError>, S::Error> {
+) -> Result<(), StreamError<S::Error>> {
     // Small files share chunks, because a frame per file would cost more than its data.
     let mut chunk: Vec<u8> = Vec::with_capacity(CHUNK_MAX);
     let mut taken: u64 = 0;
@@ -215,7 +259,7 @@ fn send<S: BlobSource>(
         chunk.clear();
         Ok(())
     };
-    let read = source.read(&mut |mut part| {
+    let digests = source.read(&mut |mut part| {
         while !part.is_empty() {
             let (taken, rest) = part.split_at(part.len().min(CHUNK_MAX - chunk.len()));
             chunk.extend_from_slice(taken);
@@ -226,12 +270,10 @@ fn send<S: BlobSource>(
         }
         Ok(())
     })?;
-    Ok(read.and_then(|digests| {
-        if !chunk.is_empty() {
-            flush(channel, &mut chunk)?;
-        }
-        send_message(channel, &digests)
-    }))
+    if !chunk.is_empty() {
+        flush(channel, &mut chunk)?;
+    }
+    Ok(send_message(channel, &digests)?)
 }
 
 fn aborted() -> WireError {
@@ -265,7 +307,7 @@ fn receive(
             BlobReply::Waiting => {}
             BlobReply::Stored(hop, result) => {
                 if let Some(index) = push.handle_reply(hop.into(), result.is_ok()) {
-                    listener(PushEvent::Reply(index, result));
+                    listener(PushEvent::Reply(index, result.map_err(TargetError::Rejected)));
                 }
             }
             _ => return Err(WireError::Malformed("unexpected reply".into())),
@@ -282,17 +324,18 @@ mod tests {
     fn spares_replace_failed_targets() {
         let addr = |index: u16| SocketAddr::from(([127, 0, 0, 1], index));
         let all: Vec<SocketAddr> = (0..5).map(addr).collect();
-        let mut push = Push::new(&all, 4);
-        assert_eq!(push.start_chain(), Some((addr(0), all[1..].to_vec(), 3)));
+        let chain = |head, downstream, replicas| Some(Chain { head, downstream, replicas });
+        let mut push = Push::new(Targets { addresses: &all, replicas: 4 });
+        assert_eq!(push.start_chain(), chain(addr(0), all[1..].to_vec(), 3));
         assert_eq!(push.handle_reply(2, true), Some(2), "the third target replies first");
         assert_eq!(push.handle_reply(2, true), None, "a duplicate reply is ignored");
         assert_eq!(push.handle_reply(9, true), None);
         assert_eq!(push.handle_failure(), Some(0), "only the first target counts as failed");
         let rest = vec![addr(3), addr(4)];
-        assert_eq!(push.start_chain(), Some((addr(1), rest, 2)));
+        assert_eq!(push.start_chain(), chain(addr(1), rest, 2));
         assert_eq!(push.handle_reply(0, true), Some(1));
         assert_eq!(push.handle_failure(), None, "the first target has already replied");
-        assert_eq!(push.start_chain(), Some((addr(3), vec![addr(4)], 1)));
+        assert_eq!(push.start_chain(), chain(addr(3), vec![addr(4)], 1));
         assert_eq!(push.handle_reply(0, true), Some(3));
         assert!(!push.is_done());
         assert_eq!(push.handle_reply(1, true), Some(4));

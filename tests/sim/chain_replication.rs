@@ -2,14 +2,14 @@
 //! failed and which ones get the blobs again. Occasionally a node forwards corrupted data.
 
 use std::cell::RefCell;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
 use dlc_node::io::NodeEvent;
+use dlc_protocol::peer::TargetAck;
 use dlc_protocol::types::BlobId;
 use dlc_transport::CONNECT_TIMEOUT;
-use dlc_transport::push::Push;
+use dlc_transport::push::{Chain, Push, Targets};
 
 use crate::event_loop::{BootId, Sim};
 use crate::network::HostId;
@@ -27,7 +27,7 @@ pub enum PushEvent<'a> {
     /// Whether the target at this index has stored the blobs.
     Ack(usize, bool),
     /// The push has finished, with these results per target.
-    Finished(&'a [(usize, bool)]),
+    Finished(&'a [TargetAck]),
 }
 
 pub type PushListener = Rc<dyn Fn(&mut Sim, PushEvent)>;
@@ -50,17 +50,17 @@ struct Sender {
 type SharedSender = Rc<RefCell<Sender>>;
 
 impl Sim {
-    /// Pushes the payloads until `replica_count` of the targets have stored them.
+    /// Pushes the payloads until enough of the targets have stored them.
     pub fn send_blobs(
         &mut self,
         host: HostId,
         boot: Option<BootId>,
-        (targets, replica_count): (&[SocketAddr], usize),
+        targets: Targets,
         payloads: Vec<BlobPayload>,
         listener: PushListener,
     ) {
         let sender = Sender {
-            push: Push::new(targets, replica_count),
+            push: Push::new(targets),
             host,
             boot,
             payloads,
@@ -79,14 +79,14 @@ impl Sim {
             sender.is_waiting = false;
             (sender.host, sender.connection, sender.push.start_chain())
         };
-        let Some((first, next, replica_count)) = chain else {
+        let Some(chain) = chain else {
             let sender = sender.borrow();
             let listener = sender.listener.clone();
             let acks = sender.push.results().to_vec();
             drop(sender);
             return listener(self, PushEvent::Finished(&acks));
         };
-        let to = self.host_at(first).filter(|to| self.hosts[*to].is_running());
+        let to = self.host_at(chain.head).filter(|to| self.hosts[*to].is_running());
         let Some(boot) = to.map(|to| self.boot_id(to)) else {
             return self.fail_push_connection(sender, connection);
         };
@@ -105,7 +105,7 @@ impl Sim {
         self.after(delay, move |sim| {
             if sim.is_push_open(&sender, connection) {
                 sim.after_in_process(Duration::ZERO, boot, move |sim| {
-                    sim.receive_blobs(sender, connection, boot, (next, replica_count))
+                    sim.receive_blobs(sender, connection, boot, chain)
                 });
             }
         });
@@ -195,13 +195,7 @@ impl Sim {
     }
 
     /// Stores the payloads on the node of `boot`, and forwards them down the chain.
-    fn receive_blobs(
-        &mut self,
-        sender: SharedSender,
-        connection: u64,
-        boot: BootId,
-        (next, replica_count): (Vec<SocketAddr>, usize),
-    ) {
+    fn receive_blobs(&mut self, sender: SharedSender, connection: u64, boot: BootId, chain: Chain) {
         let to = boot.0;
         let payloads = sender.borrow().payloads.clone();
         let blobs: Vec<BlobId> = payloads.iter().map(|payload| payload.0).collect();
@@ -217,7 +211,7 @@ impl Sim {
             self.checker.on_blobs_rejected(to, &blobs);
             return reply(self, 0, false);
         }
-        if replica_count > 0 {
+        if chain.replicas > 0 {
             self.count("blobs forwarded in a chain");
             let reply = reply.clone();
             let listener = move |sim: &mut Sim, event: PushEvent| {
@@ -228,7 +222,7 @@ impl Sim {
             self.send_blobs(
                 to,
                 Some(boot),
-                (&next, replica_count),
+                Targets { addresses: &chain.downstream, replicas: chain.replicas },
                 payloads.clone(),
                 Rc::new(listener),
             );

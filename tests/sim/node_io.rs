@@ -19,6 +19,7 @@ use dlc_protocol::types::{Blob, BlobId, Digest, FileName, NodeId};
 use dlc_raft::LogWrite;
 use dlc_scheduler::jobs::Job;
 use dlc_transport::pull::{ATTEMPTS_MAX, group_by_source};
+use dlc_transport::push::Targets;
 
 use crate::chain_replication::PushEvent;
 use crate::event_loop::Sim;
@@ -197,7 +198,8 @@ impl Sim {
         let addresses: Vec<_> = targets.iter().map(|target| target.addr).collect();
         let listener = move |sim: &mut Sim, event: PushEvent| {
             if let PushEvent::Finished(acks) = event {
-                let replicas = acks.iter().filter(|it| it.1).map(|it| targets[it.0].server_id());
+                let stored = acks.iter().filter(|ack| ack.has_stored);
+                let replicas = stored.map(|ack| targets[ack.index].server_id());
                 let file = UploadedFile { blob: blob.clone(), replicas: replicas.collect() };
                 let delay = sim.channel_delay();
                 sim.after_in_process(delay, boot, move |sim| {
@@ -208,7 +210,7 @@ impl Sim {
         self.send_blobs(
             id,
             Some(boot),
-            (&addresses, replica_count.into()),
+            Targets { addresses: &addresses, replicas: replica_count.into() },
             payloads,
             Rc::new(listener),
         );

@@ -14,6 +14,7 @@ use dlc_protocol::log::Change;
 use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob, LocatedVersion};
 use dlc_protocol::types::{BlobId, Digest, FileName, REPLICAS, Time, Version};
 use dlc_sdfs::upload::{Upload, UploadOutput};
+use dlc_transport::push::Targets;
 
 use crate::chain_replication::PushEvent;
 use crate::clients::FileContent;
@@ -153,7 +154,8 @@ impl Sim {
                         sim.after(Duration::ZERO, move |sim| sim.drain_upload(&put));
                     }
                 };
-                self.send_blobs(host, None, (&targets, replica_count), payloads, Rc::new(listener));
+                let targets = Targets { addresses: &targets, replicas: replica_count };
+                self.send_blobs(host, None, targets, payloads, Rc::new(listener));
             }
             UploadOutput::Done(result) => {
                 let (done, blobs) = {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use dlc_protocol::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
 use dlc_protocol::types::{FileName, JobId, Version};
-use dlc_transport::pull::{PullError, PullSink, Puller};
+use dlc_transport::pull::{PullSink, Puller};
 use dlc_util::atomic_file::AtomicFile;
 use dlc_util::progress;
 use indicatif::ProgressBar;
@@ -71,14 +71,15 @@ pub fn get(
         };
         let files: Vec<LocatedBlob> = versions.iter().map(|it| it.file.clone()).collect();
         let mut sink = FileSink::new(versions.iter().map(|it| path(it.version)), None)?;
-        let results = puller.read(&files, &mut sink).into_iter().zip(&versions);
-        let mut failed = results.filter_map(|(it, file)| Some((it.err()?, file)));
-        match failed.next() {
+        let pulled = puller.read(&files, &mut sink);
+        if let Some(error) = pulled.sink_error {
+            return Err(error);
+        }
+        match pulled.results.iter().zip(&versions).find(|(result, _)| result.is_err()) {
             None => {
                 sink.targets.iter().try_for_each(AtomicFile::commit)?;
                 return Ok(Downloaded::Versions(versions));
             }
-            Some((PullError::Sink(reason), _)) => return Err(ClientError::Other(reason)),
             Some(_) if attempts < LOCATE_ATTEMPTS_MAX => {}
             Some((_, LocatedVersion { version, file })) => {
                 return Err(unreadable_error(*version, file));
@@ -94,7 +95,7 @@ pub fn get(
 pub fn read(client: &mut Client, file: &LocatedBlob) -> Result<Vec<u8>, ClientError> {
     let mut content = vec![Vec::new()];
     let mut puller = Puller::new(client.dialer().clone(), None);
-    if puller.read(std::slice::from_ref(file), &mut content)[0].is_ok() {
+    if puller.read(std::slice::from_ref(file), &mut content).results[0].is_ok() {
         return Ok(content.concat());
     }
     let name = &file.blob.name;
@@ -144,27 +145,27 @@ impl FileSink {
 }
 
 impl PullSink for FileSink {
-    fn begin(&mut self, index: usize, bytes: u64) -> Result<(), String> {
-        let created = self.targets[index].create();
-        self.current_file = Some(created.map_err(|error| error.to_string())?);
+    type Error = ClientError;
+
+    fn begin(&mut self, index: usize, bytes: u64) -> Result<(), ClientError> {
+        self.current_file = Some(self.targets[index].create()?);
         self.bar = progress::large_file(bytes, "download");
         Ok(())
     }
 
-    fn append(&mut self, index: usize, bytes: &[u8]) -> Result<(), String> {
+    fn append(&mut self, index: usize, bytes: &[u8]) -> Result<(), ClientError> {
         let file = self.current_file.as_mut().expect("`begin` opened the file");
         let written = file.write_all(bytes);
-        written.map_err(|error| self.targets[index].error(error).to_string())?;
+        written.map_err(|error| self.targets[index].error(error))?;
         self.bar.inc(bytes.len() as u64);
         Ok(())
     }
 
-    fn finish(&mut self, index: usize) -> Result<(), String> {
+    fn finish(&mut self, index: usize) -> Result<(), ClientError> {
         self.current_file = None;
         self.bar.finish_and_clear();
         if let Some(completed) = &self.completed {
-            let committed = self.targets[index].commit();
-            committed.map_err(|error| error.to_string())?;
+            self.targets[index].commit()?;
             completed.inc(1);
         }
         Ok(())

@@ -13,15 +13,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Sender, bounded};
+use dlc_protocol::CHUNK_MAX;
 use dlc_protocol::client::{Refusal, Reply, UploadRequest};
 use dlc_protocol::log::Change;
-use dlc_protocol::peer::BlobHeader;
+use dlc_protocol::peer::{BlobHeader, TargetAck};
 use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion};
 use dlc_protocol::types::{BlobId, Digest, FileName, Time};
-use dlc_protocol::{CHUNK_MAX, WireError};
 use dlc_sdfs::upload::{Transfer, Upload, UploadOutput};
 use dlc_transport::Dialer;
-use dlc_transport::push::{BlobSource, PushEvent, PushSink, push};
+use dlc_transport::push::{BlobSource, PushEvent, PushSink, StreamError, Targets, push};
 use dlc_util::progress;
 use indicatif::ProgressBar;
 
@@ -76,17 +76,16 @@ impl Content {
 
     /// Returns the digest, reading the whole file if necessary. `None` if it cannot be read.
     pub fn digest(&self) -> Option<Digest> {
-        self.read(&mut |_| Ok(())).ok()?.ok()
+        self.read(&mut |_| Ok(())).ok()
     }
 
-    /// Streams the content to `sink` in chunks, and returns its digest. The outer error is a local
-    /// read error; the inner one comes from `sink`.
-    fn read(&self, sink: &mut PushSink) -> Result<Result<Digest, WireError>, ClientError> {
+    /// Streams the content to `sink` in chunks, and returns its digest.
+    fn read(&self, sink: &mut PushSink) -> Result<Digest, StreamError<ClientError>> {
         let (path, length) = match self {
-            Content::Bytes(bytes, digest) => return Ok(sink(bytes).map(|()| *digest)),
+            Content::Bytes(bytes, digest) => return Ok(sink(bytes).map(|()| *digest)?),
             Content::File(path, length) => (path, *length),
         };
-        let local_error = |error| ClientError::local(path, error);
+        let local_error = |error| StreamError::Source(ClientError::local(path, error));
         let mut file = File::open(path).map_err(local_error)?.take(length);
         let mut buffer = vec![0; CHUNK_MAX.min(length as usize + 1)];
         let mut hasher = blake3::Hasher::new();
@@ -94,14 +93,12 @@ impl Content {
             let count = file.read(&mut buffer).map_err(local_error)?;
             if count == 0 {
                 let reason = "was truncated during the upload: put it again";
-                return Err(ClientError::local(path, reason));
+                return Err(StreamError::Source(ClientError::local(path, reason)));
             }
             hasher.update(&buffer[..count]);
-            if let Err(error) = sink(&buffer[..count]) {
-                return Ok(Err(error));
-            }
+            sink(&buffer[..count])?;
         }
-        Ok(Ok(Digest(*hasher.finalize().as_bytes())))
+        Ok(Digest(*hasher.finalize().as_bytes()))
     }
 
     /// Returns the file's inode number and ctime. Unlike mtime, programs cannot set ctime.
@@ -221,7 +218,7 @@ enum Event {
     /// A target failed with this error.
     TargetFailed(String),
     /// The transfer finished, with the targets' replies and the digests of the files sent.
-    Finished(Transfer, Vec<(usize, bool)>, Vec<Digest>),
+    Finished(Transfer, Vec<TargetAck>, Vec<Digest>),
     /// A local file cannot be read, which aborts the whole upload.
     ReadFailed(ClientError),
 }
@@ -265,13 +262,15 @@ impl TransferTask {
             times.collect()
         };
         let before = change_stamps();
-        let chain = (&addresses[..], self.transfer.replica_count);
+        let chain = Targets { addresses: &addresses, replicas: self.transfer.replica_count };
         let pushed = push(dialer, &headers, chain, &self, &mut on_event);
         let ended = pushed.and_then(|replies| {
             // Appending to a file is harmless, but an overwrite could have produced a mix of old
             // and new content. Reading the files again compares their digests.
-            if change_stamps() != before {
-                let _ = self.read(&mut |_| Ok(()))?;
+            if change_stamps() != before
+                && let Err(StreamError::Source(error)) = self.read(&mut |_| Ok(()))
+            {
+                return Err(error);
             }
             Ok(replies)
         });
@@ -286,13 +285,10 @@ impl TransferTask {
 impl BlobSource for TransferTask {
     type Error = ClientError;
 
-    fn read(&self, sink: &mut PushSink) -> Result<Result<Vec<Digest>, WireError>, ClientError> {
+    fn read(&self, sink: &mut PushSink) -> Result<Vec<Digest>, StreamError<ClientError>> {
         let mut digests = Vec::with_capacity(self.transfer.files.len());
         for (_, index) in &self.transfer.files {
-            match self.files[*index].1.read(sink)? {
-                Ok(digest) => digests.push(digest),
-                Err(error) => return Ok(Err(error)),
-            }
+            digests.push(self.files[*index].1.read(sink)?);
         }
         // Every read must produce the same digests.
         let previous = self.digests.replace(Some(digests.clone()));
@@ -305,8 +301,8 @@ impl BlobSource for TransferTask {
             };
             let reason =
                 "was modified during the upload: put it again when nothing is writing to it";
-            return Err(ClientError::local(path, reason));
+            return Err(StreamError::Source(ClientError::local(path, reason)));
         }
-        Ok(Ok(digests))
+        Ok(digests)
     }
 }

@@ -12,7 +12,7 @@ use dlc_node::io::NodeEvent;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::Time;
 use dlc_transport::Dialer;
-use dlc_transport::pull::{PullError, PullSink, Puller};
+use dlc_transport::pull::{PullSink, Puller};
 
 use super::throttle::Throttle;
 use crate::disk::{BlobBatch, BlobStore, BlobWriter, DiskError};
@@ -61,20 +61,33 @@ fn fetch_blobs(
     results: &Sender<NodeEvent>,
 ) -> Result<Vec<bool>, DiskError> {
     let batch = blobs.batch()?;
-    let unreported = (0, shared.clock.now());
-    let mut sink =
-        ReplicaSink { missing, blobs, shared, throttle, results, unreported, writer: None, batch };
-    let mut stored = Vec::with_capacity(missing.len());
-    let mut puller =
-        Puller::new(Dialer::new(shared.keyring.clone(), None), Some(shared.me.clone()));
-    for result in puller.read(missing, &mut sink) {
-        if let Err(PullError::Sink(reason)) = &result {
-            log::warn!("cannot store a fetched replica: {reason}");
-        }
-        stored.push(result.is_ok());
+    let mut sink = ReplicaSink {
+        missing,
+        blobs,
+        shared,
+        throttle,
+        results,
+        unreported_bytes: 0,
+        reported_at: shared.clock.now(),
+        writer: None,
+        batch,
+    };
+    let dialer = Dialer::new(shared.keyring.clone(), None);
+    let pulled = Puller::new(dialer, Some(shared.me.clone())).read(missing, &mut sink);
+    if let Some(error) = pulled.sink_error {
+        log::warn!("cannot store a fetched replica: {error}");
     }
     sink.batch.commit()?;
-    Ok(stored)
+    Ok(pulled.results.iter().map(Result::is_ok).collect())
+}
+
+/// Why a fetch was aborted.
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    #[error("this node is shutting down")]
+    Stopping,
 }
 
 /// Writes fetched replicas to disk as they arrive.
@@ -84,41 +97,44 @@ struct ReplicaSink<'a> {
     shared: &'a Shared,
     throttle: Throttle<'a>,
     results: &'a Sender<NodeEvent>,
-    /// Bytes received since the last progress report, and the time of that report.
-    unreported: (u64, Time),
+    /// Bytes received since the last progress report.
+    unreported_bytes: u64,
+    reported_at: Time,
     writer: Option<BlobWriter<'a>>,
     batch: BlobBatch<'a>,
 }
 
 impl PullSink for ReplicaSink<'_> {
-    fn begin(&mut self, index: usize, bytes: u64) -> Result<(), String> {
+    type Error = FetchError;
+
+    fn begin(&mut self, index: usize, bytes: u64) -> Result<(), FetchError> {
         // Drop any partial replica first, to release its disk reservation.
         self.writer = None;
         let blob = &self.missing[index].blob;
-        let created = self.blobs.create(blob.id, &blob.name, bytes);
-        self.writer = Some(created.map_err(|error| error.to_string())?);
+        self.writer = Some(self.blobs.create(blob.id, &blob.name, bytes)?);
         Ok(())
     }
 
-    fn append(&mut self, _: usize, bytes: &[u8]) -> Result<(), String> {
-        let stopping = self.shared.fail_if_stopping();
-        stopping.map_err(|error| error.to_string())?;
-        let writer = self.writer.as_mut().expect("`begin` was called");
-        writer.write(bytes).map_err(|error| error.to_string())?;
-        self.unreported.0 += bytes.len() as u64;
+    fn append(&mut self, _: usize, bytes: &[u8]) -> Result<(), FetchError> {
+        if self.shared.supervisor.is_stopping() {
+            return Err(FetchError::Stopping);
+        }
+        self.writer.as_mut().expect("`begin` was called").write(bytes)?;
+        self.unreported_bytes += bytes.len() as u64;
         let now = self.shared.clock.now();
-        if self.unreported.1 + PROGRESS_INTERVAL <= now
-            && self.results.try_send(NodeEvent::FetchProgress(self.unreported.0)).is_ok()
+        if self.reported_at + PROGRESS_INTERVAL <= now
+            && self.results.try_send(NodeEvent::FetchProgress(self.unreported_bytes)).is_ok()
         {
-            self.unreported = (0, now);
+            self.unreported_bytes = 0;
+            self.reported_at = now;
         }
         self.throttle.pause();
         Ok(())
     }
 
-    fn finish(&mut self, _: usize) -> Result<(), String> {
+    fn finish(&mut self, _: usize) -> Result<(), FetchError> {
         let writer = self.writer.take().expect("`begin` was called");
-        let added = self.batch.add(writer);
-        added.map(drop).map_err(|error| error.to_string())
+        self.batch.add(writer)?;
+        Ok(())
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use dlc_protocol::peer::BlobHeader;
 use dlc_protocol::types::{BlobId, Digest};
 use dlc_protocol::{CHUNK_MAX, Frame, WireError, read_frame_into, read_message};
-use dlc_transport::push::{BlobSource, PushSink};
+use dlc_transport::push::{BlobSource, PushSink, StreamError};
 use dlc_transport::secure::Channel;
 use parking_lot::{Condvar, Mutex};
 
@@ -214,10 +214,16 @@ impl<'a> IncomingUpload<'a> {
 /// The upload ended before all of its bytes could be read.
 pub(crate) struct UploadClosed;
 
+impl From<UploadClosed> for StreamError<UploadClosed> {
+    fn from(closed: UploadClosed) -> Self {
+        StreamError::Source(closed)
+    }
+}
+
 impl BlobSource for IncomingUpload<'_> {
     type Error = UploadClosed;
 
-    fn read(&self, sink: &mut PushSink) -> Result<Result<Vec<Digest>, WireError>, UploadClosed> {
+    fn read(&self, sink: &mut PushSink) -> Result<Vec<Digest>, StreamError<UploadClosed>> {
         let mut start = 0;
         let mut buffer = Vec::new();
         for (index, header) in self.headers.iter().enumerate() {
@@ -233,13 +239,11 @@ impl BlobSource for IncomingUpload<'_> {
                     None => file.insert(self.open(index)?),
                 };
                 file.read_exact_at(&mut buffer, position).map_err(|_| UploadClosed)?;
-                if let Err(error) = sink(&buffer) {
-                    return Ok(Err(error));
-                }
+                sink(&buffer)?;
                 position += buffer.len() as u64;
             }
             start += header.bytes;
         }
-        Ok(Ok(self.wait(|it| it.digests.clone())?))
+        Ok(self.wait(|it| it.digests.clone())?)
     }
 }

@@ -54,7 +54,7 @@ impl ReplicaReader {
         let mut contents = vec![Vec::new(); files.len()];
         let clock = self.scrubber.shared.clock;
         let started = clock.now();
-        let results = self.puller.read(files, &mut contents);
+        let results = self.puller.read(files, &mut contents).results;
         self.last_remote_read = (started, clock.now());
         let outcomes = results.into_iter().zip(contents).zip(local_errors);
         let outcomes = outcomes.map(|((result, content), reason)| match result {

@@ -4,14 +4,13 @@ use std::net::SocketAddr;
 
 use crossbeam_channel::{Receiver, Sender};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::WireError;
 use dlc_protocol::client::Placement;
 use dlc_protocol::peer::BlobHeader;
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{Blob, Digest, FileName};
 use dlc_scheduler::jobs::Job;
 use dlc_transport::Dialer;
-use dlc_transport::push::{BlobSource, PushSink, push};
+use dlc_transport::push::{BlobSource, PushSink, StreamError, Targets, push};
 
 pub(crate) type ResultUpload = (Box<Job>, Placement);
 
@@ -23,8 +22,9 @@ struct ResultFile {
 impl BlobSource for ResultFile {
     type Error = std::convert::Infallible;
 
-    fn read(&self, sink: &mut PushSink) -> Result<Result<Vec<Digest>, WireError>, Self::Error> {
-        Ok(sink(&self.content).map(|()| vec![self.digest]))
+    fn read(&self, sink: &mut PushSink) -> Result<Vec<Digest>, StreamError<Self::Error>> {
+        sink(&self.content)?;
+        Ok(vec![self.digest])
     }
 }
 
@@ -43,11 +43,12 @@ pub(crate) fn run(
         let Ok(acks) = push(
             dialer,
             &[header],
-            (&addresses, replica_count.into()),
+            Targets { addresses: &addresses, replicas: replica_count.into() },
             &ResultFile { content, digest },
             &mut |_| true,
         );
-        let replicas = acks.iter().filter(|it| it.1).map(|it| targets[it.0].server_id()).collect();
+        let stored = acks.iter().filter(|ack| ack.has_stored);
+        let replicas = stored.map(|ack| targets[ack.index].server_id()).collect();
         // Fails only during shutdown.
         let _ = results.send(NodeEvent::Pushed(UploadedFile {
             blob: Blob { id, name, bytes, digest },

@@ -1,6 +1,7 @@
 //! Tests of how the client side of a put handles each reply. The simulator runs it against nodes.
 
 use dlc_protocol::client::{Placement, Refusal, Reply, Request};
+use dlc_protocol::peer::TargetAck;
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{Digest, MemberState, RequestId, Time};
 use test_fixtures::{blob, member, name};
@@ -31,7 +32,8 @@ fn transcript(files: usize, replies: Vec<Reply>, stores: bool) -> String {
             Some(UploadOutput::Transfer(transfer)) => {
                 events.push(format!("send{}", transfer.files.len()));
                 let digests = vec![Digest::of(b"a"); transfer.files.len()];
-                upload.handle_transfer(now, &transfer, &[(0, stores)], &digests);
+                let ack = TargetAck { index: 0, has_stored: stores };
+                upload.handle_transfer(now, &transfer, &[ack], &digests);
             }
             Some(UploadOutput::Abort(_)) => events.push("abort".into()),
             Some(UploadOutput::Done(result)) => {

@@ -32,7 +32,7 @@ fn run(arguments: &IntroducerArguments) -> anyhow::Result<()> {
     let running = dlc_daemon::start_introducer(sockets, keyring)?;
     dlc_daemon::stop_on_signals(running.stop_handle())?;
     match running.wait() {
-        ExitReason::Failed(error) => Err(anyhow::Error::msg(error)),
+        ExitReason::Failed(failure) => Err(failure.into()),
         _ => Ok(()),
     }
 }

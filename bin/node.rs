@@ -15,6 +15,7 @@ use dlc_daemon::config::{HttpOption, NodeArguments};
 use dlc_daemon::{Daemon, ExitReason};
 use dlc_inference::{ModelLoader, sandboxed, torch};
 use dlc_photos::api::ImageApi;
+use dlc_protocol::client::Refusal;
 use dlc_transport::secure::{KeyError, Keyring};
 use dlc_util::{atomic_file, terminal};
 
@@ -75,7 +76,7 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
         }
     })?;
     let exit_reason = running.wait();
-    if exit_reason == ExitReason::Left {
+    if matches!(exit_reason, ExitReason::Left) {
         console::finish_command();
     }
     // The console may have been in the middle of a download.
@@ -89,7 +90,7 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
             dlc_daemon::replace_identity(&arguments.data_directory(), &name, holder)?;
             Err(restart(arguments, listen, &[RESUME_JOIN]))
         }
-        ExitReason::Failed(error) => Err(anyhow::Error::msg(error)),
+        ExitReason::Failed(failure) => Err(failure.into()),
     }
 }
 
@@ -145,8 +146,10 @@ fn start_http(arguments: &NodeArguments, keyring: Keyring, running: &Daemon) {
             Err(reason) => return log::warn!("{reason}"),
         }
     }
-    let page =
-        move |action, to| server.as_ref().map_err(String::clone)?.set_page_access(action, to);
+    let page = move |action, to| {
+        let server = server.as_ref().map_err(|error| Refusal::Failed(error.to_string()))?;
+        server.set_page_access(action, to).map_err(|error| Refusal::Failed(error.to_string()))
+    };
     running.set_page_handler(Box::new(page));
 }
 

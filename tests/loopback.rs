@@ -71,7 +71,8 @@ fn start(listen: SocketAddr, name: &str, dir: &Path, introducer: Option<SocketAd
 
 fn stop(running: Daemon) {
     running.stop_handle().stop();
-    assert_eq!(running.wait(), ExitReason::Requested);
+    let reason = running.wait();
+    assert!(matches!(reason, ExitReason::Requested), "{reason:?}");
 }
 
 /// Runs `test` with the address and the data directory of a node that has not joined.

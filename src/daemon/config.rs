@@ -3,12 +3,12 @@
 //! An invalid argument makes the process exit with status 2 before it opens anything. Intervals and
 //! limits that must match on all nodes are constants in their modules, not arguments.
 
-use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
+use std::{fmt, io};
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
@@ -19,6 +19,40 @@ use dlc_util::dirs::user_dir;
 
 /// Maximum number of nodes that can run under the default name in one working directory.
 const NODES_PER_HOST_MAX: u32 = 999;
+/// Longest scrub period.
+const HOURS_MAX: f64 = 1e5;
+
+/// An invalid value of an option. clap puts the option and the value before the message.
+#[derive(Debug, thiserror::Error)]
+pub enum ArgumentError {
+    /// The value is not of the form `HOST:PORT`.
+    #[error("expected HOST:PORT, such as 127.0.0.1:6000")]
+    HostPort,
+    /// The value is malformed, or the DNS lookup failed.
+    #[error("{0}: expected HOST:PORT, such as 127.0.0.1:6000")]
+    Lookup(io::Error),
+    /// The DNS lookup returned no address.
+    #[error("the host resolves to no address: check HOST:PORT")]
+    NoAddress,
+    /// The value names no device.
+    #[error("expected auto, cpu or cuda:N, where N is a GPU index")]
+    Device,
+    /// The value is not a number of threads.
+    #[error("expected a positive integer")]
+    ThreadCount,
+    /// The value is not a number of hours within the limit.
+    #[error("expected 0 to {HOURS_MAX} hours")]
+    Hours,
+}
+
+/// Where a node's name comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NameSource {
+    /// `--name`, which the node does not give up because of a conflict.
+    Argument,
+    /// The host name, which is only a default.
+    HostName,
+}
 
 /// Command-line arguments of `node`.
 #[derive(Clone, Debug, Parser)]
@@ -31,7 +65,7 @@ const NODES_PER_HOST_MAX: u32 = 999;
 pub struct NodeArguments {
     /// Node name: 1 to 63 characters from A-Z a-z 0-9 . _ -
     /// [default: the host name, with the suffix -2, -3, … if it is taken]
-    #[arg(long, value_parser = node_name)]
+    #[arg(long, value_parser = |text: &str| NodeId::new(text))]
     pub name: Option<NodeId>,
     /// TCP and UDP port to listen on, on all interfaces unless HOST is 127.0.0.1; port 0 picks a
     /// free port [default: 0.0.0.0:0, or 127.0.0.1:0 if the introducer is on this machine]
@@ -71,7 +105,8 @@ pub struct NodeArguments {
     #[arg(long, value_name = "HOURS", default_value_t = 24.0, value_parser = hours)]
     pub scrub: f64,
     /// Duty cycle, in percent, of each repair thread while this node runs inference
-    #[arg(long, value_name = "PERCENT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, value_name = "PERCENT", default_value_t = 5)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=100))]
     pub repair_share: u32,
     /// Exit at the end of standard input and remove the data directory. `dlc` starts such a node
     /// to run a single command
@@ -86,6 +121,11 @@ impl NodeArguments {
     /// The value of `--name`, or the host name.
     pub fn node_name(&self) -> NodeId {
         self.name.clone().unwrap_or_else(host_name)
+    }
+
+    /// Where [`NodeArguments::node_name`] comes from.
+    pub fn name_source(&self) -> NameSource {
+        if self.name.is_some() { NameSource::Argument } else { NameSource::HostName }
     }
 
     /// The value of `--data-dir`, or `run/NAME`.
@@ -164,14 +204,14 @@ impl NodeArguments {
 pub struct HostPort(String);
 
 impl FromStr for HostPort {
-    type Err = String;
+    type Err = ArgumentError;
 
-    fn from_str(text: &str) -> Result<HostPort, String> {
+    fn from_str(text: &str) -> Result<HostPort, ArgumentError> {
         let parts = text.rsplit_once(':');
         if parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
             Ok(HostPort(text.into()))
         } else {
-            Err("expected HOST:PORT, such as 127.0.0.1:6000".into())
+            Err(ArgumentError::HostPort)
         }
     }
 }
@@ -193,8 +233,8 @@ impl HostPort {
     /// # Errors
     ///
     /// Fails if the lookup fails or returns no address.
-    pub fn resolve(&self) -> Result<SocketAddr, String> {
-        address(&self.0).map_err(|error| format!("{self}: {error}"))
+    pub fn resolve(&self) -> Result<SocketAddr, ArgumentError> {
+        address(&self.0)
     }
 
     fn is_loopback(&self) -> bool {
@@ -296,16 +336,12 @@ impl KeyArgument {
     }
 }
 
-fn node_name(text: &str) -> Result<NodeId, String> {
-    NodeId::new(text).map_err(|error| error.to_string())
-}
-
 /// Checks only the syntax. libtorch checks later whether the GPU exists.
-fn device(text: &str) -> Result<String, String> {
+fn device(text: &str) -> Result<String, ArgumentError> {
     let index = text.strip_prefix("cuda:").map(str::parse::<u16>);
     match (text, index) {
         ("auto" | "cpu", _) | (_, Some(Ok(_))) => Ok(text.into()),
-        _ => Err("expected auto, cpu or cuda:N, where N is a GPU index".into()),
+        _ => Err(ArgumentError::Device),
     }
 }
 
@@ -319,9 +355,9 @@ pub enum HttpOption {
 }
 
 impl FromStr for HttpOption {
-    type Err = String;
+    type Err = ArgumentError;
 
-    fn from_str(text: &str) -> Result<HttpOption, String> {
+    fn from_str(text: &str) -> Result<HttpOption, ArgumentError> {
         match text {
             "off" => Ok(HttpOption::Off),
             _ => address(text).map(HttpOption::Address),
@@ -334,23 +370,19 @@ impl FromStr for HttpOption {
 /// # Errors
 ///
 /// Fails if `text` is malformed or the host cannot be resolved.
-pub fn address(text: &str) -> Result<SocketAddr, String> {
-    let addresses = text
-        .to_socket_addrs()
-        .map_err(|error| format!("{error}: expected HOST:PORT, such as 127.0.0.1:6000"))?;
-    addresses
-        .min_by_key(SocketAddr::is_ipv6)
-        .ok_or_else(|| "the host resolves to no address: check HOST:PORT".into())
+pub fn address(text: &str) -> Result<SocketAddr, ArgumentError> {
+    let addresses = text.to_socket_addrs().map_err(ArgumentError::Lookup)?;
+    addresses.min_by_key(SocketAddr::is_ipv6).ok_or(ArgumentError::NoAddress)
 }
 
-fn threads(text: &str) -> Result<usize, String> {
+fn threads(text: &str) -> Result<usize, ArgumentError> {
     let threads = text.parse().ok().filter(|threads| *threads > 0);
-    threads.ok_or("expected a positive integer".into())
+    threads.ok_or(ArgumentError::ThreadCount)
 }
 
-fn hours(text: &str) -> Result<f64, String> {
-    let hours: f64 = text.parse().map_err(|_| "expected a number of hours")?;
-    if (0.0..=1e5).contains(&hours) { Ok(hours) } else { Err("expected 0 to 100000 hours".into()) }
+fn hours(text: &str) -> Result<f64, ArgumentError> {
+    let hours = text.parse().ok().filter(|hours| (0.0..=HOURS_MAX).contains(hours));
+    hours.ok_or(ArgumentError::Hours)
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 //! The `keys` thread: reloads the cluster key file, so that keys can be rotated without a restart.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 
 use crate::shared::Shared;
+use crate::system::SystemError;
 
 /// How often the cluster key file is reloaded.
 const KEY_RELOAD_INTERVAL: Duration = Duration::from_millis(200);
@@ -17,36 +18,38 @@ pub(crate) fn start_key_reloader(
     shared: &Arc<Shared>,
     token_file: Option<PathBuf>,
     stop: Receiver<()>,
-) -> Result<(), String> {
+) -> Result<(), SystemError> {
     let thread_shared = shared.clone();
-    shared.supervisor.spawn("keys", move || {
-        let write_token = || {
-            if let Some(path) = &token_file
-                && let Err(error) = thread_shared.keyring.write_token(path)
-            {
-                log::warn!(
-                    "cannot write the API token to {}, so scripts cannot authenticate: {error}",
-                    path.display()
-                );
-            }
-        };
-        write_token();
-        let file = thread_shared.keyring.path().display();
-        let mut changes = 0;
-        while stop.recv_timeout(KEY_RELOAD_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            match thread_shared.keyring.reload() {
-                Ok(true) => {
-                    changes += 1;
-                    log::info!("reloaded the cluster keys in {file} (change {changes})");
-                    thread_shared.connections.close_revoked(&thread_shared.keyring);
-                    write_token();
-                }
-                Err(error) => {
-                    log::warn!("cannot reload the cluster keys, keeping the current ones: {error}");
-                }
-                Ok(false) => {}
-            }
+    shared.supervisor.spawn("keys", move || run(&thread_shared, token_file.as_deref(), &stop))
+}
+
+fn run(shared: &Shared, token_file: Option<&Path>, stop: &Receiver<()>) {
+    let keyring = &shared.keyring;
+    let write_token = || {
+        if let Some(path) = token_file
+            && let Err(error) = keyring.write_token(path)
+        {
+            log::warn!(
+                "cannot write the API token to {}, so scripts cannot authenticate: {error}",
+                path.display()
+            );
         }
-        Ok(())
-    })
+    };
+    write_token();
+    let file = keyring.path().display();
+    let mut changes = 0;
+    while stop.recv_timeout(KEY_RELOAD_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        match keyring.reload() {
+            Ok(true) => {
+                changes += 1;
+                log::info!("reloaded the cluster keys in {file} (change {changes})");
+                shared.connections.close_revoked(keyring);
+                write_token();
+            }
+            Err(error) => {
+                log::warn!("cannot reload the cluster keys, keeping the current ones: {error}");
+            }
+            Ok(false) => {}
+        }
+    }
 }

@@ -110,14 +110,15 @@ mod system;
 mod wake;
 mod worker;
 
-pub use self::disk::{Journal, last_address};
+pub use self::disk::{DataDirectory, DiskError, IdentityError, Journal, LogDamage, last_address};
 pub use self::membership::introducer::start_introducer;
 pub use self::net::address::external_ip;
 pub use self::process::{Daemon, StartError, StopHandle, stop_on_signals};
 pub use self::shared::PageHandler;
 pub use self::start::{initial_address, open_directory, replace_identity, start};
-pub use self::supervisor::ExitReason;
-pub use self::worker::accuracy::accuracy;
+pub use self::supervisor::{ExitReason, ThreadError, ThreadFailure};
+pub use self::system::SystemError;
+pub use self::worker::accuracy::{LabelsError, accuracy};
 
 #[cfg(test)]
 mod tests;

@@ -9,34 +9,34 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, select_biased};
+use crossbeam_channel::{Receiver, Sender, bounded, select_biased};
 use dlc_node::Node;
 use dlc_node::io::{NodeEvent, Output, RequestToken};
 use dlc_protocol::Counter;
 use dlc_protocol::client::Reply;
 use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::Assignment;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{ServerId, Time, View};
+use dlc_protocol::types::{ServerId, View};
 use dlc_raft::LogWrite;
 
 use crate::channels::send_queued;
 use crate::driver_request::DriverRequest;
-use crate::net::peers::PeerHandle;
+use crate::net::peers::{Peer, PeerHandle};
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::shared::Shared;
-use crate::storage::result_files;
+use crate::storage::result_files::ResultUpload;
 use crate::storage::writers::DiskCommand;
-use crate::supervisor::ExitReason;
+use crate::supervisor::{ExitReason, ThreadError};
 use crate::worker::load::LoadCommand;
+use crate::worker::preprocess::AssignedTask;
 
 /// Maximum number of inputs per loop iteration, after which the outputs are executed.
 const INPUTS_PER_ITERATION_MAX: usize = 64;
 // Capacities of the channels to this thread.
 pub(crate) const RESULTS_MAX: usize = 64;
-pub(crate) const MESSAGES_MAX: usize = 256;
-pub(crate) const REQUESTS_MAX: usize = 256;
-pub(crate) const EVENTS_MAX: usize = 16;
+const MESSAGES_MAX: usize = 256;
+const REQUESTS_MAX: usize = 256;
+const EVENTS_MAX: usize = 16;
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Retry interval for sends to a full channel.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -60,6 +60,32 @@ pub(crate) struct InputChannels {
     pub(crate) requests: Receiver<DriverRequest>,
 }
 
+/// The sending ends of [`InputChannels`].
+pub(crate) struct InputSenders {
+    pub(crate) events: Sender<NodeEvent>,
+    pub(crate) views: Sender<View>,
+    pub(crate) results: Sender<NodeEvent>,
+    pub(crate) messages: Sender<NodeEvent>,
+    pub(crate) requests: Sender<DriverRequest>,
+}
+
+/// Creates the channels to this thread.
+pub(crate) fn input_channels(stop: Receiver<()>) -> (InputSenders, InputChannels) {
+    let (event_sender, events) = bounded(EVENTS_MAX);
+    let (view_sender, views) = bounded(1);
+    let (result_sender, results) = bounded(RESULTS_MAX);
+    let (message_sender, messages) = bounded(MESSAGES_MAX);
+    let (request_sender, requests) = bounded(REQUESTS_MAX);
+    let senders = InputSenders {
+        events: event_sender,
+        views: view_sender,
+        results: result_sender,
+        messages: message_sender,
+        requests: request_sender,
+    };
+    (senders, InputChannels { stop, events, views, results, messages, requests })
+}
+
 /// The channels to the threads that execute the state machine's outputs.
 pub(crate) struct OutputChannels {
     pub(crate) ping: PingHandle,
@@ -68,9 +94,9 @@ pub(crate) struct OutputChannels {
     pub(crate) fetch: Sender<Vec<LocatedBlob>>,
     /// A separate pool for new files, so that waiting clients do not queue behind repairs.
     pub(crate) fetch_new: Sender<Vec<LocatedBlob>>,
-    pub(crate) result_files: Sender<result_files::ResultUpload>,
+    pub(crate) result_files: Sender<ResultUpload>,
     pub(crate) load: Sender<LoadCommand>,
-    pub(crate) preprocess: Sender<(Assignment, Time)>,
+    pub(crate) preprocess: Sender<AssignedTask>,
     /// Loops back to this thread. Cloned for each `peer-N` thread.
     pub(crate) results: Sender<NodeEvent>,
 }
@@ -96,7 +122,7 @@ pub(crate) struct NodeDriver {
     /// Pending accuracy computations of finished jobs.
     accuracy_commands: VecDeque<LoadCommand>,
     /// Overflow queue of the channel to `results`.
-    result_files: VecDeque<result_files::ResultUpload>,
+    result_files: VecDeque<ResultUpload>,
 }
 
 impl NodeDriver {
@@ -124,7 +150,7 @@ impl NodeDriver {
         }
     }
 
-    pub(crate) fn run(mut self) -> Result<(), String> {
+    pub(crate) fn run(mut self) -> Result<(), ThreadError> {
         let clock = self.shared.clock;
         let mut woken = clock.now();
         loop {
@@ -249,15 +275,10 @@ impl NodeDriver {
                 continue;
             }
             self.last_peer_index += 1;
-            let threads = (self.outputs.ping.clone(), self.outputs.results.clone());
-            match PeerHandle::start(
-                self.last_peer_index,
-                server.clone(),
-                member.addr,
-                cluster,
-                threads,
-                &self.shared,
-            ) {
+            let peer = Peer { id: server.clone(), addr: member.addr, cluster };
+            let ping = self.outputs.ping.clone();
+            let results = self.outputs.results.clone();
+            match PeerHandle::start(self.last_peer_index, peer, ping, results, &self.shared) {
                 Ok(peer) => drop(self.peers.insert(server, peer)),
                 Err(error) => log::error!(
                     "cannot connect to {} until the next membership change: {error}",
@@ -269,7 +290,7 @@ impl NodeDriver {
     }
 
     /// Executes all pending outputs of the state machine, and retries queued sends.
-    pub(crate) fn drain_outputs(&mut self) -> Result<(), String> {
+    pub(crate) fn drain_outputs(&mut self) -> Result<(), ThreadError> {
         while let Some(output) = self.node.poll_output() {
             self.handle_output(output)?;
         }
@@ -285,7 +306,7 @@ impl NodeDriver {
         Ok(())
     }
 
-    pub(crate) fn handle_output(&mut self, output: Output) -> Result<(), String> {
+    pub(crate) fn handle_output(&mut self, output: Output) -> Result<(), ThreadError> {
         match output {
             Output::Send { to, message } => self.send(&to, message),
             Output::Reply { token, reply } => {
@@ -301,7 +322,7 @@ impl NodeDriver {
                 counters.add(Counter::LogSnapshots, write.snapshot.is_some().into());
                 // Never full: Raft has fewer writes in flight than the channel holds.
                 let sent = self.outputs.log.try_send(write);
-                sent.map_err(|error| format!("cannot send a write to the log thread: {error}"))?;
+                sent.map_err(|_| ThreadError::ChannelUnavailable("log"))?;
             }
             Output::Fetch { blobs, are_new } => {
                 let fetch = if are_new { &self.outputs.fetch_new } else { &self.outputs.fetch };
@@ -311,7 +332,9 @@ impl NodeDriver {
                     self.report_failure(NodeEvent::Fetched(failed.collect()));
                 }
             }
-            Output::PushResult(job, placement) => self.result_files.push_back((job, placement)),
+            Output::PushResult(job, placement) => {
+                self.result_files.push_back(ResultUpload { job, placement })
+            }
             Output::SaveCluster(cluster) => {
                 self.disk_commands.push_back(DiskCommand::SaveCluster(cluster));
             }
@@ -319,10 +342,10 @@ impl NodeDriver {
                 self.disk_commands.push_back(DiskCommand::Remove(blobs));
             }
             Output::Run(assignment) => {
-                let task = (assignment, self.shared.clock.now());
+                let task = AssignedTask { assignment, assigned_at: self.shared.clock.now() };
                 // Never full: the state machine runs one task at a time.
                 let sent = self.outputs.preprocess.try_send(task);
-                sent.map_err(|error| format!("cannot send a task for preprocessing: {error}"))?;
+                sent.map_err(|_| ThreadError::ChannelUnavailable("preprocess"))?;
             }
             Output::ComputeAccuracy { job, labels } => {
                 let command = LoadCommand::ComputeAccuracy(job, labels);
@@ -347,9 +370,9 @@ impl NodeDriver {
     }
 
     /// The channel is never full: the state machine loads one model at a time.
-    fn send_load_command(&self, command: LoadCommand) -> Result<(), String> {
+    fn send_load_command(&self, command: LoadCommand) -> Result<(), ThreadError> {
         let sent = self.outputs.load.try_send(command);
-        sent.map_err(|error| format!("cannot send a command to the load thread: {error}"))
+        sent.map_err(|_| ThreadError::ChannelUnavailable("load"))
     }
 
     /// Queues a failure event for an output that was dropped because its channel was full.

@@ -15,8 +15,8 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::client::{
-    BLOB_SHARDS, ConnectionRequest, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal, Reply,
-    Request, TEXTS_MAX, UploadRequest, Verified,
+    BLOB_SHARDS, ConnectionRequest, MemberInfo, NodeRequest, PUT_FILES_MAX, PageAction, Refusal,
+    Reply, Request, TEXTS_MAX, UploadRequest, Verified,
 };
 use dlc_protocol::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMessage, Purpose};
 use dlc_protocol::scheduler::TEXT_MAX;
@@ -216,18 +216,21 @@ impl NodeService {
                 Reply::Events(self.shared.history.lines(name.as_deref()))
             }
             ConnectionRequest::LocalModels => self.models.list(),
-            ConnectionRequest::Page(action) => {
-                let page = self.shared.page_handler.get();
-                let page = page.ok_or("this node has no HTTP server: start it without --http off");
-                let ip = external_ip(self.shared.advertised_addr.read().ip());
-                let addresses = page.map_err(Into::into).and_then(|page| page(action, ip));
-                addresses.map_or_else(|reason| Reply::Refused(Refusal::Failed(reason)), Reply::Page)
-            }
+            ConnectionRequest::Page(action) => self.page(action),
             ConnectionRequest::ListShard(shard) => self.survey(shard),
             ConnectionRequest::Verify => self.verify(connection)?,
             ConnectionRequest::ReadLocalModel { file, offset } => self.models.read(&file, offset),
             ConnectionRequest::EmbedTexts(texts) => self.encode(&texts),
         }))
+    }
+
+    fn page(&self, action: PageAction) -> Reply {
+        let Some(handler) = self.shared.page_handler.get() else {
+            let reason = "this node has no HTTP server: start it without --http off";
+            return Reply::Refused(Refusal::Failed(reason.into()));
+        };
+        let ip = external_ip(self.shared.advertised_addr.read().ip());
+        handler(action, ip).map_or_else(Reply::Refused, Reply::Page)
     }
 
     fn encode(&self, texts: &[String]) -> Reply {
@@ -414,11 +417,12 @@ impl NodeService {
                 Err(StoreError::Wire(error)) => return Err(error),
                 Err(error) => {
                     drop(close_guard);
-                    return self.reject_upload(connection, &error.to_string());
+                    return self.reject_upload(connection, &error);
                 }
                 Ok(batch) => {
                     let sync = move || {
-                        let stored = self.commit_upload(batch, headers);
+                        let stored =
+                            self.commit_upload(batch, headers).map_err(|error| error.to_string());
                         let _ = acks.send(BlobReply::Stored(0, stored));
                     };
                     named_thread("sync").spawn_scoped(scope, sync)?;
@@ -450,25 +454,29 @@ impl NodeService {
 
     /// Makes the blobs durable and registers them with the state machine, which would otherwise
     /// garbage-collect them.
-    fn commit_upload(&self, batch: BlobBatch, headers: &[BlobHeader]) -> Result<(), String> {
+    fn commit_upload(&self, batch: BlobBatch, headers: &[BlobHeader]) -> Result<(), StoreError> {
         if let Err(error) = batch.commit() {
             self.shared.counters.increment(Counter::UploadsRefused);
             log::error!("cannot commit an upload to disk: {error}");
-            return Err(error.to_string());
+            return Err(error.into());
         }
         let blobs = headers.iter().map(|header| header.blob).collect();
         let bytes = headers.iter().map(|header| header.bytes).sum();
         self.shared.counters.add(Counter::BlobBytesStored, bytes);
         let recorded =
             call_driver(&self.driver_requests, |reply| DriverRequest::Stored { blobs, reply });
-        recorded.map(drop).ok_or_else(|| Refusal::Busy.to_string())
+        recorded.map(drop).ok_or(StoreError::NotRecorded)
     }
 
     /// Rejects an upload and tells the sender why.
-    fn reject_upload(&self, connection: &mut Connection, reason: &str) -> Result<(), WireError> {
+    fn reject_upload(
+        &self,
+        connection: &mut Connection,
+        error: &StoreError,
+    ) -> Result<(), WireError> {
         self.shared.counters.increment(Counter::UploadsRefused);
-        log::error!("upload from {} failed: {reason}", connection.from);
-        send_reply(connection, &BlobReply::Stored(0, Err(reason.into())))?;
+        log::error!("upload from {} failed: {error}", connection.from);
+        send_reply(connection, &BlobReply::Stored(0, Err(error.to_string())))?;
         // Drain the bytes in flight, or the sender never gets to read the reason.
         let mut stream = &**connection.channel.stream();
         stream.shutdown(Shutdown::Write)?;

@@ -11,6 +11,7 @@ use dlc_protocol::types::{ClusterId, Health, NodeId};
 
 use crate::channels::send_queued;
 use crate::config::ResolvedHosts;
+use crate::system::SystemError;
 use crate::wake::Waker;
 
 /// Capacity of the command channel.
@@ -61,7 +62,7 @@ pub(crate) struct PingHandle {
 
 impl PingHandle {
     /// Creates a handle and the receiving end of its channel.
-    pub(crate) fn new() -> Result<(PingHandle, Receiver<PingCommand>), String> {
+    pub(crate) fn new() -> Result<(PingHandle, Receiver<PingCommand>), SystemError> {
         let (commands, receiver) = bounded(COMMANDS_MAX);
         let waker = Waker::new()?;
         Ok((PingHandle { commands, waker }, receiver))

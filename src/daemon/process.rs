@@ -126,6 +126,7 @@ impl Daemon {
         supervisor.set_stopping();
         self.wake_accept();
         self.shared.connections.shutdown_reads();
+        // The prefix matches both `connections` and `connection-N`.
         supervisor.join("connection", CONNECTIONS_GRACE_PERIOD);
         self.stop = None;
         self.ping_waker.wake();

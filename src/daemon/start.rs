@@ -1,9 +1,8 @@
 //! Node startup: opens the data directory, and wires up the state machines, channels and threads.
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_membership::Membership;
@@ -12,9 +11,8 @@ use dlc_node::Node;
 use dlc_node::io::{NodeEvent, RequestToken, StartupState};
 use dlc_protocol::client::NodeRequest;
 use dlc_protocol::membership::JoinStatus;
-use dlc_protocol::scheduler::Assignment;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{BlobId, NodeId, ServerId, StorageId, Time};
+use dlc_protocol::types::{BlobId, NodeId, ServerId, StorageId};
 use dlc_raft::{LogWrite, PersistentState};
 use dlc_transport::secure::{DatagramSessions, Keyring};
 use dlc_transport::{BoundSockets, Dialer};
@@ -22,11 +20,12 @@ use dlc_transport::{BoundSockets, Dialer};
 use crate::config::{HostPort, NodeArguments, ResolvedHosts};
 use crate::disk::{BlobStore, DataDirectory, DiskError, Journal};
 use crate::keys::start_key_reloader;
-use crate::membership::driver::MembershipDriver;
+use crate::membership::driver::{MembershipChannels, MembershipDriver};
 use crate::membership::ping::PingThread;
-use crate::net::{address, bandwidth, connections, dial, dns};
+use crate::net::bandwidth::BandwidthMonitor;
+use crate::net::{address, connections, dial, dns};
 use crate::node_driver;
-use crate::node_driver::{InputChannels, NodeDriver, OutputChannels};
+use crate::node_driver::{InputChannels, InputSenders, NodeDriver, OutputChannels};
 use crate::node_service::NodeService;
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::priority::Priority;
@@ -34,14 +33,15 @@ use crate::process::{Daemon, StartError};
 use crate::shared::Shared;
 use crate::storage::incoming::ActiveUploads;
 use crate::storage::reader::ReplicaReader;
+use crate::storage::result_files::ResultUpload;
 use crate::storage::scrub::Scrubber;
 use crate::storage::writers::DiskCommand;
 use crate::storage::{fetch, result_files, writers};
-use crate::system::random_bytes;
+use crate::system::{SystemError, random_bytes};
 use crate::worker::load::{LoadCommand, LoadThread, ModelCache};
 use crate::worker::local_models::LocalModels;
 use crate::worker::prefetch::Prefetcher;
-use crate::worker::preprocess::PreprocessThread;
+use crate::worker::preprocess::{AssignedTask, PreprocessThread};
 use crate::worker::{infer, load};
 
 /// Log size, in bytes, that triggers compaction into a snapshot. A restarting node replays this
@@ -68,7 +68,6 @@ pub fn start(
     bound: BoundSockets,
     loader: Box<dyn BackendLoader>,
 ) -> Result<Daemon, StartError> {
-    let resolved = ResolvedHosts::resolve_with(arguments, HostPort::literal);
     let addr = initial_address(arguments, &bound);
     let (journal, recovered) = Journal::open(directory.path())?;
     let (blobs, local_blobs) = BlobStore::open(directory.path())?;
@@ -79,92 +78,29 @@ pub fn start(
     let seed = u64::from_le_bytes(random_bytes()?);
     // Must precede any use of Rayon, which would create a default pool with one thread per core.
     start_compute_pool(arguments.compute_threads());
-    let parallel_images = loader.parallelism();
-    let node = new_node(
-        &shared,
-        recovered,
-        local_blobs,
-        (seed, parallel_images),
-        arguments.joins_at_start(),
-    );
-    let now = shared.clock.now();
-    let wall = shared.clock.wall();
-    let mut membership = Membership::new(identity, addr, !seed, now, wall);
-    membership.set_introducers(resolved.introducers.clone(), resolved.has_first_introducer);
+    let node = new_node(arguments, &shared, recovered, local_blobs, seed, loader.parallelism());
+    let clock = shared.clock;
+    let membership = Membership::new(identity, addr, !seed, clock.now(), clock.wall());
 
     let (ping, ping_commands) = PingHandle::new()?;
     let (stop, stopped) = bounded(0);
-    let (events, member_events) = bounded(node_driver::EVENTS_MAX);
-    let (views, latest_view) = bounded(1);
-    let (results, io_results) = bounded(node_driver::RESULTS_MAX);
-    let (messages, peer_messages) = bounded(node_driver::MESSAGES_MAX);
-    let (driver_requests, requests) = bounded(node_driver::REQUESTS_MAX);
-    let blobs = Arc::new(blobs);
-    let scrubber = Scrubber {
-        blobs: blobs.clone(),
-        shared: shared.clone(),
-        driver_requests: driver_requests.clone(),
-    };
-    let models = ModelCache::default();
-    let (result_uploads, result_upload_queue) = bounded(1);
-    let upload_results = results.clone();
-    let dialer = Dialer::new(shared.keyring.clone(), Some(bound.addr));
-    shared.supervisor.spawn("results", move || {
-        result_files::run(result_upload_queue, &dialer, upload_results)
-    })?;
-    let outputs = OutputChannels {
-        result_files: result_uploads,
-        log: start_log(journal, &blobs, &shared, &results)?,
-        disk: start_disk(directory, &blobs, &shared, &results, &ping)?,
-        fetch: start_fetchers(0, arguments.repair_share, &blobs, &shared, &results)?,
-        fetch_new: start_fetchers(fetch::POOL_THREADS, 100, &blobs, &shared, &results)?,
-        load: start_load(loader, &models, &scrubber, &results)?,
-        preprocess: start_inference(models, &scrubber, &results)?,
-        ping: ping.clone(),
-        results,
-    };
-    let views = (views, latest_view.clone());
-    let disk = outputs.disk.clone();
-    let own = (bound.listen, resolved);
-    let has_fixed_name = arguments.name.is_some();
-    let driver =
-        MembershipDriver::new(membership, shared.clone(), events, views, disk, own, has_fixed_name);
-    start_ping(driver, bound.socket, (&ping, ping_commands), &stopped, &shared)?;
-    start_key_reloader(&shared, Some(arguments.token_file()), stopped.clone())?;
-    let hosts = arguments.clone();
-    let dns_stop = stopped.clone();
-    let dns_ping = ping.clone();
-    shared.supervisor.spawn("dns", move || dns::run(&hosts, &dns_stop, &dns_ping))?;
-    start_scrub(arguments.scrub_period(), &scrubber)?;
-    let inputs = InputChannels {
-        stop: stopped.clone(),
-        events: member_events,
-        views: latest_view,
-        results: io_results,
-        messages: peer_messages,
-        requests,
-    };
-    let driver = NodeDriver::new(node, shared.clone(), inputs, outputs);
-    shared.supervisor.spawn("node", move || driver.run())?;
-    let service = Arc::new(NodeService {
-        shared: shared.clone(),
-        ping: ping.clone(),
-        messages,
-        driver_requests,
-        blobs,
-        uploads: ActiveUploads::default(),
-        scrubber,
-        models: LocalModels(arguments.models.clone()),
-    });
-    let own = service.clone();
-    shared.supervisor.spawn("bandwidth", move || bandwidth::run(&own, &stopped))?;
-    connections::start(bound.listener, &shared, service.clone())?;
+    let (to_node, inputs) = node_driver::input_channels(stopped.clone());
+    let wiring = Wiring { arguments, shared, blobs: Arc::new(blobs), ping, to_node, stop: stopped };
+    let outputs = wiring.start_executors(journal, directory, loader, bound.addr)?;
+    let driver = wiring.membership_driver(membership, bound.listen, &inputs, &outputs);
+    wiring.start_ping(driver, bound.socket, ping_commands)?;
+    start_key_reloader(&wiring.shared, Some(arguments.token_file()), wiring.stop.clone())?;
+    wiring.start_dns()?;
+    wiring.start_scrub()?;
+    let driver = NodeDriver::new(node, wiring.shared.clone(), inputs, outputs);
+    wiring.shared.supervisor.spawn_fallible("node", move || driver.run())?;
+    let service = wiring.start_service(bound.listener)?;
     Ok(Daemon {
         handle: Arc::new(move |request| service.handle(request)),
         addr: bound.addr,
-        shared,
+        shared: wiring.shared,
         exit_reasons,
-        ping_waker: ping.waker,
+        ping_waker: wiring.ping.waker,
         stop: Some(stop),
     })
 }
@@ -191,11 +127,11 @@ pub fn open_directory(
     bound: &BoundSockets,
 ) -> Result<DataDirectory, StartError> {
     let new_storage = StorageId(u128::from_le_bytes(random_bytes()?));
-    let has_fixed_name = arguments.name.is_some();
+    let name_source = arguments.name_source();
     let mut attempts = arguments
         .candidates()
         .into_iter()
-        .map(|(name, path)| DataDirectory::open(&path, &name, has_fixed_name, new_storage));
+        .map(|(name, path)| DataDirectory::open(&path, &name, name_source, new_storage));
     let mut opened = attempts.next().expect("there is at least one candidate");
     while matches!(opened, Err(DiskError::InUse(_)))
         && let Some(next) = attempts.next()
@@ -218,11 +154,12 @@ pub fn open_directory(
 }
 
 fn new_node(
+    arguments: &NodeArguments,
     shared: &Shared,
     recovered: PersistentState,
     local_blobs: Vec<BlobId>,
-    (seed, parallel_images): (u64, u16),
-    join: bool,
+    seed: u64,
+    parallelism: u16,
 ) -> Node {
     let name = &shared.me.node;
     let entries = recovered.entries.len();
@@ -236,10 +173,10 @@ fn new_node(
         local_blobs,
         seed,
         snapshot_bytes: SNAPSHOT_BYTES,
-        parallelism: parallel_images,
+        parallelism,
     };
     let mut node = Node::new(start, now);
-    if join {
+    if arguments.joins_at_start() {
         // Nobody waits for the reply: a refusal is logged, and `list_self` shows progress.
         let token = RequestToken(0);
         let request = NodeRequest::Join { is_new: false }.into();
@@ -248,73 +185,6 @@ fn new_node(
         node.handle(now, NodeEvent::JoinDelayed(JoinStatus::Started));
     }
     node
-}
-
-/// Starts the `scrub` thread, unless scrubbing is disabled.
-fn start_scrub(period: Option<Duration>, scrubber: &Scrubber) -> Result<(), StartError> {
-    if let Some(period) = period {
-        let [first_shard] = random_bytes()?;
-        let thread_scrubber = scrubber.clone();
-        let supervisor = &scrubber.shared.supervisor;
-        supervisor.spawn("scrub", move || thread_scrubber.run(period, first_shard))?;
-    }
-    Ok(())
-}
-
-fn start_log(
-    journal: Journal,
-    blobs: &Arc<BlobStore>,
-    shared: &Arc<Shared>,
-    results: &Sender<NodeEvent>,
-) -> Result<Sender<LogWrite>, String> {
-    let (log, writes) = bounded(writers::WRITES_MAX);
-    let blobs = blobs.clone();
-    let thread_shared = shared.clone();
-    let results = results.clone();
-    shared
-        .supervisor
-        .spawn("log", move || writers::run_log(journal, writes, &blobs, &thread_shared, results))?;
-    Ok(log)
-}
-
-fn start_disk(
-    directory: DataDirectory,
-    blobs: &Arc<BlobStore>,
-    shared: &Arc<Shared>,
-    results: &Sender<NodeEvent>,
-    ping: &PingHandle,
-) -> Result<Sender<DiskCommand>, String> {
-    let (disk, commands) = bounded(writers::COMMANDS_MAX);
-    let blobs = blobs.clone();
-    let results = results.clone();
-    let ping = ping.clone();
-    let thread_shared = shared.clone();
-    shared.supervisor.spawn("disk", move || {
-        writers::run_disk(directory, blobs, commands, &thread_shared, results, ping)
-    })?;
-    Ok(disk)
-}
-
-/// Starts a pool of `fetch-N` threads, numbered from `first_index`. `duty_cycle` is the percentage
-/// of time that they may work while this node runs inference.
-fn start_fetchers(
-    first_index: usize,
-    duty_cycle: u32,
-    blobs: &Arc<BlobStore>,
-    shared: &Arc<Shared>,
-    results: &Sender<NodeEvent>,
-) -> Result<Sender<Vec<LocatedBlob>>, String> {
-    let (fetch, requests) = bounded(fetch::REQUESTS_MAX);
-    for index in first_index..first_index + fetch::POOL_THREADS {
-        let requests = requests.clone();
-        let blobs = blobs.clone();
-        let thread_shared = shared.clone();
-        let results = results.clone();
-        shared.supervisor.spawn(&format!("fetch-{index}"), move || {
-            fetch::run(requests, blobs, thread_shared, duty_cycle, results)
-        })?;
-    }
-    Ok(fetch)
 }
 
 /// Starts the global Rayon pool, on which `preprocess` decodes images and `infer` runs models. Its
@@ -326,75 +196,227 @@ fn start_compute_pool(count: usize) {
     let _ = pool.start_handler(|_| Priority::Compute.apply()).build_global();
 }
 
-fn start_load(
-    loader: Box<dyn BackendLoader>,
-    models: &ModelCache,
-    scrubber: &Scrubber,
-    results: &Sender<NodeEvent>,
-) -> Result<Sender<LoadCommand>, String> {
-    let (load, commands) = bounded(load::COMMANDS_MAX);
-    let thread = LoadThread {
-        reader: ReplicaReader::new(scrubber),
-        loader,
-        models: models.clone(),
-        results: results.clone(),
-    };
-    let supervisor = &scrubber.shared.supervisor;
-    supervisor.spawn("load", move || thread.run(commands))?;
-    Ok(load)
+/// The handles that a node's threads are started with. Each thread gets its own clones.
+struct Wiring<'a> {
+    arguments: &'a NodeArguments,
+    shared: Arc<Shared>,
+    blobs: Arc<BlobStore>,
+    ping: PingHandle,
+    to_node: InputSenders,
+    /// Closed on shutdown.
+    stop: Receiver<()>,
 }
 
-/// Starts the `preprocess` and `infer` threads.
-fn start_inference(
-    models: ModelCache,
-    scrubber: &Scrubber,
-    results: &Sender<NodeEvent>,
-) -> Result<Sender<(Assignment, Time)>, String> {
-    let (preprocess, assignments) = bounded(1);
-    let (infer, tasks) = bounded(1);
-    let shared = &scrubber.shared;
-    let thread = PreprocessThread {
-        reader: ReplicaReader::new(scrubber),
-        shared: shared.clone(),
-        results: results.clone(),
-        infer,
-        models: models.clone(),
-        prefetcher: Prefetcher::default(),
-    };
-    let supervisor = &shared.supervisor;
-    supervisor.spawn("preprocess", move || thread.run(assignments))?;
-    let thread_shared = shared.clone();
-    let results = results.clone();
-    supervisor.spawn("infer", move || infer::run(tasks, results, &models, &thread_shared))?;
-    Ok(preprocess)
-}
-
-/// Starts the `ping` and `dial-N` threads.
-fn start_ping(
-    driver: MembershipDriver,
-    socket: UdpSocket,
-    (ping, commands): (&PingHandle, Receiver<PingCommand>),
-    stop: &Receiver<()>,
-    shared: &Arc<Shared>,
-) -> Result<(), StartError> {
-    let (exchanges, exchange_queue) = bounded(dial::EXCHANGES_MAX);
-    for index in 0..dial::DIAL_THREADS {
-        let exchanges = exchange_queue.clone();
-        let ping = ping.clone();
-        let keyring = shared.keyring.clone();
-        shared
-            .supervisor
-            .spawn(&format!("dial-{index}"), move || dial::run(exchanges, ping, &keyring))?;
+impl Wiring<'_> {
+    /// Starts the threads that execute the outputs of the node state machine. `local_addr` is the
+    /// address at which local clients reach this process.
+    fn start_executors(
+        &self,
+        journal: Journal,
+        directory: DataDirectory,
+        loader: Box<dyn BackendLoader>,
+        local_addr: SocketAddr,
+    ) -> Result<OutputChannels, SystemError> {
+        let models = ModelCache::default();
+        Ok(OutputChannels {
+            result_files: self.start_results(local_addr)?,
+            log: self.start_log(journal)?,
+            disk: self.start_disk(directory)?,
+            fetch: self.start_fetchers(0, self.arguments.repair_share)?,
+            fetch_new: self.start_fetchers(fetch::POOL_THREADS, 100)?,
+            load: self.start_load(loader, models.clone())?,
+            preprocess: self.start_inference(models)?,
+            ping: self.ping.clone(),
+            results: self.to_node.results.clone(),
+        })
     }
-    let thread = PingThread {
-        handler: driver,
-        sessions: DatagramSessions::new(shared.keyring.clone(), random_bytes()?),
-        socket,
-        waker: ping.waker.clone(),
-        commands,
-        exchanges,
-        stop: stop.clone(),
-        shared: shared.clone(),
-    };
-    Ok(shared.supervisor.spawn("ping", move || thread.run())?)
+
+    fn start_results(&self, local_addr: SocketAddr) -> Result<Sender<ResultUpload>, SystemError> {
+        let (sender, uploads) = bounded(1);
+        let dialer = Dialer::new(self.shared.keyring.clone(), Some(local_addr));
+        let results = self.to_node.results.clone();
+        let run = move || result_files::run(uploads, &dialer, results);
+        self.shared.supervisor.spawn("results", run)?;
+        Ok(sender)
+    }
+
+    fn start_log(&self, journal: Journal) -> Result<Sender<LogWrite>, SystemError> {
+        let (sender, writes) = bounded(writers::WRITES_MAX);
+        let blobs = self.blobs.clone();
+        let shared = self.shared.clone();
+        let results = self.to_node.results.clone();
+        self.shared.supervisor.spawn_fallible("log", move || {
+            Ok(writers::run_log(journal, writes, &blobs, &shared, results)?)
+        })?;
+        Ok(sender)
+    }
+
+    fn start_disk(&self, directory: DataDirectory) -> Result<Sender<DiskCommand>, SystemError> {
+        let (sender, commands) = bounded(writers::COMMANDS_MAX);
+        let blobs = self.blobs.clone();
+        let shared = self.shared.clone();
+        let results = self.to_node.results.clone();
+        let ping = self.ping.clone();
+        self.shared.supervisor.spawn_fallible("disk", move || {
+            Ok(writers::run_disk(directory, blobs, commands, &shared, results, ping)?)
+        })?;
+        Ok(sender)
+    }
+
+    /// Starts a pool of `fetch-N` threads, numbered from `first_index`. `duty_cycle` is the
+    /// percentage of time that they may work while this node runs inference.
+    fn start_fetchers(
+        &self,
+        first_index: usize,
+        duty_cycle: u32,
+    ) -> Result<Sender<Vec<LocatedBlob>>, SystemError> {
+        let (sender, requests) = bounded(fetch::REQUESTS_MAX);
+        for index in first_index..first_index + fetch::POOL_THREADS {
+            let requests = requests.clone();
+            let blobs = self.blobs.clone();
+            let shared = self.shared.clone();
+            let results = self.to_node.results.clone();
+            let run = move || fetch::run(requests, blobs, shared, duty_cycle, results);
+            self.shared.supervisor.spawn(&format!("fetch-{index}"), run)?;
+        }
+        Ok(sender)
+    }
+
+    fn start_load(
+        &self,
+        loader: Box<dyn BackendLoader>,
+        models: ModelCache,
+    ) -> Result<Sender<LoadCommand>, SystemError> {
+        let (sender, commands) = bounded(load::COMMANDS_MAX);
+        let thread = LoadThread {
+            clock: self.shared.clock,
+            reader: ReplicaReader::new(&self.scrubber()),
+            loader,
+            models,
+            results: self.to_node.results.clone(),
+        };
+        self.shared.supervisor.spawn("load", move || thread.run(commands))?;
+        Ok(sender)
+    }
+
+    /// Starts the `preprocess` and `infer` threads.
+    fn start_inference(&self, models: ModelCache) -> Result<Sender<AssignedTask>, SystemError> {
+        let (sender, assigned) = bounded(1);
+        let (infer, decoded) = bounded(1);
+        let shared = self.shared.clone();
+        let results = self.to_node.results.clone();
+        let thread = PreprocessThread {
+            reader: ReplicaReader::new(&self.scrubber()),
+            shared: shared.clone(),
+            results: results.clone(),
+            infer,
+            models: models.clone(),
+            prefetcher: Prefetcher::default(),
+        };
+        let supervisor = &self.shared.supervisor;
+        supervisor.spawn("preprocess", move || thread.run(assigned))?;
+        supervisor.spawn("infer", move || infer::run(decoded, results, &models, &shared))?;
+        Ok(sender)
+    }
+
+    /// Connects the membership state machine to the `node` and `disk` threads.
+    fn membership_driver(
+        &self,
+        mut membership: Membership,
+        listen: SocketAddr,
+        inputs: &InputChannels,
+        outputs: &OutputChannels,
+    ) -> MembershipDriver {
+        let resolved = ResolvedHosts::resolve_with(self.arguments, HostPort::literal);
+        membership.set_introducers(resolved.introducers.clone(), resolved.has_first_introducer);
+        let channels = MembershipChannels {
+            events: self.to_node.events.clone(),
+            views: self.to_node.views.clone(),
+            unread_views: inputs.views.clone(),
+            disk: outputs.disk.clone(),
+        };
+        let shared = self.shared.clone();
+        let name_source = self.arguments.name_source();
+        MembershipDriver::new(membership, shared, channels, listen, resolved, name_source)
+    }
+
+    /// Starts the `ping` and `dial-N` threads.
+    fn start_ping(
+        &self,
+        driver: MembershipDriver,
+        socket: UdpSocket,
+        commands: Receiver<PingCommand>,
+    ) -> Result<(), SystemError> {
+        let shared = &self.shared;
+        let (exchanges, exchange_queue) = bounded(dial::EXCHANGES_MAX);
+        for index in 0..dial::DIAL_THREADS {
+            let exchanges = exchange_queue.clone();
+            let ping = self.ping.clone();
+            let keyring = shared.keyring.clone();
+            let run = move || dial::run(exchanges, ping, &keyring);
+            shared.supervisor.spawn(&format!("dial-{index}"), run)?;
+        }
+        let thread = PingThread {
+            handler: driver,
+            sessions: DatagramSessions::new(shared.keyring.clone(), random_bytes()?),
+            socket,
+            waker: self.ping.waker.clone(),
+            commands,
+            exchanges,
+            stop: self.stop.clone(),
+            shared: shared.clone(),
+        };
+        shared.supervisor.spawn_fallible("ping", move || thread.run())
+    }
+
+    fn start_dns(&self) -> Result<(), SystemError> {
+        let arguments = self.arguments.clone();
+        let stop = self.stop.clone();
+        let ping = self.ping.clone();
+        self.shared.supervisor.spawn("dns", move || dns::run(&arguments, &stop, &ping))
+    }
+
+    /// Starts the `scrub` thread, unless scrubbing is disabled.
+    fn start_scrub(&self) -> Result<(), SystemError> {
+        let Some(period) = self.arguments.scrub_period() else {
+            return Ok(());
+        };
+        let [first_shard] = random_bytes()?;
+        let scrubber = self.scrubber();
+        self.shared.supervisor.spawn("scrub", move || scrubber.run(period, first_shard))
+    }
+
+    /// Starts the `bandwidth` thread, and begins to serve connections.
+    fn start_service(&self, listener: TcpListener) -> Result<Arc<NodeService>, SystemError> {
+        let uploads = Arc::new(ActiveUploads::default());
+        let monitor = BandwidthMonitor {
+            shared: self.shared.clone(),
+            blobs: self.blobs.clone(),
+            uploads: uploads.clone(),
+            messages: self.to_node.messages.clone(),
+            driver_requests: self.to_node.requests.clone(),
+        };
+        let stop = self.stop.clone();
+        self.shared.supervisor.spawn("bandwidth", move || monitor.run(&stop))?;
+        let service = Arc::new(NodeService {
+            shared: self.shared.clone(),
+            ping: self.ping.clone(),
+            messages: self.to_node.messages.clone(),
+            driver_requests: self.to_node.requests.clone(),
+            blobs: self.blobs.clone(),
+            uploads,
+            scrubber: self.scrubber(),
+            models: LocalModels(self.arguments.models.clone()),
+        });
+        connections::start(listener, &self.shared, service.clone())?;
+        Ok(service)
+    }
+
+    fn scrubber(&self) -> Scrubber {
+        Scrubber {
+            blobs: self.blobs.clone(),
+            shared: self.shared.clone(),
+            driver_requests: self.to_node.requests.clone(),
+        }
+    }
 }

@@ -3,6 +3,7 @@
 //! A thread that fails or panics terminates the whole process, with an error that names the
 //! thread. The cluster tolerates a crashed process, but not a partially working one.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,14 +11,17 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
+use dlc_protocol::membership::JoinRefusal;
 use dlc_protocol::types::NodeId;
 use parking_lot::Mutex;
 
 use crate::clock::Clock;
+use crate::disk::DiskError;
 use crate::priority::Priority;
+use crate::system::SystemError;
 
 /// Why the process exits.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum ExitReason {
     /// A user or a signal stopped it.
     Requested,
@@ -26,8 +30,48 @@ pub enum ExitReason {
     /// The live node at this address has the same identity. The process must restart as a new node
     /// with this name.
     Replaced(NodeId, SocketAddr),
-    /// A thread failed. The message contains its name and the error.
-    Failed(String),
+    /// A thread failed.
+    Failed(ThreadFailure),
+}
+
+/// The failure of a thread, which terminates the process.
+#[derive(Debug, thiserror::Error)]
+#[error("thread {thread} failed: {cause}")]
+pub struct ThreadFailure {
+    /// The name of the thread.
+    pub thread: String,
+    /// Why it failed.
+    pub cause: ThreadError,
+}
+
+/// Why a thread cannot continue.
+#[derive(Debug, thiserror::Error)]
+pub enum ThreadError {
+    /// A write of the log or of the node's identity failed, and may have lost data.
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    /// The socket of the failure detector cannot be polled or read.
+    #[error("the UDP socket failed: {0}: restart the process")]
+    UdpSocket(io::Error),
+    /// The cluster no longer accepts this node.
+    #[error("{0}")]
+    Evicted(JoinRefusal),
+    /// The channel to the thread with this name should always have capacity, but is full or closed.
+    #[error("the channel to thread {0} is full or closed: restart the process")]
+    ChannelUnavailable(&'static str),
+    /// The thread panicked.
+    #[error("panicked; see the message above")]
+    Panicked,
+    /// The thread returned before the shutdown.
+    #[error("exited unexpectedly")]
+    Exited,
+}
+
+/// When a thread may exit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lifetime {
+    UntilShutdown,
+    UntilDone,
 }
 
 /// Spawns threads, and shuts the process down when one of them fails.
@@ -43,22 +87,21 @@ pub struct ThreadSupervisor {
 struct ExitGuard {
     supervisor: ThreadSupervisor,
     name: String,
-    /// Whether the thread must keep running until shutdown.
-    permanent: bool,
-    result: Result<(), String>,
+    lifetime: Lifetime,
+    error: Option<ThreadError>,
 }
 
 impl Drop for ExitGuard {
     fn drop(&mut self) {
-        let stopping = self.supervisor.is_stopping();
-        let error = match &self.result {
-            _ if thread::panicking() => "panicked; see the message above".to_string(),
-            Err(error) => error.clone(),
-            Ok(()) if self.permanent && !stopping => "exited unexpectedly".to_string(),
-            Ok(()) => return,
+        let must_run = self.lifetime == Lifetime::UntilShutdown && !self.supervisor.is_stopping();
+        let cause = match self.error.take() {
+            _ if thread::panicking() => ThreadError::Panicked,
+            Some(error) => error,
+            None if must_run => ThreadError::Exited,
+            None => return,
         };
-        let failed = ExitReason::Failed(format!("thread {} failed: {error}", self.name));
-        self.supervisor.request_exit(failed);
+        let failure = ThreadFailure { thread: self.name.clone(), cause };
+        self.supervisor.request_exit(ExitReason::Failed(failure));
     }
 }
 
@@ -79,39 +122,52 @@ impl ThreadSupervisor {
     pub fn spawn(
         &self,
         name: &str,
-        body: impl FnOnce() -> Result<(), String> + Send + 'static,
-    ) -> Result<(), String> {
-        self.start(name, true, body)
+        body: impl FnOnce() + Send + 'static,
+    ) -> Result<(), SystemError> {
+        self.start(name, Lifetime::UntilShutdown, || {
+            body();
+            Ok(())
+        })
+    }
+
+    /// Like [`ThreadSupervisor::spawn`], for a thread whose error terminates the process.
+    pub fn spawn_fallible(
+        &self,
+        name: &str,
+        body: impl FnOnce() -> Result<(), ThreadError> + Send + 'static,
+    ) -> Result<(), SystemError> {
+        self.start(name, Lifetime::UntilShutdown, body)
     }
 
     /// Spawns a thread that may exit when its work is done.
     pub fn spawn_temporary(
         &self,
         name: &str,
-        body: impl FnOnce() -> Result<(), String> + Send + 'static,
-    ) -> Result<(), String> {
-        self.start(name, false, body)
+        body: impl FnOnce() + Send + 'static,
+    ) -> Result<(), SystemError> {
+        self.start(name, Lifetime::UntilDone, || {
+            body();
+            Ok(())
+        })
     }
 
     fn start(
         &self,
         name: &str,
-        permanent: bool,
-        body: impl FnOnce() -> Result<(), String> + Send + 'static,
-    ) -> Result<(), String> {
+        lifetime: Lifetime,
+        body: impl FnOnce() -> Result<(), ThreadError> + Send + 'static,
+    ) -> Result<(), SystemError> {
         let guard =
-            ExitGuard { supervisor: self.clone(), name: name.into(), permanent, result: Ok(()) };
+            ExitGuard { supervisor: self.clone(), name: name.into(), lifetime, error: None };
         let handle = thread::Builder::new()
             .name(name.into())
             .spawn(move || {
                 // Move the whole guard into the thread, so that a panic in `body` drops it here.
                 let mut guard = guard;
                 Priority::Responsive.apply();
-                guard.result = body();
+                guard.error = body().err();
             })
-            .map_err(|error| {
-                format!("cannot start thread {name}: {error}: raise the thread limit")
-            })?;
+            .map_err(|cause| SystemError::Thread { name: name.into(), cause })?;
         let mut handles = self.handles.lock();
         handles.retain(|handle| !handle.is_finished());
         handles.push(handle);
@@ -123,7 +179,7 @@ impl ThreadSupervisor {
         let _ = self.exit_sender.try_send(reason);
     }
 
-    /// Marks the start of shutdown, after which permanent threads may exit.
+    /// Marks the start of shutdown, after which all threads may exit.
     pub fn set_stopping(&self) {
         self.stopping.store(true, Ordering::SeqCst);
     }

@@ -40,10 +40,10 @@ use super::storage::scrub::Scrubber;
 use super::storage::writers::DiskCommand;
 use super::worker::infer::DecodedTask;
 use super::worker::load::{LoadCommand, LoadThread, LoadedModel, ModelCache};
-use super::worker::preprocess::PreprocessThread;
+use super::worker::preprocess::{AssignedTask, PreprocessThread};
 use super::*;
 use crate::clock::Clock;
-use crate::config::NodeArguments;
+use crate::config::{NameSource, NodeArguments};
 use crate::disk::tests::small_disk;
 use crate::disk::{BlobStore, DataDirectory, FREE_BYTES_MIN, Journal};
 use crate::net::peers;
@@ -85,7 +85,9 @@ struct Holder {
 fn holder(contents: &[(u64, Vec<u8>)]) -> Holder {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let name = NodeId::new("holder").expect("a valid name");
-    drop(DataDirectory::open(dir.path(), &name, true, StorageId(9)).expect("opened"));
+    drop(
+        DataDirectory::open(dir.path(), &name, NameSource::Argument, StorageId(9)).expect("opened"),
+    );
     let (blobs, _) = BlobStore::open(dir.path()).expect("opened");
     for (counter, content) in contents {
         store(&blobs, *counter, content);
@@ -213,7 +215,7 @@ fn fetch_uses_the_first_source_with_a_matching_digest() {
     let (results, done) = bounded(1);
     requests.send(request).expect("sent");
     drop(requests);
-    fetch::run(request_queue, blobs.clone(), shared, 100, results).expect("ended");
+    fetch::run(request_queue, blobs.clone(), shared, 100, results);
     let Ok(NodeEvent::Fetched(fetched)) = done.recv() else {
         panic!("no report");
     };
@@ -273,7 +275,7 @@ fn preprocess_thread(
 
 struct Workers {
     load: Sender<LoadCommand>,
-    tasks: Sender<(Assignment, Time)>,
+    tasks: Sender<AssignedTask>,
     results: Receiver<NodeEvent>,
     loads: Arc<AtomicUsize>,
     reports: Receiver<DriverRequest>,
@@ -291,6 +293,7 @@ fn workers(blobs: Arc<BlobStore>) -> Workers {
     let loader = BrightnessLoader::default();
     let loads = loader.0.clone();
     let load_thread = LoadThread {
+        clock: shared.clock,
         reader: ReplicaReader::new(&preprocessor.reader.scrubber),
         loader: Box::new(loader),
         models: preprocessor.models.clone(),
@@ -371,7 +374,7 @@ fn task_yields_one_row_per_local_remote_or_failed_input() {
         assigned(8, 31, &png(0), vec![0, 1]),
         assigned(9, 13, &png(80), vec![]),
     ];
-    let task = (assignment(inputs, holders), Time(0));
+    let task = AssignedTask { assignment: assignment(inputs, holders), assigned_at: Time(0) };
     workers.tasks.send(task).expect("sent");
     let report = workers.reports.recv_timeout(TIMEOUT).expect("a report");
     assert!(matches!(report, DriverRequest::Corrupt(id) if id == blob(12)));
@@ -417,7 +420,7 @@ fn hinted_inputs_are_prefetched() {
     }];
     assert!(preprocessor.preprocess(first, Time(0)));
     let (waiting, next) = bounded(1);
-    let task = (assignment(vec![], vec![]), Time(0));
+    let task = AssignedTask { assignment: assignment(vec![], vec![]), assigned_at: Time(0) };
     waiting.send(task).expect("the channel is empty");
     preprocessor.prefetch(&next);
     assert!(!preprocessor.prefetcher.is_idle(), "prefetching must yield to a waiting task");
@@ -520,7 +523,7 @@ fn failed_model_load_reports_its_reason_and_leaves_tasks_retryable() {
     }
     assert_eq!(workers.loads.load(Ordering::SeqCst), 1);
     let task = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
-    workers.tasks.send((task, Time(0))).expect("sent");
+    workers.tasks.send(AssignedTask { assignment: task, assigned_at: Time(0) }).expect("sent");
     let done = workers.results.recv_timeout(TIMEOUT).expect("rows");
     let NodeEvent::TaskDone(TaskResult { rows, .. }) = done else {
         panic!("{done:?}");
@@ -534,23 +537,24 @@ fn failed_model_load_reports_its_reason_and_leaves_tasks_retryable() {
 #[test]
 fn thread_failure_stops_the_process_and_names_the_thread() {
     for (name, body, expected) in [
-        ("panics", (|| panic!("on purpose")) as fn() -> Result<(), String>, "panicked"),
-        ("fails", || Err("disk on fire".into()), "disk on fire"),
+        ("panics", (|| panic!("on purpose")) as fn() -> Result<(), ThreadError>, "panicked"),
+        ("fails", || Err(DiskError::BlobNotFound(blob(1)).into()), "not on this disk"),
         ("returns", || Ok(()), "exited unexpectedly"),
     ] {
         let (supervisor, exit_reasons) = ThreadSupervisor::new(Clock::start());
-        supervisor.spawn(name, body).expect("started");
+        supervisor.spawn_fallible(name, body).expect("started");
         let reason = exit_reasons.recv_timeout(TIMEOUT).expect("an exit reason");
         let ExitReason::Failed(error) = reason else {
             panic!("{reason:?}");
         };
+        let error = error.to_string();
         assert!(error.contains(name) && error.contains(expected), "{error}");
     }
     let (supervisor, exit_reasons) = ThreadSupervisor::new(Clock::start());
-    supervisor.spawn_temporary("passes", || Ok(())).expect("started");
+    supervisor.spawn_temporary("passes", || ()).expect("started");
     assert_eq!(supervisor.join("", TIMEOUT), [""; 0]);
     supervisor.set_stopping();
-    supervisor.spawn("stops", || Ok(())).expect("started");
+    supervisor.spawn("stops", || ()).expect("started");
     assert_eq!(supervisor.join("", TIMEOUT), [""; 0]);
     assert!(exit_reasons.try_recv().is_err());
 }
@@ -561,15 +565,8 @@ fn peer_messages_are_ordered_and_disconnects_are_reported() {
     let addr = listener.local_addr().expect("an address");
     let (shared, _exit_reasons) = shared("me");
     let (ping, events) = PingHandle::new().expect("an eventfd");
-    let peer = peers::PeerHandle::start(
-        1,
-        server_id("other"),
-        addr,
-        ClusterId(1),
-        (ping, bounded(1).0),
-        &shared,
-    )
-    .expect("started");
+    let peer = peers::Peer { id: server_id("other"), addr, cluster: ClusterId(1) };
+    let peer = peers::PeerHandle::start(1, peer, ping, bounded(1).0, &shared).expect("started");
     let (stream, _) = listener.accept().expect("accepted");
     let mut channel = accept(stream, &keyring()).expect("a key");
     let hello: Hello = read_message(&mut channel).expect("a hello");
@@ -622,7 +619,8 @@ fn only_an_existing_node_starts_on_a_full_disk() {
         std::thread::sleep(Duration::from_millis(50));
     }
     node.stop_handle().stop();
-    assert_eq!(node.wait(), ExitReason::Requested);
+    let reason = node.wait();
+    assert!(matches!(reason, ExitReason::Requested), "{reason:?}");
 }
 
 #[test]
@@ -631,7 +629,9 @@ fn identity_is_saved_once_a_full_disk_has_space() {
         return;
     };
     let me = NodeId::new("me").expect("a valid name");
-    let open = || DataDirectory::open(&disk.path(), &me, true, StorageId(1)).expect("opened");
+    let open = || {
+        DataDirectory::open(&disk.path(), &me, NameSource::Argument, StorageId(1)).expect("opened")
+    };
     drop(open());
     let (blobs, _) = BlobStore::open(&disk.path()).expect("opened");
     store(&blobs, 1, &vec![1; 60 << 20]);
@@ -668,7 +668,7 @@ fn identity_is_saved_once_a_full_disk_has_space() {
     disk.clear();
     assert!(!is_full());
     drop(commands);
-    assert_eq!(thread.join().expect("no panic"), Ok(()));
+    thread.join().expect("no panic").expect("no disk error");
     let directory = open();
     let identity = directory.identity();
     assert_eq!(identity.incarnation, Incarnation(71));
@@ -714,7 +714,7 @@ fn log_skips_compaction_on_a_full_disk() {
         let done = events.recv_timeout(TIMEOUT);
         assert!(matches!(done, Ok(NodeEvent::Persisted(it)) if it == ticket));
     }
-    assert_eq!(thread.join().expect("no panic"), Ok(()));
+    thread.join().expect("no panic").expect("no disk error");
     let (mut journal, recovered) = Journal::open(&disk.path()).expect("opened");
     assert_eq!(recovered.snapshot, None);
     assert_eq!(recovered.entries, [1, 2, 3, 4].map(entry));

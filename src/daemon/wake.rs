@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
+use crate::system::SystemError;
+
 /// Wakes the thread that is waiting on it. A wakeup that precedes the wait is not lost.
 #[derive(Clone, Debug)]
 pub struct Waker(Arc<OwnedFd>);
@@ -19,11 +21,9 @@ impl Waker {
     /// # Errors
     ///
     /// Fails if the process is out of file descriptors.
-    pub fn new() -> Result<Waker, String> {
+    pub fn new() -> Result<Waker, SystemError> {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
-        let fd = eventfd(0, flags).map_err(|error| {
-            format!("cannot create an eventfd: {error}: raise the open file limit")
-        })?;
+        let fd = eventfd(0, flags).map_err(|errno| SystemError::EventFd(errno.into()))?;
         Ok(Waker(Arc::new(fd)))
     }
 

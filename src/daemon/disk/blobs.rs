@@ -293,11 +293,7 @@ impl BlobStore {
         let path = self.path(blob);
         match self.open_file(&path) {
             Ok((_, trailer)) if trailer.digest == digest => Ok(true),
-            Ok(_) => Err(DiskError::Damaged {
-                path,
-                problem: "this blob already exists with different content: restart the upload"
-                    .into(),
-            }),
+            Ok(_) => Err(DiskError::BlobConflict(path)),
             Err(DiskError::BlobNotFound(_) | DiskError::Corrupt { .. }) => Ok(false),
             Err(error) => Err(error),
         }
@@ -325,10 +321,7 @@ impl BlobStore {
         }
         match parse_blob_id(file) {
             Some(blob) => DiskError::Corrupt { blob, path },
-            None => DiskError::Damaged {
-                path,
-                problem: "not a blob: it was moved here from `blobs`, and can be removed".into(),
-            },
+            None => DiskError::NotABlob(path),
         }
     }
 

@@ -15,7 +15,8 @@ use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
 use super::durable::replace_file;
-use super::error::{DiskError, io_error};
+use super::error::{DiskError, IdentityError, io_error};
+use crate::config::NameSource;
 
 const ADDRESS_FILE: &str = "address";
 const HISTORY_FILE: &str = "history";
@@ -89,8 +90,8 @@ fn has_numeric_suffix(name: &NodeId, base: &NodeId) -> bool {
 impl DataDirectory {
     /// Locks the data directory `path` for `node`, and increments the incarnation.
     ///
-    /// A missing directory is created with the storage id `new_storage`. Unless `has_fixed_name` is
-    /// set, the name stored in the directory takes precedence over `node`.
+    /// A missing directory is created with the storage id `new_storage`. The name stored in the
+    /// directory takes precedence over a default name.
     ///
     /// An existing directory can be opened on a full disk, in which case the new incarnation is
     /// saved later. This is safe, because a joining node is given an incarnation above any that the
@@ -103,7 +104,7 @@ impl DataDirectory {
     pub fn open(
         path: &Path,
         node: &NodeId,
-        has_fixed_name: bool,
+        name_source: NameSource,
         new_storage: StorageId,
     ) -> Result<Self, DiskError> {
         // Only the node's user may read the SDFS files stored here.
@@ -111,6 +112,7 @@ impl DataDirectory {
         let created = builder.recursive(true).mode(0o700).create(path);
         created.map_err(io_error("create the directory", path))?;
         let lock = lock(path)?;
+        let has_fixed_name = name_source == NameSource::Argument;
         let mut identity = match read_identity(path)? {
             Some(identity)
                 if has_fixed_name
@@ -118,13 +120,10 @@ impl DataDirectory {
                     && identity.node != *node
                     && !has_numeric_suffix(&identity.node, node) =>
             {
-                return Err(DiskError::Damaged {
+                return Err(DiskError::WrongNode {
                     path: path.join("identity.json"),
-                    problem: format!(
-                        "this data directory belongs to node {0}, not {node}: use another \
-                         --data-dir, or --name {0}",
-                        identity.node
-                    ),
+                    owner: identity.node,
+                    requested: node.clone(),
                 });
             }
             // Either the first start did not finish, or an operator has moved a corrupt log away.
@@ -275,8 +274,7 @@ fn lock(path: &Path) -> Result<FileLock, DiskError> {
 /// Reads the identity. Returns `None` if the directory is new.
 fn read_identity(path: &Path) -> Result<Option<Identity>, DiskError> {
     let format = read_text(&path.join("format"))?;
-    let damaged =
-        |file: &str, problem: String| DiskError::Damaged { path: path.join(file), problem };
+    let invalid = |cause| DiskError::Identity { path: path.join("identity.json"), cause };
     if let Some(format) = &format
         && format != FORMAT
     {
@@ -285,25 +283,19 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, DiskError> {
     }
     let Some(text) = read_text(&path.join("identity.json"))? else {
         if format.is_some() || path.join("log").exists() || path.join("blobs").exists() {
-            let problem = "the file is missing, but the directory contains data: restore the \
-                           file, or use another --data-dir";
-            return Err(damaged("identity.json", problem.into()));
+            return Err(invalid(IdentityError::Missing));
         }
         return Ok(None);
     };
-    parse_identity(&text).map(Some).map_err(|problem| {
-        let advice = "restore the file, or use another --data-dir";
-        damaged("identity.json", format!("{problem}: {advice}"))
-    })
+    parse_identity(&text).map(Some).map_err(invalid)
 }
 
-fn parse_identity(text: &str) -> Result<Identity, String> {
-    let record: IdentityFile = serde_json::from_str(text).map_err(|error| error.to_string())?;
-    let parse_hex = |text: &str| {
-        u128::from_str_radix(text, 16).map_err(|_| format!("{text:?} is not hexadecimal"))
-    };
+fn parse_identity(text: &str) -> Result<Identity, IdentityError> {
+    let record: IdentityFile = serde_json::from_str(text)?;
+    let parse_hex =
+        |text: &str| u128::from_str_radix(text, 16).map_err(|_| IdentityError::Id(text.into()));
     Ok(Identity {
-        node: NodeId::new(&record.node).map_err(|error| error.to_string())?,
+        node: NodeId::new(&record.node)?,
         storage: StorageId(parse_hex(&record.storage)?),
         incarnation: Incarnation(record.incarnation),
         cluster: match &record.cluster {

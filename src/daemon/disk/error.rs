@@ -3,7 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::types::BlobId;
+use dlc_protocol::WireError;
+use dlc_protocol::types::{BlobId, NameError, NodeId};
+use dlc_raft::{CORRUPT_LOG_ADVICE, LogGap};
 
 /// A failed operation on the data directory.
 #[derive(Debug, thiserror::Error)]
@@ -57,14 +59,52 @@ pub enum DiskError {
         /// The format that this version supports.
         expected: &'static str,
     },
-    /// A file is missing or has unexpected content. It was not modified.
-    #[error("{path}: {problem}")]
-    Damaged {
-        /// The affected file.
+    /// The data directory has joined a cluster under another name.
+    #[error(
+        "{path}: this data directory belongs to node {owner}, not {requested}: use another \
+         --data-dir, or --name {owner}"
+    )]
+    WrongNode {
+        /// The identity file.
         path: PathBuf,
-        /// What is wrong, and what to do.
-        problem: String,
+        /// The name in that file.
+        owner: NodeId,
+        /// The value of `--name`.
+        requested: NodeId,
     },
+    /// The identity file is missing or invalid. It was not modified.
+    #[error("{path}: {cause}: restore the file, or use another --data-dir")]
+    Identity {
+        /// The identity file.
+        path: PathBuf,
+        /// What is wrong with it.
+        cause: IdentityError,
+    },
+    /// The log cannot be replayed. It was not modified.
+    #[error("{path}: damaged at byte {offset} ({damage}): {CORRUPT_LOG_ADVICE}")]
+    LogDamaged {
+        /// The log file.
+        path: PathBuf,
+        /// The start of the first invalid frame.
+        offset: usize,
+        /// What is wrong with it.
+        damage: LogDamage,
+    },
+    /// The content of this log file is unknown, so it accepts no more writes.
+    #[error("{0}: an earlier write to the log failed: restart this node")]
+    LogPoisoned(PathBuf),
+    /// A write does not fit into one frame of this log file.
+    #[error(
+        "{0}: a log write exceeds the frame size limit of 4 GiB: keep fewer files and jobs in the \
+         cluster"
+    )]
+    LogWriteTooLarge(PathBuf),
+    /// A write would change the blob in this file. Blobs are immutable.
+    #[error("{0}: this blob already exists with different content: restart the upload")]
+    BlobConflict(PathBuf),
+    /// A stray file was found among the blobs, and was moved to this path.
+    #[error("{0}: not a blob: it was moved here from `blobs`, and can be removed")]
+    NotABlob(PathBuf),
     /// There is no local replica of this blob.
     #[error("blob {0} is not on this disk")]
     BlobNotFound(BlobId),
@@ -79,6 +119,49 @@ pub enum DiskError {
         /// Where its file was moved.
         path: PathBuf,
     },
+}
+
+/// What is wrong with a node's identity file.
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityError {
+    /// The file does not exist, although the directory is not new.
+    #[error("the file is missing, but the directory contains data")]
+    Missing,
+    /// The file is not JSON with the expected fields.
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    /// The node's name is invalid.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// This storage id or cluster id is invalid.
+    #[error("{0:?} is not hexadecimal")]
+    Id(String),
+}
+
+/// What is wrong with the write-ahead log.
+#[derive(Debug, thiserror::Error)]
+pub enum LogDamage {
+    /// The file does not exist, although the directory is not new.
+    #[error("the file is missing")]
+    Missing,
+    /// The file does not start like a log.
+    #[error("unrecognized file header")]
+    Header,
+    /// An invalid frame is not the last one, so a crash does not explain it.
+    #[error("a valid frame follows at byte {next}")]
+    InvalidFrame {
+        /// The offset of the next valid frame.
+        next: usize,
+    },
+    /// The lengths of a frame's records do not add up to its own.
+    #[error("a record extends past its frame")]
+    RecordLength,
+    /// A record cannot be decoded.
+    #[error(transparent)]
+    Record(#[from] WireError),
+    /// A frame's entries do not continue the log.
+    #[error(transparent)]
+    Gap(LogGap),
 }
 
 impl DiskError {

@@ -21,13 +21,13 @@ use std::sync::Arc;
 
 use dlc_protocol::raft::{Entry, HardState};
 use dlc_protocol::types::Index;
-use dlc_raft::{CORRUPT_LOG_ADVICE, LogWrite, PersistentState, Snapshot};
+use dlc_raft::{LogWrite, PersistentState, Snapshot};
 use rustix::fs::{FallocateFlags, fallocate};
 use serde::{Deserialize, Serialize};
 
 use super::blobs::FREE_BYTES_MIN;
 use super::durable::{install_replacement, replace_file, write_replacement};
-use super::error::{DiskError, io_error};
+use super::error::{DiskError, LogDamage, io_error};
 
 const HEADER: [u8; 8] = *b"DLCLOG01";
 const MAGIC: [u8; 4] = *b"\x01fr\x02";
@@ -69,34 +69,33 @@ impl Journal {
     ///
     /// # Errors
     ///
-    /// [`DiskError::Damaged`] if a frame before the last is invalid, or the log is missing from an
-    /// initialized directory. This server may have sent votes that depend on the lost data.
+    /// [`DiskError::LogDamaged`] if a frame before the last is invalid, or the log is missing from
+    /// an initialized directory. This server may have sent votes that depend on the lost data.
     pub fn open(directory: &Path) -> Result<(Journal, PersistentState), DiskError> {
         let path = directory.join("log");
         if !path.exists() && directory.join("format").exists() {
-            return Err(damaged(&path, 0, "the file is missing"));
+            return Err(damaged(&path, 0, LogDamage::Missing));
         }
         create(directory)?;
         // A crash may have interrupted a compaction.
         let _ = std::fs::remove_file(path.with_extension("new"));
         let bytes = std::fs::read(&path).map_err(io_error("read", &path))?;
         if !bytes.starts_with(&HEADER) {
-            return Err(damaged(&path, 0, "unrecognized file header"));
+            return Err(damaged(&path, 0, LogDamage::Header));
         }
         let mut recovered = PersistentState::default();
         let mut end = HEADER.len();
         while let Some(payload) = frame(&bytes, end) {
             decode_write(payload)
-                .and_then(|write| recovered.apply(write).map_err(|gap| gap.to_string()))
-                .map_err(|problem| damaged(&path, end, &problem))?;
+                .and_then(|write| recovered.apply(write).map_err(LogDamage::Gap))
+                .map_err(|damage| damaged(&path, end, damage))?;
             end += FRAME_HEADER_BYTES + payload.len();
         }
         let file = open(&path)?;
         if end < bytes.len() {
             // A crash tears only the last frame.
             if let Some(next) = (end + 1..bytes.len()).find(|at| frame(&bytes, *at).is_some()) {
-                let problem = format!("a valid frame follows at byte {next}");
-                return Err(damaged(&path, end, &problem));
+                return Err(damaged(&path, end, LogDamage::InvalidFrame { next }));
             }
             log::warn!(
                 "{}: truncated {} bytes of a write that was interrupted by a crash",
@@ -126,20 +125,15 @@ impl Journal {
     /// fail too, because the content of the file is unknown.
     pub fn append(&mut self, write: &LogWrite) -> Result<(), DiskError> {
         if self.poisoned {
-            return Err(DiskError::Damaged {
-                path: self.path.clone(),
-                problem: "an earlier write to the log failed: restart this node".into(),
-            });
+            return Err(DiskError::LogPoisoned(self.path.clone()));
         }
         self.poisoned = true;
         let end = match write.snapshot {
             Some(_) => HEADER.len() as u64,
             None => self.end,
         };
-        let frame = encode_frame(write, end).ok_or_else(|| DiskError::Damaged {
-            path: self.path.clone(),
-            problem: "a log write exceeds the frame size limit of 4 GiB: restart this node".into(),
-        })?;
+        let frame = encode_frame(write, end)
+            .ok_or_else(|| DiskError::LogWriteTooLarge(self.path.clone()))?;
         let written = match write.snapshot {
             Some(_) => write_replacement(&self.path, &[&HEADER, &frame]).map(Some),
             None => self.write_frame(&frame, end).map(|()| None),
@@ -218,11 +212,8 @@ fn checksum(offset: u64, payload: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-fn damaged(path: &Path, offset: usize, problem: &str) -> DiskError {
-    DiskError::Damaged {
-        path: path.into(),
-        problem: format!("damaged at byte {offset} ({problem}): {CORRUPT_LOG_ADVICE}"),
-    }
+fn damaged(path: &Path, offset: usize, damage: LogDamage) -> DiskError {
+    DiskError::LogDamaged { path: path.into(), offset, damage }
 }
 
 /// Encodes `write` as a frame at `offset`. Returns `None` if the payload exceeds 4 GiB.
@@ -255,15 +246,15 @@ fn frame(bytes: &[u8], offset: usize) -> Option<&[u8]> {
     is_valid.then_some(payload)
 }
 
-fn decode_write(mut payload: &[u8]) -> Result<LogWrite, String> {
+fn decode_write(mut payload: &[u8]) -> Result<LogWrite, LogDamage> {
     let mut write = LogWrite::default();
     while !payload.is_empty() {
-        let (length, rest) = payload.split_first_chunk().ok_or("truncated record length")?;
+        let (length, rest) = payload.split_first_chunk().ok_or(LogDamage::RecordLength)?;
         let (record, rest) = rest
             .split_at_checked(u32::from_le_bytes(*length) as usize)
-            .ok_or("a record extends past its frame")?;
+            .ok_or(LogDamage::RecordLength)?;
         payload = rest;
-        match dlc_protocol::decode_large(record).map_err(|error| error.to_string())? {
+        match dlc_protocol::decode_large(record)? {
             Record::Snapshot(snapshot) => write.snapshot = Some(snapshot),
             Record::HardState(state) => write.hard_state = Some(state),
             Record::Truncate(index) => write.truncate_from = Some(index),

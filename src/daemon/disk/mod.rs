@@ -29,7 +29,7 @@ mod journal;
 
 pub use self::blobs::{BlobBatch, BlobStore, BlobWriter, FREE_BYTES_MIN};
 pub use self::data_directory::{DataDirectory, last_address, replace_identity};
-pub use self::error::DiskError;
+pub use self::error::{DiskError, IdentityError, LogDamage};
 pub use self::journal::Journal;
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use tempfile::TempDir;
 use test_support::Disk;
 
 use super::*;
+use crate::config::NameSource;
 
 fn temp_dir() -> TempDir {
     tempfile::tempdir().expect("a temporary directory")
@@ -278,7 +279,7 @@ fn node(text: &str) -> NodeId {
 }
 
 fn open(dir: &Path, node_name: &str) -> Result<DataDirectory, DiskError> {
-    DataDirectory::open(dir, &node(node_name), true, StorageId(u128::MAX - 5))
+    DataDirectory::open(dir, &node(node_name), NameSource::Argument, StorageId(u128::MAX - 5))
 }
 
 #[test]
@@ -294,7 +295,8 @@ fn restart_increments_the_incarnation_and_preserves_the_identity() {
     first.set_members(members.clone());
     first.save().expect("saved");
     drop(first);
-    let second = DataDirectory::open(&path, &node("n1"), true, StorageId(1)).expect("opened");
+    let second = DataDirectory::open(&path, &node("n1"), NameSource::Argument, StorageId(1))
+        .expect("opened");
     assert_eq!(
         *second.identity(),
         Identity {
@@ -310,7 +312,8 @@ fn restart_increments_the_incarnation_and_preserves_the_identity() {
     for part in ["log", "format"] {
         fs::remove_file(path.join(part)).expect("removed");
     }
-    let third = DataDirectory::open(&path, &node("n1"), true, StorageId(1)).expect("opened");
+    let third = DataDirectory::open(&path, &node("n1"), NameSource::Argument, StorageId(1))
+        .expect("opened");
     assert_eq!(third.identity().storage, StorageId(1));
 }
 

@@ -17,13 +17,13 @@ use dlc_protocol::types::{Time, View};
 
 use super::ping::{MembershipHandler, Step};
 use crate::channels::{send_latest, send_queued};
-use crate::config::ResolvedHosts;
+use crate::config::{NameSource, ResolvedHosts};
 use crate::counters::Counters;
 use crate::net::address;
 use crate::ping_handle::{Exchange, PingCommand};
 use crate::shared::Shared;
 use crate::storage::writers::DiskCommand;
-use crate::supervisor::ExitReason;
+use crate::supervisor::{ExitReason, ThreadError};
 
 /// How often the driver checks whether this machine's address has changed.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,16 +33,21 @@ const SLOW_JOIN_THRESHOLD: Duration = Duration::from_millis(3500);
 /// Minimum interval between saves of the members' addresses.
 const MEMBERS_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The channels that carry the outputs of the state machine.
+pub(crate) struct MembershipChannels {
+    /// Join and leave progress, to `node`.
+    pub(crate) events: Sender<NodeEvent>,
+    /// The latest view, to `node`.
+    pub(crate) views: Sender<View>,
+    /// The receiving end of `views`, used to replace a view that `node` has not read yet.
+    pub(crate) unread_views: Receiver<View>,
+    pub(crate) disk: Sender<DiskCommand>,
+}
+
 pub(crate) struct MembershipDriver {
     membership: Membership,
     shared: Arc<Shared>,
-    /// Join and leave progress, to `node`.
-    events: Sender<NodeEvent>,
-    /// The latest view, to `node`.
-    views: Sender<View>,
-    /// The receiving end of `views`, used to replace a view that `node` has not read yet.
-    unread_views: Receiver<View>,
-    disk: Sender<DiskCommand>,
+    channels: MembershipChannels,
     /// Whether the view has changed since it was last sent.
     view_changed: bool,
     joining: Option<JoinProgress>,
@@ -58,8 +63,7 @@ pub(crate) struct MembershipDriver {
     resolved: ResolvedHosts,
     /// When to check this machine's address next.
     address_check_due: Time,
-    /// Whether the name was set with `--name`.
-    has_fixed_name: bool,
+    name_source: NameSource,
     /// The UDP reachability last reported to `node`.
     udp_reachable: bool,
 }
@@ -77,24 +81,20 @@ impl MembershipDriver {
     pub(crate) fn new(
         membership: Membership,
         shared: Arc<Shared>,
-        events: Sender<NodeEvent>,
-        (views, unread_views): (Sender<View>, Receiver<View>),
-        disk: Sender<DiskCommand>,
-        (listen, resolved): (SocketAddr, ResolvedHosts),
-        has_fixed_name: bool,
+        channels: MembershipChannels,
+        listen: SocketAddr,
+        resolved: ResolvedHosts,
+        name_source: NameSource,
     ) -> MembershipDriver {
         MembershipDriver {
             listen,
             resolved,
             address_check_due: Time(0),
-            has_fixed_name,
+            name_source,
             udp_reachable: true,
             membership,
             shared,
-            events,
-            views,
-            unread_views,
-            disk,
+            channels,
             view_changed: false,
             joining: None,
             queued_events: VecDeque::new(),
@@ -153,7 +153,9 @@ impl MembershipDriver {
     /// `--name`.
     fn restart_with_new_name(&self, reason: &JoinRefusal) -> bool {
         let (free, holder) = match reason {
-            JoinRefusal::NameInUse { suggested_name: free, holder } if !self.has_fixed_name => {
+            JoinRefusal::NameInUse { suggested_name: free, holder }
+                if self.name_source == NameSource::HostName =>
+            {
                 (free, holder)
             }
             JoinRefusal::ClonedDataDirectory { suggested_name: free, holder } => (free, holder),
@@ -187,7 +189,7 @@ impl MembershipDriver {
             self.members_save_due = Some(earliest.max(now));
         }
         let view = self.membership.view().clone();
-        send_latest(&self.views, &self.unread_views, view);
+        send_latest(&self.channels.views, &self.channels.unread_views, view);
     }
 
     /// Persists the members' addresses, so that the node can rejoin while no introducer is up.
@@ -273,7 +275,7 @@ impl MembershipHandler for MembershipDriver {
         self.membership.poll_timeout()
     }
 
-    fn poll_step(&mut self) -> Result<Option<Step>, String> {
+    fn poll_step(&mut self) -> Result<Option<Step>, ThreadError> {
         let Some(output) = self.membership.poll_output() else {
             return Ok(None);
         };
@@ -298,13 +300,13 @@ impl MembershipHandler for MembershipDriver {
                 self.queued_events.push_back(NodeEvent::JoinRefused(reason));
             }
             Output::Left => self.queued_events.push_back(NodeEvent::Left),
-            Output::Evicted { reason } => return Err(reason.to_string()),
+            Output::Evicted { reason } => return Err(ThreadError::Evicted(reason)),
             Output::SaveIncarnation(incarnation) => {
                 self.queued_commands.push_back(DiskCommand::SaveIncarnation(incarnation));
             }
         }
         // Flush now, so that `node` learns that it has joined before it receives the first view.
-        send_queued(&mut self.queued_events, &self.events);
+        send_queued(&mut self.queued_events, &self.channels.events);
         Ok(Some(Step::Handled))
     }
 
@@ -317,9 +319,9 @@ impl MembershipHandler for MembershipDriver {
         for event in self.membership.take_events() {
             self.shared.history.record(event.at, &event.member, &event);
         }
-        send_queued(&mut self.queued_events, &self.events);
+        send_queued(&mut self.queued_events, &self.channels.events);
         self.send_view();
         self.save_member_addresses();
-        send_queued(&mut self.queued_commands, &self.disk);
+        send_queued(&mut self.queued_commands, &self.channels.disk);
     }
 }

@@ -22,6 +22,7 @@ use crate::net::connections::{Connection, Service, call_membership, send_reply};
 use crate::ping_handle::{Exchange, PingCommand, PingHandle};
 use crate::process::{Daemon, StartError};
 use crate::shared::Shared;
+use crate::supervisor::ThreadError;
 use crate::system::random_bytes;
 
 impl MembershipHandler for Introducer {
@@ -37,7 +38,7 @@ impl MembershipHandler for Introducer {
         let _ = reply.try_send(self.handle_request(now, request, is_local));
     }
 
-    fn poll_step(&mut self) -> Result<Option<Step>, String> {
+    fn poll_step(&mut self) -> Result<Option<Step>, ThreadError> {
         let output = self.poll_output();
         Ok(output.map(|(to, datagram)| Step::Transmit(to, datagram)))
     }
@@ -113,7 +114,7 @@ pub fn start_introducer(bound: BoundSockets, keyring: Keyring) -> Result<Daemon,
     };
     let service = IntroducerService { shared: shared.clone(), ping };
     start_key_reloader(&shared, None, stopped)?;
-    shared.supervisor.spawn("ping", move || thread.run())?;
+    shared.supervisor.spawn_fallible("ping", move || thread.run())?;
     connections::start(bound.listener, &shared, Arc::new(service))?;
     Ok(Daemon {
         handle: Arc::new(|_| Reply::Refused(Refusal::NotJoined)),

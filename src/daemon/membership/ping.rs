@@ -20,6 +20,7 @@ use dlc_transport::secure::{DatagramSessions, OpenOutcome};
 
 use crate::ping_handle::{Exchange, PingCommand};
 use crate::shared::Shared;
+use crate::supervisor::ThreadError;
 use crate::wake::Waker;
 
 /// Maximum number of datagrams, and of commands, per loop iteration.
@@ -47,7 +48,7 @@ pub(crate) trait MembershipHandler: Send {
         None
     }
     /// Returns the next action, or `None` if there is none. An error terminates the process.
-    fn poll_step(&mut self) -> Result<Option<Step>, String>;
+    fn poll_step(&mut self) -> Result<Option<Step>, ThreadError>;
     /// Called at the end of each loop iteration.
     fn end_iteration(&mut self) {}
 }
@@ -65,14 +66,12 @@ pub(crate) struct PingThread<C> {
 }
 
 impl<C: MembershipHandler> PingThread<C> {
-    pub(crate) fn run(mut self) -> Result<(), String> {
+    pub(crate) fn run(mut self) -> Result<(), ThreadError> {
         let clock = self.shared.clock;
-        let socket_error =
-            |error: io::Error| format!("the UDP socket failed: {error}: restart the process");
         while self.stop.try_recv() != Err(TryRecvError::Disconnected) {
             let timeout = clock.until(self.handler.poll_timeout(), WAIT_MAX);
-            self.waker.wait(self.socket.as_fd(), timeout).map_err(socket_error)?;
-            let saw_unauthenticated = self.drain_socket().map_err(socket_error)?;
+            self.waker.wait(self.socket.as_fd(), timeout).map_err(ThreadError::UdpSocket)?;
+            let saw_unauthenticated = self.drain_socket().map_err(ThreadError::UdpSocket)?;
             self.drain_outputs()?;
             for _ in 0..INPUTS_PER_ITERATION_MAX {
                 let Ok(command) = self.commands.try_recv() else {
@@ -142,7 +141,7 @@ impl<C: MembershipHandler> PingThread<C> {
     }
 
     /// Executes all pending outputs of the state machine.
-    fn drain_outputs(&mut self) -> Result<(), String> {
+    fn drain_outputs(&mut self) -> Result<(), ThreadError> {
         while let Some(step) = self.handler.poll_step()? {
             match step {
                 Step::Transmit(to, datagram) => self.transmit(to, &datagram),

@@ -15,6 +15,7 @@ use dlc_transport::{canonical, set_tcp_options};
 
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::shared::Shared;
+use crate::system::SystemError;
 
 /// Deadline for the whole handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -95,31 +96,30 @@ pub(crate) fn start<S: Service>(
     listener: TcpListener,
     shared: &Arc<Shared>,
     service: Arc<S>,
-) -> Result<(), String> {
+) -> Result<(), SystemError> {
     let thread_shared = shared.clone();
     shared.supervisor.spawn("connections", move || run(listener, thread_shared, service))
 }
 
 /// Accepts connections until shutdown, when the process connects to itself to unblock `accept`.
-fn run<S: Service>(
-    listener: TcpListener,
-    shared: Arc<Shared>,
-    service: Arc<S>,
-) -> Result<(), String> {
+fn run<S: Service>(listener: TcpListener, shared: Arc<Shared>, service: Arc<S>) {
     loop {
-        let accepted = listener.accept().map_err(|error| error.to_string());
+        let accepted = listener.accept();
         if shared.supervisor.is_stopping() {
             shared.connections.handshakes.close_all();
-            return Ok(());
+            return;
         }
-        let started = accepted.and_then(|(stream, from)| {
-            spawn_connection(stream, canonical(from), &shared, &service)
-        });
-        // The client has disconnected, or a resource such as threads is temporarily exhausted.
-        if let Err(error) = started {
-            log::warn!("cannot serve a connection: {error}");
-            std::thread::sleep(ACCEPT_BACKOFF);
+        // After an error, the client has disconnected or a resource is temporarily exhausted.
+        match accepted {
+            Ok((stream, from)) => {
+                match spawn_connection(stream, canonical(from), &shared, &service) {
+                    Ok(()) => continue,
+                    Err(error) => log::warn!("cannot serve a connection: {error}"),
+                }
+            }
+            Err(error) => log::warn!("cannot accept a connection: {error}"),
         }
+        std::thread::sleep(ACCEPT_BACKOFF);
     }
 }
 
@@ -128,7 +128,7 @@ fn spawn_connection<S: Service>(
     from: SocketAddr,
     shared: &Arc<Shared>,
     service: &Arc<S>,
-) -> Result<(), String> {
+) -> Result<(), SystemError> {
     let stream = Arc::new(stream);
     let handshakes = &shared.connections.handshakes;
     handshakes.add(from.ip(), &stream);
@@ -146,7 +146,6 @@ fn spawn_connection<S: Service>(
         {
             report_error(&error, from, &shared);
         }
-        Ok(())
     });
     started.inspect_err(|_| handshakes.remove(&stream))
 }

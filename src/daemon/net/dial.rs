@@ -29,16 +29,11 @@ const UDP_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 /// By this time the exchange has expired in the state machine.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) fn run(
-    exchanges: Receiver<Exchange>,
-    ping: PingHandle,
-    keyring: &Keyring,
-) -> Result<(), String> {
+pub(crate) fn run(exchanges: Receiver<Exchange>, ping: PingHandle, keyring: &Keyring) {
     for Exchange { id, to, request } in exchanges {
         let result = exchange(to, &request, keyring);
         ping.send(PingCommand::ExchangeCompleted { id, result }, REPORT_TIMEOUT);
     }
-    Ok(())
 }
 
 pub(crate) fn exchange(

@@ -13,16 +13,12 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports address changes to the `ping` thread until `stop` is closed.
-pub(crate) fn run(
-    arguments: &NodeArguments,
-    stop: &Receiver<()>,
-    ping: &PingHandle,
-) -> Result<(), String> {
+pub(crate) fn run(arguments: &NodeArguments, stop: &Receiver<()>, ping: &PingHandle) {
     let mut reported = ResolvedHosts::resolve_with(arguments, HostPort::literal);
     loop {
         let resolve = |host: &HostPort| {
             let address = host.resolve();
-            address.inspect_err(|error| log::debug!("{error}")).ok()
+            address.inspect_err(|error| log::debug!("{host}: {error}")).ok()
         };
         let resolved = ResolvedHosts::resolve_with(arguments, resolve);
         if resolved != reported && ping.send(PingCommand::Resolved(resolved.clone()), SEND_TIMEOUT)
@@ -30,7 +26,7 @@ pub(crate) fn run(
             reported = resolved;
         }
         if stop.recv_timeout(LOOKUP_INTERVAL) != Err(RecvTimeoutError::Timeout) {
-            return Ok(());
+            return;
         }
     }
 }

@@ -20,6 +20,7 @@ use dlc_transport::secure::Channel;
 
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::shared::Shared;
+use crate::system::SystemError;
 use crate::wake::Waker;
 
 /// Capacity of each peer's send queue.
@@ -33,6 +34,13 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// has removed a member that crashed.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(4);
 
+/// The member that a `peer-N` thread connects to.
+pub(crate) struct Peer {
+    pub(crate) id: ServerId,
+    pub(crate) addr: SocketAddr,
+    pub(crate) cluster: ClusterId,
+}
+
 /// Sends messages to one member. Dropping it stops the thread.
 pub(crate) struct PeerHandle {
     pub(crate) addr: SocketAddr,
@@ -42,27 +50,19 @@ pub(crate) struct PeerHandle {
 }
 
 impl PeerHandle {
-    /// Starts the thread for the member `to` at `addr`.
+    /// Starts the thread `peer-{index}`, which reports to the threads behind `ping` and `node`.
     pub(crate) fn start(
         index: u64,
-        to: ServerId,
-        addr: SocketAddr,
-        cluster: ClusterId,
-        (ping, node): (PingHandle, Sender<NodeEvent>),
+        peer: Peer,
+        ping: PingHandle,
+        node: Sender<NodeEvent>,
         shared: &Arc<Shared>,
-    ) -> Result<PeerHandle, String> {
+    ) -> Result<PeerHandle, SystemError> {
+        let addr = peer.addr;
         let (queue, messages) = bounded(MESSAGES_MAX);
         let waker = Waker::new()?;
-        let thread = PeerThread {
-            to,
-            addr,
-            cluster,
-            messages,
-            waker: waker.clone(),
-            ping,
-            node,
-            shared: shared.clone(),
-        };
+        let thread =
+            PeerThread { peer, messages, waker: waker.clone(), ping, node, shared: shared.clone() };
         // Linux limits thread names to 15 bytes.
         let name = format!("peer-{}", index % 100_000);
         shared.supervisor.spawn_temporary(&name, move || thread.run())?;
@@ -87,9 +87,7 @@ impl Drop for PeerHandle {
 }
 
 struct PeerThread {
-    to: ServerId,
-    addr: SocketAddr,
-    cluster: ClusterId,
+    peer: Peer,
     messages: Receiver<PeerMessage>,
     waker: Waker,
     ping: PingHandle,
@@ -106,7 +104,7 @@ enum CloseReason {
 }
 
 impl PeerThread {
-    fn run(self) -> Result<(), String> {
+    fn run(self) {
         let mut backoff = BACKOFF_MIN;
         // Start of the current run of failed connection attempts.
         let mut failing_since = None;
@@ -117,9 +115,13 @@ impl PeerThread {
                     self.report_reachability(true);
                     let connected_at = self.shared.clock.now();
                     match self.send_messages(&mut channel) {
-                        CloseReason::HandleDropped => return Ok(()),
+                        CloseReason::HandleDropped => return,
                         CloseReason::Closed => {
-                            log::debug!("connection to {} at {} closed", self.to.node, self.addr);
+                            log::debug!(
+                                "connection to {} at {} closed",
+                                self.peer.id.node,
+                                self.peer.addr
+                            );
                             self.report_closed();
                         }
                     }
@@ -128,7 +130,7 @@ impl PeerThread {
                     }
                 }
                 Err(error) => {
-                    log::debug!("cannot connect to {}: {error}", self.to.node);
+                    log::debug!("cannot connect to {}: {error}", self.peer.id.node);
                     let now = self.shared.clock.now();
                     if *failing_since.get_or_insert(now) + UNREACHABLE_AFTER <= now {
                         self.report_reachability(false);
@@ -142,7 +144,7 @@ impl PeerThread {
                 }
             }
             if self.drop_messages(backoff) {
-                return Ok(());
+                return;
             }
             backoff = (backoff * 2).min(BACKOFF_MAX);
         }
@@ -150,25 +152,25 @@ impl PeerThread {
 
     /// Tells the node state machine whether the member is reachable.
     fn report_reachability(&self, is_reachable: bool) {
-        let to = self.to.clone();
+        let to = self.peer.id.clone();
         // The `node` thread may have exited already.
         let _ = self.node.send(NodeEvent::Reachability { to, is_reachable });
     }
 
     /// Tells membership that the member may have crashed.
     fn report_closed(&self) {
-        let closed = PingCommand::ConnectionClosed(self.to.node.clone());
+        let closed = PingCommand::ConnectionClosed(self.peer.id.node.clone());
         self.ping.send_best_effort(closed);
     }
 
     fn connect(&self) -> Result<Channel, WireError> {
         let purpose = Purpose::Peer {
-            cluster: self.cluster,
+            cluster: self.peer.cluster,
             from: self.shared.me.clone(),
-            to: self.to.clone(),
+            to: self.peer.id.clone(),
         };
         let keyring = &self.shared.keyring;
-        dial(self.addr, purpose, keyring, CONNECT_TIMEOUT, WRITE_TIMEOUT)
+        dial(self.peer.addr, purpose, keyring, CONNECT_TIMEOUT, WRITE_TIMEOUT)
     }
 
     fn send_messages(&self, channel: &mut Channel) -> CloseReason {
@@ -184,7 +186,10 @@ impl PeerThread {
                             self.shared.counters.increment(Counter::MessagesLost);
                             match error {
                                 WireError::TooLarge(..) => {
-                                    log::error!("message to {} dropped: {error}", self.to.node);
+                                    log::error!(
+                                        "message to {} dropped: {error}",
+                                        self.peer.id.node
+                                    );
                                 }
                                 _ => return CloseReason::Closed,
                             }

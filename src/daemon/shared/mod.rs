@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use crossbeam_channel::Receiver;
 use dlc_model::backend::TextEncoderFn;
 use dlc_protocol::WireError;
-use dlc_protocol::client::{PageAction, PageUrls};
+use dlc_protocol::client::{PageAction, PageUrls, Refusal};
 use dlc_protocol::types::{ClusterId, ServerId};
 use dlc_transport::secure::Keyring;
 use parking_lot::RwLock;
@@ -45,7 +45,7 @@ pub(crate) struct Shared {
 /// Enables or disables remote access to the sorter page. The second argument is this machine's
 /// external IP address, if it has one.
 pub type PageHandler =
-    Box<dyn Fn(PageAction, Option<IpAddr>) -> Result<PageUrls, String> + Send + Sync>;
+    Box<dyn Fn(PageAction, Option<IpAddr>) -> Result<PageUrls, Refusal> + Send + Sync>;
 
 impl Shared {
     /// Creates the shared state, and the channel that receives the exit reason.

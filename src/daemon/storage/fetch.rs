@@ -31,7 +31,7 @@ pub(crate) fn run(
     shared: Arc<Shared>,
     duty_cycle: u32,
     results: Sender<NodeEvent>,
-) -> Result<(), String> {
+) {
     for request in requests {
         let is_present = |it: &LocatedBlob| blobs.contains_durable(it.blob.id, it.blob.digest);
         let (present, missing): (Vec<LocatedBlob>, Vec<LocatedBlob>) =
@@ -49,7 +49,6 @@ pub(crate) fn run(
             break;
         }
     }
-    Ok(())
 }
 
 /// Fetches blobs, and returns for each whether it is now durable on the local disk.

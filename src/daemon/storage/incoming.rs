@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dlc_protocol::client::Refusal;
 use dlc_protocol::peer::BlobHeader;
 use dlc_protocol::types::{BlobId, Digest};
 use dlc_protocol::{CHUNK_MAX, Frame, WireError, read_frame_into, read_message};
@@ -108,6 +109,9 @@ pub(crate) enum StoreError {
     Disk(#[from] DiskError),
     #[error("digest mismatch: the data changed in transit; check the RAM of the machines involved")]
     DigestMismatch,
+    /// The blobs are on disk, but the state machine did not record them in time.
+    #[error("{}", Refusal::Busy)]
+    NotRecorded,
     #[error(transparent)]
     Wire(#[from] WireError),
 }

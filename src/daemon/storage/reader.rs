@@ -1,5 +1,6 @@
 //! Reads whole files into memory, from a local or a remote replica, and verifies their digests.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use dlc_protocol::sdfs::LocatedBlob;
@@ -10,11 +11,25 @@ use dlc_transport::pull::{PullError, Puller};
 use super::scrub::Scrubber;
 use crate::disk::DiskError;
 
+/// Why a file could not be read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReadError {
+    /// Unlike the others, this error is permanent.
+    #[error("the file has {bytes} bytes, and the limit is {bytes_max} bytes: use a smaller file")]
+    TooLarge { bytes: u64, bytes_max: u64 },
+    #[error("no replica could be read: start a node that holds one")]
+    NoReplica,
+    #[error(transparent)]
+    Local(DiskError),
+    #[error("no replica could be read: {0}")]
+    Remote(PullError),
+}
+
 pub(crate) struct ReplicaReader {
     pub(crate) scrubber: Scrubber,
     puller: Puller,
     /// Start and end of the last remote read.
-    last_remote_read: (Time, Time),
+    last_remote_read: Range<Time>,
 }
 
 impl ReplicaReader {
@@ -29,10 +44,14 @@ impl ReplicaReader {
     }
 
     /// Reads a file from the local replica, falling back to other nodes.
-    pub(crate) fn read(&mut self, file: &LocatedBlob, bytes_max: u64) -> Result<Vec<u8>, String> {
+    pub(crate) fn read(
+        &mut self,
+        file: &LocatedBlob,
+        bytes_max: u64,
+    ) -> Result<Vec<u8>, ReadError> {
         match read_local(&self.scrubber, file, bytes_max) {
-            Err(reason) if file.blob.bytes <= bytes_max => {
-                let mut contents = self.read_remote(std::slice::from_ref(file), vec![reason]);
+            Err(error) if file.blob.bytes <= bytes_max => {
+                let mut contents = self.read_remote(std::slice::from_ref(file), vec![error]);
                 contents.pop().expect("one result per file")
             }
             content => content,
@@ -41,7 +60,7 @@ impl ReplicaReader {
 
     /// The part of the last remote read's duration that came after `time`.
     pub(crate) fn waited_since(&self, time: Time) -> Duration {
-        self.last_remote_read.1.since(self.last_remote_read.0.max(time))
+        self.last_remote_read.end.since(self.last_remote_read.start.max(time))
     }
 
     /// Reads files from other nodes. `local_errors` holds the reason why each local read failed,
@@ -49,18 +68,18 @@ impl ReplicaReader {
     pub(crate) fn read_remote(
         &mut self,
         files: &[LocatedBlob],
-        local_errors: Vec<String>,
-    ) -> Vec<Result<Vec<u8>, String>> {
+        local_errors: Vec<ReadError>,
+    ) -> Vec<Result<Vec<u8>, ReadError>> {
         let mut contents = vec![Vec::new(); files.len()];
         let clock = self.scrubber.shared.clock;
         let started = clock.now();
         let results = self.puller.read(files, &mut contents).results;
-        self.last_remote_read = (started, clock.now());
+        self.last_remote_read = started..clock.now();
         let outcomes = results.into_iter().zip(contents).zip(local_errors);
-        let outcomes = outcomes.map(|((result, content), reason)| match result {
+        let outcomes = outcomes.map(|((result, content), local_error)| match result {
             Ok(()) => Ok(content),
-            Err(PullError::NoSource) => Err(reason),
-            Err(error) => Err(format!("no replica could be read: {error}")),
+            Err(PullError::NoSource) => Err(local_error),
+            Err(error) => Err(ReadError::Remote(error)),
         });
         outcomes.collect()
     }
@@ -70,18 +89,13 @@ pub(crate) fn read_local(
     scrubber: &Scrubber,
     file: &LocatedBlob,
     bytes_max: u64,
-) -> Result<Vec<u8>, String> {
+) -> Result<Vec<u8>, ReadError> {
     if file.blob.bytes > bytes_max {
-        return Err(format!(
-            "the file has {} bytes, and the limit is {bytes_max} bytes: use a smaller file",
-            file.blob.bytes
-        ));
+        return Err(ReadError::TooLarge { bytes: file.blob.bytes, bytes_max });
     }
     match scrubber.blobs.read_expecting(file.blob.id, file.blob.bytes, file.blob.digest) {
         Ok(content) => Ok(content),
-        Err(DiskError::BlobNotFound(_)) => {
-            Err("no replica could be read: start a node that holds one".into())
-        }
-        Err(error) => Err(scrubber.report_if_lost(file.blob.id, error).to_string()),
+        Err(DiskError::BlobNotFound(_)) => Err(ReadError::NoReplica),
+        Err(error) => Err(ReadError::Local(scrubber.report_if_lost(file.blob.id, error))),
     }
 }

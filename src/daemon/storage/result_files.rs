@@ -12,7 +12,11 @@ use dlc_scheduler::jobs::Job;
 use dlc_transport::Dialer;
 use dlc_transport::push::{BlobSource, PushSink, StreamError, Targets, push};
 
-pub(crate) type ResultUpload = (Box<Job>, Placement);
+/// A finished job, and where to store its result file.
+pub(crate) struct ResultUpload {
+    pub(crate) job: Box<Job>,
+    pub(crate) placement: Placement,
+}
 
 struct ResultFile {
     content: Vec<u8>,
@@ -28,12 +32,9 @@ impl BlobSource for ResultFile {
     }
 }
 
-pub(crate) fn run(
-    uploads: Receiver<ResultUpload>,
-    dialer: &Dialer,
-    results: Sender<NodeEvent>,
-) -> Result<(), String> {
-    for (job, Placement { blob: id, targets, replicas: replica_count }) in uploads {
+pub(crate) fn run(uploads: Receiver<ResultUpload>, dialer: &Dialer, results: Sender<NodeEvent>) {
+    for ResultUpload { job, placement } in uploads {
+        let Placement { blob: id, targets, replicas: replica_count } = placement;
         let content = job.to_csv();
         let name = FileName::for_job_results(job.id);
         let bytes = content.len() as u64;
@@ -55,5 +56,4 @@ pub(crate) fn run(
             replicas,
         }));
     }
-    Ok(())
 }

@@ -20,6 +20,15 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a sleeping scrubber checks for shutdown.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The result of verifying one replica.
+pub(crate) enum Verdict {
+    Intact,
+    /// The file was deleted after the replicas were listed.
+    Deleted,
+    /// The replica is corrupt, missing or unreadable.
+    Failed(DiskError),
+}
+
 #[derive(Clone)]
 pub(crate) struct Scrubber {
     pub(crate) blobs: Arc<BlobStore>,
@@ -40,18 +49,18 @@ impl Scrubber {
 
     /// Reads a replica to the end, and reports it to the state machine if it is lost.
     ///
-    /// The inner result is the state of the replica. `on_read` is called with the size of each
-    /// read. If it fails, the check is aborted and its error becomes the outer result.
+    /// `on_read` is called with the size of each read. Its error aborts the check.
     pub(crate) fn verify<E>(
         &self,
         blob: BlobId,
         mut on_read: impl FnMut(u64) -> Result<(), E>,
-    ) -> Result<Result<(), DiskError>, E> {
+    ) -> Result<Verdict, E> {
         let mut reader = match self.blobs.open_checked(blob) {
             Ok(reader) => reader,
-            // The file was deleted after the replicas were listed.
-            Err(DiskError::BlobNotFound(_)) if !self.is_listed(blob) => return Ok(Ok(())),
-            Err(error) => return Ok(Err(self.report_if_lost(blob, error))),
+            Err(DiskError::BlobNotFound(_)) if !self.is_listed(blob) => {
+                return Ok(Verdict::Deleted);
+            }
+            Err(error) => return Ok(Verdict::Failed(self.report_if_lost(blob, error))),
         };
         reader.evict_from_page_cache();
         let mut buffer = vec![0; CHUNK_MAX.min(reader.remaining() as usize)];
@@ -59,14 +68,14 @@ impl Scrubber {
             match reader.read(&mut buffer) {
                 Ok(0) => break,
                 Ok(count) => on_read(count as u64)?,
-                Err(error) => return Ok(Err(self.report_if_lost(blob, error))),
+                Err(error) => return Ok(Verdict::Failed(self.report_if_lost(blob, error))),
             }
         }
         // Avoid polluting the page cache with cold files.
         reader.evict_from_page_cache();
         self.shared.counters.increment(Counter::ReplicasVerified);
         self.shared.counters.add(Counter::ReplicaBytesVerified, reader.trailer().bytes);
-        Ok(Ok(()))
+        Ok(Verdict::Intact)
     }
 
     /// Whether the state machine lists `blob` among this node's replicas.
@@ -95,7 +104,7 @@ impl Scrubber {
     ///
     /// The caller picks `first_shard` at random, so that a node that restarts often still covers
     /// all shards.
-    pub(crate) fn run(self, period: Duration, first_shard: u8) -> Result<(), String> {
+    pub(crate) fn run(self, period: Duration, first_shard: u8) {
         Priority::Background.apply();
         let slot = period / u32::from(BLOB_SHARDS);
         let mut shard = first_shard;
@@ -105,7 +114,6 @@ impl Scrubber {
             // If the disk cannot keep up with the period, the next shard starts immediately.
             started = self.shared.clock.now().max(started + slot);
         }
-        Ok(())
     }
 
     /// Verifies the replicas of one shard, pacing the reads over `slot`.
@@ -114,13 +122,13 @@ impl Scrubber {
         let total: u64 = replicas.iter().map(|(_, bytes)| bytes).sum();
         let mut done = 0;
         for (blob, _) in replicas {
-            let checked = self.verify(blob, |bytes| {
+            let verdict = self.verify(blob, |bytes| {
                 done += bytes;
                 let fraction = done as f64 / total.max(1) as f64;
                 self.wait_until(started + slot.mul_f64(fraction.min(1.0)))
             })?;
             // `report_if_lost` has already logged corrupt replicas.
-            if let Err(error) = checked
+            if let Verdict::Failed(error) = verdict
                 && !matches!(error, DiskError::Corrupt { .. })
             {
                 log::warn!("scrub: {error}");

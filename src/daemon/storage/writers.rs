@@ -42,18 +42,27 @@ pub(crate) enum DiskCommand {
     SaveMembers(Vec<SocketAddr>),
 }
 
-/// Returns `true` if the write of `what` succeeded, and `false` if the disk is full.
+/// The outcome of a write that did not lose data.
+#[derive(PartialEq, Eq)]
+enum WriteOutcome {
+    Durable,
+    DiskFull,
+}
+
+/// Separates a full disk, after which the write of `what` is retried, from fatal errors.
 ///
 /// # Errors
 ///
 /// Fails on any other disk error.
-fn check_write(what: &str, result: Result<(), DiskError>) -> Result<bool, String> {
-    match &result {
-        Err(error) if !error.is_full() => return Err(error.to_string()),
-        Err(error) => log::error!("{error}. Writing the {what} will be retried"),
-        Ok(()) => {}
+fn check_write(what: &str, result: Result<(), DiskError>) -> Result<WriteOutcome, DiskError> {
+    match result {
+        Ok(()) => Ok(WriteOutcome::Durable),
+        Err(error) if error.is_full() => {
+            log::error!("{error}. Writing the {what} will be retried");
+            Ok(WriteOutcome::DiskFull)
+        }
+        Err(error) => Err(error),
     }
-    Ok(result.is_ok())
 }
 
 /// Runs the `log` thread until its channel is closed.
@@ -63,10 +72,10 @@ pub(crate) fn run_log(
     blobs: &BlobStore,
     shared: &Shared,
     results: Sender<NodeEvent>,
-) -> Result<(), String> {
+) -> Result<(), DiskError> {
     blobs.set_log_reserve(journal.reserved_bytes());
     for mut write in writes {
-        while !check_write("log", append(&mut journal, &mut write))? {
+        while check_write("log", append(&mut journal, &mut write))? == WriteOutcome::DiskFull {
             if shared.supervisor.is_stopping() {
                 return Ok(());
             }
@@ -103,7 +112,7 @@ pub(crate) fn run_disk(
     shared: &Shared,
     results: Sender<NodeEvent>,
     ping: PingHandle,
-) -> Result<(), String> {
+) -> Result<(), DiskError> {
     // Membership is waiting for this id to become durable.
     let mut unsaved_cluster = None;
     let mut state = DiskState::Ok;
@@ -111,12 +120,12 @@ pub(crate) fn run_disk(
         if let Some(history) = shared.history.take_unsaved() {
             directory.set_history(history);
         }
-        if check_write("node's identity", directory.save())?
+        if check_write("node's identity", directory.save())? == WriteOutcome::Durable
             && let Some(cluster) = unsaved_cluster.take()
         {
             ping.send(PingCommand::ClusterSaved(cluster), CLUSTER_SAVED_TIMEOUT);
         }
-        let new_state = disk_state(&blobs, state == DiskState::Full);
+        let new_state = disk_state(&blobs, state);
         if new_state != std::mem::replace(&mut state, new_state)
             && results.send(NodeEvent::Disk(new_state)).is_err()
         {
@@ -150,7 +159,8 @@ pub(crate) fn run_disk(
     check_write("node's identity", directory.save()).map(|_| ())
 }
 
-fn disk_state(blobs: &BlobStore, was_full: bool) -> DiskState {
+fn disk_state(blobs: &BlobStore, previous: DiskState) -> DiskState {
+    let was_full = previous == DiskState::Full;
     let threshold = if was_full { 2 * FULL_THRESHOLD_BYTES } else { FULL_THRESHOLD_BYTES };
     match blobs.free_bytes() {
         Ok(free) if free < threshold => DiskState::Full,

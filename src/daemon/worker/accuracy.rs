@@ -5,6 +5,17 @@ use std::collections::HashMap;
 use dlc_protocol::client::Row;
 use dlc_protocol::scheduler::Accuracy;
 
+/// Why a dataset's labels file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum LabelsError {
+    /// The file is not valid CSV.
+    #[error(transparent)]
+    Csv(#[from] csv::Error),
+    /// The header lacks this column.
+    #[error("its header has no column {0:?}")]
+    MissingColumn(&'static str),
+}
+
 /// Compares `rows` with the ground truth in `labels`, a CSV file with the columns `file` and
 /// `label`.
 ///
@@ -13,7 +24,7 @@ use dlc_protocol::scheduler::Accuracy;
 /// # Errors
 ///
 /// Fails if the CSV is malformed or its header lacks one of the columns.
-pub fn accuracy(rows: impl Iterator<Item = Row>, labels: &[u8]) -> Result<Accuracy, String> {
+pub fn accuracy(rows: impl Iterator<Item = Row>, labels: &[u8]) -> Result<Accuracy, LabelsError> {
     let labels = read_labels(labels)?;
     let mut accuracy = Accuracy::default();
     for row in rows {
@@ -27,17 +38,17 @@ pub fn accuracy(rows: impl Iterator<Item = Row>, labels: &[u8]) -> Result<Accura
 }
 
 /// Parses the CSV into a map from file name to label.
-fn read_labels(text: &[u8]) -> Result<HashMap<String, String>, String> {
+fn read_labels(text: &[u8]) -> Result<HashMap<String, String>, LabelsError> {
     let mut reader = csv::Reader::from_reader(text);
-    let header = reader.headers().map_err(|error| error.to_string())?.clone();
-    let column = |name: &str| {
+    let header = reader.headers()?.clone();
+    let column = |name: &'static str| {
         let index = header.iter().position(|heading| heading.trim() == name);
-        index.ok_or_else(|| format!("its header has no column {name:?}"))
+        index.ok_or(LabelsError::MissingColumn(name))
     };
     let file = column("file")?;
     let label = column("label")?;
     let row = |record: csv::Result<csv::StringRecord>| {
-        let record = record.map_err(|error| error.to_string())?;
+        let record = record?;
         let cell = |index: usize| record.get(index).unwrap_or_default().to_string();
         Ok((cell(file), cell(label)))
     };
@@ -66,7 +77,7 @@ mod tests {
         let result = compare(labels).expect("valid labels");
         assert_eq!((result.correct, result.labelled), (1, 3));
         let error = compare(b"name,label\n").expect_err("no files");
-        assert!(error.contains("\"file\""), "{error}");
+        assert!(matches!(error, LabelsError::MissingColumn("file")), "{error}");
         compare(b"file,label\na\n").expect_err("a cell is missing");
     }
 }

@@ -38,7 +38,7 @@ pub(crate) fn run(
     results: Sender<NodeEvent>,
     models: &ModelCache,
     shared: &Shared,
-) -> Result<(), String> {
+) {
     Priority::Compute.apply();
     for task in tasks {
         shared.inference.begin_batch();
@@ -67,7 +67,6 @@ pub(crate) fn run(
             break;
         }
     }
-    Ok(())
 }
 
 fn classify(

@@ -5,6 +5,7 @@
 //! use a stub, so they do not need libtorch.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use dlc_protocol::types::Time;
 use dlc_scheduler::jobs::Job;
 use parking_lot::Mutex;
 
+use crate::clock::Clock;
 use crate::priority::Priority;
 use crate::storage::reader::ReplicaReader;
 use crate::worker::accuracy::accuracy;
@@ -96,6 +98,7 @@ impl ModelCache {
 }
 
 pub(crate) struct LoadThread {
+    pub(crate) clock: Clock,
     pub(crate) reader: ReplicaReader,
     pub(crate) loader: Box<dyn BackendLoader>,
     pub(crate) models: ModelCache,
@@ -103,7 +106,7 @@ pub(crate) struct LoadThread {
 }
 
 impl LoadThread {
-    pub(crate) fn run(mut self, commands: Receiver<LoadCommand>) -> Result<(), String> {
+    pub(crate) fn run(mut self, commands: Receiver<LoadCommand>) {
         Priority::Compute.apply();
         loop {
             let result = match commands.recv_timeout(IDLE_TIMEOUT / 4) {
@@ -112,13 +115,13 @@ impl LoadThread {
                     job: job.id,
                     accuracy: self.compute_accuracy(&job, &labels),
                 },
-                Err(RecvTimeoutError::Timeout) => NodeEvent::ModelsEvicted(
-                    self.models.evict_idle(self.reader.scrubber.shared.clock.now()),
-                ),
-                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+                Err(RecvTimeoutError::Timeout) => {
+                    NodeEvent::ModelsEvicted(self.models.evict_idle(self.clock.now()))
+                }
+                Err(RecvTimeoutError::Disconnected) => return,
             };
             if self.results.send(result).is_err() {
-                return Ok(());
+                return;
             }
         }
     }
@@ -140,30 +143,33 @@ impl LoadThread {
             Ok(LoadedModel { backend: model, manifest })
         });
         let result = loaded.map(|loaded| {
-            let now = self.reader.scrubber.shared.clock.now();
+            let now = self.clock.now();
             self.models.insert(model.clone(), now, loaded);
         });
         NodeEvent::ModelLoaded { model, result }
     }
 
     fn read_model(&mut self, files: &ModelFiles) -> Result<(Manifest, Vec<u8>), String> {
-        let manifest = self.reader.read(&files.manifest, MODEL_BYTES_MAX)?;
+        let manifest = self
+            .reader
+            .read(&files.manifest, MODEL_BYTES_MAX)
+            .map_err(|error| error.to_string())?;
         let manifest = Manifest::parse(&manifest, files.manifest.blob.name.as_str());
-        let weights = self.reader.read(&files.weights, MODEL_BYTES_MAX)?;
+        let weights =
+            self.reader.read(&files.weights, MODEL_BYTES_MAX).map_err(|error| error.to_string())?;
         Ok((manifest.map_err(|error| error.to_string())?, weights))
     }
 
     fn compute_accuracy(&mut self, job: &Job, labels: &LocatedBlob) -> Option<Accuracy> {
-        let read = self.reader.read(labels, LABELS_BYTES_MAX);
-        let computed = read.and_then(|labels| accuracy(job.rows(), &labels));
-        let computed = computed.inspect_err(|reason| {
+        let warn = |reason: &dyn Display| {
             let job = job.id;
             let labels = &labels.blob.name;
             log::warn!(
                 "cannot compute the accuracy of job {job} from the labels in {labels}: {reason}"
             );
-        });
-        computed.ok()
+        };
+        let labels = self.reader.read(labels, LABELS_BYTES_MAX).inspect_err(|error| warn(error));
+        accuracy(job.rows(), &labels.ok()?).inspect_err(|error| warn(error)).ok()
     }
 }
 

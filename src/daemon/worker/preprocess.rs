@@ -20,7 +20,14 @@ use super::infer::DecodedTask;
 use super::load::ModelCache;
 use super::prefetch::{InputTensor, Prefetcher, locate};
 use crate::shared::Shared;
-use crate::storage::reader::{ReplicaReader, read_local};
+use crate::storage::reader::{ReadError, ReplicaReader, read_local};
+
+/// A task that this node has accepted.
+pub(crate) struct AssignedTask {
+    pub(crate) assignment: Assignment,
+    /// When this node received it.
+    pub(crate) assigned_at: Time,
+}
 
 pub(crate) struct PreprocessThread {
     pub(crate) reader: ReplicaReader,
@@ -32,8 +39,8 @@ pub(crate) struct PreprocessThread {
 }
 
 impl PreprocessThread {
-    /// Runs until `tasks` is closed. Each task is paired with the time at which it was assigned.
-    pub(crate) fn run(mut self, tasks: Receiver<(Assignment, Time)>) -> Result<(), String> {
+    /// Runs until `tasks` is closed.
+    pub(crate) fn run(mut self, tasks: Receiver<AssignedTask>) {
         loop {
             let task = if self.prefetcher.is_idle() {
                 tasks.recv().map_err(|_| TryRecvError::Disconnected)
@@ -41,7 +48,9 @@ impl PreprocessThread {
                 tasks.try_recv()
             };
             let is_running = match task {
-                Ok((assignment, assigned_at)) => self.preprocess(assignment, assigned_at),
+                Ok(AssignedTask { assignment, assigned_at }) => {
+                    self.preprocess(assignment, assigned_at)
+                }
                 Err(TryRecvError::Empty) => {
                     self.prefetch(&tasks);
                     true
@@ -49,7 +58,7 @@ impl PreprocessThread {
                 Err(TryRecvError::Disconnected) => false,
             };
             if !is_running {
-                return Ok(());
+                return;
             }
         }
     }
@@ -104,7 +113,7 @@ impl PreprocessThread {
     }
 
     /// Reads and decodes the next batch of hinted inputs. Stops early when a task arrives.
-    pub(crate) fn prefetch(&mut self, tasks: &Receiver<(Assignment, Time)>) {
+    pub(crate) fn prefetch(&mut self, tasks: &Receiver<AssignedTask>) {
         let started = self.shared.clock.now();
         let compute_threads = rayon::current_num_threads();
         let Some((model, mut files)) = self.prefetcher.next_batch(started, compute_threads) else {
@@ -139,42 +148,38 @@ impl PreprocessThread {
         let next = files.iter().enumerate().take_while(|_| should_continue());
         let local = next.par_bridge().map(|(index, file)| {
             let content = read_local(scrubber, file, FILE_BYTES_MAX);
-            (index, decode(file, content, manifest))
+            (index, content.map(|content| decode(&content, manifest)))
         });
-        let local: BTreeMap<usize, Result<InputTensor, Outcome>> = local.collect();
-        let mut decoded: Vec<_> = local.into_values().collect();
-        let unread = decoded.iter().enumerate();
-        let unread = unread.filter_map(|(index, decoded)| match decoded {
-            Err(Outcome::Unavailable(reason)) => Some((index, reason.clone())),
-            _ => None,
-        });
-        let (unread, reasons): (Vec<usize>, Vec<String>) = unread.unzip();
+        let mut decoded = BTreeMap::new();
+        let mut unread = Vec::new();
+        let mut local_errors = Vec::new();
+        for (index, result) in local.collect::<BTreeMap<_, _>>() {
+            match result {
+                Ok(result) => drop(decoded.insert(index, result)),
+                // This is permanent. Other reads may succeed once a holder is back.
+                Err(error @ ReadError::TooLarge { .. }) => {
+                    decoded.insert(index, Err(Outcome::Error(error.to_string())));
+                }
+                Err(error) => {
+                    unread.push(index);
+                    local_errors.push(error);
+                }
+            }
+        }
         if !unread.is_empty() {
             let files: Vec<LocatedBlob> =
                 unread.iter().map(|index| files[*index].clone()).collect();
-            let contents = self.reader.read_remote(&files, reasons);
-            let remote = files.par_iter().zip(contents);
-            let remote = remote.map(|(file, content)| decode(file, content, manifest));
-            for (index, remote) in unread.into_iter().zip(remote.collect::<Vec<_>>()) {
-                decoded[index] = remote;
-            }
+            let contents = self.reader.read_remote(&files, local_errors);
+            let remote = contents.into_par_iter().map(|content| match content {
+                Ok(content) => decode(&content, manifest),
+                Err(error) => Err(Outcome::Unavailable(error.to_string())),
+            });
+            decoded.extend(unread.into_iter().zip(remote.collect::<Vec<_>>()));
         }
-        decoded
+        decoded.into_values().collect()
     }
 }
 
-fn decode(
-    file: &LocatedBlob,
-    content: Result<Vec<u8>, String>,
-    manifest: &Manifest,
-) -> Result<InputTensor, Outcome> {
-    // An oversized file fails permanently. Other reads may succeed once a holder is back.
-    let content = content.map_err(|reason| {
-        if file.blob.bytes > FILE_BYTES_MAX {
-            Outcome::Error(reason)
-        } else {
-            Outcome::Unavailable(reason)
-        }
-    })?;
-    preprocess_image(&content, manifest).map_err(|error| Outcome::Error(error.to_string()))
+fn decode(content: &[u8], manifest: &Manifest) -> Result<InputTensor, Outcome> {
+    preprocess_image(content, manifest).map_err(|error| Outcome::Error(error.to_string()))
 }

@@ -181,21 +181,16 @@ impl PeerThread {
             let mut sent = 0;
             loop {
                 match self.messages.try_recv() {
-                    Ok(message) => {
-                        if let Err(error) = write_message(channel, &message) {
+                    Ok(message) => match write_message(channel, &message) {
+                        Ok(()) => sent += 1,
+                        Err(error) => {
                             self.shared.counters.increment(Counter::MessagesLost);
-                            match error {
-                                WireError::TooLarge(..) => {
-                                    log::error!(
-                                        "message to {} dropped: {error}",
-                                        self.peer.id.node
-                                    );
-                                }
-                                _ => return CloseReason::Closed,
+                            if !matches!(error, WireError::TooLarge(..)) {
+                                return CloseReason::Closed;
                             }
+                            log::error!("message to {} dropped: {error}", self.peer.id.node);
                         }
-                        sent += 1;
-                    }
+                    },
                     Err(TryRecvError::Empty) => break,
                     Err(TryRecvError::Disconnected) => return CloseReason::HandleDropped,
                 }

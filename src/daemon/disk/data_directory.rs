@@ -210,7 +210,7 @@ impl DataDirectory {
         self.address = Some(addr);
     }
 
-    /// Sets the serialized event history.
+    /// Sets the serialized event history, for [`DataDirectory::save_history`].
     pub fn set_history(&mut self, history: String) {
         self.history = Some(history);
     }
@@ -221,7 +221,20 @@ impl DataDirectory {
         String::from_utf8_lossy(&saved).into()
     }
 
-    /// Makes all changes durable.
+    /// Writes the history if it has changed. Nothing depends on it, so a failure is only logged. On
+    /// a full disk, the next call tries again.
+    pub fn save_history(&mut self) {
+        let Some(history) = self.history.take() else {
+            return;
+        };
+        match replace_file(&self.path.join(HISTORY_FILE), &[history.as_bytes()]) {
+            Ok(()) => {}
+            Err(error) if error.is_full() => self.history = Some(history),
+            Err(error) => log::warn!("{error}: `why` will lack the latest events after a restart"),
+        }
+    }
+
+    /// Makes the identity and the address durable.
     ///
     /// # Errors
     ///
@@ -234,10 +247,6 @@ impl DataDirectory {
         if let Some(addr) = self.address {
             replace_file(&self.path.join(ADDRESS_FILE), &[addr.to_string().as_bytes()])?;
             self.address = None;
-        }
-        if let Some(history) = &self.history {
-            replace_file(&self.path.join(HISTORY_FILE), &[history.as_bytes()])?;
-            self.history = None;
         }
         Ok(())
     }

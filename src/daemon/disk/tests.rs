@@ -384,3 +384,20 @@ fn a_directory_in_an_older_format_is_refused_with_advice_and_left_unchanged() {
     }
     assert_eq!(contents(), before);
 }
+
+#[test]
+fn unwritable_history_does_not_fail_the_save_of_the_identity() {
+    let dir = temp_dir();
+    let mut directory = open(dir.path(), "n1").expect("opened");
+    let obstacle = dir.path().join("history.new");
+    fs::create_dir(&obstacle).expect("created");
+    directory.set_history("lost\n".into());
+    directory.set_cluster(ClusterId(7));
+    directory.save().expect("saved");
+    directory.save_history();
+    assert_eq!(directory.history(), "");
+    fs::remove_dir(&obstacle).expect("removed");
+    directory.set_history("saved\n".into());
+    directory.save_history();
+    assert_eq!(directory.history(), "saved\n");
+}

@@ -117,14 +117,12 @@ pub(crate) fn run_disk(
     let mut unsaved_cluster = None;
     let mut state = DiskState::Ok;
     loop {
-        if let Some(history) = shared.history.take_unsaved() {
-            directory.set_history(history);
-        }
         if check_write("node's identity", directory.save())? == WriteOutcome::Durable
             && let Some(cluster) = unsaved_cluster.take()
         {
             ping.send(PingCommand::ClusterSaved(cluster), CLUSTER_SAVED_TIMEOUT);
         }
+        save_history(&mut directory, shared);
         let new_state = disk_state(&blobs, state);
         if new_state != std::mem::replace(&mut state, new_state)
             && results.send(NodeEvent::Disk(new_state)).is_err()
@@ -153,10 +151,16 @@ pub(crate) fn run_disk(
             DiskCommand::SaveMembers(members) => directory.set_members(members),
         }
     }
+    check_write("node's identity", directory.save())?;
+    save_history(&mut directory, shared);
+    Ok(())
+}
+
+fn save_history(directory: &mut DataDirectory, shared: &Shared) {
     if let Some(history) = shared.history.take_unsaved() {
         directory.set_history(history);
     }
-    check_write("node's identity", directory.save()).map(|_| ())
+    directory.save_history();
 }
 
 fn disk_state(blobs: &BlobStore, previous: DiskState) -> DiskState {

@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -302,9 +302,11 @@ impl BlobStore {
     /// Moves a corrupt file to `corrupt/` for inspection, deleting the oldest files there if the
     /// limit is reached. Returns the error to report.
     fn quarantine(&self, file: &Path) -> DiskError {
-        let modified = |path: &PathBuf| fs::metadata(path).and_then(|it| it.modified()).ok();
+        // A rename updates ctime, but not mtime.
+        let quarantined_at =
+            |path: &PathBuf| fs::metadata(path).map(|it| (it.ctime(), it.ctime_nsec())).ok();
         let mut quarantined = list_directory(&self.corrupt_dir).unwrap_or_default();
-        quarantined.sort_by_key(modified);
+        quarantined.sort_by_cached_key(quarantined_at);
         let excess = quarantined.len().saturating_sub(QUARANTINE_MAX - 1);
         for old in &quarantined[..excess] {
             let _ = fs::remove_file(old);

@@ -117,6 +117,12 @@ impl BlobStore {
             for path in list_directory(&directory)? {
                 match self.open_file(&path) {
                     Ok((_, trailer)) => ids.push(trailer.id),
+                    Err(DiskError::Io { .. }) if path.is_dir() => {
+                        log::warn!(
+                            "ignoring {}: it is not a blob, and can be removed",
+                            path.display()
+                        );
+                    }
                     Err(error @ DiskError::Io { .. }) if !error.is_data_loss() => {
                         return Err(error);
                     }

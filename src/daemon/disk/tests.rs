@@ -401,3 +401,11 @@ fn unwritable_history_does_not_fail_the_save_of_the_identity() {
     directory.save_history();
     assert_eq!(directory.history(), "saved\n");
 }
+
+#[test]
+fn stray_directory_in_a_shard_does_not_prevent_the_start() {
+    let dir = temp_dir();
+    store(&blobs(dir.path()).0, blob(5), b"0123456789");
+    fs::create_dir(only_file(dir.path()).with_file_name("stray")).expect("created");
+    assert_eq!(blobs(dir.path()).1, [blob(5)]);
+}

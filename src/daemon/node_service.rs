@@ -390,14 +390,7 @@ impl NodeService {
         headers: &[BlobHeader],
         downstream: Targets,
     ) -> Result<(), WireError> {
-        let mut sizes = headers.iter().map(|header| header.bytes);
-        let total = sizes.try_fold(0u64, u64::checked_add);
-        if total.is_none()
-            || headers.len() > PUT_FILES_MAX
-            || downstream.addresses.len() > TARGETS_MAX
-        {
-            return Err(too_many_files());
-        }
+        check_upload_limits(headers, downstream)?;
         let incoming = IncomingUpload::new(&self.blobs, headers);
         let (acks, ack_receiver) = bounded(TARGETS_MAX + 1);
         std::thread::scope(|scope| {
@@ -528,6 +521,20 @@ fn relay_acks(
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
     }
+}
+
+fn check_upload_limits(headers: &[BlobHeader], downstream: Targets) -> Result<(), WireError> {
+    if headers.len() > PUT_FILES_MAX {
+        return Err(too_many_files());
+    }
+    if downstream.addresses.len() > TARGETS_MAX {
+        let problem = format!("an upload names more than {TARGETS_MAX} downstream nodes");
+        return Err(WireError::Malformed(problem));
+    }
+    if headers.iter().map(|header| header.bytes).try_fold(0, u64::checked_add).is_none() {
+        return Err(WireError::Malformed("the total size of an upload overflows 64 bits".into()));
+    }
+    Ok(())
 }
 
 fn to_wire_error(error: DiskError) -> WireError {

@@ -6,7 +6,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt as _};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt as _, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -185,6 +185,11 @@ impl Keyring {
     pub fn write_token(&self, path: &Path) -> io::Result<()> {
         let mut options = File::options();
         let mut file = options.create(true).write(true).truncate(true).mode(0o640).open(path)?;
+        // `mode` applies only to a new file.
+        let mode = file.metadata()?.permissions().mode() & 0o777;
+        if mode & !0o640 != 0 {
+            file.set_permissions(std::fs::Permissions::from_mode(mode & 0o640))?;
+        }
         file.write_all(format!("{}\n", self.tokens()[0]).as_bytes())
     }
 
@@ -260,6 +265,16 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
+
+    #[test]
+    fn existing_token_file_stops_being_world_readable() {
+        let file = NamedTempFile::new().expect("created");
+        file.as_file().set_permissions(std::fs::Permissions::from_mode(0o644)).expect("set");
+        let keyring = Keyring::new(Path::new("test"), vec![Key::new([1; KEY_LENGTH])]);
+        keyring.write_token(file.path()).expect("written");
+        let mode = file.as_file().metadata().expect("read").permissions().mode();
+        assert_eq!(mode & 0o777, 0o640);
+    }
 
     fn write(path: &Path, bytes: &[u8], mode: u32) {
         fs::write(path, bytes).expect("written");

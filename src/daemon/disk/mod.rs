@@ -27,7 +27,9 @@ mod durable;
 mod error;
 mod journal;
 
-pub use self::blobs::{BlobBatch, BlobStore, BlobWriter, FREE_BYTES_MIN};
+#[cfg(test)]
+pub use self::blobs::FREE_BYTES_MIN;
+pub use self::blobs::{BlobBatch, BlobStore, BlobWriter};
 pub use self::data_directory::{DataDirectory, last_address, replace_identity};
 pub use self::error::{DiskError, IdentityError, LogDamage};
 pub use self::journal::Journal;

@@ -1,15 +1,16 @@
 //! Tests of the blob store and the data directory on a real file system.
 
 use std::fs;
-use std::io::Write;
-use std::path::Path;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 
 use dlc_protocol::types::{
-    ClusterId, Digest, FileName, Identity, Incarnation, NodeId, StorageId, Term,
+    BlobId, ClusterId, Digest, FileName, Identity, Incarnation, NodeId, StorageId, Term,
 };
 use tempfile::TempDir;
 use test_support::Disk;
 
+use super::error::io_error;
 use super::*;
 use crate::config::NameSource;
 
@@ -239,9 +240,9 @@ fn an_upload_that_does_not_fit_is_refused_with_the_path() {
     assert!(error.is_full());
     let text = error.to_string();
     assert!(text.contains("bytes in ") && text.contains("/blobs: "), "{text}");
-    let full = super::io_error("write", Path::new("x"))(io::ErrorKind::StorageFull.into());
+    let full = io_error("write", Path::new("x"))(io::ErrorKind::StorageFull.into());
     assert!(full.is_full());
-    assert!(!super::io_error("write", Path::new("x"))(io::ErrorKind::NotFound.into()).is_full());
+    assert!(!io_error("write", Path::new("x"))(io::ErrorKind::NotFound.into()).is_full());
 }
 
 #[test]

@@ -234,15 +234,14 @@ impl NodeService {
     }
 
     fn encode(&self, texts: &[String]) -> Reply {
-        let is_short = |text: &String| text.len() <= TEXT_MAX;
-        let encoded = match self.shared.encoder.get() {
-            Some(encode) if texts.len() <= TEXTS_MAX && texts.iter().all(is_short) => {
-                encode(texts).map_err(|error| error.to_string())
-            }
-            Some(_) => Err("the prompts are too long or too many: shorten them".into()),
-            None => Err("this node has no text encoder: use another node".into()),
+        let failed = |reason: &str| Reply::Refused(Refusal::Failed(reason.into()));
+        let Some(encode) = self.shared.encoder.get() else {
+            return failed("this node has no text encoder: use another node");
         };
-        encoded.map_or_else(|reason| Reply::Refused(Refusal::Failed(reason)), Reply::Embeddings)
+        if texts.len() > TEXTS_MAX || texts.iter().any(|text| text.len() > TEXT_MAX) {
+            return failed("the prompts are too long or too many: shorten them");
+        }
+        encode(texts).map_or_else(|error| failed(&error.to_string()), Reply::Embeddings)
     }
 
     fn stats(&self) -> Reply {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
-use dlc_model::backend::{Backend, ModelOutput};
+use dlc_model::backend::{Backend, BackendError, ModelOutput};
 use dlc_model::linear::Matrix;
 use dlc_model::postprocess::{EMBEDDING_DIMENSIONS_MAX, normalize, quantize_embedding};
 use dlc_node::io::NodeEvent;
@@ -31,6 +31,15 @@ pub(crate) struct DecodedTask {
     pub(crate) pixels: Vec<f32>,
     /// When this node received the task.
     pub(crate) assigned_at: Time,
+}
+
+/// Why a whole task failed. Each of its inputs gets an error row.
+#[derive(Debug, thiserror::Error)]
+enum TaskError {
+    #[error(transparent)]
+    Backend(#[from] BackendError),
+    #[error("the embeddings of one batch differ in length: check the model")]
+    RaggedEmbeddings,
 }
 
 pub(crate) fn run(
@@ -73,7 +82,7 @@ fn classify(
     loaded: &LoadedModel,
     pixels: &[f32],
     output_kind: OutputKind,
-) -> Result<Vec<Outcome>, String> {
+) -> Result<Vec<Outcome>, TaskError> {
     let LoadedModel { backend, manifest } = loaded;
     if pixels.is_empty() {
         // No input of the task could be decoded, and a linear head cannot take an empty matrix.
@@ -86,11 +95,10 @@ fn classify(
     let outputs = match &manifest.head {
         Some(head) => {
             let embeddings = embed(backend.as_ref(), pixels)?;
-            head.probabilities(&Matrix::try_from(embeddings)?).into()
+            let batch = Matrix::try_from(embeddings).map_err(|_| TaskError::RaggedEmbeddings)?;
+            head.probabilities(&batch).into()
         }
-        None => {
-            backend.run(pixels, ModelOutput::Probabilities).map_err(|error| error.to_string())?
-        }
+        None => backend.run(pixels, ModelOutput::Probabilities)?,
     };
     let outcomes = outputs.iter().map(|output| {
         let labels = manifest.rank(output);
@@ -107,9 +115,8 @@ fn classify(
 }
 
 /// Computes L2-normalized embeddings.
-fn embed(model: &dyn Backend, pixels: &[f32]) -> Result<Vec<Vec<f32>>, String> {
-    let mut embeddings =
-        model.run(pixels, ModelOutput::Embeddings).map_err(|error| error.to_string())?;
+fn embed(model: &dyn Backend, pixels: &[f32]) -> Result<Vec<Vec<f32>>, BackendError> {
+    let mut embeddings = model.run(pixels, ModelOutput::Embeddings)?;
     embeddings.iter_mut().for_each(|embedding| normalize(embedding));
     Ok(embeddings)
 }

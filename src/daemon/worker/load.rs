@@ -134,30 +134,24 @@ impl LoadThread {
             // Fails only during shutdown.
             let _ = self.results.send(NodeEvent::ModelsEvicted(unloaded));
         }
-        let loaded = self.read_model(files).map_err(LoadFailure::Unavailable);
-        let loaded = loaded.and_then(|(manifest, weights)| {
-            let model = self.loader.load(&manifest, &weights);
-            let model = model.map_err(|error| {
-                LoadFailure::Refused(format!("model {}: {error}", manifest.name))
-            })?;
-            Ok(LoadedModel { backend: model, manifest })
-        });
-        let result = loaded.map(|loaded| {
+        let result = self.read_and_load(files).map(|loaded| {
             let now = self.clock.now();
             self.models.insert(model.clone(), now, loaded);
         });
         NodeEvent::ModelLoaded { model, result }
     }
 
-    fn read_model(&mut self, files: &ModelFiles) -> Result<(Manifest, Vec<u8>), String> {
-        let manifest = self
-            .reader
-            .read(&files.manifest, MODEL_BYTES_MAX)
-            .map_err(|error| error.to_string())?;
-        let manifest = Manifest::parse(&manifest, files.manifest.blob.name.as_str());
-        let weights =
-            self.reader.read(&files.weights, MODEL_BYTES_MAX).map_err(|error| error.to_string())?;
-        Ok((manifest.map_err(|error| error.to_string())?, weights))
+    fn read_and_load(&mut self, files: &ModelFiles) -> Result<LoadedModel, LoadFailure> {
+        let unavailable = |error: &dyn Display| LoadFailure::Unavailable(error.to_string());
+        let mut read =
+            |file| self.reader.read(file, MODEL_BYTES_MAX).map_err(|error| unavailable(&error));
+        let manifest = read(&files.manifest)?;
+        let weights = read(&files.weights)?;
+        let manifest = Manifest::parse(&manifest, files.manifest.blob.name.as_str())
+            .map_err(|error| unavailable(&error))?;
+        let refused = |error| LoadFailure::Refused(format!("model {}: {error}", manifest.name));
+        let backend = self.loader.load(&manifest, &weights).map_err(refused)?;
+        Ok(LoadedModel { backend, manifest })
     }
 
     fn compute_accuracy(&mut self, job: &Job, labels: &LocatedBlob) -> Option<Accuracy> {

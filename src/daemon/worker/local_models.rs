@@ -6,11 +6,23 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail};
 use dlc_model::manifest::{Manifest, ManifestError};
 use dlc_protocol::CHUNK_MAX;
 use dlc_protocol::client::{LocalModel, Refusal, Reply};
 use dlc_protocol::types::{ModelFile, ModelName};
+
+/// Why a model in the directory cannot be published.
+#[derive(Debug, thiserror::Error)]
+enum LocalModelError {
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    #[error("{0}: the weights are empty or not a file: {WEIGHTS_ADVICE}")]
+    EmptyWeights(PathBuf),
+    #[error("{path}: cannot read the weights: {cause}: {WEIGHTS_ADVICE}")]
+    UnreadableWeights { path: PathBuf, cause: io::Error },
+}
+
+const WEIGHTS_ADVICE: &str = "run `make models`, or copy the weights there";
 
 /// The model directory, as given by `--models`.
 #[derive(Clone, Debug)]
@@ -47,7 +59,7 @@ impl LocalModels {
 }
 
 /// Lists the models in `dir`, sorted by name.
-pub(super) fn list_models(dir: &Path) -> Result<Vec<LocalModel>> {
+fn list_models(dir: &Path) -> Result<Vec<LocalModel>, ManifestError> {
     let unreadable = |cause| ManifestError::Unreadable { path: dir.into(), cause };
     let mut models = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(unreadable)? {
@@ -63,15 +75,13 @@ pub(super) fn list_models(dir: &Path) -> Result<Vec<LocalModel>> {
 }
 
 /// Checks that the manifest at `path` is valid and that its weights file exists.
-fn check_files(path: &Path) -> Result<()> {
+fn check_files(path: &Path) -> Result<(), LocalModelError> {
     let weights = path.with_file_name(Manifest::read(path)?.weights);
-    let problem = match std::fs::metadata(&weights) {
-        Ok(metadata) if metadata.is_file() && metadata.len() > 0 => return Ok(()),
-        Ok(_) => "the weights are empty or not a file".into(),
-        Err(error) => format!("cannot read the weights: {error}"),
-    };
-    let weights = weights.display();
-    bail!("{weights}: {problem}: run `make models`, or copy the weights there")
+    match std::fs::metadata(&weights) {
+        Ok(metadata) if metadata.is_file() && metadata.len() > 0 => Ok(()),
+        Ok(_) => Err(LocalModelError::EmptyWeights(weights)),
+        Err(cause) => Err(LocalModelError::UnreadableWeights { path: weights, cause }),
+    }
 }
 
 #[cfg(test)]

@@ -52,9 +52,8 @@ impl MessageType {
             (Self::Node, node_proto::ATTRIBUTE)
             | (Self::Function, function_proto::ATTRIBUTE_PROTO) => Self::Attribute,
             (Self::Graph, graph_proto::SPARSE_INITIALIZER)
-            | (Self::Attribute, attribute_proto::SPARSE_TENSOR | attribute_proto::SPARSE_TENSORS) => {
-                Self::SparseTensor
-            }
+            | (Self::Attribute, attribute_proto::SPARSE_TENSOR)
+            | (Self::Attribute, attribute_proto::SPARSE_TENSORS) => Self::SparseTensor,
             (Self::Graph, graph_proto::INITIALIZER)
             | (Self::Attribute, attribute_proto::T | attribute_proto::TENSORS)
             | (Self::SparseTensor, sparse_tensor_proto::VALUES | sparse_tensor_proto::INDICES) => {

@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn encode_picks_the_highest_scoring_segmentation() {
-        let vocabulary = "0\t<pad>\n0\t</s>\n-3\t\u{2581}a\n-9\t\u{2581}\n-4\t\u{2581}rose\n-5\tro\n-6\tse\n-1\t<0xC3>\n-1\t<0x9F>\n-2\ts";
+        let vocabulary = "0\t<pad>\n0\t</s>\n-3\t\u{2581}a\n-9\t\u{2581}\n-4\t\u{2581}rose\n\
+                          -5\tro\n-6\tse\n-1\t<0xC3>\n-1\t<0x9F>\n-2\ts";
         let tokenizer = Tokenizer::parse(vocabulary).expect("valid");
         let encode = |text: &str| {
             let ids = tokenizer.encode(text);

@@ -47,7 +47,7 @@
 //! 4. `storage` holds the threads that access the data directory.
 //! 5. `shared` is the state that all threads share. `ping_handle` and `driver_request` are the
 //!    messages to the `ping` and `node` threads.
-//! 6. `disk`, `supervisor`, `config` and the other small modules know nothing of specific threads.
+//! 6. `disk`, `supervisor`, `config` and the other small modules import none of the above.
 //!
 //! # Channels
 //!

@@ -87,6 +87,50 @@ fn has_numeric_suffix(name: &NodeId, base: &NodeId) -> bool {
     number.is_some_and(|number| number.parse::<u32>().is_ok())
 }
 
+/// Returns the identity with which a process starts in the locked directory `path`.
+fn next_identity(
+    path: &Path,
+    node: &NodeId,
+    name_source: NameSource,
+    new_storage: StorageId,
+) -> Result<Identity, DiskError> {
+    let has_fixed_name = name_source == NameSource::Argument;
+    let mut identity = match read_identity(path)? {
+        Some(identity)
+            if has_fixed_name
+                && identity.cluster.is_some()
+                && identity.node != *node
+                && !has_numeric_suffix(&identity.node, node) =>
+        {
+            return Err(DiskError::WrongNode {
+                path: path.join("identity.json"),
+                owner: identity.node,
+                requested: node.clone(),
+            });
+        }
+        // Either the first start did not finish, or an operator has moved a corrupt log away.
+        // The votes and acknowledgements in that log are lost, so Raft must see a new server
+        // id. The blobs are kept.
+        Some(identity) if !path.join("format").exists() && !path.join("log").exists() => {
+            Identity { storage: new_storage, ..identity }
+        }
+        Some(identity) => identity,
+        None => Identity {
+            node: node.clone(),
+            storage: new_storage,
+            incarnation: Incarnation(0),
+            cluster: None,
+            members: Vec::new(),
+        },
+    };
+    // The name can be changed until the node has joined a cluster.
+    if has_fixed_name && identity.cluster.is_none() {
+        identity.node = node.clone();
+    }
+    identity.incarnation.0 += 1;
+    Ok(identity)
+}
+
 impl DataDirectory {
     /// Locks the data directory `path` for `node`, and increments the incarnation.
     ///
@@ -112,40 +156,7 @@ impl DataDirectory {
         let created = builder.recursive(true).mode(0o700).create(path);
         created.map_err(io_error("create the directory", path))?;
         let lock = lock(path)?;
-        let has_fixed_name = name_source == NameSource::Argument;
-        let mut identity = match read_identity(path)? {
-            Some(identity)
-                if has_fixed_name
-                    && identity.cluster.is_some()
-                    && identity.node != *node
-                    && !has_numeric_suffix(&identity.node, node) =>
-            {
-                return Err(DiskError::WrongNode {
-                    path: path.join("identity.json"),
-                    owner: identity.node,
-                    requested: node.clone(),
-                });
-            }
-            // Either the first start did not finish, or an operator has moved a corrupt log away.
-            // The votes and acknowledgements in that log are lost, so Raft must see a new server
-            // id. The blobs are kept.
-            Some(identity) if !path.join("format").exists() && !path.join("log").exists() => {
-                Identity { storage: new_storage, ..identity }
-            }
-            Some(identity) => identity,
-            None => Identity {
-                node: node.clone(),
-                storage: new_storage,
-                incarnation: Incarnation(0),
-                cluster: None,
-                members: Vec::new(),
-            },
-        };
-        // The name can be changed until the node has joined a cluster.
-        if has_fixed_name && identity.cluster.is_none() {
-            identity.node = node.clone();
-        }
-        identity.incarnation.0 += 1;
+        let identity = next_identity(path, node, name_source, new_storage)?;
         let mut directory = DataDirectory {
             path: path.into(),
             identity,

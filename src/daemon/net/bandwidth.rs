@@ -62,8 +62,8 @@ impl BandwidthMonitor {
             next_measurement =
                 started + if is_slow { 3 * MEASUREMENT_INTERVAL } else { MEASUREMENT_INTERVAL };
             let Some(sampled) = self.measure() else { continue };
-            // File transfers compete with the samples, so their bytes count too. A slow node ignores
-            // them, because they may come from its own machine.
+            // File transfers compete with the samples, so their bytes count too. A slow node
+            // ignores them, because they may come from its own machine.
             let window_fraction =
                 SAMPLE_TIME.div_duration_f64(clock.now().since(started).max(SAMPLE_TIME));
             let file_bytes = if is_slow {

@@ -150,7 +150,7 @@ fn begin_upload(node: SocketAddr, bytes: u64) -> Channel {
 fn assert_refused(stream: &mut Channel, fragment: &str) {
     let reply: BlobReply = read_message(stream).expect("answered");
     let is_refused =
-        matches!(&reply, BlobReply::Stored(0, Err(reason)) if reason.contains(fragment));
+        matches!(&reply, BlobReply::NotStored { hop: 0, reason } if reason.contains(fragment));
     assert!(is_refused, "{reply:?}");
 }
 
@@ -216,8 +216,11 @@ fn replication_chain_skips_failed_nodes() {
     let mut acks = std::collections::BTreeMap::new();
     while acks.len() < 5 {
         match read_message(&mut stream).expect("answered") {
-            BlobReply::Stored(index, result) => {
-                assert!(acks.insert(index, result).is_none(), "duplicate acknowledgement");
+            BlobReply::Stored { hop } => {
+                assert!(acks.insert(hop, Ok(())).is_none(), "duplicate acknowledgement");
+            }
+            BlobReply::NotStored { hop, reason } => {
+                assert!(acks.insert(hop, Err(reason)).is_none(), "duplicate acknowledgement");
             }
             reply => assert_eq!(reply, BlobReply::Waiting),
         }
@@ -282,7 +285,7 @@ fn uploads_are_read_back_until_a_reader_reports_that_they_are_corrupt() {
             write_message(&mut stream, &store_request(counters, vec![])).expect("sent");
             send(&mut stream, counters);
             let reply: BlobReply = read_message(&mut stream).expect("answered");
-            assert_eq!(reply, BlobReply::Stored(0, Ok(())));
+            assert_eq!(reply, BlobReply::Stored { hop: 0 });
         }
         let file = dir.join("blobs/03/1-3");
         let mut bytes = std::fs::read(&file).expect("read");
@@ -519,10 +522,10 @@ fn check_cluster(listen: [&str; 3], own: &str) {
     let duplicate = start(listen[2], "n2", three.path(), contact);
     let mut client = dial(advertised(&duplicate), Purpose::Client);
     let reply = ask(&mut client, NodeRequest::Join { is_new: false });
-    assert!(
-        matches!(&reply, Reply::Refused(Refusal::JoinRefused(reason)) if reason.to_string().contains("the same name")),
-        "{reply:?}"
-    );
+    let Reply::Refused(Refusal::JoinRefused(reason)) = reply else {
+        panic!("{reply:?}");
+    };
+    assert!(reason.to_string().contains("the same name"), "{reason}");
     [duplicate, second, first, introducer].into_iter().for_each(stop);
 }
 

@@ -413,9 +413,8 @@ impl NodeService {
                 }
                 Ok(batch) => {
                     let sync = move || {
-                        let stored =
-                            self.commit_upload(batch, headers).map_err(|error| error.to_string());
-                        let _ = acks.send(BlobReply::Stored(0, stored));
+                        let stored = self.commit_upload(batch, headers);
+                        let _ = acks.send(BlobReply::for_hop(0, stored));
                     };
                     named_thread("sync").spawn_scoped(scope, sync)?;
                 }
@@ -434,8 +433,7 @@ impl NodeService {
     ) {
         let mut on_event = |event| {
             if let PushEvent::Reply(index, result) = event {
-                let result = result.map_err(|error| error.to_string());
-                let _ = acks.send(BlobReply::Stored(index as u8 + 1, result));
+                let _ = acks.send(BlobReply::for_hop(index as u8 + 1, result));
             }
             !incoming.is_closed()
         };
@@ -468,7 +466,7 @@ impl NodeService {
     ) -> Result<(), WireError> {
         self.shared.counters.increment(Counter::UploadsRefused);
         log::error!("upload from {} failed: {error}", connection.from);
-        send_reply(connection, &BlobReply::Stored(0, Err(error.to_string())))?;
+        send_reply(connection, &BlobReply::for_hop(0, Err(error)))?;
         // Drain the bytes in flight, or the sender never gets to read the reason.
         let mut stream = &**connection.channel.stream();
         stream.shutdown(Shutdown::Write)?;
@@ -511,7 +509,10 @@ fn relay_acks(
     loop {
         match ack_receiver.recv_timeout(KEEPALIVE_INTERVAL) {
             Ok(reply) => {
-                local_ack_sent |= matches!(reply, BlobReply::Stored(0, _));
+                local_ack_sent |= matches!(
+                    reply,
+                    BlobReply::Stored { hop: 0 } | BlobReply::NotStored { hop: 0, .. }
+                );
                 send_reply(connection, &reply)?;
             }
             // No keepalives before the local sync is done, so that a hung disk causes a timeout.

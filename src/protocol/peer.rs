@@ -114,8 +114,8 @@ pub enum BlobRequest {
     /// Stores blobs on the receiver, which pipelines them to further nodes (chain replication).
     ///
     /// The blobs' bytes follow back to back in chunks, and then their digests as a `Vec<Digest>`.
-    /// Chunk boundaries are independent of blob boundaries. Each node's [`BlobReply::Stored`] comes
-    /// back in any order.
+    /// Chunk boundaries are independent of blob boundaries. Each node's [`BlobReply::Stored`] or
+    /// [`BlobReply::NotStored`] comes back in any order.
     Store {
         /// The blobs, in the order of their bytes.
         blobs: Vec<BlobHeader>,
@@ -158,13 +158,32 @@ pub struct TargetAck {
 /// A reply on a [`Purpose::Blobs`] connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BlobReply {
-    /// The result from the node at this position in the chain, where 0 is the receiver and 1 the
-    /// first downstream node. `Ok` means that the blobs are on its disk.
-    Stored(u8, Result<(), String>),
+    /// The blobs are on the disk of one node of the chain.
+    Stored {
+        /// The node's position: 0 is the receiver, and 1 the first downstream node.
+        hop: u8,
+    },
+    /// One node of the chain has not stored the blobs.
+    NotStored {
+        /// The node's position, as in `Stored`.
+        hop: u8,
+        /// The diagnostic of its disk, or of the connection to it.
+        reason: String,
+    },
     /// Some nodes of the chain have not replied yet.
     Waiting,
     /// This many bytes follow in chunks.
     Sending(u64),
     /// The blob cannot be read, for this reason.
     Refused(String),
+}
+
+impl BlobReply {
+    /// Reports whether the node at position `hop` of the chain has stored the blobs.
+    pub fn for_hop(hop: u8, result: Result<(), impl fmt::Display>) -> BlobReply {
+        match result {
+            Ok(()) => BlobReply::Stored { hop },
+            Err(error) => BlobReply::NotStored { hop, reason: error.to_string() },
+        }
+    }
 }

@@ -303,14 +303,14 @@ fn receive(
             Err(_) if last_activity.elapsed() < timeout => continue,
             Err(error) => return Err(error.into()),
         }
-        match read_message(channel)? {
-            BlobReply::Waiting => {}
-            BlobReply::Stored(hop, result) => {
-                if let Some(index) = push.handle_reply(hop.into(), result.is_ok()) {
-                    listener(PushEvent::Reply(index, result.map_err(TargetError::Rejected)));
-                }
-            }
+        let (hop, result) = match read_message(channel)? {
+            BlobReply::Waiting => continue,
+            BlobReply::Stored { hop } => (hop, Ok(())),
+            BlobReply::NotStored { hop, reason } => (hop, Err(TargetError::Rejected(reason))),
             _ => return Err(WireError::Malformed("unexpected reply".into())),
+        };
+        if let Some(index) = push.handle_reply(hop.into(), result.is_ok()) {
+            listener(PushEvent::Reply(index, result));
         }
     }
     Ok(())

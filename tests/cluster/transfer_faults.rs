@@ -153,7 +153,7 @@ fn the_upload_of_a_client_that_vanishes_before_its_commit_is_deleted() {
     write_chunk(&mut node, b"text").unwrap();
     write_message(&mut node, &vec![Digest::of(b"text")]).unwrap();
     let reply: BlobReply = read_message(&mut node).unwrap();
-    assert_eq!(reply, BlobReply::Stored(0, Ok(())));
+    assert_eq!(reply, BlobReply::Stored { hop: 0 });
     assert_eq!(cluster.blobs("n1").len(), 1);
     drop((client, node));
     cluster.wait_for_replicas(0);

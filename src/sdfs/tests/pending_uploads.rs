@@ -136,9 +136,7 @@ fn begin_is_refused_without_a_write_quorum() {
     members.unreachable = &unreachable;
     let mut uploads = PendingUploads::new(Term(1));
     let begun = uploads.begin(NOW, vec![name("a")], Vec::new(), &new_begin_id(0), &members);
-    assert!(
-        matches!(begun, Err(refusal @ Refusal::NoWriteQuorum(_)) if refusal.to_string().contains("n1, n2"))
-    );
+    assert_eq!(begun, Err(Refusal::NoWriteQuorum(vec![server(1).node, server(2).node])));
 }
 
 #[test]

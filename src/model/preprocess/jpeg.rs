@@ -4,268 +4,238 @@
 //! time, and it tolerates the nonconforming files that cameras and phones write. Its warnings are
 //! ignored unless pixels are missing or wrong. Such a file is rejected instead of padded with gray.
 
-use std::ffi::{CStr, c_char, c_int, c_long, c_uint, c_ulong, c_void};
-use std::mem::size_of;
+use std::ffi::{CStr, c_int, c_ulong};
+use std::marker::PhantomData;
 use std::panic::resume_unwind;
-use std::ptr::slice_from_raw_parts;
+use std::ptr::NonNull;
+use std::slice;
 use std::sync::LazyLock;
 
 use image::metadata::Orientation;
 
+use self::bindings::{
+    J_COLOR_SPACE, J_MESSAGE_CODE, JCS_CMYK, JCS_EXT_RGBX, JCS_GRAYSCALE, JCS_RGB, JCS_YCCK,
+    JCS_YCbCr, JDCT_IFAST, JMSG_LENGTH_MAX, JPEG_APP0, JPEG_LIB_VERSION, JWRN_ARITH_BAD_CODE,
+    JWRN_HIT_MARKER, JWRN_HUFF_BAD_CODE, JWRN_JPEG_EOF, JWRN_MUST_RESYNC, Libjpeg, j_common_ptr,
+    j_decompress_ptr, jpeg_decompress_struct, jpeg_error_mgr, jpeg_progress_mgr,
+};
 use super::orientation::orientation_from_tiff;
 use super::pixels::{DecodedImage, from_pixels};
-use super::{ImageError, PIXELS_MAX, check_size, corrupt, decoded_side_min, rows_needed};
+use super::{
+    DecodePermit, ImageError, PIXELS_MAX, check_size, corrupt, decoded_side_min, rows_needed,
+};
 use crate::manifest::{Filter, InputSpec};
 
+mod bindings;
+
 /// `make libtorch` and `make dist` install this library on the executable's rpath.
-const LIBRARY: &str = "libjpeg.so.62";
-/// `JPEG_LIB_VERSION` of the struct layouts below.
-const VERSION: c_int = 62;
+const LIBRARY_FILE: &str = "libjpeg.so.62";
 /// Maximum number of scans. A progressive JPEG usually has about 10, or 18 with four components.
 /// Each scan visits every block, so a small file with many scans could take hours.
 const SCANS_MAX: c_int = 32;
 /// Maximum number of pixels before DCT scaling. Larger images take seconds to read at any scale.
 const SOURCE_PIXELS_MAX: u64 = 4 * PIXELS_MAX;
-const EXIF_MARKER: c_int = 0xe1;
+const EXIF_MARKER: c_int = JPEG_APP0 as c_int + 1;
 const EXIF_HEADER: &[u8] = b"Exif\0\0";
+/// Warnings after which pixels are missing or wrong.
+const FATAL_WARNINGS: [J_MESSAGE_CODE; 4] =
+    [JWRN_HIT_MARKER, JWRN_HUFF_BAD_CODE, JWRN_ARITH_BAD_CODE, JWRN_MUST_RESYNC];
 
-// Values of `J_COLOR_SPACE`.
-const GRAYSCALE: c_int = 1;
-const RGB: c_int = 2;
-const YCBCR: c_int = 3;
-const CMYK: c_int = 4;
-const YCCK: c_int = 5;
-/// `JCS_EXT_RGBX`: four bytes per pixel, the last of which is padding.
-const RGBX: c_int = 7;
-
-/// TensorFlow decodes with this less accurate inverse DCT, and small models are sensitive to the
-/// difference.
-const JDCT_IFAST: c_int = 1;
-
-/// Value of `global_state` while the scans of a multi-scan file are being buffered.
-const DSTATE_PRELOAD: c_int = 203;
-
-/// `jpeg_decompress_struct`.
-#[repr(C)]
-struct Decompress {
-    err: *mut ErrorManager,
-    mem: *mut c_void,
-    progress: *mut ProgressManager,
-    /// Reserved for the application. Set to non-null after a premature end of file.
-    client_data: *mut c_void,
-    is_decompressor: c_int,
-    global_state: c_int,
-    source: *mut c_void,
-    width: c_uint,
-    height: c_uint,
-    num_components: c_int,
-    jpeg_color_space: c_int,
-    out_color_space: c_int,
-    scale_num: c_uint,
-    scale_denom: c_uint,
-    gamma: f64,
-    buffers: [c_int; 2],
-    dct_method: c_int,
-    settings: [c_int; 9],
-    output_width: c_uint,
-    output_height: c_uint,
-    out_color_components: c_int,
-    output_components: c_int,
-    _output_rest: [c_int; 2],
-    colormap: *mut c_void,
-    output_scanline: c_uint,
-    input_scan_number: c_int,
-    tables: [u64; 28],
-    marker_list: *const Marker,
-    _rest: [u64; 28],
-}
-
-type Callback = unsafe extern "C-unwind" fn(&mut Decompress);
-
-/// `jpeg_error_mgr`.
-#[repr(C)]
-struct ErrorManager {
-    error_exit: Option<Callback>,
-    emit_message: Option<unsafe extern "C-unwind" fn(&mut Decompress, c_int)>,
-    output_message: Option<Callback>,
-    format_message: Option<unsafe extern "C-unwind" fn(&mut Decompress, *mut c_char)>,
-    _rest: [u64; 17],
-}
-
-/// `jpeg_progress_mgr`.
-#[repr(C)]
-struct ProgressManager {
-    monitor: Option<Callback>,
-    passes: [c_long; 3],
-}
-
-/// `jpeg_marker_struct`.
-#[repr(C)]
-struct Marker {
-    next: *const Marker,
-    marker: u8,
-    original_length: c_uint,
-    length: c_uint,
-    data: *const u8,
-}
-
-/// Entry points of the library. They unwind when one of this module's callbacks rejects the image.
-struct Functions {
-    std_error: unsafe extern "C-unwind" fn(&mut ErrorManager) -> *mut ErrorManager,
-    create_decompress: unsafe extern "C-unwind" fn(&mut Decompress, c_int, usize),
-    mem_src: unsafe extern "C-unwind" fn(&mut Decompress, *const u8, c_ulong),
-    save_markers: unsafe extern "C-unwind" fn(&mut Decompress, c_int, c_uint),
-    read_header: unsafe extern "C-unwind" fn(&mut Decompress, c_int) -> c_int,
-    calc_output_dimensions: Callback,
-    has_multiple_scans: unsafe extern "C-unwind" fn(&mut Decompress) -> c_int,
-    start_decompress: unsafe extern "C-unwind" fn(&mut Decompress) -> c_int,
-    read_scanlines: unsafe extern "C-unwind" fn(&mut Decompress, &mut *mut u8, c_uint) -> c_uint,
-    destroy_decompress: Callback,
-}
-
-static FUNCTIONS: LazyLock<Result<Functions, String>> =
-    LazyLock::new(|| load().map_err(|error| error.to_string()));
-
-fn load() -> Result<Functions, libloading::Error> {
-    // SAFETY: the signatures match version 62 of the libjpeg ABI. The library is never unloaded.
-    unsafe {
-        let library = Box::leak(Box::new(libloading::Library::new(LIBRARY)?));
-        Ok(Functions {
-            std_error: *library.get(b"jpeg_std_error")?,
-            create_decompress: *library.get(b"jpeg_CreateDecompress")?,
-            mem_src: *library.get(b"jpeg_mem_src")?,
-            save_markers: *library.get(b"jpeg_save_markers")?,
-            read_header: *library.get(b"jpeg_read_header")?,
-            calc_output_dimensions: *library.get(b"jpeg_calc_output_dimensions")?,
-            has_multiple_scans: *library.get(b"jpeg_has_multiple_scans")?,
-            start_decompress: *library.get(b"jpeg_start_decompress")?,
-            read_scanlines: *library.get(b"jpeg_read_scanlines")?,
-            destroy_decompress: *library.get(b"jpeg_destroy_decompress")?,
-        })
-    }
-}
-
-/// The decompression state for one file. `state` holds pointers to the boxes after it.
-struct Decoder {
-    functions: &'static Functions,
-    state: Box<Decompress>,
-    _errors: Box<ErrorManager>,
-    _progress: Box<ProgressManager>,
-}
-
-impl Drop for Decoder {
-    fn drop(&mut self) {
-        // SAFETY: `jpeg_destroy_decompress` may be called in any state, even after an error.
-        unsafe { (self.functions.destroy_decompress)(&mut self.state) };
-    }
-}
+// SAFETY: the file name includes the ABI version for which the bindings were generated.
+static LIBRARY: LazyLock<Result<Libjpeg, libloading::Error>> =
+    LazyLock::new(|| unsafe { Libjpeg::new(LIBRARY_FILE) });
 
 /// Decodes a JPEG in its stored orientation. Given an `input`, it downscales by a power of two (to
 /// 1/8 at most) and skips the rows below the crop.
 ///
 /// If the library rejects the file, this unwinds with an [`ImageError`] as the payload.
 pub(super) fn decode(bytes: &[u8], input: Option<&InputSpec>) -> Result<DecodedImage, ImageError> {
-    let functions = FUNCTIONS.as_ref();
-    let functions = functions.map_err(|error| ImageError::NoDecoder(error.clone()))?;
-    let mut decoder = Decoder::new(functions);
-    let state = &mut *decoder.state;
-    // SAFETY: `bytes` outlives `decoder`, and the calls are in the order that libjpeg requires.
-    unsafe {
-        (functions.mem_src)(state, bytes.as_ptr(), bytes.len() as c_ulong);
-        (functions.save_markers)(state, EXIF_MARKER, 0xffff);
-        (functions.read_header)(state, 1);
-    }
-    state.out_color_space = match (state.jpeg_color_space, input.map(|input| input.channels)) {
-        (GRAYSCALE, _) | (YCBCR, Some(1)) => GRAYSCALE,
-        (CMYK | YCCK, _) => CMYK,
-        // Four-byte pixels resize twice as fast as three-byte ones.
-        (RGB | YCBCR, Some(3)) => RGBX,
-        (RGB | YCBCR, _) => RGB,
-        _ => return Err(corrupt("JPEG", "unknown color space")),
-    };
-    if input.is_some_and(|input| input.filter == Filter::Linear) {
-        state.dct_method = JDCT_IFAST;
-    }
-    let shorter = state.width.min(state.height);
-    let is_large_enough =
-        |divisor: &u32| input.is_some_and(|input| shorter / divisor >= decoded_side_min(input));
-    state.scale_denom = [8, 4, 2].into_iter().find(is_large_enough).unwrap_or(1);
-    // SAFETY: the header has been read.
-    unsafe { (functions.calc_output_dimensions)(state) };
+    let library = LIBRARY.as_ref().map_err(|error| ImageError::NoDecoder(error.to_string()))?;
+    let mut decoder = Decoder::read_header(library, bytes);
+    decoder.configure(input)?;
+    let permit = decoder.check_size()?;
+    let state = decoder.state();
     let size = (state.output_width, state.output_height);
-    let row_length = size.0 as usize * state.output_components as usize;
-    let length = row_length * size.1 as usize;
-    let width = state.width;
-    let height = state.height;
-    let source_pixels = u64::from(width) * u64::from(height);
-    // For a multi-scan file, libjpeg buffers all DCT coefficients, at up to two bytes per sample.
-    // SAFETY: the header has been read.
-    let has_multiple_scans = unsafe { (functions.has_multiple_scans)(state) } != 0;
-    let coefficient_bytes =
-        if has_multiple_scans { 2 * source_pixels * state.num_components as u64 } else { 0 };
-    let permit = match check_size(size, length as u64 + coefficient_bytes) {
-        Ok(permit) if source_pixels <= SOURCE_PIXELS_MAX && coefficient_bytes <= 8 * PIXELS_MAX => {
-            permit
-        }
-        Err(error @ ImageError::OutOfMemory(_)) => return Err(error),
-        _ => return Err(ImageError::TooLarge { width, height }),
-    };
+    let original_size = (state.image_width, state.image_height);
     let orientation = decoder.orientation();
-    let rows = input.map_or(size.1, |input| rows_needed(size, (width, height), orientation, input));
-    let state = &mut *decoder.state;
-    let mut pixels = vec![0; length];
-    // SAFETY: each chunk is large enough for one output scanline.
-    unsafe {
-        (functions.start_decompress)(state);
-        for row in pixels.chunks_exact_mut(row_length).take(rows as usize) {
-            (functions.read_scanlines)(state, &mut row.as_mut_ptr(), 1);
-        }
-    }
-    let channels = match state.out_color_space {
-        CMYK => {
-            pixels = cmyk_to_rgb(&pixels);
-            3
-        }
-        _ => state.output_components as u8,
+    let rows = input.map_or(size.1, |input| rows_needed(size, original_size, orientation, input));
+    let pixels = decoder.read_rows(rows)?;
+    let image = match decoder.state().out_color_space {
+        JCS_CMYK => from_pixels(3, size, cmyk_to_rgb(&pixels)),
+        _ => from_pixels(decoder.state().output_components as u8, size, pixels),
     };
-    let image = from_pixels(channels, size, pixels).expect("the buffer matches the dimensions");
-    Ok(DecodedImage { image, original_size: (width, height), orientation, permit })
+    let image = image.expect("the buffer matches the dimensions");
+    Ok(DecodedImage { image, original_size, orientation, permit })
 }
 
-impl Decoder {
-    fn new(functions: &'static Functions) -> Decoder {
-        // SAFETY: both structs contain only numbers and nullable pointers, so all zeros is valid.
-        let (mut state, mut errors) = unsafe {
-            (
-                Box::<Decompress>::new_zeroed().assume_init(),
-                Box::<ErrorManager>::new_zeroed().assume_init(),
-            )
-        };
-        let mut progress = Box::new(ProgressManager { monitor: Some(limit_scans), passes: [0; 3] });
-        // SAFETY: libjpeg initializes both structs, and verifies the size of the larger one.
+/// Everything that libjpeg and the callbacks share while one file is decoded.
+///
+/// `state` comes first, so that the callbacks can cast their argument to a pointer to this struct.
+#[repr(C)]
+struct Context {
+    state: jpeg_decompress_struct,
+    errors: jpeg_error_mgr,
+    progress: jpeg_progress_mgr,
+    /// Whether libjpeg has tried to read past the end of the file.
+    has_hit_eof: bool,
+}
+
+/// A decompressor for one file, whose header has been read.
+struct Decoder<'a> {
+    library: &'static Libjpeg,
+    /// Owned. Not a `Box`, because it holds pointers into itself.
+    context: NonNull<Context>,
+    file: PhantomData<&'a [u8]>,
+}
+
+impl<'a> Decoder<'a> {
+    fn read_header(library: &'static Libjpeg, file: &'a [u8]) -> Decoder<'a> {
+        // SAFETY: the struct has only numbers, a `bool` and nullable pointers, so zeros are valid.
+        let context = unsafe { Box::<Context>::new_zeroed().assume_init() };
+        let context = NonNull::from(Box::leak(context));
+        let decoder = Decoder { library, context, file: PhantomData };
+        let context = context.as_ptr();
+        let state = decoder.as_ptr();
+        // SAFETY: the context and `file` live as long as the decoder, and the calls are in the
+        // order that libjpeg requires. It verifies the ABI version and the size of `state`.
         unsafe {
-            (functions.std_error)(&mut errors);
-            errors.error_exit = Some(on_error);
-            errors.emit_message = Some(on_message);
-            state.err = &raw mut *errors;
-            (functions.create_decompress)(&mut state, VERSION, size_of::<Decompress>());
+            (*state).err = library.jpeg_std_error(&raw mut (*context).errors);
+            (*context).errors.error_exit = Some(on_error);
+            (*context).errors.emit_message = Some(on_message);
+            let state_size = size_of::<jpeg_decompress_struct>();
+            library.jpeg_CreateDecompress(state, JPEG_LIB_VERSION as c_int, state_size);
+            (*context).progress.progress_monitor = Some(limit_scans);
+            (*state).progress = &raw mut (*context).progress;
+            library.jpeg_mem_src(state, file.as_ptr(), file.len() as c_ulong);
+            library.jpeg_save_markers(state, EXIF_MARKER, 0xffff);
+            library.jpeg_read_header(state, 1);
         }
-        state.progress = &raw mut *progress;
-        Decoder { functions, state, _errors: errors, _progress: progress }
+        decoder
+    }
+
+    fn as_ptr(&self) -> j_decompress_ptr {
+        self.context.as_ptr().cast()
+    }
+
+    fn state(&self) -> &jpeg_decompress_struct {
+        // SAFETY: libjpeg changes the state only in methods that take `&mut self`.
+        unsafe { &*self.as_ptr() }
+    }
+
+    /// Chooses the color space, the inverse DCT and the scale, and computes the output size.
+    fn configure(&mut self, input: Option<&InputSpec>) -> Result<(), ImageError> {
+        // SAFETY: `self` is borrowed exclusively, and libjpeg is not running.
+        let state = unsafe { &mut *self.as_ptr() };
+        state.out_color_space = output_color_space(state.jpeg_color_space, input)?;
+        if input.is_some_and(|input| input.filter == Filter::Linear) {
+            // TensorFlow decodes with this less accurate inverse DCT, and small models are
+            // sensitive to the difference.
+            state.dct_method = JDCT_IFAST;
+        }
+        let shorter = state.image_width.min(state.image_height);
+        let is_large_enough =
+            |divisor: &u32| input.is_some_and(|input| shorter / divisor >= decoded_side_min(input));
+        state.scale_denom = [8, 4, 2].into_iter().find(is_large_enough).unwrap_or(1);
+        // SAFETY: the header has been read.
+        unsafe { self.library.jpeg_calc_output_dimensions(self.as_ptr()) };
+        Ok(())
+    }
+
+    fn source_pixels(&self) -> u64 {
+        u64::from(self.state().image_width) * u64::from(self.state().image_height)
+    }
+
+    /// Returns the size of the buffer in which libjpeg keeps all DCT coefficients of a multi-scan
+    /// file, at up to two bytes per sample.
+    fn coefficient_bytes(&self) -> u64 {
+        // SAFETY: the header has been read, and the call changes nothing.
+        let has_multiple_scans = unsafe { self.library.jpeg_has_multiple_scans(self.as_ptr()) };
+        let samples = self.source_pixels() * self.state().num_components as u64;
+        if has_multiple_scans != 0 { 2 * samples } else { 0 }
+    }
+
+    /// Returns the peak memory that decoding needs, in bytes.
+    fn peak_bytes(&self) -> u64 {
+        let state = self.state();
+        let pixels = u64::from(state.output_width) * u64::from(state.output_height);
+        // CMYK pixels are converted into a second, RGB buffer.
+        let rgb_bytes = if state.out_color_space == JCS_CMYK { 3 * pixels } else { 0 };
+        pixels * state.output_components as u64 + rgb_bytes + self.coefficient_bytes()
+    }
+
+    /// Like [`check_size`], but also limits the source, and reports its size if it is too large.
+    fn check_size(&self) -> Result<DecodePermit, ImageError> {
+        let state = self.state();
+        let too_large =
+            ImageError::TooLarge { width: state.image_width, height: state.image_height };
+        if self.source_pixels() > SOURCE_PIXELS_MAX || self.coefficient_bytes() > 8 * PIXELS_MAX {
+            return Err(too_large);
+        }
+        match check_size((state.output_width, state.output_height), self.peak_bytes()) {
+            Err(ImageError::TooLarge { .. }) => Err(too_large),
+            result => result,
+        }
     }
 
     /// Returns the orientation from the first EXIF segment.
     fn orientation(&self) -> Orientation {
-        let mut next = self.state.marker_list;
-        // SAFETY: the marker list is valid until `jpeg_destroy_decompress`.
+        let mut next = self.state().marker_list;
+        // SAFETY: the markers and their data are valid until `jpeg_destroy_decompress`.
         while let Some(marker) = unsafe { next.as_ref() } {
-            let data = unsafe { &*slice_from_raw_parts(marker.data, marker.length as usize) };
+            let data = unsafe { slice::from_raw_parts(marker.data, marker.data_length as usize) };
             if let Some(exif) = data.strip_prefix(EXIF_HEADER) {
                 return orientation_from_tiff(exif);
             }
             next = marker.next;
         }
         Orientation::NoTransforms
+    }
+
+    /// Decodes the first `rows` rows, and leaves the others black. Must follow [`Self::configure`].
+    fn read_rows(&mut self, rows: u32) -> Result<Vec<u8>, ImageError> {
+        // SAFETY: the header has been read.
+        unsafe { self.library.jpeg_start_decompress(self.as_ptr()) };
+        // That call reads all scans of a multi-scan file, so an end of file means that some may be
+        // missing. Later it is harmless by itself: some phones omit the end-of-image marker.
+        // SAFETY: libjpeg is not running.
+        if unsafe { self.context.as_ref() }.has_hit_eof {
+            return Err(ImageError::Truncated("JPEG"));
+        }
+        let state = self.state();
+        let row_length = state.output_width as usize * state.output_components as usize;
+        let mut pixels = vec![0; row_length * state.output_height as usize];
+        for row in pixels.chunks_exact_mut(row_length).take(rows as usize) {
+            // SAFETY: `row` has room for one output scanline.
+            unsafe { self.library.jpeg_read_scanlines(self.as_ptr(), &mut row.as_mut_ptr(), 1) };
+        }
+        Ok(pixels)
+    }
+}
+
+impl Drop for Decoder<'_> {
+    fn drop(&mut self) {
+        // SAFETY: `jpeg_destroy_decompress` may be called in any state, even after an error. The
+        // context was allocated as a `Box`, and nothing uses it afterwards.
+        unsafe {
+            self.library.jpeg_destroy_decompress(self.as_ptr());
+            drop(Box::from_raw(self.context.as_ptr()));
+        }
+    }
+}
+
+// The constants keep their C names.
+#[allow(non_upper_case_globals)]
+fn output_color_space(
+    stored: J_COLOR_SPACE,
+    input: Option<&InputSpec>,
+) -> Result<J_COLOR_SPACE, ImageError> {
+    match (stored, input.map(|input| input.channels)) {
+        (JCS_GRAYSCALE, _) | (JCS_YCbCr, Some(1)) => Ok(JCS_GRAYSCALE),
+        (JCS_CMYK | JCS_YCCK, _) => Ok(JCS_CMYK),
+        // Four-byte pixels, with one byte of padding, resize twice as fast as three-byte ones.
+        (JCS_RGB | JCS_YCbCr, Some(3)) => Ok(JCS_EXT_RGBX),
+        (JCS_RGB | JCS_YCbCr, _) => Ok(JCS_RGB),
+        _ => Err(corrupt("JPEG", "unknown color space")),
     }
 }
 
@@ -285,49 +255,100 @@ fn reject(error: ImageError) -> ! {
     resume_unwind(Box::new(error))
 }
 
-fn message(state: &mut Decompress) -> String {
-    // libjpeg writes at most 200 bytes (`JMSG_LENGTH_MAX`).
-    let mut text = [0; 256];
-    // SAFETY: `err` was set by `Decoder::new`.
+/// Rejects the file with libjpeg's current message as the reason.
+///
+/// # Safety
+///
+/// As for all callbacks, `state` must point to a [`Context`].
+unsafe extern "C-unwind" fn on_error(state: j_common_ptr) {
+    let context = state.cast::<Context>();
+    let mut text = [0; JMSG_LENGTH_MAX as usize];
+    // SAFETY: `format_message` writes a C string of at most `JMSG_LENGTH_MAX` bytes.
     unsafe {
-        if let Some(format_message) = (*state.err).format_message {
+        if (*context).has_hit_eof {
+            reject(ImageError::Truncated("JPEG"));
+        }
+        if let Some(format_message) = (*context).errors.format_message {
             format_message(state, text.as_mut_ptr());
         }
-        CStr::from_ptr(text.as_ptr()).to_string_lossy().into()
+        reject(corrupt("JPEG", &CStr::from_ptr(text.as_ptr()).to_string_lossy()))
     }
-}
-
-unsafe extern "C-unwind" fn on_error(state: &mut Decompress) {
-    let message = message(state);
-    reject(if state.client_data.is_null() {
-        corrupt("JPEG", &message)
-    } else {
-        ImageError::Truncated("JPEG")
-    })
 }
 
 /// Handles a libjpeg message. A negative `level` is a warning; all others are trace messages.
-unsafe extern "C-unwind" fn on_message(state: &mut Decompress, level: c_int) {
+unsafe extern "C-unwind" fn on_message(state: j_common_ptr, level: c_int) {
     if level >= 0 {
         return;
     }
-    let text = message(state);
-    if text.starts_with("Premature end of JPEG") {
-        // The pixels may still be complete: some phones omit the end-of-image marker.
-        state.client_data = &raw mut *state as *mut c_void;
-        if state.global_state == DSTATE_PRELOAD {
-            reject(ImageError::Truncated("JPEG"));
+    let context = state.cast::<Context>();
+    // SAFETY: `state` points to a `Context`.
+    unsafe {
+        match (*context).errors.msg_code as J_MESSAGE_CODE {
+            JWRN_JPEG_EOF => (*context).has_hit_eof = true,
+            code if FATAL_WARNINGS.contains(&code) => on_error(state),
+            _ => {}
         }
-    }
-    let fatal_warnings =
-        ["premature end of data", "bad Huffman", "bad arithmetic", "instead of RST"];
-    if fatal_warnings.iter().any(|warning| text.contains(warning)) {
-        unsafe { on_error(state) };
     }
 }
 
-unsafe extern "C-unwind" fn limit_scans(state: &mut Decompress) {
-    if state.input_scan_number > SCANS_MAX {
+unsafe extern "C-unwind" fn limit_scans(state: j_common_ptr) {
+    // SAFETY: `state` points to a `Context`.
+    if unsafe { (*state.cast::<Context>()).state.input_scan_number } > SCANS_MAX {
         reject(corrupt("JPEG", "too many scans"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use test_support::forge::FlatJpeg;
+
+    use super::*;
+
+    fn read_header(file: &[u8]) -> Decoder<'_> {
+        Decoder::read_header(LIBRARY.as_ref().expect("libjpeg is installed"), file)
+    }
+
+    /// The codes are positions in a list that varies with the library's version and build options.
+    #[test]
+    fn message_codes_match_the_loaded_library() {
+        let file = FlatJpeg::new(8, 8, &[0]).encode();
+        let decoder = read_header(&file);
+        // SAFETY: libjpeg is not running, and `last_jpeg_message` is the table's last index.
+        let table = unsafe {
+            let errors = &decoder.context.as_ref().errors;
+            slice::from_raw_parts(errors.jpeg_message_table, errors.last_jpeg_message as usize + 1)
+        };
+        // SAFETY: the entries are static C strings.
+        let text = |code: J_MESSAGE_CODE| unsafe { CStr::from_ptr(table[code as usize]) };
+        assert_eq!(text(JWRN_JPEG_EOF), c"Premature end of JPEG file");
+        let expected = [
+            c"Corrupt JPEG data: premature end of data segment",
+            c"Corrupt JPEG data: bad Huffman code",
+            c"Corrupt JPEG data: bad arithmetic code",
+            c"Corrupt JPEG data: found marker 0x%02x instead of RST%d",
+        ];
+        assert_eq!(FATAL_WARNINGS.map(text), expected);
+    }
+
+    #[test]
+    fn only_a_single_scan_file_may_lack_the_end_marker() {
+        let decode_without_end = |progressive| {
+            let file = FlatJpeg { progressive, ..FlatJpeg::new(24, 16, &[40]) }.encode();
+            crate::preprocess::decode(&file[..file.len() - 2]).err()
+        };
+        assert_eq!(decode_without_end(false), None);
+        assert_eq!(decode_without_end(true), Some(ImageError::Truncated("JPEG")));
+    }
+
+    #[test]
+    fn peak_memory_includes_the_rgb_copy_of_cmyk_pixels() {
+        let bytes_per_pixel = |components: &[i8]| {
+            let file = FlatJpeg::new(24, 16, components).encode();
+            let mut decoder = read_header(&file);
+            decoder.configure(None).expect("a known color space");
+            decoder.peak_bytes() / (24 * 16)
+        };
+        assert_eq!(bytes_per_pixel(&[0; 3]), 3);
+        assert_eq!(bytes_per_pixel(&[0; 4]), 4 + 3);
     }
 }

@@ -82,7 +82,7 @@ fn warm_up(backend: &dyn Backend, manifest: &Manifest) -> Result<(), BackendErro
         return Err(SignatureError::NotFinite.into());
     }
     let expected = match &manifest.head {
-        Some(head) => head.weights.columns,
+        Some(head) => head.weights.ncols(),
         None => manifest.labels.len(),
     };
     // A manifest without labels accepts any number of outputs.

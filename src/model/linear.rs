@@ -5,7 +5,8 @@
 //! optimizer is full-batch accelerated gradient descent (Nesterov, "Introductory Lectures on Convex
 //! Optimization", 2004, section 2.2).
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
+use ndarray::linalg::general_mat_mul;
+use ndarray::{Array, Array1, Array2, ArrayView1, Axis, Dimension, Zip, aview1};
 use serde::{Deserialize, Serialize};
 
 use crate::postprocess::softmax;
@@ -22,164 +23,89 @@ const STRETCH: f32 = 10.0;
 /// Lower bound on a feature's standard deviation, so that near-constant features are not amplified.
 const STD_MIN: f32 = 1e-3;
 
-/// A dense matrix of 32-bit floats in row-major order.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(try_from = "Vec<EncodedRow>", into = "Vec<EncodedRow>")]
-pub struct Matrix {
-    /// Number of rows.
-    pub rows: usize,
-    /// Number of columns.
-    pub columns: usize,
-    /// The `rows * columns` elements.
-    pub data: Vec<f32>,
+/// The reason why a list of rows is not a matrix. Rows are counted from 0.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MatrixError {
+    /// The rows differ in length.
+    #[error(
+        "matrix row {row} has {length} values, but row 0 has {expected}: all rows must come from \
+         the same model"
+    )]
+    RaggedRows {
+        /// Index of the row.
+        row: usize,
+        /// Its number of values.
+        length: usize,
+        /// The number of values in the first row.
+        expected: usize,
+    },
+    /// A row in a manifest is not Base64.
+    #[error("matrix row {row} is not valid Base64: use an intact copy of the manifest")]
+    InvalidBase64 {
+        /// Index of the row.
+        row: usize,
+        /// The decoder's error.
+        source: base64::DecodeError,
+    },
+    /// A row in a manifest ends within a value.
+    #[error(
+        "matrix row {row} has {bytes} bytes, which is not a multiple of 4: use an intact copy of \
+         the manifest"
+    )]
+    PartialValue {
+        /// Index of the row.
+        row: usize,
+        /// Its length in bytes.
+        bytes: usize,
+    },
 }
 
-/// A matrix row as stored in a manifest: little-endian 32-bit floats in Base64. Parsing decimal
-/// text would slow down every command.
-#[derive(Serialize, Deserialize)]
-#[serde(transparent)]
-struct EncodedRow(String);
+/// Stacks vectors into a matrix with one row each.
+///
+/// # Errors
+///
+/// [`MatrixError::RaggedRows`] if the vectors differ in length.
+pub fn stack_rows(rows: &[Vec<f32>]) -> Result<Array2<f32>, MatrixError> {
+    let expected = rows.first().map_or(0, Vec::len);
+    if let Some(row) = rows.iter().position(|row| row.len() != expected) {
+        return Err(MatrixError::RaggedRows { row, length: rows[row].len(), expected });
+    }
+    let matrix = Array2::from_shape_vec((rows.len(), expected), rows.concat());
+    Ok(matrix.expect("the rows have the same length"))
+}
 
-impl TryFrom<Vec<EncodedRow>> for Matrix {
-    type Error = &'static str;
+/// Serializes a matrix as one string per row: little-endian 32-bit floats in Base64. Parsing
+/// decimal text would slow down every command.
+mod base64_rows {
+    use base64::prelude::{BASE64_STANDARD, Engine as _};
+    use ndarray::Array2;
+    use serde::de::Error as _;
+    use serde::{Deserialize, Deserializer, Serializer};
 
-    fn try_from(rows: Vec<EncodedRow>) -> Result<Matrix, &'static str> {
-        let decode_row = |EncodedRow(text)| {
-            let bytes = BASE64_STANDARD.decode(text).or(Err("a matrix row is not valid Base64"))?;
-            Ok(bytes.as_chunks().0.iter().map(|it| f32::from_le_bytes(*it)).collect())
+    use super::{MatrixError, stack_rows};
+
+    pub fn serialize<S: Serializer>(matrix: &Array2<f32>, output: S) -> Result<S::Ok, S::Error> {
+        output.collect_seq(matrix.outer_iter().map(|row| {
+            BASE64_STANDARD.encode(Vec::from_iter(row.iter().flat_map(|it| it.to_le_bytes())))
+        }))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Array2<f32>, D::Error> {
+        decode(&Vec::deserialize(input)?).map_err(D::Error::custom)
+    }
+
+    pub fn decode(texts: &[String]) -> Result<Array2<f32>, MatrixError> {
+        let rows = texts.iter().enumerate().map(|(row, text)| decode_row(row, text));
+        stack_rows(&rows.collect::<Result<Vec<_>, _>>()?)
+    }
+
+    fn decode_row(row: usize, text: &str) -> Result<Vec<f32>, MatrixError> {
+        let bytes = BASE64_STANDARD.decode(text);
+        let bytes = bytes.map_err(|source| MatrixError::InvalidBase64 { row, source })?;
+        let (values, []) = bytes.as_chunks::<4>() else {
+            return Err(MatrixError::PartialValue { row, bytes: bytes.len() });
         };
-        rows.into_iter().map(decode_row).collect::<Result<Vec<Vec<f32>>, Self::Error>>()?.try_into()
-    }
-}
-
-impl From<Matrix> for Vec<EncodedRow> {
-    fn from(matrix: Matrix) -> Vec<EncodedRow> {
-        let bytes = |row| Vec::from_iter(matrix.row(row).iter().flat_map(|it| it.to_le_bytes()));
-        (0..matrix.rows).map(|row| EncodedRow(BASE64_STANDARD.encode(bytes(row)))).collect()
-    }
-}
-
-impl TryFrom<Vec<Vec<f32>>> for Matrix {
-    type Error = &'static str;
-
-    fn try_from(rows: Vec<Vec<f32>>) -> Result<Matrix, &'static str> {
-        let columns = rows.first().map_or(0, Vec::len);
-        if rows.iter().any(|row| row.len() != columns) {
-            return Err("the matrix rows differ in length");
-        }
-        Ok(Matrix { rows: rows.len(), columns, data: rows.concat() })
-    }
-}
-
-impl From<Matrix> for Vec<Vec<f32>> {
-    fn from(matrix: Matrix) -> Vec<Vec<f32>> {
-        let rows = 0..matrix.rows;
-        rows.map(|row| matrix.row(row).to_vec()).collect()
-    }
-}
-
-impl Matrix {
-    /// Creates a matrix filled with zeros.
-    pub fn zeros(rows: usize, columns: usize) -> Matrix {
-        let data = vec![0.0; rows * columns];
-        Matrix { rows, columns, data }
-    }
-
-    /// Returns a matrix of the rows with the given indices.
-    ///
-    /// # Panics
-    ///
-    /// Panics if an index is out of bounds.
-    pub fn select(&self, rows: &[usize]) -> Matrix {
-        let values = rows.iter().flat_map(|row| self.row(*row)).copied();
-        Matrix { rows: rows.len(), columns: self.columns, data: values.collect() }
-    }
-
-    /// Returns the row with the given index.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the index is out of bounds.
-    pub fn row(&self, row: usize) -> &[f32] {
-        &self.data[row * self.columns..][..self.columns]
-    }
-
-    /// Computes `self * otherᵀ`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the matrices have different numbers of columns.
-    pub fn mul_transposed(&self, other: &Matrix) -> Matrix {
-        assert_eq!(self.columns, other.columns);
-        let strides = (1, other.columns);
-        self.multiply(false, other, strides, other.rows)
-    }
-
-    /// Computes `self * (I + STRETCH * directionsᵀ * directions)`, which amplifies each row's
-    /// components along the rows of `directions`.
-    fn stretched(&self, directions: &Matrix) -> Matrix {
-        let projections = self.mul_transposed(directions);
-        let mut stretched =
-            projections.multiply(false, directions, (directions.columns, 1), directions.columns);
-        let values = stretched.data.iter_mut().zip(&self.data);
-        values.for_each(|(sum, value)| *sum = value + STRETCH * *sum);
-        stretched
-    }
-
-    /// Subtracts the mean row from every row.
-    fn centered(&self) -> Matrix {
-        let mut mean = vec![0.0; self.columns];
-        for row in 0..self.rows {
-            let values = mean.iter_mut().zip(self.row(row));
-            values.for_each(|(mean, value)| *mean += value / self.rows as f32);
-        }
-        let values = self.data.iter().zip(mean.iter().cycle());
-        Matrix { data: values.map(|(value, mean)| value - mean).collect(), ..*self }
-    }
-
-    /// Computes `selfᵀ * other`.
-    fn transposed_mul(&self, other: &Matrix) -> Matrix {
-        self.multiply(true, other, (other.columns, 1), other.columns)
-    }
-
-    /// Multiplies `self`, optionally transposed, by `other`, which is read with the given row and
-    /// column strides. The product has `columns` columns.
-    fn multiply(
-        &self,
-        is_transposed: bool,
-        other: &Matrix,
-        (row_stride, column_stride): (usize, usize),
-        columns: usize,
-    ) -> Matrix {
-        let (rows, inner, strides) = if is_transposed {
-            (self.columns, self.rows, (1, self.columns))
-        } else {
-            (self.rows, self.columns, (self.columns, 1))
-        };
-        for matrix in [self, other] {
-            assert_eq!(matrix.data.len(), matrix.rows * matrix.columns);
-        }
-        let mut product = Matrix::zeros(rows, columns);
-        // SAFETY: every index implied by the dimensions and strides is within the three buffers.
-        unsafe {
-            matrixmultiply::sgemm(
-                rows,
-                inner,
-                columns,
-                1.0,
-                self.data.as_ptr(),
-                strides.0 as isize,
-                strides.1 as isize,
-                other.data.as_ptr(),
-                row_stride as isize,
-                column_stride as isize,
-                0.0,
-                product.data.as_mut_ptr(),
-                columns as isize,
-                1,
-            );
-        }
-        product
+        Ok(values.iter().copied().map(f32::from_le_bytes).collect())
     }
 }
 
@@ -188,16 +114,13 @@ impl Matrix {
 #[serde(deny_unknown_fields)]
 pub struct LinearHead {
     /// Shape `[classes, dimensions]`.
-    pub weights: Matrix,
+    #[serde(with = "base64_rows")]
+    pub weights: Array2<f32>,
     /// One bias per class.
     pub biases: Vec<f32>,
 }
 
 impl LinearHead {
-    fn zeros(classes: usize, dimensions: usize) -> LinearHead {
-        LinearHead { weights: Matrix::zeros(classes, dimensions), biases: vec![0.0; classes] }
-    }
-
     /// Trains a linear probe.
     ///
     /// `embeddings` has one row per sample, and `labels` holds each sample's class index. The loss
@@ -207,125 +130,118 @@ impl LinearHead {
     ///
     /// # Panics
     ///
-    /// Panics if the matrices have different numbers of columns, or if a class index is out of
-    /// bounds.
-    pub fn train(embeddings: &Matrix, labels: &[usize], label_embeddings: &Matrix) -> LinearHead {
-        let label_embeddings = label_embeddings.centered();
-        let mut head = LinearHead::fit(
-            &embeddings.stretched(&label_embeddings),
-            labels,
-            label_embeddings.rows,
-        );
-        // Fold the stretch into the weights, so that the head accepts unmodified embeddings.
-        head.weights = head.weights.stretched(&label_embeddings);
-        head
+    /// Panics if the matrices have different numbers of columns, if there is not one label per
+    /// sample, or if a class index is out of bounds.
+    pub fn train(
+        embeddings: &Array2<f32>,
+        labels: &[usize],
+        label_embeddings: &Array2<f32>,
+    ) -> LinearHead {
+        assert_eq!(embeddings.nrows(), labels.len());
+        let directions = label_embeddings - mean_row(label_embeddings);
+        let stretched = stretch(embeddings, &directions);
+        let mean = mean_row(&stretched);
+        let centered = stretched - &mean;
+        let std = mean_row(&centered.pow2()).mapv(|variance| variance.sqrt().max(STD_MIN));
+        let head = LinearHead::fit(&(centered / &std), labels, directions.nrows());
+        // Fold the standardization and the stretch into the head, so that it accepts unmodified
+        // embeddings.
+        let weights = head.weights / &std;
+        let biases = Array1::from(head.biases) - weights.dot(&mean);
+        LinearHead { weights: stretch(&weights, &directions), biases: biases.to_vec() }
     }
 
-    fn fit(embeddings: &Matrix, labels: &[usize], classes: usize) -> LinearHead {
-        let (samples, moments) = standardize(embeddings);
+    /// Fits a head to samples whose columns have mean 0 and variance 1.
+    fn fit(samples: &Array2<f32>, labels: &[usize], classes: usize) -> LinearHead {
         let mut counts = vec![0.0; classes];
         labels.iter().for_each(|label| counts[*label] += 1.0);
         let weight = |label: &usize| 1.0 / (classes as f32 * counts[*label]);
-        let sample_weights: Vec<f32> = labels.iter().map(weight).collect();
+        let sample_weights: Array1<f32> = labels.iter().map(weight).collect();
         let decay = 1.0 / (LOSS_WEIGHT * labels.len() as f32);
-        let step = 1.0 / (0.5 * largest_eigenvalue(&samples, &sample_weights) + decay);
-        let mut head = LinearHead::zeros(classes, embeddings.columns);
-        // Nesterov's lookahead point, at which the gradient is evaluated.
-        let mut lookahead = LinearHead::zeros(classes, embeddings.columns);
+        let step = 1.0 / (0.5 * largest_eigenvalue(samples, &sample_weights) + decay);
+        let mut weights = Parameter::new(Array2::zeros((classes, samples.ncols())));
+        let mut biases = Parameter::new(Array1::zeros(classes));
         for iteration in 0..ITERATIONS {
-            let mut residuals = lookahead.probabilities(&samples);
-            let rows = residuals.data.chunks_mut(classes);
-            for ((row, label), weight) in rows.zip(labels).zip(&sample_weights) {
-                row[*label] -= 1.0;
-                row.iter_mut().for_each(|residual| *residual *= weight);
+            let mut residuals = predict(samples, &weights.lookahead, biases.lookahead.view());
+            for (sample, label) in labels.iter().enumerate() {
+                residuals[[sample, *label]] -= 1.0;
             }
-            let gradient = residuals.transposed_mul(&samples);
+            residuals *= &sample_weights.view().insert_axis(Axis(1));
+            let mut gradient = residuals.t().dot(samples);
+            gradient.scaled_add(decay, &weights.lookahead);
             let momentum = iteration as f32 / (iteration + 3) as f32;
-            let advance = |parameter: &mut f32, lookahead: &mut f32, derivative: f32, step: f32| {
-                let next = *lookahead - step * derivative;
-                *lookahead = next + momentum * (next - *parameter);
-                *parameter = next;
-            };
-            let parameters = head.weights.data.iter_mut();
-            let parameters = parameters.zip(&mut lookahead.weights.data);
-            for ((weight, lookahead), derivative) in parameters.zip(&gradient.data) {
-                let derivative = derivative + decay * *lookahead;
-                advance(weight, lookahead, derivative, step);
-            }
-            for class in 0..classes {
-                let derivative = residuals.data[class..].iter().step_by(classes).sum();
-                advance(&mut head.biases[class], &mut lookahead.biases[class], derivative, 1.0);
-            }
+            weights.advance(&gradient, step, momentum);
+            biases.advance(&residuals.sum_axis(Axis(0)), 1.0, momentum);
         }
-        head.fold_standardization(&moments);
-        head
+        LinearHead { weights: weights.value, biases: biases.value.to_vec() }
     }
 
-    /// Returns the class probabilities of each sample, with the shape `[samples, classes]`.
+    /// Returns the class probabilities of each row of `embeddings`.
     ///
     /// # Panics
     ///
-    /// Panics if the samples and the weights have different numbers of columns.
-    pub fn probabilities(&self, samples: &Matrix) -> Matrix {
-        let mut probabilities = samples.mul_transposed(&self.weights);
-        for row in probabilities.data.chunks_mut(self.biases.len()) {
-            row.iter_mut().zip(&self.biases).for_each(|(logit, bias)| *logit += bias);
-            softmax(row);
-        }
-        probabilities
-    }
-
-    /// Folds the standardization into the weights and biases.
-    fn fold_standardization(&mut self, moments: &[(f32, f32)]) {
-        let rows = self.weights.data.chunks_mut(moments.len());
-        for (row, bias) in rows.zip(&mut self.biases) {
-            for (weight, (mean, std)) in row.iter_mut().zip(moments) {
-                *weight /= std;
-                *bias -= *weight * mean;
-            }
-        }
+    /// Panics if the embeddings and the weights have different numbers of columns, or if there is
+    /// not one bias per class.
+    pub fn probabilities(&self, embeddings: &Array2<f32>) -> Vec<Vec<f32>> {
+        let probabilities = predict(embeddings, &self.weights, aview1(&self.biases));
+        probabilities.outer_iter().map(|row| row.to_vec()).collect()
     }
 }
 
-/// Standardizes each column to mean 0 and variance 1. Also returns the original mean and standard
-/// deviation of each column.
-fn standardize(embeddings: &Matrix) -> (Matrix, Vec<(f32, f32)>) {
-    let count = embeddings.rows as f32;
-    let mut moments = vec![(0.0, 0.0); embeddings.columns];
-    for row in embeddings.data.chunks(embeddings.columns) {
-        for ((sum, squares), value) in moments.iter_mut().zip(row) {
-            *sum += value;
-            *squares += value * value;
-        }
+/// A parameter that accelerated gradient descent optimizes.
+struct Parameter<D> {
+    value: Array<f32, D>,
+    /// Nesterov's lookahead point, at which the gradient is evaluated.
+    lookahead: Array<f32, D>,
+}
+
+impl<D: Dimension> Parameter<D> {
+    fn new(value: Array<f32, D>) -> Parameter<D> {
+        Parameter { lookahead: value.clone(), value }
     }
-    for (mean, std) in &mut moments {
-        *mean /= count;
-        let variance = *std / count - *mean * *mean;
-        *std = variance.max(0.0).sqrt().max(STD_MIN);
+
+    fn advance(&mut self, gradient: &Array<f32, D>, step: f32, momentum: f32) {
+        let elements = Zip::from(&mut self.value).and(&mut self.lookahead).and(gradient);
+        elements.for_each(|value, lookahead, derivative| {
+            let next = *lookahead - step * derivative;
+            *lookahead = next + momentum * (next - *value);
+            *value = next;
+        });
     }
-    let scaled = embeddings.data.chunks(embeddings.columns).flat_map(|row| {
-        let values = row.iter().zip(&moments);
-        values.map(|(value, (mean, std))| (value - mean) / std)
-    });
-    let samples = Matrix { data: scaled.collect(), ..*embeddings };
-    (samples, moments)
+}
+
+/// Computes `softmax(samples * weightsᵀ + biases)`, with the shape `[samples, classes]`.
+fn predict(samples: &Array2<f32>, weights: &Array2<f32>, biases: ArrayView1<f32>) -> Array2<f32> {
+    // `dot` may return a column-major matrix, but `softmax` needs contiguous rows.
+    let mut logits = Array2::zeros((samples.nrows(), weights.nrows()));
+    general_mat_mul(1.0, samples, &weights.t(), 0.0, &mut logits);
+    for mut row in logits.outer_iter_mut() {
+        row += &biases;
+        softmax(row.as_slice_mut().expect("the matrix is row-major"));
+    }
+    logits
+}
+
+fn mean_row(matrix: &Array2<f32>) -> Array1<f32> {
+    matrix.sum_axis(Axis(0)) / matrix.nrows() as f32
+}
+
+/// Computes `matrix * (I + STRETCH * directionsᵀ * directions)`, which amplifies each row's
+/// components along the rows of `directions`.
+fn stretch(matrix: &Array2<f32>, directions: &Array2<f32>) -> Array2<f32> {
+    matrix.dot(&directions.t()).dot(directions) * STRETCH + matrix
 }
 
 /// Estimates the largest eigenvalue of the weighted covariance matrix by power iteration. `weights`
 /// must sum to 1.
-fn largest_eigenvalue(samples: &Matrix, weights: &[f32]) -> f32 {
-    let mut vector = Matrix::zeros(1, samples.columns);
+fn largest_eigenvalue(samples: &Array2<f32>, weights: &Array1<f32>) -> f32 {
     // Any initial vector works unless it is orthogonal to the dominant eigenvector.
-    vector.data = (0..samples.columns).map(|n| 1.0 + (n % 7) as f32).collect();
+    let mut vector = Array2::from_shape_fn((1, samples.ncols()), |(_, n)| 1.0 + (n % 7) as f32);
     let mut norm = 0.0;
     for _ in 0..20 {
-        let mut projected = samples.mul_transposed(&vector);
-        let weighted = projected.data.iter_mut().zip(weights);
-        weighted.for_each(|(value, weight)| *value *= weight);
-        vector = projected.transposed_mul(samples);
-        let squares: f32 = vector.data.iter().map(|value| value * value).sum();
-        norm = squares.sqrt().max(f32::MIN_POSITIVE);
-        vector.data.iter_mut().for_each(|value| *value /= norm);
+        vector = (vector.dot(&samples.t()) * weights).dot(samples);
+        norm = vector.pow2().sum().sqrt().max(f32::MIN_POSITIVE);
+        vector /= norm;
     }
     norm
 }
@@ -338,11 +254,20 @@ mod tests {
 
     #[test]
     fn rows_are_serialized_as_base64() {
-        let weights = Matrix { rows: 2, columns: 2, data: vec![1.5, -2.0, 0.0, 1e-3] };
+        let weights = ndarray::array![[1.5, -2.0], [0.0, 1e-3]];
         let head = LinearHead { weights, biases: vec![0.0; 2] };
         let text = toml::to_string(&head).unwrap();
         assert!(text.contains("AADAPwAAAMA="), "{text}");
         assert_eq!(toml::from_str(&text), Ok(head));
+    }
+
+    #[test]
+    fn damaged_rows_are_rejected() {
+        let error = |row: &str| base64_rows::decode(&["AADAPw==".into(), row.into()]).unwrap_err();
+        assert!(matches!(error("?"), MatrixError::InvalidBase64 { row: 1, .. }));
+        assert_eq!(error("AADAPwA="), MatrixError::PartialValue { row: 1, bytes: 5 });
+        let ragged = MatrixError::RaggedRows { row: 1, length: 2, expected: 1 };
+        assert_eq!(error("AADAPwAAAMA="), ragged);
     }
 
     #[test]
@@ -356,11 +281,9 @@ mod tests {
             features.push(100.0 * rng.next_f32());
             features
         });
-        let features = Matrix { rows: 300, columns: 5, data: values.collect() };
-        let head = LinearHead::train(&features, &labels, &Matrix::zeros(3, 5));
-        let probabilities = head.probabilities(&features);
-        for (sample, label) in labels.iter().enumerate() {
-            let probabilities = probabilities.row(sample);
+        let features = Array2::from_shape_vec((300, 5), values.collect()).unwrap();
+        let head = LinearHead::train(&features, &labels, &Array2::zeros((3, 5)));
+        for (probabilities, label) in head.probabilities(&features).iter().zip(&labels) {
             let best = probabilities.iter().copied().fold(0.0, f32::max);
             assert_eq!(probabilities[*label], best, "{probabilities:?}");
         }

@@ -325,8 +325,8 @@ impl Manifest {
         let Some(LinearHead { weights, biases }) = &self.head else {
             return Ok(());
         };
-        let mut values = weights.data.iter().chain(biases);
-        if [weights.rows, biases.len()] != [self.labels.len(); 2]
+        let mut values = weights.iter().chain(biases);
+        if [weights.nrows(), biases.len()] != [self.labels.len(); 2]
             || !values.all(|value| value.is_finite())
         {
             return Err(FieldError::Head);

@@ -14,11 +14,12 @@ use dlc_client::probe::examples::{Assignment, Examples};
 use dlc_client::registry::PROBE_SOURCE_PREFIX;
 use dlc_client::registry::probes::{embed_class_names, find_backbone, publish};
 use dlc_client::{Client, ClientError};
-use dlc_model::linear::{LinearHead, Matrix};
+use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_model::postprocess::dequantize_embedding;
 use dlc_protocol::scheduler::{Outcome, OutputKind};
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
+use ndarray::{Array2, Axis};
 use serde_json::json;
 
 use crate::{CommandOutput, command_output};
@@ -44,7 +45,7 @@ pub fn train_probe(
     drop(run);
     let assignments: Vec<Assignment> = images.iter().map(|image| image.assignment).collect();
     examples::check_counts(Path::new(directory), &classes, &assignments)?;
-    let text_embeddings = embed_class_names(client, &backbone_model, &classes, embeddings.columns);
+    let text_embeddings = embed_class_names(client, &backbone_model, &classes, embeddings.ncols());
     let evaluation = Evaluation::new(&images, &embeddings, &classes, &text_embeddings);
     let head = fit_head(&assignments, &embeddings, &text_embeddings);
     let source = format!("{}on {directory}", PROBE_SOURCE_PREFIX);
@@ -66,13 +67,13 @@ pub fn train_probe(
 /// Fits the linear head to the training split.
 fn fit_head(
     assignments: &[Assignment],
-    embeddings: &Matrix,
-    text_embeddings: &Matrix,
+    embeddings: &Array2<f32>,
+    text_embeddings: &Array2<f32>,
 ) -> LinearHead {
     let training = (0..assignments.len()).filter(|image| !assignments[*image].is_test);
     let training: Vec<usize> = training.collect();
     let labels: Vec<usize> = training.iter().map(|image| assignments[*image].class).collect();
-    LinearHead::train(&embeddings.select(&training), &labels, text_embeddings)
+    LinearHead::train(&embeddings.select(Axis(0), &training), &labels, text_embeddings)
 }
 
 /// Returns the usable images and their embeddings. `assignments` has one entry per file. An image
@@ -81,17 +82,17 @@ fn collect_embeddings(
     run: &CachedRun,
     assignments: &[Assignment],
     classes: &[String],
-) -> (Vec<LabeledImage>, Matrix) {
+) -> (Vec<LabeledImage>, Array2<f32>) {
     let mut class_of = HashMap::new();
     let mut images = Vec::new();
-    let mut data = Vec::new();
+    let mut rows = Vec::new();
     for (index, assignment) in assignments.iter().copied().enumerate() {
         let path = &run.files[index].path;
         let reason = match run.outcome(index) {
             Ok((image, Outcome::Embedding(embedding))) => {
                 let class = *class_of.entry(image).or_insert(assignment.class);
                 if class == assignment.class {
-                    data.extend(dequantize_embedding(&embedding));
+                    rows.push(dequantize_embedding(&embedding).collect());
                     let path = path.clone();
                     images.push(LabeledImage { path, assignment });
                     continue;
@@ -105,6 +106,6 @@ fn collect_embeddings(
         };
         terminal::notice(&format!("skipped {}: {reason}", path.display()));
     }
-    let embeddings = Matrix { rows: images.len(), columns: data.len() / images.len().max(1), data };
+    let embeddings = stack_rows(&rows).expect("all embeddings have the same dimension");
     (images, embeddings)
 }

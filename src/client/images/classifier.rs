@@ -6,13 +6,14 @@
 
 use std::path::Path;
 
-use dlc_model::linear::{LinearHead, Matrix};
+use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_model::manifest::{Manifest, NOT_SURE};
 use dlc_model::postprocess::{dequantize_embedding, quantize_embedding};
 use dlc_protocol::client::{ConnectionRequest, PublishedModel, Reply, TEXTS_MAX};
 use dlc_protocol::scheduler::{Model, Outcome, OutputKind};
 use dlc_protocol::types::Digest;
 use dlc_util::progress;
+use ndarray::Array2;
 use rayon::prelude::*;
 use serde_json::{Value, json};
 
@@ -131,8 +132,7 @@ impl Classifier {
                 "model {name} does not support zero-shot labels: use it without --labels"
             ))
         })?;
-        let squares = head.weights.row(0).iter().map(|it| it * it);
-        let scale = squares.sum::<f32>().sqrt();
+        let scale = head.weights.row(0).pow2().sum().sqrt();
         let threshold = head.biases.last();
         let threshold = threshold.copied().unwrap_or_default();
         prompts.push(LabelPrompts { label: NOT_SURE.into(), ..LabelPrompts::new("") });
@@ -163,7 +163,7 @@ impl Classifier {
         rows.push(vec![0.0; rows[0].len()]);
         biases.push(threshold);
         labels.push(NOT_SURE.into());
-        let weights = Matrix::try_from(rows).expect("all embeddings have the same dimension");
+        let weights = stack_rows(&rows).expect("all embeddings have the same dimension");
         self.with_head(labels, LinearHead { weights, biases })
     }
 
@@ -199,12 +199,10 @@ impl Classifier {
             return outcomes.into_iter().map(into_prediction).collect();
         };
         let blocks = outcomes.par_chunks(BLOCK_ROWS).flat_map_iter(|outcomes| {
-            let embeddings = embedding_matrix(outcomes, head.weights.columns);
+            let embeddings = embedding_matrix(outcomes, head.weights.ncols());
             let probabilities = head.probabilities(&embeddings);
-            let ranked = outcomes.iter().enumerate().map(move |(row, outcome)| match outcome {
-                Outcome::Embedding(_) => {
-                    self.0.rank(probabilities.row(row)).map_err(|error| error.to_string())
-                }
+            let ranked = outcomes.iter().zip(probabilities).map(|(outcome, row)| match outcome {
+                Outcome::Embedding(_) => self.0.rank(&row).map_err(|error| error.to_string()),
                 other => into_prediction(other.clone()),
             });
             ranked.collect::<Vec<_>>()
@@ -224,9 +222,9 @@ impl Classifier {
 }
 
 /// Dequantizes embeddings into a matrix `[outcomes, columns]`. Other outcomes get a row of zeros.
-pub fn embedding_matrix(outcomes: &[Outcome], columns: usize) -> Matrix {
-    let mut matrix = Matrix::zeros(outcomes.len(), columns);
-    for (row, outcome) in matrix.data.chunks_mut(columns.max(1)).zip(outcomes) {
+pub fn embedding_matrix(outcomes: &[Outcome], columns: usize) -> Array2<f32> {
+    let mut matrix = Array2::zeros((outcomes.len(), columns));
+    for (mut row, outcome) in matrix.outer_iter_mut().zip(outcomes) {
         if let Outcome::Embedding(embedding) = outcome {
             let pairs = row.iter_mut().zip(dequantize_embedding(embedding));
             pairs.for_each(|(slot, value)| *slot = value);

@@ -4,7 +4,8 @@
 
 use std::path::PathBuf;
 
-use dlc_model::linear::{LinearHead, Matrix};
+use dlc_model::linear::LinearHead;
+use ndarray::{Array2, Axis};
 use serde_json::{Value, json};
 
 use super::examples::Assignment;
@@ -56,9 +57,9 @@ impl Evaluation {
     /// training, has the shape `[names, dimensions]`.
     pub fn new(
         images: &[LabeledImage],
-        embeddings: &Matrix,
+        embeddings: &Array2<f32>,
         names: &[String],
-        text_embeddings: &Matrix,
+        text_embeddings: &Array2<f32>,
     ) -> Evaluation {
         let predictions = predict_held_out(images, embeddings, text_embeddings);
         let mut confusion = vec![vec![0; names.len()]; names.len()];
@@ -174,16 +175,16 @@ fn splits(images: &[LabeledImage], classes: usize) -> Vec<Split> {
 /// Returns the index and the predicted class probabilities of each held-out image.
 fn predict_held_out(
     images: &[LabeledImage],
-    embeddings: &Matrix,
-    text_embeddings: &Matrix,
+    embeddings: &Array2<f32>,
+    text_embeddings: &Array2<f32>,
 ) -> Vec<(usize, Vec<f32>)> {
     let mut predictions = Vec::new();
-    for (held_out, training) in splits(images, text_embeddings.rows) {
+    for (held_out, training) in splits(images, text_embeddings.nrows()) {
         let labels: Vec<usize> = training.iter().map(|n| images[*n].assignment.class).collect();
-        let head = LinearHead::train(&embeddings.select(&training), &labels, text_embeddings);
-        let probabilities = head.probabilities(&embeddings.select(&held_out));
-        let held_out = held_out.into_iter().enumerate();
-        predictions.extend(held_out.map(|(row, image)| (image, probabilities.row(row).to_vec())));
+        let head =
+            LinearHead::train(&embeddings.select(Axis(0), &training), &labels, text_embeddings);
+        let probabilities = head.probabilities(&embeddings.select(Axis(0), &held_out));
+        predictions.extend(held_out.into_iter().zip(probabilities));
     }
     predictions
 }
@@ -212,9 +213,9 @@ mod tests {
                 });
             }
         }
-        let embeddings = Matrix { rows: images.len(), columns: COLUMNS, data };
+        let embeddings = Array2::from_shape_vec((images.len(), COLUMNS), data).unwrap();
         let names: Vec<String> = (0..counts.len()).map(|class| class.to_string()).collect();
-        Evaluation::new(&images, &embeddings, &names, &Matrix::zeros(names.len(), COLUMNS))
+        Evaluation::new(&images, &embeddings, &names, &Array2::zeros((names.len(), COLUMNS)))
     }
 
     #[test]

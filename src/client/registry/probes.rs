@@ -1,10 +1,11 @@
 //! Publishes linear probes: a new linear head on the frozen weights of a backbone model.
 
-use dlc_model::linear::{LinearHead, Matrix};
+use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
+use ndarray::Array2;
 
 use super::hub::Repository;
 use super::stored::StoredFiles;
@@ -57,15 +58,15 @@ pub fn embed_class_names(
     backbone: &PublishedModel,
     names: &[String],
     dimensions: usize,
-) -> Matrix {
-    let zeros = Matrix::zeros(names.len(), dimensions);
+) -> Array2<f32> {
+    let zeros = Array2::zeros((names.len(), dimensions));
     if backbone.model.name.as_str() != DEFAULT_MODEL {
         return zeros;
     }
     let texts: Vec<String> = names.iter().map(|name| name.replace('/', " ")).collect();
     let encoded =
         classifier::embed_texts(client, backbone, &texts).map_err(|reason| reason.to_string());
-    let rows = encoded.and_then(|rows| Ok(Matrix::try_from(rows)?));
+    let rows = encoded.and_then(|rows| stack_rows(&rows).map_err(|error| error.to_string()));
     rows.unwrap_or_else(|reason| {
         terminal::notice(&format!("training without text embeddings of the class names: {reason}"));
         zeros

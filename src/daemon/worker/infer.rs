@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
 use dlc_model::backend::{Backend, BackendError, ModelOutput};
-use dlc_model::linear::Matrix;
+use dlc_model::linear::stack_rows;
 use dlc_model::postprocess::{EMBEDDING_DIMENSIONS_MAX, normalize, quantize_embedding};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::Counter;
@@ -95,8 +95,8 @@ fn classify(
     let outputs = match &manifest.head {
         Some(head) => {
             let embeddings = embed(backend.as_ref(), pixels)?;
-            let batch = Matrix::try_from(embeddings).map_err(|_| TaskError::RaggedEmbeddings)?;
-            head.probabilities(&batch).into()
+            let batch = stack_rows(&embeddings).map_err(|_| TaskError::RaggedEmbeddings)?;
+            head.probabilities(&batch)
         }
         None => backend.run(pixels, ModelOutput::Probabilities)?,
     };

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use dlc_model::linear::Matrix;
+use dlc_model::linear::stack_rows;
 use dlc_model::postprocess::{normalize, rank};
 use dlc_model::preprocess::preprocess_image;
 use tch::nn::{self, ModuleT, VarStore};
@@ -46,7 +46,7 @@ pub(crate) fn count_correct(models: &Path, name: &str, images: &[LabeledImage]) 
         Some(head) => {
             let mut embeddings = backend.run(&pixels, ModelOutput::Embeddings).expect("embeddings");
             embeddings.iter_mut().for_each(|embedding| normalize(embedding));
-            head.probabilities(&Matrix::try_from(embeddings).expect("a matrix")).into()
+            head.probabilities(&stack_rows(&embeddings).expect("a matrix"))
         }
         None => backend.run(&pixels, ModelOutput::Probabilities).expect("probabilities"),
     };

@@ -10,7 +10,7 @@
 //! Image files are untrusted, so the decoders bound their memory use. The message of an
 //! [`ImageError`] ends up in a row of `JOB.csv`, so it is one short line that says what to do.
 
-use dlc_resize::{FilterType, ResizeAlg};
+use dlc_resize::{FilterType, Rect, ResizeAlg, Size};
 use dlc_util::memory::available_memory;
 use image::DynamicImage;
 use image::metadata::Orientation;
@@ -399,18 +399,23 @@ fn scale(
         Filter::Bicubic => ResizeAlg::Convolution(FilterType::CatmullRom),
         Filter::Lanczos => ResizeAlg::Convolution(FilterType::Lanczos3),
     };
-    let scale = |image: &DynamicImage, columns: Span, rows: Span, size| {
+    let scale = |image: &DynamicImage, columns: Span, rows: Span, (width, height)| {
         let channels = image.color().channel_count();
         let source = dlc_resize::Image {
             pixels: image.as_bytes(),
             channels,
-            size: (image.width(), image.height()),
+            size: Size { width: image.width(), height: image.height() },
         };
-        let start = (columns.start, rows.start);
-        let length = (columns.length, rows.length);
-        let pixels = dlc_resize::resize(&source, start, length, algorithm, size);
+        let region = Rect {
+            left: columns.start,
+            top: rows.start,
+            width: columns.length,
+            height: rows.length,
+        };
+        let pixels = dlc_resize::resize(&source, region, algorithm, Size { width, height });
         let pixels = pixels.map_err(|error| ImageError::ResizeFailed(error.to_string()))?;
-        Ok(from_pixels(channels, size, pixels).expect("the buffer matches the dimensions"))
+        Ok(from_pixels(channels, (width, height), pixels)
+            .expect("the buffer matches the dimensions"))
     };
     if !matches!(filter, Filter::Bicubic | Filter::Lanczos) {
         return scale(image, columns, rows, size);

@@ -9,17 +9,39 @@ use fast_image_resize::pixels::{U8, U8x2, U8x3, U8x4};
 pub use fast_image_resize::{FilterType, ResizeAlg, ResizeError};
 use fast_image_resize::{PixelTrait, ResizeOptions, Resizer};
 
+/// The dimensions of an image in pixels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Size {
+    /// The number of columns.
+    pub width: u32,
+    /// The number of rows.
+    pub height: u32,
+}
+
+/// A region of an image, in fractional pixels.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Rect {
+    /// The distance from the image's left edge.
+    pub left: f64,
+    /// The distance from the image's top edge.
+    pub top: f64,
+    /// The horizontal extent.
+    pub width: f64,
+    /// The vertical extent.
+    pub height: f64,
+}
+
 /// A borrowed image with 8 bits per channel.
 pub struct Image<'a> {
     /// Interleaved pixels in row-major order.
     pub pixels: &'a [u8],
     /// The number of channels, 1 to 4.
     pub channels: u8,
-    /// Width and height in pixels.
-    pub size: (u32, u32),
+    /// The dimensions.
+    pub size: Size,
 }
 
-/// Resizes the region of `image` at `origin` (x, y) with `extent` (width, height) to `size`.
+/// Resizes a `region` of `image` to `size`.
 ///
 /// Channels are resampled independently, without alpha premultiplication.
 ///
@@ -32,14 +54,13 @@ pub struct Image<'a> {
 /// Panics if the pixel buffer is too short for the image's size.
 pub fn resize(
     image: &Image<'_>,
-    origin: (f64, f64),
-    extent: (f64, f64),
+    region: Rect,
     algorithm: ResizeAlg,
-    size: (u32, u32),
+    size: Size,
 ) -> Result<Vec<u8>, ResizeError> {
     let options = ResizeOptions::new()
         .resize_alg(algorithm)
-        .crop(origin.0, origin.1, extent.0, extent.1)
+        .crop(region.left, region.top, region.width, region.height)
         .use_alpha(false);
     // `Resizer::resize` would instantiate the filter for all 13 pixel types.
     match image.channels {
@@ -53,10 +74,10 @@ pub fn resize(
 fn resize_pixels<P: PixelTrait>(
     image: &Image<'_>,
     options: &ResizeOptions,
-    (width, height): (u32, u32),
+    Size { width, height }: Size,
 ) -> Result<Vec<u8>, ResizeError> {
     let mut pixels = vec![0; width as usize * height as usize * P::size()];
-    let source = TypedImageRef::<P>::from_buffer(image.size.0, image.size.1, image.pixels);
+    let source = TypedImageRef::<P>::from_buffer(image.size.width, image.size.height, image.pixels);
     let target = TypedImage::<P>::from_buffer(width, height, &mut pixels);
     let source = source.expect("the buffer matches the image size");
     let mut target = target.expect("the buffer matches the image size");

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use dlc_resize::{FilterType, Image, ResizeAlg};
+use dlc_resize::{FilterType, Image, Rect, ResizeAlg, Size};
 use image::ImageFormat;
 use jpeg_encoder::{ColorType, Encoder};
 
@@ -80,13 +80,15 @@ pub fn sample_images(count: usize) -> Vec<PathBuf> {
 /// sensor noise with a standard deviation of 4/255.
 pub fn upscale_to_camera_size(path: &Path) -> Vec<u8> {
     let small = image::open(path).expect("failed to open the image").into_rgb8();
-    let dimensions = [small.width(), small.height()].map(f64::from);
-    let scale = (12e6 / (dimensions[0] * dimensions[1])).sqrt();
-    let size = (dimensions[0] * scale, dimensions[1] * scale);
-    let size = (size.0 as u32, size.1 as u32);
-    let image = Image { pixels: &small, channels: 3, size: small.dimensions() };
+    let region =
+        Rect { left: 0.0, top: 0.0, width: small.width().into(), height: small.height().into() };
+    let scale = (12e6 / (region.width * region.height)).sqrt();
+    let size =
+        Size { width: (region.width * scale) as u32, height: (region.height * scale) as u32 };
+    let small_size = Size { width: small.width(), height: small.height() };
+    let image = Image { pixels: &small, channels: 3, size: small_size };
     let filter = ResizeAlg::Convolution(FilterType::CatmullRom);
-    let scaled = dlc_resize::resize(&image, (0.0, 0.0), dimensions.into(), filter, size);
+    let scaled = dlc_resize::resize(&image, region, filter, size);
     let mut large = scaled.expect("the sizes are valid");
     let mut state = 1u32;
     for byte in &mut large {
@@ -96,7 +98,7 @@ pub fn upscale_to_camera_size(path: &Path) -> Vec<u8> {
     }
     let mut bytes = Vec::new();
     Encoder::new(&mut bytes, 92)
-        .encode(&large, size.0 as u16, size.1 as u16, ColorType::Rgb)
+        .encode(&large, size.width as u16, size.height as u16, ColorType::Rgb)
         .expect("encoded");
     bytes
 }

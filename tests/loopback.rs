@@ -366,10 +366,13 @@ fn bad_frames_and_datagrams_are_counted_and_dropped() {
         wait_for_counter(addr, Counter::ConnectionsUnauthenticated, 2);
 
         let udp = UdpSocket::bind(localhost()).expect("bound");
-        for bytes in [&b""[..], &[PROTOCOL_VERSION], &[99, 1, 2], &[1; 1300], &[1; 40]] {
+        // The last three have the type and length of data, an initiation and a reset.
+        let garbage =
+            [&b""[..], &[PROTOCOL_VERSION], &[99, 1, 2], &[1; 1300], &[0; 40], &[1; 66], &[3; 17]];
+        for bytes in garbage {
             udp.send_to(bytes, addr).expect("sent");
         }
-        wait_for_counter(addr, Counter::DatagramsBad, 5);
+        wait_for_counter(addr, Counter::DatagramsBad, 7);
     });
 }
 

@@ -291,7 +291,7 @@ impl Packet {
     /// Returns the payload without retransmitted bytes. `sent` tracks the next sequence number of
     /// each connection.
     fn new_payload(&self, sent: &mut BTreeMap<[u16; 2], u32>) -> &[u8] {
-        // A datagram's first byte is its type. Handshakes may repeat; encrypted datagrams may not.
+        // A datagram's first byte is its type. Handshakes and resets may repeat; data may not.
         let is_handshake = self.sequence.is_none() && self.payload.first() != Some(&0);
         let Some(sequence) = self.sequence.filter(|_| !self.payload.is_empty()) else {
             return if is_handshake { &[] } else { &self.payload };

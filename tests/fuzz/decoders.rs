@@ -92,7 +92,7 @@ fn keyring() -> Keyring {
 /// Treats the input both as an encrypted datagram and as a decrypted payload.
 fn datagram(bytes: &[u8]) {
     static SESSIONS: LazyLock<Mutex<DatagramSessions>> =
-        LazyLock::new(|| Mutex::new(DatagramSessions::new(keyring(), [1; 8])));
+        LazyLock::new(|| Mutex::new(DatagramSessions::new(keyring(), [1; 32])));
     let mut sessions = SESSIONS.lock().expect("no panic");
     let from = ([10, 0, 0, 1], 7000).into();
     sessions.open(Time(0), from, bytes);

@@ -107,7 +107,9 @@ impl Process {
 
 fn new_sessions(rng: &mut Rng) -> DatagramSessions {
     let keyring = Keyring::new(Path::new("simulated"), vec![Key::new([7; 32])]);
-    DatagramSessions::new(keyring, rng.next_u64().to_le_bytes())
+    let mut seed = [0; 32];
+    seed[..8].copy_from_slice(&rng.next_u64().to_le_bytes());
+    DatagramSessions::new(keyring, seed)
 }
 
 /// The process that runs on a host, if any.

@@ -83,7 +83,7 @@ fn flood_datagrams(targets: &[SocketAddr], is_stopped: &AtomicBool, sent: &Atomi
             return;
         }
         let target = targets[index as usize % targets.len()];
-        // The first byte is the datagram type.
+        // The first byte is the datagram type: data, initiation, response or reset.
         garbage[0] = (index / 64 % 4) as u8;
         garbage[1..9].copy_from_slice(&index.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
         let length = 20 + (index % 80) as usize;

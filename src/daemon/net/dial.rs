@@ -68,10 +68,10 @@ pub(crate) fn exchange(
 /// Whether the process at `to` receives unsolicited datagrams. The probes come from a fresh port,
 /// because a stateful firewall lets through anything that looks like a reply.
 fn is_udp_reachable(to: SocketAddr, keyring: &Keyring) -> bool {
-    let (Ok(nonce), Ok(socket)) = (random_bytes(), connect_udp(to)) else {
+    let (Ok(seed), Ok(socket)) = (random_bytes(), connect_udp(to)) else {
         return false;
     };
-    let mut sessions = DatagramSessions::new(keyring.clone(), nonce);
+    let mut sessions = DatagramSessions::new(keyring.clone(), seed);
     let mut round_trip = |attempt: u64| -> io::Result<bool> {
         socket.set_read_timeout(Some(UDP_PROBE_TIMEOUT))?;
         let now = Time(0) + UDP_PROBE_TIMEOUT * attempt as u32;

@@ -24,11 +24,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use snow::{Builder, HandshakeState, TransportState};
 
 use super::keyring::{Key, Keyring};
+use super::noise::{HANDSHAKE_BYTES, PATTERN, TAG_BYTES};
 
-const PATTERN: &str = "Noise_NNpsk0_25519_AESGCM_SHA256";
-/// Length of each of the two handshake messages: an ephemeral key and a tag.
-const HANDSHAKE_BYTES: usize = 32 + TAG_BYTES;
-const TAG_BYTES: usize = 16;
 /// Maximum plaintext size of a record, in bytes.
 const PAYLOAD_MAX: usize = u16::MAX as usize - TAG_BYTES;
 /// Maximum size of the first record, which holds the peer's [`Hello`](dlc_protocol::peer::Hello).

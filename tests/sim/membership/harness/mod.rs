@@ -97,7 +97,9 @@ impl Trace {
 
 fn new_sessions(process: u64) -> DatagramSessions {
     let keyring = Keyring::new(Path::new("test"), vec![Key::new([1; 32])]);
-    DatagramSessions::new(keyring, process.to_le_bytes())
+    let mut seed = [0; 32];
+    seed[..8].copy_from_slice(&process.to_le_bytes());
+    DatagramSessions::new(keyring, seed)
 }
 
 pub struct Cluster {

@@ -1,0 +1,69 @@
+//! The responder's half-open sessions. Replayed initiations create them too, so they are bounded
+//! and kept apart from the established ones.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::handshake::Offer;
+use super::session::Session;
+use super::wire::Data;
+use crate::secure::keyring::Keyring;
+
+/// Maximum number of offers. A new one evicts the oldest.
+pub(super) const OFFERS_MAX: usize = 1024;
+/// The same for one address. Unreadable data from there is tried with each of them.
+pub(super) const OFFERS_PER_ADDRESS_MAX: usize = 4;
+
+/// The unconfirmed offers, oldest first.
+#[derive(Default)]
+pub(super) struct Offers(VecDeque<Entry>);
+
+struct Entry {
+    to: SocketAddr,
+    /// Shared by all addresses that sent the same initiation, so that replaying it from many
+    /// addresses costs a single key exchange.
+    offer: Arc<Offer>,
+}
+
+impl Offers {
+    /// Returns the offer that already answers `initiation`.
+    pub(super) fn find(&self, initiation: &[u8]) -> Option<Arc<Offer>> {
+        let entry = self.0.iter().find(|entry| entry.offer.initiation == initiation)?;
+        Some(entry.offer.clone())
+    }
+
+    /// Records that `offer` was made to `to`.
+    pub(super) fn insert(&mut self, to: SocketAddr, offer: Arc<Offer>) {
+        let same_address: Vec<usize> = (0..self.0.len()).filter(|i| self.0[*i].to == to).collect();
+        if same_address.iter().any(|index| Arc::ptr_eq(&self.0[*index].offer, &offer)) {
+            return;
+        }
+        if same_address.len() >= OFFERS_PER_ADDRESS_MAX {
+            self.0.remove(same_address[0]);
+        } else if self.0.len() >= OFFERS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(Entry { to, offer });
+    }
+
+    /// Returns the offered session that `data` belongs to, and withdraws it from all addresses.
+    pub(super) fn confirm(
+        &mut self,
+        from: SocketAddr,
+        data: &Data,
+        keyring: &Keyring,
+    ) -> Option<Session> {
+        let mut candidates = self.0.iter().filter(|entry| entry.to == from).map(|it| &it.offer);
+        let offer = candidates
+            .rfind(|offer| keyring.contains(&offer.session.key) && offer.session.can_open(data))?
+            .clone();
+        self.0.retain(|entry| !Arc::ptr_eq(&entry.offer, &offer));
+        Arc::into_inner(offer).map(|offer| offer.session)
+    }
+
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+}

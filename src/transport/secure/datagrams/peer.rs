@@ -1,0 +1,199 @@
+//! The state for one remote address: its sessions, and when to start a handshake with it.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use dlc_protocol::types::Time;
+
+use super::handshake::Initiation;
+use super::random::SecretRng;
+use super::session::{Received, Session};
+use super::wire::{Data, Handshake, Tag};
+use crate::secure::keyring::{Key, Keyring};
+
+/// Maximum number of messages that wait for a session. A new one evicts the oldest.
+pub(super) const QUEUED_MAX: usize = 8;
+/// Minimum time between initiations while there is no working session.
+const RETRY_INTERVAL: Duration = Duration::from_millis(150);
+/// Minimum time between initiations while the session may well be working.
+const REKEY_INTERVAL: Duration = Duration::from_secs(5);
+/// A peer that has not replied for this long may have restarted, and its resets may be lost.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A process that only receives replies this often, so that the sender does not time out.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The local state that all peers share.
+pub(super) struct Endpoint {
+    pub(super) keyring: Keyring,
+    pub(super) rng: SecretRng,
+    /// Datagrams to transmit, with their destinations.
+    pub(super) outputs: VecDeque<(SocketAddr, Vec<u8>)>,
+}
+
+/// A remote process, identified by its address.
+pub(super) struct Peer {
+    addr: SocketAddr,
+    current: Option<Session>,
+    /// Only receives. Its datagrams may be in flight, and after simultaneous handshakes the peer
+    /// keeps sending in it.
+    previous: Option<Session>,
+    initiation: Option<Initiation>,
+    last_attempt: Option<Attempt>,
+    queued: VecDeque<Vec<u8>>,
+    last_sent: Time,
+    last_received: Time,
+    /// When the first message after `last_received` was sent.
+    unanswered_since: Option<Time>,
+}
+
+/// When an initiation was sent, and with which cluster key.
+struct Attempt {
+    at: Time,
+    key: Key,
+}
+
+impl Peer {
+    pub(super) fn new(now: Time, addr: SocketAddr) -> Peer {
+        Peer {
+            addr,
+            current: None,
+            previous: None,
+            initiation: None,
+            last_attempt: None,
+            queued: VecDeque::new(),
+            last_sent: now,
+            last_received: now,
+            unanswered_since: None,
+        }
+    }
+
+    pub(super) fn has_session(&self) -> bool {
+        self.current.is_some()
+    }
+
+    pub(super) fn last_used(&self) -> Time {
+        self.last_sent.max(self.last_received)
+    }
+
+    /// Returns whether `datagram` is the initiation that awaits this peer's response.
+    pub(super) fn has_initiated(&self, datagram: &[u8]) -> bool {
+        self.initiation.as_ref().is_some_and(|initiation| initiation.datagram == datagram)
+    }
+
+    /// Sends or queues `message`, and starts a handshake if one is due.
+    pub(super) fn send(&mut self, now: Time, message: Vec<u8>, endpoint: &mut Endpoint) {
+        self.drop_revoked(&endpoint.keyring);
+        self.unanswered_since.get_or_insert(now);
+        self.transmit(now, message, endpoint);
+        self.initiate_if_due(now, endpoint);
+    }
+
+    /// Decrypts `data`. Returns `None` if it belongs to neither session.
+    pub(super) fn receive(
+        &mut self,
+        now: Time,
+        data: &Data,
+        endpoint: &mut Endpoint,
+    ) -> Option<Received> {
+        self.drop_revoked(&endpoint.keyring);
+        let mut sessions = self.current.iter_mut().chain(&mut self.previous);
+        let received = sessions.find_map(|session| session.open(data))?;
+        // A duplicate may be a replay, which does not show that the peer is alive.
+        if !matches!(received, Received::Duplicate) {
+            self.last_received = now;
+            self.unanswered_since = None;
+        }
+        let is_keepalive_due = now.since(self.last_sent) >= KEEPALIVE_INTERVAL;
+        if matches!(received, Received::Message(_)) && is_keepalive_due && self.has_session() {
+            self.transmit(now, Vec::new(), endpoint);
+        }
+        Some(received)
+    }
+
+    /// Completes the handshake that `response` answers. Returns `false` if there is none.
+    pub(super) fn handle_response(
+        &mut self,
+        now: Time,
+        response: &Handshake,
+        endpoint: &mut Endpoint,
+    ) -> bool {
+        self.drop_revoked(&endpoint.keyring);
+        let initiation = self.initiation.take_if(|initiation| initiation.is_answered_by(response));
+        let Some(session) = initiation.and_then(|initiation| initiation.complete(response)) else {
+            return false;
+        };
+        // The responder needs data as confirmation.
+        if self.queued.is_empty() {
+            self.queued.push_back(Vec::new());
+        }
+        self.establish(now, session, endpoint);
+        true
+    }
+
+    /// Starts a handshake if `tag` quotes a recent datagram, and returns whether it does.
+    ///
+    /// An eavesdropper can forge a reset, so the session stays in use until it is replaced.
+    pub(super) fn handle_reset(&mut self, now: Time, tag: &Tag, endpoint: &mut Endpoint) -> bool {
+        let Some(session) = self.current.as_mut().filter(|session| session.has_sent(tag)) else {
+            return false;
+        };
+        session.is_reset = true;
+        self.initiate_if_due(now, endpoint);
+        true
+    }
+
+    /// Makes `session` the current one, and sends the queued messages in it.
+    pub(super) fn establish(&mut self, now: Time, session: Session, endpoint: &mut Endpoint) {
+        self.previous = self.current.replace(session);
+        self.last_received = now;
+        self.unanswered_since = None;
+        for message in std::mem::take(&mut self.queued) {
+            self.transmit(now, message, endpoint);
+        }
+    }
+
+    fn transmit(&mut self, now: Time, message: Vec<u8>, endpoint: &mut Endpoint) {
+        self.last_sent = now;
+        if let Some(session) = &mut self.current {
+            return endpoint.outputs.push_back((self.addr, session.seal(&message)));
+        }
+        if self.queued.len() >= QUEUED_MAX {
+            self.queued.pop_front();
+        }
+        self.queued.push_back(message);
+    }
+
+    /// Drops everything that was authenticated by a key that has left the keyring.
+    fn drop_revoked(&mut self, keyring: &Keyring) {
+        self.current.take_if(|session| !keyring.contains(&session.key));
+        self.previous.take_if(|session| !keyring.contains(&session.key));
+        self.initiation.take_if(|initiation| !keyring.contains(&initiation.key));
+    }
+
+    /// Returns how often to send an initiation, or `None` if no new session is needed.
+    fn initiation_interval(&self, now: Time, first_key: &Key) -> Option<Duration> {
+        let Some(session) = self.current.as_ref().filter(|session| !session.is_reset) else {
+            return Some(RETRY_INTERVAL);
+        };
+        let is_silent = self.unanswered_since.is_some_and(|at| now.since(at) >= SILENCE_TIMEOUT);
+        (is_silent || session.key != *first_key).then_some(REKEY_INTERVAL)
+    }
+
+    fn initiate_if_due(&mut self, now: Time, endpoint: &mut Endpoint) {
+        let key = &endpoint.keyring.keys()[0];
+        let Some(interval) = self.initiation_interval(now, key) else {
+            return;
+        };
+        // Completed handshakes count too: during a rotation, each side prefers another key.
+        let is_recent = |attempt: &Attempt| attempt.key == *key && now.since(attempt.at) < interval;
+        if self.last_attempt.as_ref().is_some_and(is_recent) {
+            return;
+        }
+        self.last_attempt = Some(Attempt { at: now, key: key.clone() });
+        self.initiation.take_if(|initiation| initiation.key != *key);
+        let initiation =
+            self.initiation.get_or_insert_with(|| Initiation::new(key, &mut endpoint.rng));
+        endpoint.outputs.push_back((self.addr, initiation.datagram.clone()));
+    }
+}

@@ -1,0 +1,44 @@
+//! A fixed-window rate limiter for work that an attacker can cause.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use dlc_protocol::types::Time;
+
+const WINDOW: Duration = Duration::from_secs(1);
+/// Maximum events per window. This many key exchanges take roughly a tenth of a core.
+pub(super) const TOTAL_MAX: usize = 1000;
+/// Maximum events per window for one address, so that it cannot starve the others.
+pub(super) const PER_ADDRESS_MAX: usize = 10;
+
+/// Counts events in total and per source address.
+pub(super) struct RateLimiter {
+    window_start: Time,
+    total: usize,
+    /// Has at most [`TOTAL_MAX`] entries.
+    per_address: BTreeMap<SocketAddr, usize>,
+}
+
+impl RateLimiter {
+    pub(super) fn new() -> RateLimiter {
+        RateLimiter { window_start: Time(0), total: 0, per_address: BTreeMap::new() }
+    }
+
+    /// Returns whether an event for `addr` is within both limits, and counts it if so.
+    pub(super) fn allow(&mut self, now: Time, addr: SocketAddr) -> bool {
+        if now.since(self.window_start) >= WINDOW {
+            *self = RateLimiter { window_start: now, ..RateLimiter::new() };
+        }
+        if self.total == TOTAL_MAX {
+            return false;
+        }
+        let count = self.per_address.entry(addr).or_default();
+        if *count == PER_ADDRESS_MAX {
+            return false;
+        }
+        *count += 1;
+        self.total += 1;
+        true
+    }
+}

@@ -31,8 +31,8 @@ type Failure = (&'static str, String);
 impl Sim {
     /// Polls until the cluster has converged, then starts the final audit.
     pub fn wait_for_convergence(&mut self) {
-        let replaced = self.replace_failing_disk();
-        match replaced.or_else(|| self.find_divergence()) {
+        let restarted = self.restart_node_with_failing_disk();
+        match restarted.or_else(|| self.find_divergence()) {
             None => self.audit(),
             Some((invariant, message)) if self.now > Time(0) + CONVERGENCE_DEADLINE => {
                 self.report_violation(invariant, message)
@@ -45,11 +45,11 @@ impl Sim {
         }
     }
 
-    /// Plays the operator who follows the advice of `list_mem` for a failing disk. The replicas are
-    /// moved to the new disk.
-    fn replace_failing_disk(&mut self) -> Option<Failure> {
+    /// Restarts a node that reports a failing disk, which clears that state. The disk keeps its
+    /// contents, as if an operator had copied them to a new one.
+    fn restart_node_with_failing_disk(&mut self) -> Option<Failure> {
         let id = (0..self.node_count).find(|id| self.health(*id).disk == DiskState::Failing)?;
-        self.count("failing disks replaced");
+        self.count("restarts for a failing disk");
         self.exit(id);
         self.start(id);
         Some(("P6", format!("the disk of node-{id} is failing")))

@@ -212,6 +212,7 @@ fn random_seeds() {
     print_counts(&report.counts);
     let seconds = started.elapsed().as_secs_f64();
     println!("{} seeds in {seconds:.1} s", report.seeds);
+    assert!(report.seeds > 0, "nothing to run: SEEDS is 0");
     let failed = report.violations.len();
     assert_eq!(failed, 0, "{failed} seeds violated an invariant");
 }
@@ -221,6 +222,7 @@ fn random_seeds() {
 fn three_nodes_die_at_any_step() {
     let last = run(0, Some(0), false, None).steps;
     let count = env_u64("STEPS").unwrap_or(STEPS).min(last);
+    assert!(count > 0, "nothing to run: STEPS is 0, or the scenario has no steps (it has {last})");
     let next = AtomicU64::new(0);
     run_on_all_cores(|| {
         loop {

@@ -77,7 +77,6 @@ fn a_long_paused_member_removes_nobody_and_returns() {
     let mut cluster = Cluster::formed(530, 6);
     let paused = Cluster::addr(2);
     cluster.pause(paused, secs(20));
-    cluster.measure_detection(&[], secs(1)).expect("there are no victims to wait for");
     cluster.run(secs(10));
     let removed: Vec<NodeId> = cluster.removals().iter().map(|s| s.node.clone()).collect();
     assert_eq!(removed, vec![node_id("n2"); 5], "all five other members must remove it");

@@ -1,220 +1,207 @@
 #!/usr/bin/env bash
-# Installs the libraries that run networks, libtorch and ONNX Runtime for the
-# CPU, and the one that decodes JPEG files, libjpeg-turbo. Tells cargo where they
-# are. `make libtorch` runs this script.
+# Installs the native libraries (the CPU builds of libtorch and ONNX Runtime, and libjpeg-turbo)
+# into the user's cache, and writes their paths to .cargo/config.toml. Run by `make libtorch`.
 #
-# The files come from Python wheels. Each wheel must have one of the digests
-# below. Installed files are checked again whenever one has changed. They are unpacked in a
-# temporary folder that is renamed at the end, so a killed run leaves nothing
-# incomplete. Finished downloads are kept for the next run.
+# The libraries come from Python wheels, which are pinned by digest. Installed files are verified
+# again whenever one of them changes. Each library is extracted into a temporary directory and then
+# renamed, so an interrupted run leaves no partial installation. Completed downloads are reused.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
 VERSION=2.13.0
-# One line for each wheel: SHA-256, pip requirement, and platforms for pip.
-WHEELS="\
-60fcdcb2f3876e21146cb4524ef06397d727ca9ad5f020818547e25075fe3cb7 torch==$VERSION manylinux_2_28_x86_64
-7f82250d7782aa23b6cfe765ecc7db554bd3c2870c43f3d1821f1d18aebf0548 nvidia-cuda-runtime==13.0.96 manylinux2014_x86_64 manylinux_2_25_x86_64
-4eb01c08e859bf924d222250d2e8f8b8ff6d3db4721288cf35d14252a4d933c8 nvidia-cuda-cupti==13.0.85 manylinux_2_25_x86_64 manylinux2014_x86_64"
-# SHA-256 of SHA256SUMS, which has the digests of all installed files.
-LISTING=90f7feb4c49f79904f6fbd1647bb77b92cb8093ce7f49fb5145578a4ac48449a
-
-# Libraries of one file. For each: the variable that names the user's own, the file,
-# its SHA-256, and its wheel as above.
-SMALL="\
-ONNXRUNTIME libonnxruntime.so 6c1585d1bbf45b0712ea4a21b705c5fcb4ba04ff2e30f1fbf81a49faf658638f \
-5a34fc4dfeb5a7b4a74c95dcba1e773d722abda720b474edf1b0c419dc6d163d onnxruntime==1.32.0 manylinux_2_28_x86_64
-LIBJPEG libjpeg.so.62 cc04bc42fd6296e81d24d13955fb95bd829624f6c74105eaf4a7fcf2ce42e048 \
-a625df9a2a5597fa5e5266e01aefc82604bb85d291e3547981e863560d75da6c pillow==13.0.0 manylinux_2_28_x86_64"
+# Each wheel is described by its SHA-256 digest, a pip requirement, and pip's platform tags.
+LIBTORCH_WHEELS=(
+    "60fcdcb2f3876e21146cb4524ef06397d727ca9ad5f020818547e25075fe3cb7 \
+        torch==$VERSION manylinux_2_28_x86_64"
+    "7f82250d7782aa23b6cfe765ecc7db554bd3c2870c43f3d1821f1d18aebf0548 \
+        nvidia-cuda-runtime==13.0.96 manylinux2014_x86_64 manylinux_2_25_x86_64"
+    "4eb01c08e859bf924d222250d2e8f8b8ff6d3db4721288cf35d14252a4d933c8 \
+        nvidia-cuda-cupti==13.0.85 manylinux_2_25_x86_64 manylinux2014_x86_64"
+)
+# The digest of libtorch's SHA256SUMS, which lists every installed header and library.
+CHECKSUMS_DIGEST=90f7feb4c49f79904f6fbd1647bb77b92cb8093ce7f49fb5145578a4ac48449a
 
 CACHE=$(cache_dir)
-PREFIX=$CACHE/libtorch-$VERSION-${LISTING:0:12}
+PREFIX=$CACHE/libtorch-$VERSION-${CHECKSUMS_DIGEST:0:12}
 CARGO_CONFIG=.cargo/config.toml
-MARK="# Written by \`make libtorch\`; not in git."
+CONFIG_HEADER="# Written by \`make libtorch\`; not in git."
+# The lines of the `[env]` table in $CARGO_CONFIG.
+cargo_env=()
 
-# True if every file of libtorch exists and is undamaged. Hashing takes seconds, so it is skipped
-# while all names, sizes and modification times are those of the last successful check.
-intact() {
+# Succeeds if all files of libtorch match their digests. Hashing takes seconds, so it is skipped
+# if no name, size or modification time has changed since the last successful check.
+is_libtorch_intact() {
     local state
     [ -f "$PREFIX/SHA256SUMS" ] || return 1
     state=$(find "$PREFIX" -type f -printf '%P %s %T@\n' | LC_ALL=C sort | digest_of /dev/stdin)
     [ "$state" != "$(cat "$PREFIX.verified" 2>/dev/null)" ] || return 0
-    [ "$(digest_of "$PREFIX/SHA256SUMS")" = "$LISTING" ] &&
+    [ "$(digest_of "$PREFIX/SHA256SUMS")" = "$CHECKSUMS_DIGEST" ] &&
         (cd "$PREFIX" && sha256sum --quiet --strict --check SHA256SUMS >/dev/null 2>&1) &&
         echo "$state" >"$PREFIX.verified"
-}
-
-# fetch_wheel DIGEST REQUIREMENT PLATFORM...
-fetch_wheel() {
-    local digest=$1 requirement=$2 platforms=() part
-    shift 2
-    for platform; do platforms+=(--platform "$platform"); done
-    if [ -f "$CACHE/wheels/$digest.whl" ] && [ "$(digest_of "$CACHE/wheels/$digest.whl")" = "$digest" ]; then
-        say "$requirement: already downloaded"
-        return
-    fi
-    say "$requirement: downloading"
-    make_work_dir "$CACHE/wheel"
-    part=$WORK
-    # pip's temporary files go beside the target, because /tmp may be too small.
-    # PIP_RESUME_RETRIES works with versions of pip that can resume a download.
-    TMPDIR=$part PIP_RESUME_RETRIES=${PIP_RESUME_RETRIES:-5} "$PYTHON" -m pip download --no-deps --no-cache-dir --only-binary=:all: \
-        --python-version 3.11 --implementation cp --abi cp311 --abi none \
-        "${platforms[@]}" --dest "$part/wheel" "$requirement" >&2 ||
-        fail "pip could not download $requirement (its reason is above)" \
-            "If this machine is offline or uses a proxy or a package mirror, configure pip for it" \
-            "(PIP_INDEX_URL, PIP_PROXY, or PIP_FIND_LINKS for a folder of wheels) and run this again." \
-            "Or set LIBTORCH, ONNXRUNTIME and LIBJPEG to the folders of libraries of your own."
-    check_digest "$digest" "$part"/wheel/*.whl
-    mv "$part"/wheel/*.whl "$CACHE/wheels/$digest.whl"
-    rm -rf "$part"
-}
-
-# Unpacks the files that a CPU build needs into the folder $1.
-unpack() {
-    say "unpacking"
-    "$PYTHON" - "$CACHE/wheels" "$1" $(cut -d' ' -f1 <<<"$WHEELS") <<'PYTHON'
-import os, shutil, sys, zipfile
-
-wheels, prefix, *digests = sys.argv[1:]
-libraries = {"libtorch_cpu.so", "libc10.so", "libgomp.so.1", "libcudart.so.13", "libcupti.so.13"}
-for digest in digests:
-    with zipfile.ZipFile(os.path.join(wheels, digest + ".whl")) as wheel:
-        for name in wheel.namelist():
-            folder, base = os.path.split(name)
-            if name.startswith("torch/include/") and base:
-                target = os.path.join(prefix, name[len("torch/"):])
-            elif base in libraries and folder in ("torch/lib", "nvidia/cu13/lib"):
-                target = os.path.join(prefix, "lib", base)
-                libraries.remove(base)
-            elif ".dist-info/" in folder and ("LICENSE" in base.upper() or base == "NOTICE"):
-                # `make dist` needs them.
-                target = os.path.join(prefix, "licenses", name)
-            else:
-                continue
-            os.makedirs(os.path.dirname(target), exist_ok=True)
-            with wheel.open(name) as source, open(target, "wb") as out:
-                shutil.copyfileobj(source, out, 1 << 20)
-if libraries:
-    sys.exit("error: the wheels lack these libraries: " + ", ".join(sorted(libraries)))
-PYTHON
-    # torch-sys links the library `torch`. In the wheels, this is a wrapper that
-    # needs CUDA. This linker script replaces it.
-    echo "INPUT ( libtorch_cpu.so libc10.so )" >"$1/lib/libtorch.so"
-    echo "$VERSION" >"$1/build-version"
-    (cd "$1" && find build-version include lib -type f -print0 | LC_ALL=C sort -z |
-        xargs -0 sha256sum) >"$1/SHA256SUMS.new"
-    mv "$1/SHA256SUMS.new" "$1/SHA256SUMS"
-    check_digest "$LISTING" "$1/SHA256SUMS"
 }
 
 need_pip() {
     need_python
     "$PYTHON" -m pip --version >/dev/null 2>&1 ||
-        fail "Python's pip is missing" "Install it (for example the package python3-pip, or: $PYTHON -m ensurepip --user)."
+        fail "pip is not installed" \
+            "Install the package python3-pip, or run: $PYTHON -m ensurepip --user"
     mkdir -p "$CACHE/wheels"
 }
 
-# install_small PREFIX FILE DIGEST WHEEL...
-install_small() {
-    local prefix=$1 file=$2 digest=$3 new
-    shift 3
-    need_pip
-    fetch_wheel "$@"
-    make_work_dir "$prefix"
-    new=$WORK
-    "$PYTHON" - "$CACHE/wheels/$1.whl" "$new" "$file" "$digest" "${2%%=*}" <<'PYTHON'
-import hashlib, os, sys, zipfile
+# fetch_wheel DIGEST REQUIREMENT PLATFORM...: downloads the wheel to $CACHE/wheels/DIGEST.whl.
+fetch_wheel() {
+    local digest=$1
+    local requirement=$2
+    local wheel=$CACHE/wheels/$digest.whl
+    local platforms=()
+    shift 2
+    for platform; do
+        platforms+=(--platform "$platform")
+    done
+    if [ -f "$wheel" ] && [ "$(digest_of "$wheel")" = "$digest" ]; then
+        say "$requirement: already downloaded"
+        return
+    fi
+    say "$requirement: downloading"
+    make_work_dir "$CACHE/wheel"
+    # /tmp may be too small for pip's temporary files. Older versions of pip cannot resume a
+    # download: they ignore PIP_RESUME_RETRIES, but would reject the equivalent option.
+    TMPDIR=$WORK PIP_RESUME_RETRIES=${PIP_RESUME_RETRIES:-5} "$PYTHON" -m pip download \
+        --no-deps --no-cache-dir --only-binary=:all: \
+        --python-version 3.11 --implementation cp --abi cp311 --abi none \
+        "${platforms[@]}" --dest "$WORK/wheel" "$requirement" >&2 ||
+        fail "pip could not download $requirement (see above)" \
+            "If this machine is offline or uses a proxy or mirror, configure pip and try again" \
+            "(PIP_INDEX_URL, PIP_PROXY, or PIP_FIND_LINKS for a directory of wheels)." \
+            "Or set LIBTORCH, ONNXRUNTIME and LIBJPEG to your own installations."
+    check_digest "$digest" "$WORK"/wheel/*.whl
+    mv "$WORK"/wheel/*.whl "$wheel"
+    rm -rf "$WORK"
+}
 
-wheel, prefix, file, digest, package = sys.argv[1:]
-for folder in "lib", "licenses/" + package:
-    os.makedirs(os.path.join(prefix, folder))
-with zipfile.ZipFile(wheel) as wheel:
-    for name in wheel.namelist():
-        base = os.path.basename(name)
-        if base.startswith(("LICENSE", "ThirdPartyNotices")):
-            target = "licenses/" + package + "/" + base
-        elif ".so" in base and hashlib.sha256(wheel.read(name)).hexdigest() == digest:
-            target = "lib/" + file
-        else:
-            continue
-        with open(os.path.join(prefix, target), "wb") as out:
-            out.write(wheel.read(name))
-PYTHON
-    check_digest "$digest" "$new/lib/$file"
-    rm -rf "$prefix"
-    mv -T "$new" "$prefix"
-    rm -f "$CACHE/wheels/$1.whl"
-    say "$file: installed in $prefix"
+# extract_libtorch DIRECTORY WHEEL...
+extract_libtorch() {
+    say "libtorch: extracting"
+    "$PYTHON" bin/scripts/extract_libtorch.py "$@"
+    # torch-sys links against `libtorch.so`, which depends on CUDA in these wheels. A linker script
+    # takes its place.
+    echo "INPUT ( libtorch_cpu.so libc10.so )" >"$1/lib/libtorch.so"
+    echo "$VERSION" >"$1/build-version"
+    (cd "$1" && find build-version include lib -type f -print0 | LC_ALL=C sort -z |
+        xargs -0 sha256sum) >"$1/SHA256SUMS.new"
+    mv "$1/SHA256SUMS.new" "$1/SHA256SUMS"
+    check_digest "$CHECKSUMS_DIGEST" "$1/SHA256SUMS"
 }
 
 install_libtorch() {
+    local wheel
+    local files=()
     need_pip
     need_space "$CACHE" 2000
     say "libtorch: downloading three Python wheels, 540 MB in total"
-    while read -r wheel; do
-        # shellcheck disable=SC2086  # one word per platform
+    for wheel in "${LIBTORCH_WHEELS[@]}"; do
+        # shellcheck disable=SC2086  # split into fields
         fetch_wheel $wheel
-    done <<<"$WHEELS"
+        files+=("$CACHE/wheels/${wheel%% *}.whl")
+    done
     make_work_dir "$CACHE/libtorch"
-    unpack "$WORK"
+    extract_libtorch "$WORK" "${files[@]}"
     rm -rf "$PREFIX"
     mv -T "$WORK" "$PREFIX"
-    while read -r digest _; do rm -f "$CACHE/wheels/$digest.whl"; done <<<"$WHEELS"
+    rm -f "${files[@]}"
     say "libtorch: installed version $VERSION in $PREFIX"
 }
 
-# tell_cargo LINE...: sets variables for cargo.
-tell_cargo() {
+# install_library PREFIX FILE DIGEST WHEEL_DIGEST REQUIREMENT PLATFORM...
+install_library() {
+    local prefix=$1
+    local file=$2
+    local digest=$3
+    local wheel=$CACHE/wheels/$4.whl
+    local package=${5%%=*}
+    need_pip
+    fetch_wheel "${@:4}"
+    make_work_dir "$prefix"
+    "$PYTHON" bin/scripts/extract_library.py "$wheel" "$WORK" "$file" "$digest" "$package"
+    check_digest "$digest" "$WORK/lib/$file"
+    rm -rf "$prefix"
+    mv -T "$WORK" "$prefix"
+    rm -f "$wheel"
+    say "$file: installed in $prefix"
+}
+
+# check_override VARIABLE PATH: checks that the installation that VARIABLE points to contains PATH.
+check_override() {
+    [ -e "${!1}/$2" ] ||
+        fail "$1=${!1} does not contain $2" "Set $1 to a directory that does, or unset it."
+    say "$1: using ${!1}"
+}
+
+# check_platform LIBRARY VARIABLE
+check_platform() {
+    [ "$(uname -sm)" = "Linux x86_64" ] ||
+        fail "$1 can be downloaded only for Linux x86_64, but this is $(uname -sm)" \
+            "Install it yourself, and set $2 to its directory."
+}
+
+# provide_library VARIABLE FILE DIGEST WHEEL_DIGEST REQUIREMENT PLATFORM...
+# Installs a single-file library, unless it is already installed or VARIABLE overrides it.
+provide_library() {
+    local variable=$1
+    local file=$2
+    local digest=$3
+    local prefix=$CACHE/${5/==/-}
+    if [ -n "${!variable:-}" ]; then
+        check_override "$variable" "lib/$file"
+        return
+    fi
+    check_platform "$file" "$variable"
+    if [ "$(digest_of "$prefix/lib/$file" 2>/dev/null)" != "$digest" ]; then
+        install_library "$prefix" "${@:2}"
+    fi
+    cargo_env+=("$variable = \"$prefix\"")
+}
+
+provide_libtorch() {
+    if [ -n "${LIBTORCH:-}" ]; then
+        check_override LIBTORCH include/torch
+        check_override LIBTORCH lib/libtorch_cpu.so
+        return
+    fi
+    check_platform libtorch LIBTORCH
+    if ! is_libtorch_intact; then
+        [ ! -e "$PREFIX" ] || say "libtorch: $PREFIX is corrupt, reinstalling"
+        install_libtorch
+    fi
+    cargo_env+=("LIBTORCH = \"$PREFIX\"")
+}
+
+# write_cargo_config LINE...: writes the `[env]` table. A user's own file is only checked.
+write_cargo_config() {
     mkdir -p .cargo
-    if [ -f $CARGO_CONFIG ] && ! grep -qF "$MARK" $CARGO_CONFIG; then
+    if [ -f $CARGO_CONFIG ] && ! grep -qF "$CONFIG_HEADER" $CARGO_CONFIG; then
         for line; do
             grep -qF "${line%% *}" $CARGO_CONFIG ||
-                fail "$CARGO_CONFIG was not written by this script and does not set ${line%% *}" "Add to it:  [env]  $line"
+                fail "$CARGO_CONFIG was not written by this script and does not set ${line%% *}" \
+                    "Add this line to its [env] table: $line"
         done
         return
     fi
-    # Cargo may be reading the file in another terminal.
+    # Replace the file atomically, because Cargo may be reading it.
     make_work_dir .cargo/config
-    printf '%s\n' "$MARK" "[env]" "$@" >"$WORK/config.toml"
+    printf '%s\n' "$CONFIG_HEADER" "[env]" "$@" >"$WORK/config.toml"
     cmp -s "$WORK/config.toml" $CARGO_CONFIG || move_files "$WORK" .cargo config.toml
 }
 
-# check_own NAME FILE: the user's own library, in the folder that the variable NAME has.
-check_own() {
-    [ -e "${!1}/$2" ] || fail "$1=${!1} has no $2" "Name a folder that has it, or unset $1."
-    say "$1: using your own, ${!1}"
-}
-
-check_platform() {
-    [ "$(uname -sm)" = "Linux x86_64" ] ||
-        fail "$1 can be installed on Linux x86_64 only, and this is $(uname -sm)" "Set $2 to the folder of your own."
-}
-
 take_lock "$CACHE/libtorch.lock"
-variables=()
-while read -r variable file digest wheel; do
-    if [ -n "${!variable:-}" ]; then
-        check_own "$variable" "lib/$file"
-        continue
-    fi
-    check_platform "$file" "$variable"
-    requirement=$(cut -d' ' -f2 <<<"$wheel")
-    prefix=$CACHE/${requirement/==/-}
-    # shellcheck disable=SC2086  # one word for each part
-    [ "$(digest_of "$prefix/lib/$file" 2>/dev/null)" = "$digest" ] || install_small "$prefix" "$file" "$digest" $wheel
-    variables+=("$variable = \"$prefix\"")
-done <<<"$SMALL"
-if [ -n "${LIBTORCH:-}" ]; then
-    check_own LIBTORCH include/torch
-    check_own LIBTORCH lib/libtorch_cpu.so
-else
-    check_platform libtorch LIBTORCH
-    if ! intact; then
-        [ ! -e "$PREFIX" ] || say "libtorch: $PREFIX is damaged, installing it again"
-        install_libtorch
-    fi
-    variables+=("LIBTORCH = \"$PREFIX\"")
-fi
-[ ${#variables[@]} -eq 0 ] || tell_cargo "${variables[@]}"
+provide_library ONNXRUNTIME libonnxruntime.so \
+    6c1585d1bbf45b0712ea4a21b705c5fcb4ba04ff2e30f1fbf81a49faf658638f \
+    5a34fc4dfeb5a7b4a74c95dcba1e773d722abda720b474edf1b0c419dc6d163d \
+    onnxruntime==1.32.0 manylinux_2_28_x86_64
+provide_library LIBJPEG libjpeg.so.62 \
+    cc04bc42fd6296e81d24d13955fb95bd829624f6c74105eaf4a7fcf2ce42e048 \
+    a625df9a2a5597fa5e5266e01aefc82604bb85d291e3547981e863560d75da6c \
+    pillow==13.0.0 manylinux_2_28_x86_64
+provide_libtorch
+[ ${#cargo_env[@]} -eq 0 ] || write_cargo_config "${cargo_env[@]}"

@@ -1,15 +1,26 @@
 #!/usr/bin/env bash
-# Prints the Debian packages that the tests need and this machine lacks.
-# `make test` names them, and `.ci/run` installs them.
+# Prints the Debian packages that the tests need but are not installed. `make test` reports them,
+# and `.ci/run` installs them.
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
 
+# PROGRAM:PACKAGE
+REQUIREMENTS=(
+    chromium:chromium
+    curl:curl
+    exiftool:libimage-exiftool-perl
+    fsfreeze:util-linux
+    ip:iproute2
+    mkfs.ext4:e2fsprogs
+    mount:mount
+    nft:nftables
+    useradd:passwd
+)
+
 missing=()
-# Each entry is PROGRAM:PACKAGE.
-for entry in chromium:chromium curl:curl exiftool:libimage-exiftool-perl fsfreeze:util-linux ip:iproute2 \
-    mkfs.ext4:e2fsprogs mount:mount nft:nftables useradd:passwd; do
-    command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
+for requirement in "${REQUIREMENTS[@]}"; do
+    command -v "${requirement%:*}" >/dev/null || missing+=("${requirement#*:}")
 done
-# This package brings its decoders along.
+# libheif1 pulls in the HEIC and AVIF codecs as dependencies.
 [[ $(ldconfig -p) == *libheif.so.1* ]] || missing+=(libheif1)
 echo "${missing[*]}"

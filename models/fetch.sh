@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
-# fetch.sh [resnet50] [siglip]
+# Usage: fetch.sh [resnet50] [siglip]
 #
-# Verifies the committed weights, and fetches pretrained models from the Hugging Face hub into this
-# directory: those named, or both. `make models` runs this script. Downloads stay in the user's
-# cache for the next clone. A model that is not available is not an error: the others still work.
-# A run that has nothing to do prints nothing.
+# Verifies the committed weights, and fetches the given pretrained models (default: both) from the
+# Hugging Face hub into this directory. Run by `make models`.
+#
+# The results are cached per user, and shared between clones. An unavailable model is not an error,
+# because the other models work without it. Prints nothing if everything is up to date.
 set -euo pipefail
 cd "$(dirname "$0")"
 . ../bin/scripts/common.sh
 . ./hub.sh
 
-# Each build_NAME gets an empty directory, in which it leaves the files of the model.
+# build_NAME DIRECTORY: writes the files of the model NAME into the empty DIRECTORY.
 
 build_resnet50() {
     hub_download microsoft/resnet-50 config.json \
@@ -31,28 +32,33 @@ build_siglip() {
         "$PYTHON" -B export/siglip.py "$1" "$1"
 }
 
-# has_files DIRECTORY SHA256 FILE...: whether the concatenated files have this digest.
+# has_files DIRECTORY SHA256 FILE...: succeeds if the concatenated files have this digest.
 has_files() {
     [ "$(cd "$1" 2>/dev/null && cat "${@:3}" 2>/dev/null | digest_of /dev/stdin)" = "$2" ]
 }
 
-# provide NAME MEGABYTES SHA256 FILE...
+# provide NAME MEGABYTES SHA256 FILE...: copies a model from the cache, and builds it if necessary.
 provide() {
-    local name=$1 megabytes=$2 digest=$3 files=("${@:4}")
-    if has_files . "$digest" "${files[@]}"; then return; fi
+    local name=$1
+    local megabytes=$2
+    local digest=$3
+    local files=("${@:4}")
+    if has_files . "$digest" "${files[@]}"; then
+        return
+    fi
     if ! has_files "$CACHE/$name" "$digest" "${files[@]}"; then
         say "$name: downloading the weights ($megabytes MB)"
         make_work_dir "$CACHE/$name"
         if ! "build_$name" "$WORK"; then
-            say "$name: not available without the Hugging Face hub. \`make models\` tries again"
+            say "$name: unavailable without the Hugging Face hub. Run \`make models\` to retry"
             return
         fi
         has_files "$WORK" "$digest" "${files[@]}" ||
-            fail "the files built for $name do not have the digest in models/fetch.sh" \
+            fail "the files built for $name do not match the digest in models/fetch.sh" \
                 "If you changed how they are built, update that digest."
         move_files "$WORK" "$CACHE/$name" "${files[@]}"
     fi
-    # A running node never sees half a file.
+    # Copy and then rename, so that a running node never reads a partial file.
     make_work_dir "$name"
     (cd "$CACHE/$name" && cp "${files[@]}" "$WORK")
     move_files "$WORK" . "${files[@]}"

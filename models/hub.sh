@@ -1,5 +1,6 @@
-# Downloads from the Hugging Face hub. Scripts source this file after common.sh, and hold the lock
-# of `lock_hub_cache` while they download. HF_ENDPOINT names a mirror.
+# shellcheck shell=bash
+# Downloads from the Hugging Face hub, or from the mirror in HF_ENDPOINT. Source this file after
+# common.sh, and call `lock_hub_cache` before downloading.
 
 lock_hub_cache() {
     CACHE=$(cache_dir)
@@ -7,8 +8,8 @@ lock_hub_cache() {
 }
 
 # hub_download REPOSITORY FILE SHA256 DIRECTORY
-# Returns 1 with a notice if the file is not available. It gives up quickly: this machine may be
-# offline. An interrupted download stays in the cache, and the next one continues it.
+# Prints a notice and returns 1 if the file is unavailable. Timeouts are short, because the machine
+# may be offline. An interrupted download stays in the cache, and the next call resumes it.
 hub_download() {
     local url=${HF_ENDPOINT:-https://huggingface.co}/$1/resolve/main/$2
     local part=$CACHE/$3.part
@@ -20,12 +21,12 @@ hub_download() {
         return 1
     fi
     if ! curl "${options[@]}" --silent --head --output /dev/null "$url"; then
-        say "$url cannot be reached"
+        say "$url is unreachable"
         return 1
     fi
     if [ "$(digest_of "$part" 2>/dev/null)" != "$3" ] &&
         ! curl "${options[@]}" $progress --continue-at - --output "$part" "$url"; then
-        say "the download of $url was interrupted: the next run continues it"
+        say "the download of $url was interrupted: the next run resumes it"
         return 1
     fi
     if [ "$(digest_of "$part")" != "$3" ]; then

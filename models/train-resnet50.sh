@@ -1,34 +1,40 @@
 #!/usr/bin/env bash
-# train-resnet50.sh BIN
+# Usage: train-resnet50.sh BIN
 #
-# Trains the flowers head of ResNet-50 with `dlc train` on a private cluster of one node, and writes
-# it to models/resnet50.toml. BIN is the directory of the executables. `make train-resnet50` runs
-# this script. resnet50.md describes the split.
+# Trains the flowers head of ResNet-50 with `dlc train` on a temporary single-node cluster, and
+# writes it to models/resnet50.toml. BIN is the directory of the executables. resnet50.md describes
+# the train/test split. Run by `make train-resnet50`.
 set -euo pipefail
 BIN=$(realpath "$1")
 cd "$(dirname "$0")"
 . ../bin/scripts/common.sh
 
 [ -f imagenet.safetensors ] || fail "models/imagenet.safetensors is missing" \
-    "Run this again where the Hugging Face hub can be reached."
+    "Try again with access to the Hugging Face hub."
 
 work=$(mktemp -d)
-# shellcheck disable=SC2046  # one word for each process
-trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$work"' EXIT
+
+clean_up() {
+    # shellcheck disable=SC2046  # split into process IDs
+    kill $(jobs -p) 2>/dev/null || true
+    wait
+    rm -rf "$work"
+}
+trap clean_up EXIT
 
 for file in "$PWD"/../data/flowers/*/*.jpg; do
     name=${file##*/}
     class=${file%/*}
     class=${class##*/}
     case ${name%%_*} in
-    *[05]) split="test" ;;
-    *) split=train ;;
+        *[05]) split="test" ;;
+        *) split=train ;;
     esac
     mkdir -p "$work/flowers/$split/$class"
     ln -s "$file" "$work/flowers/$split/$class/"
 done
 
-# start PROGRAM ARGUMENT...: starts it in the background, and sets `address` once it listens.
+# start PROGRAM ARGUMENT...: starts PROGRAM in the background, and sets `address` once it listens.
 start() {
     mkfifo "$work/$1.out"
     "$BIN/$1" "${@:2}" --listen 127.0.0.1:0 --cluster-key "$work/cluster.key" \
@@ -38,8 +44,9 @@ start() {
 
 start introducer
 start node --introducer "$address" --name trainer --data-dir "$work/node" --models . --http off
-# No cached embeddings are used, and nothing is left among the user's models.
-export XDG_CACHE_HOME=$work/cache XDG_DATA_HOME=$work/data
+# Isolate the run from the user's embedding cache and saved probes.
+export XDG_CACHE_HOME=$work/cache
+export XDG_DATA_HOME=$work/data
 dlc=("$BIN/dlc" --node "$address" --cluster-key "$work/cluster.key")
 "${dlc[@]}" join >/dev/null
 (cd "$work" && "${dlc[@]}" train flowers flowers --model imagenet)

@@ -1,17 +1,22 @@
-# Functions that `start` and `install` share. Both source this file.
+# shellcheck shell=bash
+# Helpers sourced by `start` and `install`.
 
+# The root of the unpacked archive.
 here=$(cd "$(dirname "$0")" && pwd)
+RERUN_JOIN_COMMAND="Run the complete command that the first machine printed."
 
-# fail PROBLEM REMEDY...: prints both and exits.
+# fail PROBLEM REMEDY...: prints the problem and one line per remedy, then exits with status 1.
 fail() {
     echo "error: $1" >&2
     shift
-    for line; do echo "       $line" >&2; done
+    for line; do
+        echo "       $line" >&2
+    done
     exit 1
 }
 
-# Prints the comment at the top of the script if the user asks for help.
-check_help() {
+# handle_help ARGUMENT...: on --help or -h, prints the script's header comment and exits.
+handle_help() {
     case " $* " in
         *" --help "* | *" -h "*)
             sed -n '2,/^[^#]/s/^# \{0,1\}//p' "$0"
@@ -20,93 +25,115 @@ check_help() {
     esac
 }
 
-# check_options OPTION...: whether `node` takes them.
+# check_options OPTION...: exits unless `node` accepts the options.
 check_options() {
     "$here/bin/node" "$@" --version >/dev/null || exit
 }
 
 # check_address HOST:PORT
 check_address() {
-    [[ $1 =~ .:[0-9]+$ ]] || fail "$1 is no address of an introducer" "Run the whole line that the first machine has printed."
+    [[ $1 =~ .:[0-9]+$ ]] ||
+        fail "$1 is not an introducer address of the form HOST:PORT" "$RERUN_JOIN_COMMAND"
 }
 
-check_machine() {
+check_platform() {
     local problem
-    problem=$("$here/bin/node" --version 2>&1 >/dev/null) || fail "the programs do not run on this machine:" "$problem" \
-        "They need Linux on x86-64 with libstdc++ and glibc 2.34 or newer, as in Debian 12, Ubuntu 22.04 or RHEL 9."
+    problem=$("$here/bin/node" --version 2>&1 >/dev/null) ||
+        fail "the executables do not run on this machine:" "$problem" \
+            "They require Linux on x86-64 with libstdc++ and glibc 2.34 or newer," \
+            "for example Debian 12, Ubuntu 22.04 or RHEL 9."
 }
 
-# The address from which this machine talks to others: that on the way to everywhere, or else the first one that does not
-# belong to a network of containers inside this machine. 192.0.2.1 and 2001:db8::1 belong to no machine.
-own_address() {
-    local address='' target
+# Prints this machine's IP address: the source address of the default route, or else the first
+# global address that is not on a container or VM bridge.
+local_address() {
+    local address=
+    local target
+    # These addresses are reserved for documentation, so only a default route matches them.
     for target in 192.0.2.1 2001:db8::1; do
-        # Fails without a way there.
-        [ -n "$address" ] || address=$(ip route get $target 2>/dev/null | sed -n 's/.* src \([^ ]*\).*/\1/p') || true
+        [ -n "$address" ] ||
+            address=$(ip route get $target 2>/dev/null | sed -n 's/.* src \([^ ]*\).*/\1/p') ||
+            true
     done
-    [ -n "$address" ] || address=$(ip -o address show scope global up 2>/dev/null |
-        awk '$2 !~ /^(docker|br-|veth|virbr|cni|podman)/ { sub("/.*", "", $4); print $4; exit }') || true
-    # A machine without the command `ip`.
+    if [ -z "$address" ]; then
+        address=$(ip -o address show scope global up 2>/dev/null | awk '
+            $2 !~ /^(docker|br-|veth|virbr|cni|podman)/ { sub("/.*", "", $4); print $4; exit }
+        ') || true
+    fi
+    # `ip` may not be installed.
     [ -n "$address" ] || address=$(hostname -I | cut -d' ' -f1)
     case $address in
-        "") fail "this machine has no network" "Connect it to the network of the other machines, and run this again." ;;
+        "")
+            fail "this machine has no network address" \
+                "Connect it to the same network as the other machines, and try again."
+            ;;
         *:*) echo "[$address]" ;;
         *) echo "$address" ;;
     esac
 }
 
-# is_own HOST: whether HOST is an address of this machine.
-is_own() {
+# is_local HOST: succeeds if HOST is an IP address of this machine.
+is_local() {
     local host=${1#[}
     [[ $(ip -o address show) = *" ${host%]}/"* ]]
 }
 
-# take_key FILE DATA FORGET: reads the cluster key from standard input into `new_key`, unless that is a terminal or empty. It
-# comes neither as an argument nor in the environment, because `ps` and the log of sudo show those. A node that has joined a
-# cluster, with its files in DATA, keeps the key in FILE. FORGET is the command that makes this machine leave that cluster.
-take_key() {
+# read_key KEY_FILE DATA_DIR RESET_COMMAND
+# Reads the base64 cluster key from standard input into `new_key`, which stays empty if the input
+# is a terminal or empty. Arguments and the environment would expose the key in `ps` and sudo's log.
+# A node that has joined a cluster refuses a different key, and suggests RESET_COMMAND.
+read_key() {
+    local key_file=$1
+    local data_dir=$2
+    local reset_command=$3
     local bytes
     new_key=
     [ -t 0 ] || read -r new_key || true
     if [ -z "$new_key" ]; then
-        [ -s "$1" ] || fail "the key of the cluster is missing" "Run the whole line that the first machine has printed."
+        [ -s "$key_file" ] || fail "the cluster key is missing" "$RERUN_JOIN_COMMAND"
     elif ! bytes=$(base64 -d <<<"$new_key" 2>/dev/null | wc -c) || [ $((bytes % 32)) != 0 ]; then
-        fail "the key is incomplete: copy the whole line"
-    elif [ -s "$1" ] && [ "$new_key" != "$(base64 -w0 "$1")" ] && grep -q '"cluster": *"' "$2/identity.json" 2>/dev/null; then
-        fail "this machine belongs to another cluster, whose key is in $1" \
-            "To leave that one for good, delete the key and the files of this node, and run the line again:" "  $3"
+        fail "the cluster key is incomplete" "$RERUN_JOIN_COMMAND"
+    elif [ -s "$key_file" ] && [ "$new_key" != "$(base64 -w0 "$key_file")" ] &&
+        grep -q '"cluster": *"' "$data_dir/identity.json" 2>/dev/null; then
+        fail "this machine belongs to another cluster, whose key is in $key_file" \
+            "To leave that cluster permanently, delete its key and this node's data," \
+            "then try again:" "  $reset_command"
     fi
 }
 
-# save_key FILE: writes the key that `take_key` has read. Otherwise the one in FILE stays, or there is a new one.
+# save_key FILE: writes the key from `read_key`. Without one, it generates a key unless FILE exists.
 save_key() {
-    local part
+    local temporary
     [ -n "${new_key-}" ] || [ ! -s "$1" ] || return 0
-    # Machines may share the directory. mktemp gives a unique name and mode 0600.
-    part=$(mktemp "$1.XXXXXXXXXX")
+    # Several machines may share the directory. mktemp gives a unique name and mode 0600.
+    temporary=$(mktemp "$1.XXXXXXXXXX")
     if [ -n "${new_key-}" ]; then
-        base64 -d <<<"$new_key" >"$part"
-        mv "$part" "$1"
+        base64 -d <<<"$new_key" >"$temporary"
+        mv "$temporary" "$1"
     else
-        head -c 32 /dev/urandom >"$part"
-        # `ln` does not replace a key that another machine has created meanwhile.
-        ln "$part" "$1" 2>/dev/null || [ -s "$1" ] || mv "$part" "$1"
-        rm -f "$part"
+        head -c 32 /dev/urandom >"$temporary"
+        # Unlike `mv`, `ln` does not replace a key that another machine created concurrently.
+        ln "$temporary" "$1" 2>/dev/null || [ -s "$1" ] || mv "$temporary" "$1"
+        rm -f "$temporary"
     fi
 }
 
-# say_next START INTRODUCER KEY CLASSIFY OPTION...: says how to classify, and how to add a machine. OPTION are those of `node`.
-say_next() {
-    local archive introducer=$2
-    # Other machines may reach this one at another address.
-    if is_own "${2%:*}" && [[ " ${*:5} " =~ \ --advertise[=\ ]([^\ ]+):[0-9]+\  ]]; then
-        introducer=${BASH_REMATCH[1]}:${2##*:}
+# print_next_steps JOIN_COMMAND INTRODUCER KEY_FILE CLASSIFY_COMMAND NODE_OPTION...
+print_next_steps() {
+    local join_command=$1
+    local introducer=$2
+    local key_file=$3
+    local classify_command=$4
+    local archive
+    # With --advertise, other machines reach a local introducer at the advertised host.
+    if is_local "${introducer%:*}" && [[ " ${*:5} " =~ \ --advertise[=\ ]([^\ ]+):[0-9]+\  ]]; then
+        introducer=${BASH_REMATCH[1]}:${introducer##*:}
     fi
     archive=$(cat "$here/archive")
     echo "
-To classify a folder of photographs:
-  $4 FOLDER
-To add a machine, copy $archive there, and run this beside it:
-  tar xzf $archive && echo $(base64 -w0 "$3") | $1 $introducer
+To classify a directory of images:
+  $classify_command DIRECTORY
+To add a machine, copy $archive to it, and run this in the same directory:
+  tar xzf $archive && echo $(base64 -w0 "$key_file") | $join_command $introducer
 "
 }

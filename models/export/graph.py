@@ -1,112 +1,146 @@
-"""Writes ONNX files with Python's standard library. The numbers of the fields are those of `onnx.proto`."""
+"""A minimal ONNX writer and safetensors reader that need only Python's standard library.
+
+Protobuf field numbers are those of `onnx.proto`. Tensor and node names end up in the exported
+files, whose digests are pinned in models/fetch.sh.
+"""
+
 import json
 import struct
 from array import array
 
-FLOATS, BYTES, INTEGERS, SHORT_FLOATS = 1, 3, 7, 10
+# `TensorProto.DataType`
+FLOAT = 1
+INT8 = 3
+INT64 = 7
+FLOAT16 = 10
+
+IR_VERSION = 8
+# For each Python type: the field of `AttributeProto` that holds it, and its `AttributeType`.
+ATTRIBUTE_ENCODINGS = {int: (3, 2), float: (2, 1), str: (4, 3), list: (8, 7)}
 
 
 def message(*fields):
-    """A protobuf message. Each field has a number and an integer, a float, a text, bytes, or a list of these."""
+    """Encodes a protobuf message from (field number, value) pairs.
+
+    A value is an int, a float, a str, bytes, or a list of these for a repeated field.
+    """
     encoded = []
-    for number, value in fields:
-        for value in value if isinstance(value, (list, tuple)) else [value]:
+    for number, values in fields:
+        for value in values if isinstance(values, (list, tuple)) else [values]:
             if isinstance(value, int):
                 encoded += varint(number << 3), varint(value)
             elif isinstance(value, float):
                 encoded += varint(number << 3 | 5), struct.pack("<f", value)
             else:
-                value = value.encode() if isinstance(value, str) else value
-                encoded += varint(number << 3 | 2), varint(len(value)), value
+                payload = value.encode() if isinstance(value, str) else value
+                encoded += varint(number << 3 | 2), varint(len(payload)), payload
     return b"".join(encoded)
 
 
-def varint(number):
+def varint(value):
     encoded = bytearray()
-    while number > 127:
-        encoded.append(number & 127 | 128)
-        number >>= 7
-    return bytes([*encoded, number])
+    while value > 127:
+        encoded.append(value & 127 | 128)
+        value >>= 7
+    return bytes([*encoded, value])
 
 
-def value(name, *sides, kind=FLOATS):
-    """Describes an input or an output. A side with a name can have any length."""
-    sides = [message((2 if isinstance(side, str) else 1, side)) for side in sides]
-    return message((1, name), (2, message((1, message((1, kind), (2, message((1, sides))))))))
+def value_info(name, *shape, dtype=FLOAT):
+    """Encodes the `ValueInfoProto` of a graph input or output. A str is a dynamic dimension."""
+    dimensions = [message((2 if isinstance(size, str) else 1, size)) for size in shape]
+    tensor_type = message((1, dtype), (2, message((1, dimensions))))
+    return message((1, name), (2, message((1, tensor_type))))
 
 
 class Graph:
-    """Collects the weights and the nodes of a network."""
+    """Builds an ONNX graph. Tensors are referred to by name."""
 
     def __init__(self):
-        self.nodes, self.weights = [], []
+        self.nodes = []
+        self.initializers = []
 
-    def constant(self, name, kind, shape, content):
-        """A tensor. `content` has its numbers, which are of this `kind`, as bytes."""
-        self.weights.append(message((1, shape), (2, kind), (8, name), (9, content)))
+    def constant(self, name, dtype, shape, raw_data):
+        """Adds an initializer, and returns its name."""
+        self.initializers.append(message((1, shape), (2, dtype), (8, name), (9, raw_data)))
         return name
 
-    def node(self, kind, inputs, output=None, outputs=1, domain=(), **attributes):
-        """Returns the name of its output, or a list of names if there are several `outputs`."""
-        output = output or f"{kind}{len(self.nodes)}"
-        names = [output, *(f"{output}.{number}" for number in range(1, outputs))]
+    def node(self, op_type, inputs, output=None, outputs=1, domain=(), **attributes):
+        """Adds a node. Returns the name of its output, or a list of names if `outputs` > 1."""
+        output = output or f"{op_type}{len(self.nodes)}"
+        names = [output, *(f"{output}.{index}" for index in range(1, outputs))]
         encoded = []
-        for name, content in attributes.items():
-            field, code = {int: (3, 2), float: (2, 1), str: (4, 3), list: (8, 7)}[type(content)]
-            encoded.append(message((1, name), (field, content), (20, code)))
-        self.nodes.append(message((1, inputs), (2, names), (3, output), (4, kind), (5, encoded), (7, domain)))
+        for name, value in attributes.items():
+            field, attribute_type = ATTRIBUTE_ENCODINGS[type(value)]
+            encoded.append(message((1, name), (field, value), (20, attribute_type)))
+        self.nodes.append(
+            message((1, inputs), (2, names), (3, output), (4, op_type), (5, encoded), (7, domain))
+        )
         return output if outputs == 1 else names
 
-    def file(self, name, version, side, outputs):
-        """The network `name`, which uses this `version` of the operators, and images of `side` pixels."""
-        outputs = [value(output, "images", count) for output, count in outputs.items()]
-        return self.model(name, {"": version}, value("image", "images", 3, side, side), outputs)
+    def image_classifier(self, name, opset, image_size, outputs):
+        """Serializes a model for batches of square RGB images. `outputs` maps names to widths."""
+        image = value_info("image", "images", 3, image_size, image_size)
+        outputs = [value_info(output, "images", width) for output, width in outputs.items()]
+        return self.model(name, {"": opset}, image, outputs)
 
-    def model(self, name, versions, inputs, outputs):
-        """`versions` are those of each set of operators."""
-        graph = message((1, self.nodes), (2, name), (5, self.weights), (11, inputs), (12, outputs))
-        return message((1, 8), (7, graph), (8, [message((1, name), (2, version)) for name, version in versions.items()]))
+    def model(self, name, opsets, inputs, outputs):
+        """Serializes the `ModelProto`. `opsets` maps operator domains to versions."""
+        graph = message(
+            (1, self.nodes), (2, name), (5, self.initializers), (11, inputs), (12, outputs)
+        )
+        opset_imports = [message((1, domain), (2, version)) for domain, version in opsets.items()]
+        return message((1, IR_VERSION), (7, graph), (8, opset_imports))
 
 
-class Tensors:
-    """The tensors in a file in the format of safetensors."""
+class Safetensors:
+    """A safetensors file, read into memory."""
 
     def __init__(self, path):
         with open(path, "rb") as file:
-            (length,) = struct.unpack("<Q", file.read(8))
-            self.header, self.numbers = json.loads(file.read(length)), file.read()
+            (header_length,) = struct.unpack("<Q", file.read(8))
+            self.header = json.loads(file.read(header_length))
+            self.data = file.read()
 
     def read(self, name):
-        """Returns the shape and the numbers, which have 16 or 32 bits in the file."""
+        """Returns the shape and the f32 values of an F16 or F32 tensor."""
         tensor = self.header[name]
-        begin, end = tensor["data_offsets"]
-        numbers = self.numbers[begin:end]
+        start, end = tensor["data_offsets"]
+        data = self.data[start:end]
         if tensor["dtype"] == "F16":
-            numbers = struct.unpack(f"<{len(numbers) // 2}e", numbers)
-        return tensor["shape"], array("f", numbers)
+            data = struct.unpack(f"<{len(data) // 2}e", data)
+        return tensor["shape"], array("f", data)
 
 
 class Transformer(Graph):
-    """What depends on weights alone is computed once, when the network is loaded."""
+    """A graph whose weights come from a safetensors file.
+
+    Nodes that depend only on weights, such as casts, are constant-folded when the model is loaded.
+    """
 
     def __init__(self, tensors):
         super().__init__()
-        self.tensors, self.known = tensors, set()
+        self.tensors = tensors
+        self.int_constants = set()
 
     def weight(self, name):
-        """Large tensors take half the bytes."""
-        shape, numbers = self.tensors.read(name)
-        if len(numbers) <= 4096:
-            return self.constant(name, FLOATS, shape, numbers.tobytes())
-        short = struct.pack(f"<{len(numbers)}e", *numbers)
-        return self.node("Cast", [self.constant(name, SHORT_FLOATS, shape, short)], to=FLOATS)
+        """Adds an f32 weight. Large ones are stored as f16, to halve the file size."""
+        shape, values = self.tensors.read(name)
+        if len(values) <= 4096:
+            return self.constant(name, FLOAT, shape, values.tobytes())
+        data = struct.pack(f"<{len(values)}e", *values)
+        return self.node("Cast", [self.constant(name, FLOAT16, shape, data)], to=FLOAT)
 
-    def integers(self, *numbers):
-        name = "integers " + " ".join(map(str, numbers))
-        if name not in self.known:
-            self.known.add(name)
-            self.constant(name, INTEGERS, [len(numbers)], struct.pack(f"<{len(numbers)}q", *numbers))
+    def ints(self, *values):
+        """Returns a deduplicated int64 vector, such as a shape or a list of axes."""
+        name = "integers " + " ".join(map(str, values))
+        if name not in self.int_constants:
+            self.int_constants.add(name)
+            self.constant(name, INT64, [len(values)], struct.pack(f"<{len(values)}q", *values))
         return name
 
-    def norm(self, x, name):
-        return self.node("LayerNormalization", [x, self.weight(f"{name}.weight"), self.weight(f"{name}.bias")], epsilon=1e-6)
+    def reshape(self, x, *shape):
+        return self.node("Reshape", [x, self.ints(*shape)])
+
+    def layer_norm(self, x, name):
+        inputs = [x, self.weight(f"{name}.weight"), self.weight(f"{name}.bias")]
+        return self.node("LayerNormalization", inputs, epsilon=1e-6)

@@ -1,9 +1,11 @@
-"""imagenet.py CONFIG.json
+"""Prints the manifest of the model `imagenet`: timm's resnet50.a1_in1k with its preprocessing.
 
-Prints the manifest of the model `imagenet`: ResNet-50 as timm trained it (resnet50.a1_in1k), with
-timm's preprocessing. CONFIG.json is that of microsoft/resnet-50, which has ImageNet's class names.
-`fetch.sh` runs this script.
+Usage: imagenet.py CONFIG.json
+
+CONFIG.json comes from microsoft/resnet-50, and provides the ImageNet class names. Run by
+models/fetch.sh, which pins a digest of the output.
 """
+
 import json
 import sys
 from collections import Counter
@@ -21,12 +23,12 @@ std = [0.229, 0.224, 0.225]
 
 
 def labels(config):
-    """The first name of each class, or all its names where two classes share the first one."""
+    """Returns the first synonym of each class, or all its synonyms if the first is ambiguous."""
     names = [config["id2label"][str(index)] for index in range(1000)]
     names[134] = "crane bird"  # Class 517, the machine, is also called "crane".
-    firsts = [name.split(",")[0] for name in names]
-    counts = Counter(firsts)
-    return [first if counts[first] == 1 else name for first, name in zip(firsts, names)]
+    first_names = [name.split(",")[0] for name in names]
+    counts = Counter(first_names)
+    return [first if counts[first] == 1 else name for first, name in zip(first_names, names)]
 
 
 if __name__ == "__main__":

@@ -1,9 +1,10 @@
-"""ONNX Runtime and OpenVINO with one thread, for `make bench-models`.
+"""Single-threaded ONNX Runtime and OpenVINO baselines for `make bench-models`.
 
-    peers.py onnxruntime|openvino NETWORK.onnx
+Usage: peers.py onnxruntime|openvino MODEL.onnx
 
-It prints `ready`. For each line `BATCH SECONDS` on stdin it classifies batches for that time and
-prints the median milliseconds for an image. As in `models.rs`, number i of a batch is sin(i).
+Prints `ready` once the model is loaded. For each line `BATCH_SIZE SECONDS` on stdin, it then runs
+batches for that long, and prints the median time per image in milliseconds. As in models.rs,
+element i of the input tensor is sin(i).
 """
 
 import pathlib
@@ -14,13 +15,16 @@ import time
 import numpy
 
 
-def onnxruntime(model):
+def load_onnxruntime(model):
+    """Returns a function from a batch shape to an inference function, and the image shape."""
     import onnxruntime
 
     options = onnxruntime.SessionOptions()
-    options.intra_op_num_threads, options.inter_op_num_threads = 1, 1
+    options.intra_op_num_threads = 1
+    options.inter_op_num_threads = 1
     session = onnxruntime.InferenceSession(model, options, providers=["CPUExecutionProvider"])
-    name, shape = session.get_inputs()[0].name, session.get_inputs()[0].shape
+    name = session.get_inputs()[0].name
+    shape = session.get_inputs()[0].shape
 
     def run(batch):
         if shape[0] != 1:
@@ -30,40 +34,44 @@ def onnxruntime(model):
     return lambda _: run, shape[1:]
 
 
-def openvino(model):
+def load_openvino(model):
+    """Like `load_onnxruntime`. The model is compiled once per batch shape."""
     import openvino
 
     core = openvino.Core()
     settings = {"INFERENCE_NUM_THREADS": 1, "NUM_STREAMS": 1, "INFERENCE_PRECISION_HINT": "f32"}
     compiled = {}
 
-    def for_shape(shape):
+    def runner_for(shape):
         if shape not in compiled:
-            network = core.read_model(model)
-            network.reshape(list(shape))
-            compiled[shape] = core.compile_model(network, "CPU", settings).create_infer_request()
+            reshaped = core.read_model(model)
+            reshaped.reshape(list(shape))
+            compiled[shape] = core.compile_model(reshaped, "CPU", settings).create_infer_request()
         request = compiled[shape]
         return lambda batch: request.infer([batch])[0]
 
-    return for_shape, [side.get_length() for side in list(core.read_model(model).inputs[0].partial_shape)[1:]]
+    dimensions = list(core.read_model(model).inputs[0].partial_shape)
+    return runner_for, [dimension.get_length() for dimension in dimensions[1:]]
 
 
 def main():
     runtime, path = sys.argv[1:]
-    for_shape, image = {"onnxruntime": onnxruntime, "openvino": openvino}[runtime](pathlib.Path(path).read_bytes())
+    load = {"onnxruntime": load_onnxruntime, "openvino": load_openvino}[runtime]
+    runner_for, image_shape = load(pathlib.Path(path).read_bytes())
     print("ready", flush=True)
     for line in sys.stdin:
-        count, seconds = line.split()
-        shape = (int(count), *image)
+        batch_size, seconds = line.split()
+        shape = (int(batch_size), *image_shape)
         batch = numpy.sin(numpy.arange(numpy.prod(shape), dtype=numpy.float64))
         batch = batch.astype(numpy.float32).reshape(shape)
-        run = for_shape(shape)
+        run = runner_for(shape)
         run(batch)
-        times, end = [], time.perf_counter() + float(seconds)
-        while not times or time.perf_counter() < end:
-            start = time.perf_counter()
+        times = []
+        end = time.perf_batch_sizeer() + float(seconds)
+        while not times or time.perf_batch_sizeer() < end:
+            start = time.perf_batch_sizeer()
             run(batch)
-            times.append(time.perf_counter() - start)
+            times.append(time.perf_batch_sizeer() - start)
         print(1e3 * statistics.median(times) / shape[0], flush=True)
 
 

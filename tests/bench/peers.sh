@@ -1,23 +1,24 @@
 #!/usr/bin/env bash
-# Installs ONNX Runtime and OpenVINO for `make bench-models` and `make bench-jobs` into the user's
-# cache, and prints the path of their Python. Prints nothing where pip cannot install them.
+# Creates a cached virtual environment with ONNX Runtime and OpenVINO, the baselines of
+# `make bench-models` and `make bench-jobs`. Prints the path of its Python interpreter, or nothing
+# if the installation fails.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
-VERSIONS="onnxruntime==1.32.0 openvino==2026.4.1 numpy pillow"
+REQUIREMENTS="onnxruntime==1.32.0 openvino==2026.4.1 numpy pillow"
 VENV=$(cache_dir)/peers
-DONE=$VENV/installed
+STAMP=$VENV/installed
 
-if [ "$(cat "$DONE" 2>/dev/null)" != "$VERSIONS" ]; then
+if [ "$(cat "$STAMP" 2>/dev/null)" != "$REQUIREMENTS" ]; then
     need_python
-    say "peers: installing $VERSIONS into $VENV"
+    say "peers: installing $REQUIREMENTS into $VENV"
     rm -rf "$VENV"
-    # shellcheck disable=SC2086  # one word per requirement
-    if ! { "$PYTHON" -m venv "$VENV" && "$VENV/bin/pip" install --quiet $VERSIONS; } >&2; then
-        say "peers: pip cannot install them (see above): the comparison runs without them"
+    # shellcheck disable=SC2086  # split into requirements
+    if ! { "$PYTHON" -m venv "$VENV" && "$VENV/bin/pip" install --quiet $REQUIREMENTS; } >&2; then
+        say "peers: the installation failed (see above), so the Python baselines are skipped"
         exit 0
     fi
-    echo "$VERSIONS" >"$DONE"
+    echo "$REQUIREMENTS" >"$STAMP"
 fi
 echo "$VENV/bin/python"

@@ -1,14 +1,15 @@
-"""resnet18.py DIRECTORY
+"""Exports timm/resnet18.a1_in1k from DIRECTORY/model.safetensors to DIRECTORY/resnet18.onnx.
 
-Exports timm/resnet18.a1_in1k from DIRECTORY/model.safetensors to DIRECTORY/resnet18.onnx.
+Usage: resnet18.py DIRECTORY
 
 Source: He et al., "Deep Residual Learning for Image Recognition", 2015, table 1.
 """
+
 import sys
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "models" / "export"))
-from graph import FLOATS, Graph, Tensors  # noqa: E402
+from graph import FLOAT, Graph, Safetensors  # noqa: E402
 
 
 class ResNet18(Graph):
@@ -18,7 +19,7 @@ class ResNet18(Graph):
 
     def weight(self, name):
         shape, values = self.tensors.read(name)
-        return self.constant(name, FLOATS, shape, values.tobytes())
+        return self.constant(name, FLOAT, shape, values.tobytes())
 
     def convolution(self, x, name, norm, stride=1):
         padding = self.tensors.header[f"{name}.weight"]["shape"][-1] // 2
@@ -42,10 +43,10 @@ class ResNet18(Graph):
             x = self.block(x, f"layer{stage}.1", 1)
         x = self.node("Flatten", [self.node("GlobalAveragePool", [x])])
         self.node("Gemm", [x, self.weight("fc.weight"), self.weight("fc.bias")], "logits", transB=1)
-        return self.file("resnet18", 17, 224, {"logits": 1000})
+        return self.image_classifier("resnet18", 17, 224, {"logits": 1000})
 
 
 if __name__ == "__main__":
     directory = Path(sys.argv[1])
-    model = ResNet18(Tensors(directory / "model.safetensors"))
+    model = ResNet18(Safetensors(directory / "model.safetensors"))
     (directory / "resnet18.onnx").write_bytes(model.build())

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Exports ResNet-18 from the Hugging Face hub to target/resnet18, for the benchmarks that need an
-# ONNX classifier. Without the hub they are skipped.
+# ONNX classifier. They are skipped if the hub is unreachable.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh

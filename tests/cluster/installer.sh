@@ -1,15 +1,17 @@
 #!/bin/bash
-# Installs and uninstalls a node in many orders: `installer.sh FOLDER TESTS`, as root, with a network, processes and mounts
-# of its own. FOLDER has the unpacked archive of `make dist`, and TESTS is the folder of this script.
+# Usage: installer.sh DIRECTORY SCRIPT_DIR
+#
+# Tests sequences of `install` and `uninstall`. Must run as root in private network, PID and mount
+# namespaces. DIRECTORY contains the unpacked release archive, and SCRIPT_DIR this script.
 set -eu
 cd "$1"
 mount --make-rprivate /
 mount -t proc proc /proc
-# The files of the machine itself stay as they are.
+# Bind mounts protect the host's files.
 cp -a /etc etc
-for folder in etc opt run usr/local var; do
-    mkdir -p "$folder"
-    mount --bind "$folder" "/$folder"
+for directory in etc opt run usr/local var; do
+    mkdir -p "$directory"
+    mount --bind "$directory" "/$directory"
 done
 mkdir -p /run/systemd/system /run/netns /usr/local/bin /var/lib
 install "$2/systemctl.sh" /usr/local/bin/systemctl
@@ -23,52 +25,75 @@ ip link set eth0 up
 ip -n first addr add 10.1.1.1/24 dev eth0
 ip -n first link set eth0 up
 ip -n first link set lo up
-HOME=$PWD ip netns exec first dlc/start >printed </dev/null &
-until key=$(grep -o '[^ ]* | dlc/start' printed); do sleep 0.1; done
+HOME=$PWD ip netns exec first dlc/start >output </dev/null &
+until key=$(grep -o '[^ ]* | dlc/start' output); do
+    sleep 0.1
+done
 key=${key% | *}
 
-# say WHAT: the test prints it if a later command fails.
-say() { echo "$*"; }
-works() { dlc list_self; }
-fails() { if "$@"; then exit 1; fi }
-join() { dlc/install 10.1.1.1:6000 <<<"$1"; }
+# scenario DESCRIPTION: marks the output, which the test shows on failure.
+scenario() {
+    echo "$*"
+}
 
-say "a key with a missing end"
-fails join "${key::40}"
-say "the key of another cluster"
-mkdir impatient
-printf '#!/bin/sh\nexec /bin/sleep 0.01\n' >impatient/sleep
-chmod +x impatient/sleep
-PATH=$PWD/impatient:$PATH fails join "$(head -c 32 /dev/urandom | base64)"
-say "uninstall after a failed installation, and the right key"
+is_member() {
+    dlc list_self
+}
+
+expect_failure() {
+    if "$@"; then
+        exit 1
+    fi
+}
+
+install_with_key() {
+    dlc/install 10.1.1.1:6000 <<<"$1"
+}
+
+random_key() {
+    head -c 32 /dev/urandom | base64
+}
+
+scenario "a truncated key"
+expect_failure install_with_key "${key::40}"
+scenario "the key of another cluster"
+# Shorten `sleep`, so that the installer times out quickly.
+mkdir fast-sleep
+printf '#!/bin/sh\nexec /bin/sleep 0.01\n' >fast-sleep/sleep
+chmod +x fast-sleep/sleep
+PATH=$PWD/fast-sleep:$PATH expect_failure install_with_key "$(random_key)"
+scenario "uninstall after a failed installation, then install with the correct key"
 dlc/uninstall
-join "$key"
-works
+install_with_key "$key"
+is_member
 
-say "the node gives way to the people at its machine"
-grep -x CPUWeight=5 "/etc/systemd/system/$(sed -n 's/^Slice=//p' /etc/systemd/system/dlc-node.service)"
+scenario "the service has a low CPU weight"
+slice=$(sed -n 's/^Slice=//p' /etc/systemd/system/dlc-node.service)
+grep -x CPUWeight=5 "/etc/systemd/system/$slice"
 
-say "another key, on a member"
-fails join "$(head -c 32 /dev/urandom | base64)"
-works
-say "a full disk"
-fails bash -c 'ulimit -f 1000; trap "" XFSZ; dlc/install'
+scenario "a member refuses a different key"
+expect_failure install_with_key "$(random_key)"
+is_member
+scenario "a full disk"
+expect_failure bash -c 'ulimit -f 1000; trap "" XFSZ; dlc/install'
 systemctl restart dlc-node
-until works; do sleep 0.1; done
+until is_member; do
+    sleep 0.1
+done
 
-say "uninstall with somebody in the group"
+scenario "uninstall while another user is in the dlc group"
 useradd ann
 usermod -aG dlc ann
 /opt/dlc/uninstall
 dlc/uninstall
 dlc/install
-works
+is_member
 id -nG ann | grep -w dlc
 
-say "the first machine of another cluster"
+scenario "reinstall as the first machine of a new cluster"
 /opt/dlc/uninstall
 rm -r /var/lib/dlc
-dlc/install --advertise 192.0.2.7:7000 | tee printed
-works
-grep '| dlc/install 192.0.2.7:6000' printed
-say "all is well"
+dlc/install --advertise 192.0.2.7:7000 | tee output
+is_member
+grep '| dlc/install 192.0.2.7:6000' output
+echo "all scenarios passed"

@@ -1,14 +1,14 @@
-"""Exports classifiers of many families, and computes their logits with ONNX Runtime. src/networks/onnx_tests.rs compares
-ours with them.
+"""Exports classifiers of many architectures, and computes reference logits with ONNX Runtime.
 
-    networks.py OUT
+Usage: models.py OUTPUT_DIR
 
-The networks are those of torchvision and timm, with random weights. Both exporters of `torch.onnx` write each of them, and
-one is also written with 8-bit integers. For each file, the script writes into the folder OUT:
+The models come from timm, with random weights. Each is exported with both `torch.onnx` exporters
+(dynamo and TorchScript), and ResNet-18 is also quantized to int8. src/inference/onnx/tests.rs
+compares our logits with these. For each model, the script writes:
 
-    NAME.onnx    perhaps with NAME.onnx.data
-    NAME.images  3 inputs, f32
-    NAME.logits  their logits, f32
+    NAME.onnx    the model, possibly with external data in NAME.onnx.data
+    NAME.images  3 inputs, as f32
+    NAME.logits  their logits, as f32
 """
 
 import pathlib
@@ -21,12 +21,15 @@ import timm
 import torch
 from onnxruntime.quantization import CalibrationDataReader, quantize_static
 
-FAMILIES = """resnet18 mobilenetv2_100 mobilenetv3_small_100 efficientnet_b0 convnext_atto vit_tiny_patch16_224
-    deit_tiny_patch16_224 swin_tiny_patch4_window7_224 regnety_004 densenet121 repvgg_a0 mixer_s32_224 poolformer_s12
-    ghostnet_100 edgenext_xx_small mobilevit_xxs levit_128s mnasnet_small res2net50_14w_8s hrnet_w18_small dla34""".split()
+FAMILIES = """
+    resnet18 mobilenetv2_100 mobilenetv3_small_100 efficientnet_b0 convnext_atto
+    vit_tiny_patch16_224 deit_tiny_patch16_224 swin_tiny_patch4_window7_224 regnety_004 densenet121
+    repvgg_a0 mixer_s32_224 poolformer_s12 ghostnet_100 edgenext_xx_small mobilevit_xxs levit_128s
+    mnasnet_small res2net50_14w_8s hrnet_w18_small dla34
+""".split()
 
 
-class Images(CalibrationDataReader):
+class CalibrationImages(CalibrationDataReader):
     def __init__(self, images):
         self.images = iter(images)
 
@@ -35,7 +38,7 @@ class Images(CalibrationDataReader):
         return None if image is None else {"image": image[None]}
 
 
-def compute(path, images):
+def write_reference(path, images):
     session = onnxruntime.InferenceSession(path, providers=["CPUExecutionProvider"])
     name = session.get_inputs()[0].name
     logits = [session.run(None, {name: image[None]})[0] for image in images]
@@ -46,22 +49,30 @@ def compute(path, images):
 def main():
     out = pathlib.Path(sys.argv[1])
     warnings.filterwarnings("ignore")
-    for number, family in enumerate(FAMILIES):
-        torch.manual_seed(number)
-        network = timm.create_model(family, num_classes=10 + number).eval()
-        side = network.default_cfg["input_size"][-1]
-        images = torch.randn(3, 3, side, side)
-        new, old = (out / f"{family}-{exporter}.onnx" for exporter in ("new", "old"))
-        torch.onnx.export(network, (images[:1],), new, dynamo=True, verbose=False)
-        # With any number of images, or with one.
-        axes = {"image": {0: "n"}} if number % 2 else None
-        torch.onnx.export(network, (images[:1],), old, dynamo=False, input_names=["image"], dynamic_axes=axes)
-        for path in new, old:
-            compute(path, images.numpy())
+    for index, family in enumerate(FAMILIES):
+        torch.manual_seed(index)
+        model = timm.create_model(family, num_classes=10 + index).eval()
+        size = model.default_cfg["input_size"][-1]
+        images = torch.randn(3, 3, size, size)
+        dynamo = out / f"{family}-new.onnx"
+        torchscript = out / f"{family}-old.onnx"
+        torch.onnx.export(model, (images[:1],), dynamo, dynamo=True, verbose=False)
+        # Alternate between a dynamic batch dimension and a fixed batch size of 1.
+        axes = {"image": {0: "n"}} if index % 2 else None
+        torch.onnx.export(
+            model,
+            (images[:1],),
+            torchscript,
+            dynamo=False,
+            input_names=["image"],
+            dynamic_axes=axes,
+        )
+        for path in dynamo, torchscript:
+            write_reference(path, images.numpy())
         if family == "resnet18":
-            integers = out / "resnet18-int8.onnx"
-            quantize_static(old, integers, Images(images.numpy()))
-            compute(integers, images.numpy())
+            quantized = out / "resnet18-int8.onnx"
+            quantize_static(torchscript, quantized, CalibrationImages(images.numpy()))
+            write_reference(quantized, images.numpy())
 
 
 if __name__ == "__main__":

@@ -36,10 +36,14 @@ trap 'rm -rf "$work"' EXIT
 root=$work/dlc
 
 say "packing $archive"
-mkdir -p "$root"/{bin,lib,models,licences}
-cp -r bin/deploy/{install,start,uninstall,common.sh,services} README.md LICENSE "$root"
-# The guides and their images.
-cp --parents bin/README.md bin/deploy/README.md data/docs/*.png "$root"
+mkdir -p "$root"/{bin/deploy,docs,lib,models,licences}
+cp -r bin/deploy/{install,start,uninstall,common.sh,services} LICENSE "$root"
+# The guides' images move to `docs`, because `data` is reserved: `start` has the node create it as
+# its private data directory, and `install` replaces it with a link.
+cp data/docs/*.png "$root/docs"
+for guide in README.md bin/README.md bin/deploy/README.md; do
+    sed 's|data/docs/|docs/|g' "$guide" >"$root/$guide"
+done
 echo "$archive" >"$root/archive"
 cp "$BIN"/{introducer,node,dlc} "$root/bin"
 cp "$libtorch"/lib/*.so.* "$libtorch"/lib/lib{torch_cpu,c10}.so "$root/lib"

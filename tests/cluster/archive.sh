@@ -35,4 +35,8 @@ done
 until run second 'dlc/bin/dlc list_self' >/dev/null 2>&1; do
     sleep 0.2
 done
+# Only the node's user may read the SDFS replicas.
+for machine in first second; do
+    [ "$(stat -c %a $machine/dlc/data)" = 700 ]
+done
 run second 'dlc/bin/dlc classify --model lenet ../first/digits'

@@ -10,6 +10,10 @@ CARGO=${CARGO:-cargo}
 # The release profile, because `make build` has compiled libtorch's C++ wrapper for it.
 "$CARGO" clippy --release --locked --workspace --all-targets -- -D warnings
 
+command -v npx >/dev/null || fail "npx is missing, so the browser code cannot be checked" \
+    "Install Node.js and npm."
+npx --yes @biomejs/biome@2.6.11 ci --error-on-warnings
+
 if ! "$CARGO" deny --version >/dev/null 2>&1; then
     say "cargo-deny is missing: installing it (takes some minutes, once)"
     "$CARGO" install --locked cargo-deny ||

@@ -129,7 +129,10 @@ impl Authenticator {
         let is_presented =
             |token: String| blake3::hash(token.as_bytes()) == blake3::hash(presented.as_bytes());
         let has_token = self.tokens().any(is_presented);
-        if has_token || connection.is_loopback_only && request.method != Method::Post {
+        // A browser sends no token with its requests for a page's assets.
+        let is_asset = request.path.first().is_some_and(|it| it == "static");
+        let is_public = request.method != Method::Post && (connection.is_loopback_only || is_asset);
+        if has_token || is_public {
             return Ok(has_token);
         }
         Err(Response::text(

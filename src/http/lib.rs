@@ -8,7 +8,8 @@
 //! |---|---|
 //! | `server`, `slots`, `message` | HTTP/1.1 and TLS; connection, size and rate limits |
 //! | `auth`, `web/api.js` | client authentication, and server authentication for the page |
-//! | `routes`, `metrics`, `web/dashboard.html` | the read-only `GET` endpoints |
+//! | `routes`, `metrics` | the read-only `GET` endpoints |
+//! | `page`, `web/` | pages and their static assets; the dashboard |
 //!
 //! The `POST` endpoints that run inference, and the sorter's HTML and JavaScript, are in the crate
 //! `dlc-photos`.
@@ -17,6 +18,7 @@ mod application;
 mod auth;
 pub mod message;
 mod metrics;
+pub mod page;
 mod routes;
 mod server;
 mod slots;
@@ -36,7 +38,7 @@ use ring::digest::{SHA256, digest};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
 
-pub use self::application::{Application, PAGE_HEAD};
+pub use self::application::Application;
 use self::auth::{Authenticator, hex};
 use self::routes::{CommandRunner, Routes};
 use self::server::{Handler, Listener};
@@ -196,7 +198,7 @@ impl WebServer {
             *remote = endpoint
                 .map_err(|error| format!("cannot open port {HTTPS_PORT} for the page: {error}"))?;
         }
-        let path = self.handler.application.page_path();
+        let path = self.handler.application.page().path;
         let page_url = |endpoint: &Endpoint| {
             format!("{}{path}?token={}", endpoint.base_url(), self.auth.page_token())
         };

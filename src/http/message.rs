@@ -118,13 +118,13 @@ impl Response {
             431 => "Request Header Fields Too Large",
             _ => "Service Unavailable",
         };
-        // Pages inline their CSS and JavaScript, so the policy forbids loading anything else.
+        // The policy allows only our own assets, and no inline code.
         // `no-referrer` is needed because a page's URL may contain the token.
         format!(
             "HTTP/1.1 {status} {reason}\r\nContent-Type: {content_type}\r\nContent-Length: \
              {}\r\nConnection: close\r\nCache-Control: no-store\r\nReferrer-Policy: \
              no-referrer\r\nX-Content-Type-Options: nosniff\r\nContent-Security-Policy: \
-             default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; \
+             default-src 'none'; style-src 'self'; script-src 'self'; \
              connect-src 'self'; img-src data: blob:; frame-ancestors 'none'\r\n\r\n",
             body.len()
         )

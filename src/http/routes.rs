@@ -10,12 +10,10 @@ use dlc_protocol::types::MemberState;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::application::document;
 use crate::message::Response;
 use crate::metrics;
 use crate::metrics::NodeSnapshot;
 
-const DASHBOARD: &str = include_str!("web/dashboard.html");
 /// How long a response is served from the cache.
 const CACHE_TTL: Duration = Duration::from_millis(900);
 /// How long the total size of stored files is cached. Computing it is slow with many files.
@@ -49,7 +47,6 @@ impl Routes {
         let key = (path.to_vec(), has_token);
         let segments: Vec<&str> = path.iter().map(String::as_str).collect();
         match segments[..] {
-            [] => document(DASHBOARD),
             ["api", _, ..] => self.cached(key, |client| {
                 let (status, json) = (self.run_command)(client, path, has_token);
                 Response::json(status, &json)

@@ -10,9 +10,10 @@ use std::time::Duration;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use socket2::SockRef;
 
-use crate::application::{Application, document};
+use crate::application::Application;
 use crate::auth::{Authenticator, ConnectionInfo};
 use crate::message::{Method, Request, Response, read_head};
+use crate::page::{Asset, DASHBOARD, Page};
 use crate::routes::Routes;
 use crate::slots::{INITIAL_TIMEOUT, Slot, Slots};
 
@@ -148,8 +149,21 @@ impl Server {
                 Response::json(200, &self.auth.storage_key(&body))
             }
             Method::Post => application.post(request, body),
-            _ if request.path == [application.page_path()] => document(application.page()),
-            _ => pages.respond(&request.path, has_token),
+            Method::Get | Method::Head => self
+                .static_content(&request.path.join("/"))
+                .unwrap_or_else(|| pages.respond(&request.path, has_token)),
+        }
+    }
+
+    /// Returns the page or the asset at `path`, if there is one.
+    fn static_content(&self, path: &str) -> Option<Response> {
+        let mut pages = [&DASHBOARD, self.handler.application.page()].into_iter();
+        match path.strip_prefix("static/") {
+            Some(path) => {
+                let mut assets = pages.flat_map(Page::all_assets);
+                assets.find(|asset| asset.path == path).map(Asset::response)
+            }
+            None => pages.find(|page| page.path == path).map(Page::response),
         }
     }
 

@@ -7,14 +7,16 @@ use base64::prelude::BASE64_STANDARD;
 use dlc_client::ClientError;
 use dlc_client::images::files;
 use dlc_client::images::files::{FileContent, InputFile};
-use dlc_http::PAGE_HEAD;
+use dlc_http::page::{ASSETS_PLACEHOLDER, BASE_STYLE};
 use dlc_util::atomic_file::AtomicFile;
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;
 use rayon::prelude::*;
 use serde_json::{Value, json};
 
-const TEMPLATE: &str = include_str!("web/report.html");
+const TEMPLATE: &str = include_str!("web/report/index.html");
+const STYLE: &str = concat!(include_str!("web/gallery.css"), include_str!("web/report/style.css"));
+const SCRIPT: &str = include_str!("web/report/main.js");
 /// The first bytes of every report. They identify a file as a report that may be overwritten.
 pub const SIGNATURE: &str = "<!doctype html><!-- a report of `dlc classify` -->";
 /// The template's placeholder for the JSON data.
@@ -47,11 +49,14 @@ pub fn write(
     let bar = progress::files(images.len() as u64, "report");
     let mut file = BufWriter::new(target.create()?);
     let (start, end) = TEMPLATE.split_once(PLACEHOLDER).expect("the template has the placeholder");
+    let assets =
+        format!(r#"<style>{BASE_STYLE}{STYLE}</style><script type="module">{SCRIPT}</script>"#);
+    let start = start.replace(ASSETS_PLACEHOLDER, &assets);
     // The page resolves relative image paths against this URL.
     let base_url = std::env::current_dir().unwrap_or_default();
     let base_url = format!("file://{}/", base_url.display());
     let start = format!(
-        "{SIGNATURE}{PAGE_HEAD}{start}{{\"folder\":{},\"model\":{},\"images\":[",
+        "{SIGNATURE}{start}{{\"folder\":{},\"model\":{},\"images\":[",
         to_script_json(&json!(base_url)),
         to_script_json(&json!(model))
     );
@@ -82,7 +87,7 @@ fn describe(image: &ClassifiedImage) -> Value {
     let path = files::escape_path(&image.file.path);
     match image.prediction {
         Ok((label, probability)) => json!({
-            "file": path, "label": label, "share": probability, "thumbnail": thumbnail(image.file),
+            "file": path, "label": label, "confidence": probability, "thumbnail": thumbnail(image.file),
         }),
         Err(reason) => json!({ "file": path, "error": reason }),
     }

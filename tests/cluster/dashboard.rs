@@ -128,6 +128,7 @@ fn the_read_only_api_matches_the_commands() {
     assert_eq!(get(addr, "/api/ls/digit1.png").0, 401);
     let foreign = "GET /api/ls HTTP/1.1\r\nHost: attacker.example\r\n\r\n";
     assert_eq!(send(addr, foreign).0, 403);
+    assert_eq!(send(addr, &foreign.replace("/api/ls", "/static/api.js")).0, 403);
     for (method, status) in [("PUT", 405), ("POST", 401)] {
         let request = format!("{method} /api/leave HTTP/1.1\r\nHost: localhost\r\n\r\n");
         assert_eq!(send(addr, &request).0, status);
@@ -149,6 +150,11 @@ fn other_machines_need_the_token() {
     {
         assert_eq!(get(addr, &path).0, status, "{path}");
     }
+    // Assets are public, but not to other sites.
+    assert_eq!(get(addr, "/static/api.js").0, 200);
+    let foreign = "GET /static/api.js HTTP/1.1\r\nOrigin: http://attacker.example\r\n\r\n";
+    assert_eq!(send(addr, foreign).0, 403);
+    assert_eq!(get(addr, "/static/../api/status").0, 404);
     let mode = dir.path().join("n1/token").metadata().unwrap().mode();
     assert_eq!(mode & 0o007, 0);
     let bearer = format!("GET / HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n");
@@ -198,7 +204,7 @@ fn the_dashboard_shows_job_progress_a_failure_and_the_repair() {
     cluster.kill("n3");
     cluster.wait_for_members(4);
     let says = |text| format!("document.body.innerText.includes('{text}')");
-    pages[0].wait_for(&says("need copies"));
+    pages[0].wait_for(&says("under-replicated"));
     pages[0].check_accessibility("jobs and a repair");
     for job in ["0", "1"] {
         cluster.ok("n1", &["cancel", job]);
@@ -206,7 +212,7 @@ fn the_dashboard_shows_job_progress_a_failure_and_the_repair() {
     cluster.ok("n1", &["delete", "digit100.png"]);
     for page in &mut pages {
         page.wait_for("document.querySelector('[data-name=n3]').dataset.state === 'failed'");
-        page.wait_for(&says("all copies are there"));
+        page.wait_for(&says("fully replicated"));
         page.wait_for("document.querySelectorAll('.ended').length === 2");
         assert_eq!(page.evaluate("document.documentElement.scrollWidth > innerWidth"), false);
         page.check_accessibility("at rest");

@@ -10,9 +10,11 @@ use parking_lot::Mutex;
 use serde_json::json;
 use test_support::{Browser, Cluster, TIMEOUT, skipped, wait_until, write_examples};
 
-const ALL: &str = "[...photographs.values()]";
-const IS_DONE: &str = "typeof photographs === 'object' && photographs.size > 0 && \
-                       !$('table').disabled && !kept.saving";
+const ALL: &str = "allPhotos()";
+const IS_DONE: &str = "photos.size > 0 && !$('save-table').disabled && !storage.pendingWrites";
+/// A replacement for `bytes.js` with the same exports.
+const TAMPERED_MODULE: &str = "window.isCompromised = true; export let utf8, toHex, fromHex, \
+                               randomBytes;";
 
 /// Starts a node and opens its sorter page. Returns `None` if the test is skipped.
 fn open(dir: &Path) -> Option<(Cluster, Browser)> {
@@ -29,7 +31,8 @@ fn open(dir: &Path) -> Option<(Cluster, Browser)> {
         skipped("chromium is not installed");
         return None;
     };
-    page.wait_for("typeof started === 'object' && started.then(() => true)");
+    page.expose_modules();
+    page.wait_for("sessionReady.then(() => true)");
     Some((cluster, page))
 }
 
@@ -80,12 +83,11 @@ fn a_user_sorts_searches_corrects_and_saves_photos() {
     }
     check_invariants(&mut page, "empty");
     page.choose_files("#files", &files);
-    page.wait_for(&format!("{IS_DONE} && $('proposed').innerText.includes('+ cat')"));
-    let titles =
-        "[...main.children].map(it => `${it.className} ${it.querySelector('h2').title}`).join()";
+    page.wait_for(&format!("{IS_DONE} && $('suggestions').innerText.includes('+ cat')"));
+    let titles = "[...$('gallery').children].map(it => `${it.className} ${it.querySelector('h2').title}`).join()";
     page.wait_for(&format!("{titles}.includes('guess cat?')"));
     check_invariants(&mut page, "guesses");
-    page.enter("#words", "cat, cup of coffee, rocket");
+    page.enter("#labels", "cat, cup of coffee, rocket");
     page.wait_for(&format!(
         "{titles} === 'own cat,own cup of coffee,own rocket,broken Cannot be read'"
     ));
@@ -94,7 +96,7 @@ fn a_user_sorts_searches_corrects_and_saves_photos() {
     page.wait_for("document.querySelector('.found .tile')?.title === 'cat.png'");
     check_invariants(&mut page, "found");
     page.evaluate("$('search').value = ''; $('search').oninput()");
-    page.wait_for("main.children.length === 4");
+    page.wait_for("$('gallery').children.length === 4");
 
     check_enlarged_view(&mut page);
     page.click("[title='größe.jpg']", 1);
@@ -107,18 +109,20 @@ fn a_user_sorts_searches_corrects_and_saves_photos() {
     check_invariants(&mut page, "a long name");
 
     // After a reload, the CSV button must not be enabled before the labels are restored.
-    let watch = "new MutationObserver(() => { if (window.early === undefined && \
-                 document.querySelector('.tile') && !$('table').disabled)
-                     window.early = [...photographs.values()].map(labelled).sort().join('|'); \
-                 }).observe(document, { subtree: true, attributes: true })";
+    let watch = "new MutationObserver(() => {
+        const tiles = [...document.querySelectorAll('.tile')];
+        if (tiles.length && !document.getElementById('save-table').disabled)
+            window.early ??= tiles.map(tile => ({ ...tile.photo }));
+    }).observe(document, { subtree: true, attributes: true })";
     page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": watch }));
     page.reload();
+    page.expose_modules();
     page.wait_for("window.early !== undefined");
     assert_eq!(
-        page.evaluate("early"),
+        page.evaluate("early.map(finalLabel).sort().join('|')"),
         "Raketen über Florida, die gleich starten|cannot be read|cat|cup of coffee"
     );
-    let table = page.download(&dir.join("saved/labels.csv"), |page| page.click("#table", 1));
+    let table = page.download(&dir.join("saved/labels.csv"), |page| page.click("#save-table", 1));
     let table = String::from_utf8(table).unwrap();
     assert!(table.starts_with("\u{feff}file,label,confidence\r\n"), "{table}");
     assert!(
@@ -127,8 +131,8 @@ fn a_user_sorts_searches_corrects_and_saves_photos() {
         "{table}"
     );
 
-    page.click("#folders", 1);
-    page.wait_for("$('again').open");
+    page.click("#save-folders", 1);
+    page.wait_for("$('reselect').open");
     check_invariants(&mut page, "asks for the files");
     let zip = dir.join("saved/sorted.zip");
     page.download(&zip, |page| page.choose_files("#files", &files));
@@ -149,34 +153,34 @@ fn a_user_sorts_searches_corrects_and_saves_photos() {
     check_invariants(&mut page, "more");
     page.click("#publish", 1);
     check_invariants(&mut page, "asks for a name");
-    page.enter("#answer", "mine");
-    page.wait_for("$('state').textContent.includes('It is kept')");
+    page.enter("#prompt-input", "mine");
+    page.wait_for("$('status').textContent.includes('It is kept')");
 }
 
 /// Tests the enlarged view: opening it and moving to the next photo by mouse, keyboard and touch.
 fn check_enlarged_view(page: &mut Browser) {
     let shows = |position| {
         format!(
-            "$('large').open && $('about').textContent.includes('{position} of 4') && \
-             $('picture').naturalWidth > 0"
+            "$('viewer').open && $('viewer-caption').textContent.includes('{position} of 4') && \
+             $('viewer-image').naturalWidth > 0"
         )
     };
     page.click(".tile", 2);
-    page.wait_for(&format!("{} && $('choices').innerText.includes('rocket')", shows(1)));
+    page.wait_for(&format!("{} && $('viewer-labels').innerText.includes('rocket')", shows(1)));
     check_invariants(page, "large");
     page.press("ArrowRight");
     // The view shows the original, which is larger than its thumbnail.
-    page.wait_for(&format!("{} && $('picture').naturalWidth === 600", shows(2)));
+    page.wait_for(&format!("{} && $('viewer-image').naturalWidth === 600", shows(2)));
     page.press("Escape");
     page.wait_for("document.activeElement.title === '=1+1.png'");
     page.press("Enter");
     page.wait_for(&shows(2));
     page.press("Escape");
     page.touch(".tile", 0.0, &shows(1));
-    page.touch("#picture", -100.0, "true");
+    page.touch("#viewer-image", -100.0, "true");
     page.wait_for(&shows(2));
     page.evaluate("history.back()");
-    page.wait_for("!$('large').open && !selected.size");
+    page.wait_for("!$('viewer').open && !selection.size");
 }
 
 /// Few-shot classification without any zero-shot labels. One of the photos is a HEIC file.
@@ -190,9 +194,9 @@ fn the_page_sorts_photos_from_a_few_labelled_examples() {
     // Observe the progress text from inside the page, because polling could miss it.
     page.evaluate(
         r"new MutationObserver(() => {
-            const isShown = /^\d+ of 51, \d+ (seconds|minutes?) left$/.test($('state').textContent);
-            window.hasShownProgress ||= isShown && $('table').disabled;
-        }).observe($('state'), { childList: true, characterData: true, subtree: true })",
+            const isShown = /^\d+ of 51, \d+ (seconds|minutes?) left$/.test($('status').textContent);
+            window.hasShownProgress ||= isShown && $('save-table').disabled;
+        }).observe($('status'), { childList: true, characterData: true, subtree: true })",
     );
     page.choose_files("#files", &photos);
     // `status` shows all requests of the page as one job.
@@ -207,19 +211,32 @@ fn the_page_sorts_photos_from_a_few_labelled_examples() {
     if page.evaluate(&format!("{ALL}.some(it => it.error?.includes('iPhone'))")) == true {
         return skipped("libheif is not installed");
     }
-    assert_eq!(page.evaluate(&format!("{ALL}.filter(it => it.image).length")), 51);
+    assert_eq!(page.evaluate(&format!("{ALL}.filter(it => it.digest).length")), 51);
     for kind in kinds {
-        page.evaluate(&format!("pick({ALL}.filter(it => /^[0-4]-{kind}/.test(it.file)), true)"));
+        page.evaluate(&format!("select({ALL}.filter(it => /^[0-4]-{kind}/.test(it.path)))"));
         page.enter("#name", kind);
     }
     page.wait_for(IS_DONE);
-    let correct = page
-        .evaluate(&format!("{ALL}.filter(it => !it.name && it.file.includes(it.label)).length"));
+    let correct = page.evaluate(&format!(
+        "{ALL}.filter(it => !it.userLabel && it.path.includes(it.predictedLabel)).length"
+    ));
     assert!(correct.as_u64() >= Some(21), "{correct}");
     page.reload();
-    page.wait_for(&format!("{IS_DONE} && {ALL}.filter(it => it.name).length === 25"));
+    page.expose_modules();
+    page.wait_for(&format!("{IS_DONE} && {ALL}.filter(it => it.userLabel).length === 25"));
     page.wait_for("document.querySelector('.tile img')?.naturalWidth > 0");
     assert!(page.console.is_empty(), "{:?}", page.console);
+}
+
+/// Another account may serve an asset, or may have left one in the browser's cache.
+#[test]
+fn the_page_does_not_run_a_module_that_was_tampered_with() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some((_cluster, mut page)) = open(dir.path()) else { return };
+    let original = page.evaluate("location.href");
+    page.reload_with_script("*/static/bytes.js", TAMPERED_MODULE);
+    assert_eq!(page.evaluate("location.href"), original);
+    assert_eq!(page.evaluate("window.isCompromised === undefined"), true);
 }
 
 /// Impersonates a node by answering every request with `{}`. Returns the request heads received.
@@ -249,7 +266,7 @@ fn another_account_that_takes_over_the_port_learns_nothing() {
     let Some((mut cluster, mut page)) = open(dir.path()) else { return };
     let photos = write_examples("daisy", 2, dir.path());
     page.choose_files("#files", &photos[..1]);
-    page.enter("#words", "secret, daisy");
+    page.enter("#labels", "secret, daisy");
     page.wait_for(IS_DONE);
     let [host, token] =
         ["location.host", "token"].map(|it| page.evaluate(it).as_str().unwrap().to_string());
@@ -258,13 +275,15 @@ fn another_account_that_takes_over_the_port_learns_nothing() {
                    key, text) =>
         real.call(crypto.subtle, how, key, utf8(new TextDecoder().decode(text).replace(/^\\d+/, \
                    '1')));
-        return prove().then(() => 'accepted', () => 'refused').finally(() => delete \
+        return authenticateServer().then(() => 'accepted', () => 'refused').finally(() => delete \
                    crypto.subtle.sign); })()";
     assert_eq!(page.evaluate(relayed), "refused");
     cluster.kill("n1");
     let received = impersonate_node(TcpListener::bind(host).unwrap());
     page.choose_files("#files", &photos[1..]);
-    page.wait_for("$('state').textContent.includes('This address has ended') && !kept.saving");
+    page.wait_for(
+        "$('status').textContent.includes('This address has ended') && !storage.pendingWrites",
+    );
     check_invariants(&mut page, "ended");
     page.evaluate("onbeforeunload = null");
     page.reload();
@@ -290,7 +309,7 @@ fn another_account_that_takes_over_the_port_learns_nothing() {
         "{all}"
     );
     assert!(
-        received.contains("GET /teach") && !received.contains("POST") && !received.contains(&token),
+        received.contains("GET /sort") && !received.contains("POST") && !received.contains(&token),
         "{received}"
     );
 }
@@ -316,13 +335,14 @@ fn the_sorting_script_puts_each_photo_into_one_folder() {
     let mut sort = |names: &[(&str, &str)]| {
         for (file, name) in names {
             page.evaluate(&format!(
-                "photographs.set({file:?}, {{ key: {file:?}, file: 'trip/' + {file:?}, name: \
+                "photos.set({file:?}, {{ key: {file:?}, path: 'trip/' + {file:?}, userLabel: \
                  {name:?} }})"
             ));
         }
-        let script = "download = (name, text) => { saved = text; }; $('script').onclick(); saved";
-        let script = page.evaluate(script);
-        std::fs::write(trip.join("sort.sh"), script.as_str().unwrap()).unwrap();
+        let script = page.download(&dir.path().join("saved/sort.sh"), |page| {
+            page.evaluate("$('save-script').onclick()");
+        });
+        std::fs::write(trip.join("sort.sh"), script).unwrap();
         let mut shell = Command::new("sh");
         let output = shell.arg("sort.sh").current_dir(&trip).output().unwrap();
         assert!(output.status.success(), "{output:?}");

@@ -60,7 +60,7 @@ fn classifying_over_http_requires_a_token() {
     cluster.wait_for_members(1);
     let page = cluster.json("n1", &["page"]);
     let here = page["here"].as_str().unwrap().strip_prefix("http://");
-    let (addr, token) = here.unwrap().split_once("/teach?token=").unwrap();
+    let (addr, token) = here.unwrap().split_once("/sort?token=").unwrap();
     let image = |number: usize| {
         std::fs::read(dir.join(format!("digits/digit{number}.png"))).expect("a digit")
     };
@@ -241,7 +241,7 @@ fn a_node_serves_photos_only_from_the_allowed_directories() {
     cluster.wait_for_members(1);
     let page = cluster.json("n1", &["page", "off"]);
     let here = page["here"].as_str().unwrap().strip_prefix("http://");
-    let (addr, token) = here.unwrap().split_once("/teach?token=").unwrap();
+    let (addr, token) = here.unwrap().split_once("/sort?token=").unwrap();
     let request = |path: &str| {
         let target = format!("/api/photos?token={token}&path={photos}{path}");
         send(addr, target, "", b"")
@@ -278,7 +278,7 @@ fn a_few_labelled_images_give_predictions_for_the_others() {
     cluster.wait_for_members(1);
     let page = cluster.json("n1", &["page", "off"]);
     let here = page["here"].as_str().unwrap().strip_prefix("http://");
-    let (addr, token) = here.unwrap().split_once("/teach?token=").unwrap();
+    let (addr, token) = here.unwrap().split_once("/sort?token=").unwrap();
     let post = |path: &str, body: &[u8]| {
         let (status, json) = send(addr, format!("/api/{path}?token={token}"), "", body);
         (status, json)

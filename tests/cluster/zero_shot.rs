@@ -60,7 +60,7 @@ fn default_labels_custom_labels_and_search_share_one_inference() {
     // The HTTP API gives the same results.
     let here = cluster.json("n1", &["page", "off"])["here"].take();
     let here = here.as_str().unwrap().strip_prefix("http://").unwrap();
-    let (addr, token) = here.split_once("/teach?token=").unwrap();
+    let (addr, token) = here.split_once("/sort?token=").unwrap();
     let post = |path: &str, body: &[u8]| {
         let (status, response) =
             crate::web::send(addr, format!("/api/{path}token={token}"), "", body);

@@ -4,6 +4,8 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
 use crate::{TIMEOUT, in_new_session, wait_until};
@@ -56,14 +58,19 @@ impl Browser {
         Some(browser)
     }
 
-    /// Calls a DevTools method and returns its result.
-    pub fn call(&mut self, method: &str, params: Value) -> Value {
+    /// Calls a DevTools method without waiting for its result.
+    fn send(&mut self, method: &str, params: Value) {
         self.last_id += 1;
         let mut request = json!({ "id": self.last_id, "method": method, "params": params });
         if let Some(session) = &self.session {
             request["sessionId"] = session.clone();
         }
         write!(self.requests, "{request}\0").expect("the browser runs");
+    }
+
+    /// Calls a DevTools method and returns its result.
+    pub fn call(&mut self, method: &str, params: Value) -> Value {
+        self.send(method, params);
         loop {
             let mut reply = self.read();
             if reply["id"] == self.last_id {
@@ -93,6 +100,39 @@ impl Browser {
         self.call("Page.enable", json!({}));
         self.call("Page.reload", json!({}));
         while self.read()["method"] != "Page.loadEventFired" {}
+    }
+
+    /// Reloads the page, and answers its requests for URLs that match `pattern` with `script`.
+    pub fn reload_with_script(&mut self, pattern: &str, script: &str) {
+        self.call("Page.enable", json!({}));
+        self.call("Fetch.enable", json!({ "patterns": [{ "urlPattern": pattern }] }));
+        self.send("Page.reload", json!({}));
+        loop {
+            let event = self.read();
+            if event["method"] == "Page.loadEventFired" {
+                return;
+            }
+            if event["method"] == "Fetch.requestPaused" {
+                let response = json!({
+                    "requestId": event["params"]["requestId"],
+                    "responseCode": 200,
+                    "responseHeaders": [{ "name": "Content-Type", "value": "text/javascript" }],
+                    "body": BASE64_STANDARD.encode(script),
+                });
+                self.send("Fetch.fulfillRequest", response);
+            }
+        }
+    }
+
+    /// Makes the exports of the page's ES modules available as globals, until the next reload.
+    /// `import()` returns the instances that the page itself uses.
+    pub fn expose_modules(&mut self) {
+        let exposed = self.evaluate(
+            "Promise.all([...document.querySelectorAll('link[rel=modulepreload]')]
+                .map(link => import(link.href)))
+                .then(modules => Object.assign(window, ...modules) && modules.length > 0)",
+        );
+        assert_eq!(exposed, true, "the page's modules failed to load: {:?}", self.console);
     }
 
     /// Evaluates a JavaScript expression on the page, awaiting it if it is a promise.

@@ -1,30 +1,58 @@
-"use strict";
-// How a page talks to its node. When the node has ended, another account of its machine can take the port.
+// The client of the node's HTTP API.
+//
+// Once the node has exited, another local account can bind its port. The page therefore
+// authenticates the server before every request, and never loads code after startup.
 
-const token = /[?#]token=(\w+)/.exec(location.href)?.[1];
-// A reload does not send what follows the #. With HTTPS, the certificate protects the token.
-if (token && location.protocol === "http:") history.replaceState(null, "", `${location.pathname}#token=${token}`);
-// Somebody has pasted a new address.
+import { randomBytes, toHex, utf8 } from "./bytes.js";
+
+/** The access token from the page's URL, if it has one. */
+export const token = /[?#]token=(\w+)/.exec(location.href)?.[1];
+
+// A reload does not send the fragment. With HTTPS, the certificate protects the token instead.
+if (token && location.protocol === "http:") {
+  history.replaceState(null, "", `${location.pathname}#token=${token}`);
+}
+// The user has pasted a URL with a new token.
 addEventListener("hashchange", () => location.reload());
-const utf8 = text => new TextEncoder().encode(text);
-const hex = bytes => Array.from(new Uint8Array(bytes), byte => byte.toString(16).padStart(2, "0")).join("");
-const random = length => crypto.getRandomValues(new Uint8Array(length));
 
-// Fails unless the server knows the token, and listens on the port that this page asks.
-async function prove(signal) {
-  const nonce = hex(random(16)), port = location.port || (location.protocol === "http:" ? 80 : 443);
-  const key = await crypto.subtle.importKey("raw", utf8(token), { name: "HMAC", hash: "SHA-256" }, false, ["sign"]);
-  const wanted = hex(await crypto.subtle.sign("HMAC", key, utf8(`${port} ${nonce}`)));
-  const answer = await (await fetch(`/api/proof?nonce=${nonce}`, { signal })).json().catch(() => null);
-  if (!answer?.proofs?.includes?.(wanted)) throw Object.assign(new Error("this address has ended: `dlc page` prints a new one"), { status: 401 });
+/** An error response. It has the fields of the JSON body, such as `code`. */
+class ApiError extends Error {
+  constructor(status, body) {
+    super(body.error);
+    Object.assign(this, body, { status });
+  }
 }
 
-// Asks for an object or an image. Each request has a connection of its own, so each one needs a proof.
-async function ask(path, body, { method = "POST", signal } = {}) {
-  if (token) await prove(signal);
-  else if (method === "POST") throw Object.assign(new Error("this address has no token"), { status: 401 });
-  const response = await fetch(`/api/${path}`, { method, body, signal, headers: token ? { Authorization: `Bearer ${token}` } : {} });
-  if (response.ok) return response.headers.get("Content-Type") === "image/jpeg" ? response.blob() : response.json();
-  const text = await response.text(), answer = text.startsWith("{") ? JSON.parse(text) : { error: text };
-  throw Object.assign(new Error(answer.error), answer, { status: response.status });
+/**
+ * Rejects unless the server knows the token (HMAC challenge-response). The signed text includes the
+ * port, so an impostor cannot relay the challenge to a real node.
+ */
+export async function authenticateServer(signal) {
+  const nonce = toHex(randomBytes(16));
+  const port = location.port || (location.protocol === "http:" ? 80 : 443);
+  const algorithm = { name: "HMAC", hash: "SHA-256" };
+  const key = await crypto.subtle.importKey("raw", utf8(token), algorithm, false, ["sign"]);
+  const expected = toHex(await crypto.subtle.sign("HMAC", key, utf8(`${port} ${nonce}`)));
+  const response = await fetch(`/api/proof?nonce=${nonce}`, { signal });
+  const body = await response.json().catch(() => null);
+  if (!body?.proofs?.includes?.(expected)) {
+    throw new ApiError(401, { error: "this link has expired: `dlc page` prints a new one" });
+  }
+}
+
+/**
+ * Calls `/api/PATH`, and resolves with the parsed JSON or a JPEG blob. Every request uses a new
+ * connection, so the server is authenticated each time.
+ */
+export async function request(path, body, { method = "POST", signal } = {}) {
+  if (token) await authenticateServer(signal);
+  else if (method === "POST") throw new ApiError(401, { error: "this link has no token" });
+  const headers = token ? { Authorization: `Bearer ${token}` } : {};
+  const response = await fetch(`/api/${path}`, { method, body, signal, headers });
+  if (response.ok) {
+    const isImage = response.headers.get("Content-Type") === "image/jpeg";
+    return isImage ? response.blob() : response.json();
+  }
+  const text = await response.text();
+  throw new ApiError(response.status, text.startsWith("{") ? JSON.parse(text) : { error: text });
 }

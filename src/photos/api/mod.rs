@@ -1,5 +1,5 @@
 //! The image endpoints: `POST /api/classify`, `/api/examples`, `/api/find`, `/api/train`,
-//! `/api/copy` and `/api/photos`.
+//! `/api/thumbnail` and `/api/photos`.
 //!
 //! The sorter page uploads each image to `examples` once, which caches its embedding under its
 //! content hash. The page can then call `train` repeatedly with zero-shot labels and a few labelled
@@ -7,6 +7,7 @@
 //! same embeddings.
 
 mod batcher;
+mod page;
 mod thumbnails;
 mod train;
 
@@ -22,6 +23,7 @@ use dlc_client::registry::DEFAULT_MODEL;
 use dlc_client::{Client, registry};
 use dlc_http::Application;
 use dlc_http::message::{HttpError, Request, Response, http_error};
+use dlc_http::page::Page;
 use dlc_model::heif;
 use dlc_model::manifest::NOT_SURE;
 use dlc_model::preprocess::{FILE_BYTES_MAX, Format};
@@ -100,23 +102,12 @@ struct SearchRequest {
 }
 
 impl Application for ImageApi {
-    fn page_path(&self) -> &str {
-        "teach"
-    }
-
-    fn page(&self) -> &str {
-        concat!(
-            include_str!("../web/sorter.html"),
-            "<script>",
-            include_str!("../web/storage.js"),
-            include_str!("../web/zip.js"),
-            include_str!("../web/sorter.js"),
-            "</script>"
-        )
+    fn page(&self) -> &'static Page {
+        &page::SORTER
     }
 
     fn body_bytes_max(&self, request: &Request) -> u64 {
-        if request.path == ["api", "copy"] {
+        if request.path == ["api", "thumbnail"] {
             thumbnails::ORIGINAL_BYTES_MAX
         } else {
             FILE_BYTES_MAX
@@ -132,11 +123,11 @@ impl Application for ImageApi {
             ["api", "train"] => self.train(&body).map(json),
             ["api", "find"] => self.find(&body).map(json),
             // For formats that the browser cannot decode itself.
-            ["api", "copy"] => thumbnails::thumbnail_response(request, || Ok(body)),
+            ["api", "thumbnail"] => thumbnails::thumbnail_response(request, || Ok(body)),
             ["api", "photos"] => self.folders.respond(request),
             _ => Err(http_error(
                 404,
-                "POST is supported only for /api/classify, examples, find, train, copy and photos",
+                "POST is supported only for /api/classify, examples, find, train, thumbnail and photos",
             )),
         };
         answer.unwrap_or_else(|HttpError(status, json)| Response::json(status, &json))

@@ -1,4 +1,4 @@
-//! JPEG thumbnails for the sorter page. `POST /api/copy` makes one from the request body.
+//! JPEG thumbnails for the sorter page. `POST /api/thumbnail` makes one from the request body.
 //! `POST /api/photos` lists and serves photos on the node's disk, below the directories given with
 //! `--photos`.
 

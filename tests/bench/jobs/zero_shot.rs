@@ -190,21 +190,27 @@ pub fn time_page(dir: &Path) {
     let Some(mut page) = Browser::open(address.as_str().expect("an address"), 1600) else {
         return test_support::skipped("chromium is not installed");
     };
-    page.wait_for("typeof started === 'object' && started.then(() => true)");
+    page.expose_modules();
+    page.wait_for("sessionReady.then(() => true)");
     page.choose_files("#files", &photograph);
-    page.wait_for("photographs.size === 1 && !$('table').disabled");
+    page.wait_for("photos.size === 1 && !$('save-table').disabled");
     page.evaluate(&format!(
-        "copyOf(photographs.values().next().value).then(copy => {{ const [first] = \
-         photographs.values(), all = {images:?}.map((image, n) => ({{ ...first, copy, tile: null, \
-         id: `${{n}}`, key: `${{n}}`, image }}));
-           all.forEach(it => photographs.set(it.key, it)); keep(all); keepCopies(all); return \
-         useWords('daisy, rose').then(() => kept.turn) }})"
+        "(async () => {{
+            const [first] = allPhotos();
+            const template = {{ ...first, thumbnail: await loadThumbnail(first), tile: null }};
+            const clones = {images:?}.map((digest, n) =>
+                ({{ ...template, id: `${{n}}`, key: `${{n}}`, digest }}));
+            for (const photo of clones) photos.set(photo.key, photo);
+            savePhotos(clones);
+            saveThumbnails(clones);
+            await setZeroShotLabels('daisy, rose');
+            await storage.flushed;
+        }})()"
     ));
-    let is_done =
-        "typeof photographs === 'object' && photographs.size > 10000 && !$('table').disabled";
     let reload = seconds(|| {
         page.reload();
-        page.wait_for(is_done);
+        page.expose_modules();
+        page.wait_for("photos.size > 10000 && !$('save-table').disabled");
     });
     println!("reload with 10,000 images, until they are sorted: {reload:.1} s");
     let long_tasks = page.evaluate(
@@ -229,7 +235,9 @@ pub fn time_page(dir: &Path) {
             "$('search').focus(); $('search').value = 'a white flower, {number}'"
         ));
         std::thread::sleep(std::time::Duration::from_secs(1));
-        seconds(|| drop(page.evaluate("search().then(() => new Promise(requestAnimationFrame))")))
+        seconds(|| {
+            drop(page.evaluate("runSearch().then(() => new Promise(requestAnimationFrame))"))
+        })
     };
     let times: Vec<f64> = (0..8).map(search).collect();
     println!("searches: {times:.2?} s {}", verdict(times[1..].iter().all(|it| *it < 0.3)));

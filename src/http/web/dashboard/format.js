@@ -1,0 +1,25 @@
+// Formatting of numbers, sizes, durations and job colors.
+
+const BYTE_UNITS = ["bytes", "kB", "MB", "GB", "TB"];
+const JOB_COLORS = ["#3b82c4", "#d9822b", "#2c9a6a", "#a05fb4", "#c94f4f", "#7a8b2f"];
+
+export const formatNumber = (value) =>
+  value.toLocaleString("en", { maximumFractionDigits: value < 100 ? 1 : 0 });
+
+export function formatBytes(bytes) {
+  let value = bytes;
+  let unit = 0;
+  while (value >= 1000 && unit < BYTE_UNITS.length - 1) {
+    value /= 1000;
+    unit += 1;
+  }
+  return `${formatNumber(value)} ${BYTE_UNITS[unit]}`;
+}
+
+export function formatDuration(seconds) {
+  if (seconds < 100) return `${seconds} s`;
+  if (seconds < 6000) return `${Math.round(seconds / 60)} min`;
+  return `${formatNumber(seconds / 3600)} h`;
+}
+
+export const jobColor = (id) => JOB_COLORS[id % JOB_COLORS.length];

@@ -1,0 +1,49 @@
+// The photo sorter. Its visible text is for non-technical users: it says "name" for a label, and
+// "sorting computer" for the node.
+//
+// | layer | modules |
+// |---|---|
+// | state | `state`, `redraw`, `storage`, `persistence`, `session` |
+// | inference | `client`, `queue`, `thumbnails`, `inference` |
+// | actions | `import`, `labels`, `search`, `editing`, `export`, `publish` |
+// | views | `gallery`, `section`, `tile`, `viewer`, `status`, `keyboard`, `widgets` |
+// | formats | `layout`, `script`, `zip`, `crc32`, `paths`, `format` |
+
+import { token } from "/static/api.js";
+import { $ } from "/static/dom.js";
+import { initEditing } from "./editing.js";
+import { initExport, isZipping } from "./export.js";
+import { initGallery, renderGallery } from "./gallery.js";
+import { initImport } from "./import.js";
+import { run } from "./inference.js";
+import { initKeyboard } from "./keyboard.js";
+import { initLabels, renderSuggestions } from "./labels.js";
+import { initPublish } from "./publish.js";
+import { redraws } from "./redraw.js";
+import { initSearch } from "./search.js";
+import { renderStatus } from "./status.js";
+import { storage } from "./storage.js";
+import { initViewer } from "./viewer.js";
+
+redraws.addEventListener("gallery", renderGallery);
+redraws.addEventListener("gallery", renderSuggestions);
+redraws.addEventListener("status", renderStatus);
+
+initEditing();
+initExport();
+initGallery();
+initImport();
+initKeyboard();
+initLabels();
+initPublish();
+initSearch();
+initViewer();
+
+const menu = document.querySelector("details");
+menu.querySelector("div").onclick = () => {
+  menu.open = false;
+};
+$("dashboard-link").href = `/?token=${token}`;
+window.onbeforeunload = (event) => {
+  if (storage.pendingWrites || run.total || isZipping()) event.preventDefault();
+};

@@ -132,7 +132,7 @@ fn start_http(arguments: &NodeArguments, keyring: Keyring, running: &Daemon) {
         None => None,
     };
     let client = Client::in_process(running.addr(), keyring, running.handle.clone());
-    let sorter = Arc::new(ImageApi::new(client.clone(), arguments.photos.clone()));
+    let sorter = Arc::new(ImageApi::new(arguments.photos.clone()));
     let external_address = running.external_ip();
     let server = LazyLock::new(move || {
         dlc_http::start(address, external_address, client, api::handle_request, sorter)

@@ -45,6 +45,13 @@ pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
+/// Returns whether a `Host` header names the loopback interface, with or without a port.
+fn is_loopback_host(host: &str) -> bool {
+    let is_port = |text: &str| text.parse::<u16>().is_ok();
+    let name = host.rsplit_once(':').filter(|(_, port)| is_port(port)).map_or(host, |it| it.0);
+    ["localhost", "127.0.0.1", "[::1]"].contains(&name)
+}
+
 fn new_token() -> String {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).expect("the system's random source worked at startup");
@@ -80,7 +87,7 @@ impl Authenticator {
 
     /// Answers a page's challenge with an HMAC of the port and nonce under each token. Including
     /// the port stops an impostor from relaying the challenge to a real node on another port.
-    fn answer_challenge(&self, port: u16, nonce: &str) -> Response {
+    pub fn answer_challenge(&self, port: u16, nonce: &str) -> Response {
         let sign = |token: String| {
             let key = hmac::Key::new(hmac::HMAC_SHA256, token.as_bytes());
             hex(hmac::sign(&key, format!("{port} {nonce}").as_bytes()).as_ref())
@@ -92,8 +99,7 @@ impl Authenticator {
     ///
     /// # Errors
     ///
-    /// Returns the response to send without calling the handler: a 401, a 403, or the answer to a
-    /// challenge at `/api/proof`.
+    /// Returns the response to send without calling the handler: a 401 or a 403.
     pub fn authorize(
         &self,
         request: &Request,
@@ -106,9 +112,8 @@ impl Authenticator {
             ));
         }
         let host = request.host.as_deref().unwrap_or_default();
-        let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
         // DNS rebinding: another site can point a browser at loopback, but only under its own name.
-        if connection.is_loopback_only && !["localhost", "127.0.0.1", "[::1]"].contains(&name) {
+        if connection.is_loopback_only && !is_loopback_host(host) {
             let reason = "unexpected Host header: use http://127.0.0.1, as printed by the node\n";
             return Err(Response::text(403, reason));
         }
@@ -120,18 +125,16 @@ impl Authenticator {
             let reason = "cross-site requests are not allowed\n";
             return Err(Response::text(403, reason));
         }
-        if let Some(nonce) = request.query.get("nonce").filter(|_| request.path == ["api", "proof"])
-        {
-            return Err(self.answer_challenge(connection.port, nonce));
-        }
         let presented = request.token.as_deref().unwrap_or_default();
         // `blake3::Hash` compares in constant time.
         let is_presented =
             |token: String| blake3::hash(token.as_bytes()) == blake3::hash(presented.as_bytes());
         let has_token = self.tokens().any(is_presented);
-        // A browser sends no token with its requests for a page's assets.
+        // A browser sends no token for assets, and a page withholds it until it has the proof.
         let is_asset = request.path.first().is_some_and(|it| it == "static");
-        let is_public = request.method != Method::Post && (connection.is_loopback_only || is_asset);
+        let is_proof = request.path == ["api", "proof"];
+        let is_public =
+            request.method != Method::Post && (connection.is_loopback_only || is_asset || is_proof);
         if has_token || is_public {
             return Ok(has_token);
         }
@@ -139,5 +142,20 @@ impl Authenticator {
             401,
             "This link is incomplete or has expired. Run `dlc page` to get a new one.\n",
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loopback_hosts_are_recognized_with_and_without_a_port() {
+        for host in ["localhost", "127.0.0.1:6080", "[::1]", "[::1]:6080"] {
+            assert!(is_loopback_host(host), "{host}");
+        }
+        for host in ["", "localhost.example", "example:6080", "[::2]"] {
+            assert!(!is_loopback_host(host), "{host}");
+        }
     }
 }

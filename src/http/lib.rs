@@ -6,22 +6,27 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `server`, `slots`, `message` | HTTP/1.1 and TLS; connection, size and rate limits |
+//! | `server`, `admission`, `message` | HTTP/1.1 and TLS; connection, size and rate limits |
 //! | `auth`, `web/api.js` | client authentication, and server authentication for the page |
 //! | `routes`, `metrics` | the read-only `GET` endpoints |
+//! | `classify`, `upload`, `inference`, `batcher` | `POST /api/classify`, with dynamic batching |
 //! | `page`, `web/` | pages and their static assets; the dashboard |
 //!
-//! The `POST` endpoints that run inference, and the sorter's HTML and JavaScript, are in the crate
-//! `dlc-photos`.
+//! The photo sorter (crate `dlc-photos`) adds its page and endpoints as an [`Application`].
 
+mod admission;
 mod application;
 mod auth;
+mod batcher;
+mod classify;
+mod error;
+pub mod inference;
 pub mod message;
 mod metrics;
 pub mod page;
 mod routes;
 mod server;
-mod slots;
+pub mod upload;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -40,6 +45,8 @@ use rustls::pki_types::PrivateKeyDer;
 
 pub use self::application::Application;
 use self::auth::{Authenticator, hex};
+pub use self::error::HttpError;
+use self::inference::Inference;
 use self::routes::{CommandRunner, Routes};
 use self::server::{Handler, Listener};
 
@@ -51,6 +58,34 @@ const HTTP_PORT: u16 = 6080;
 const HTTPS_PORT: u16 = 6443;
 /// How many further ports to try if the default is taken. A machine may run several nodes.
 const FALLBACK_PORTS: u16 = 100;
+
+/// Why the server cannot open an endpoint.
+#[derive(Debug, thiserror::Error)]
+pub enum ServerError {
+    /// The primary address cannot be bound.
+    #[error(
+        "the dashboard cannot listen on {addr}: {source}: choose another address with --http, or \
+         use --http off"
+    )]
+    Listen {
+        /// The requested address, or the first default one.
+        addr: SocketAddr,
+        /// The operating system's error.
+        source: io::Error,
+    },
+    /// No port for remote access can be bound.
+    #[error("cannot open port {HTTPS_PORT} for the page: {0}")]
+    ListenRemote(#[source] io::Error),
+    /// The self-signed certificate cannot be generated.
+    #[error("cannot create a TLS certificate for the web server: {0}")]
+    Certificate(#[from] rcgen::Error),
+    /// `rustls` rejects the configuration.
+    #[error("cannot configure TLS for the web server: {0}")]
+    Tls(#[from] rustls::Error),
+    /// The accept thread cannot be started.
+    #[error("cannot start the web server: {0}")]
+    Start(#[source] io::Error),
+}
 
 /// A running web server.
 pub struct WebServer {
@@ -74,8 +109,7 @@ struct Endpoint {
 /// Starts the web server for the node that `client` is connected to.
 ///
 /// It listens on `listen_addr`, or by default on the first free loopback port from 6080.
-/// `external_ip` is this machine's address as other machines see it. The sorter page may read
-/// photos below `photo_dirs`.
+/// `external_ip` is this machine's address as other machines see it.
 ///
 /// # Errors
 ///
@@ -86,23 +120,18 @@ pub fn start(
     client: Client,
     commands: CommandRunner,
     application: Arc<dyn Application>,
-) -> Result<WebServer, String> {
+) -> Result<WebServer, ServerError> {
     let bound = match listen_addr {
         Some(addr) if addr.ip().is_unspecified() => listen_on_wildcard(addr.port()),
         Some(addr) => TcpListener::bind(addr),
         None => bind_first_free(HTTP_PORT, |port| TcpListener::bind((LOCALHOST, port))),
     };
-    let listener = bound.map_err(|error| {
-        let addr = listen_addr.unwrap_or((LOCALHOST, HTTP_PORT).into());
-        format!(
-            "the dashboard cannot listen on {addr}: {error}: choose another address with --http, \
-             or use --http off"
-        )
-    })?;
+    let addr = listen_addr.unwrap_or((LOCALHOST, HTTP_PORT).into());
+    let listener = bound.map_err(|source| ServerError::Listen { addr, source })?;
     let auth = Arc::new(Authenticator::new(client.keyring().clone()));
-    let handler = Arc::new(Handler { pages: Routes::new(client, commands), application });
-    let primary = Endpoint::open(listener, external_ip.unwrap_or(LOCALHOST), &auth, &handler);
-    let primary = primary.map_err(|error| format!("cannot start the dashboard: {error}"))?;
+    let routes = Routes::new(client.clone(), commands);
+    let handler = Arc::new(Handler { routes, inference: Inference::new(client), application });
+    let primary = Endpoint::open(listener, external_ip.unwrap_or(LOCALHOST), &auth, &handler)?;
     Ok(WebServer { auth, handler, primary, remote: Mutex::default() })
 }
 
@@ -114,8 +143,8 @@ impl Endpoint {
         external_ip: IpAddr,
         auth: &Arc<Authenticator>,
         handler: &Arc<Handler>,
-    ) -> anyhow::Result<Endpoint> {
-        let bound_addr = listener.local_addr()?;
+    ) -> Result<Endpoint, ServerError> {
+        let bound_addr = listener.local_addr().map_err(ServerError::Start)?;
         let addr = if bound_addr.ip().is_unspecified() {
             SocketAddr::new(external_ip, bound_addr.port())
         } else {
@@ -125,7 +154,8 @@ impl Endpoint {
             .then(|| self_signed_tls(addr.ip()))
             .transpose()?
             .unzip();
-        let _listener = server::start(listener, tls, auth.clone(), handler.clone())?;
+        let _listener = server::start(listener, tls, auth.clone(), handler.clone())
+            .map_err(ServerError::Start)?;
         Ok(Endpoint { addr, fingerprint, _listener })
     }
 
@@ -174,7 +204,7 @@ impl WebServer {
         &self,
         action: PageAction,
         external_ip: Option<IpAddr>,
-    ) -> Result<PageUrls, String> {
+    ) -> Result<PageUrls, ServerError> {
         let mut remote = self.remote.lock();
         if action == PageAction::Close {
             // Dropping the listener closes it.
@@ -186,17 +216,11 @@ impl WebServer {
             && remote.as_ref().map(|endpoint| endpoint.addr.ip()) != external_ip
         {
             *remote = None;
-            let start = |ip| {
-                Endpoint::open(
-                    bind_first_free(HTTPS_PORT, listen_on_wildcard)?,
-                    ip,
-                    &self.auth,
-                    &self.handler,
-                )
-            };
-            let endpoint = external_ip.map(start).transpose();
-            *remote = endpoint
-                .map_err(|error| format!("cannot open port {HTTPS_PORT} for the page: {error}"))?;
+            if let Some(ip) = external_ip {
+                let listener = bind_first_free(HTTPS_PORT, listen_on_wildcard)
+                    .map_err(ServerError::ListenRemote)?;
+                *remote = Some(Endpoint::open(listener, ip, &self.auth, &self.handler)?);
+            }
         }
         let path = self.handler.application.page().path;
         let page_url = |endpoint: &Endpoint| {
@@ -213,7 +237,7 @@ impl WebServer {
 
 /// Creates a TLS configuration with a new self-signed certificate for this host and `ip`. Also
 /// returns the certificate's SHA-256 fingerprint, in the format that browsers display.
-fn self_signed_tls(ip: IpAddr) -> anyhow::Result<(Arc<ServerConfig>, String)> {
+fn self_signed_tls(ip: IpAddr) -> Result<(Arc<ServerConfig>, String), ServerError> {
     let names = vec![host_name().to_string(), ip.to_string()];
     let CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(names)?;
     let key = PrivateKeyDer::Pkcs8(signing_key.serialize_der().into());

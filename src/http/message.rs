@@ -1,12 +1,11 @@
-//! HTTP/1.1 messages: request parsing (with `httparse`), responses and JSON errors.
+//! HTTP/1.1 messages: request parsing (with `httparse`) and responses.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use dlc_client::ClientError;
-use dlc_protocol::client::Refusal;
-use serde_json::{Value, json};
+use percent_encoding::percent_decode_str;
+use serde_json::Value;
 
 /// The maximum size of the request line and headers, in bytes.
 const HEAD_BYTES_MAX: usize = 8 << 10;
@@ -29,47 +28,26 @@ pub struct Request {
     pub method: Method,
     /// The non-empty path segments, percent-decoded.
     pub path: Vec<String>,
-    /// The query parameters, with percent-decoded values.
+    /// The query parameters, decoded as form data.
     pub query: BTreeMap<String, String>,
     /// The `Host` header.
     pub host: Option<String>,
     /// The `Origin` header.
     pub origin: Option<String>,
-    /// Whether the browser sent `Sec-Fetch-Handler: cross-site`.
+    /// Whether the browser sent `Sec-Fetch-Site: cross-site`.
     pub is_cross_site: bool,
     /// The query parameter `token`, or else the bearer token in the `Authorization` header.
     pub token: Option<String>,
-    /// The `Content-InvalidLength` header, in bytes.
+    /// The `Content-Length` header, in bytes.
     pub content_length: Option<u64>,
     /// Whether the client waits for `100 Continue` before it sends the body.
     pub expects_continue: bool,
 }
 
-/// An error response of the JSON API.
-#[derive(Clone)]
-pub struct HttpError(
-    /// The status code.
-    pub u16,
-    /// The body: an object with at least the field `error`.
-    pub Value,
-);
-
-/// Creates an error response with the body `{"error": reason}`.
-pub fn http_error(status: u16, reason: impl ToString) -> HttpError {
-    HttpError(status, json!({ "error": reason.to_string() }))
-}
-
-impl From<ClientError> for HttpError {
-    /// Chooses the status code so that scripts can tell whether to retry (503) or not (4xx).
-    fn from(error: ClientError) -> HttpError {
-        let status = match error {
-            ClientError::Refused(Refusal::UnknownModel { .. }) => 404,
-            ClientError::Refused(_)
-            | ClientError::NoNode { .. }
-            | ClientError::ConnectionLost { .. } => 503,
-            _ => 400,
-        };
-        http_error(status, error)
+impl Request {
+    /// Returns the value of a query parameter.
+    pub fn parameter(&self, name: &str) -> Option<&str> {
+        self.query.get(name).map(String::as_str)
     }
 }
 
@@ -116,7 +94,10 @@ impl Response {
             411 => "Length Required",
             413 => "Content Too Large",
             431 => "Request Header Fields Too Large",
-            _ => "Service Unavailable",
+            500 => "Internal Server Error",
+            503 => "Service Unavailable",
+            // The reason phrase is optional.
+            _ => "",
         };
         // The policy allows only our own assets, and no inline code.
         // `no-referrer` is needed because a page's URL may contain the token.
@@ -131,33 +112,35 @@ impl Response {
     }
 }
 
-/// Reads the head of a request. Returns it with any body bytes that were read along with it.
-///
-/// # Errors
-///
-/// The outer error is an I/O failure or an early end of the stream. The inner error is the response
-/// to send for a malformed, oversized or unsupported request.
-pub fn read_head(stream: &mut impl Read) -> io::Result<(Result<Request, Response>, Vec<u8>)> {
+/// Why no request could be read.
+pub(crate) enum HeadError {
+    /// The connection failed, timed out or ended early.
+    Io(io::Error),
+    /// The request is malformed, oversized or unsupported, and gets this response.
+    Rejected(Response),
+}
+
+/// Reads the head of a request. Body bytes that were read along with it are appended to `body`.
+pub(crate) fn read_head(stream: &mut impl Read, body: &mut Vec<u8>) -> Result<Request, HeadError> {
+    let reject = |status, reason| Err(HeadError::Rejected(Response::text(status, reason)));
     let mut head = Vec::new();
     let mut buffer = [0; 2048];
     loop {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
-        let rejection = match request.parse(&head) {
+        match request.parse(&head) {
             Ok(httparse::Status::Complete(end)) => {
-                return Ok((parse_request(&request), head[end..].to_vec()));
+                body.extend_from_slice(&head[end..]);
+                return parse_request(&request).map_err(HeadError::Rejected);
             }
-            Ok(httparse::Status::Partial) if head.len() < HEAD_BYTES_MAX => None,
+            Ok(httparse::Status::Partial) if head.len() < HEAD_BYTES_MAX => {}
             Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => {
-                Some(Response::text(431, "the request headers are too large\n"))
+                return reject(431, "the request headers are too large\n");
             }
-            Err(_) => Some(Response::text(400, "malformed HTTP request\n")),
-        };
-        if let Some(rejection) = rejection {
-            return Ok((Err(rejection), Vec::new()));
+            Err(_) => return reject(400, "malformed HTTP request\n"),
         }
-        match stream.read(&mut buffer)? {
-            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+        match stream.read(&mut buffer).map_err(HeadError::Io)? {
+            0 => return Err(HeadError::Io(io::ErrorKind::UnexpectedEof.into())),
             count => head.extend_from_slice(&buffer[..count]),
         }
     }
@@ -177,14 +160,13 @@ fn parse_request(request: &httparse::Request) -> Result<Request, Response> {
     };
     let target = request.path.unwrap_or_default();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
     let query: BTreeMap<String, String> =
-        pairs.map(|(name, value)| (name.into(), percent_decode(value))).collect();
+        form_urlencoded::parse(query.as_bytes()).into_owned().collect();
     let bearer = || Some(header("authorization")?.strip_prefix("Bearer ")?.into());
     let segments = path.split('/').filter(|segment| !segment.is_empty());
     Ok(Request {
         method,
-        path: segments.map(percent_decode).collect(),
+        path: segments.map(|it| percent_decode_str(it).decode_utf8_lossy().into_owned()).collect(),
         host: header("host"),
         origin: header("origin"),
         is_cross_site: header("sec-fetch-site").is_some_and(|site| site == "cross-site"),
@@ -195,36 +177,25 @@ fn parse_request(request: &httparse::Request) -> Result<Request, Response> {
     })
 }
 
-/// Decodes percent-encoding (RFC 3986, section 2.1). Malformed escapes are kept literally, and
-/// invalid UTF-8 becomes U+FFFD.
-fn percent_decode(segment: &str) -> String {
-    let mut bytes = Vec::with_capacity(segment.len());
-    let mut rest = segment.as_bytes();
-    while let [first, others @ ..] = rest {
-        let escaped = others.get(..2).filter(|_| *first == b'%');
-        let escaped = escaped.filter(|digits| digits.iter().all(u8::is_ascii_hexdigit));
-        let digits = escaped.and_then(|digits| std::str::from_utf8(digits).ok());
-        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        bytes.push(byte.unwrap_or(*first));
-        rest = if byte.is_some() { &others[2..] } else { others };
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn get(target: &str) -> Request {
+        let head = format!("GET {target} HTTP/1.1\r\n\r\n");
+        read_head(&mut head.as_bytes(), &mut Vec::new()).ok().unwrap()
+    }
+
     #[test]
-    fn percent_decoding_handles_valid_and_malformed_escapes() {
-        for (segment, expected) in [
-            ("a%20b", "a b"),
-            ("d%C3%BCne%2F1.png", "düne/1.png"),
-            ("100%", "100%"),
-            ("%zz%4%+4", "%zz%4%+4"),
-            ("%FF", "\u{fffd}"),
-        ] {
-            assert_eq!(percent_decode(segment), expected);
-        }
+    fn a_plus_is_a_space_in_the_query_but_not_in_the_path() {
+        let request = get("/api/c++?labels=cup+of+coffee,c%2B%2B");
+        assert_eq!(request.parameter("labels"), Some("cup of coffee,c++"));
+        assert_eq!(request.path, ["api", "c++"]);
+    }
+
+    #[test]
+    fn path_segments_are_decoded_after_splitting() {
+        let request = get("/d%C3%BCne%2F1.png/100%/%FF");
+        assert_eq!(request.path, ["düne/1.png", "100%", "\u{fffd}"]);
     }
 }

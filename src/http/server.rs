@@ -1,5 +1,5 @@
 //! A blocking HTTP/1.1 server with optional TLS: one thread per connection, one request per
-//! connection. [`crate::slots`] enforces the limits.
+//! connection. [`crate::admission`] enforces the limits.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener};
@@ -10,12 +10,15 @@ use std::time::Duration;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use socket2::SockRef;
 
+use crate::HttpError;
+use crate::admission::{INITIAL_TIMEOUT, Slot, Slots};
 use crate::application::Application;
 use crate::auth::{Authenticator, ConnectionInfo};
-use crate::message::{Method, Request, Response, read_head};
+use crate::classify::classify;
+use crate::inference::Inference;
+use crate::message::{HeadError, Method, Request, Response, read_head};
 use crate::page::{Asset, DASHBOARD, Page};
 use crate::routes::Routes;
-use crate::slots::{INITIAL_TIMEOUT, Slot, Slots};
 
 /// The size of each read from a request body, in bytes.
 const READ_CHUNK_BYTES: usize = 64 << 10;
@@ -28,7 +31,11 @@ const TLS_HANDSHAKE: u8 = 22;
 
 /// The request handlers.
 pub struct Handler {
-    pub pages: Routes,
+    /// The read-only endpoints.
+    pub routes: Routes,
+    /// Runs the jobs of `POST` requests.
+    pub inference: Inference,
+    /// Handles all other requests.
     pub application: Arc<dyn Application>,
 }
 
@@ -122,7 +129,12 @@ impl Server {
         slot: &Slot,
         info: ConnectionInfo,
     ) -> io::Result<()> {
-        let (request, mut body) = read_head(stream)?;
+        let mut body = Vec::new();
+        let request = match read_head(stream, &mut body) {
+            Ok(request) => Ok(request),
+            Err(HeadError::Rejected(response)) => Err(response),
+            Err(HeadError::Io(error)) => return Err(error),
+        };
         let is_head = request.as_ref().is_ok_and(|it| it.method == Method::Head);
         let response = request.and_then(|request| {
             let has_token = self.auth.authorize(&request, info)?;
@@ -130,7 +142,10 @@ impl Server {
                 self.read_body(stream, slot, &request, &mut body)?;
             }
             slot.set_timeout(None);
-            Ok(self.route(&request, body, has_token))
+            match request.method {
+                Method::Post => self.post(&request, body).map_err(Response::from),
+                Method::Get | Method::Head => Ok(self.get(&request, info.port, has_token)),
+            }
         });
         let response = response.unwrap_or_else(|rejection| rejection);
         slot.set_timeout(Some(INITIAL_TIMEOUT));
@@ -142,16 +157,22 @@ impl Server {
         Ok(())
     }
 
-    fn route(&self, request: &Request, body: Vec<u8>, has_token: bool) -> Response {
-        let Handler { pages, application } = &*self.handler;
-        match request.method {
-            Method::Post if request.path == ["api", "key"] => {
-                Response::json(200, &self.auth.storage_key(&body))
-            }
-            Method::Post => application.post(request, body),
-            Method::Get | Method::Head => self
-                .static_content(&request.path.join("/"))
-                .unwrap_or_else(|| pages.respond(&request.path, has_token)),
+    fn get(&self, request: &Request, port: u16, has_token: bool) -> Response {
+        if request.path == ["api", "proof"] {
+            return self
+                .auth
+                .answer_challenge(port, request.parameter("nonce").unwrap_or_default());
+        }
+        self.static_content(&request.path.join("/"))
+            .unwrap_or_else(|| self.handler.routes.respond(&request.path, has_token))
+    }
+
+    fn post(&self, request: &Request, body: Vec<u8>) -> Result<Response, HttpError> {
+        let Handler { inference, application, .. } = &*self.handler;
+        match request.path.join("/").as_str() {
+            "api/key" => Ok(Response::json(200, &self.auth.storage_key(&body))),
+            "api/classify" => Ok(Response::json(200, &classify(inference, request, body)?)),
+            _ => application.post(inference, request, body),
         }
     }
 
@@ -175,14 +196,15 @@ impl Server {
         request: &Request,
         body: &mut Vec<u8>,
     ) -> Result<(), Response> {
-        let missing_length = "the Content-Length header is missing: send one image as the body\n";
+        let missing_length =
+            "the Content-Length header is missing: chunked bodies are not supported\n";
         let length = request.content_length.ok_or_else(|| Response::text(411, missing_length))?;
         let limit = self.handler.application.body_bytes_max(request);
         if length > limit {
-            let reason = format!("the image is larger than the limit of {} MiB\n", limit >> 20);
+            let reason = format!("the body is larger than the limit of {} MiB\n", limit >> 20);
             return Err(Response::text(413, &reason));
         }
-        let timed_out = |_| Response::text(408, "the upload timed out: send the image again\n");
+        let timed_out = |_| Response::text(408, "the upload timed out: send it again\n");
         if request.expects_continue {
             let written = stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n");
             written.and_then(|()| stream.flush()).map_err(timed_out)?;
@@ -201,6 +223,6 @@ impl Server {
             }
             body.extend_from_slice(&chunk[..count]);
         }
-        Err(Response::text(503, "too many uploads at once: send the image again\n"))
+        Err(Response::text(503, "too many uploads at once: send it again\n"))
     }
 }

@@ -340,12 +340,14 @@ fn a_few_labelled_images_give_predictions_for_the_others() {
 
     // HEIC is decoded in a subprocess, so a truncated file cannot harm the node.
     let heic = include_bytes!("../../data/fixtures/half-red.heic");
-    assert_eq!(post("examples", &heic[..heic.len() / 2]).0, 400);
-    match post("examples", heic) {
-        (400, error) if error.to_string().contains("libheif1") => {
-            test_support::skipped("libheif is not installed")
-        }
-        (status, json) => assert_eq!(status, 200, "{json}"),
+    let (status, truncated) = post("examples", &heic[..heic.len() / 2]);
+    if truncated["code"] == "heif_unavailable" {
+        assert_eq!(status, 500);
+        test_support::skipped("libheif is not installed");
+    } else {
+        assert_eq!(status, 400, "{truncated}");
+        let (status, json) = post("examples", heic);
+        assert_eq!(status, 200, "{json}");
     }
     for (train_request, status) in [
         ("{}", 400),

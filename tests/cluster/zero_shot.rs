@@ -70,6 +70,7 @@ fn default_labels_custom_labels_and_search_share_one_inference() {
     let image = std::fs::read(cat).unwrap();
     assert_eq!(post("classify?", &image)["label"], "cat");
     assert_eq!(post("classify?labels=dog,animal&", &image)["label"], "animal");
+    assert_eq!(post("classify?labels=dog,small+cat&", &image)["label"], "small cat");
     let example = post("examples?", &image);
     assert_eq!(example["label"], "cat");
     let search = |text: &str| {

@@ -8,13 +8,16 @@ use std::time::UNIX_EPOCH;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_client::images::files;
-use dlc_client::images::files::{Image, has_image_extension, is_ignored};
-use dlc_http::message::{HttpError, Request, Response, http_error};
+use dlc_client::images::files::{has_image_extension, is_ignored};
+use dlc_http::HttpError;
+use dlc_http::message::{Request, Response};
+use dlc_http::upload::{self, UploadError};
 use dlc_model::preprocess::FILE_BYTES_MAX;
 use serde_json::{Value, json};
 use walkdir::{DirEntry, WalkDir};
 
-use super::IMAGES_MAX;
+use super::error::ApiError;
+use super::index::IMAGES_MAX;
 
 /// The longer side of a thumbnail, in pixels. It exceeds the model's input size.
 const THUMBNAIL_SIDE: u32 = 480;
@@ -49,19 +52,41 @@ impl PhotoDirectories {
             directories.any(|directory| path.starts_with(directory))
         };
         let canonical = Path::new(path).canonicalize().ok().filter(is_allowed);
-        let reason = format!("{path:?} was not found in the shared photo folders (--photos)");
-        let canonical = canonical.ok_or_else(|| http_error(403, reason))?;
+        let canonical = canonical.ok_or_else(|| ApiError::NotShared(path.into()))?;
         if canonical.is_dir() {
-            return list_photos(&canonical).map(|listing| Response::json(200, &listing));
+            return Ok(Response::json(200, &list_photos(&canonical, IMAGES_MAX)?));
         }
-        thumbnail_response(request, || {
-            match canonical.metadata().map(|it| (it.is_file(), it.len())) {
-                Ok((true, ..=ORIGINAL_BYTES_MAX)) => {
-                    std::fs::read(&canonical).map_err(|error| error.to_string())
-                }
-                _ => Err("it is too large or not a regular file: convert it to JPEG".into()),
-            }
-        })
+        thumbnail_response(request, || read_original(&canonical))
+    }
+}
+
+fn read_original(path: &Path) -> Result<Vec<u8>, ApiError> {
+    let read_error = |source| ApiError::Read { path: path.into(), source };
+    let metadata = path.metadata().map_err(read_error)?;
+    if !metadata.is_file() || metadata.len() > ORIGINAL_BYTES_MAX {
+        return Err(ApiError::UnsuitableFile(path.into()));
+    }
+    std::fs::read(path).map_err(read_error)
+}
+
+/// The right to hold one decoded original in memory. There is one per compute thread.
+struct Permit;
+
+/// A counting semaphore: the channel holds one message per permit in use.
+static PERMITS: LazyLock<(Sender<()>, Receiver<()>)> =
+    LazyLock::new(|| bounded(rayon::current_num_threads()));
+
+impl Permit {
+    fn acquire() -> Permit {
+        // The channel is static, so it never disconnects.
+        let _ = PERMITS.0.send(());
+        Permit
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let _ = PERMITS.1.recv();
     }
 }
 
@@ -69,44 +94,53 @@ impl PhotoDirectories {
 ///
 /// # Errors
 ///
-/// Fails with 400 if the image cannot be read or decoded.
+/// Fails if the image cannot be read or decoded.
 pub fn thumbnail_response(
     request: &Request,
-    read: impl FnOnce() -> Result<Vec<u8>, String>,
+    read: impl FnOnce() -> Result<Vec<u8>, ApiError>,
 ) -> Result<Response, HttpError> {
-    // A semaphore with one permit per compute thread bounds memory use. Only resizing runs on the
-    // pool, so compute threads never block on the disk or the sandbox.
-    static PERMITS: LazyLock<(Sender<()>, Receiver<()>)> =
-        LazyLock::new(|| bounded(rayon::current_num_threads()));
     let side = if request.query.contains_key("large") { LARGE_SIDE } else { THUMBNAIL_SIDE };
-    let shrink =
-        |image: Image| rayon::scope(|_| files::thumbnail(&image.bytes, side, JPEG_QUALITY));
-    let _ = PERMITS.0.send(());
-    let jpeg = read()
-        .and_then(super::image)
-        .and_then(|it| shrink(it).map_err(|reason| reason.to_string()));
-    let _ = PERMITS.1.recv();
-    Ok(Response::new(200, "image/jpeg", jpeg.map_err(|reason| http_error(400, reason))?))
+    let _permit = Permit::acquire();
+    let image = upload::to_image(read()?)?;
+    // Only resizing runs on the pool, so compute threads never block on the disk or the sandbox.
+    let jpeg = rayon::scope(|_| files::thumbnail(&image.bytes, side, JPEG_QUALITY));
+    Ok(Response::new(200, "image/jpeg", jpeg.map_err(UploadError::from)?))
 }
 
-/// Lists the photos below `directory`. Symlinks are skipped, because they may lead outside it.
-fn list_photos(directory: &Path) -> Result<Value, HttpError> {
+/// Lists up to `limit` photos below `directory`. Symlinks are skipped, because they may lead
+/// outside it.
+fn list_photos(directory: &Path, limit: usize) -> Result<Value, ApiError> {
     let is_visible = |entry: &DirEntry| {
         entry.depth() == 0 || !is_ignored(entry.path(), entry.file_type().is_dir())
     };
-    let walk = WalkDir::new(directory).sort_by_file_name().into_iter();
-    let files = walk.filter_entry(is_visible).flatten();
-    let files: Vec<DirEntry> = files.take(IMAGES_MAX + 1).collect();
-    if files.len() > IMAGES_MAX {
-        let reason = format!("{} has too many files: choose a subfolder", directory.display());
-        return Err(http_error(413, reason));
-    }
     let describe = |file: DirEntry| {
+        let path = file.path().to_str().filter(|_| has_image_extension(file.path()))?;
         let metadata = file.metadata().ok().filter(|it| it.is_file())?;
         let modified = metadata.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
-        let path = file.path().to_str().filter(|_| has_image_extension(file.path()))?;
         Some(json!({ "file": path, "bytes": metadata.len(), "modified": modified.as_secs() }))
     };
-    let photos: Vec<Value> = files.into_iter().filter_map(describe).collect();
+    let walk = WalkDir::new(directory).sort_by_file_name().into_iter();
+    let entries = walk.filter_entry(is_visible).flatten();
+    let photos: Vec<Value> = entries.filter_map(describe).take(limit + 1).collect();
+    if photos.len() > limit {
+        return Err(ApiError::TooManyFiles(directory.into()));
+    }
     Ok(json!({ "photographs": photos }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_photos_count_towards_the_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("trip")).unwrap();
+        for file in ["trip/a.jpg", "trip/a.xmp", "trip/b.jpg", "notes.txt"] {
+            std::fs::write(dir.path().join(file), "").unwrap();
+        }
+        let listing = list_photos(dir.path(), 2).unwrap();
+        assert_eq!(listing["photographs"].as_array().unwrap().len(), 2);
+        assert!(matches!(list_photos(dir.path(), 1), Err(ApiError::TooManyFiles(_))));
+    }
 }

@@ -11,7 +11,7 @@ use dlc_client::images::classifier;
 use dlc_client::images::classifier::{Classifier, LABELS_MAX, LabelPrompts, Prediction};
 use dlc_client::registry::{EMBEDDING_DIM, probes};
 use dlc_client::{Client, registry};
-use dlc_http::message::{HttpError, http_error};
+use dlc_http::HttpError;
 use dlc_model::linear::LinearHead;
 use dlc_model::manifest;
 use dlc_model::manifest::NOT_SURE;
@@ -20,7 +20,8 @@ use dlc_protocol::types::ModelName;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{EmbeddingIndex, IMAGES_MAX};
+use super::error::ApiError;
+use super::index::{EmbeddingIndex, IMAGES_MAX};
 
 /// The limit on labels times images, which bounds a request to a few seconds.
 const PROBLEM_SIZE_MAX: usize = 1_000_000;
@@ -62,38 +63,26 @@ impl TrainRequest {
     pub fn validate(&self, client: &mut Client) -> Result<(), HttpError> {
         if self.words.is_empty() && self.labels.len() < 2 || self.labels.values().any(Vec::is_empty)
         {
-            return Err(http_error(
-                400,
-                "give some words, or at least two labels with an image each",
-            ));
+            return Err(ApiError::TooFewLabels.into());
         }
         let images = self.images.len() + self.labels.values().flatten().count();
         let labels = self.words.len() + self.labels.len();
         if images > IMAGES_MAX || labels > LABELS_MAX || images * labels > PROBLEM_SIZE_MAX {
-            return Err(http_error(
-                413,
-                "there are too many photographs or names for one page: sort them in parts",
-            ));
+            return Err(ApiError::ProblemTooLarge.into());
         }
-        let mut labels = self.words.iter().chain(self.labels.keys());
-        labels
-            .try_for_each(|label| manifest::check_label(label))
-            .map_err(|error| http_error(400, error.to_string()))?;
+        for label in self.words.iter().chain(self.labels.keys()) {
+            manifest::check_label(label).map_err(ApiError::from)?;
+        }
         match &self.model_name()? {
             Some(name) if !self.replace && probes::is_taken(client, name)? => {
-                let reason = format!(
-                    "a model named {name} already exists: use another name, or send \"replace\": \
-                     true"
-                );
-                Err(HttpError(409, json!({ "error": reason, "taken": name })))
+                Err(ApiError::ModelExists(name.clone()).into())
             }
             _ => Ok(()),
         }
     }
 
-    fn model_name(&self) -> Result<Option<ModelName>, HttpError> {
-        let name = self.name.as_deref().map(ModelName::for_user_model).transpose();
-        name.map_err(|error| http_error(400, error.to_string()))
+    fn model_name(&self) -> Result<Option<ModelName>, ApiError> {
+        Ok(self.name.as_deref().map(ModelName::for_user_model).transpose()?)
     }
 
     /// Builds the classifier, predicts a label for each of `images`, and publishes the classifier
@@ -120,7 +109,8 @@ impl TrainRequest {
         let mut ranked = Vec::new();
         if !self.words.is_empty() {
             let zero_shot = self.words.iter().map(|label| LabelPrompts::new(label)).collect();
-            let zero_shot = index.classifier.zero_shot(client, &index.backbone, zero_shot, 0.0)?;
+            let zero_shot =
+                index.model.classifier.zero_shot(client, &index.model.backbone, zero_shot, 0.0)?;
             ranked = zero_shot.rank(unlabelled.to_vec());
             classifier = Some(zero_shot);
             self.add_pseudo_labels(&mut classes, &ranked);
@@ -141,11 +131,12 @@ impl TrainRequest {
         }
         let (labels, head) =
             classifier.expect("validated: it has words or two labels").into_parts();
-        let proposals = self.images.iter().zip(&ranked);
-        let proposals = proposals.map(
-            |(image, it)| json!({ "image": image, "label": top_prediction(it).0, "confidence": top_prediction(it).1 }),
-        );
-        let response = json!({ "labels": labels, "proposals": proposals.collect::<Vec<_>>(), "model": self.name });
+        let propose = |(image, prediction): (&String, &Prediction)| {
+            let (label, confidence) = top_prediction(prediction);
+            json!({ "image": image, "label": label, "confidence": confidence })
+        };
+        let proposals: Vec<Value> = self.images.iter().zip(&ranked).map(propose).collect();
+        let response = json!({ "labels": labels, "proposals": proposals, "model": self.name });
         if let Some(name) = &self.model_name()? {
             let source = format!("{}on a page", registry::PROBE_SOURCE_PREFIX);
             let backbone = probes::find_backbone(client, name, None)?;
@@ -190,8 +181,8 @@ fn train_probe(
     let (targets, examples): (Vec<usize>, Vec<Outcome>) = examples.unzip();
     let labels: Vec<String> = classes.keys().cloned().collect();
     let label_embeddings =
-        probes::embed_class_names(client, &index.backbone, &labels, EMBEDDING_DIM);
-    index.classifier.with_head(
+        probes::embed_class_names(client, &index.model.backbone, &labels, EMBEDDING_DIM);
+    index.model.classifier.with_head(
         labels,
         LinearHead::train(
             &classifier::embedding_matrix(&examples, EMBEDDING_DIM),

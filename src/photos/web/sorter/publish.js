@@ -18,10 +18,10 @@ async function publish({ name, replace }) {
     await classify({ name, replace });
     notify(`It is kept: dlc classify --model ${name} FOLDER`);
   } catch (error) {
-    if (error.taken) {
+    if (error.code === "model_exists") {
       const question = `The name ${name} is taken. Replace what has it?`;
       if (confirm(question)) await publish({ name, replace: true });
-    } else if (error.status === 400) {
+    } else if (error.code === "invalid_model_name") {
       notify(`The name ${name} cannot be used. Choose another one.`);
     } else {
       notifyError(error);

@@ -1,0 +1,72 @@
+//! `POST /api/classify`: classifies the image in the request body.
+
+use dlc_client::images::classifier::{self, Prediction};
+use dlc_client::images::files::Image;
+use dlc_client::images::pipeline::JobSpec;
+use dlc_client::registry::{self, DEFAULT_MODEL};
+use dlc_protocol::client::PublishedModel;
+use dlc_protocol::scheduler::{OutputKind, RANKING_MAX};
+use dlc_protocol::types::ModelName;
+use serde_json::Value;
+
+use crate::inference::{Inference, JOB_TITLE};
+use crate::message::Request;
+use crate::{HttpError, upload};
+
+/// An invalid query parameter.
+#[derive(Debug, thiserror::Error)]
+enum ParameterError {
+    #[error("top must be an integer from 1 to {RANKING_MAX}")]
+    InvalidTop,
+    #[error("model {0:?} is not published: publish it with `dlc classify --model`")]
+    NotAModelName(String),
+    #[error("labels is empty: give a list such as labels=rose,tulip")]
+    NoLabels,
+}
+
+impl From<ParameterError> for HttpError {
+    fn from(error: ParameterError) -> HttpError {
+        HttpError::new(400, "invalid_parameter", error)
+    }
+}
+
+/// Returns the image's result row. The parameters are `model`, `top` and `labels` (zero-shot).
+///
+/// # Errors
+///
+/// Fails if a parameter or the image is invalid, or if the cluster cannot run the model.
+pub fn classify(
+    inference: &Inference,
+    request: &Request,
+    body: Vec<u8>,
+) -> Result<Value, HttpError> {
+    let top = request.parameter("top").unwrap_or("1").parse().ok();
+    let top = top.filter(|top| (1..=RANKING_MAX).contains(top));
+    let top = top.ok_or(ParameterError::InvalidTop)?;
+    let name = request.parameter("model").unwrap_or(DEFAULT_MODEL);
+    // An HTTP request must not make the node read a local file or download from Hugging Face.
+    if ModelName::resolve(name).is_err() || registry::is_onnx_path(name) {
+        return Err(ParameterError::NotAModelName(name.into()).into());
+    }
+    let image = upload::to_image(body)?;
+    let infer = |published: &PublishedModel, output_kind, image: Image| {
+        let spec = JobSpec { model: published.model.key(), title: JOB_TITLE.into(), output_kind };
+        inference.infer(&spec, vec![image]).map(|mut outcomes| outcomes.swap_remove(0))
+    };
+    let row = |prediction: &Prediction, published: &PublishedModel| {
+        classifier::row_json(None, prediction, top, &published.model)
+    };
+    let Some(prompts) = request.parameter("labels").map(classifier::parse_label_list) else {
+        let published = inference.find_model(name)?;
+        let ranking = infer(&published, OutputKind::Ranking, image)?;
+        return Ok(row(&classifier::into_prediction(ranking), &published));
+    };
+    if prompts.is_empty() {
+        return Err(ParameterError::NoLabels.into());
+    }
+    let model = inference.default_model()?;
+    let zero_shot =
+        model.classifier.zero_shot(&mut inference.client(), &model.backbone, prompts, 0.0)?;
+    let embedding = infer(&model.backbone, OutputKind::Embedding, image)?;
+    Ok(row(&zero_shot.rank(vec![embedding]).swap_remove(0), &model.backbone))
+}

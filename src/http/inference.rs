@@ -1,0 +1,110 @@
+//! Online inference for the `POST` endpoints: model lookup, and batched jobs.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use dlc_client::images::classifier::Classifier;
+use dlc_client::images::files::Image;
+use dlc_client::images::pipeline::{self, JobSpec};
+use dlc_client::registry::{self, DEFAULT_MODEL};
+use dlc_client::{Client, ClientError};
+use dlc_protocol::client::PublishedModel;
+use dlc_protocol::scheduler::Outcome;
+use dlc_protocol::types::Digest;
+use parking_lot::Mutex;
+
+use crate::HttpError;
+use crate::batcher::Batcher;
+
+/// The title of the jobs that HTTP requests submit.
+pub const JOB_TITLE: &str = "images from HTTP";
+
+/// The outcome for each image of a batch, by content hash.
+type BatchResult = Result<Arc<HashMap<Digest, Outcome>>, HttpError>;
+
+/// Runs models on uploaded images. The server shares it with its application.
+pub struct Inference {
+    client: Client,
+    /// The client for model lookups. It is locked so that only one request publishes a model.
+    registry_client: Mutex<Client>,
+    default_model: Mutex<Option<Arc<EmbeddingModel>>>,
+    batcher: Batcher<JobSpec, Image, BatchResult>,
+}
+
+/// A model that computes embeddings.
+pub struct EmbeddingModel {
+    /// The published model.
+    pub backbone: PublishedModel,
+    /// Its zero-shot classifier for the default labels.
+    pub classifier: Classifier,
+}
+
+/// A fault of the server while it ran a job.
+#[derive(Debug, thiserror::Error)]
+enum InferenceError {
+    #[error("the request that ran the job for this batch crashed: see the node's log")]
+    BatchAbandoned,
+    #[error("the job returned no result for image {0}: send it again")]
+    MissingOutcome(Digest),
+}
+
+impl From<InferenceError> for HttpError {
+    fn from(error: InferenceError) -> HttpError {
+        HttpError::new(500, "internal", error)
+    }
+}
+
+impl Inference {
+    pub(crate) fn new(client: Client) -> Inference {
+        Inference {
+            registry_client: Mutex::new(client.clone()),
+            client,
+            default_model: Mutex::default(),
+            batcher: Batcher::new(),
+        }
+    }
+
+    /// Returns a new client of the server's node.
+    pub fn client(&self) -> Client {
+        self.client.clone()
+    }
+
+    /// Looks up a model, and publishes it first if it is built in.
+    pub(crate) fn find_model(&self, name: &str) -> Result<PublishedModel, ClientError> {
+        registry::find(&mut self.registry_client.lock(), name)
+    }
+
+    /// Returns the published default model. Its classifier is cached until the model changes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the model cannot be published, or its manifest cannot be read.
+    pub fn default_model(&self) -> Result<Arc<EmbeddingModel>, ClientError> {
+        let backbone = self.find_model(DEFAULT_MODEL)?;
+        let mut cached = self.default_model.lock();
+        if let Some(model) = cached.as_ref().filter(|it| it.backbone.model == backbone.model) {
+            return Ok(model.clone());
+        }
+        let classifier = Classifier::load(&mut self.client(), &backbone)?;
+        Ok(cached.insert(Arc::new(EmbeddingModel { backbone, classifier })).clone())
+    }
+
+    /// Returns the outcome of each image, in order. Concurrent calls with the same `spec` share a
+    /// job.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the job is refused, fails or times out.
+    pub fn infer(&self, spec: &JobSpec, images: Vec<Image>) -> Result<Vec<Outcome>, HttpError> {
+        let digests: Vec<Digest> = images.iter().map(|image| image.digest).collect();
+        let run_job = |batch: Vec<Image>| -> BatchResult {
+            Ok(Arc::new(pipeline::infer(&mut self.client(), spec, batch)?))
+        };
+        let result = self.batcher.submit(spec, images, run_job);
+        let outcomes = result.ok_or(InferenceError::BatchAbandoned)??;
+        let outcome_of = |digest: Digest| {
+            outcomes.get(&digest).cloned().ok_or(InferenceError::MissingOutcome(digest))
+        };
+        Ok(digests.into_iter().map(outcome_of).collect::<Result<_, _>>()?)
+    }
+}

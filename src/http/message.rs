@@ -60,13 +60,15 @@ pub struct Response {
     pub content_type: &'static str,
     /// The response body.
     pub body: Arc<[u8]>,
+    /// The hash of a page's import map, which browsers treat as an inline script.
+    pub(crate) import_map_hash: Option<String>,
 }
 
 impl Response {
     /// Creates a response with any content type.
     pub fn new(status: u16, content_type: &'static str, body: impl Into<Vec<u8>>) -> Response {
         let body = body.into().into();
-        Response { status, content_type, body }
+        Response { status, content_type, body, import_map_hash: None }
     }
 
     /// Creates an `application/json` response.
@@ -81,7 +83,7 @@ impl Response {
 
     /// Formats the status line and headers, including the terminating blank line.
     pub fn head(&self) -> String {
-        let Response { status, content_type, body } = self;
+        let Response { status, content_type, body, import_map_hash } = self;
         let reason = match status {
             200 => "OK",
             400 => "Bad Request",
@@ -99,13 +101,14 @@ impl Response {
             // The reason phrase is optional.
             _ => "",
         };
+        let import_map = import_map_hash.as_ref().map_or(String::new(), |it| format!(" '{it}'"));
         // The policy allows only our own assets, and no inline code.
         // `no-referrer` is needed because a page's URL may contain the token.
         format!(
             "HTTP/1.1 {status} {reason}\r\nContent-Type: {content_type}\r\nContent-Length: \
              {}\r\nConnection: close\r\nCache-Control: no-store\r\nReferrer-Policy: \
              no-referrer\r\nX-Content-Type-Options: nosniff\r\nContent-Security-Policy: \
-             default-src 'none'; style-src 'self'; script-src 'self'; \
+             default-src 'none'; style-src 'self'; script-src 'self'{import_map}; \
              connect-src 'self'; img-src data: blob:; frame-ancestors 'none'\r\n\r\n",
             body.len()
         )

@@ -4,9 +4,12 @@
 //! Another account that binds the port before or after the node can therefore neither serve code to
 //! a genuine page, nor plant it in the browser's cache.
 
+use std::collections::BTreeMap;
+
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use ring::digest::{SHA256, digest};
+use serde_json::json;
 
 use crate::message::Response;
 
@@ -67,10 +70,22 @@ impl Asset {
         self.path.ends_with(".css")
     }
 
-    /// Returns the attributes that locate and pin the asset. `url_attribute` is `href` or `src`.
-    fn attributes(&self, url_attribute: &str) -> String {
-        let hash = BASE64_STANDARD.encode(digest(&SHA256, self.content.as_bytes()));
-        format!(r#"{url_attribute}="/static/{}" integrity="sha256-{hash}""#, self.path)
+    fn url(&self) -> String {
+        format!("/static/{}", self.path)
+    }
+
+    /// Returns the element that loads the asset.
+    fn element(&self) -> String {
+        let url = self.url();
+        let integrity = format!(r#"integrity="{}""#, hash_source(self.content));
+        if self.is_style_sheet() {
+            format!(r#"<link rel="stylesheet" href="{url}" {integrity}>"#)
+        } else if self.path.ends_with("/main.js") {
+            format!(r#"<script type="module" src="{url}" {integrity}></script>"#)
+        } else {
+            // Without it, each level of imports would cost a round trip.
+            format!(r#"<link rel="modulepreload" href="{url}" {integrity}>"#)
+        }
     }
 
     pub(crate) fn response(&self) -> Response {
@@ -90,16 +105,21 @@ impl Page {
     }
 
     pub(crate) fn response(&self) -> Response {
-        // An `import` cannot state a hash, but it uses the preloaded module, which was verified.
-        let links = self.all_assets().map(|asset| {
-            let relation = if asset.is_style_sheet() { "stylesheet" } else { "modulepreload" };
-            format!(r#"<link rel="{relation}" {}>"#, asset.attributes("href"))
-        });
-        let entry_points = self.assets.iter().filter(|asset| asset.path.ends_with("/main.js"));
-        let scripts = entry_points
-            .map(|asset| format!(r#"<script type="module" {}></script>"#, asset.attributes("src")));
-        let elements: Vec<String> = links.chain(scripts).collect();
+        // Only an import map can state the hash for an `import`. A preload is not enough: if its
+        // check fails, Chromium fetches the module again without one.
+        let modules = self.all_assets().filter(|asset| !asset.is_style_sheet());
+        let hashes: BTreeMap<String, String> =
+            modules.map(|asset| (asset.url(), hash_source(asset.content))).collect();
+        let import_map = json!({ "integrity": hashes }).to_string();
+        let mut elements = vec![format!(r#"<script type="importmap">{import_map}</script>"#)];
+        elements.extend(self.all_assets().map(Asset::element));
         let html = self.html.replace(ASSETS_PLACEHOLDER, &elements.join("\n  "));
-        Response::new(200, "text/html; charset=utf-8", html)
+        let response = Response::new(200, "text/html; charset=utf-8", html);
+        Response { import_map_hash: Some(hash_source(&import_map)), ..response }
     }
+}
+
+/// Returns the hash of `text` in the format of Subresource Integrity and Content Security Policy.
+fn hash_source(text: &str) -> String {
+    format!("sha256-{}", BASE64_STANDARD.encode(digest(&SHA256, text.as_bytes())))
 }

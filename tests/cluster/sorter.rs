@@ -233,10 +233,9 @@ fn the_page_sorts_photos_from_a_few_labelled_examples() {
 fn the_page_does_not_run_a_module_that_was_tampered_with() {
     let dir = tempfile::tempdir().unwrap();
     let Some((_cluster, mut page)) = open(dir.path()) else { return };
-    let original = page.evaluate("location.href");
     page.reload_with_script("*/static/bytes.js", TAMPERED_MODULE);
-    assert_eq!(page.evaluate("location.href"), original);
     assert_eq!(page.evaluate("window.isCompromised === undefined"), true);
+    assert!(page.console.iter().any(|entry| entry.to_string().contains("integrity")));
 }
 
 /// Impersonates a node by answering every request with `{}`. Returns the request heads received.
